@@ -17,7 +17,7 @@ pub enum Forward {
     Usage = 7,
     /// Barrier request, answered when a stream has processed the earlier publishes: `token u64 | group u64`.
     BarrierRequest = 8,
-    /// Barrier reply: `token u64`.
+    /// Barrier reply: `token u64`, and an API error as JSON if republished copies may have been refused.
     BarrierReply = 9,
     /// Archive chunks and their acks, for the node that runs the transfer.
     Transfer = 16,
@@ -82,6 +82,8 @@ pub enum Call {
     LinkStatus = 40,
     /// Opens, polls or reports to a feed of a stream that the peer leads. Feature level 2.
     FeedTunnel = 47,
+    /// A stream that the peer leads finishes its republishing, because a destination is about to be fenced. Feature level 3.
+    DrainRepublish = 46,
     /// Leaderships that the caller would transfer. Answered with those that the peer takes. Feature level 2.
     OfferLeaders = 50,
     /// How much the peer can store, and the size of its replicas. Feature level 2.

@@ -231,7 +231,7 @@ fn check_gateway_reload(old: Option<&EventGateway>, new: Option<&EventGateway>) 
 fn check_links_reload(old: Option<&Links>, new: Option<&Links>) -> Result<(), ConfigError> {
     require_same_text("levee.links", old.is_some(), new.is_some())?;
     let Some((old, new)) = old.zip(new) else { return Ok(()) };
-    let Links { listen, tls, remotes: _ } = old;
+    let Links { listen, tls, remotes: _, promote_by_update: _ } = old;
     require_same_text("levee.links.listen", text(listen), text(&new.listen))?;
     require_equal("levee.links.tls", &(&tls.pairs, &tls.ca_file), &(&new.tls.pairs, &new.tls.ca_file))
 }

@@ -66,6 +66,14 @@ pub fn stream_action(jetstream: &JetStream, account: &AccountName, stream: &str,
     publish_one(jetstream, account, &Advisory::StreamAction { stream: stream.to_owned(), action });
 }
 
+/// Publishes an [`Advisory::StandbyUpdated`] in the stream's account, and in the system account for the operator.
+pub(crate) fn standby_updated(jetstream: &JetStream, account: &AccountName, advisory: &Advisory) {
+    publish_one(jetstream, account, advisory);
+    if jetstream.accounts().system() != account {
+        publish_one(jetstream, jetstream.accounts().system(), advisory);
+    }
+}
+
 /// Reports a stream's new leader, or its loss of quorum.
 pub fn stream_leadership(jetstream: &JetStream, replica: &Replica, leads: bool) {
     let assignment = replica.assignment();

@@ -48,6 +48,9 @@ struct StreamEntry {
     revision: u64,
     account: AccountName,
     subjects: Vec<String>,
+    /// Of a standby: the subjects of its origin.
+    standby_subjects: Vec<String>,
+    is_zero_loss: bool,
     allows_direct: bool,
     settings: PublishSettings,
 }
@@ -65,6 +68,7 @@ pub(crate) struct PublishSettings {
 struct AccountStreams {
     by_name: HashMap<String, GroupId>,
     captures: Trie<GroupId>,
+    standby_captures: Trie<GroupId>,
 }
 
 #[derive(Clone, Copy)]
@@ -172,6 +176,26 @@ impl Directory {
         let mut found = None;
         streams.by_account.get(account)?.captures.for_each_match(subject, |group| found = Some(*group));
         found
+    }
+
+    /// The standby whose origin captures a subject.
+    pub(crate) fn standby_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<GroupId> {
+        let streams = self.streams.read();
+        streams.by_account.get(account)?.standby_captures.find_match(subject, |_| true).copied()
+    }
+
+    /// Whether [`standby_capturing`](Self::standby_capturing) finds anything in this account.
+    pub(crate) fn has_standby_subjects(&self, account: &AccountName) -> bool {
+        self.streams
+            .read()
+            .by_account
+            .get(account)
+            .is_some_and(|streams| !streams.standby_captures.is_empty())
+    }
+
+    /// Whether a stream is in zero-loss mode.
+    pub(crate) fn is_zero_loss(&self, group: GroupId) -> bool {
+        self.streams.read().by_group.get(&group).is_some_and(|known| known.is_zero_loss)
     }
 
     /// Whether a stream has exactly this filter among its subjects.
@@ -328,6 +352,9 @@ impl Streams {
             for subject in &known.subjects {
                 account.captures.remove(subject.as_bytes(), |captured| *captured == group);
             }
+            for subject in &known.standby_subjects {
+                account.standby_captures.remove(subject.as_bytes(), |captured| *captured == group);
+            }
         }
         true
     }
@@ -340,11 +367,16 @@ impl Streams {
             for subject in &assignment.config.subjects {
                 account.captures.insert(subject.as_bytes(), assignment.group);
             }
+            for subject in assignment.config.standby_subjects() {
+                account.standby_captures.insert(subject.as_bytes(), assignment.group);
+            }
         }
         let known = StreamEntry {
             revision: assignment.revision,
             account: assignment.account.clone(),
             subjects: assignment.config.subjects.clone(),
+            standby_subjects: assignment.config.standby_subjects().map(str::to_owned).collect(),
+            is_zero_loss: assignment.config.sync_site().is_some(),
             allows_direct: assignment.config.allow_direct,
             settings: PublishSettings {
                 name: assignment.config.name.clone(),

@@ -9,7 +9,7 @@ use crate::jetstream::mirror::origin;
 use crate::jetstream::proxy::catalog;
 use crate::jetstream::rebuild::offline;
 use crate::jetstream::repair::skip;
-use crate::jetstream::stream::ingest::internal_publish;
+use crate::jetstream::stream::ingest::{drain, internal_publish};
 use crate::jetstream::stream::{adoption, remote_info};
 use crate::jetstream::{JetStream, api, balance, recovery, replication, resources, scrub, upgrade};
 
@@ -20,6 +20,7 @@ pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     origin::register_rpcs(jetstream);
     replication::register_rpcs(jetstream);
     internal_publish::register_rpcs(jetstream);
+    drain::register_rpcs(jetstream);
     remote_info::register_rpcs(jetstream);
     reconcile::register_rpcs(jetstream);
     adoption::register_rpcs(jetstream);

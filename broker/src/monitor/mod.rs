@@ -334,7 +334,7 @@ fn stream_facts(
     }
     let mut info = StreamInfo { config: assignment.config.clone(), ..StreamInfo::default() };
     if let Some(leader) = leader {
-        leader.receivers().describe(&mut info);
+        leader.describe_origins(jetstream, &mut info);
     }
     let cluster = members::cluster_or_leader(jetstream, replica);
     let consumers = match detail {

@@ -41,7 +41,8 @@ impl Server {
             accounts: [AccountName::global(), shop()].into(),
             max_bandwidth: None,
         };
-        let config = levee::Links { listen: None, tls: tls.clone(), remotes: vec![remote] };
+        let config =
+            levee::Links { listen: None, tls: tls.clone(), remotes: vec![remote], promote_by_update: true };
         let alone = PeersConfig {
             node: NodeId(1),
             server_name: site.to_owned(),

@@ -293,6 +293,8 @@ api_errors! {
     60034 409 replication_refused(reason) "{reason}";
     60035 409 mirror_loop(path) "mirror loop: {path}";
     60036 503 origin_unreachable(reason) "{reason}";
+    60037 503 republish_unconfirmed(stream, why) "the message is stored, but its republished copy in stream '{stream}' is not confirmed; retry with the same message id: {why}";
+    60038 503 republish_refused(stream, why) "the message was not stored, because stream '{stream}' can not take its republished copy: {why}";
     60050 409 replica_move_refused(reason) "the replica can not be moved: {reason}";
     60051 409 rebalance_needs_upgrade(server) "server {server} runs an earlier release, whose publishes fail during moves; upgrade it first";
     60060 409 import_parts_missing(offset) "the parts of the update before offset {offset} are missing; send it again";

@@ -5,7 +5,7 @@
 
 use std::ops::ControlFlow;
 
-use levee_protocol::api::{RetentionPolicy, StreamConfig, StreamState};
+use levee_protocol::api::{ApiError, RetentionPolicy, StreamConfig, StreamState};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::Record;
 use levee_protocol::subject::{Filter, Filters};
@@ -28,6 +28,12 @@ impl StreamMachine {
     #[must_use]
     pub fn acks_remove(&self) -> bool {
         self.config().is_some_and(|config| config.retention != RetentionPolicy::Limits)
+    }
+
+    /// Why the stream refuses writes, if it is a standby or fenced.
+    #[must_use]
+    pub fn role_error(&self) -> Option<ApiError> {
+        self.is_frozen().then(|| self.frozen_error())
     }
 
     /// The meta group's revision of the active configuration.

@@ -25,7 +25,9 @@ use crate::jetstream::api::read_queue::{self, Full, Load};
 use crate::jetstream::api::tiered_get::{Collected, TierWait, WaitFailed};
 use crate::jetstream::api::{no_responders, parse, waiting_get};
 use crate::jetstream::stream::members::has_quorum;
-use crate::jetstream::stream::reads::{Lookup, LookupFailed, filters, find, replace_expired};
+use crate::jetstream::stream::reads::{
+    Lookup, LookupFailed, check_not_fenced, filters, find, replace_expired,
+};
 use crate::jetstream::stream::{LeaderHandle, Replica, run_blocking};
 use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch};
 use crate::runtime::{clock, tasks};
@@ -222,6 +224,10 @@ fn answer(
     let now = replica.now(jetstream.clock());
     let permits = &jetstream.permits().long_reads;
     let mut answer = GetResponder { permits, route, account, to, stream, now, sent_bytes_max };
+    if let Err(error) = check_not_fenced(replica) {
+        answer.header(HeaderBuilder::status(error.code, &error.description));
+        return Ok(());
+    }
     let mut is_single = false;
     let outcome = wanted.as_ref().map_err(|status| Refused::Status(*status)).and_then(|wanted| {
         let resolved = wanted.resolve()?;

@@ -11,7 +11,7 @@ use crate::jetstream::api::context::{ApiResult, Context, removal_failed};
 use crate::jetstream::api::direct_get::look_up;
 use crate::jetstream::api::read_queue;
 use crate::jetstream::api::tiered_get::TierWait;
-use crate::jetstream::stream::reads::LookupFailed;
+use crate::jetstream::stream::reads::{LookupFailed, check_not_fenced};
 use crate::jetstream::stream::run_blocking;
 
 /// Encoding a larger payload takes long enough to delay the other tasks of the thread.
@@ -24,6 +24,7 @@ pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
     if !read_queue::barrier(cx.jetstream, &led).await {
         return Err(ApiError::not_available());
     }
+    check_not_fenced(&led.replica)?;
     let permits = &cx.jetstream.permits().long_reads;
     let look = || look_up(permits, &led.replica, &selector, led.replica.now(cx.jetstream.clock()));
     let mut found = look();

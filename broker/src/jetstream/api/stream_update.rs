@@ -2,7 +2,8 @@
 
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::check_consumer_limits;
-use levee_protocol::api::advisory::Action;
+use levee_protocol::api::advisory::{Action, Advisory};
+use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::stream_config::ConsumerLimits;
 use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig};
 use levee_protocol::command::MetaCommand;
@@ -18,6 +19,7 @@ use crate::jetstream::stream::remote_info;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let config = stream_create::requested_config(cx)?;
+    let ended_standby = check_standby(cx, &config)?;
     check_consumers(cx, &config).await?;
     let turn =
         if reserves_more(cx, &config) { stream_create::check_reservation(cx, &config).await? } else { None };
@@ -37,6 +39,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let assignment = match decided {
         Ok(MetaReply::Updated { assignment, .. }) => {
             advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Modify);
+            if let Some(site) = ended_standby {
+                report_ended_standby(cx, site, assignment.config.mirror.is_none());
+            }
             assignment
         }
         Ok(MetaReply::Exists(assignment)) => assignment,
@@ -45,6 +50,33 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     };
     let info = remote_info::decided(cx.jetstream, &assignment).await?;
     Ok(cx.request.endpoint.success(&info))
+}
+
+/// The site of a standby's origin, if the update ends that role. An application's create-or-update does so by accident.
+fn check_standby(cx: &Context<'_>, config: &StreamConfig) -> Result<Option<String>, ApiError> {
+    let site = current(cx, config, |current| current.config.standby_of().map(str::to_owned)).flatten();
+    match site.filter(|site| site != IMPORT_SITE && config.standby_of().is_none()) {
+        Some(site) if !cx.jetstream.links().may_promote_by_update() => {
+            Err(ApiError::replication_refused(format_args!(
+                "the stream is a standby of site {site}, and `levee.links.promote_by_update` forbids an update that ends this role; update the stream in site {site}, or run `levee site promote`"
+            )))
+        }
+        site => Ok(site),
+    }
+}
+
+fn report_ended_standby(cx: &Context<'_>, site: String, promoted: bool) {
+    let stream = cx.request.stream.to_owned();
+    let effect = if promoted {
+        format!("promoted standby '{stream}', which fences its origin in site {site}")
+    } else {
+        format!("made standby '{stream}' an ordinary mirror, which can not take over from site {site}")
+    };
+    tracing::warn!(
+        "a stream update has {effect}; `levee.links.promote_by_update: false` forbids such updates"
+    );
+    let advisory = Advisory::StandbyUpdated { stream, site, promoted, client: Box::new(cx.client.clone()) };
+    advisory::standby_updated(cx.jetstream, cx.account, &advisory);
 }
 
 /// Whether the update reserves more bytes. Other updates are allowed even if the limits are exceeded.

@@ -8,6 +8,7 @@
 //! | `deliveries` | turns a consumer's deliveries into responses, for both of them |
 //! | `remote` | the transport to an origin in another site |
 //! | `receiver` | reads one origin and proposes its messages |
+//! | `confirmed` | the position that a reader in zero-loss mode reports |
 //! | `backpressure` | waits for capacity in a full stream |
 //! | [`origin`] | responds to readers, on the origin's leader |
 //! | [`orphans`] | removes consumers of readers that could not deregister |
@@ -17,6 +18,7 @@
 
 mod attached;
 mod backpressure;
+mod confirmed;
 mod deliveries;
 mod external;
 mod link;
@@ -29,7 +31,7 @@ mod remote;
 use std::sync::Arc;
 
 use levee_broker_core::mirror::{Copier, MirrorStatus};
-use levee_protocol::api::site::Lag;
+use levee_protocol::api::site::{Lag, Role};
 use levee_protocol::api::{ConsumerConfig, StreamConfig, StreamInfo, StreamSource, StreamSourceInfo};
 use parking_lot::Mutex;
 
@@ -55,6 +57,8 @@ pub(crate) fn represents_reader(config: &ConsumerConfig) -> bool {
 #[derive(Default)]
 pub struct Receivers {
     running: Mutex<Vec<Running>>,
+    /// Stopped by a fence, and still registered with origins that a switchover does not take along.
+    fenced: Mutex<Vec<Arc<Receiver>>>,
     /// Serializes the readers of an aggregating counter stream, because each sum depends on the previous one.
     counter_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -73,11 +77,15 @@ impl Receivers {
         // with a configuration change. It is never acquired while holding the stream's lock.
         let mut running = self.running.lock();
         let is_restoring = replica.assignment().restoring;
-        let wanted = replica.read(|machine, _| {
-            // A standby has a follower instead, and a fenced stream accepts nothing.
-            let reads = !is_restoring && !machine.is_restoring() && !machine.is_frozen();
-            machine.config().filter(|_| reads).map(origins)
+        let (wanted, role) = replica.read(|machine, _| {
+            let reads = !is_restoring && !machine.is_restoring();
+            (machine.config().filter(|_| reads).map(origins), machine.role())
         });
+        // A standby has a follower instead, and a fenced stream accepts nothing.
+        if matches!(role, Role::Standby | Role::Fenced) {
+            return self.hand_over(jetstream, std::mem::take(&mut *running), role);
+        }
+        self.fenced.lock().clear();
         let wanted = wanted.unwrap_or_default();
         let keys: Vec<String> = wanted.iter().map(Wanted::key).collect();
         let mut before = std::mem::take(&mut *running);
@@ -116,6 +124,17 @@ impl Receivers {
             let readers = running.iter().map(|running| &running.receiver);
             let successors = readers.filter(|reader| reader.origin() == origin).cloned().collect();
             Arc::clone(&former.receiver).leave(successors);
+        }
+    }
+
+    /// Stops receivers without deregistering, so that their origins keep the messages for the stream that takes over. In this
+    /// site that stream inherits the registration. Elsewhere it has its own by the time this one is its standby.
+    fn hand_over(&self, jetstream: &JetStream, stopped: Vec<Running>, role: Role) {
+        let mut fenced = self.fenced.lock();
+        let stopped = stopped.into_iter().map(|running| running.receiver);
+        fenced.extend(stopped.filter(|receiver| !receiver.is_near(jetstream.domain())));
+        if role == Role::Standby {
+            fenced.drain(..).for_each(|receiver| receiver.leave(Vec::new()));
         }
     }
 

@@ -44,6 +44,10 @@ pub async fn run(jetstream: Weak<JetStream>) {
                 let orphan: (GroupId, ConsumerName) = (replica.group_id(), name);
                 if before.contains(&orphan) {
                     let (now, name) = (replica.now(jetstream.clock()), orphan.1.clone());
+                    tracing::warn!(
+                        "stream '{}' deletes consumer '{name}' and no longer keeps messages for it: its mirror or source is not in this site",
+                        replica.assignment().config.name
+                    );
                     // A failure means that leadership is being lost; the next leader runs the same check.
                     let _ = replica
                         .propose(&StreamCommand::DeleteConsumer { now, name, incarnation: None })

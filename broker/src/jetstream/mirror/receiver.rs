@@ -5,23 +5,22 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use levee_broker_core::mirror::{Copied, Copier, FetchMode, Puller, readers};
+use levee_broker_core::mirror::{Copied, Copier, FetchMode, OriginEpochs, Puller, readers};
+use levee_broker_core::stream::PublishReply;
 use levee_broker_core::stream::mirror::{Occupancy, Origin};
-use levee_broker_core::stream::{PublishReply, Reply};
 use levee_protocol::api::site::Lag;
 use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::record::Block;
 use levee_protocol::time::Timestamp;
-use levee_raft::ProposeError;
-use levee_storage::kind::BLOCK;
 use parking_lot::Mutex;
 
 use crate::jetstream::mirror::backpressure::Backpressure;
+use crate::jetstream::mirror::confirmed::ConfirmedPosition;
 use crate::jetstream::mirror::link::{self, Link};
 use crate::jetstream::stream::Replica;
-use crate::jetstream::stream::ingest::compose::republish;
 use crate::jetstream::stream::ingest::with_republish_timeout;
 use crate::jetstream::{JetStream, quota};
 use crate::router::RouteBatch;
@@ -50,6 +49,8 @@ pub(super) struct Receiver {
     replica: Weak<Replica>,
     copier: Copier,
     puller: Mutex<Puller>,
+    epochs: Mutex<OriginEpochs>,
+    confirmed: Mutex<ConfirmedPosition>,
     link: Box<dyn Link>,
     counter_lock: Arc<tokio::sync::Mutex<()>>,
 }
@@ -90,7 +91,8 @@ impl Receiver {
     ) -> Arc<Self> {
         let source = copier.source();
         let link = link::to(jetstream, &replica.assignment(), source);
-        let has = stored_position(replica, &copier);
+        let epochs = OriginEpochs::new(replica.read(|machine, _| machine.last_time()));
+        let has = epochs.position(&stored_position(replica, &copier));
         let puller = if copier.mirrors() {
             Puller::of_mirror(source, has.seq)
         } else {
@@ -101,6 +103,8 @@ impl Receiver {
             replica: Arc::downgrade(replica),
             copier,
             puller: Mutex::new(puller),
+            epochs: Mutex::new(epochs),
+            confirmed: Mutex::default(),
             link,
             counter_lock: turn,
         })
@@ -119,6 +123,11 @@ impl Receiver {
     /// The origin's full name, regardless of filters.
     pub(super) fn origin(&self) -> String {
         self.copier.source().full_name()
+    }
+
+    /// Whether the origin is in this site and account, so that a switchover can take it along.
+    pub(super) fn is_near(&self, domain: &str) -> bool {
+        self.copier.source().is_near(domain)
     }
 
     fn mirrors(&self) -> bool {
@@ -163,6 +172,8 @@ impl Receiver {
                 Err(NotStored(None))
             } else if let Some(error) = answer.refusal() {
                 Err(NotStored(Some(error)))
+            } else if !self.continues_in_epoch(&answer) {
+                Err(NotStored(None))
             } else {
                 self.on_response(&answer);
                 let store = self.store_with_backpressure(&answer, is_attached, &mut proposer);
@@ -203,6 +214,7 @@ impl Receiver {
 
     /// Fetches the next response, which may be empty. Returns `None` when the node stops.
     async fn next(&self, is_attached: bool) -> Option<FetchAnswer> {
+        self.await_standby().await;
         if !self.link.waits_in_rpc() {
             return Some(self.link.fetch(self.next_request(FetchMode::Wait(WAIT_MS))?).await);
         }
@@ -215,26 +227,56 @@ impl Receiver {
         Some(self.link.fetch(self.next_request(how)?).await)
     }
 
+    /// In zero-loss mode, gives the standby time to confirm, so that the next request can report all that is stored.
+    async fn await_standby(&self) {
+        let Some(replica) = self.replica.upgrade() else { return };
+        let Some(ingest) = replica.leader().map(|leader| Arc::clone(&leader.ingest)) else { return };
+        if replica.assignment().config.sync_site().is_some() {
+            let last_seq = replica.read(|machine, _| machine.last_seq().0);
+            // Without a confirmation the request reports an earlier position.
+            let _ = ingest.until_confirmed(&replica, last_seq, clock::monotonic() + HOLD_MAX).await;
+        }
+    }
+
     fn next_request(&self, how: FetchMode) -> Option<FetchRequest> {
         let now = self.jetstream.upgrade()?.clock().now();
         let replica = self.replica.upgrade()?;
-        let reader = self.reader(&replica);
-        Some(FetchRequest { reader: Some(reader), ..self.puller.lock().next_request(how, now) })
+        let (has, last_seq, level) =
+            replica.read(|machine, _| (machine.source(self.key()), machine.last_seq().0, machine.level()));
+        let leader = replica.leader();
+        let is_confirmed =
+            |seq| leader.as_ref().is_some_and(|leader| leader.ingest.is_confirmed(&replica, seq));
+        let stored = match replica.assignment().config.sync_site() {
+            Some(_) => self.confirmed.lock().advance(&has, last_seq, is_confirmed),
+            None => has.seq,
+        };
+        let reader = Some(Reader { stored, ..self.reader(&replica, &has) });
+        // An earlier release that leads this stream would take a position with an epoch for one in another origin.
+        let follows_epochs = !self.mirrors() && level >= FeatureLevel::V3;
+        Some(FetchRequest { reader, follows_epochs, ..self.puller.lock().next_request(how, now) })
     }
 
-    fn reader(&self, replica: &Replica) -> Reader {
+    fn reader(&self, replica: &Replica, has: &Origin) -> Reader {
         let stream = replica.assignment().config.name.clone();
-        let has = stored_position(replica, &self.copier);
         Reader {
             consumer: readers::consumer_name(&stream, self.copier.key()),
             stream,
             mirrors: self.mirrors(),
             stored: has.seq,
             leaves: false,
-            identity: has.identity,
+            identity: self.epochs.lock().reported_identity(has),
             group: replica.group_id().0,
             site: String::new(),
         }
+    }
+
+    /// False if the origin was promoted, so that the request may have skipped messages.
+    fn continues_in_epoch(&self, answer: &FetchAnswer) -> bool {
+        let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
+            return false;
+        };
+        let (has, now) = (stored_position(&replica, &self.copier), replica.now(jetstream.clock()));
+        self.epochs.lock().on_response(answer, &has, now)
     }
 
     fn on_response(&self, answer: &FetchAnswer) {
@@ -247,6 +289,7 @@ impl Receiver {
     fn failed(&self, error: Option<ApiError>) -> Option<Duration> {
         let replica = self.replica.upgrade()?;
         let has = stored_position(&replica, &self.copier);
+        let has = self.epochs.lock().position(&has);
         let mut puller = self.puller.lock();
         if let Some(error) = &error
             && puller.is_new_error(error)
@@ -316,10 +359,12 @@ impl Receiver {
                 None => Ok(()),
             };
         };
+        let has = stored_position(&replica, &self.copier);
+        let origin = self.epochs.lock().incarnation(answer, &has);
         let copied = Copied {
-            identity: &answer.identity,
-            born: answer.born,
-            restored_to: answer.restored_to,
+            identity: &origin.identity,
+            born: origin.created,
+            restored_to: origin.seq,
             block: &block,
             seqs: &answer.seqs,
             through: answer.through,
@@ -392,7 +437,8 @@ impl Receiver {
             return;
         }
         let Some(replica) = self.replica.upgrade() else { return };
-        let reader = Reader { leaves: true, ..self.reader(&replica) };
+        let reader =
+            Reader { leaves: true, ..self.reader(&replica, &stored_position(&replica, &self.copier)) };
         tasks::spawn("leave an origin", async move {
             for _ in 0..LEAVE_ATTEMPTS {
                 if successors.iter().all(|successor| successor.is_known()) {
@@ -430,19 +476,11 @@ async fn propose(
     route: &mut RouteBatch,
     chance: &mut Rng,
 ) -> Result<Result<(), (u32, ApiError)>, NotStored> {
-    let proposed = replica.group().propose(BLOCK, block.as_bytes().clone()).await;
-    let (_, reply) = proposed.map_err(|error| {
-        NotStored(matches!(error, ProposeError::NoSpace).then(ApiError::insufficient_resources))
-    })?;
-    let Ok(reply) = reply.downcast::<Reply>() else { return Err(NotStored(None)) };
-    let Reply::Publish(replies) = *reply else { return Err(NotStored(None)) };
-    if let Some(composition) = replica.read(|machine, _| machine.composition().cloned()) {
-        republish(route, &replica.assignment().account, (&composition, block), &replies, chance, &mut |_| {});
-        route.flush();
-        // Otherwise republished messages would pile up in memory, or be dropped on the way to another node.
-        if let Some(full) = route.capacity() {
-            with_republish_timeout(full).await;
-        }
+    let ingest = replica.leader().map(|leader| Arc::clone(&leader.ingest)).ok_or(NotStored(None))?;
+    let replies = ingest.write_own(replica, block, route, chance).await.map_err(NotStored)?;
+    // Otherwise republished messages would pile up in memory, or be dropped on the way to another node.
+    if let Some(full) = route.capacity() {
+        with_republish_timeout(full).await;
     }
     for (position, reply) in (0..).zip(&replies).skip(1) {
         match reply {
@@ -460,6 +498,7 @@ mod tests {
     use levee_protocol::command::StreamCommand;
     use levee_protocol::ids::AccountName;
     use levee_protocol::record::BlockBuilder;
+    use levee_storage::kind::BLOCK;
 
     use super::*;
     use crate::frontend::nats::testing::wait_until;

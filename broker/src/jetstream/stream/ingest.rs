@@ -17,9 +17,11 @@ pub mod barrier;
 pub(crate) mod batches;
 pub(crate) mod compose;
 pub(crate) mod deferred_acks;
+pub(crate) mod drain;
 pub mod internal_publish;
 pub(crate) mod queue;
-mod release;
+pub(crate) mod release;
+mod republishing;
 mod zero_loss;
 
 use std::collections::VecDeque;
@@ -41,6 +43,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 pub(crate) use self::admission::{Admission, take_forwarded, take_tracked};
+use self::republishing::Republishing;
 use self::zero_loss::Unconfirmed;
 use crate::jetstream::JetStream;
 use crate::jetstream::quota::{self, Charge};
@@ -91,6 +94,9 @@ pub struct Ingest {
     is_configured: AtomicBool,
     /// Commit progress of the stream's standbys in other sites.
     pub(crate) standbys: Standbys,
+    /// Notified when a standby has committed more.
+    confirmed: Notify,
+    republishing: Arc<Republishing>,
 }
 
 /// Completes when the republish destinations have capacity or the wait times out. Terminated if none was
@@ -151,6 +157,8 @@ enum Refused {
     NotLeader,
     /// The node can't take it now: every message of the block gets this error.
     With(ApiError),
+    /// It is stored, but not confirmed in zero-loss mode: every message gets this error.
+    Unconfirmed { error: ApiError, stored: levee_raft::Reply },
 }
 
 impl From<ProposeError> for Refused {
@@ -188,6 +196,8 @@ impl Ingest {
             is_waiting: AtomicBool::new(false),
             is_configured: AtomicBool::new(replica.read(|machine, _| machine.config().is_some())),
             standbys: Standbys::default(),
+            confirmed: Notify::new(),
+            republishing: Arc::default(),
         })
     }
 
@@ -262,6 +272,7 @@ impl Ingest {
             return;
         };
         let mut composer = Composer::new(&jetstream, replica.read(|machine, _| machine.last_seq()));
+        composer.republishing = Arc::clone(&self.republishing);
         drop((jetstream, replica));
         let mut room = RepublishCapacity::terminated();
         let mut kept: Fuse<BoxFuture<'static, ()>> = Fuse::terminated();
@@ -536,6 +547,12 @@ impl Ingest {
                     return false;
                 };
                 let acks = if no_acks(&replica) { Acks::None } else { Acks::Sent };
+                let route = answering.route.get_or_insert_with(|| jetstream.router().batch());
+                if let Err(Refused::Unconfirmed { stored, .. }) = &outcome
+                    && let Some(Reply::Publish(replies)) = stored.downcast_ref()
+                {
+                    composer.republish_unconfirmed(&replica, route, &composed, replies);
+                }
                 let replies = match replies_or_fate(outcome, composed.block.count()) {
                     Ok(replies) => replies,
                     Err(fate) => {
@@ -545,7 +562,7 @@ impl Ingest {
                         return true;
                     }
                 };
-                let route = answering.route.get_or_insert_with(|| jetstream.router().batch());
+                self.note_refused_copies(&batches, &replies);
                 let again = composer.answer(&replica, &self.stream, route, &composed, &replies, acks);
                 let full = route.capacity();
                 drop(answering);
@@ -600,6 +617,7 @@ impl Ingest {
         // that was refused must not see happen; without the ack its publisher times out.
         let has_rejections = replies.iter().any(|reply| matches!(reply, PublishReply::Rejected(_)));
         if has_rejections {
+            self.note_refused_copies(batches, &replies);
             self.release(batches, Fate::Answered);
         }
         // With `no_ack`, a failed expectation is not reported either.
@@ -730,7 +748,9 @@ fn replies_or_fate(outcome: Outcome, count: u32) -> Result<Vec<PublishReply>, Fa
         Ok(replies) => Ok(replies),
         Err(Refused::OutcomeUnknown) => Err(Fate::Unknown),
         Err(Refused::NotLeader) => Err(Fate::Returned),
-        Err(Refused::With(error)) => Ok(vec![PublishReply::Rejected(error); count as usize]),
+        Err(Refused::With(error) | Refused::Unconfirmed { error, .. }) => {
+            Ok(vec![PublishReply::Rejected(error); count as usize])
+        }
     }
 }
 

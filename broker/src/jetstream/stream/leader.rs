@@ -11,6 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_broker_core::stream::{Event, Reply};
+use levee_protocol::api::StreamInfo;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::Timestamp;
@@ -238,6 +239,7 @@ impl Leader {
     pub fn on_events(&self, events: &[Event]) {
         if events.iter().any(|event| matches!(event, Event::Configured)) {
             self.configure_receivers();
+            self.warn_of_stranded_consumers();
         }
         self.consumers.on_events(events);
         self.tier_tasks.on_events(events);
@@ -251,6 +253,25 @@ impl Leader {
             self.duties.configure(&jetstream, &replica, self);
             self.tier_tasks.configure(&jetstream, &replica);
         }
+    }
+
+    fn warn_of_stranded_consumers(&self) {
+        let Some(replica) = self.replica.upgrade() else { return };
+        let (first, count) = replica.read(|machine, _| {
+            (machine.stranded_consumers().next().cloned(), machine.stranded_consumers().count())
+        });
+        if let Some(first) = first {
+            tracing::warn!(
+                "the promotion of stream '{}' could not restore {count} of its consumers, such as '{first}'; it keeps their messages, and `levee site status` has the reasons",
+                replica.assignment().config.name
+            );
+        }
+    }
+
+    /// Fills in the status of the stream's mirror or sources, also if it is a standby.
+    pub(crate) fn describe_origins(&self, jetstream: &JetStream, info: &mut StreamInfo) {
+        self.receivers.describe(info);
+        self.duties.describe(jetstream, info);
     }
 
     /// The tasks of the stream's role between sites.

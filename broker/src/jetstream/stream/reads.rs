@@ -3,11 +3,13 @@
 use std::ops::ControlFlow;
 
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
-use levee_protocol::api::MessageSelector;
+use levee_protocol::api::{ApiError, MessageSelector};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
 use levee_protocol::subject::{Filter, Filters, InvalidSubject};
 use levee_protocol::time::Timestamp;
+
+use crate::jetstream::stream::Replica;
 
 /// Why a lookup failed.
 #[derive(Debug, thiserror::Error)]
@@ -18,6 +20,11 @@ pub enum LookupFailed {
     /// The disk failed.
     #[error(transparent)]
     Read(#[from] ReadFailed),
+}
+
+/// Refuses gets at a fenced stream: the site that took over has newer messages, and may lack some of these.
+pub(crate) fn check_not_fenced(replica: &Replica) -> Result<(), ApiError> {
+    replica.read(|machine, _| machine.fenced_by().and_then(|_| machine.role_error())).map_or(Ok(()), Err)
 }
 
 /// The selector's filter; `None` matches everything.

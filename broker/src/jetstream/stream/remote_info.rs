@@ -55,8 +55,7 @@ pub fn of(jetstream: &JetStream, replica: &Replica) -> StreamInfo {
         ..StreamInfo::default()
     };
     if let Some(leader) = replica.leader() {
-        leader.receivers().describe(&mut info);
-        leader.duties().describe(jetstream, &mut info);
+        leader.describe_origins(jetstream, &mut info);
         if let Some(tier) = &mut info.tier {
             tier.error = leader.tier_tasks.error();
         }

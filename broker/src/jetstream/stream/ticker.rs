@@ -3,16 +3,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_broker_core::stream::{PublishReply, Reply};
+use levee_broker_core::stream::PublishReply;
+use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::record::Block;
 use levee_protocol::time::Nanos;
 use levee_storage::SpaceClass;
-use levee_storage::kind::BLOCK;
 use tokio::sync::Notify;
 
 use crate::jetstream::stream::Replica;
-use crate::jetstream::stream::ingest::compose::republish;
 use crate::jetstream::{JetStream, quota};
 use crate::router::RouteBatch;
 use crate::runtime::clock::Clock;
@@ -51,7 +50,7 @@ pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock,
         // so markers may be owed without a tick.
         let is_stuck = !publish_scheduled(&jetstream, &replica, &clock, &mut route, &mut chance).await;
         while let Some(block) = owed_markers(&replica, &clock)
-            && propose(&replica, &block, &mut route, &mut chance).await
+            && propose(&replica, &block, &mut route, &mut chance).await == Ok(true)
         {}
         if !has_more {
             if is_stuck {
@@ -63,7 +62,9 @@ pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock,
         // Expiry may take several ticks, and schedules do not wait for the last one. A rejected proposal
         // means that leadership is ending, and the next leader ticks.
         let now = clock.now();
-        has_more = replica.read(|machine, _| machine.next_tick().is_some_and(|due| due <= now))
+        let permit = replica.leader().and_then(|leader| leader.ingest.begin_tick());
+        has_more = permit.is_some()
+            && replica.read(|machine, _| machine.next_tick().is_some_and(|due| due <= now))
             && replica.propose(&StreamCommand::Tick { now: replica.now(&clock) }).await.is_ok()
             && replica.read(|machine, _| machine.left_some_due());
     }
@@ -112,7 +113,7 @@ async fn wait(replica: &Replica, clock: &Clock, changed: &Notify) {
 }
 
 /// Stores the scheduled messages that are due. False if some stay due: they cannot be read, exceed a node or
-/// account quota, or wait for the wall clock.
+/// account quota, or wait for the wall clock or a republish destination.
 async fn publish_scheduled(
     jetstream: &JetStream,
     replica: &Replica,
@@ -138,8 +139,10 @@ async fn publish_scheduled(
         let admitted = quota::admit(jetstream, &replica.assignment(), block.as_bytes().len());
         // Held until the block's outcome is known.
         let Ok(_charge) = admitted else { return false };
-        if !propose(replica, &block, route, chance).await {
-            return jetstream.storage().has_space(SpaceClass::Messages);
+        match propose(replica, &block, route, chance).await {
+            Ok(true) => {}
+            Ok(false) => return jetstream.storage().has_space(SpaceClass::Messages),
+            Err(_) => return false,
         }
     }
 }
@@ -150,16 +153,20 @@ fn owed_markers(replica: &Replica, clock: &Clock) -> Option<Block> {
 }
 
 /// Proposes messages that the stream generated. True if that made progress, so more may follow.
-async fn propose(replica: &Replica, block: &Block, route: &mut RouteBatch, chance: &mut Rng) -> bool {
-    // A rejection means that leadership is ending or the disk is full.
-    let Ok((_, reply)) = replica.group().propose(BLOCK, block.as_bytes().clone()).await else { return false };
-    let Ok(reply) = reply.downcast::<Reply>() else { return false };
-    let Reply::Publish(replies) = *reply else { return false };
-    if let Some(composition) = replica.read(|machine, _| machine.composition().cloned()) {
-        republish(route, &replica.assignment().account, (&composition, block), &replies, chance, &mut |_| {});
-        route.flush();
+async fn propose(
+    replica: &Replica,
+    block: &Block,
+    route: &mut RouteBatch,
+    chance: &mut Rng,
+) -> Result<bool, ApiError> {
+    // This task starts a moment before the leader serves.
+    let Some(ingest) = replica.leader().map(|leader| Arc::clone(&leader.ingest)) else { return Ok(false) };
+    match ingest.write_own(replica, block, route, chance).await {
+        Ok(replies) => Ok(replies.iter().any(|reply| *reply != PublishReply::Outdated)),
+        // Leadership is ending.
+        Err(None) => Ok(false),
+        Err(Some(error)) => Err(error),
     }
-    replies.iter().any(|reply| *reply != PublishReply::Outdated)
 }
 
 #[cfg(test)]
@@ -167,6 +174,7 @@ mod tests {
     use levee_protocol::api::{ConsumerConfig, StreamConfig};
     use levee_protocol::ids::{AccountName, ConsumerName, Seq};
     use levee_protocol::record::BlockBuilder;
+    use levee_storage::kind::BLOCK;
 
     use super::*;
     use crate::frontend::nats::testing::wait_until;

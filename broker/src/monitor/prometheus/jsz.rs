@@ -100,7 +100,7 @@ pub(super) fn write(jetstream: &JetStream, varz: &Value, samples: &Samples, out:
     let labeled = |stream| (stream_labels(jetstream, &server, stream), stream);
     let streams: Vec<(Labels, &StreamSample)> = samples.reported_streams().iter().map(labeled).collect();
     out.table(STREAMS, &streams);
-    write_origins(&streams, out);
+    write_origins(jetstream, &streams, out);
 
     let own_name = jetstream.identity().name.as_str();
     let mut consumers = Vec::new();
@@ -166,14 +166,14 @@ fn write_accounts(jetstream: &JetStream, server: &Labels, streams: &[StreamSampl
 }
 
 /// The lag of mirrors and sources, which only a stream's leader knows.
-fn write_origins(streams: &[(Labels, &StreamSample)], out: &mut Exposition) {
+fn write_origins(jetstream: &JetStream, streams: &[(Labels, &StreamSample)], out: &mut Exposition) {
     let (mut mirrors, mut sources) = (BTreeMap::new(), BTreeMap::new());
     for (labels, stream) in streams {
         let config = &stream.assignment.config;
         let has_origins = config.mirror.is_some() || !config.sources.is_empty();
         let Some(leader) = stream.leader.as_ref().filter(|_| has_origins) else { continue };
         let mut info = StreamInfo { config: config.clone(), ..StreamInfo::default() };
-        leader.receivers().describe(&mut info);
+        leader.describe_origins(jetstream, &mut info);
         if let Some(mirror) = &info.mirror {
             let names = ["mirror_name", "mirror_api", "mirror_deliver"];
             mirrors.insert(origin_labels(labels, names, mirror), mirror.lag as f64);

@@ -1,6 +1,7 @@
 //! How a stream's configuration changes with its role: from an origin's to its standby's, and back.
 
 use crate::api::site::OriginLoss;
+use crate::api::stream_check::{METADATA_BYTES_MAX, metadata_bytes};
 use crate::api::{ApiError, ExternalStream, PersistMode, RetentionPolicy, StreamConfig, StreamSource};
 use crate::subject;
 use crate::time::Nanos;
@@ -16,6 +17,10 @@ pub const ORIGIN_LOSS_KEY: &str = "levee.origin_loss";
 /// The site of a standby that a client fills through `IMPORT`. No link has this name.
 pub const IMPORT_SITE: &str = "$IMPORT";
 
+/// Metadata of a standby: its origin's subjects, separated by spaces. Every server thus knows them from meta.
+const ORIGIN_SUBJECTS_KEY: &str = "_levee.origin.subjects";
+/// Subjects beyond this size are left out of [`ORIGIN_SUBJECTS_KEY`], because metadata is limited.
+const ORIGIN_SUBJECTS_BYTES_MAX: usize = 16 * 1024;
 /// Refers to the servers of one site, so it is not carried to another.
 const LEADER_TAGS_KEY: &str = "levee.leader_tags";
 
@@ -47,6 +52,13 @@ impl StreamConfig {
     pub fn set_origin_loss(&mut self, loss: Option<OriginLoss>) {
         self.metadata.remove(ORIGIN_LOSS_KEY);
         self.metadata.extend(loss.map(|loss| (ORIGIN_LOSS_KEY.to_owned(), loss.as_str().to_owned())));
+    }
+
+    /// The subjects that a standby captures once it is promoted. None for other streams.
+    pub fn standby_subjects(&self) -> impl Iterator<Item = &str> {
+        let subjects = self.metadata.get(ORIGIN_SUBJECTS_KEY).filter(|_| self.standby_of().is_some());
+        let subjects = subjects.into_iter().flat_map(|subjects| subjects.split(' '));
+        subjects.filter(|subject| subject::is_valid_filter(subject.as_bytes()))
     }
 
     /// The site that must confirm each publish, in zero-loss mode.
@@ -129,8 +141,24 @@ pub fn standby_config(origin: &StreamConfig, site: &str, replicas: i32) -> Strea
     config.metadata.remove(LEADER_TAGS_KEY);
     config.metadata.insert(STANDBY_KEY.to_owned(), "true".to_owned());
     config.set_origin_loss(None);
+    config.metadata.remove(ORIGIN_SUBJECTS_KEY);
+    let room = METADATA_BYTES_MAX.saturating_sub(metadata_bytes(&config.metadata)) / 2;
+    let subjects = listed(&origin.subjects, room.min(ORIGIN_SUBJECTS_BYTES_MAX));
+    if site != IMPORT_SITE && !subjects.is_empty() {
+        config.metadata.insert(ORIGIN_SUBJECTS_KEY.to_owned(), subjects);
+    }
     config.store_metadata();
     config
+}
+
+/// As many of the subjects as fit, separated by spaces.
+fn listed(subjects: &[String], bytes_max: usize) -> String {
+    let mut bytes = 0;
+    let fitting = subjects.iter().take_while(|subject| {
+        bytes += subject.len() + 1;
+        bytes <= bytes_max
+    });
+    fitting.map(String::as_str).collect::<Vec<_>>().join(" ")
 }
 
 /// The configuration of a standby of `origin` in `site` that keeps what `local` says about its place in this site.
@@ -249,6 +277,7 @@ mod tests {
         assert_eq!(check_replication(&standby, "west"), Ok(()));
         assert_eq!((standby.standby_of(), standby.sync_site()), (Some("east"), None));
         assert_eq!(refreshed_config(&standby, &origin(), "east"), standby);
+        assert_eq!(standby.standby_subjects().collect::<Vec<_>>(), ["orders.>"]);
     }
 
     #[test]

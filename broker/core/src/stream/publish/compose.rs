@@ -130,6 +130,11 @@ impl Composition {
         self.republish.is_some()
     }
 
+    /// The subject on which a message that is stored under `subject` is republished, if it is.
+    pub fn republished_subject(&self, subject: &[u8], draw: &mut dyn FnMut() -> u64) -> Option<Vec<u8>> {
+        self.republish.as_ref()?.0.apply(subject, draw).filter(|subject| is_valid_subject(subject))
+    }
+
     /// The republished form of a stored message, if any. Configurations that would form a loop are rejected
     /// beforehand.
     pub fn republished(
@@ -138,8 +143,8 @@ impl Composition {
         (seq, before): (Seq, Seq),
         draw: &mut dyn FnMut() -> u64,
     ) -> Option<Republished> {
-        let (transform, body) = self.republish.as_ref()?;
-        let subject = transform.apply(record.subject, draw).filter(|subject| is_valid_subject(subject))?;
+        let (_, body) = self.republish.as_ref()?;
+        let subject = self.republished_subject(record.subject, draw)?;
         let mut header = HeaderBuilder::from_block(record.header);
         header
             // These headers were meant for this stream. A stream that captures the copy would reject it.

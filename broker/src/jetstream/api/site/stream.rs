@@ -8,6 +8,7 @@ use levee_protocol::command::site::SiteCommand;
 use crate::jetstream::api::context::{ApiResult, Context};
 use crate::jetstream::api::site::{body, require_link};
 use crate::jetstream::replication::{self, fencing, import};
+use crate::jetstream::stream::ingest::drain;
 use crate::jetstream::stream::{LeaderHandle, run_blocking};
 
 pub(super) fn info(cx: &Context<'_>) -> ApiResult {
@@ -17,7 +18,10 @@ pub(super) fn info(cx: &Context<'_>) -> ApiResult {
 pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
     let (request, led) = (body::<FenceRequest>(cx)?, cx.local_leader()?);
     require_link(cx, &request.site)?;
-    fencing::accept(cx.jetstream, &led.replica, request).await?;
+    let drained = drain::before_fence(cx.jetstream, &led, &request).await?;
+    let fenced = fencing::accept(cx.jetstream, &led.replica, request).await;
+    drained.finish().await;
+    fenced?;
     respond(cx, &led, &InfoRequest::default())
 }
 
@@ -52,7 +56,8 @@ fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoRequest) -> ApiRe
     replication.origin_loss = led.replica.assignment().config.origin_loss();
     replication.is_lag_lower_bound = !(replication.origins.is_empty() || replication.is_drained);
     if request.survey {
-        let survey = run_blocking(|| led.replica.read(|machine, _| machine.survey_consumers()));
+        let survey =
+            run_blocking(|| led.replica.read(|machine, _| machine.survey_consumers(request.survey_replicas)));
         replication.survey = Some(Box::new(survey));
     }
     Ok(cx.request.endpoint.success(&replication))

@@ -6,22 +6,24 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::future::{FutureExt, TryFutureExt};
 use levee_broker_core::stream::publish::counter::{self, PendingSums};
 use levee_broker_core::stream::publish::fast::{FastBatches, FastResponse, Ticket};
 use levee_broker_core::stream::{Composition, MessageView, PublishReply, StreamMachine};
 use levee_protocol::api::advisory::Abandoned;
 use levee_protocol::api::fast_batch::FastReply;
 use levee_protocol::api::{ApiError, PubAck, PublishIntent, fast_batch, stored_header};
-use levee_protocol::ids::{AccountName, Seq};
+use levee_protocol::ids::{AccountName, GroupId, Seq};
 use levee_protocol::record::{Block, BlockBuilder, Record, RecordFlags, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
 use tokio::time::Instant;
 
 use crate::jetstream::stream::Replica;
+use crate::jetstream::stream::ingest::PubAckStream;
 use crate::jetstream::stream::ingest::batches::{BatchPermit, Batches, Offer};
-use crate::jetstream::stream::ingest::deferred_acks::{Answer, DeferredAcks};
-use crate::jetstream::stream::ingest::{PubAckStream, barrier};
+use crate::jetstream::stream::ingest::deferred_acks::{Answer, CopyWait, DeferredAcks};
+use crate::jetstream::stream::ingest::republishing::{CopyCheck, Republishing, Sender, destination};
 use crate::jetstream::{JetStream, advisory};
 use crate::router::{Inbound, InboundItem, MessageRef, RouteBatch};
 use crate::runtime::clock;
@@ -129,6 +131,8 @@ pub(crate) struct Composer {
     since: Instant,
     rng: Rng,
     pub(crate) deferred_acks: DeferredAcks,
+    /// Shared with the ingest.
+    pub(super) republishing: Arc<Republishing>,
     /// Messages up to this sequence were stored by earlier leaders, which may have failed before republishing
     /// them.
     inherited: Seq,
@@ -188,6 +192,8 @@ struct Draft<'a> {
     view: &'a dyn MessageView,
     /// Chain numbers of the gapless fast batches.
     chains: BTreeMap<String, u8>,
+    /// Set if a republish destination may refuse copies.
+    copy_check: Option<CopyCheck<'a>>,
 }
 
 impl Composer {
@@ -203,6 +209,7 @@ impl Composer {
             since,
             rng: Rng::new(),
             deferred_acks: DeferredAcks::default(),
+            republishing: Arc::default(),
             inherited,
         }
     }
@@ -217,8 +224,13 @@ impl Composer {
         now: Timestamp,
     ) -> (Option<Composed>, ImmediateResults) {
         let block = BlockBuilder::default();
-        let mut draft =
-            Draft { composition, block, sums: PendingSums::new(), machine, view, chains: BTreeMap::new() };
+        let (jetstream, mut arrived) = (Arc::clone(&self.jetstream), arrived.peekable());
+        // A fenced stream's own error names the new origin.
+        let first = arrived.peek().filter(|_| composition.republishes() && !machine.is_frozen());
+        let copy_check =
+            first.and_then(|(account, _)| self.republishing.check(jetstream.directory(), account));
+        let (sums, chains) = (PendingSums::new(), BTreeMap::new());
+        let mut draft = Draft { composition, block, sums, machine, view, chains, copy_check };
         let mut askers = Vec::new();
         let mut at_once = ImmediateResults::default();
         let mut batches = 0;
@@ -268,7 +280,11 @@ impl Composer {
         // Malformed headers are rejected when the block is applied.
         let intent = PublishIntent::parse(&header).unwrap_or_default();
         let batch = intent.rare.as_ref().filter(|rare| draft.composition.batches && rare.batch_id.is_some());
+        let admitted = self.check_copy(&piece, draft);
         let Some(rare) = batch else {
+            if let Err(error) = admitted {
+                return at_once.answers.extend((!reply.is_empty()).then_some((account, reply, Some(error))));
+            }
             let (last, sum) = draft.push(&piece, &intent, RecordFlags::PUBLISHED, &mut self.rng);
             let batch = String::new();
             askers.push(PendingAck { account, reply, pieces: vec![piece], last, sum, batch, fast: None });
@@ -281,7 +297,7 @@ impl Composer {
             header: &header,
             payload: piece.payload(),
         };
-        let offer = match draft.composition.check_size(&record) {
+        let offer = match admitted.and_then(|()| draft.composition.check_size(&record)) {
             Ok(()) => self.batches.offer(rare, piece.detached(), clock::monotonic()),
             Err(error) => self.batches.refuse(id, error, Abandoned::Unsupported),
         };
@@ -333,7 +349,10 @@ impl Composer {
         let header = piece.header().to_vec();
         let intent = PublishIntent::parse(&header).unwrap_or_default();
         let mut said = Vec::new();
-        let (id, ticket) = match self.checked_fast(&piece, &reply, &header, draft) {
+        let (id, ticket) = match self
+            .check_copy(&piece, draft)
+            .and_then(|()| self.checked_fast(&piece, &reply, &header, draft))
+        {
             Ok(fast) if draft.is_full_for(fast.id) => {
                 at_once.left.push_back((account, piece.inbound(&reply)));
                 return;
@@ -366,6 +385,18 @@ impl Composer {
         let sum = if names_batch { String::new() } else { sum };
         let batch = String::new();
         askers.push(PendingAck { account, reply, pieces: vec![piece], last, sum, batch, fast: Some(ticket) });
+    }
+
+    /// Refuses a message whose republished copy would be lost.
+    fn check_copy(&mut self, piece: &ComposerMessage, draft: &Draft<'_>) -> Result<(), ApiError> {
+        let Some(check) = &draft.copy_check else { return Ok(()) };
+        let (subject, sender) =
+            (draft.composition.subject(piece.subject(), &mut || self.rng.draw()), Sender::of(piece.header()));
+        check.admit(draft.composition, &subject, sender, &mut self.rng).inspect_err(|error| {
+            if sender == Sender::Republisher {
+                self.republishing.note_refusal(error);
+            }
+        })
     }
 
     /// Validates a fast batch message, in the order of nats-server's checks.
@@ -434,9 +465,14 @@ impl Composer {
         let mut text = Vec::with_capacity(128);
         let mut answers = Vec::new();
         let may_wait = composed.composition.republishes() || !self.deferred_acks.is_empty();
-        let mut tell = |route: &mut RouteBatch, account: &AccountName, to: &Bytes, text: &[u8]| {
+        let mut tell = |route: &mut RouteBatch, account: &AccountName, to: &Bytes, text: &[u8], is_ack| {
             if may_wait {
-                answers.push(Answer { account: account.clone(), to: to.clone(), text: text.to_vec() });
+                answers.push(Answer {
+                    account: account.clone(),
+                    to: to.clone(),
+                    text: text.to_vec(),
+                    is_ack,
+                });
             } else {
                 route.answer(account, to, text);
             }
@@ -459,7 +495,8 @@ impl Composer {
                 for said in said.iter().filter(|_| acks == Acks::Sent) {
                     let to = final_reply.as_ref().filter(|_| matches!(said, FastResponse::Ended { .. }));
                     let text = stream.encode_fast(ticket.id(), said);
-                    tell(route, &asker.account, to.unwrap_or(&asker.reply), &text);
+                    let is_ack = matches!(said, FastResponse::Ack { .. } | FastResponse::Ended { .. });
+                    tell(route, &asker.account, to.unwrap_or(&asker.reply), &text, is_ack);
                 }
                 continue;
             }
@@ -473,14 +510,56 @@ impl Composer {
             let count = if asker.batch.is_empty() { 0 } else { asker.pieces.len() as u64 };
             text.clear();
             stream.encode(reply, (&asker.sum, &asker.batch, count), &mut text);
-            tell(route, &asker.account, &asker.reply, &text);
+            tell(route, &asker.account, &asker.reply, &text, acked_seq(reply).is_some());
         }
+        let into = self.republish_block(replica, route, composed, replies);
+        if may_wait {
+            let through = replies.iter().filter_map(acked_seq).max().unwrap_or(Seq::NONE);
+            let wait = |destination: &(GroupId, bool)| -> CopyWait {
+                let name = stream.name.clone();
+                let stored = self.republishing.copies_stored(&self.jetstream, *destination, through);
+                let rejection = move |error| {
+                    let mut text = Vec::new();
+                    PubAck::encode_rejection(&name, &error, &mut text);
+                    text
+                };
+                stored.map_err(rejection).boxed()
+            };
+            let modes = into.iter().map(|group| (*group, self.jetstream.directory().is_zero_loss(*group)));
+            let (zero_loss, others): (Vec<_>, Vec<_>) = modes.partition(|(_, is_zero_loss)| *is_zero_loss);
+            let required = zero_loss.iter().filter(|_| !answers.is_empty()).map(wait).collect();
+            self.deferred_acks.send_after((required, || others.iter().map(wait).collect()), answers, route);
+        }
+        again
+    }
+
+    /// Republishes a block whose publishers get an error although it is stored. Their retries wait for the copies.
+    pub(super) fn republish_unconfirmed(
+        &mut self,
+        replica: &Replica,
+        route: &mut RouteBatch,
+        composed: &Composed,
+        replies: &[PublishReply],
+    ) {
+        if !self.republish_block(replica, route, composed, replies).is_empty() {
+            self.republishing.note_uncopied(replies.iter().filter_map(acked_seq).max().unwrap_or(Seq::NONE));
+        }
+    }
+
+    /// Sends the copies of a block's messages, and returns the streams that they are meant for.
+    fn republish_block(
+        &mut self,
+        replica: &Replica,
+        route: &mut RouteBatch,
+        composed: &Composed,
+        replies: &[PublishReply],
+    ) -> BTreeSet<GroupId> {
         let missed = self.missed(replica, composed, replies);
         let mut into = BTreeSet::new();
         if let Some(asker) = composed.pending_acks.first() {
             let (account, composition) = (&asker.account, &*composed.composition);
             let mut published = |subject: &[u8]| {
-                into.extend(self.jetstream.directory().capturing(account, subject));
+                into.extend(destination(self.jetstream.directory(), account, subject));
             };
             for record in &missed {
                 // The previous sequence on its subject is no longer known.
@@ -491,22 +570,24 @@ impl Composer {
             republish(route, account, stored, replies, &mut self.rng, &mut published);
         }
         route.flush();
-        if may_wait {
-            let waits =
-                || into.iter().filter_map(|group| barrier::request(&self.jetstream, *group)).collect();
-            self.deferred_acks.send_after(waits, answers, route);
-        }
-        again
+        self.republishing.note_copies(&into);
+        into
     }
 
     /// Retried messages that may never have been republished. Their publishers are acked only once the copy
     /// exists. The copy has the message's id, so it is stored once.
     fn missed(&self, replica: &Replica, composed: &Composed, replies: &[PublishReply]) -> Vec<Record> {
-        if !composed.composition.republishes() {
+        let has_retries = || replies.iter().any(|reply| matches!(reply, PublishReply::Duplicate { .. }));
+        if !(composed.composition.republishes() && has_retries()) {
             return Vec::new();
         }
+        // The leader of a former origin is an earlier leader too.
+        let promoted =
+            replica.read(|machine, _| machine.lineage().promotions.last().map(|last| Seq(last.after_seq)));
+        let doubtful =
+            self.inherited.max(self.republishing.uncopied_through()).max(promoted.unwrap_or(Seq::NONE));
         let inherited = replies.iter().filter_map(|reply| match reply {
-            PublishReply::Duplicate { seq } if *seq <= self.inherited => Some(*seq),
+            PublishReply::Duplicate { seq } if *seq <= doubtful => Some(*seq),
             _ => None,
         });
         let records = inherited.filter_map(|seq| {
@@ -523,6 +604,14 @@ impl Composer {
     }
 }
 
+/// The sequence in the PubAck, unless the message was refused.
+pub(super) fn acked_seq(reply: &PublishReply) -> Option<Seq> {
+    match reply {
+        PublishReply::Stored { seq, .. } | PublishReply::Duplicate { seq } => Some(*seq),
+        PublishReply::Skipped | PublishReply::Outdated | PublishReply::Rejected(_) => None,
+    }
+}
+
 /// Publishers without an ack retry sooner than this. It is also the destinations' default duplicate window.
 const RETRY_WINDOW: Nanos = Nanos::from_secs(120);
 
@@ -536,7 +625,7 @@ pub(crate) enum Acks {
 }
 
 /// Republishes a block's stored messages, if configured, and reports each subject to `published`.
-pub(crate) fn republish(
+pub(super) fn republish(
     route: &mut RouteBatch,
     account: &AccountName,
     (composition, block): (&Composition, &Block),

@@ -1,11 +1,11 @@
 //! Deferred acks of a stream that republishes into other streams. They wait until those have stored the
 //! copies, because clients expect to read there what they just published here. Only acks wait, in order and
-//! for a bounded time.
+//! for a bounded time. If a destination reports that it has refused the copies, the acks become errors.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt, join_all};
+use futures::future::{BoxFuture, FutureExt, join, join_all};
 use futures::stream::{FuturesOrdered, StreamExt};
 use levee_protocol::ids::AccountName;
 use tokio::time::Instant;
@@ -23,7 +23,12 @@ pub(crate) struct Answer {
     pub(crate) account: AccountName,
     pub(crate) to: Bytes,
     pub(crate) text: Vec<u8>,
+    /// Whether it says that messages are stored.
+    pub(crate) is_ack: bool,
 }
+
+/// Completes when a destination has answered a block's copies. The error is the response that replaces the block's acks.
+pub(crate) type CopyWait = BoxFuture<'static, Result<(), Vec<u8>>>;
 
 /// Deferred responses, one set per block.
 #[derive(Default)]
@@ -44,22 +49,32 @@ impl DeferredAcks {
         self.blocks.is_empty()
     }
 
-    /// Sends responses once `waits` have completed and all earlier responses are sent.
+    /// Sends responses once the waits have completed and all earlier responses are sent. `required` ones must end by
+    /// themselves; the others are skipped if they take too long.
     pub(crate) fn send_after(
         &mut self,
-        waits: impl FnOnce() -> Vec<BoxFuture<'static, ()>>,
-        answers: Vec<Answer>,
+        (required, waits): (Vec<CopyWait>, impl FnOnce() -> Vec<CopyWait>),
+        mut answers: Vec<Answer>,
         route: &mut RouteBatch,
     ) {
         let now = clock::monotonic();
         let is_impatient = self.bypass_until.is_some_and(|until| now < until);
         let waits = if is_impatient || answers.is_empty() { Vec::new() } else { waits() };
-        if waits.is_empty() && self.is_empty() {
+        if required.is_empty() && waits.is_empty() && self.is_empty() {
             return send(answers, route);
         }
         self.blocks.push_back(Box::pin(async move {
-            let in_vain = tokio::time::timeout_at(now + DEFER_TIMEOUT, join_all(waits)).await.is_err();
-            Released { answers, timed_out: in_vain, then: None }
+            let waits = waits.into_iter().map(|wait| tokio::time::timeout_at(now + DEFER_TIMEOUT, wait));
+            let (required, waits) = join(join_all(required), join_all(waits)).await;
+            let timed_out = waits.iter().any(Result::is_err);
+            if let Some(error) = required.into_iter().chain(waits.into_iter().flatten()).find_map(Result::err)
+            {
+                answers
+                    .iter_mut()
+                    .filter(|answer| answer.is_ack)
+                    .for_each(|answer| answer.text.clone_from(&error));
+            }
+            Released { answers, timed_out, then: None }
         }));
     }
 
@@ -91,7 +106,7 @@ impl DeferredAcks {
 
 /// Sends answers.
 pub(crate) fn send(answers: Vec<Answer>, route: &mut RouteBatch) {
-    for Answer { account, to, text } in answers {
+    for Answer { account, to, text, .. } in answers {
         route.answer(&account, &to, &text);
     }
     route.flush();
@@ -106,11 +121,11 @@ mod tests {
 
     fn answer(text: &str) -> Vec<Answer> {
         let to = Bytes::from_static(b"r");
-        vec![Answer { account: AccountName::global(), to, text: text.into() }]
+        vec![Answer { account: AccountName::global(), to, text: text.into(), is_ack: true }]
     }
 
-    fn after(told: oneshot::Receiver<()>) -> Vec<BoxFuture<'static, ()>> {
-        vec![Box::pin(async move { told.await.unwrap_or(()) })]
+    fn after(told: oneshot::Receiver<()>) -> Vec<CopyWait> {
+        vec![Box::pin(async move { told.await.map_err(|_| b"refused".to_vec()) })]
     }
 
     fn text(answers: Option<Vec<Answer>>) -> Option<String> {
@@ -123,11 +138,11 @@ mod tests {
         let mut held = DeferredAcks::default();
         let ((tell_first, first), (tell_second, second)) = (oneshot::channel(), oneshot::channel());
 
-        held.send_after(Vec::new, answer("at once"), &mut route);
+        held.send_after((Vec::new(), Vec::new), answer("at once"), &mut route);
         assert!(held.is_empty());
-        held.send_after(|| after(first), answer("1"), &mut route);
-        held.send_after(|| after(second), answer("2"), &mut route);
-        held.send_after(Vec::new, answer("3"), &mut route);
+        held.send_after((Vec::new(), || after(first)), answer("1"), &mut route);
+        held.send_after((Vec::new(), || after(second)), answer("2"), &mut route);
+        held.send_after((Vec::new(), Vec::new), answer("3"), &mut route);
         tell_second.send(()).unwrap();
         assert_eq!(text(held.next_now()), None);
         tell_first.send(()).unwrap();
@@ -145,17 +160,17 @@ mod tests {
         let (never, told) = oneshot::channel();
         let begun = clock::monotonic();
 
-        held.send_after(|| after(told), answer("late"), &mut route);
+        held.send_after((Vec::new(), || after(told)), answer("late"), &mut route);
         assert_eq!(text(Some(held.next().await)).as_deref(), Some("late"));
         assert_eq!(begun.elapsed(), DEFER_TIMEOUT);
-        held.send_after(|| unreachable!("it is not asked"), answer("at once"), &mut route);
+        held.send_after((Vec::new(), || unreachable!("it is not asked")), answer("at once"), &mut route);
         assert!(held.is_empty());
 
         tokio::time::advance(BYPASS_AFTER_TIMEOUT).await;
         let (tell, told) = oneshot::channel();
-        held.send_after(|| after(told), answer("again"), &mut route);
+        held.send_after((Vec::new(), || after(told)), answer("again"), &mut route);
         assert!(!held.is_empty());
         drop((never, tell));
-        assert_eq!(text(Some(held.next().await)).as_deref(), Some("again"));
+        assert_eq!(text(Some(held.next().await)).as_deref(), Some("refused"));
     }
 }

@@ -1,25 +1,26 @@
 //! Internal publishes: stores one message in a stream, on whichever node leads it, and waits for the outcome.
 //!
 //! Clients' publishes arrive in bulk through the ingest and are acked on their reply subjects. This is for
-//! the few messages that the server itself sends and whose outcome it needs, such as dead letters.
+//! the few messages that the server itself sends and whose outcome it needs, such as dead letters. In zero-loss mode such a
+//! message counts as stored only when the stream's standby has it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::stream::{Composition, PublishReply, Reply, StreamMachine};
+use levee_broker_core::stream::{Composition, PublishReply, StreamMachine};
 use levee_protocol::api::{ApiError, PublishIntent, RetentionPolicy};
 use levee_protocol::ids::{AccountName, GroupId};
 use levee_protocol::record::{BlockBuilder, RecordFlags};
-use levee_raft::ProposeError;
-use levee_storage::kind::BLOCK;
 
 use crate::cluster::kinds::Call;
 use crate::cluster::rpc::{Body, Malformed, Rpc};
-use crate::jetstream::stream::ingest::compose::republish;
+use crate::jetstream::stream::ingest::compose::acked_seq;
+use crate::jetstream::stream::ingest::zero_loss::CONFIRM_TIMEOUT;
 use crate::jetstream::stream::{LeaderHandle, forward};
 use crate::jetstream::{JetStream, quota};
 use crate::router::{Inbound, InboundItem, MessageRef};
+use crate::runtime::clock::monotonic;
 use crate::runtime::rng::Rng;
 
 /// How long to wait for the outcome. After that it is unknown whether the message is stored.
@@ -125,22 +126,25 @@ pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
     jetstream.peers().serve(PublishRpc, jetstream, answer);
 }
 
-async fn answer(jetstream: Arc<JetStream>, Request { account, group, batch }: Request) -> Option<Outcome> {
-    Some(Outcome(store(&jetstream, &account, group, &batch).await))
+async fn answer(jetstream: Arc<JetStream>, Request { group, batch, .. }: Request) -> Option<Outcome> {
+    Some(Outcome(store(&jetstream, group, &batch).await))
 }
 
-async fn store(
-    jetstream: &Arc<JetStream>,
-    account: &AccountName,
-    group: GroupId,
-    batch: &Inbound,
-) -> Result<Published, NotStored> {
+async fn store(jetstream: &Arc<JetStream>, group: GroupId, batch: &Inbound) -> Result<Published, NotStored> {
     let led = jetstream.local_leader(group);
-    let LeaderHandle { replica, .. } =
+    let LeaderHandle { replica, leader } =
         led.ok_or_else(|| NotStored::because("the stream is led by another server now"))?;
     let [item] = batch.items[..] else { return Err(NotStored::because("not one message")) };
+    let (ingest, deadline) = (&leader.ingest, monotonic() + CONFIRM_TIMEOUT);
+    let refused = |error: ApiError| NotStored(error.to_string());
+    let last_seq = replica
+        .read(|machine, _| machine.role_error().map_or_else(|| Ok(machine.last_seq()), Err))
+        .map_err(refused)?;
+    // Otherwise a standby that is stuck would get the message again each time its id leaves the duplicate window.
+    ingest.until_confirmed(&replica, last_seq.0, deadline).await.map_err(refused)?;
+    ingest.check_sync_site(&replica, replica.assignment().config.sync_site()).map_err(refused)?;
     let admitted = quota::admit_messages(jetstream, &replica.assignment(), [batch]);
-    let charge = admitted.map_err(|error| NotStored(error.to_string()))?;
+    let charge = admitted.map_err(refused)?;
     let mut chance = Rng::new();
     let composition = replica.read(|machine, _| machine.composition().cloned());
     let now = replica.now(jetstream.clock());
@@ -148,17 +152,12 @@ async fn store(
     if replica.read(|machine, _| would_drop(machine, block.record(0).subject)) {
         return Err(NotStored::because("no consumer waits for it, and its stream keeps nothing else"));
     }
-    let outcome = replica.group().propose(BLOCK, block.as_bytes().clone()).await;
+    let outcome = ingest.write_own(&replica, &block, &mut jetstream.router().batch(), &mut chance).await;
     drop(charge);
-    let replies = match outcome.map(|(_, reply)| reply.downcast::<Reply>().map(|reply| *reply)) {
-        Ok(Ok(Reply::Publish(replies))) => replies,
-        Ok(Ok(Reply::Rejected(error))) => return Err(NotStored(error.to_string())),
-        Err(ProposeError::NoSpace) => return Err(NotStored(ApiError::insufficient_resources().to_string())),
-        Ok(_) | Err(_) => return Err(NotStored::because("the outcome is unknown")),
-    };
-    if let Some(composition) = composition {
-        let mut route = jetstream.router().batch();
-        republish(&mut route, account, (&composition, &block), &replies, &mut chance, &mut |_| {});
+    let replies = outcome
+        .map_err(|error| error.map_or_else(|| NotStored::because("the outcome is unknown"), refused))?;
+    if let Some(seq) = replies.first().and_then(acked_seq) {
+        ingest.until_confirmed(&replica, seq.0, deadline).await.map_err(refused)?;
     }
     match replies.into_iter().next() {
         Some(PublishReply::Stored { .. }) => Ok(Published::Stored),

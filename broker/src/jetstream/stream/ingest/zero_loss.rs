@@ -4,16 +4,17 @@
 
 use std::time::Duration;
 
-use levee_broker_core::stream::{PublishReply, Reply};
+use levee_broker_core::stream::Reply;
 use levee_protocol::api::ApiError;
 use tokio::time::Instant;
 
 use crate::jetstream::stream::Replica;
+use crate::jetstream::stream::ingest::compose::acked_seq;
 use crate::jetstream::stream::ingest::{Answering, BlockSource, Ingest, Outcome, Refused};
 use crate::runtime::clock::monotonic;
 
 /// After this long a publisher gets an error, before its own timeout of five seconds.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A block that is committed here and waits for the standby.
 pub(super) struct Unconfirmed {
@@ -27,12 +28,10 @@ pub(super) struct Unconfirmed {
 impl Unconfirmed {
     pub(super) fn new(asked: BlockSource, outcome: Outcome) -> Self {
         // A duplicate counts: its first attempt may be the one that was never confirmed.
-        let acked = |reply: &PublishReply| match reply {
-            PublishReply::Stored { seq, .. } | PublishReply::Duplicate { seq } => seq.0,
-            PublishReply::Skipped | PublishReply::Outdated | PublishReply::Rejected(_) => 0,
-        };
         let seq = match outcome.as_ref().ok().and_then(|(_, reply)| reply.downcast_ref::<Reply>()) {
-            Some(Reply::Publish(replies)) => replies.iter().map(acked).max().unwrap_or(0),
+            Some(Reply::Publish(replies)) => {
+                replies.iter().filter_map(acked_seq).max().map_or(0, |seq| seq.0)
+            }
             Some(_) | None => 0,
         };
         Self { source: asked, outcome, seq, deadline: monotonic() + CONFIRM_TIMEOUT }
@@ -42,8 +41,42 @@ impl Unconfirmed {
 impl Ingest {
     /// A standby has committed more, or the stream's configuration has changed.
     pub(crate) fn on_confirmed(&self) {
+        self.confirmed.notify_waiters();
         if !self.answering.lock().unconfirmed.is_empty() {
             self.ready.notify_one();
+        }
+    }
+
+    /// Whether the messages up to `seq` are as safe as the stream's mode promises.
+    pub(crate) fn is_confirmed(&self, replica: &Replica, seq: u64) -> bool {
+        let config = &replica.assignment().config;
+        match config.sync_site() {
+            Some(site) => seq <= self.standbys.confirmed_seq(site),
+            // A stream that has become a standby has lost the key, and may lose the messages.
+            None => config.standby_of().is_none(),
+        }
+    }
+
+    /// Waits until [`is_confirmed`](Self::is_confirmed), for the leader's own writes. Fails at once without a standby.
+    pub(crate) async fn until_confirmed(
+        &self,
+        replica: &Replica,
+        seq: u64,
+        deadline: Instant,
+    ) -> Result<(), ApiError> {
+        loop {
+            // Created before the check, so that a confirmation in between is not missed.
+            let confirmed = self.confirmed.notified();
+            if self.is_confirmed(replica, seq) {
+                return Ok(());
+            }
+            let assignment = replica.assignment();
+            let site = assignment.config.sync_site().ok_or_else(ApiError::not_available)?;
+            if !self.standbys.is_reachable(site)
+                || tokio::time::timeout_at(deadline, confirmed).await.is_err()
+            {
+                return Err(ApiError::sync_site_unconfirmed(site));
+            }
         }
     }
 
@@ -79,7 +112,8 @@ impl Ingest {
             let outcome = if is_async || block.seq <= confirmed {
                 block.outcome
             } else if let Some(site) = site.filter(|_| block.deadline <= now) {
-                Err(Refused::With(ApiError::sync_site_unconfirmed(site)))
+                let error = ApiError::sync_site_unconfirmed(site);
+                block.outcome.and_then(|(_, stored)| Err(Refused::Unconfirmed { error, stored }))
             } else if site.is_none() {
                 Err(Refused::With(ApiError::publish_outcome_unknown()))
             } else {
