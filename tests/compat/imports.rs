@@ -130,11 +130,6 @@ const FILES: &[(&str, &str, &str)] = &[
     ("exports [{service: a}]", "imports [{service {account: A, subject: a}, to: 'b.*'}]", ""),
     ("exports [{stream: a}]", "imports [{stream {account: A, subject: a}, prefix: 'p.*'}]", "wildcard"),
     (
-        "exports [{stream: a}]",
-        "imports [{stream {account: A, subject: a}, prefix: p, to: b}]",
-        "'prefix' and a 'to'",
-    ),
-    (
         "exports [{stream: 'a.*.*'}]",
         "imports [{stream {account: A, subject: 'a.*.*'}, to: 'b.$1'}]",
         "wildcard",
@@ -149,6 +144,13 @@ const FILES: &[(&str, &str, &str)] = &[
     ("mappings {'a.*': 'b.{{nothing(1)}}'}", "", "unknown function"),
 ];
 
+/// As [`FILES`], for Levee only. nats-server checks these while it iterates over a Go map, so it accepts them in some runs.
+const ALWAYS_REFUSED: &[(&str, &str, &str)] = &[(
+    "exports [{stream: a}]",
+    "imports [{stream {account: A, subject: a}, prefix: p, to: b}]",
+    "'prefix' and a 'to'",
+)];
+
 #[test]
 fn the_same_exports_imports_and_mappings_are_refused_at_load() -> Result<()> {
     let Some(reference) = tools::nats_server() else {
@@ -157,14 +159,15 @@ fn the_same_exports_imports_and_mappings_are_refused_at_load() -> Result<()> {
     let dir = Dir::new("imports")?;
     let file = dir.path().join("accounts.conf");
     let mut wrong = Vec::new();
-    for (a, b, error) in FILES {
+    let subject = Program::subject()?;
+    let compared = FILES.iter().flat_map(|case| [(&reference, case), (&subject, case)]);
+    let ours = ALWAYS_REFUSED.iter().filter(|_| subject.is_levee()).map(|case| (&subject, case));
+    for (program, (a, b, error)) in compared.chain(ours) {
         std::fs::write(&file, format!("accounts {{\n A {{ {a} }}\n B {{ {b} }}\n}}\n"))?;
-        for program in [&reference, &Program::subject()?] {
-            let output = Command::new(program.path()).arg("-t").arg("-c").arg(&file).output()?;
-            let said = String::from_utf8_lossy(&output.stderr);
-            if output.status.success() != error.is_empty() || !said.contains(error) {
-                wrong.push(format!("{}: {a} / {b}: {said}", program.path().display()));
-            }
+        let output = Command::new(program.path()).arg("-t").arg("-c").arg(&file).output()?;
+        let said = String::from_utf8_lossy(&output.stderr);
+        if output.status.success() != error.is_empty() || !said.contains(error) {
+            wrong.push(format!("{}: {a} / {b}: {said}", program.path().display()));
         }
     }
     ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
