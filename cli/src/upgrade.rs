@@ -145,7 +145,7 @@ async fn fetch_status(connection: &Connection) -> anyhow::Result<(Api, UpgradeSt
             anyhow::Ok((api, status))
         };
         match asked.await {
-            Ok((api, Some(status))) => return Ok((api, status)),
+            Ok((api, Some(status))) => return Ok((api, with_newer_servers(status))),
             Ok((api, None)) => {
                 has_first_release = true;
                 for url in api.client.server_info().connect_urls {
@@ -166,6 +166,18 @@ async fn fetch_status(connection: &Connection) -> anyhow::Result<(Api, UpgradeSt
             "no server supports this command yet: upgrade one server first, when /healthz is 200 on all of them"
         ),
     })
+}
+
+/// A server knows only its own newest level. While others support a higher one, it would call the upgrade finalized, or
+/// finalize it to a level that is not the new one.
+fn with_newer_servers(mut status: UpgradeStatus) -> UpgradeStatus {
+    let online = || status.servers.iter().filter(|server| server.online);
+    let newest = online().filter_map(|server| server.levels).map(|levels| levels.max).max();
+    if let Some(newest) = newest.filter(|newest| *newest > status.latest_level) {
+        status.finalize_blockers = status.servers.iter().filter_map(|server| server.blocks(newest)).collect();
+        status.latest_level = newest;
+    }
+    status
 }
 
 /// One API request. `None` if the server does not have the endpoint.

@@ -42,6 +42,20 @@ pub struct ServerBuild {
     pub unreplicated_streams: usize,
 }
 
+impl ServerBuild {
+    /// Why this server keeps the cluster from rising to `level`. An offline member does too: it may come back with an older
+    /// build.
+    #[must_use]
+    pub fn blocks(&self, level: FeatureLevel) -> Option<String> {
+        match (&self.version, self.levels) {
+            (Some(version), Some(levels)) if self.online => {
+                (levels.max < level).then(|| format!("server {} still runs version {version}", self.name))
+            }
+            _ => Some(format!("server {} is offline; start it, or remove it from the cluster", self.name)),
+        }
+    }
+}
+
 /// The result of finalizing an upgrade.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct UpgradeFinalized {

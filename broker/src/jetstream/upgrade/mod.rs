@@ -156,14 +156,9 @@ fn servers(jetstream: &JetStream) -> BTreeMap<NodeId, ServerBuild> {
     servers
 }
 
-/// An offline member blocks too: it may come back with an older build.
 fn finalize_blockers(servers: &BTreeMap<NodeId, ServerBuild>) -> Vec<String> {
-    let blocker = |server: &ServerBuild| match (&server.version, server.levels) {
-        (Some(version), Some(levels)) if server.online => (levels.max < FeatureLevel::LATEST)
-            .then(|| format!("server {} still runs version {version}", server.name)),
-        _ => Some(format!("server {} is offline; start it, or remove it from the cluster", server.name)),
-    };
-    let mut blockers: Vec<String> = servers.values().filter_map(blocker).collect();
+    let mut blockers: Vec<String> =
+        servers.values().filter_map(|server| server.blocks(FeatureLevel::LATEST)).collect();
     blockers.sort();
     blockers
 }
