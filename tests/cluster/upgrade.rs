@@ -1,9 +1,10 @@
-//! `levee upgrade` on a cluster of this build. `tests/upgrade` has the procedure with a real earlier release.
+//! `levee upgrade` on a cluster of this build. `tests/upgrade` has the procedure with the earlier releases.
 
 use anyhow::{Result, ensure};
 use levee_tests::client::api_ok;
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
+use levee_tests::upgrade::LATEST_LEVEL;
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, upgrade};
 use serde_json::json;
@@ -30,12 +31,16 @@ async fn a_new_cluster_is_at_the_newest_level_and_says_when_a_restart_is_safe() 
 
     upgrade::wait_until_restart_is_safe(&url).await?;
     let status = upgrade::status(&url).await?;
-    ensure!(status["level"] == 2 && status["latest_level"] == 2, "{status}");
+    ensure!(status["level"] == LATEST_LEVEL && status["latest_level"] == LATEST_LEVEL, "{status}");
     let servers = status["servers"].as_array().into_iter().flatten();
     let unreplicated: Vec<u64> =
         servers.filter_map(|server| server["unreplicated_streams"].as_u64()).collect();
     ensure!(unreplicated.len() == 3 && unreplicated.iter().sum::<u64>() == 1, "{status}");
-    ensure!(upgrade::run(&url, &["finalize"]).await?.contains("already at feature level 2"));
+    ensure!(
+        upgrade::run(&url, &["finalize"])
+            .await?
+            .contains(&format!("already at feature level {LATEST_LEVEL}"))
+    );
 
     cluster.kill(2)?;
     wait_until("the status names the offline server", PATIENCE, async || {
@@ -66,7 +71,7 @@ async fn with_accounts_only_the_system_account_manages_upgrades() -> Result<()> 
     let printed = upgrade::run(&url, &["status", "--user", "s", "--password", "s"]).await?;
     let refused = upgrade::run(&url, &["finalize"]).await;
 
-    ensure!(printed.contains("Feature level: 2"), "{printed}");
+    ensure!(printed.contains(&format!("Feature level: {LATEST_LEVEL}")), "{printed}");
     ensure!(refused.as_ref().is_err_and(|error| error.to_string().contains("system account")), "{refused:?}");
     Ok(())
 }

@@ -7,6 +7,11 @@ use tokio::process::Command;
 use crate::program::Program;
 use crate::tools::output;
 
+/// The newest feature level of this build.
+pub const LATEST_LEVEL: u64 = 3;
+/// The store format at that level.
+pub const LATEST_FORMAT: u64 = 4;
+
 /// Runs `levee upgrade` with `arguments` against the server at `url`, and returns what it printed.
 ///
 /// # Errors
