@@ -1,6 +1,7 @@
 //! Test helpers on top of async-nats.
 
 use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -257,4 +258,26 @@ pub async fn http_text(address: &str, path: &str) -> Result<String> {
     let answer = String::from_utf8_lossy(&answer);
     let (_, body) = answer.split_once("\r\n\r\n").context("no body")?;
     Ok(body.to_owned())
+}
+
+/// Sends one HTTP request, such as `PUT /v1/buses/shop`, and returns the status and the body of the response.
+/// Each line of `headers` ends with CRLF.
+///
+/// # Errors
+/// When there is no response.
+pub async fn http_request(
+    address: SocketAddr,
+    target: &str,
+    headers: &str,
+    body: &str,
+) -> Result<(u16, String)> {
+    let mut stream = tokio::net::TcpStream::connect(address).await.context("connect")?;
+    let length = body.len();
+    let request =
+        format!("{target} HTTP/1.0\r\nHost: {address}\r\nContent-Length: {length}\r\n{headers}\r\n{body}");
+    stream.write_all(request.as_bytes()).await?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    let (head, body) = response.split_once("\r\n\r\n").context("no body")?;
+    Ok((head.split(' ').nth(1).context("no status")?.parse()?, body.to_owned()))
 }

@@ -11,8 +11,10 @@
 
 mod certificates;
 mod contents;
+mod overwrites;
 mod plan;
 mod proxy;
+mod route;
 mod site;
 
 use std::collections::BTreeMap;
@@ -22,8 +24,10 @@ use anyhow::{Context as _, Result, ensure};
 
 pub use self::certificates::{Certificate, Certificates};
 pub use self::contents::{Message, contents, equal_contents};
+pub use self::overwrites::Overwrites;
 pub use self::plan::{Plan, Remote, SitePlan, Urls};
 pub use self::proxy::{Faults, Proxy};
+pub use self::route::{ATTEMPT_TIMEOUT, Route, Side};
 pub use self::site::{Output, Site};
 use crate::ports::Port;
 
