@@ -19,8 +19,8 @@ use crate::api::rebalance::ReplicaMove;
 use crate::api::recovery::{RecoveryRequest, RescueRequest};
 use crate::api::scrub::ScrubRequest;
 use crate::api::site::{
-    CheckRequest, FenceRequest, InfoRequest, LeaderNotice, PromoteRequest, ProtectRule, RefreshRequest,
-    RejoinRequest, StatusRequest,
+    FenceRequest, InfoRequest, LeaderNotice, PromoteRequest, ProtectRule, RefreshRequest, RejoinRequest,
+    StatusRequest,
 };
 use crate::api::stream_config::StreamConfig;
 use crate::api::stream_request::{
@@ -177,7 +177,6 @@ macro_rules! plain_bodies {
     )*};
 }
 plain_bodies!(
-    CheckRequest,
     FenceRequest,
     InfoRequest,
     LeaderNotice,

@@ -146,6 +146,8 @@ pub struct InfoRequest {
     /// Include [`Replication::survey`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub survey: bool,
+    /// For the survey of an origin: the most replicas that its standby would have. 0 is as many as it has itself.
+    pub survey_replicas: i32,
 }
 
 /// The replication state of one stream.

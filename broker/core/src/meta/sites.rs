@@ -36,6 +36,19 @@ impl MetaMachine {
         copy
     }
 
+    /// Adds a stream without replicas to such a copy.
+    pub fn add_unplaced(
+        &mut self,
+        account: &AccountName,
+        name: &StreamName,
+        config: StreamConfig,
+    ) -> StreamAssignment {
+        let stream =
+            StreamAssignment::founded(account.clone(), self.allocate_group(), config, self.clock, Vec::new());
+        self.put_stream(stream.clone(), name);
+        stream
+    }
+
     /// Another stream of the account that captures one of the subjects of `config`.
     #[must_use]
     pub fn overlapping_stream(&self, account: &AccountName, config: &StreamConfig) -> Option<StreamName> {

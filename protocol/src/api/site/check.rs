@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::ApiError;
+use crate::api::{ApiError, StreamConfig};
 
 /// Streams in one [`CheckRequest`].
 pub const CHECK_STREAMS_MAX: usize = 2048;
@@ -10,7 +10,7 @@ pub const CHECK_STREAMS_MAX: usize = 2048;
 pub const SURVEY_ITEMS_MAX: usize = 1000;
 
 /// Asks what would happen if these streams changed their roles together. It changes nothing.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(default)]
 pub struct CheckRequest {
     /// The other site.
@@ -18,6 +18,10 @@ pub struct CheckRequest {
     /// Standbys of that site, or streams that it has fenced, that are to accept writes. Of two that exclude each other, the
     /// later one is reported. For a stream that accepts writes already, the consumers that are still parked are reported.
     pub promote: Vec<String>,
+    /// The configurations of that site's streams that are to get standbys here, which are then promoted too.
+    pub protect: Vec<StreamConfig>,
+    /// Replicas of those standbys, as in a [`ProtectRule`](super::ProtectRule).
+    pub replicas: i32,
     /// Streams that are to become standbys of that site.
     pub rejoin: Vec<String>,
     /// The change is a switchover. After an unplanned promotion, a rejoin may have to set a stream aside.
@@ -63,8 +67,12 @@ pub enum ConflictKind {
     Seeding,
     /// See [`OriginLoss`].
     OriginLost,
-    /// A consumer would not continue as it is.
+    /// A consumer of the origin would not continue as it is.
     Consumer,
+    /// A consumer that a client has made on the standby would be replaced.
+    LocalConsumer,
+    /// A stream that it feeds or is fed by would not move with it. The commands find these.
+    Split,
     /// This site lacks something that the configuration asks for, or would not accept it from a client.
     Configuration,
     /// A kind of a later release.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use levee_protocol::api::ConsumerConfig;
-use levee_protocol::api::site::{ConsumerSurvey, SURVEY_ITEMS_MAX};
+use levee_protocol::api::site::{Conflict, ConflictKind, ConsumerSurvey, SURVEY_ITEMS_MAX, promoted_config};
+use levee_protocol::api::{ConflictEffect, ConsumerConfig, ConsumerConflict};
 use levee_protocol::ids::ConsumerName;
 use serde::Deserialize;
 
@@ -16,9 +16,10 @@ struct Parked {
 }
 
 impl StreamMachine {
-    /// Reads the configuration of every consumer that a promotion brings along.
+    /// Reads the configuration of every consumer that a promotion brings along. `replicas_max`, if positive, limits
+    /// the replicas of the promoted stream.
     #[must_use]
-    pub fn survey_consumers(&self) -> ConsumerSurvey {
+    pub fn survey_consumers(&self, replicas_max: i32) -> ConsumerSurvey {
         let names = self.replicated_consumers().take(SURVEY_ITEMS_MAX).map(ToString::to_string).collect();
         let subjects: BTreeSet<String> =
             self.replicated_consumers().filter_map(|name| self.dead_letter_subject(name)).collect();
@@ -27,7 +28,29 @@ impl StreamMachine {
         } else {
             subjects.into_iter().collect()
         };
-        ConsumerSurvey { names, dead_letters, conflicts: Vec::new() }
+        ConsumerSurvey { names, dead_letters, conflicts: self.first_conflicts(replicas_max) }
+    }
+
+    fn first_conflicts(&self, replicas_max: i32) -> Vec<Conflict> {
+        let Some((own, origin)) = self.config().zip(self.origin_config()) else { return Vec::new() };
+        let mut promoted = promoted_config(own, origin, None);
+        if replicas_max > 0 {
+            promoted.num_replicas = promoted.num_replicas.min(replicas_max);
+        }
+        let mut conflicts = self.consumer_conflicts(&promoted);
+        conflicts.sort_by_key(|conflict| !conflict.blocks());
+        let reported = |conflict: ConsumerConflict| Conflict {
+            stream: own.name.clone(),
+            kind: if conflict.effect == ConflictEffect::Replaced {
+                ConflictKind::LocalConsumer
+            } else {
+                ConflictKind::Consumer
+            },
+            is_warning: !conflict.blocks(),
+            consumer: conflict.consumer,
+            reason: conflict.reason,
+        };
+        conflicts.into_iter().take(SURVEY_ITEMS_MAX).map(reported).collect()
     }
 
     fn dead_letter_subject(&self, name: &ConsumerName) -> Option<String> {

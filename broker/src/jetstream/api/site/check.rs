@@ -9,8 +9,9 @@ use futures::StreamExt as _;
 use levee_broker_core::meta::{MetaMachine, MetaReply};
 use levee_protocol::api::site::{
     CHECK_STREAMS_MAX, CheckRequest, Checked, Conflict, ConflictKind, InfoRequest, Replication, Role,
-    diverged_config, promoted_config, refreshed_config,
+    diverged_config, promoted_config, refreshed_config, standby_config,
 };
+use levee_protocol::api::stream_check::REPLICAS_MAX;
 use levee_protocol::api::tiering::{self, LocalRetention};
 use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
 use levee_protocol::command::MetaCommand;
@@ -19,7 +20,7 @@ use levee_protocol::ids::StreamName;
 use tokio::time::Instant;
 
 use crate::jetstream::api::context::{ApiResult, Context};
-use crate::jetstream::api::site::{body, require_link, validate};
+use crate::jetstream::api::site::{require_link, validate};
 use crate::jetstream::api::{internal, tiers};
 use crate::jetstream::stream::run_blocking;
 use crate::runtime::clock;
@@ -33,8 +34,9 @@ const CONCURRENCY: usize = 256;
 const CONSUMER_CONFLICTS_MAX: usize = 16;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let (request, begun) = (body::<CheckRequest>(cx)?, clock::monotonic());
-    if request.promote.len() + request.rejoin.len() > CHECK_STREAMS_MAX {
+    let request: CheckRequest = serde_json::from_slice(cx.body).map_err(ApiError::invalid_json)?;
+    let begun = clock::monotonic();
+    if request.promote.len() + request.protect.len() + request.rejoin.len() > CHECK_STREAMS_MAX {
         return Err(ApiError::replication_refused(format_args!(
             "a check takes at most {CHECK_STREAMS_MAX} streams"
         )));
@@ -49,6 +51,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let mut trial = Trial { cx, request: &request, meta, begun, conflicts: Vec::new() };
     run_blocking(|| {
         standbys.iter().try_for_each(|stream| trial.promote(stream))?;
+        request.protect.iter().try_for_each(|origin| trial.protect(origin))?;
         origins.iter().try_for_each(|stream| trial.rejoin(stream))
     })?;
     Ok(cx.request.endpoint.success(&Checked { conflicts: trial.conflicts }))
@@ -122,14 +125,40 @@ impl Trial<'_> {
             self.conflicts.push(conflict(ConflictKind::NotReady, reason.to_owned()));
             return Ok(());
         };
-        let sync_site = origin.sync_site().filter(|_| request.planned).map(|_| from);
+        self.take_over(&current, origin);
+        Ok(())
+    }
+
+    /// Tries the promotion of a standby that does not exist yet, or does not know its origin's configuration yet.
+    fn protect(&mut self, origin: &StreamConfig) -> Result<(), ApiError> {
+        self.check_time()?;
+        let (name, account) =
+            (StreamName::parse(&origin.name).map_err(ApiError::stream_invalid_config)?, self.cx.account);
+        let current = self.meta.stream(account, &name).cloned().unwrap_or_else(|| {
+            let servers = self.cx.jetstream.meta().read(|meta| meta.nodes().count());
+            let replicas = match self.request.replicas {
+                ..=0 => origin.num_replicas.min(i32::try_from(servers).unwrap_or(i32::MAX)),
+                replicas => replicas.min(REPLICAS_MAX),
+            };
+            // Without a reservation, so that the promotion is checked for all of it.
+            let standby =
+                StreamConfig { max_bytes: -1, ..standby_config(origin, &self.request.from, replicas) };
+            self.meta.add_unplaced(account, &name, standby)
+        });
+        self.take_over(&current, origin);
+        Ok(())
+    }
+
+    fn take_over(&mut self, current: &StreamAssignment, origin: &StreamConfig) {
+        let request = self.request;
+        let conflict = |kind, reason: String| Conflict::new(&current.config.name, kind, reason);
+        let sync_site = origin.sync_site().filter(|_| request.planned).map(|_| request.from.as_str());
         let config = promoted_config(&current.config, origin, sync_site);
         let warnings = shortfalls(self.cx, &config).into_iter();
         self.conflicts.extend(warnings.map(|reason| conflict(ConflictKind::Configuration, reason).warning()));
-        if let Err(reason) = self.change_role(&current, config, RoleChange::InPlace { keeps_seed: false }) {
+        if let Err(reason) = self.change_role(current, config, RoleChange::InPlace { keeps_seed: false }) {
             self.conflicts.push(conflict(ConflictKind::Promotion, reason));
         }
-        Ok(())
     }
 
     fn rejoin(&mut self, stream: &Replication) -> Result<(), ApiError> {
@@ -152,11 +181,16 @@ impl Trial<'_> {
         Ok(())
     }
 
-    /// `None` for a stream that did not report, which is a conflict.
-    fn assignment(&mut self, stream: &Replication) -> Result<Option<StreamAssignment>, ApiError> {
+    fn check_time(&self) -> Result<(), ApiError> {
         if self.begun.elapsed() >= CHECK_TIMEOUT {
             return Err(ApiError::replication_refused("the check takes too long; select fewer streams"));
         }
+        Ok(())
+    }
+
+    /// `None` for a stream that did not report, which is a conflict.
+    fn assignment(&mut self, stream: &Replication) -> Result<Option<StreamAssignment>, ApiError> {
+        self.check_time()?;
         if !stream.error.is_empty() {
             self.conflicts.push(Conflict::new(&stream.stream, ConflictKind::NotReady, &stream.error));
             return Ok(None);
