@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use futures::StreamExt as _;
-use levee_protocol::api::site::{Replication, Role};
+use levee_protocol::api::site::{OriginLoss, Replication, Role};
 use tokio::time::Instant;
 
 use crate::site::api::{Api, Snapshot};
 use crate::site::report::{Outcome, Row};
-use crate::site::{CONCURRENCY, Options};
+use crate::site::{CONCURRENCY, Options, outranks};
 
 /// The pause between two polls grows from the first to the longest.
 const POLL_PAUSE: Duration = Duration::from_millis(10);
@@ -53,6 +53,8 @@ pub(super) fn has_reached(standby: &Replication, origin: &Replication) -> bool {
     is_connected
         && !standby.seeding
         && standby.lineage.is_some()
+        && !outranks(origin, standby)
+        // A standby of an earlier release takes a rollback for a promotion, and so overrates its lineage.
         && standby.epoch >= origin.epoch
         && standby.last_seq >= origin.last_seq
 }
@@ -70,6 +72,12 @@ pub(super) async fn poll(
             return Ok(state);
         }
         ensure!(state.role == Role::Standby, "it is no longer a standby");
+        // Unlike a missing origin, this can not be a server that has yet to learn of a new stream.
+        if let Some(loss) = state.origins.first().and_then(|origin| OriginLoss::of_refusal(&origin.error))
+            && loss == OriginLoss::Recreated
+        {
+            bail!(loss.describe(&state.site));
+        }
         if state.last_seq != last_seq {
             (last_seq, moved_at) = (state.last_seq, Instant::now());
         }

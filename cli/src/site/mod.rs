@@ -3,12 +3,18 @@
 //! The commands keep no state. Each reads the state of the streams, plans one action for each, and sends the idempotent
 //! requests of [`levee_protocol::api::site`]. So an interrupted command continues when it is run again.
 
+mod accounts;
 mod api;
 mod catch_up;
+mod check;
+mod drill;
+mod graph;
+mod loss;
 mod promote;
 mod protect;
 mod rejoin;
 mod report;
+mod resources;
 mod status;
 mod switchover;
 
@@ -16,18 +22,21 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use futures::StreamExt as _;
-use levee_protocol::api::site::Replication;
+use levee_protocol::api::site::{Replication, Role};
 use levee_protocol::ids::StreamName;
 use levee_protocol::subject::is_valid_literal;
 
 use crate::connection::Connection;
 use crate::progress::{self, Progress, Unit, Visibility};
+use crate::site::accounts::Accounts;
+use crate::site::api::Snapshot;
+use crate::site::report::Report;
 use crate::table;
 
 /// Streams that are worked on at a time.
 const CONCURRENCY: usize = 128;
 
-/// Each command acts on the site that it connects to, in the account of its user.
+/// Each command acts on the site that it connects to, in the account of its user or with --all-accounts in all.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Site {
     /// Show the links, and the role and lag of each replicated stream.
@@ -35,11 +44,13 @@ pub(crate) enum Site {
     /// Create standbys here for the streams, key-value buckets and object stores of another site.
     Protect(protect::Protect),
     /// Planned failover: stop writes at the origin, wait for the standbys here, and swap the roles. Loses nothing.
-    Switchover(Options),
+    Switchover(switchover::Switchover),
     /// Unplanned failover: make the standbys here writable. Messages that they have not received are missing from them.
-    Promote(Options),
+    Promote(promote::Promote),
     /// Turn the former origins here into standbys of the site that was promoted.
     Rejoin(rejoin::Rejoin),
+    /// Report whether a promotion would work now, and what would be lost. Changes nothing; exits with 3 if there is a problem.
+    Drill(drill::Drill),
 }
 
 impl Site {
@@ -47,16 +58,17 @@ impl Site {
         match self {
             Self::Status(status) => crate::run("site status", status.run()),
             Self::Protect(protect) => crate::run("site protect", protect.run()),
-            Self::Switchover(options) => crate::run("site switchover", switchover::run(&options)),
-            Self::Promote(options) => crate::run("site promote", promote::run(&options)),
+            Self::Switchover(switchover) => crate::run("site switchover", switchover.run()),
+            Self::Promote(promote) => crate::run("site promote", promote.run()),
             Self::Rejoin(rejoin) => crate::run("site rejoin", rejoin.run()),
+            Self::Drill(drill) => crate::run_with_exit_code("site drill", drill.run()),
         }
     }
 }
 
 /// The flags of the commands that change something.
 #[derive(Debug, clap::Args)]
-#[command(group = clap::ArgGroup::new("selection").required(true))]
+#[command(group = clap::ArgGroup::new("selection").required(true).multiple(true))]
 pub(crate) struct Options {
     /// The other site.
     #[arg(long, value_name = "SITE", value_parser = site_name)]
@@ -65,8 +77,11 @@ pub(crate) struct Options {
     #[arg(long = "stream", value_name = "NAME", value_parser = stream_name, group = "selection")]
     streams: Vec<String>,
     /// Act on all streams of the account that the command applies to.
-    #[arg(long, group = "selection")]
+    #[arg(long, group = "selection", conflicts_with = "streams")]
     all: bool,
+    /// Like --all, in every account that the link lists. Needs a user of the system account.
+    #[arg(long, group = "selection", conflicts_with = "streams")]
+    all_accounts: bool,
     /// Show what would be done, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -81,9 +96,22 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    fn selects_all(&self) -> bool {
+        self.all || self.all_accounts
+    }
+
+    /// The state of this site in each account that the command acts on, and a report to add theirs to.
+    async fn connect(&self) -> anyhow::Result<(Vec<Snapshot>, Report)> {
+        let Accounts { snapshots, notes } =
+            Accounts::connect(&self.connection, self.all_accounts, Some(&self.from)).await?;
+        let mut report = Report::new(snapshots[0].name(), self);
+        report.notes = notes;
+        Ok((snapshots, report))
+    }
+
     /// The names given with `--stream`, or with `--all` the names of `candidates`; sorted and distinct.
     fn select<'a>(&'a self, candidates: impl Iterator<Item = &'a Replication>) -> BTreeSet<&'a str> {
-        if self.all {
+        if self.selects_all() {
             candidates.map(|stream| stream.stream.as_str()).collect()
         } else {
             self.streams.iter().map(String::as_str).collect()
@@ -101,7 +129,8 @@ impl Options {
     }
 
     fn progress(&self, label: &str, unit: &'static str, total: u64) -> Progress {
-        Progress::new(label, Unit::Count(unit), total, Visibility::silent_if(self.json))
+        // The bars of several accounts would overwrite each other.
+        Progress::new(label, Unit::Count(unit), total, Visibility::silent_if(self.json || self.all_accounts))
     }
 
     /// Does the work for many streams at a time, with a progress bar. The results are in no particular order.
@@ -115,6 +144,9 @@ impl Options {
 
     /// The selection as it was typed, for commands that are suggested next.
     fn selection(&self) -> String {
+        if self.all_accounts {
+            return "--all-accounts".to_owned();
+        }
         if self.all {
             return "--all".to_owned();
         }
@@ -139,10 +171,32 @@ fn is_same_stream(one: &Replication, other: &Replication) -> bool {
         .is_some_and(|(one, other)| one.identity == other.identity)
 }
 
+/// Whether two streams are known to have only their name in common.
+fn is_other_stream(one: &Replication, other: &Replication) -> bool {
+    one.lineage.is_some() && other.lineage.is_some() && !is_same_stream(one, other)
+}
+
+/// Whether `one` stays writable when it meets `other`, a copy of the same stream.
+fn outranks(one: &Replication, other: &Replication) -> bool {
+    one.lineage.as_ref().zip(other.lineage.as_ref()).is_some_and(|(one, other)| one.outranks(other))
+}
+
+/// Whether the stream's origin has ever changed sites. A recovery or a restore raises the epoch too.
+fn has_moved(stream: &Replication) -> bool {
+    stream.lineage.as_ref().is_some_and(|lineage| lineage.promoted_epoch() > 1)
+}
+
+fn is_standby_of(stream: &Replication, site: &str) -> bool {
+    stream.role == Role::Standby && stream.site == site
+}
+
 /// Streams in the given states, for the tests of the plans.
 #[cfg(test)]
-fn stream(role: levee_protocol::api::site::Role, site: &str, epoch: u64, identity: &str) -> Replication {
-    let lineage = levee_protocol::feed::Lineage { identity: identity.to_owned(), ..Default::default() };
+fn stream(role: Role, site: &str, epoch: u64, identity: &str) -> Replication {
+    use levee_protocol::feed::{Lineage, Promotion};
+
+    let promotions = (2..=epoch).map(|epoch| Promotion { epoch, ..Promotion::default() }).collect();
+    let lineage = Lineage { identity: identity.to_owned(), promotions, ..Lineage::default() };
     Replication {
         stream: "S".to_owned(),
         role,

@@ -1,13 +1,19 @@
 //! `levee site protect`: creates standbys here for the streams of another site.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context as _, Result};
-use levee_protocol::api::site::{ProtectRule, Replication, Role, may_protect, standby_config};
+use futures::StreamExt as _;
+use levee_protocol::api::site::{
+    ConflictKind, InfoRequest, OriginLoss, ProtectRule, Replication, Role, may_protect, standby_config,
+};
 use levee_protocol::api::{ApiError, StreamInfo};
 use serde::de::IgnoredAny;
 
 use crate::site::api::Snapshot;
+use crate::site::check::{Failover, Findings, resource_blockers};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, catch_up, is_same_stream};
+use crate::site::{Options, accounts, catch_up, is_other_stream, is_same_stream, outranks, resources};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Protect {
@@ -18,7 +24,7 @@ pub(crate) struct Protect {
     #[arg(long)]
     no_wait: bool,
     /// Undo --all for later streams: stop creating standbys for them. Existing standbys stay.
-    #[arg(long, group = "selection")]
+    #[arg(long, group = "selection", conflicts_with_all = ["streams", "all"])]
     stop: bool,
     #[command(flatten)]
     options: Options,
@@ -26,38 +32,54 @@ pub(crate) struct Protect {
 
 impl Protect {
     pub(super) async fn run(&self) -> Result<()> {
+        let (sites, mut report) = self.options.connect().await?;
+        let results =
+            futures::stream::iter(&sites).map(|here| self.in_account(here)).buffered(accounts::CONCURRENCY);
+        for (here, result) in sites.iter().zip(results.collect::<Vec<_>>().await) {
+            report.absorb(here.account(), result)?;
+        }
+        report.finish(&self.options)
+    }
+
+    async fn in_account(&self, here: &Snapshot) -> Result<Report> {
         let (options, from) = (&self.options, self.options.from.as_str());
-        let here = Snapshot::connect(&options.connection).await?;
         let mut report = Report::new(here.name(), options);
         if self.stop {
             if here.status.protects.iter().all(|rule| rule.from != from) {
                 here.check_remote(from)?;
             }
-            self.set_rule(&here).await?;
+            self.set_rule(here).await?;
             report.notes.push(format!("Streams that {from} creates from now on get no standby here."));
-            return report.finish(options);
+            return Ok(report);
         }
 
         let there = here.of_remote(from).await?;
+        let replaced = if options.selects_all() {
+            resources::replace_mqtt_streams(&here.api, from, options.dry_run).await
+        } else {
+            BTreeMap::new()
+        };
         let mut missing = Vec::new();
         let mut standbys = Vec::new();
-        for name in options.select(there.streams.values()) {
+        let names = options.select(there.streams.values());
+        for &name in &names {
             let Some(origin) = there.streams.get(name) else {
                 report.streams.push(Row::new(name, Outcome::Failed, format!("{from} has no such stream")));
                 continue;
             };
-            match here.streams.get(name).map(|local| existing(local, origin, options)) {
-                None => missing.push(origin),
-                Some(row) => standbys.push(row),
+            match (replaced.get(name), here.streams.get(name)) {
+                (Some(Err(conflict)), _) => standbys.push(Row::new(name, Outcome::Failed, conflict)),
+                (None, Some(local)) => standbys.push(existing(local, origin, options)),
+                (Some(Ok(())), _) | (None, None) => missing.push(origin),
             }
         }
         let create = async |origin: &Replication| {
-            create_standby(&here, &there, &origin.stream, self.replicas, options.dry_run, options).await
+            create_standby(here, &there, &origin.stream, self.replicas, options.dry_run, options).await
         };
         standbys.extend(options.for_each("Creating standbys", missing, create).await);
         // After the standbys, so that the servers do not race this command to create them.
-        if options.all {
-            self.set_rule(&here).await.context("protect the streams that are created later")?;
+        if options.selects_all() {
+            self.set_rule(here).await.context("protect the streams that are created later")?;
             let verb = if options.dry_run { "would get" } else { "get" };
             report.notes.push(format!("Streams that {from} creates later {verb} a standby here too."));
         }
@@ -67,7 +89,55 @@ impl Protect {
         } else {
             report.streams.extend(catch_up::wait_for_all(&here.api, standbys, &there, options).await);
         }
-        report.finish(options)
+        self.check(here, &there, &mut report).await?;
+        let resources = resources::check(&here.api, from).await.of_streams(|stream| names.contains(stream));
+        if !self.no_wait {
+            report.fail_where(|stream| resource_blockers(&resources, stream));
+        }
+        report.add_resources(here.account(), resources);
+        Ok(report)
+    }
+
+    /// Fails the streams whose standbys could not take over. The standbys stay, because they still keep the messages.
+    async fn check(&self, here: &Snapshot, there: &Snapshot, report: &mut Report) -> Result<()> {
+        let (mut standbys, mut origins) = (Vec::new(), Vec::new());
+        for row in
+            report.streams.iter().filter(|row| !matches!(row.result, Outcome::Failed | Outcome::Skipped))
+        {
+            // A new standby may not know its origin's configuration yet.
+            if row.result == Outcome::Unchanged || !(self.no_wait || self.options.dry_run) {
+                standbys.push(row.stream.as_str());
+            } else {
+                origins.push(row.stream.as_str());
+            }
+        }
+        let mut findings =
+            Findings::of_promotions(here, there.name(), &standbys, Failover::Unplanned).await?;
+        // Each of these origins exists, whatever its standby remembers.
+        findings.forget(ConflictKind::OriginLost);
+        let survey_replicas =
+            self.replicas.unwrap_or_else(|| i32::try_from(here.status.servers).unwrap_or(i32::MAX));
+        let request = InfoRequest { config: true, survey: true, survey_replicas, ..InfoRequest::default() };
+        let mut configs = Vec::new();
+        for origin in self
+            .options
+            .for_each("Checking", origins, async |name| there.api.info_with(name, &request).await)
+            .await
+        {
+            let Replication { origin_config, survey, .. } = origin?;
+            configs.extend(origin_config.map(|config| *config));
+            survey
+                .into_iter()
+                .flat_map(|survey| survey.conflicts)
+                .for_each(|conflict| findings.add(conflict));
+        }
+        findings.merge(Findings::of_configurations(here, there.name(), configs, self.replicas).await?);
+        let findings = findings.without_transient();
+        report.fail_where(|stream| {
+            findings.blockers(stream).map(|reason| format!("a promotion would fail: {reason}"))
+        });
+        report.add_findings(here.account(), &findings);
+        Ok(())
     }
 
     async fn set_rule(&self, here: &Snapshot) -> Result<()> {
@@ -89,13 +159,20 @@ fn existing(local: &Replication, origin: &Replication, options: &Options) -> Row
         _ if origin.role == Role::Standby => {
             Row::not_applicable(name, format!("it is a standby in {from}"), options)
         }
+        Role::Standby if local.site == *from && is_other_stream(local, origin) => {
+            let reason = format!(
+                "{}; delete the standby to protect the new stream",
+                OriginLoss::Recreated.describe(from)
+            );
+            Row::new(name, Outcome::Failed, reason)
+        }
         Role::Standby if local.site == *from => {
             Row::new(name, Outcome::Unchanged, format!("standby of {from}"))
         }
         _ if !is_same_stream(local, origin) => {
             Row::new(name, Outcome::Failed, "this site has a different stream of that name")
         }
-        _ if local.epoch > origin.epoch => Row::not_applicable(name, "it was promoted here", options),
+        _ if outranks(local, origin) => Row::not_applicable(name, "it was promoted here", options),
         _ => Row::new(
             name,
             Outcome::Failed,

@@ -1,12 +1,14 @@
 //! `levee site rejoin`: turns the former origins here into standbys of the site that took over.
 
 use anyhow::{Result, ensure};
+use futures::StreamExt as _;
 use levee_protocol::api::site::{RejoinRequest, Rejoined, Replication, Role};
 
 use crate::site::api::Snapshot;
+use crate::site::check::resource_blockers;
 use crate::site::protect::create_standby;
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, catch_up, is_same_stream};
+use crate::site::{Options, accounts, catch_up, is_same_stream, outranks, resources};
 use crate::table;
 
 #[derive(Debug, clap::Args)]
@@ -31,17 +33,43 @@ enum Step {
 impl Rejoin {
     pub(super) async fn run(&self) -> Result<()> {
         let (options, from) = (&self.options, self.options.from.as_str());
-        let here = Snapshot::connect(&options.connection).await?;
+        let (sites, mut report) = options.connect().await?;
+        // Each account has its own question.
+        let concurrency = if options.yes || options.dry_run { accounts::CONCURRENCY } else { 1 };
+        let results = futures::stream::iter(&sites).map(|here| self.in_account(here)).buffered(concurrency);
+        for (here, result) in sites.iter().zip(results.collect::<Vec<_>>().await) {
+            report.absorb(here.account(), result)?;
+        }
+        let scope = accounts::scope(options.all_accounts);
+        ensure!(!report.streams.is_empty(), "site {from} is the origin of no stream in {scope}");
+        report.note_divergence(sites[0].name());
+        if report.has(Outcome::Done) {
+            let (selection, has_rule) = (options.selection(), |here: &Snapshot| {
+                here.status.protects.iter().any(|rule| rule.from == from)
+            });
+            if options.selects_all() && !sites.iter().all(has_rule) {
+                report.notes.push(format!(
+                    "To protect streams that {from} creates later: levee site protect --from {from} {selection}"
+                ));
+            }
+            report
+                .notes
+                .push(format!("To move the origins here: levee site switchover --from {from} {selection}"));
+        }
+        report.finish(options)
+    }
+
+    async fn in_account(&self, here: &Snapshot) -> Result<Report> {
+        let (options, from) = (&self.options, self.options.from.as_str());
         let there = here.of_remote(from).await?;
         let fenced =
             here.streams.values().filter(|stream| stream.role == Role::Fenced && stream.site == from);
         let origins = there.streams.values().filter(|stream| stream.role != Role::Standby);
         let names = options.select(fenced.chain(origins));
-        ensure!(!names.is_empty(), "site {from} is the origin of no stream in this account");
 
         let mut report = Report::new(here.name(), options);
         let (mut work, mut standbys) = (Vec::new(), Vec::new());
-        for name in names {
+        for &name in &names {
             match step(here.streams.get(name), there.streams.get(name), from) {
                 Step::NotApplicable(reason) => {
                     report.streams.push(Row::not_applicable(name, reason, options))
@@ -52,22 +80,23 @@ impl Rejoin {
         }
 
         let apply = async |(name, step): (&str, Step), dry_run| match step {
-            Step::Protect => create_standby(&here, &there, name, None, dry_run, options).await,
-            _ => rejoin(&here, name, from, dry_run).await,
+            Step::Protect => create_standby(here, &there, name, None, dry_run, options).await,
+            _ => rejoin(here, name, from, dry_run).await,
         };
         let mut planned =
             options.for_each("Comparing", work.clone(), async |stream| apply(stream, true).await).await;
         standbys.extend(planned.extract_if(.., |row| row.result == Outcome::Unchanged));
-        report.notes.extend(standbys.iter().flat_map(|row| earlier_divergence(&here, &row.stream)));
+        report.note(here.account(), standbys.iter().flat_map(|row| earlier_divergence(here, &row.stream)));
         report.streams.extend(planned.extract_if(.., |row| row.result != Outcome::Planned));
         if options.dry_run {
             standbys.extend(planned);
         } else if !planned.is_empty() {
             planned.sort_by(|one, other| one.stream.cmp(&other.stream));
-            let plan = planned.iter().map(|row| [row.stream.clone(), row.detail.clone()]);
+            let plan =
+                planned.iter().map(|row| [here.account().to_owned(), row.stream.clone(), row.detail.clone()]);
             let question =
                 format!("Make {} here follow {from}?", table::count(planned.len() as u64, "stream"));
-            options.confirm(&table::render(["STREAM", "PLAN"], plan), &question)?;
+            options.confirm(&table::render(["ACCOUNT", "STREAM", "PLAN"], plan), &question)?;
             let plan_of = |name: &str| planned.binary_search_by(|row| row.stream.as_str().cmp(name)).ok();
             work.retain(|(name, _)| plan_of(name).is_some());
             let rows = options.for_each("Rejoining", work, async |stream| apply(stream, false).await).await;
@@ -82,19 +111,16 @@ impl Rejoin {
             standbys = catch_up::wait_for_all(&here.api, standbys, &there, options).await;
         }
         report.streams.extend(standbys);
-        report.note_divergence(here.name());
-        if report.has(Outcome::Done) {
-            if options.all && here.status.protects.iter().all(|rule| rule.from != from) {
-                report.notes.push(format!(
-                    "To protect streams that {from} creates later: levee site protect --from {from} --all"
-                ));
+        if !options.dry_run {
+            // A conflict is a change that was made here and never reached the other site.
+            let resources =
+                resources::check(&here.api, from).await.of_streams(|stream| names.contains(stream));
+            if !self.no_wait {
+                report.fail_where(|stream| resource_blockers(&resources, stream));
             }
-            report.notes.push(format!(
-                "To move the origins here: levee site switchover --from {from} {}",
-                options.selection()
-            ));
+            report.add_resources(here.account(), resources);
         }
-        report.finish(options)
+        Ok(report)
     }
 }
 
@@ -110,7 +136,7 @@ fn step(local: Option<&Replication>, remote: Option<&Replication>, from: &str) -
         (Some(local), _) if !is_same_stream(local, remote) => {
             Step::NotApplicable("this site has a different stream of that name".to_owned())
         }
-        (Some(local), _) if local.epoch > remote.epoch => {
+        (Some(local), _) if outranks(local, remote) => {
             Step::NotApplicable(format!("this site has the later epoch; rejoin {from} instead"))
         }
         (Some(_), _) => Step::Rejoin,

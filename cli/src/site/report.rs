@@ -1,11 +1,21 @@
 //! The result of a command: one row for each stream, and notes on what to do next.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, ensure};
-use levee_protocol::api::site::{Lag, Rejoined, Replication};
+use levee_protocol::api::site::resources::ResourceStatus;
+use levee_protocol::api::site::{Conflict, Lag, Rejoined, Replication};
 use serde::Serialize;
 
 use crate::site::Options;
+use crate::site::accounts::{self, InAccount};
+use crate::site::check::Findings;
+use crate::site::loss::AcknowledgedLoss;
+use crate::site::resources::Resources;
 use crate::table;
+
+/// In place of a stream's name, in a row that concerns a whole account.
+pub(super) const ALL_STREAMS: &str = "*";
 
 /// The names are those of the JSON output.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize)]
@@ -23,6 +33,9 @@ pub(super) enum Outcome {
 
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Row {
+    /// Empty unless the command acts on all accounts.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    account: String,
     pub(super) stream: String,
     pub(super) result: Outcome,
     pub(super) detail: String,
@@ -33,6 +46,10 @@ pub(super) struct Row {
     /// The last known lag before a promotion.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) lag: Option<Lag>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) is_lag_lower_bound: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) acknowledged_loss: Option<AcknowledgedLoss>,
     #[serde(skip_serializing_if = "Option::is_none")]
     diverged_messages: Option<u64>,
     /// The diverged messages are those after this sequence.
@@ -45,12 +62,15 @@ pub(super) struct Row {
 impl Row {
     pub(super) fn new(stream: &str, result: Outcome, detail: impl Into<String>) -> Self {
         Self {
+            account: String::new(),
             stream: stream.to_owned(),
             result,
             detail: detail.into(),
             epoch: None,
             last_seq: None,
             lag: None,
+            is_lag_lower_bound: None,
+            acknowledged_loss: None,
             diverged_messages: None,
             common_seq: None,
             diverged_stream: String::new(),
@@ -63,7 +83,16 @@ impl Row {
 
     /// A stream that the command does not apply to. That is a failure only if `--stream` named it.
     pub(super) fn not_applicable(stream: &str, reason: impl Into<String>, options: &Options) -> Self {
-        Self::new(stream, if options.all { Outcome::Skipped } else { Outcome::Failed }, reason)
+        Self::new(stream, if options.selects_all() { Outcome::Skipped } else { Outcome::Failed }, reason)
+    }
+
+    /// Its account and stream.
+    pub(super) fn key(&self) -> (String, String) {
+        (self.account.clone(), self.stream.clone())
+    }
+
+    pub(super) fn in_account(self, account: &str) -> Self {
+        Self { account: account.to_owned(), ..self }
     }
 
     pub(super) fn with_state(self, state: &Replication) -> Self {
@@ -87,7 +116,11 @@ impl Row {
 
     /// A later step failed. The row keeps what was done before it.
     pub(super) fn failed_later(self, error: &anyhow::Error) -> Self {
-        Self { result: Outcome::Failed, detail: format!("{}; {error:#}", self.detail), ..self }
+        self.failed_because(&format!("{error:#}"))
+    }
+
+    pub(super) fn failed_because(self, reason: &str) -> Self {
+        Self { result: Outcome::Failed, detail: format!("{}; {reason}", self.detail), ..self }
     }
 }
 
@@ -97,13 +130,68 @@ pub(super) struct Report {
     from: String,
     dry_run: bool,
     pub(super) streams: Vec<Row>,
+    conflicts: Vec<InAccount<Conflict>>,
+    resources: Vec<InAccount<ResourceStatus>>,
     pub(super) notes: Vec<String>,
 }
 
 impl Report {
     pub(super) fn new(site: &str, options: &Options) -> Self {
         let (site, from) = (site.to_owned(), options.from.clone());
-        Self { site, from, dry_run: options.dry_run, streams: Vec::new(), notes: Vec::new() }
+        Self {
+            site,
+            from,
+            dry_run: options.dry_run,
+            streams: Vec::new(),
+            conflicts: Vec::new(),
+            resources: Vec::new(),
+            notes: Vec::new(),
+        }
+    }
+
+    /// Adds the result of a command in one account. Among all accounts, an error in one is a row and stops no other.
+    pub(super) fn absorb(&mut self, account: &str, result: Result<Self>) -> Result<()> {
+        match result {
+            Ok(mut other) => {
+                other.streams.iter_mut().for_each(|row| account.clone_into(&mut row.account));
+                self.append(other);
+            }
+            Err(error) if account.is_empty() => return Err(error),
+            Err(error) => self.streams.push(Row::failed(ALL_STREAMS, &error).in_account(account)),
+        }
+        Ok(())
+    }
+
+    pub(super) fn append(&mut self, other: Self) {
+        self.streams.extend(other.streams);
+        self.conflicts.extend(other.conflicts);
+        self.resources.extend(other.resources);
+        self.notes.extend(other.notes);
+    }
+
+    /// Adds notes that concern one account.
+    pub(super) fn note(&mut self, account: &str, notes: impl IntoIterator<Item = String>) {
+        self.notes.extend(notes.into_iter().map(|note| accounts::note(account, &note)));
+    }
+
+    /// Lists the conflicts, and adds the warnings as notes. The caller fails the rows of the others.
+    pub(super) fn add_findings(&mut self, account: &str, findings: &Findings) {
+        self.conflicts.extend(InAccount::all(account, findings.all().cloned()));
+        self.note(account, findings.warnings());
+    }
+
+    pub(super) fn add_resources(&mut self, account: &str, resources: Resources) {
+        self.note(account, resources.notes());
+        self.resources.extend(InAccount::all(account, resources.rows));
+    }
+
+    /// Fails the rows, so far all of one account, for which `reason` has one.
+    pub(super) fn fail_where(&mut self, reason: impl Fn(&str) -> Option<String>) {
+        for row in &mut self.streams {
+            if let Some(reason) = reason(&row.stream) {
+                *row = row.clone().failed_because(&reason);
+            }
+        }
     }
 
     pub(super) fn has(&self, outcome: Outcome) -> bool {
@@ -115,17 +203,20 @@ impl Report {
         let verb = if self.dry_run { "would keep" } else { "keeps" };
         for row in self.streams.iter().filter(|row| !row.diverged_stream.is_empty()) {
             let messages = table::count(row.diverged_messages.unwrap_or(0), "message");
-            self.notes.push(format!(
+            let note = format!(
                 "{site} {verb} the {messages} that only it had in the stream {}, from sequence {} on.",
                 row.diverged_stream,
                 row.common_seq.unwrap_or(0) + 1
-            ));
+            );
+            self.notes.push(accounts::note(&row.account, &note));
         }
     }
 
     /// Prints the report, and fails if a stream did.
     pub(super) fn finish(mut self, options: &Options) -> Result<()> {
-        self.streams.sort_by(|one, other| one.stream.cmp(&other.stream));
+        self.streams.sort_by_cached_key(Row::key);
+        let mut seen = BTreeSet::new();
+        self.notes.retain(|note| seen.insert(note.clone()));
         table::print(&if options.json { serde_json::to_string_pretty(&self)? + "\n" } else { self.text() });
         let failed = self.streams.iter().filter(|row| row.result == Outcome::Failed).count();
         ensure!(
@@ -147,6 +238,7 @@ impl Report {
                 Outcome::Failed => "FAILED",
             };
             [
+                row.account.clone(),
                 row.stream.clone(),
                 result.to_owned(),
                 number(row.epoch),
@@ -156,7 +248,7 @@ impl Report {
         });
         let mut parts = Vec::new();
         if !self.streams.is_empty() {
-            parts.push(table::render(["STREAM", "RESULT", "EPOCH", "LAST SEQ", "DETAIL"], rows));
+            parts.push(table::render(["ACCOUNT", "STREAM", "RESULT", "EPOCH", "LAST SEQ", "DETAIL"], rows));
         }
         let dry_run = self.dry_run.then_some("This was a dry run: nothing was changed.");
         let notes = self.notes.iter().map(String::as_str).chain(dry_run);

@@ -1,12 +1,23 @@
 //! `levee site status`: the links of a site, and its replicated streams.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Result, ensure};
+use futures::StreamExt as _;
 use indicatif::HumanBytes;
-use levee_protocol::api::site::{Lag, LinkStatus, Replication, Role, SiteStatus};
+use levee_protocol::api::site::resources::ResourceStatus;
+use levee_protocol::api::site::{
+    Conflict, IMPORT_SITE, Lag, LinkStatus, ProtectRule, Replication, Role, SiteStatus, Unprotected,
+};
+use serde::Serialize;
 
 use crate::connection::Connection;
+use crate::site::accounts::{self, Accounts, InAccount};
 use crate::site::api::Snapshot;
-use crate::site::stream_name;
+use crate::site::check::{self, Findings};
+use crate::site::graph::MQTT_PREFIX;
+use crate::site::resources::{self, Resources};
+use crate::site::{has_moved, loss, stream_name};
 use crate::table::{self, NONE};
 
 #[derive(Debug, clap::Args)]
@@ -17,6 +28,9 @@ pub(crate) struct Status {
     /// Also show the streams that are not replicated.
     #[arg(long, conflicts_with = "streams")]
     all: bool,
+    /// Show every account that a link lists. Needs a user of the system account.
+    #[arg(long, conflicts_with = "streams")]
+    all_accounts: bool,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -29,37 +43,131 @@ pub(crate) struct Status {
     connection: Connection,
 }
 
+/// The fields of [`SiteStatus`](levee_protocol::api::site::SiteStatus), for any number of accounts, and what the checks found.
+#[derive(Default, Serialize)]
+struct Summary {
+    site: String,
+    servers: usize,
+    links: Vec<LinkStatus>,
+    protects: Vec<InAccount<ProtectRule>>,
+    total: usize,
+    streams: Vec<InAccount<Replication>>,
+    unprotected: Vec<InAccount<Unprotected>>,
+    conflicts: Vec<InAccount<Conflict>>,
+    resources: Vec<InAccount<ResourceStatus>>,
+    notes: Vec<String>,
+    /// The same resources as text.
+    #[serde(skip)]
+    resource_tables: Vec<String>,
+}
+
 impl Status {
     pub(super) async fn run(&self) -> Result<()> {
-        let Snapshot { mut status, streams, .. } = Snapshot::connect(&self.connection).await?;
+        let Accounts { snapshots, notes } =
+            Accounts::connect(&self.connection, self.all_accounts, None).await?;
+        let SiteStatus { site, servers, links, .. } = snapshots[0].status.clone();
         for name in &self.streams {
-            ensure!(streams.contains_key(name), "there is no stream {name}");
+            ensure!(snapshots[0].streams.contains_key(name), "there is no stream {name}");
         }
-        let is_shown = |stream: &Replication| match &self.streams[..] {
-            [] => self.all || is_replicated(stream),
-            names => names.contains(&stream.stream),
-        };
-        status.streams = streams.into_values().filter(is_shown).collect();
+        let mut summary = Summary { site, servers, links, notes, ..Summary::default() };
+        let parts = futures::stream::iter(&snapshots).map(|here| self.of_account(here));
+        for part in parts.buffered(accounts::CONCURRENCY).collect::<Vec<_>>().await {
+            summary.append(part);
+        }
         if self.json {
-            table::print(&(serde_json::to_string_pretty(&status)? + "\n"));
+            table::print(&(serde_json::to_string_pretty(&summary)? + "\n"));
             return Ok(());
         }
         let hidden =
-            if self.streams.is_empty() { status.total.saturating_sub(status.streams.len()) } else { 0 };
-        table::print(&text(&status, hidden));
+            if self.streams.is_empty() { summary.total.saturating_sub(summary.streams.len()) } else { 0 };
+        table::print(&text(&summary, hidden));
         Ok(())
+    }
+
+    async fn of_account(&self, here: &Snapshot) -> Summary {
+        let account = here.account();
+        let is_named = |name: &str| self.streams.is_empty() || self.streams.iter().any(|named| named == name);
+        let is_shown = |stream: &&Replication| {
+            is_named(&stream.stream) && (self.all || !self.streams.is_empty() || is_replicated(stream))
+        };
+        let shown: Vec<&Replication> = here.streams.values().filter(is_shown).collect();
+        let unprotected = here.status.unprotected.iter().filter(|stream| is_named(&stream.stream));
+        let mut summary = Summary {
+            protects: InAccount::all(account, here.status.protects.clone()).collect(),
+            total: here.status.total,
+            streams: InAccount::all(account, shown.iter().copied().cloned()).collect(),
+            unprotected: InAccount::all(account, unprotected.cloned()).collect(),
+            ..Summary::default()
+        };
+        // By the site that they follow. A promoted stream follows none, and may have consumers that are still parked.
+        let mut checked: BTreeMap<&str, Vec<&str>> =
+            here.status.protects.iter().map(|rule| (rule.from.as_str(), Vec::new())).collect();
+        for stream in shown.iter().filter(|stream| stream.error.is_empty()) {
+            if stream.role == Role::Standby || (stream.role == Role::Origin && has_moved(stream)) {
+                checked.entry(&stream.site).or_default().push(&stream.stream);
+            }
+        }
+        for (from, names) in checked {
+            let findings = Findings::of_promotions_or_note(here, from, &names).await;
+            summary.conflicts.extend(InAccount::all(account, findings.all().cloned()));
+            summary.notes.extend(findings.notes);
+            if !from.is_empty() && from != IMPORT_SITE {
+                summary.add_resources(account, resources::check(&here.api, from).await.of_streams(is_named));
+                summary.explain_mqtt(here, from).await;
+            }
+        }
+        summary
+    }
+}
+
+impl Summary {
+    fn add_resources(&mut self, account: &str, resources: Resources) {
+        self.notes.extend(resources.warning.iter().map(|warning| accounts::note(account, warning)));
+        if !resources.rows.is_empty() {
+            self.resource_tables.push(format!(
+                "{}\n{}",
+                accounts::note(account, "Gateway resources"),
+                resources.table()
+            ));
+        }
+        self.resources.extend(InAccount::all(account, resources.rows));
+    }
+
+    /// Says what to do about MQTT streams of this site that are in the way.
+    async fn explain_mqtt(&mut self, here: &Snapshot, from: &str) {
+        if self.unprotected.iter().all(|stream| !stream.item.stream.starts_with(MQTT_PREFIX)) {
+            return;
+        }
+        let conflicts = resources::replace_mqtt_streams(&here.api, from, true).await;
+        for InAccount { item, .. } in self.unprotected.iter_mut().filter(|stream| stream.item.site == from) {
+            if let Some(Err(reason)) = conflicts.get(&item.stream) {
+                item.reason.clone_from(reason);
+            }
+        }
+    }
+
+    fn append(&mut self, other: Self) {
+        self.protects.extend(other.protects);
+        self.total += other.total;
+        self.streams.extend(other.streams);
+        self.unprotected.extend(other.unprotected);
+        self.conflicts.extend(other.conflicts);
+        self.resources.extend(other.resources);
+        self.resource_tables.extend(other.resource_tables);
+        self.notes.extend(other.notes);
+        self.notes.dedup();
     }
 }
 
 /// A stream whose leader did not report counts too, so that it is not overlooked.
 fn is_replicated(stream: &Replication) -> bool {
     matches!(stream.role, Role::Standby | Role::Fenced)
-        || stream.epoch > 1
+        || has_moved(stream)
         || !(stream.origins.is_empty() && stream.standbys.is_empty())
         || !(stream.sync_site.is_empty() && stream.error.is_empty())
 }
 
-fn text(status: &SiteStatus, hidden: usize) -> String {
+fn text(status: &Summary, hidden: usize) -> String {
     let name = if status.site.is_empty() { "without a JetStream domain" } else { &status.site };
     let mut parts = vec![format!("Site {}\n", table::printable(name))];
     parts.push(if status.links.is_empty() {
@@ -71,19 +179,33 @@ fn text(status: &SiteStatus, hidden: usize) -> String {
         )
     });
     if !status.streams.is_empty() {
-        let header = ["STREAM", "ROLE", "EPOCH", "LAST SEQ", "PEER", "LAG", "LAST CONTACT", "NOTE"];
+        let header =
+            ["ACCOUNT", "STREAM", "ROLE", "EPOCH", "LAST SEQ", "PEER", "LAG", "LAST CONTACT", "NOTE"];
         parts.push(table::render(header, status.streams.iter().flat_map(stream_rows)));
     }
-    let mut notes: Vec<String> = status
-        .protects
-        .iter()
-        .map(|rule| format!("New streams of {} get a standby here.\n", table::printable(&rule.from)))
-        .collect();
-    if hidden > 0 {
-        notes
-            .push(format!("Not replicated: {} (--all shows them).\n", table::count(hidden as u64, "stream")));
+    if !(status.unprotected.is_empty() && status.conflicts.is_empty()) {
+        let unprotected = status.unprotected.iter().map(|InAccount { account, item }| {
+            let reason = format!("the stream of {} has no standby here: {}", item.site, item.reason);
+            [account.clone(), item.stream.clone(), "UNPROTECTED".to_owned(), reason]
+        });
+        let conflicts = status.conflicts.iter().map(|InAccount { account, item }| {
+            let severity = if item.is_warning { "warning" } else { "CONFLICT" };
+            [account.clone(), item.stream.clone(), severity.to_owned(), check::describe(item)]
+        });
+        parts.push(table::render(["ACCOUNT", "STREAM", "FAILOVER", "REASON"], unprotected.chain(conflicts)));
     }
-    parts.extend((!notes.is_empty()).then(|| notes.concat()));
+    parts.extend(status.resource_tables.iter().cloned());
+    let rules = status.protects.iter().map(|InAccount { account, item }| {
+        accounts::note(account, &format!("New streams of {} get a standby here.", item.from))
+    });
+    let mut notes: Vec<String> = rules.chain(status.notes.iter().cloned()).collect();
+    if hidden > 0 {
+        notes.push(format!("Not replicated: {} (--all shows them).", table::count(hidden as u64, "stream")));
+    }
+    parts.extend(
+        (!notes.is_empty())
+            .then(|| notes.iter().map(|note| table::printable(note) + "\n").collect::<String>()),
+    );
     parts.join("\n")
 }
 
@@ -100,7 +222,7 @@ fn link_row(link: &LinkStatus) -> [String; 6] {
 }
 
 /// One row for each stream of another site that it is connected with, and at least one.
-fn stream_rows(stream: &Replication) -> Vec<[String; 8]> {
+fn stream_rows(InAccount { account, item: stream }: &InAccount<Replication>) -> Vec<[String; 9]> {
     let origins = stream.origins.iter().map(|lag| Some(("from", lag)));
     let mut peers: Vec<_> = origins.chain(stream.standbys.iter().map(|lag| Some(("to", lag)))).collect();
     // The standby of a fenced stream has been promoted, or is about to be.
@@ -122,14 +244,24 @@ fn stream_rows(stream: &Replication) -> Vec<[String; 8]> {
                     if lag.stream == stream.stream { String::new() } else { format!("/{}", lag.stream) };
                 [
                     format!("{direction} {}{other}", lag.site),
-                    table::lag(Some(lag)),
+                    if direction == "from" { loss::lag(stream, Some(lag)) } else { table::lag(Some(lag)) },
                     table::last_contact(Some(lag)),
                 ]
             }
         };
         let note = notes(stream, peer.map(|(_, lag)| lag)).join("; ");
         let (epoch, last_seq) = (if_known(stream.epoch), if_known(stream.last_seq));
-        [stream.stream.clone(), role.to_owned(), epoch, last_seq, peer_name, lag, contact, note]
+        [
+            account.clone(),
+            stream.stream.clone(),
+            role.to_owned(),
+            epoch,
+            last_seq,
+            peer_name,
+            lag,
+            contact,
+            note,
+        ]
     };
     peers.into_iter().map(row).collect()
 }

@@ -1,228 +1,217 @@
 //! `levee site switchover`: moves the origins of streams to this site without losing a message.
 //!
-//! Writes stop only between the fence and the promotion, so the standbys catch up before the fence.
+//! The selected streams move as one unit, or not at all. Writes stop only between the fence and the promotion, so the standbys
+//! catch up and everything is checked before the first fence. Decision 80.
+
+mod phases;
+mod plan;
+
+use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use levee_protocol::api::site::{
-    FenceRequest, PromoteRequest, Promoted, RejoinRequest, Rejoined, Replication, Role,
-};
+use futures::StreamExt as _;
+use futures::future::join_all;
+use levee_protocol::api::site::Role;
 
-use crate::site::api::Snapshot;
-use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, catch_up, is_same_stream};
+use self::plan::{Plan, Stage, swapped};
+use crate::site::api::{Snapshot, is_refusal};
+use crate::site::report::{ALL_STREAMS, Outcome, Report, Row};
+use crate::site::{Options, accounts, catch_up, has_moved, is_standby_of, loss, resources};
 use crate::table;
 
-/// What is left to do for a stream.
-#[derive(Clone, Debug, Eq, PartialEq)]
-enum Step {
-    /// Fence, drain, promote and rejoin.
-    Everything,
-    /// It was promoted here, and the old origin has yet to rejoin.
-    Rejoin,
-    Nothing,
-    NotApplicable(String),
-    Impossible(String),
+#[derive(Debug, clap::Args)]
+pub(crate) struct Switchover {
+    /// Move the selected streams even if they exchange messages with streams that stay. Those messages may be lost.
+    #[arg(long)]
+    allow_split: bool,
+    #[command(flatten)]
+    options: Options,
 }
 
-pub(super) async fn run(options: &Options) -> Result<()> {
-    let (here, from) = (Snapshot::connect(&options.connection).await?, options.from.as_str());
-    here.check_remote(from)?;
-    let there = here.of_remote(from).await.with_context(|| {
-        format!(
-            "nothing was changed: a switchover needs both sites (if {from} is lost, use `levee site promote`)"
-        )
-    })?;
-    let standbys = here.streams.values().filter(|stream| stream.role == Role::Standby && stream.site == from);
-    // Not the standbys of streams that have always been here.
-    let origins = there.streams.values().filter(|stream| stream.role != Role::Standby || stream.epoch > 1);
+impl Switchover {
+    pub(super) async fn run(&self) -> Result<()> {
+        let (options, from) = (&self.options, self.options.from.as_str());
+        let (sites, mut report) = options.connect().await?;
+        let site = sites[0].name();
+        sites[0].check_remote(from)?;
+        let plans = self.plan(&sites, &mut report).await?;
+        let count: usize = plans.iter().map(|plan| plan.standbys.len() + plan.promoted.len()).sum();
+        if count == 0 {
+            let is_done = report.has(Outcome::Unchanged) || report.has(Outcome::Failed);
+            ensure!(
+                is_done,
+                "site {site} has no standbys of {from} in {}",
+                accounts::scope(options.all_accounts)
+            );
+            return report.finish(options);
+        }
 
-    let mut report = Report::new(here.name(), options);
-    let mut work = Vec::new();
-    for name in options.select(standbys.chain(origins)) {
-        let (local, remote) = (here.streams.get(name), there.streams.get(name));
-        match (step(local, remote, here.name(), from), local) {
-            (Step::NotApplicable(reason), _) => {
-                report.streams.push(Row::not_applicable(name, reason, options))
+        let checked = self.check(&plans, if options.dry_run { Stage::DryRun } else { Stage::Start }).await?;
+        if report.has(Outcome::Failed) || checked.has(Outcome::Failed) {
+            return self.refuse(&plans, report, checked);
+        }
+        let question = format!("Move {} from {from} to {site}?", table::count(count as u64, "stream"));
+        if options.dry_run {
+            options.confirm(&describe(&plans, &[], from), &question)?;
+            report.append(checked);
+            report.streams.extend(rows(&plans, Outcome::Planned, &swapped(site, from)));
+            return report.finish(options);
+        }
+        options.confirm(&describe(&plans, &checked.notes, from), &question)?;
+
+        let mut checked = self.catch_up(&plans).await;
+        if !checked.has(Outcome::Failed) {
+            checked = self.check(&plans, Stage::BeforeFence).await?;
+        }
+        if checked.has(Outcome::Failed) {
+            return self.refuse(&plans, report, checked);
+        }
+        report.append(checked);
+        tokio::select! {
+            () = phases::run(&plans, &mut report, options) => {}
+            Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted. {}", if_fenced(site, from)),
+        }
+        report.note_divergence(from);
+        if report.has(Outcome::Done) {
+            for Plan { here, there, standbys, .. } in &plans {
+                let copied = resources::check(&there.api, site)
+                    .await
+                    .of_streams(|stream| standbys.contains_key(stream));
+                report.note(
+                    here.account(),
+                    copied.notes().into_iter().map(|note| format!("In {from}: {note}")),
+                );
             }
-            (Step::Impossible(reason), _) => report.streams.push(Row::new(name, Outcome::Failed, reason)),
-            (Step::Nothing, Some(local)) => {
-                report
-                    .streams
-                    .push(Row::new(name, Outcome::Unchanged, swapped(&here, from)).with_state(local));
+            report.notes.push(format!("Point the clients at {site}."));
+        }
+        report.finish(options)
+    }
+
+    async fn plan<'a>(&self, sites: &'a [Snapshot], report: &mut Report) -> Result<Vec<Plan<'a>>> {
+        let (options, from) = (&self.options, self.options.from.as_str());
+        let plan = async |here: &'a Snapshot| {
+            anyhow::Ok(Plan::new(here, here.of_remote(from).await?, options).await)
+        };
+        let results = futures::stream::iter(sites).map(|here| plan(here)).buffered(accounts::CONCURRENCY);
+        let mut plans = Vec::new();
+        for (here, result) in sites.iter().zip(results.collect::<Vec<_>>().await) {
+            let is_involved =
+                || here.streams.values().any(|stream| is_standby_of(stream, from) || has_moved(stream));
+            match result {
+                Ok((plan, rows)) => {
+                    report.absorb(here.account(), Ok(rows))?;
+                    plans.push(plan);
+                }
+                // The other site does not list the account.
+                Err(error) if options.all_accounts && is_refusal(&error) && !is_involved() => {
+                    let row = Row::new(ALL_STREAMS, Outcome::Skipped, format!("{error:#}"));
+                    report.streams.push(row.in_account(here.account()));
+                }
+                Err(error) => {
+                    let advice = format!(
+                        "nothing was changed: a switchover needs both sites (if {from} is lost, use `levee site promote`)"
+                    );
+                    return Err(error.context(accounts::note(here.account(), &advice)));
+                }
             }
-            (step, local) => work.extend(local.map(|local| (local, step))),
         }
-    }
-    if work.is_empty() {
-        let is_done = report.has(Outcome::Unchanged) || report.has(Outcome::Failed);
-        ensure!(is_done, "site {} has no standbys of {from} in this account", here.name());
-        return report.finish(options);
+        Ok(plans)
     }
 
-    let question =
-        format!("Move {} from {from} to {}?", table::count(work.len() as u64, "stream"), here.name());
-    options.confirm(&plan(&work, from), &question)?;
-    if options.dry_run {
-        let planned = |(local, _): &(&Replication, Step)| {
-            Row::new(&local.stream, Outcome::Planned, swapped(&here, from)).with_state(local)
+    async fn check(&self, plans: &[Plan<'_>], stage: Stage) -> Result<Report> {
+        let results =
+            futures::stream::iter(plans).map(|plan| plan.check(stage, self.allow_split, &self.options));
+        let mut report = Report::new("", &self.options);
+        for (plan, result) in
+            plans.iter().zip(results.buffered(accounts::CONCURRENCY).collect::<Vec<_>>().await)
+        {
+            report.absorb(plan.here.account(), result).context("this command has fenced nothing")?;
+        }
+        Ok(report)
+    }
+
+    /// The report has the standbys that did not catch up.
+    async fn catch_up(&self, plans: &[Plan<'_>]) -> Report {
+        let wait = async |plan: &Plan<'_>| {
+            let rows = plan.standbys.keys().map(|name| Row::new(name, Outcome::Done, "not moved")).collect();
+            let rows = catch_up::wait_for_all(&plan.here.api, rows, &plan.there, &self.options).await;
+            let failed = rows.into_iter().filter(|row| row.result == Outcome::Failed);
+            failed.map(|row| row.in_account(plan.here.account())).collect::<Vec<_>>()
         };
-        report.streams.extend(work.iter().map(planned));
-        return report.finish(options);
+        let mut report = Report::new("", &self.options);
+        report.streams.extend(join_all(plans.iter().map(|plan| wait(plan))).await.into_iter().flatten());
+        report
     }
-    tokio::select! {
-        rows = switch_all(&here, &there, work, options) => report.streams.extend(rows),
-        Ok(()) = tokio::signal::ctrl_c() => bail!("interrupted. {}", if_fenced(&here, from)),
-    }
-    report.note_divergence(from);
-    if report.has(Outcome::Done) {
-        report.notes.push(format!("Point the clients at {}.", here.name()));
-    }
-    if report.has(Outcome::Failed) {
-        report.notes.push(if_fenced(&here, from));
-    }
-    report.finish(options)
-}
 
-fn step(local: Option<&Replication>, remote: Option<&Replication>, site: &str, from: &str) -> Step {
-    let Some(remote) = remote else { return Step::Impossible(format!("{from} has no such stream")) };
-    let unprotected = || Step::NotApplicable(format!("it has no standby here, and stays in {from}"));
-    let Some(local) = local else { return unprotected() };
-    if let Some(silent) = [local, remote].into_iter().find(|stream| !stream.error.is_empty()) {
-        return Step::Impossible(silent.error.clone());
-    }
-    match (local.role, remote.role) {
-        (Role::Standby, _) if local.site != from => unprotected(),
-        (Role::Standby, Role::Fenced) if remote.site != site => {
-            Step::Impossible(format!("{from} has yielded it to {}", remote.site))
-        }
-        (Role::Standby, Role::Standby) => Step::Impossible(format!("it is a standby in {from} too")),
-        (Role::Standby, _) => Step::Everything,
-        _ if !is_same_stream(local, remote) => unprotected(),
-        (Role::Fenced, _) => {
-            Step::Impossible(format!("it is fenced here; run `levee site rejoin --from {}`", local.site))
-        }
-        (_, Role::Standby) => Step::Nothing,
-        _ if local.epoch > remote.epoch || remote.role == Role::Fenced => Step::Rejoin,
-        _ => Step::Impossible(format!("both sites accept writes; run `levee site rejoin --from {from}`")),
+    /// Ends the command before the first fence.
+    fn refuse(&self, plans: &[Plan<'_>], mut report: Report, checked: Report) -> Result<()> {
+        let from = self.options.from.as_str();
+        let failed: BTreeSet<(String, String)> = checked.streams.iter().map(Row::key).collect();
+        report.streams.extend(rows(plans, Outcome::Skipped, "not moved, because the streams move together"));
+        report.streams.retain(|row| !failed.contains(&row.key()));
+        report.append(checked);
+        let fenced = |plan: &Plan<'_>| {
+            plan.standbys
+                .keys()
+                .any(|name| plan.there.streams.get(name).is_some_and(|origin| origin.role == Role::Fenced))
+        };
+        report.notes.push(match plans.iter().find(|plan| fenced(plan)) {
+            Some(plan) => format!(
+                "Nothing was changed, but an earlier run has fenced streams. {}",
+                if_fenced(plan.here.name(), from)
+            ),
+            None => format!("Nothing was changed, and nothing was fenced in {from}."),
+        });
+        report.finish(&self.options)
     }
 }
 
-fn plan(work: &[(&Replication, Step)], from: &str) -> String {
-    let rows = work.iter().map(|(local, step)| {
-        let (lag, note) = match step {
-            Step::Rejoin => (table::NONE.to_owned(), format!("promoted already; {from} has yet to rejoin")),
-            _ => (table::lag(local.origins.first()), String::new()),
-        };
-        [local.stream.clone(), local.last_seq.to_string(), local.consumers.to_string(), lag, note]
-    });
-    let table = table::render(["STREAM", "LAST SEQ", "CONSUMERS", "LAG", "NOTE"], rows);
-    format!("{table}\nOnce the standbys have caught up, {from} will refuse writes to these streams.\n")
-}
-
-async fn switch_all(
-    here: &Snapshot,
-    there: &Snapshot,
-    work: Vec<(&Replication, Step)>,
-    options: &Options,
-) -> Vec<Row> {
-    let (standbys, promoted): (Vec<_>, Vec<_>) =
-        work.into_iter().partition(|(_, step)| *step == Step::Everything);
-    let rows = standbys.iter().map(|(local, _)| Row::new(&local.stream, Outcome::Done, "not switched over"));
-    let caught_up = catch_up::wait_for_all(&here.api, rows.collect(), there, options).await;
-    let (mut rows, ready): (Vec<Row>, Vec<Row>) =
-        caught_up.into_iter().partition(|row| row.result == Outcome::Failed);
-
-    let ready = ready.into_iter().map(|row| (row.stream, Step::Everything));
-    let work = ready.chain(promoted.into_iter().map(|(local, step)| (local.stream.clone(), step))).collect();
-    let switch = async |(name, step): (String, Step)| {
-        let promoted = if step == Step::Everything {
-            take_over(here, there, &name).await
-        } else {
-            here.api.info(&name).await
-        };
-        match promoted {
-            Ok(state) => rejoin_old_origin(here, there, &state).await,
-            Err(error) => Row::failed(&name, &error),
+/// The same row for each stream of the plans.
+fn rows(plans: &[Plan<'_>], outcome: Outcome, detail: &str) -> Vec<Row> {
+    let mut rows = Vec::new();
+    for Plan { here, standbys, promoted, .. } in plans {
+        for name in standbys.keys().chain(promoted) {
+            rows.push(
+                Row::new(name, outcome, detail).with_state(&here.streams[name]).in_account(here.account()),
+            );
         }
-    };
-    rows.extend(options.for_each("Switching over", work, switch).await);
+    }
     rows
 }
 
-/// Fences the origin, waits for its last messages, and promotes the standby.
-async fn take_over(here: &Snapshot, there: &Snapshot, name: &str) -> Result<Replication> {
-    let (site, from) = (here.name(), there.name());
-    let standby = here.api.info(name).await?;
-    let identity = standby.lineage.context("the standby has never reached its origin")?.identity;
-    let request = FenceRequest { site: site.to_owned(), identity, epoch: standby.epoch, planned: true };
-    let origin: Replication =
-        there.api.request(&format!("LEVEE.SITE.FENCE.{name}"), &request).await.context("fence the origin")?;
-    ensure!(
-        origin.role == Role::Fenced && origin.site == site,
-        "the stream in {from} is not the origin of this standby"
-    );
-
-    let promote = async {
-        catch_up::poll(&here.api, name, |state| state.is_drained).await?;
-        let request = PromoteRequest { from: from.to_owned(), planned: true };
-        here.api.request::<Promoted>(&format!("LEVEE.SITE.PROMOTE.{name}"), &request).await
-    };
-    Ok(promote.await.with_context(|| format!("fenced in {from} and not promoted here"))?.replication)
-}
-
-/// Waits until the old origin follows, because in zero-loss mode publishes fail before that.
-async fn rejoin_old_origin(here: &Snapshot, there: &Snapshot, promoted: &Replication) -> Row {
-    let (name, from) = (&promoted.stream, there.name());
-    let request = RejoinRequest { from: here.name().to_owned(), dry_run: false };
-    let rejoined = async {
-        let rejoined: Rejoined = there.api.request(&format!("LEVEE.SITE.REJOIN.{name}"), &request).await?;
-        catch_up::poll(&there.api, name, |state| catch_up::has_reached(state, promoted)).await?;
-        anyhow::Ok(rejoined)
-    };
-    match rejoined.await.with_context(|| format!("{from} has not rejoined")) {
-        Ok(rejoined) => Row::new(name, Outcome::Done, swapped(here, from)).with_divergence(&rejoined),
-        Err(error) => Row::new(name, Outcome::Done, "accepts writes here").failed_later(&error),
+fn describe(plans: &[Plan<'_>], warnings: &[String], from: &str) -> String {
+    let mut rows = Vec::new();
+    for Plan { here, standbys, promoted, .. } in plans {
+        for name in standbys.keys().chain(promoted) {
+            let local = &here.streams[name];
+            let (lag, note) = if standbys.contains_key(name) {
+                (
+                    loss::lag(local, local.origins.first()),
+                    if local.seeding { "rejoining".to_owned() } else { String::new() },
+                )
+            } else {
+                (table::NONE.to_owned(), format!("promoted already; {from} has yet to rejoin"))
+            };
+            rows.push([
+                here.account().to_owned(),
+                name.clone(),
+                local.last_seq.to_string(),
+                local.consumers.to_string(),
+                lag,
+                note,
+            ]);
+        }
     }
-    .with_state(promoted)
-}
-
-fn swapped(here: &Snapshot, from: &str) -> String {
-    format!("origin in {}, standby in {from}", here.name())
-}
-
-fn if_fenced(here: &Snapshot, from: &str) -> String {
+    let table = table::render(["ACCOUNT", "STREAM", "LAST SEQ", "CONSUMERS", "LAG", "NOTE"], rows);
+    let warnings: String = warnings.iter().map(|line| table::printable(line) + "\n").collect();
     format!(
-        "A stream that is fenced in {from} and not promoted here accepts no writes. Run this command again, or call it off \
-         in {from} with: levee site promote --from {} --stream NAME",
-        here.name()
+        "{table}\n{warnings}Once the standbys have caught up, {from} will refuse writes to these streams.\n"
     )
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::site::stream;
-
-    fn step_of(local: &Replication, remote: &Replication) -> Step {
-        step(Some(local), Some(remote), "west", "east")
-    }
-
-    #[test]
-    fn an_interrupted_switchover_continues_where_it_stopped() {
-        let (standby, promoted) = (stream(Role::Standby, "east", 1, "a"), stream(Role::Origin, "", 2, "a"));
-        let fenced = stream(Role::Fenced, "west", 1, "a");
-
-        assert_eq!(step_of(&standby, &stream(Role::Origin, "", 1, "a")), Step::Everything);
-        assert_eq!(step_of(&standby, &fenced), Step::Everything);
-        assert_eq!(step_of(&promoted, &fenced), Step::Rejoin);
-        assert_eq!(step_of(&promoted, &stream(Role::Standby, "west", 2, "a")), Step::Nothing);
-    }
-
-    #[test]
-    fn an_unrelated_or_newer_stream_in_the_other_site_is_not_demoted() {
-        let promoted = stream(Role::Origin, "", 2, "a");
-
-        assert!(matches!(step_of(&promoted, &stream(Role::Origin, "", 1, "b")), Step::NotApplicable(_)));
-        assert!(matches!(step_of(&promoted, &stream(Role::Origin, "", 3, "a")), Step::Impossible(_)));
-    }
+fn if_fenced(site: &str, from: &str) -> String {
+    format!(
+        "A stream that is fenced in {from} and not promoted here accepts no writes. Run this command again, or call it off \
+         in {from} with: levee site promote --from {site} --stream NAME"
+    )
 }

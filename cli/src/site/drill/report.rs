@@ -1,0 +1,209 @@
+//! The result of a drill: a verdict for each stream, consumer and gateway resource.
+
+use anyhow::Result;
+use levee_protocol::api::site::Conflict;
+use levee_protocol::api::site::resources::ResourceStatus;
+use serde::Serialize;
+
+use crate::site::accounts::{self, InAccount};
+use crate::site::loss::AcknowledgedLoss;
+use crate::site::resources::Resources;
+use crate::table;
+
+/// The names are those of the JSON output.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Verdict {
+    Ready,
+    /// A consumer that is part of the lag.
+    Behind,
+    /// A promotion is not meant to cover it.
+    Skipped,
+    Unprotected,
+    WouldFail,
+}
+
+impl Verdict {
+    const fn label(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Behind => "behind",
+            Self::Skipped => "skipped",
+            Self::Unprotected => "UNPROTECTED",
+            Self::WouldFail => "WOULD FAIL",
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct StreamRow {
+    stream: String,
+    result: Verdict,
+    detail: String,
+    /// Absent if that is unknown.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) missing_messages: Option<u64>,
+    /// Whether more than `missing_messages` may be missing.
+    pub(super) is_lower_bound: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) acknowledged_loss: Option<AcknowledgedLoss>,
+    pub(super) consumers: Vec<ConsumerRow>,
+    /// They were checked too: those with conflicts are listed first.
+    pub(super) consumers_not_listed: usize,
+}
+
+impl StreamRow {
+    pub(super) fn new(stream: &str, result: Verdict, detail: String) -> Self {
+        Self {
+            stream: stream.to_owned(),
+            result,
+            detail,
+            missing_messages: None,
+            is_lower_bound: false,
+            acknowledged_loss: None,
+            consumers: Vec::new(),
+            consumers_not_listed: 0,
+        }
+    }
+
+    const fn is_problem(&self) -> bool {
+        matches!(self.result, Verdict::Unprotected | Verdict::WouldFail)
+    }
+
+    fn missing(&self) -> String {
+        match self.missing_messages {
+            None if self.result == Verdict::Skipped => table::NONE.to_owned(),
+            None => "unknown".to_owned(),
+            Some(messages) if self.is_lower_bound => {
+                format!("at least {}", table::count(messages, "message"))
+            }
+            Some(messages) => table::count(messages, "message"),
+        }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct ConsumerRow {
+    consumer: String,
+    result: Verdict,
+    detail: String,
+}
+
+impl ConsumerRow {
+    pub(super) fn new(consumer: &str, result: Verdict, detail: &str) -> Self {
+        Self { consumer: consumer.to_owned(), result, detail: detail.to_owned() }
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Report {
+    site: String,
+    from: String,
+    /// Whether everything is known to be protected, and a promotion to work.
+    is_ready: bool,
+    pub(super) is_reachable: bool,
+    pub(super) streams: Vec<InAccount<StreamRow>>,
+    pub(super) conflicts: Vec<InAccount<Conflict>>,
+    resources: Vec<InAccount<ResourceStatus>>,
+    pub(super) notes: Vec<String>,
+    /// The same resources as text.
+    #[serde(skip)]
+    resource_tables: Vec<String>,
+}
+
+impl Report {
+    pub(super) fn new(site: &str, from: &str) -> Self {
+        Self {
+            site: site.to_owned(),
+            from: from.to_owned(),
+            is_ready: true,
+            is_reachable: true,
+            streams: Vec::new(),
+            conflicts: Vec::new(),
+            resources: Vec::new(),
+            notes: Vec::new(),
+            resource_tables: Vec::new(),
+        }
+    }
+
+    pub(super) fn add_resources(&mut self, account: &str, resources: Resources) {
+        self.is_ready &= resources.is_protected();
+        self.notes.extend(resources.warning.iter().map(|warning| accounts::note(account, warning)));
+        if !resources.rows.is_empty() {
+            self.resource_tables.push(format!(
+                "{}\n{}",
+                accounts::note(account, "Gateway resources"),
+                resources.table()
+            ));
+        }
+        self.resources.extend(InAccount::all(account, resources.rows));
+    }
+
+    pub(super) fn append(&mut self, other: Self) {
+        self.is_ready &= other.is_ready;
+        self.is_reachable &= other.is_reachable;
+        self.streams.extend(other.streams);
+        self.conflicts.extend(other.conflicts);
+        self.resources.extend(other.resources);
+        self.notes.extend(other.notes);
+        self.resource_tables.extend(other.resource_tables);
+    }
+
+    /// Prints the report, and returns whether all is well.
+    pub(super) fn finish(mut self, as_json: bool) -> Result<bool> {
+        self.is_ready &= self.is_reachable && !self.streams.iter().any(|row| row.item.is_problem());
+        if self
+            .streams
+            .iter()
+            .any(|row| row.item.acknowledged_loss == Some(AcknowledgedLoss::NoneInZeroLossMode))
+        {
+            self.notes.push(AcknowledgedLoss::zero_loss_note(&self.from));
+        }
+        table::print(&if as_json { serde_json::to_string_pretty(&self)? + "\n" } else { self.text() });
+        Ok(self.is_ready)
+    }
+
+    fn text(&self) -> String {
+        let mut rows = Vec::new();
+        for InAccount { account, item: row } in &self.streams {
+            let line = |consumer: &str, result: &str, missing: String, detail: &str| {
+                [
+                    account.clone(),
+                    row.stream.clone(),
+                    consumer.to_owned(),
+                    result.to_owned(),
+                    missing,
+                    detail.to_owned(),
+                ]
+            };
+            rows.push(line("", row.result.label(), row.missing(), &row.detail));
+            rows.extend(
+                row.consumers
+                    .iter()
+                    .map(|one| line(&one.consumer, one.result.label(), String::new(), &one.detail)),
+            );
+            if row.consumers_not_listed > 0 {
+                rows.push(line(&format!("({} more)", row.consumers_not_listed), "", String::new(), ""));
+            }
+        }
+        let mut parts = Vec::new();
+        if !rows.is_empty() {
+            parts.push(table::render(
+                ["ACCOUNT", "STREAM", "CONSUMER", "RESULT", "WOULD BE MISSING", "DETAIL"],
+                rows,
+            ));
+        }
+        parts.extend(self.resource_tables.iter().cloned());
+        let ready = self.streams.iter().filter(|row| row.item.result == Verdict::Ready).count();
+        let concerned = self.streams.iter().filter(|row| row.item.result != Verdict::Skipped).count();
+        let verdict = format!(
+            "Site {} is {} to take over from {}: {ready} of {} can be promoted.",
+            self.site,
+            if self.is_ready { "ready" } else { "NOT READY" },
+            self.from,
+            table::count(concerned as u64, "stream")
+        );
+        parts.push(self.notes.iter().chain([&verdict]).map(|note| table::printable(note) + "\n").collect());
+        parts.join("\n")
+    }
+}
