@@ -14,6 +14,7 @@
 //! | [`balance`] | leader and replica moves that balance the servers |
 //! | [`mirror`] | reading another stream, to mirror or to source it |
 //! | [`feed`] | streaming to a mirror or standby in another site |
+//! | [`resource_copies`] | copying the event gateway's resources from another site |
 //! | [`permission`] | publish and subscribe permissions |
 //! | [`rows`] | checkpoint rows: the on-disk form of the state machines |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -24,6 +25,7 @@ pub mod feed;
 pub mod meta;
 pub mod mirror;
 pub mod permission;
+pub mod resource_copies;
 pub mod rows;
 pub mod stream;
 #[cfg(any(test, feature = "testing"))]

@@ -17,6 +17,7 @@ mod lanes;
 mod leaf_interest;
 pub mod meta;
 pub mod mirror;
+pub(crate) mod mqtt_streams;
 pub mod nodes;
 mod peer_frames;
 mod permits;
@@ -96,6 +97,7 @@ pub struct JetStream {
     limits: Limits,
     transfers: Transfers,
     replication: replication::Shared,
+    resources: resources::Shared,
     pending_barriers: PendingBarriers,
     balancer: Balancer,
     recovery: Recovery,
@@ -144,6 +146,7 @@ impl JetStream {
             limits,
             transfers: Transfers::default(),
             replication: replication::Shared::default(),
+            resources: resources::Shared::default(),
             pending_barriers: PendingBarriers::default(),
             balancer: Balancer::default(),
             recovery: Recovery::default(),
@@ -255,6 +258,11 @@ impl JetStream {
     /// State shared by the streams that are replicated between sites.
     pub(crate) fn replication(&self) -> &replication::Shared {
         &self.replication
+    }
+
+    /// What the meta leader keeps for copying resources between sites.
+    fn resources(&self) -> &resources::Shared {
+        &self.resources
     }
 
     /// Barrier requests that await a stream leader's reply.

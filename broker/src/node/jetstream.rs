@@ -20,7 +20,10 @@ use crate::jetstream::mirror::orphans;
 use crate::jetstream::quota::{self, Quota};
 use crate::jetstream::services::StreamServices;
 use crate::jetstream::tiering::directories;
-use crate::jetstream::{Identity, JetStream, balance, rebuild, recovery, replication, rpcs, scrub, upgrade};
+use crate::jetstream::{
+    Identity, JetStream, balance, mqtt_streams, rebuild, recovery, replication, resources, rpcs, scrub,
+    upgrade,
+};
 use crate::router::Router;
 use crate::runtime::clock::Clock;
 use crate::runtime::rng::Rng;
@@ -94,6 +97,8 @@ pub(super) async fn start(
     router.attach_services(StreamServices::new(Arc::clone(&jetstream)));
     rpcs::register(&jetstream, &bootstrap);
     replication::start(&jetstream);
+    tasks.spawn("copy resources", resources::copier::run(Arc::downgrade(&jetstream)));
+    tasks.spawn("replace unused MQTT streams", mqtt_streams::run(Arc::downgrade(&jetstream)));
     membership::register_leave_rpc(&jetstream, leaving, stop);
     membership::log_join_refusals(peers, jetstream.identity().name.clone());
     recovery::resume_fence(&jetstream, transport);

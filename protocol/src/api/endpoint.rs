@@ -206,6 +206,10 @@ endpoints! {
     SiteAccounts "LEVEE.SITE.ACCOUNTS" Nothing Local Json System "levee_site_accounts_response" "";
     /// Make a request of a site command in another account.
     SiteAccount "LEVEE.SITE.ACCOUNT" Account Local Special System "levee_site_account_response" "";
+    /// Copy the event gateway's resources of standbys, and report their state.
+    SiteResources "LEVEE.SITE.RESOURCES" Nothing Meta Json Anyone "levee_site_resources_response" "";
+    /// Delete unused MQTT streams that keep those of another site from getting standbys.
+    SiteMqtt "LEVEE.SITE.MQTT" Nothing Meta Json Anyone "levee_site_mqtt_response" "";
     /// The replication state of one stream.
     SiteInfo "LEVEE.SITE.INFO" Stream Stream Json Anyone "levee_site_info_response" "";
     /// Stop writes at an origin.

@@ -43,6 +43,19 @@ impl MetaMachine {
     pub fn resources(&self) -> impl Iterator<Item = &Resource> {
         self.resources.all.values()
     }
+
+    /// The resources of one account.
+    pub fn resources_of<'a>(&'a self, account: &AccountName) -> impl Iterator<Item = &'a Resource> + use<'a> {
+        let (account, from) = (account.clone(), (account.clone(), Vec::new()));
+        let rest = self.resources.all.range(from..).map(|(_, resource)| resource);
+        rest.take_while(move |resource| resource.account == account)
+    }
+
+    /// One resource.
+    #[must_use]
+    pub fn resource(&self, account: &AccountName, path: &[String]) -> Option<&Resource> {
+        self.resources.all.get(&(account.clone(), path.to_vec()))
+    }
 }
 
 impl Resources {

@@ -498,6 +498,8 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         | Endpoint::SiteCheck
         | Endpoint::SiteAccounts
         | Endpoint::SiteAccount
+        | Endpoint::SiteResources
+        | Endpoint::SiteMqtt
         | Endpoint::SiteInfo
         | Endpoint::SiteFence
         | Endpoint::SiteReclaim

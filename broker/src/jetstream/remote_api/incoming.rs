@@ -14,12 +14,14 @@ use levee_protocol::api::{AckReply, ApiError, Endpoint};
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::is_valid_literal;
 use levee_protocol::wire::headers::HeaderBlock;
+use tokio::sync::mpsc;
 
 use crate::jetstream::JetStream;
 use crate::jetstream::proxy::requests::decode_client;
 use crate::jetstream::remote_api::frame::{self, Decoder, Frame, Kind, PIECE_BYTES};
 use crate::jetstream::remote_api::outgoing::SUBSCRIPTIONS_MAX;
 use crate::jetstream::remote_api::subject::Purpose;
+use crate::jetstream::resources::export;
 use crate::jetstream::stream::no_responders::no_responders;
 use crate::router::local_client::{LocalClient, LocalSubscription, Received, SubscribeHandle};
 use crate::router::{ClientInfo, Inbound, InboundItem, MessageRef, Sink};
@@ -57,6 +59,7 @@ async fn serve_channel(jetstream: Arc<JetStream>, incoming: Incoming) {
         account: account.clone(),
         ..ClientInfo::unnamed(0, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)))
     };
+    let (private, private_responses) = mpsc::channel(1);
     let requests = Requests {
         jetstream: Arc::clone(&jetstream),
         account: account.clone(),
@@ -65,11 +68,12 @@ async fn serve_channel(jetstream: Arc<JetStream>, incoming: Incoming) {
         subscriber: deliveries.subscriber(),
         subscriptions: BTreeMap::new(),
         run: None,
+        private,
     };
     // Either half may be cancelled, because the channel ends with it.
     let ended = tokio::select! {
         ended = requests.read(&mut receiver) => ended,
-        ended = write(&mut sender, prefix.as_bytes(), responses, deliveries) => ended,
+        ended = write(&mut sender, prefix.as_bytes(), responses, deliveries, private_responses) => ended,
     };
     if let Err(cause) = ended {
         tracing::warn!("closing an API channel of site {site}, account {account}: {cause}");
@@ -86,6 +90,9 @@ struct Requests {
     subscriber: SubscribeHandle,
     subscriptions: BTreeMap<u64, LocalSubscription>,
     run: Option<Run>,
+    /// Encoded responses that must not pass the router, where clients could subscribe to them. The channel is not read while
+    /// one waits.
+    private: mpsc::Sender<Vec<u8>>,
 }
 
 /// Consecutive messages for one sink, which it takes as one batch.
@@ -121,6 +128,17 @@ impl Requests {
                 if let Some(client) = client {
                     self.client = Arc::new(client);
                 }
+            }
+            Kind::Request if frame.subject == export::SUBJECT => {
+                let (payload, mut out) =
+                    (export::respond(&self.jetstream, &self.account, &frame.payload).await, Vec::new());
+                frame::encode(
+                    &mut out,
+                    Kind::Message,
+                    id,
+                    MessageRef { payload: &payload, ..MessageRef::default() },
+                );
+                self.private.send(out).await.map_err(|_| "its responses are no longer sent")?;
             }
             Kind::Request if id == 0 => self.request(frame, "").await,
             Kind::Request => self.request(frame, &format!("{}r.{id}", self.prefix)).await,
@@ -220,6 +238,7 @@ async fn write(
     prefix: &[u8],
     mut responses: LocalClient,
     mut deliveries: LocalClient,
+    mut private: mpsc::Receiver<Vec<u8>>,
 ) -> Result<(), String> {
     let mut heartbeat_at = clock::monotonic() + HEARTBEAT_INTERVAL;
     loop {
@@ -255,9 +274,11 @@ async fn write(
             tokio::select! {
                 () = responses.arrival() => continue,
                 () = deliveries.arrival() => continue,
-                () = tokio::time::sleep_until(heartbeat_at) => {}
+                Some(response) = private.recv() => out = response,
+                () = tokio::time::sleep_until(heartbeat_at) => {
+                    frame::encode(&mut out, Kind::Heartbeat, 0, MessageRef::default());
+                }
             }
-            frame::encode(&mut out, Kind::Heartbeat, 0, MessageRef::default());
         }
         if frame::send(sender, out).await.is_err() {
             return Ok(());

@@ -14,7 +14,7 @@
 //! | [`interest`] | notifications that clients subscribed or unsubscribed |
 //! | [`incoming`] | the serving side |
 //!
-//! Nothing else crosses. The serving side passes requests to its JetStream services only, never to subscribers or to
+//! Nothing else crosses, except the servers' own request for the event gateway's resources. The serving side passes requests to its JetStream services only, never to subscribers or to
 //! another link, and the sending side routes responses only to reply subjects that it recorded itself.
 
 mod frame;
@@ -47,6 +47,7 @@ use crate::site::{LinkError, Links, Service};
 pub(crate) use incoming::serve;
 
 const CLOSED: &str = "it closed the channel";
+const NO_ENDPOINT: &str = "it has no such endpoint; it may run an older release";
 
 /// Takes the messages of this server's clients that are addressed to other sites. Requests and acks share this one sink,
 /// so a client's messages to a site keep their order.
@@ -109,17 +110,39 @@ pub async fn request(
     }
 
     let message = MessageRef { subject: subject.as_bytes(), payload: &payload, ..MessageRef::default() };
-    let response = tokio::time::timeout(timeout, exchange(jetstream.links(), site, account, message))
-        .await
-        .unwrap_or_else(|_| {
-        Err(ApiError::remote_request_failed(site, format!("no response within {timeout:?}")))
-    })?;
+    let response = exchange_within(timeout, jetstream.links(), site, account, message).await?;
     if envelope::is_failure(&response)
         && let Ok(Failure { error }) = serde_json::from_slice(&response)
     {
         return Err(error);
     }
     Ok(response)
+}
+
+/// Sends a request that only servers can make, and that [`incoming`] answers itself. `None` if the other site does not know it.
+pub(crate) async fn request_as_server(
+    jetstream: &JetStream,
+    site: &str,
+    account: &AccountName,
+    (subject, payload): (&str, &[u8]),
+    timeout: Duration,
+) -> Result<Option<Bytes>, ApiError> {
+    let message = MessageRef { subject: subject.as_bytes(), payload, ..MessageRef::default() };
+    match exchange_within(timeout, jetstream.links(), site, account, message).await {
+        Err(error) if error == ApiError::remote_request_failed(site, NO_ENDPOINT) => Ok(None),
+        response => response.map(Some),
+    }
+}
+
+async fn exchange_within(
+    timeout: Duration,
+    links: &Links,
+    site: &str,
+    account: &AccountName,
+    message: MessageRef<'_>,
+) -> Result<Bytes, ApiError> {
+    let timed_out = |_| Err(ApiError::remote_request_failed(site, format!("no response within {timeout:?}")));
+    tokio::time::timeout(timeout, exchange(links, site, account, message)).await.unwrap_or_else(timed_out)
 }
 
 /// Uses a channel of its own, so the request does not queue behind those of clients.
@@ -148,7 +171,7 @@ async fn exchange(
                 continue;
             }
             return match HeaderBlock(&frame.header).status() {
-                Some((503, _)) => Err(failed("it has no such endpoint; it may run an older release")),
+                Some((503, _)) => Err(failed(NO_ENDPOINT)),
                 Some((code, text)) => {
                     Err(failed(&format!("status {code} {}", String::from_utf8_lossy(text))))
                 }

@@ -2,6 +2,9 @@
 //! response has the document of a resource, because documents hold secrets.
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::api::envelope::RequestBody;
 
 /// Resources in one [`ResourcePage`].
 pub const RESOURCE_PAGE: usize = 512;
@@ -20,6 +23,13 @@ pub struct ResourcesRequest {
     pub from: String,
     /// How many resources to skip, in the order of their paths.
     pub offset: usize,
+}
+
+impl RequestBody for ResourcesRequest {
+    /// The site endpoints ignore unknown fields.
+    fn read(document: Value, _unknown: &mut Option<String>) -> Result<Self, serde_json::Error> {
+        serde_json::from_value(document)
+    }
 }
 
 /// The gateway resources of another site, and how far this site could take over with each.
@@ -76,6 +86,13 @@ pub struct ReplaceMqttRequest {
     pub from: String,
     /// Report what would happen, and change nothing.
     pub dry_run: bool,
+}
+
+impl RequestBody for ReplaceMqttRequest {
+    /// The site endpoints ignore unknown fields.
+    fn read(document: Value, _unknown: &mut Option<String>) -> Result<Self, serde_json::Error> {
+        serde_json::from_value(document)
+    }
 }
 
 /// The result of a [`ReplaceMqttRequest`].

@@ -5,6 +5,7 @@ mod check;
 mod promote;
 mod refresh;
 mod rejoin;
+mod resources;
 mod status;
 mod stream;
 
@@ -36,6 +37,8 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::SiteCheck => check::handle(cx).await,
         Endpoint::SiteAccounts => accounts::list(cx),
         Endpoint::SiteAccount => accounts::request(cx).await,
+        Endpoint::SiteResources => resources::resources(cx).await,
+        Endpoint::SiteMqtt => resources::mqtt(cx).await,
         Endpoint::SitePromote => promote::handle(cx).await,
         Endpoint::SiteRejoin => rejoin::handle(cx).await,
         Endpoint::SiteRefresh => refresh::handle(cx).await,

@@ -7,6 +7,7 @@ use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 use crate::jetstream::api::context::{ApiResult, Context};
 use crate::jetstream::api::internal;
 use crate::jetstream::api::site::{assignment, body, change_role, replication};
+use crate::jetstream::resources::copier;
 use crate::jetstream::stream::remote_info;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
@@ -55,6 +56,9 @@ async fn promote_standby(
     };
     if request.planned && !standby.is_drained {
         return refuse("the origin is not fenced yet, or the standby has not caught up with it".to_owned());
+    }
+    if request.planned {
+        copier::copy_now(cx.jetstream, cx.account, &request.from, cx.request.stream).await?;
     }
     let was_zero_loss = origin.sync_site().is_some();
     let sync_site = (was_zero_loss && request.planned).then_some(request.from.as_str());
