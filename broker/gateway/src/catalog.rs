@@ -12,7 +12,7 @@ use levee_broker::jetstream::resources;
 use levee_events::Invalid;
 use levee_events::json::convert;
 use levee_events::resource::{Bus, EventType, HookSpec, Trigger};
-use levee_protocol::ids::AccountName;
+use levee_protocol::ids::{AccountName, StreamName};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -29,12 +29,15 @@ pub(crate) const TYPES: &str = "types";
 pub(crate) const HOOKS: &str = "hooks";
 
 /// What the meta state has of a resource. The field names are stored.
-#[derive(PartialEq, Deserialize, Serialize)]
+#[derive(Deserialize, Serialize)]
 pub(crate) struct Document {
     /// As its user wrote it.
     pub(crate) spec: Value,
     /// That user. Triggers and hooks publish with its permissions.
     pub(crate) user: String,
+    /// It was copied from another site, and has not been changed here since.
+    #[serde(default, skip_serializing)]
+    pub(crate) copy: bool,
 }
 
 /// One revision of a resource.
@@ -62,6 +65,15 @@ pub(crate) struct BusNode {
     pub(crate) bus: Arc<Entry<LiveBus>>,
     pub(crate) triggers: Entries<Trigger>,
     pub(crate) types: Entries<EventType>,
+    /// The site of its stream's origin, while that stream is a standby.
+    pub(crate) standby_of: Option<String>,
+}
+
+impl BusNode {
+    /// Whether this resource of the bus is on a standby and no copy. Deleting it makes room for the other site's.
+    pub(crate) fn has_as_conflict<T>(&self, entry: &Entry<T>) -> bool {
+        self.standby_of.is_some() && !entry.document.copy
+    }
 }
 
 #[derive(Default)]
@@ -75,6 +87,21 @@ pub(crate) struct AccountResources {
 pub(crate) struct Snapshot(pub(crate) HashMap<AccountName, AccountResources>);
 
 impl Snapshot {
+    /// Whether each bus has the role of its stream.
+    fn has_roles_of(&self, meta: &Meta) -> bool {
+        self.0.iter().all(|(account, resources)| {
+            resources.buses.values().all(|node| node.standby_of == standby_of(meta, account, node))
+        })
+    }
+
+    fn take_roles(&mut self, meta: &Meta) {
+        for (account, resources) in &mut self.0 {
+            for node in resources.buses.values_mut() {
+                Arc::make_mut(node).standby_of = standby_of(meta, account, node);
+            }
+        }
+    }
+
     pub(crate) fn find_bus(&self, account: &AccountName, name: &str) -> Option<&Arc<BusNode>> {
         self.0.get(account)?.buses.get(name)
     }
@@ -84,13 +111,18 @@ impl Snapshot {
     }
 }
 
+fn standby_of(meta: &Meta, account: &AccountName, node: &BusNode) -> Option<String> {
+    let stream = StreamName::parse(&node.bus.value.rules.stream).ok()?;
+    meta.read(|meta| meta.stream(account, &stream)?.config.standby_of().map(str::to_owned))
+}
+
 #[derive(Clone)]
 enum Compiled {
     Bus(Arc<Entry<LiveBus>>),
     Trigger(Arc<Entry<Trigger>>),
     Type(Arc<Entry<EventType>>),
     Hook(Arc<Entry<HookSpec>>),
-    /// A later release wrote it.
+    /// A later release wrote it, or it is not the gateway's.
     Unusable,
 }
 
@@ -110,8 +142,10 @@ impl Catalog {
     /// Compiles what has changed. Schemas and programs take long to compile, so this blocks.
     fn refresh(&self, meta: &Meta) {
         let mut known = self.compiled.lock();
+        let has_roles = self.snapshot.load().has_roles_of(meta);
         let resources = meta.read(|meta| {
-            let is_unchanged = meta.resources().count() == known.len()
+            let is_unchanged = has_roles
+                && meta.resources().count() == known.len()
                 && meta.resources().all(|one| known.contains_key(&one.revision));
             let resources = meta.resources().map(|one| {
                 let body = if known.contains_key(&one.revision) { String::new() } else { one.body.clone() };
@@ -135,6 +169,7 @@ impl Catalog {
             snapshot.0.entry(account).or_default().insert(&path, resource);
         }
         *known = compiled;
+        snapshot.take_roles(meta);
         self.snapshot.store(Arc::new(snapshot));
     }
 }
@@ -150,8 +185,8 @@ impl AccountResources {
             }
             (Compiled::Type(kind), Some(bus)) => drop(Arc::make_mut(bus).types.insert(name, kind)),
             (Compiled::Bus(bus), _) => {
-                self.buses
-                    .insert(name, Arc::new(BusNode { bus, triggers: Entries::new(), types: Entries::new() }));
+                let (triggers, types) = (Entries::new(), Entries::new());
+                self.buses.insert(name, Arc::new(BusNode { bus, triggers, types, standby_of: None }));
             }
             (Compiled::Hook(hook), _) => drop(self.hooks.insert(name, hook)),
             _ => {}
@@ -162,6 +197,9 @@ impl AccountResources {
 fn compile(account: &AccountName, path: &[String], revision: u64, body: &str) -> Result<Compiled, Invalid> {
     fn entry<T>(revision: u64, value: T, document: Document) -> Arc<Entry<T>> {
         Arc::new(Entry { revision, document, value })
+    }
+    if path.first().is_some_and(|collection| collection == resources::RECEIPTS) {
+        return Ok(Compiled::Unusable);
     }
     let document: Document = serde_json::from_str(body).map_err(Invalid::new)?;
     let spec = &document.spec;
@@ -213,13 +251,14 @@ pub(crate) async fn current(gateway: &Arc<Gateway>) -> Result<Arc<Snapshot>, Pro
     Ok(refreshed(gateway).await)
 }
 
-/// Finds a bus. One that this server does not know may just have been created through another.
+/// Finds a bus. One that this server does not know may just have been created through another, and a standby promoted.
 pub(crate) async fn bus(
     gateway: &Arc<Gateway>,
     account: &AccountName,
     name: &str,
 ) -> Result<Arc<BusNode>, Problem> {
-    if let Some(bus) = gateway.catalog.snapshot.load().find_bus(account, name).cloned() {
+    let known = gateway.catalog.snapshot.load().find_bus(account, name).cloned();
+    if let Some(bus) = known.filter(|bus| bus.standby_of.is_none()) {
         return Ok(bus);
     }
     current(gateway).await?.bus(account, name).cloned()

@@ -76,6 +76,18 @@ impl Problem {
         Self::of_fields(StatusCode::CONFLICT, vec![invalid])
     }
 
+    /// 409: the stream is a standby of one in `site`.
+    pub(crate) fn standby(stream: &str, site: &str) -> Self {
+        let description = format!("{stream} is a standby in this site; send the request to site {site}");
+        ApiError { description, ..ApiError::stream_is_standby(site) }.into()
+    }
+
+    /// Whether the stream is fenced or a standby, as it is for a moment during a switchover.
+    pub(crate) fn is_elsewhere(&self) -> bool {
+        let codes = [ApiError::stream_fenced("", 0).err_code, ApiError::stream_is_standby("").err_code];
+        self.err_code.is_some_and(|code| codes.contains(&code))
+    }
+
     /// Whether it has this status.
     pub fn is(&self, status: StatusCode) -> bool {
         self.status == status.as_u16()

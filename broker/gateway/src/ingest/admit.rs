@@ -30,6 +30,9 @@ pub(crate) async fn publish(
     if client.identity.permissions.is_some() {
         events.iter().try_for_each(|event| client.require(&bus.rules.template.subject(event)))?;
     }
+    if let Some(site) = &node.standby_of {
+        return Err(Problem::standby(&format!("the bus {}", bus.name), site));
+    }
     let (count, bytes) = (events.len() as u64, events.iter().map(|event| event.data.len() as u64).sum());
     client.throttle.try_take(count, bytes)?;
     bus.buckets.try_take(count, bytes)?;

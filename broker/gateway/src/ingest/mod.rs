@@ -11,11 +11,13 @@ use axum::extract::{Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
+use levee_broker::jetstream::resources;
 use levee_broker::router::local_client;
 use levee_broker::runtime::nuid;
 use levee_events::codec::{self, Decoded, binary};
 use levee_events::event::CONTENT_TYPE;
 use levee_events::{Event, Invalid};
+use levee_protocol::ids::AccountName;
 use levee_protocol::subject::is_valid_literal;
 use levee_protocol::wire::headers::HeaderBuilder;
 use serde::Serialize;
@@ -156,7 +158,10 @@ pub(crate) async fn to_subject(
     if gateway.jetstream.directory().capturing(client.account(), subject.as_bytes()).is_none() {
         catalog::current(&gateway).await?;
         if !is_captured() {
-            return Err(Problem::not_found("stream that captures the subject", &subject));
+            let standby = standby_capturing(&gateway, client.account(), &subject);
+            return Err(
+                standby.unwrap_or_else(|| Problem::not_found("stream that captures the subject", &subject))
+            );
         }
     }
     let (head, body) = request.into_parts();
@@ -179,6 +184,13 @@ pub(crate) async fn to_subject(
     client.throttle.try_take(1, message.payload.len() as u64)?;
     let stored = store::one(&client, message).await?;
     Ok(accepted(stored.location(), &stored))
+}
+
+/// The refusal for a subject that only a standby's origin captures.
+pub(crate) fn standby_capturing(gateway: &Gateway, account: &AccountName, subject: &str) -> Option<Problem> {
+    let (stream, site) = resources::standby_capturing(&gateway.jetstream, account, subject.as_bytes())?;
+    let is_captured = gateway.jetstream.directory().capturing(account, subject.as_bytes()).is_some();
+    (!is_captured).then(|| Problem::standby(&format!("the stream {stream}"), &site))
 }
 
 fn accepted(location: Option<HeaderValue>, body: &impl Serialize) -> Response {

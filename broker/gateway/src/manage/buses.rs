@@ -76,6 +76,7 @@ pub(crate) async fn put(
     client.require(&stream_api(if creates_stream { "CREATE" } else { "UPDATE" }, &bus.stream))?;
     let path = [BUSES, &name];
     let change = Change::begin(&gateway, &client, &path, existing.map(|node| &node.bus), &headers)?;
+    change.check_writable(&bus.stream).await?;
     if let Some(node) = existing {
         check_change(node, &bus)?;
     }
@@ -111,6 +112,10 @@ pub(crate) async fn delete(
     require(&client, "DELETE", node)?;
     let (bus, path) = (&node.bus.value.rules, [BUSES, &name]);
     let change = Change::begin(&gateway, &client, &path, Some(&node.bus), &headers)?;
+    if node.has_as_conflict(&node.bus) {
+        return change.delete().await;
+    }
+    change.check_writable(&bus.stream).await?;
     // The resource goes last, so that the request can be repeated after a failure.
     let own = gateway.settings().access.own_client(client.account());
     if bus.spec.stream.is_none() {

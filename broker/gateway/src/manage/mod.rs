@@ -61,10 +61,17 @@ impl<'a, T> Change<'a, T> {
         Ok(Self { gateway, client, path, existing: existing.map(|entry| &**entry) })
     }
 
+    /// Fails if another site has the stream's resources. It precedes changes to the stream and its consumers.
+    async fn check_writable(&self, stream: &str) -> Result<(), Problem> {
+        Ok(resources::check_writable(&self.gateway.jetstream, self.client.account(), stream).await?)
+    }
+
     /// Stores the resource, and responds with it.
     async fn write(self, spec: Value) -> Result<Response, Problem> {
-        let document = Document { spec, user: self.client.identity.user.clone() };
-        if let Some(unchanged) = self.existing.filter(|existing| existing.document == document) {
+        let document = Document { spec, user: self.client.identity.user.clone(), copy: false };
+        let is_unchanged =
+            |old: &&Entry<T>| old.document.spec == document.spec && old.document.user == document.user;
+        if let Some(unchanged) = self.existing.filter(is_unchanged) {
             return Ok(shown(unchanged));
         }
         self.commit(Some(serde_json::to_string(&document).expect("JSON encodes"))).await?;

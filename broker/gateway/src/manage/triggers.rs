@@ -60,7 +60,7 @@ pub(crate) async fn get(
     require(&client, node, &name)?;
     let trigger = node.triggers.get(&name).ok_or_else(|| Problem::not_found("trigger", &name))?;
     let mut body = secrets::redacted(&trigger.document.spec);
-    body["status"] = json!(status::of(&gateway, client.account(), &node.bus.value, &name).await);
+    body["status"] = json!(status::of(&gateway, client.account(), node, &name).await);
     Ok(with_etag(trigger.revision, body))
 }
 
@@ -85,6 +85,7 @@ pub(crate) async fn put(
     require(&client, node, &name)?;
     let (path, existing) = ([BUSES, &bus, TRIGGERS, &name], node.triggers.get(&name));
     let change = Change::begin(&gateway, &client, &path, existing, &headers)?;
+    change.check_writable(&node.bus.value.rules.stream).await?;
     spec.as_object_mut().and_then(|members| members.shift_remove("status"));
     secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
     let trigger = validate(&spec, |spec| Trigger::new(convert(spec)?)).await?;
@@ -132,6 +133,10 @@ pub(crate) async fn delete(
     let existing = node.triggers.get(&name).ok_or_else(|| Problem::not_found("trigger", &name))?;
     let path = [BUSES, &bus, TRIGGERS, &name];
     let change = Change::begin(&gateway, &client, &path, Some(existing), &headers)?;
+    if node.has_as_conflict(existing) {
+        return change.delete().await;
+    }
+    change.check_writable(&node.bus.value.rules.stream).await?;
     let own = gateway.settings().access.own_client(client.account());
     consumer::delete(&own, &node.bus.value, &name).await?;
     change.delete().await

@@ -7,6 +7,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::StatusCode;
+use levee_broker::runtime::clock;
 use levee_events::Event;
 use levee_events::codec::stored::{ANNOTATIONS, HOPS};
 use levee_events::delivery::Next;
@@ -19,14 +20,18 @@ use super::webhook::Webhook;
 use super::{REDRIVEN_TO, Route, consumer};
 use crate::catalog;
 use crate::gateway::Gateway;
-use crate::ingest::admit;
 use crate::ingest::store::{self, Carried, Draft};
+use crate::ingest::{admit, standby_capturing};
 use crate::problem::Problem;
 
 /// How often an event and its causes may be published by triggers. It ends loops.
 const HOPS_MAX: u32 = 16;
 /// The least delay before a dead letter is tried again.
 const DEAD_LETTER_RETRY_MIN: Duration = Duration::from_secs(1);
+/// How long an attempt waits for a stream that is fenced or a standby. The streams of a switchover change their roles one
+/// after the other, and that must not use up retries.
+const SWITCHOVER_WAIT: Duration = Duration::from_secs(10);
+const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// An event that matched.
 pub(super) struct Delivery {
@@ -57,17 +62,20 @@ pub(super) struct Failure {
     pub(super) reason: String,
     /// The start of the response.
     pub(super) body: Bytes,
+    /// The sink is a stream that accepts writes in another site.
+    pub(super) is_elsewhere: bool,
 }
 
 impl Failure {
     pub(super) fn without_response(reason: String) -> Self {
-        Self { status: None, retry_after: None, reason, body: Bytes::new() }
+        Self { status: None, retry_after: None, reason, body: Bytes::new(), is_elsewhere: false }
     }
 }
 
 impl From<Problem> for Failure {
     fn from(problem: Problem) -> Self {
         Self {
+            is_elsewhere: problem.is_elsewhere(),
             status: Some(problem.status),
             retry_after: problem.retry_after,
             reason: problem.detail,
@@ -111,6 +119,11 @@ impl Delivery {
         let policy = &route.trigger.value.policy;
         let report = |error: String| progress.fail(gateway.sessions.now(), Some(self.seq), error);
         report(format!("attempt {} failed: {}", self.attempt, failure.reason));
+        if failure.is_elsewhere {
+            // Nothing is wrong with the event, so it never becomes a dead letter for this.
+            progress.metrics.retried.increment(1);
+            return Verdict::Retry(SWITCHOVER_POLL_INTERVAL);
+        }
         let done = match policy.next(self.attempt, failure.status, failure.retry_after) {
             Next::Acknowledge => Ok(Verdict::Done),
             Next::Retry(delay) => {
@@ -224,9 +237,11 @@ impl Attempt<'_> {
             .settings
             .access
             .on_behalf_of(&self.route.account, &self.route.trigger.document.user)?;
-        let bus = catalog::bus(self.gateway, &self.route.account, bus).await?;
-        admit::publish(&client, &bus, vec![event], &self.carried, false).await?;
-        Ok(())
+        let publish = || async {
+            let bus = catalog::bus(self.gateway, &self.route.account, bus).await?;
+            admit::publish(&client, &bus, vec![event.clone()], &self.carried, false).await.map(drop)
+        };
+        Ok(across_switchover(publish).await?)
     }
 
     /// A stream that captures the subject has to store the event. Otherwise a subscriber has to exist.
@@ -237,16 +252,25 @@ impl Attempt<'_> {
         client.require(subject)?;
         let mut draft = Draft::of_event(subject.to_owned(), &event, &self.message_id());
         self.carried.add_to(&mut draft.header, false);
-        if self.gateway.jetstream.directory().capturing(account, subject.as_bytes()).is_some() {
-            store::one(&client, draft.finish()).await?;
-        } else if self.gateway.sessions.router().has_interest(account, subject.as_bytes()) {
-            let message = draft.finish();
-            store::check_size(&client, &message)?;
-            client.requester.publish(message).await;
-        } else {
-            return Err(Problem::unavailable("the subject has no stream and no subscriber").into());
-        }
-        Ok(())
+        let message = draft.finish();
+        let publish = || async {
+            let directory = self.gateway.jetstream.directory();
+            // A trigger that came from another site has stored its events in the stream there. One of this site's own has not.
+            let standby = standby_capturing(self.gateway, account, subject)
+                .filter(|_| self.route.trigger.document.copy);
+            if directory.capturing(account, subject.as_bytes()).is_some() {
+                store::one(&client, message.clone()).await.map(drop)
+            } else if let Some(problem) = standby {
+                Err(problem)
+            } else if self.gateway.sessions.router().has_interest(account, subject.as_bytes()) {
+                store::check_size(&client, &message)?;
+                client.requester.publish(message.clone()).await;
+                Ok(())
+            } else {
+                Err(Problem::unavailable("the subject has no stream and no subscriber"))
+            }
+        };
+        Ok(across_switchover(publish).await?)
     }
 
     /// The same for each attempt of this trigger on this message, and different for any other.
@@ -282,7 +306,7 @@ impl Attempt<'_> {
         if self.gateway.jetstream.directory().capturing(&route.account, subject.as_bytes()).is_none() {
             consumer::provide_dead_letters(&client, bus).await?;
         }
-        let mut draft = Draft::of_event(subject, event, &self.message_id());
+        let mut draft = Draft::of_event(subject.clone(), event, &self.message_id());
         self.carried.add_to(&mut draft.header, false);
         draft.header.push(REDRIVEN_TO, &route.consumer).push("Levee-Dead-Consumer", &route.consumer);
         draft
@@ -293,7 +317,25 @@ impl Attempt<'_> {
             .header
             .push_number("Levee-Dead-Sequence", self.delivery.seq)
             .push_number("Levee-Dead-Deliveries", self.delivery.attempt);
-        store::one(&client, draft.finish()).await?;
-        Ok(())
+        let message = draft.finish();
+        let publish = || async {
+            standby_capturing(self.gateway, &route.account, &subject).map_or(Ok(()), Err)?;
+            store::one(&client, message.clone()).await.map(drop)
+        };
+        Ok(across_switchover(publish).await?)
+    }
+}
+
+/// Repeats a publish for a while if its stream is fenced or a standby.
+async fn across_switchover<F: Future<Output = Result<(), Problem>>>(
+    publish: impl Fn() -> F,
+) -> Result<(), Problem> {
+    let until = clock::monotonic() + SWITCHOVER_WAIT;
+    loop {
+        match publish().await {
+            Err(problem) if problem.is_elsewhere() && clock::monotonic() < until => {}
+            outcome => return outcome,
+        }
+        tokio::time::sleep(SWITCHOVER_POLL_INTERVAL).await;
     }
 }

@@ -125,9 +125,11 @@ fn buses(catalog: &Snapshot) -> impl Iterator<Item = (&AccountName, &Arc<crate::
     all.filter(|(_, node)| !node.triggers.is_empty())
 }
 
+/// The triggers of a standby or a fenced stream run in another site.
 fn leads(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> bool {
     let group = gateway.jetstream.directory().group(account, &bus.rules.stream);
-    group.is_some_and(|group| gateway.jetstream.local_leader(group).is_some())
+    let led = group.and_then(|group| gateway.jetstream.local_leader(group));
+    led.is_some_and(|led| !led.replica.read(|machine, _| machine.is_frozen()))
 }
 
 /// A dispatcher that is dropped leaves its deliveries unacknowledged, and the next one repeats them.

@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::{CHECK_INTERVAL, Key, consumer};
-use crate::catalog::LiveBus;
+use crate::catalog::{BusNode, LiveBus};
 use crate::gateway::Gateway;
 use crate::metrics::TriggerMetrics;
 
@@ -24,7 +24,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// The state of a trigger.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(crate) struct Status {
-    /// `running`; `paused` after a 410 or `nats consumer pause`; or `waiting` while no server dispatches it.
+    /// `running`; `paused` after a 410 or `nats consumer pause`; `standby` while its stream is one; or `waiting` while no server dispatches it.
     state: String,
     /// The messages that it has not finished, whether they match or not. Absent while the stream has no leader.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -144,7 +144,11 @@ pub(crate) async fn wait_for_revision(
     let _ = tokio::time::timeout(TIMEOUT, adopted).await;
 }
 
-pub(crate) async fn of(gateway: &Gateway, account: &AccountName, bus: &LiveBus, name: &str) -> Status {
+pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode, name: &str) -> Status {
+    if node.standby_of.is_some() {
+        return Status { state: "standby".to_owned(), lag: None, in_flight: 0, last_error: None };
+    }
+    let bus = &node.bus.value;
     let client = gateway.settings().access.own_client(account);
     let info = consumer::info(&client, &bus.rules.stream, &consumer::name(bus, name)).await.ok();
     let report = ask_leader(gateway, account, bus, name).await;

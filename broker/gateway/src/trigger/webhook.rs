@@ -258,6 +258,7 @@ async fn read(
         retry_after,
         reason: format!("the sink responded with {}", head.status),
         body,
+        is_elsewhere: false,
     })
 }
 

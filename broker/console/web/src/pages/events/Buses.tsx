@@ -161,6 +161,8 @@ function TriggerStatus({ trigger }: { trigger: Trigger }) {
       );
     case "paused":
       return <Badge tone="warn">Paused</Badge>;
+    case "standby":
+      return <Badge title="Its bus is a standby, so it runs in another site.">Standby</Badge>;
     case "waiting":
       return (
         <Badge tone="warn" title="No server dispatches it at present.">
