@@ -1,6 +1,6 @@
 //! This server's MQTT connections, by account, and their eviction when a client connects again.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 
 use crate::ending::Ending;
 use crate::store::{Store, StoreError};
-use crate::sweep;
+use crate::{site, sweep};
 
 /// How long a new connection waits for its predecessor to save the session, before it fences it.
 const EVICTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,6 +48,7 @@ impl Accounts {
         account.store.create_streams().await?;
         if !account.is_swept.swap(true, Ordering::Relaxed) {
             self.tasks.spawn("MQTT session sweep", sweep::run(Arc::clone(&account)));
+            self.tasks.spawn("MQTT site watch", site::watch(Arc::clone(&account)));
         }
         let (evict, evicted) = watch::channel(None);
         account.connections.lock().insert(connection, Member { evict, owns_session: false });
@@ -60,6 +61,7 @@ impl Accounts {
             store: Store::new(Arc::clone(&self.parts), name.clone()),
             server: self.server.clone(),
             connections: Mutex::default(),
+            displaced: Mutex::default(),
             is_swept: AtomicBool::new(false),
         });
         let subject = eviction_subject(&self.server);
@@ -90,6 +92,8 @@ pub(crate) struct Account {
     /// This server, as session records name it.
     pub(crate) server: String,
     connections: Mutex<HashMap<u64, Member>>,
+    /// Connections that a fence ended, and whose records still have their wills. They matter if the fence is lifted.
+    pub(crate) displaced: Mutex<HashSet<u64>>,
     is_swept: AtomicBool,
 }
 
@@ -142,6 +146,15 @@ impl Account {
                 });
             }
         }
+    }
+
+    /// Closes all connections, without waiting for them.
+    pub(crate) fn close_all(&self, ending: &Ending) {
+        self.connections.lock().values().for_each(|member| drop(member.close(ending.clone())));
+    }
+
+    pub(crate) fn has_connections(&self) -> bool {
+        !self.connections.lock().is_empty()
     }
 
     pub(crate) fn has_connection(&self, connection: u64) -> bool {

@@ -59,6 +59,7 @@ impl From<StoreError> for Ending {
             StoreError::Conflict => return Self::taken_over(),
             StoreError::Refused(_) => reason::QUOTA_EXCEEDED,
             StoreError::Unavailable(_) => reason::SERVER_BUSY,
+            StoreError::Elsewhere(_) => reason::USE_ANOTHER_SERVER,
         };
         Self::new(CloseReason::StorageFailure, code, error.to_string())
     }

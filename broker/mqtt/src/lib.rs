@@ -11,6 +11,7 @@
 //! | `consumer` | the consumers that queue QoS 1 and 2 messages |
 //! | `session` | the stored session: ownership, expiry and the will |
 //! | `account`, `sweep` | this server's connections of an account; sessions that have lost their server |
+//! | `site`, `history` | which of two linked sites serves an account; what a promotion does to a session's sequences |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod account;
@@ -18,9 +19,11 @@ mod connection;
 mod consumer;
 mod ending;
 mod headers;
+mod history;
 mod message;
 mod packet;
 mod session;
+mod site;
 mod store;
 mod subscriptions;
 mod sweep;

@@ -26,6 +26,7 @@ use sha2::{Digest, Sha256};
 use crate::account::Account;
 use crate::consumer;
 use crate::headers::{self, Flags};
+use crate::history::History;
 use crate::message::{self, Message};
 use crate::packet::control::NEVER_EXPIRES;
 use crate::store::{MSG_ID, SESSIONS, Store, StoreError, Stored, TTL};
@@ -69,6 +70,9 @@ pub(crate) struct Record {
     /// Whether there may be a consumer or state to delete with the session.
     #[prost(bool, tag = "10")]
     pub(crate) has_state: bool,
+    /// The epoch of the stream in which the subscriptions' start sequences hold; see [`History`].
+    #[prost(uint64, tag = "11")]
+    pub(crate) epoch: u64,
 }
 
 /// Persisted: never renumber.
@@ -100,6 +104,10 @@ pub(crate) struct Will {
 impl Record {
     pub(crate) fn is_connected(&self) -> bool {
         !self.server.is_empty()
+    }
+
+    pub(crate) fn history(&self) -> History {
+        History { consumer_created: self.consumer_created, epoch: self.epoch }
     }
 
     /// Starts the will delay and the session expiry.
@@ -223,6 +231,7 @@ impl Session {
             self.record.id = before.id;
             self.record.subscriptions = before.subscriptions;
             self.record.consumer_created = before.consumer_created;
+            self.record.epoch = before.epoch;
             self.record.has_state = true;
         }
         self.save(store).await
@@ -326,7 +335,7 @@ pub(crate) enum Start {
 pub(crate) enum Owner {
     /// Its server has closed it and handled its will, but could not write the record.
     Ended,
-    /// Its server is unreachable.
+    /// Its server is unreachable, or has left the will to the site that took over.
     Lost,
 }
 

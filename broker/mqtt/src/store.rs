@@ -15,12 +15,15 @@ use levee_broker::router::local_client::{
 use levee_broker::router::{ClientInfo, ConnectionKind, MessageRef, Router};
 use levee_broker::runtime::{clock, nuid};
 use levee_protocol::api::ApiError;
+use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;
+
+use crate::site::{self, Roles};
 
 pub(crate) const MSG_ID: &str = "Nats-Msg-Id";
 pub(crate) const TTL: &str = "Nats-TTL";
@@ -42,14 +45,14 @@ pub(crate) struct Stream {
 }
 
 pub(crate) const MESSAGES: Stream = Stream {
-    name: "$MQTT_messages",
+    name: MQTT_MESSAGES,
     prefix: "$MQTT.message.",
     description: "MQTT messages with QoS 1 and 2, until their subscribers have acknowledged them",
 };
 pub(crate) const RETAINED: Stream =
-    Stream { name: "$MQTT_retained", prefix: "$MQTT.retained.", description: "Retained MQTT messages" };
+    Stream { name: MQTT_RETAINED, prefix: "$MQTT.retained.", description: "Retained MQTT messages" };
 pub(crate) const SESSIONS: Stream =
-    Stream { name: "$MQTT_sessions", prefix: "$MQTT.session.", description: "MQTT sessions" };
+    Stream { name: MQTT_SESSIONS, prefix: "$MQTT.session.", description: "MQTT sessions" };
 
 /// Why a request failed.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -63,6 +66,9 @@ pub(crate) enum StoreError {
     /// It may have had its effect.
     #[error("JetStream is unavailable: {0}")]
     Unavailable(String),
+    /// It had no effect, because another site serves the account's clients.
+    #[error("{0}")]
+    Elsewhere(String),
 }
 
 impl StoreError {
@@ -80,9 +86,13 @@ impl From<ApiError> for StoreError {
         let is = |other: ApiError| other.err_code == error.err_code;
         if is(ApiError::wrong_last_sequence(0)) {
             Self::Conflict
+        } else if is(ApiError::stream_fenced("", 0)) || is(ApiError::stream_is_standby("")) {
+            Self::Elsewhere(error.description)
         } else if [ApiError::not_available, ApiError::publish_outcome_unknown, ApiError::too_many_requests]
             .into_iter()
             .any(|transient| is(transient()))
+            || is(ApiError::sync_site_unreachable(""))
+            || is(ApiError::sync_site_unconfirmed(""))
         {
             Self::unavailable(error)
         } else {
@@ -110,6 +120,7 @@ pub(crate) struct Store {
     pub(crate) parts: Arc<MqttParts>,
     pub(crate) account: AccountName,
     pub(crate) requester: Requester,
+    pub(crate) roles: Roles,
     /// Whether the streams existed at the last check.
     is_ready: AtomicBool,
     creating: tokio::sync::Mutex<()>,
@@ -118,7 +129,15 @@ pub(crate) struct Store {
 impl Store {
     pub(crate) fn new(parts: Arc<MqttParts>, account: AccountName) -> Self {
         let requester = Requester::with_inbox(parts.sessions.router(), own_user(&account), INBOX);
-        Self { parts, account, requester, is_ready: AtomicBool::new(false), creating: Default::default() }
+        let roles = Roles::default();
+        Self {
+            parts,
+            account,
+            requester,
+            roles,
+            is_ready: AtomicBool::new(false),
+            creating: Default::default(),
+        }
     }
 
     pub(crate) fn router(&self) -> &Arc<Router> {
@@ -133,8 +152,14 @@ impl Store {
         self.parts.settings.load().js_api_timeout
     }
 
-    /// Creates the streams that are missing. Existing ones keep the limits that an operator gave them.
+    /// Creates the streams that are missing, unless another site serves the account. Existing ones keep the limits and
+    /// metadata that an operator gave them.
     pub(crate) async fn create_streams(&self) -> Result<(), StoreError> {
+        match site::check(self).await {
+            // The client may not need the stream that has no leader, and a frozen stream refuses its writes anyway.
+            Err(StoreError::Unavailable(_)) if self.is_ready.load(Ordering::Relaxed) => {}
+            checked => checked?,
+        }
         if self.is_ready.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -325,6 +350,8 @@ fn read_response(response: Received) -> Result<Option<Stored>, StoreError> {
     let header = HeaderBlock(&response.header);
     match header.status() {
         Some((204 | 404, _)) => Ok(None),
+        // The stream is fenced.
+        Some((409, text)) => Err(StoreError::Elsewhere(String::from_utf8_lossy(text).into_owned())),
         Some((code, text)) => Err(StoreError::unavailable(format_args!("{code} {}", text.escape_ascii()))),
         None => {
             let origin = number(header.0, "Nats-Sequence").zip(header.get("Nats-Subject"));

@@ -133,8 +133,10 @@ impl Subscriptions {
     }
 
     /// Forgets the start sequences, because a new consumer has only later messages.
-    pub(crate) fn clear_starts(&mut self) {
-        self.by_number.values_mut().for_each(|subscription| subscription.after_seq = 0);
+    pub(crate) fn limit_starts(&mut self, seq: u64) {
+        self.by_number
+            .values_mut()
+            .for_each(|subscription| subscription.after_seq = subscription.after_seq.min(seq));
     }
 
     #[inline]

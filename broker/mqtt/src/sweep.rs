@@ -11,6 +11,7 @@ use levee_broker::runtime::{clock, tasks};
 
 use crate::account::Account;
 use crate::session::{Owner, Session};
+use crate::site;
 use crate::store::{SESSIONS, StoreError};
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -66,6 +67,9 @@ impl Sweep {
     async fn once(&mut self) -> Result<(), StoreError> {
         let account = &*self.account;
         let unreachable_before = std::mem::take(&mut self.unreachable);
+        // The sessions of a standby are connected to servers of the other site, which are not lost.
+        site::check(&account.store).await?;
+        let displaced = account.displaced.lock().clone();
         let mut unconfirmed: HashSet<u64> = account.owners();
         let (filter, mut next) = (Session::filter(), Some(1));
         let (mut pages, mut fastest) = (0, Duration::MAX);
@@ -85,7 +89,8 @@ impl Sweep {
                     if account.has_connection(record.connection) {
                         continue;
                     }
-                    session.abandon(now, Owner::Ended);
+                    let has_will = account.displaced.lock().contains(&record.connection);
+                    session.abandon(now, if has_will { Owner::Lost } else { Owner::Ended });
                 } else if account.is_reachable(&record.server) {
                     continue;
                 } else {
@@ -108,6 +113,7 @@ impl Sweep {
             drop(account.evict_local(*connection));
         }
         self.unconfirmed = unconfirmed;
+        account.displaced.lock().retain(|connection| !displaced.contains(connection));
         self.reading = fastest * (pages - 1);
         Ok(())
     }

@@ -7,6 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use crate::history::{self, History};
+
 /// The deliveries in flight.
 #[derive(Debug)]
 pub(crate) struct Window {
@@ -17,8 +19,8 @@ pub(crate) struct Window {
     unsent: BTreeSet<u64>,
     last_seq: u64,
     last_id: u16,
-    /// The creation time of the consumer that the sequences are from.
-    consumer_created: i64,
+    /// Where the sequences are from.
+    pub(crate) history: History,
     capacity: usize,
 }
 
@@ -68,6 +70,8 @@ pub(crate) struct SavedWindow {
     last_id: u32,
     #[prost(message, repeated, tag = "4")]
     entries: Vec<SavedEntry>,
+    #[prost(uint64, tag = "5")]
+    epoch: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -89,7 +93,7 @@ impl Window {
             unsent: BTreeSet::new(),
             last_seq: saved.last_seq,
             last_id: saved.last_id as u16,
-            consumer_created: saved.consumer_created,
+            history: History { consumer_created: saved.consumer_created, epoch: saved.epoch },
             capacity: capacity.into(),
         };
         for entry in &saved.entries {
@@ -118,7 +122,8 @@ impl Window {
             stage: entry.stage.into(),
         };
         SavedWindow {
-            consumer_created: self.consumer_created,
+            consumer_created: self.history.consumer_created,
+            epoch: self.history.epoch,
             last_seq: self.last_seq,
             last_id: self.last_id.into(),
             entries: self.entries.iter().map(entry).collect(),
@@ -133,15 +138,18 @@ impl Window {
         ids
     }
 
-    /// Notes which consumer delivers. If it is another one, whose sequences may be those of another stream, returns the
-    /// packet ids that need a PUBREL.
-    pub(crate) fn set_consumer(&mut self, created: i64) -> Option<Vec<u16>> {
-        if std::mem::replace(&mut self.consumer_created, created) == created {
+    /// Forgets the sequences after `common_seq`, which may name other messages now. Returns the packet ids that need a
+    /// PUBREL, or `None` if all sequences hold.
+    pub(crate) fn rewind(&mut self, common_seq: u64) -> Option<Vec<u16>> {
+        if common_seq == history::ALL {
             return None;
         }
+        let lost = self.unsent.split_off(&(common_seq + 1));
+        let kept = std::mem::replace(&mut self.unsent, lost);
         let released = self.drop_unsent_before(u64::MAX);
-        self.last_seq = 0;
-        for id in std::mem::take(&mut self.by_seq).into_values() {
+        self.unsent = kept;
+        self.last_seq = self.last_seq.min(common_seq);
+        for id in self.by_seq.split_off(&(common_seq + 1)).into_values() {
             self.entries.entry(id).and_modify(|entry| (entry.seq, entry.ack) = (0, Bytes::new()));
         }
         Some(released)
@@ -290,6 +298,16 @@ mod tests {
 
         assert_eq!([5, 6].map(|seq| window.classify(seq)), [Arrival::Done; 2]);
         assert_eq!(window.classify(7), Arrival::Unsent { id: 3, qos: 2 });
+    }
+
+    #[test]
+    fn a_rewind_keeps_the_common_deliveries_and_frees_the_later_sequences() {
+        let mut window = Window::new(&sent(10, &[(5, 2), (6, 2), (7, 1)]).saved(), 10);
+
+        assert_eq!(window.rewind(5), Some(vec![2]));
+
+        let arrivals = [5, 6, 7].map(|seq| window.classify(seq));
+        assert_eq!(arrivals, [Arrival::Unsent { id: 1, qos: 2 }, Arrival::New, Arrival::New]);
     }
 
     #[test]

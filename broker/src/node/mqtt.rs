@@ -17,6 +17,9 @@ pub(super) fn parts(
     jetstream: Option<Arc<JetStream>>,
 ) -> MqttParts {
     let peers = Arc::clone(peers);
+    // A server without JetStream does not know the links of its site.
+    let links = jetstream.as_ref().map(|own| Arc::clone(own.links()));
+    let may_be_linked = Box::new(move || links.as_ref().is_none_or(|links| links.has_remotes()));
     // A server that is down counts, and so does one that is still joining: the streams keep their replicas for good.
     let jetstream_servers = Box::new(move || {
         let registered =
@@ -28,5 +31,6 @@ pub(super) fn parts(
         sessions: Arc::clone(sessions),
         settings: Arc::new(ArcSwap::from_pointee(settings.clone())),
         jetstream_servers,
+        may_be_linked,
     }
 }

@@ -16,6 +16,8 @@ use tokio::time::Instant;
 use super::Connection;
 use super::deliver::Origin;
 use crate::consumer::{self, DELIVER_GROUP};
+use crate::history::History;
+use crate::site;
 use crate::store::{MESSAGES, Store, StoreError};
 use crate::writes::Writes;
 
@@ -228,12 +230,7 @@ impl Connection {
     async fn provide_own(&mut self, subjects: Vec<String>) -> Result<(), StoreError> {
         self.session.record.has_state = true;
         let info = consumer::provide_own(&self.account.store, &self.session.record, &subjects).await?;
-        let created = info.created.0;
-        if std::mem::replace(&mut self.session.record.consumer_created, created) != created {
-            self.subscriptions.clear_starts();
-            self.session.record.subscriptions.iter_mut().for_each(|stored| stored.after_seq = 0);
-        }
-        let replaced = self.window.set_consumer(created);
+        let replaced = self.adopt_history(info.created.0).await?;
         let is_replaced = replaced.is_some();
         self.send_pubrels(replaced.unwrap_or_default());
         let store = &self.account.store;
@@ -255,6 +252,29 @@ impl Connection {
         }
         feed.subjects = subjects;
         Ok(())
+    }
+
+    /// Forgets the session's sequences that no longer hold for the consumer that was created at this time. If there may be
+    /// any, returns the packet ids that need a PUBREL.
+    async fn adopt_history(&mut self, consumer_created: i64) -> Result<Option<Vec<u16>>, StoreError> {
+        let is_receiving = self.has_own_consumer();
+        if is_receiving && self.window.history.consumer_created == consumer_created {
+            return Ok(None);
+        }
+        let lineage = site::lineage(&self.account.store).await?;
+        let epoch = lineage.epoch();
+        let common_seq = |saved: History| {
+            // A promotion that a connection survives is a lifted fence, which loses nothing.
+            let saved = if is_receiving { History { epoch, ..saved } } else { saved };
+            saved.common_seq(consumer_created, &lineage)
+        };
+        let record = &mut self.session.record;
+        let start_max = common_seq(record.history());
+        self.subscriptions.limit_starts(start_max);
+        record.subscriptions.iter_mut().for_each(|stored| stored.after_seq = stored.after_seq.min(start_max));
+        (record.consumer_created, record.epoch) = (consumer_created, epoch);
+        let saved = std::mem::replace(&mut self.window.history, History { consumer_created, epoch });
+        Ok(self.window.rewind(common_seq(saved)))
     }
 
     async fn update_shared(&mut self, check: Check) -> Result<(), StoreError> {

@@ -263,6 +263,10 @@ impl Connection {
     }
 
     fn stage_window(&mut self, then: Then) {
+        if self.has_own_consumer() {
+            // A fence may have been set and lifted since the consumer was provided.
+            self.window.history.epoch = self.window.history.epoch.max(self.account.store.roles.epoch());
+        }
         let write = self.session.state_write(WINDOW, self.window.saved().encode_to_vec());
         self.writes.stage(Some(write), then);
     }
@@ -310,7 +314,18 @@ impl Connection {
         if let Err(error) = self.settle().await {
             tracing::debug!("{} - failed to complete the last MQTT writes: {error}", self.client.label());
         }
+        if ending.code == reason::USE_ANOTHER_SERVER {
+            return self.leave_to_other_site();
+        }
         self.leave().await;
+    }
+
+    /// Leaves the record as it is. The site that takes over treats this server as lost, and so publishes the will once, where
+    /// its subscribers are.
+    fn leave_to_other_site(&self) {
+        if self.session.record.will.is_some() {
+            self.account.displaced.lock().insert(self.session.record.connection);
+        }
     }
 
     /// Gives up the session.
@@ -322,8 +337,9 @@ impl Connection {
             Ok(()) => sweep::schedule(&account, session),
             Err(error) => {
                 tracing::debug!("failed to save the MQTT session of {:?}: {error}", session.record.client_id);
-                // After a conflict, the server that took the session has the will.
-                if let Some(will) = session.record.will.filter(|_| error != StoreError::Conflict) {
+                // The server or site that took the session has the will.
+                let is_taken = matches!(error, StoreError::Conflict | StoreError::Elsewhere(_));
+                if let Some(will) = session.record.will.filter(|_| !is_taken) {
                     will.publish(&account.store).await;
                 }
             }

@@ -120,7 +120,10 @@ pub(crate) fn put_refusal(out: &mut Vec<u8>, version: Version, ending: &Ending) 
     let code = match ending.code {
         reason::UNSUPPORTED_VERSION => 1,
         reason::CLIENT_ID_INVALID => 2,
-        reason::SERVER_BUSY | reason::SERVER_SHUTTING_DOWN | reason::QUOTA_EXCEEDED => 3,
+        reason::SERVER_BUSY
+        | reason::SERVER_SHUTTING_DOWN
+        | reason::QUOTA_EXCEEDED
+        | reason::USE_ANOTHER_SERVER => 3,
         reason::BAD_USER_NAME_OR_PASSWORD => 4,
         reason::NOT_AUTHORIZED => 5,
         reason::QOS_NOT_SUPPORTED => QOS2_WILL_REJECTED,

@@ -44,6 +44,7 @@ pub(crate) mod reason {
     pub(crate) const PACKET_TOO_LARGE: u8 = 0x95;
     pub(crate) const QUOTA_EXCEEDED: u8 = 0x97;
     pub(crate) const QOS_NOT_SUPPORTED: u8 = 0x9B;
+    pub(crate) const USE_ANOTHER_SERVER: u8 = 0x9C;
 }
 
 /// The protocol version of a connection.

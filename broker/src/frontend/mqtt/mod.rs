@@ -34,6 +34,8 @@ pub struct MqttParts {
     pub settings: Arc<ArcSwap<Mqtt>>,
     /// The number of the cluster's servers that can hold replicas.
     pub jetstream_servers: Box<dyn Fn() -> usize + Send + Sync>,
+    /// False if this site has no link to another, so that its streams are neither standbys nor fenced.
+    pub may_be_linked: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 /// The MQTT protocol of a node.

@@ -1,0 +1,71 @@
+//! Whether the sequences that a session has stored still name the same messages. No I/O.
+//!
+//! They do not if the stream was created again, and only up to a point after a promotion: the standby may have lacked the
+//! last messages, and gives their sequences to new ones. The consumer's creation time alone tells neither, because a promotion
+//! may or may not keep it.
+
+use levee_protocol::feed::{Lineage, Promotion};
+
+/// All sequences hold.
+pub(crate) const ALL: u64 = u64::MAX;
+
+/// Where a session's sequences come from.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(crate) struct History {
+    /// The creation time of the session's consumer; 0 if it has none.
+    pub(crate) consumer_created: i64,
+    /// The epoch of the stream; 0 if release 0.2 stored the session.
+    pub(crate) epoch: u64,
+}
+
+impl History {
+    /// The highest sequence that still holds for a consumer that was created at `created`, in a stream with this lineage.
+    pub(crate) fn common_seq(self, created: i64, lineage: &Lineage) -> u64 {
+        let was_promoted = !lineage.promotions.is_empty() && lineage.born <= self.consumer_created;
+        if created != self.consumer_created && !was_promoted {
+            return 0;
+        }
+        let is_later = |promotion: &&Promotion| match self.epoch {
+            0 => promotion.at > self.consumer_created,
+            epoch => promotion.epoch > epoch,
+        };
+        lineage.promotions.iter().filter(is_later).map(|promotion| promotion.after_seq).min().unwrap_or(ALL)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn common_seq(saved: (i64, u64), created: i64, born: i64, promotions: &[(u64, u64, i64)]) -> u64 {
+        let promotion = |&(epoch, after_seq, at)| Promotion { epoch, after_seq, at, ..Promotion::default() };
+        let lineage =
+            Lineage { born, promotions: promotions.iter().map(promotion).collect(), ..Lineage::default() };
+        History { consumer_created: saved.0, epoch: saved.1 }.common_seq(created, &lineage)
+    }
+
+    #[test]
+    fn sequences_hold_up_to_the_promotions_that_the_session_has_not_seen() {
+        let promotions = [(2, 50, 300), (3, 70, 400)];
+
+        assert_eq!(common_seq((200, 1), 200, 100, &[]), ALL);
+        assert_eq!(common_seq((200, 1), 200, 100, &promotions), 50);
+        assert_eq!(common_seq((200, 2), 400, 100, &promotions), 70);
+        assert_eq!(common_seq((200, 3), 200, 100, &promotions), ALL);
+    }
+
+    #[test]
+    fn a_session_without_an_epoch_is_placed_by_the_creation_of_its_consumer() {
+        let promotions = [(2, 50, 300), (3, 70, 400)];
+
+        assert_eq!(common_seq((200, 0), 200, 100, &[]), ALL);
+        assert_eq!(common_seq((300, 0), 400, 100, &promotions), 70);
+    }
+
+    #[test]
+    fn no_sequence_holds_in_a_stream_that_was_created_again() {
+        assert_eq!(common_seq((200, 1), 260, 250, &[]), 0);
+        assert_eq!(common_seq((200, 1), 300, 250, &[(2, 50, 300)]), 0);
+        assert_eq!(common_seq((0, 0), 300, 250, &[(2, 50, 300)]), 0);
+    }
+}
