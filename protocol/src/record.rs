@@ -462,6 +462,21 @@ impl RecordRef<'_> {
         stored_text_bytes(storage, self.text_bytes(), !self.header.is_empty())
     }
 
+    /// A copy that does not keep the block alive.
+    #[must_use]
+    pub fn copied(&self, seq: Seq) -> Record {
+        let text = Bytes::from([self.subject, self.header, self.payload].concat());
+        let header = self.subject.len();
+        let payload = header + self.header.len();
+        Record {
+            seq,
+            timestamp: self.timestamp,
+            subject: text.slice(..header),
+            header: text.slice(header..payload),
+            payload: text.slice(payload..),
+        }
+    }
+
     /// The bytes it takes at most in a block.
     #[must_use]
     pub fn framed_bytes(&self) -> usize {

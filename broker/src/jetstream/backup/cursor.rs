@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_protocol::api::StreamState;
 use levee_protocol::archive::Writer;
@@ -208,18 +207,8 @@ impl CursorState {
     }
 
     fn add_copy(&mut self, seq: Seq, record: RecordRef<'_>) {
-        let text = Bytes::from([record.subject, record.header, record.payload].concat());
-        let header = record.subject.len();
-        let payload = header + record.header.len();
-        let copy = Record {
-            seq,
-            timestamp: record.timestamp,
-            subject: text.slice(..header),
-            header: text.slice(header..payload),
-            payload: text.slice(payload..),
-        };
         self.copied_bytes += copy_bytes(record);
-        self.copies.insert(seq, copy);
+        self.copies.insert(seq, record.copied(seq));
     }
 
     fn abort(&mut self, why: String) {
