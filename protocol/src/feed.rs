@@ -8,18 +8,22 @@
 //! ```
 //!
 //! The origin keeps only soft state. After any error or gap the reader subscribes again from what its log has, and the
-//! claim in front of each block keeps a message from being stored twice. A standby also gets [`Changes`].
+//! claim in front of each block keeps a message from being stored twice. A standby also gets [`Changes`], and
+//! the [`Cut`]s at which it equals its origin.
 //!
 //! Tags travel between sites of different releases, and some are in logs: never renumber, never reuse.
 
+mod cut;
 mod lineage;
 mod runs;
 
 use bytes::Bytes;
 use prost::Message;
 
+pub use self::cut::{Cut, Erasures};
 pub use self::lineage::{Lineage, Promotion};
 pub use self::runs::Runs;
+use crate::api::schedule::ScheduleMark;
 use crate::api::{ApiError, StreamConfig};
 use crate::archive::consumer::ArchivedConsumer;
 use crate::mirror::{FetchAnswer, FetchRequest};
@@ -56,6 +60,26 @@ pub struct StandbyPosition {
     /// Later messages that it can copy locally after a rejoin. The origin lists those instead of sending them.
     #[prost(message, required, tag = "4")]
     pub seeded: Runs,
+    /// Set if it applies [`Cut`]s, which needs feature level 3. See [`Progress::confirmed_seq`].
+    #[prost(uint64, optional, tag = "5")]
+    pub confirmed_seq: Option<u64>,
+    /// The [`Erasures::count`] that it has been sent.
+    #[prost(uint64, tag = "6")]
+    pub erasures: u64,
+    /// Its newest message. If the origin has another under that sequence, the origin has gone back in time.
+    #[prost(message, optional, tag = "7")]
+    pub newest: Option<MessageStamp>,
+}
+
+/// Tells a message from another that got the same sequence.
+#[derive(Clone, Copy, Eq, PartialEq, Message)]
+pub struct MessageStamp {
+    /// Its sequence.
+    #[prost(uint64, tag = "1")]
+    pub seq: u64,
+    /// When it was stored, in nanoseconds since the epoch.
+    #[prost(sfixed64, tag = "2")]
+    pub at: i64,
 }
 
 /// Every later frame of the reader.
@@ -73,6 +97,9 @@ pub struct Progress {
     /// The incarnation of the origin that `stored_seq` refers to.
     #[prost(string, tag = "4")]
     pub identity: String,
+    /// Of a standby: up to this sequence it has each message, or the one that replaced it. If absent, `stored_seq`.
+    #[prost(uint64, optional, tag = "5")]
+    pub confirmed_seq: Option<u64>,
 }
 
 /// One frame of the origin.
@@ -106,6 +133,9 @@ pub struct Update {
     /// For a standby: applied before the messages.
     #[prost(message, optional, tag = "9")]
     pub changes: Option<Changes>,
+    /// For a standby at feature level 3: applied with the messages.
+    #[prost(message, optional, tag = "10")]
+    pub cut: Option<Cut>,
 }
 
 impl Update {
@@ -139,7 +169,7 @@ pub struct Changes {
     /// In the first update, and whenever it changes.
     #[prost(message, optional, tag = "1")]
     pub origin: Option<OriginState>,
-    /// Messages that the origin no longer has.
+    /// Messages to remove at once.
     #[prost(message, optional, tag = "2")]
     pub removals: Option<Removals>,
     /// Durable consumers that are new or have changed.
@@ -151,6 +181,15 @@ pub struct Changes {
     /// Where the origin's sources go on after a promotion. For the others, the headers of the stored messages decide.
     #[prost(message, repeated, tag = "5")]
     pub sources: Vec<SourcePosition>,
+    /// The [`Update::cut`], which the standby copies here so that it commits together with the consumers. Feature level 3.
+    #[prost(message, optional, tag = "6")]
+    pub cut: Option<Cut>,
+    /// Secure deletes, ahead of the removal of their messages. Feature level 3.
+    #[prost(message, optional, tag = "7")]
+    pub erasures: Option<Erasures>,
+    /// How far the origin had fired its schedules at a cut that the standby has reached. Feature level 3.
+    #[prost(message, optional, tag = "8")]
+    pub schedules: Option<ScheduleMark>,
 }
 
 /// How far an origin has got with one of the streams that it sources.
@@ -188,7 +227,7 @@ impl OriginState {
 }
 
 /// Removed messages. Sequences that a standby does not have are ignored.
-#[derive(Clone, PartialEq, Message)]
+#[derive(Clone, Eq, PartialEq, Message)]
 pub struct Removals {
     /// Everything below this sequence.
     #[prost(uint64, tag = "1")]

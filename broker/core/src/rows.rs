@@ -50,6 +50,8 @@ pub enum RowKind {
     Site = 33,
     /// Stream: a durable consumer that a promotion reactivates. Key: its name. Feature level 2.
     ParkedConsumer = 34,
+    /// Stream: messages that a standby removes at its next cut, paged like removed sequences. Feature level 3.
+    DeferredRemoval = 35,
     /// Meta: one resource. Key: its account and path. Feature level 2.
     MetaResource = 40,
     /// Stream: the epoch and totals of its manifest. One row, empty key. Feature level 2.
@@ -60,7 +62,7 @@ pub enum RowKind {
 
 impl RowKind {
     /// Every kind, in order of their numbers.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 21] = [
         Self::State,
         Self::Subject,
         Self::Consumer,
@@ -78,6 +80,7 @@ impl RowKind {
         Self::Level,
         Self::Site,
         Self::ParkedConsumer,
+        Self::DeferredRemoval,
         Self::MetaResource,
         Self::Tier,
         Self::TierObject,

@@ -7,7 +7,7 @@
 use prost::Message;
 
 use super::Undecodable;
-use crate::feed::RemovedId;
+use crate::feed::{Cut, RemovedId};
 
 /// The claim in front of copied messages, all of the same origin.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -34,6 +34,8 @@ pub struct OriginClaim {
     pub restored_to: u64,
     /// Of a standby: ids of the origin's removed messages among these sequences, in order. Feature level 2.
     pub removed_ids: Vec<RemovedId>,
+    /// Of a standby: the state of the origin that these messages lead to. Feature level 3.
+    pub cut: Option<Cut>,
 }
 
 /// Tags are persisted: never renumber, never reuse.
@@ -57,23 +59,25 @@ struct Body {
     restored_to: u64,
     #[prost(message, repeated, tag = "9")]
     removed_ids: Vec<RemovedId>,
+    #[prost(message, optional, tag = "10")]
+    cut: Option<Cut>,
 }
 
 impl OriginClaim {
     /// The bytes of the claim.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let Self { source, identity, after, seqs, through, skipped_to, born, restored_to, removed_ids } =
+        let Self { source, identity, after, seqs, through, skipped_to, born, restored_to, removed_ids, cut } =
             self.clone();
-        Body { source, identity, after, seqs, through, skipped_to, born, restored_to, removed_ids }
+        Body { source, identity, after, seqs, through, skipped_to, born, restored_to, removed_ids, cut }
             .encode_to_vec()
     }
 
     /// Reads what `encode` wrote, in this or an older version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Undecodable> {
-        let Body { source, identity, after, seqs, through, skipped_to, born, restored_to, removed_ids } =
+        let Body { source, identity, after, seqs, through, skipped_to, born, restored_to, removed_ids, cut } =
             Body::decode(bytes).map_err(|error| Undecodable(format!("origin claim: {error}")))?;
-        Ok(Self { source, identity, after, seqs, through, born, skipped_to, restored_to, removed_ids })
+        Ok(Self { source, identity, after, seqs, through, born, skipped_to, restored_to, removed_ids, cut })
     }
 }
 
@@ -95,6 +99,7 @@ mod tests {
             skipped_to: 4,
             restored_to: 6,
             removed_ids: Vec::new(),
+            cut: None,
         };
         let bytes = [
             &[0x0a, 5][..],

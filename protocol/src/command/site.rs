@@ -27,6 +27,9 @@ pub enum SiteCommand {
     /// It no longer does.
     #[prost(message, tag = "7")]
     RemoveStandby(RemoteStream),
+    /// A standby has messages of this epoch that the origin has lost, so the origin begins the next one. Feature level 3.
+    #[prost(uint64, tag = "8")]
+    RolledBack(u64),
 }
 
 /// See [`FenceRequest`](crate::api::site::FenceRequest).
@@ -61,6 +64,6 @@ pub struct RemoteStream {
 pub(super) struct SiteBody {
     #[prost(sfixed64, tag = "1")]
     pub(super) now: i64,
-    #[prost(oneof = "SiteCommand", tags = "2, 3, 4, 5, 6, 7")]
+    #[prost(oneof = "SiteCommand", tags = "2, 3, 4, 5, 6, 7, 8")]
     pub(super) command: Option<SiteCommand>,
 }

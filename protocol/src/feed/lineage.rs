@@ -76,6 +76,18 @@ impl Lineage {
         self.rank() > other.rank()
     }
 
+    /// Whether `other` has seen a change of sites that is later than all of this lineage's.
+    #[must_use]
+    pub fn is_behind(&self, other: &Self) -> bool {
+        let unshared = &other.promotions[self.shared_with(other)..];
+        unshared.iter().any(|new| !new.is_rollback && new.epoch > self.promoted_epoch())
+    }
+
+    /// How many promotions the two have in common.
+    fn shared_with(&self, other: &Self) -> usize {
+        self.promotions.iter().zip(&other.promotions).take_while(|(own, other)| own.is_same(other)).count()
+    }
+
     /// Changes of sites count first, so that a recovered site never displaces the one that took over from it. Of two
     /// promotions to one epoch, the later wins.
     fn rank(&self) -> (Rank, Rank) {
@@ -97,8 +109,7 @@ impl Lineage {
     /// they have seen the same promotions.
     #[must_use]
     pub fn divergence(&self, other: &Self) -> Option<Promotion> {
-        let pairs = self.promotions.iter().zip(&other.promotions);
-        let common = pairs.take_while(|(own, other)| own.is_same(other)).count();
+        let common = self.shared_with(other);
         // Not the first of them: a standby that lags far enough is promoted below the promotion before.
         let unshared = self.promotions[common..].iter().chain(&other.promotions[common..]);
         unshared.min_by_key(|promotion| promotion.after_seq).copied()

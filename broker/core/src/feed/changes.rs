@@ -2,17 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use levee_protocol::api::schedule::ScheduleMark;
 use levee_protocol::api::{ApiError, StreamSource};
-use levee_protocol::feed::{
-    Changes, ConsumerNames, OriginState, Removals, Runs, SourcePosition, StandbyPosition,
-};
-use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::feed::{Changes, ConsumerNames, OriginState, SourcePosition, StandbyPosition, Update};
+use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::{Nanos, Timestamp};
 
+use super::cuts::Cuts;
 use crate::stream::StreamMachine;
 
-/// Runs of removed messages in one update. Applying each may cost the standby a read.
-const RUNS_MAX: usize = if cfg!(test) { 4 } else { 8192 };
 /// No further consumer is added to an update with this many bytes of them.
 const CONSUMER_BYTES_MAX: usize = if cfg!(test) { 1 } else { 512 << 10 };
 
@@ -27,15 +25,14 @@ pub(super) struct ChangeTracker {
     unsent: BTreeSet<ConsumerName>,
     /// The state version and drained sequence that were sent.
     state: Option<(u64, Option<u64>)>,
-    first_seq: u64,
-    runs_position: u64,
-    /// Sequences whose removals the journal does not cover.
-    rescan: Option<(u64, u64)>,
+    pub(super) cuts: Cuts,
+    /// The last mark that was taken, and whether it has been sent.
+    schedules: Option<(ScheduleMark, bool)>,
     due: Timestamp,
 }
 
 impl ChangeTracker {
-    /// Removals and consumer positions are collected for this long, because each batch is a log entry of the standby.
+    /// Consumer positions, and removals without a message, are collected for this long, because each batch is a log entry of the standby.
     pub(super) const INTERVAL: Nanos = Nanos::from_millis(250);
 
     pub(super) fn new(
@@ -44,7 +41,6 @@ impl ChangeTracker {
         position: &StandbyPosition,
     ) -> Result<Self, ApiError> {
         super::standby::check_position(machine, position)?;
-        let common = machine.messages() - machine.messages_from(Seq(position.last_seq + 1));
         let journal = machine.journal();
         Ok(Self {
             site,
@@ -52,40 +48,71 @@ impl ChangeTracker {
             version: None,
             unsent: BTreeSet::new(),
             state: None,
-            first_seq: 0,
-            runs_position: journal.runs_end(),
-            // A standby removes only what its origin has removed, so equal counts mean equal sets.
-            rescan: (common != position.messages).then_some((1, position.last_seq)),
+            cuts: Cuts::new(machine, position),
+            schedules: None,
             due: Timestamp::ZERO,
         })
     }
 
-    /// The changes to send now, if any. The standby has been sent the messages below `next_seq`.
-    pub(super) fn next(
+    /// Adds the changes that are due to an update that has its messages.
+    pub(super) fn complete(
         &mut self,
         machine: &StreamMachine,
-        next_seq: u64,
+        update: &mut Update,
         now: Timestamp,
-    ) -> Result<Option<Changes>, ApiError> {
+    ) -> Result<(), ApiError> {
         let journal = machine.journal();
         if journal.generation != self.generation {
             return Err(ApiError::origin_unreachable("the origin has restarted its feeds"));
         }
-        // A new epoch must arrive before its messages.
-        let has_new_state = self.state.is_none_or(|(version, _)| version != journal.state_version);
-        if now < self.due && !has_new_state {
-            return Ok(None);
+        // A new epoch or configuration must arrive before its messages, and after those of an earlier cut.
+        let may_send_state = self.cuts.ahead().is_none();
+        let has_new_state =
+            may_send_state && self.state.is_none_or(|(version, _)| version != journal.state_version);
+        let is_due = now >= self.due || has_new_state;
+        // As of the update before, because a standby applies changes before messages.
+        let has_all_messages = self.cuts.is_complete(machine) && update.answer.from > machine.last_seq().0;
+        let mut changes = Changes::default();
+        let has_schedules = is_due && self.schedules(machine, update.answer.from, &mut changes);
+        self.cuts.advance(machine, update, &mut changes, is_due);
+        if is_due {
+            self.consumers(machine, &mut changes);
+            let is_complete = has_all_messages
+                && has_schedules
+                && self.unsent.is_empty()
+                && self.version == Some(journal.version);
+            let is_fenced = machine.fenced_by() == Some(&self.site);
+            // A switchover waits for the last changes while clients can not publish.
+            let is_urgent =
+                self.cuts.has_backlog(machine) || !self.unsent.is_empty() || (is_fenced && !is_complete);
+            self.due = if is_urgent { now } else { now.plus(Self::INTERVAL) };
+            if may_send_state {
+                self.origin_state(machine, is_fenced && is_complete, &mut changes)?;
+            }
         }
-        let mut changes = Changes { removals: self.removals(machine, next_seq), ..Changes::default() };
-        self.consumers(machine, &mut changes);
-        let has_backlog =
-            self.rescan.is_some() || self.runs_position < journal.runs_end() || !self.unsent.is_empty();
-        self.due = if has_backlog { now } else { now.plus(Self::INTERVAL) };
-        let is_complete =
-            !has_backlog && self.version == Some(journal.version) && next_seq > machine.last_seq().0;
-        let is_drained = is_complete && machine.fenced_by() == Some(&self.site);
+        update.changes = (changes != Changes::default()).then_some(changes);
+        Ok(())
+    }
+
+    /// Sends a mark once the standby has what it covers. True if the standby then has the current one.
+    fn schedules(&mut self, machine: &StreamMachine, next_seq: u64, changes: &mut Changes) -> bool {
+        let Some(current) = machine.schedule_mark() else { return true };
+        self.schedules.take_if(|(mark, is_sent)| *is_sent && mark.due != current.due);
+        let (mark, is_sent) = self.schedules.get_or_insert((current, false));
+        if !*is_sent && mark.as_of_seq < next_seq && self.cuts.is_reached() {
+            (changes.schedules, *is_sent) = (Some(*mark), true);
+        }
+        *is_sent && mark.due == current.due
+    }
+
+    fn origin_state(
+        &mut self,
+        machine: &StreamMachine,
+        is_drained: bool,
+        changes: &mut Changes,
+    ) -> Result<(), ApiError> {
         let drained_seq = is_drained.then_some(machine.last_seq().0);
-        let state = Some((journal.state_version, drained_seq));
+        let state = Some((machine.journal().state_version, drained_seq));
         if std::mem::replace(&mut self.state, state) != state {
             let config = machine.origin_config().ok_or_else(ApiError::stream_not_found)?;
             changes.origin = Some(OriginState { drained_seq, ..OriginState::new(machine.lineage(), config) });
@@ -93,30 +120,7 @@ impl ChangeTracker {
             let keys = config.sources.iter().map(StreamSource::key).filter(|_| is_drained);
             changes.sources = keys.map(|key| SourcePosition { seq: machine.source(&key).seq, key }).collect();
         }
-        Ok((changes != Changes::default()).then_some(changes))
-    }
-
-    fn removals(&mut self, machine: &StreamMachine, next_seq: u64) -> Option<Removals> {
-        let journal = machine.journal();
-        let mut runs: Vec<(u64, u64)> = Vec::new();
-        match journal.runs_from(self.runs_position) {
-            Some(recent) => {
-                runs.extend(recent.take(RUNS_MAX));
-                self.runs_position += runs.len() as u64;
-            }
-            None => (self.rescan, self.runs_position) = (Some((1, next_seq - 1)), journal.runs_end()),
-        }
-        let below = machine.first_seq().0;
-        // The standby gets later ones as gaps.
-        runs.retain(|(first, last)| *first < next_seq && *last >= below);
-        if let Some((first, last)) = self.rescan {
-            let found: Vec<_> = machine.removed_runs(first, last).take(RUNS_MAX).collect();
-            let end = found.last().filter(|_| found.len() == RUNS_MAX).map(|(_, end)| *end);
-            self.rescan = end.filter(|end| *end < last).map(|end| (end + 1, last));
-            runs.extend(found);
-        }
-        let has_moved = std::mem::replace(&mut self.first_seq, below) != below && below > 1;
-        (has_moved || !runs.is_empty()).then(|| Removals { below, runs: Runs::from_iter(runs) })
+        Ok(())
     }
 
     fn consumers(&mut self, machine: &StreamMachine, changes: &mut Changes) {

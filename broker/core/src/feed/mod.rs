@@ -4,14 +4,19 @@
 //! |---|---|
 //! | `sender` | the origin's end: what to send next, within the reader's credit |
 //! | `changes` | what the origin sends to a standby besides messages |
+//! | `cuts`, `removals` | the states of the origin that a standby passes through, and the removals that lead to each |
+//! | `retained` | copies of the messages of a cut that the origin removes before they are sent |
 //! | `reader` | the reader's end: order, credit, and merging small updates |
 //! | [`standby`] | what a standby subscribes with, and the blocks that it makes of an update |
 //! | [`seed`] | how a rejoined standby copies locally what it had before |
 //! | [`rejoin`] | whether a stream can rejoin in place |
 
 mod changes;
+mod cuts;
 mod reader;
 pub mod rejoin;
+mod removals;
+pub(crate) mod retained;
 pub mod seed;
 mod sender;
 pub mod standby;
@@ -22,6 +27,7 @@ mod tests;
 use levee_protocol::api::ApiError;
 
 pub use reader::{FeedReader, OutOfOrder};
+pub use retained::CopyBudget;
 pub use sender::{FeedSender, Next};
 
 /// The origin is not the stream that the standby is a copy of.

@@ -1,6 +1,6 @@
 //! The reader's end of a feed.
 
-use levee_protocol::feed::{Progress, Update};
+use levee_protocol::feed::{Cut, Progress, Update};
 use levee_protocol::record::{BlockBuilder, RecordFlags};
 use levee_protocol::time::Timestamp;
 
@@ -44,7 +44,13 @@ impl FeedReader {
     /// The report that everything up to `stored_seq` is committed.
     #[must_use]
     pub fn progress(&self, window_bytes: u64, stored_seq: u64, identity: String) -> Progress {
-        Progress { consumed_bytes: self.consumed_bytes, window_bytes, stored_seq, identity }
+        Progress {
+            consumed_bytes: self.consumed_bytes,
+            window_bytes,
+            stored_seq,
+            identity,
+            confirmed_seq: None,
+        }
     }
 
     /// How many of these consecutive updates can be merged into one; at least the first.
@@ -57,7 +63,10 @@ impl FeedReader {
             let is_plain = answer.error.is_empty() && !answer.elsewhere && update.seeded.is_empty();
             let fits = messages <= MESSAGES_MAX && bytes <= MERGED_BYTES_MAX;
             // Changes refer to the messages before them, so they stay in front.
-            let follows = count == 0 || update.changes.is_none();
+            // A cut that lies further ahead would delay the one before it.
+            let follows = count == 0
+                || (update.changes.is_none()
+                    && update.cut.as_ref().is_none_or(|cut| cut.seq <= answer.through));
             if !(is_plain && fits && follows && *identity.get_or_insert(&answer.identity) == &answer.identity)
             {
                 break;
@@ -73,6 +82,8 @@ impl FeedReader {
         let mut merged = updates.pop()?;
         let Some(first) = updates.first_mut() else { return Some(merged) };
         let (from, changes) = (first.answer.from, first.changes.take());
+        let mut cuts = updates.iter().chain([&merged]).filter_map(|update| update.cut.as_ref());
+        let cut = cuts.next().map(|first| cuts.fold(first.clone(), Cut::followed_by));
         let all = || updates.iter().chain([&merged]);
         let mut block = BlockBuilder::timed(all().map(|update| update.answer.block.len()).sum());
         let (mut seqs, mut ids, mut pending) = (Vec::new(), Vec::new(), None);
@@ -91,7 +102,7 @@ impl FeedReader {
             answer.block = block.finish(Timestamp(merged.last_time)).as_bytes().clone();
         }
         (answer.from, answer.seqs, answer.pending) = (from, seqs, pending);
-        (merged.changes, merged.removed_ids) = (changes, ids);
+        (merged.changes, merged.removed_ids, merged.cut) = (changes, ids, cut);
         Some(merged)
     }
 }

@@ -29,7 +29,7 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
     if own.identity != theirs.identity {
         return refuse(format!("the stream in site {site} has the same name but is not a copy of this one"));
     }
-    if own.epoch() > theirs.epoch() {
+    if theirs.is_behind(own) {
         let (own, theirs) = (own.epoch(), theirs.epoch());
         return refuse(format!(
             "this site is at epoch {own} and site {site} at {theirs}; rejoin there instead"
@@ -37,7 +37,7 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
     }
     let divergence = own.divergence(theirs);
     let common_seq = divergence.map_or(local.last_seq, |promotion| promotion.after_seq.min(local.last_seq));
-    if follows && common_seq == local.last_seq {
+    if follows && theirs.left_by(own, local.last_seq, local.messages).is_none() {
         return Ok((Rejoin::Done, common_seq));
     }
     // Until the promotion, the other stream removed only what this one had removed: equal counts mean equal sets.

@@ -136,19 +136,24 @@ pub fn resolve(
         (None, _) => sent.for_each(|(seq, record)| push(&mut answer, &mut block, seq, &record)),
     }
     let answer = finished(answer, block, seed.clock());
-    Ok(Update { answer, removed_ids: update.removed_ids.clone(), ..Update::default() })
+    Ok(Update {
+        answer,
+        removed_ids: update.removed_ids.clone(),
+        cut: update.cut.clone(),
+        ..Update::default()
+    })
 }
 
-fn push(answer: &mut FetchAnswer, block: &mut BlockBuilder, seq: u64, record: &RecordRef<'_>) {
+pub(super) fn push(answer: &mut FetchAnswer, block: &mut BlockBuilder, seq: u64, record: &RecordRef<'_>) {
     answer.seqs.push(seq);
     block.push_timed(RecordFlags::COPIED, record);
 }
 
-fn is_full(answer: &FetchAnswer, block: &BlockBuilder) -> bool {
+pub(super) fn is_full(answer: &FetchAnswer, block: &BlockBuilder) -> bool {
     answer.seqs.len() >= MESSAGES_MAX || block.bytes() as u64 >= BYTES_MAX
 }
 
-fn finished(mut answer: FetchAnswer, block: BlockBuilder, now: Timestamp) -> FetchAnswer {
+pub(super) fn finished(mut answer: FetchAnswer, block: BlockBuilder, now: Timestamp) -> FetchAnswer {
     if !answer.seqs.is_empty() {
         answer.block = block.finish(now).as_bytes().clone();
     }

@@ -1,5 +1,7 @@
 //! The origin's end of a feed.
 
+use std::sync::Arc;
+
 use levee_protocol::api::ApiError;
 use levee_protocol::feed::{Progress, Subscribe, Update};
 use levee_protocol::ids::Seq;
@@ -8,6 +10,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use prost::Message;
 
 use super::changes::ChangeTracker;
+use super::retained::CopyBudget;
 use super::seed::Seeded;
 use crate::mirror::server::{BYTES_MAX, respond_at};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
@@ -75,6 +78,15 @@ impl FeedSender {
         })
     }
 
+    /// Takes the memory for copies of removed messages from a budget that other feeds share.
+    #[must_use]
+    pub fn sharing(mut self, budget: &Arc<CopyBudget>) -> Self {
+        if let Some((tracker, _)) = &mut self.standby {
+            tracker.cuts.budget = Arc::clone(budget);
+        }
+        self
+    }
+
     /// Takes the reader's credit.
     pub fn on_progress(&mut self, progress: &Progress) {
         self.consumed_bytes = progress.consumed_bytes.clamp(self.consumed_bytes, self.sent_bytes);
@@ -106,14 +118,14 @@ impl FeedSender {
             read => read.map_err(ApiError::stream_general)?,
         }
         if let Some((tracker, _)) = &mut self.standby {
-            update.changes = tracker.next(machine, self.request.from, now)?;
+            tracker.complete(machine, &mut update, now)?;
         }
         let answer = &mut update.answer;
         self.request.from = (answer.through + 1).max(answer.from);
         self.request.identity.clone_from(&answer.identity);
         // A standby follows gaps too: zero-loss mode waits for the sequence of a message that a consumer has removed.
         let has_news = if self.standby.is_some() {
-            answer.through >= answer.from || update.changes.is_some()
+            answer.through >= answer.from || update.changes.is_some() || update.cut.is_some()
         } else {
             !answer.seqs.is_empty()
         };
@@ -145,13 +157,16 @@ impl FeedSender {
         view: &dyn MessageView,
         now: Timestamp,
     ) -> Result<(), ReadFailed> {
-        let Some((_, seeded)) = &mut self.standby else {
+        let Some((tracker, seeded)) = &mut self.standby else {
             update.answer = respond_at(machine, view, &self.request, now)?;
             return Ok(());
         };
         let from = self.request.from;
-        self.request.until = machine.ids_from(from).nth(IDS_MAX - 1).map_or(0, |id| id.seq);
+        let ahead = tracker.cuts.ahead();
+        let ends = machine.ids_from(from).nth(IDS_MAX - 1).map(|id| id.seq).into_iter();
+        self.request.until = ends.chain(ahead.as_ref().map(|(_, last)| *last)).min().unwrap_or(0);
         seeded.read(update, machine, view, &self.request)?;
+        ahead.iter().for_each(|(retained, _)| retained.complete(update, machine.clock()));
         let FetchAnswer { seqs, through, .. } = &update.answer;
         let is_sent = |seq: u64| {
             seqs.binary_search(&seq).is_ok() || (seeded.contains(seq) && machine.is_live(Seq(seq)))

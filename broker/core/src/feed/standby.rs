@@ -1,20 +1,68 @@
 //! A standby's position, and the blocks that it makes of an update.
 
+use std::ops::ControlFlow;
+
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::Role;
 use levee_protocol::command::OriginClaim;
-use levee_protocol::feed::{Runs, StandbyPosition, Update};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::{Changes, Lineage, MessageStamp, Runs, StandbyPosition, Update};
+use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordFlags};
 use levee_protocol::time::Timestamp;
 
 use crate::mirror::copier::{ABSENT, GAP_RECORDS_MAX, messages_in_one_block, mirroring};
-use crate::stream::{SEQ_MAX, StreamMachine};
+use crate::stream::{MessageView, SEQ_MAX, StreamMachine};
 
 /// What a standby subscribes with.
 #[must_use]
 pub fn position(machine: &StreamMachine, seeded: Runs) -> StandbyPosition {
     let (last_seq, messages) = (machine.last_seq().0, machine.messages());
-    StandbyPosition { lineage: machine.followed_lineage(), last_seq, messages, seeded }
+    StandbyPosition {
+        lineage: machine.followed_lineage(),
+        last_seq,
+        messages,
+        seeded,
+        confirmed_seq: confirmed_seq(machine).filter(|_| machine.level() >= FeatureLevel::V3),
+        erasures: machine.erasure_count(),
+        newest: None,
+    }
+}
+
+/// The stamp of the newest live message, for [`StandbyPosition::newest`].
+#[must_use]
+pub fn newest(machine: &StreamMachine, view: &dyn MessageView) -> Option<MessageStamp> {
+    let seq = machine.last_live_seq()?;
+    Some(MessageStamp { seq: seq.0, at: time_of(seq, view)?.0 })
+}
+
+/// When a live message was stored. Its outline is local even if the message is tiered.
+#[must_use]
+pub fn time_of(seq: Seq, view: &dyn MessageView) -> Option<Timestamp> {
+    let mut time = None;
+    let read = view.outlines(seq, &mut |_, record| {
+        time = Some(record.timestamp);
+        ControlFlow::Break(())
+    });
+    read.ok().and(time)
+}
+
+/// Whether a standby proves that this origin has gone back in time without beginning an epoch, as it does when its store is
+/// replaced by an older copy.
+#[must_use]
+pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &StandbyPosition) -> bool {
+    let lineage = origin.lineage();
+    let is_prefix = |followed: &Lineage| {
+        followed.identity == lineage.identity
+            && !lineage.is_behind(followed)
+            && lineage.left_by(followed, standby.last_seq, standby.messages).is_none()
+    };
+    let is_another = |MessageStamp { seq, at }| {
+        origin.is_live(Seq(seq)) && time_of(Seq(seq), view).is_some_and(|time| time.0 != at)
+    };
+    origin.role() == Role::Origin
+        && standby.lineage.as_ref().is_some_and(is_prefix)
+        && (standby.last_seq > origin.last_seq().0 || standby.newest.is_some_and(is_another))
 }
 
 /// Whether what a standby has is a prefix of this origin.
@@ -29,12 +77,17 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
             return Err(super::another_stream());
         }
         let (own, other) = (lineage.epoch(), followed.epoch());
-        if other > own {
+        if lineage.is_behind(followed) {
             return refuse(format!("the origin is at epoch {own}, behind this standby at epoch {other}"));
         }
-        if let Some(promotion) = lineage.divergence(followed).filter(|promotion| promotion.after_seq < last) {
+        if let Some(promotion) = lineage.left_by(followed, last, standby.messages) {
+            let cause = if promotion.is_rollback {
+                ", because the origin was recovered, restored or lost messages"
+            } else {
+                ""
+            };
             return refuse(format!(
-                "this standby has diverged from its origin after sequence {}; run `levee site rejoin`",
+                "this standby has diverged from its origin after sequence {}{cause}; run `levee site rejoin`",
                 promotion.after_seq
             ));
         }
@@ -52,7 +105,17 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
 /// never acknowledges a message of the new epoch's sequences.
 #[must_use]
 pub fn confirmed_seq(machine: &StreamMachine) -> Option<u64> {
-    (machine.role() == Role::Standby).then_some(machine.last_seq().0)
+    (machine.role() == Role::Standby).then(|| machine.confirmed_seq())
+}
+
+/// What to propose before the blocks of an update, if anything.
+#[must_use]
+pub fn take_changes(machine: &StreamMachine, update: &mut Update) -> Option<Changes> {
+    let has_block =
+        update.answer.through > machine.last_seq().0 && update.answer.through >= update.answer.from;
+    let changes =
+        update.changes.take().or_else(|| (update.cut.is_some() && !has_block).then(Changes::default));
+    changes.map(|changes| Changes { cut: update.cut.clone(), ..changes })
 }
 
 /// The next block to propose for an update whose parsed messages are `messages`. `None` when the standby has all of it.
@@ -85,7 +148,8 @@ pub fn next_block(
     let removed_ids =
         update.removed_ids.iter().filter(|id| after < id.seq && id.seq <= end).copied().collect();
     let (identity, born) = (lineage.identity, lineage.born);
-    let claim = OriginClaim { identity, born, after, skipped_to, removed_ids, ..OriginClaim::default() };
+    let cut = update.cut.clone();
+    let claim = OriginClaim { identity, born, after, skipped_to, removed_ids, cut, ..OriginClaim::default() };
     let mut block = mirroring(&claim, if seqs.is_empty() { 0 } else { answer.block.len() });
     let records = messages.into_iter().flat_map(|block| (0..block.count()).map(|at| block.record(at)));
     let mut last = skipped_to;

@@ -7,7 +7,7 @@ use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Runs, Subscribe, Update};
 use levee_protocol::ids::{ConsumerName, Seq};
-use levee_protocol::record::BlockBuilder;
+use levee_protocol::record::{BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{FeedSender, Next, seed, standby};
@@ -28,7 +28,7 @@ fn configure(stream: &mut Bench, config: StreamConfig, created: Timestamp) {
 
 fn stream(config: StreamConfig, created: Timestamp) -> Bench {
     let mut stream = Bench::default();
-    stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
+    stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::LATEST });
     configure(&mut stream, config, created);
     stream
 }
@@ -88,9 +88,7 @@ fn drain(
     let mut sent = 0;
     while let Next::Send(mut update) = sender.poll(&origin.machine, &origin.view, now).unwrap() {
         sent += update.answer.seqs.len();
-        update
-            .changes
-            .take()
+        standby::take_changes(&standby.machine, &mut update)
             .into_iter()
             .for_each(|changes| drop(site(standby, SiteCommand::Follow(changes))));
         while standby.machine.last_seq().0 < update.answer.through {
@@ -218,4 +216,43 @@ fn level_1_takes_the_standby_key_for_ordinary_metadata() {
     stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
 
     assert_eq!(stream.machine.role(), Role::Standby);
+}
+
+#[test]
+fn a_standby_that_missed_more_secure_deletes_than_the_origin_keeps_erases_them_all() {
+    let (mut origin, mut standby) = (origin(20), empty_standby());
+    follow(&origin, &mut standby);
+    let erased: Vec<Seq> = (2..20).step_by(2).map(Seq).collect();
+    erased.iter().for_each(|seq| drop(origin.apply(&StreamCommand::EraseMessage { now: NOW, seq: *seq })));
+
+    let (mut sender, mut erased_there) = (subscribe(&origin, &standby, Runs::default()).unwrap(), Vec::new());
+    while let Next::Send(mut update) = sender.poll(&origin.machine, &origin.view, NOW).unwrap() {
+        let command = SiteCommand::Follow(standby::take_changes(&standby.machine, &mut update).unwrap());
+        erased_there.extend(standby.apply(&StreamCommand::Site { now: NOW, command }).erased);
+    }
+
+    assert_eq!(erased_there, erased);
+}
+
+#[test]
+fn an_origin_that_is_restored_refuses_a_standby_that_has_seen_more() {
+    let restored = |last: u64| {
+        let (mut stream, mut block) = (stream(config(), NOW), BlockBuilder::placed(Seq(1), 0));
+        let record = RecordRef { timestamp: NOW, subject: b"s", header: b"", payload: b"x" };
+        (0..last).for_each(|_| block.push_timed(RecordFlags::PUBLISHED, &record));
+        stream.apply(&StreamCommand::RestoreBegin { now: NOW, first: Seq(1) });
+        stream.apply(&StreamCommand::Restore(block.finish(NOW)));
+        stream.apply(&StreamCommand::RestoreEnd { now: NOW, last: Seq(last), last_time: NOW });
+        (101..110).for_each(|id| drop(publish(&mut stream, id)));
+        stream
+    };
+    let (mut origin, mut standby) = (origin(5), empty_standby());
+    follow(&origin, &mut standby);
+    let accepts = |origin: &Bench, standby: &Bench| subscribe(origin, standby, Runs::default()).is_ok();
+    assert!(accepts(&restored(5), &standby) && !accepts(&restored(4), &standby));
+
+    delete(&mut origin, 1..=2);
+    follow(&origin, &mut standby);
+
+    assert!(!accepts(&restored(5), &standby), "the archive has messages that the standby has removed");
 }

@@ -21,7 +21,7 @@ mod level;
 mod moves;
 mod nodes;
 pub mod placement;
-mod recovery;
+pub(crate) mod recovery;
 mod resources;
 mod sites;
 mod state;

@@ -10,7 +10,7 @@ use super::{MetaMachine, MetaReply};
 
 /// Added to every revision. A stream's log may have adopted revisions that only the lost nodes' meta logs had, and ignores an
 /// assignment below them.
-const REVISION_GAP: u64 = 1 << 20;
+pub(crate) const REVISION_GAP: u64 = 1 << 20;
 
 impl MetaMachine {
     /// A stream that has no holder stays assigned to the lost nodes, so that it is never silently replaced by an empty one.

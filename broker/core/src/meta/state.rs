@@ -337,6 +337,7 @@ impl MetaMachine {
                 | RowKind::Source
                 | RowKind::Site
                 | RowKind::ParkedConsumer
+                | RowKind::DeferredRemoval
                 | RowKind::Tier
                 | RowKind::TierObject
                 | RowKind::SubjectPage => {

@@ -260,7 +260,7 @@ impl StreamMachine {
                 self.register_ttl(settings, seq.0, record.timestamp, intent.ttl);
             }
             if schedule {
-                self.register_schedule(settings, seq.0, &record, &intent);
+                self.rescan_schedule(settings, seq.0, &record, &intent);
             }
             ControlFlow::Continue(())
         })
@@ -305,6 +305,10 @@ impl StreamMachine {
             self.sources.advance(&claim, reached);
         } else {
             self.sources.set_mirror_origin(&claim);
+        }
+        if settings.is_frozen {
+            self.follow_cut(claim.cut.as_ref(), before, &reads, &mut removals)?;
+            self.remove_replaced(block, first_seq, &reads, &mut removals)?;
         }
         self.enforce(settings, &reads, &mut removals)?;
         self.expiries.sweep(&self.messages);

@@ -133,8 +133,9 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         let mut outcome = self.apply_rules(log_index, command, view)?;
-        self.update_manifest(command, &mut outcome);
-        self.record_in_journal(command, &outcome);
+        self.note_erasures(command, &mut outcome);
+        self.update_manifest(&mut outcome);
+        self.record_in_journal(command, &outcome, view);
         Ok(outcome)
     }
 
@@ -162,6 +163,9 @@ impl StreamMachine {
                 return Ok(Outcome::reply(Reply::None));
             }
             (StreamCommand::Configure { created, revision, config, .. }, _) => {
+                if self.missed_recovery(*revision) {
+                    self.begin_rollback(self.messages.last);
+                }
                 self.revision = *revision;
                 self.change_role(config);
                 return self.configure(log_index, *created, config, view);
@@ -296,6 +300,9 @@ impl StreamMachine {
         }
         let thaws = before.is_frozen && !settings.is_frozen;
         let consumers = if thaws { self.unpark_consumers(&settings, log_index, view)? } else { Vec::new() };
+        if thaws {
+            self.abandon_cut(&settings, &reads, &mut removals)?;
+        }
         let interest = |settings: &Settings| settings.config.retention == RetentionPolicy::Interest;
         if interest(&settings) && !interest(&before) && !settings.is_frozen {
             let store = (&mut self.messages, &reads, &mut removals);

@@ -17,12 +17,14 @@ pub struct Outcome {
     pub reply: Reply,
     /// Events for the leader's consumers and advisories.
     pub events: Vec<Event>,
+    /// The removed messages whose bytes the store must overwrite, ascending.
+    pub erased: Vec<Seq>,
 }
 
 impl Outcome {
     /// An outcome with only a reply.
     pub(super) fn reply(reply: Reply) -> Self {
-        Self { changes: Vec::new(), reply, events: Vec::new() }
+        Self { changes: Vec::new(), reply, events: Vec::new(), erased: Vec::new() }
     }
 
     /// An outcome for an adopted configuration and the removals it caused.

@@ -18,11 +18,15 @@
 //! | `consumers` | which consumers a standby gets, and how a promotion restores them |
 //! | `survey` | those consumers, as the site commands see them |
 //! | `follow` | how a standby applies its origin's changes |
+//! | `cut` | the removals that a standby defers until it has the messages that caused them |
+//! | `erasures` | secure deletes, at an origin and at its standbys |
 //! | `journal` | recent changes of an origin, for its feeds |
 
 mod consumers;
+mod cut;
+mod erasures;
 mod follow;
-mod journal;
+pub(crate) mod journal;
 mod roles;
 mod survey;
 
@@ -34,9 +38,11 @@ use levee_protocol::command::Undecodable;
 use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{ConsumerState, Lineage, RemovedId};
-use levee_protocol::ids::ConsumerName;
+use levee_protocol::ids::{ConsumerName, Seq};
 use serde::{Deserialize, Serialize};
 
+use self::cut::{Deferred, PendingCut};
+use self::erasures::ErasureLog;
 pub(crate) use self::journal::Journal;
 use super::StreamMachine;
 use super::state::Settings;
@@ -50,6 +56,7 @@ pub(crate) struct Site {
     parked: BTreeMap<ConsumerName, ConsumerState>,
     is_dirty: bool,
     dirty_parked: BTreeSet<ConsumerName>,
+    deferred: Deferred,
     journal: Journal,
 }
 
@@ -67,6 +74,12 @@ struct SiteState {
     /// The former origin, until it confirms that it is fenced.
     unfenced: Option<RemoteStream>,
     standbys: BTreeSet<RemoteStream>,
+    /// Of a standby: the cut that it has not reached. Feature level 3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cut: Option<PendingCut>,
+    /// Feature level 3.
+    #[serde(skip_serializing_if = "ErasureLog::is_empty")]
+    erasures: ErasureLog,
 }
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -80,6 +93,7 @@ impl Site {
         if std::mem::take(&mut self.is_dirty) {
             rows.push(self.state_row().unwrap_or_else(|| StateRow::delete(RowKind::Site, &[])));
         }
+        self.deferred.0.dirty_rows(rows);
         for name in std::mem::take(&mut self.dirty_parked) {
             let value = self.parked.get(&name).map(|parked| parked.document.to_vec());
             rows.push(StateRow { kind: RowKind::ParkedConsumer, key: name.as_str().into(), value });
@@ -88,6 +102,7 @@ impl Site {
 
     pub(super) fn all_rows(&self, rows: &mut Vec<StateRow>) {
         rows.extend(self.state_row());
+        self.deferred.0.all_rows(rows);
         rows.extend(self.parked.values().map(|parked| {
             StateRow::put(RowKind::ParkedConsumer, parked.name.as_bytes(), parked.document.to_vec())
         }));
@@ -111,6 +126,10 @@ impl Site {
         let parked = ConsumerState { name: name.as_str().to_owned(), document: value.to_vec().into() };
         self.parked.insert(name, parked);
         Ok(())
+    }
+
+    pub(super) fn load_deferred(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
+        self.deferred.0.load_row(key, value)
     }
 
     /// The state, to be changed.
@@ -244,6 +263,10 @@ impl StreamMachine {
     /// The entries of the duplicate window from a sequence on, in order.
     pub(crate) fn ids_from(&self, seq: u64) -> impl Iterator<Item = RemovedId> {
         self.window.entries_from(seq)
+    }
+
+    pub(crate) fn last_live_seq(&self) -> Option<Seq> {
+        self.messages.last_live().map(Seq)
     }
 
     /// The runs of live messages within `first..=last`, in order.

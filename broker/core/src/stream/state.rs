@@ -333,6 +333,7 @@ impl Loading {
             RowKind::Source => machine.sources.load_row(key, value)?,
             RowKind::Site => machine.site.load_state(value)?,
             RowKind::ParkedConsumer => machine.site.load_parked(key, value)?,
+            RowKind::DeferredRemoval => machine.site.load_deferred(key, value)?,
             RowKind::Tier => machine.messages.tier.load_state(value)?,
             RowKind::TierObject => machine.messages.tier.load_object(value)?,
             RowKind::Dedup => {
@@ -361,6 +362,7 @@ impl Loading {
             None if is_empty => return Ok(machine),
             None => return Err(Undecodable("stream state has rows but no state row".into())),
         }
+        machine.note_stranded();
         machine.check_loaded()?;
         Ok(machine)
     }

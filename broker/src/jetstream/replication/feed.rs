@@ -9,7 +9,7 @@ use futures::FutureExt;
 use levee_broker_core::feed::FeedReader;
 use levee_protocol::api::site::Lag;
 use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
-use levee_protocol::feed::{StandbyPosition, Subscribe, Update};
+use levee_protocol::feed::{Progress, StandbyPosition, Subscribe, Update};
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::record::Block;
@@ -180,6 +180,12 @@ impl Feed {
     pub(crate) async fn report(&mut self, stored_seq: u64, identity: String) {
         let progress = self.reader.progress(self.window_bytes(), stored_seq, identity);
         self.send(progress.encode_to_vec()).await;
+    }
+
+    /// Like [`report`](Self::report), for a standby.
+    pub(super) async fn confirm(&mut self, stored_seq: u64, confirmed_seq: u64) {
+        let progress = self.reader.progress(self.window_bytes(), stored_seq, String::new());
+        self.send(Progress { confirmed_seq: Some(confirmed_seq), ..progress }.encode_to_vec()).await;
     }
 
     async fn send(&mut self, frame: Vec<u8>) {

@@ -8,6 +8,7 @@ use levee_broker_core::mirror::Puller;
 use levee_broker_core::stream::mirror::Origin;
 use levee_protocol::api::site::Lag;
 use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Runs, StandbyPosition};
 use levee_protocol::mirror::{FetchRequest, Reader};
 use parking_lot::Mutex;
@@ -88,6 +89,7 @@ impl Follower {
     /// Stores the updates of one feed, and returns why it ended.
     async fn follow(&self, jetstream: &Arc<JetStream>, replica: &Replica) -> Failed {
         loop {
+            let level = replica.read(|machine, _| machine.level());
             let position = position(jetstream.replicas(), replica)?;
             // A feed from a server that has died fails only when its link times out, so the new leader announces itself.
             let subscribed = tokio::select! {
@@ -95,7 +97,7 @@ impl Follower {
                 () = self.leader_changed.notified() => continue,
             };
             let stored = match subscribed.inspect(|_| self.origin_loss.on_subscribed()) {
-                Ok(feed) => self.store_updates(jetstream, replica, feed).await,
+                Ok(feed) => self.store_updates(jetstream, replica, (feed, level)).await,
                 Err(failed) => Err(failed),
             };
             if let Err(failed) = stored {
@@ -104,12 +106,12 @@ impl Follower {
         }
     }
 
-    /// Returns without an error when the origin has a new leader.
+    /// Returns without an error when the origin has a new leader, or the standby a new feature level.
     async fn store_updates(
         &self,
         jetstream: &JetStream,
         replica: &Replica,
-        mut feed: Feed,
+        (mut feed, level): (Feed, FeatureLevel),
     ) -> Result<(), Failed> {
         loop {
             // Both are cancel safe.
@@ -120,8 +122,13 @@ impl Follower {
             self.puller.lock().on_response(&update.answer, jetstream.clock().now());
             store(jetstream, replica, update).await?;
             self.puller.lock().on_stored();
-            let confirmed = replica.read(|machine, _| standby::confirmed_seq(machine)).ok_or(None)?;
-            feed.report(confirmed, String::new()).await;
+            let (stored, confirmed, has_new_level) = replica.read(|machine, _| {
+                (machine.last_seq().0, standby::confirmed_seq(machine), machine.level() != level)
+            });
+            feed.confirm(stored, confirmed.ok_or(None)?).await;
+            if has_new_level {
+                return Ok(());
+            }
         }
     }
 
@@ -164,8 +171,12 @@ impl Follower {
 
 /// What the standby has, and what its seed can give. `None` once it is promoted.
 fn position(replicas: &Replicas, replica: &Replica) -> Option<StandbyPosition> {
-    let position = replica.read(|machine, _| {
-        standby::confirmed_seq(machine).map(|_| standby::position(machine, Runs::default()))
+    let position = replica.read(|machine, view| {
+        standby::confirmed_seq(machine)?;
+        Some(StandbyPosition {
+            newest: standby::newest(machine, view),
+            ..standby::position(machine, Runs::default())
+        })
     })?;
     let seeded = replica.assignment().seed.and_then(|seed| {
         let stream = replicas.get(seed.group)?;

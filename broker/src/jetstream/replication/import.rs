@@ -81,7 +81,10 @@ pub(crate) async fn take(
 
 /// Checks what an origin's server would have checked when it stored these.
 fn check(replica: &Replica, update: &Update) -> Result<(), ApiError> {
-    if !update.seeded.is_empty() || !update.removed_ids.is_sorted_by(|one, next| one.seq < next.seq) {
+    if !update.seeded.is_empty()
+        || update.cut.is_some()
+        || !update.removed_ids.is_sorted_by(|one, next| one.seq < next.seq)
+    {
         return Err(ApiError::replication_refused("the update is malformed"));
     }
     update

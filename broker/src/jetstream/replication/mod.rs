@@ -33,6 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use bytes::Bytes;
+use levee_broker_core::feed::CopyBudget;
 use levee_protocol::api::site::{InfoRequest, Replication};
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::ids::AccountName;
@@ -58,6 +59,7 @@ pub struct Shared {
     started: Instant,
     /// Feeds that are catching up. They divide the budget for updates in flight.
     busy_feeds: Arc<AtomicU64>,
+    copy_budget: Arc<CopyBudget>,
     tunnels: tunnel::Tunnels,
     imports: import::Imports,
     pub(crate) unprotected: protect::UnprotectedStreams,
@@ -68,6 +70,7 @@ impl Default for Shared {
         Self {
             started: clock::monotonic(),
             busy_feeds: Arc::default(),
+            copy_budget: Arc::default(),
             tunnels: tunnel::Tunnels::default(),
             imports: import::Imports::default(),
             unprotected: protect::UnprotectedStreams::default(),

@@ -1,14 +1,14 @@
 //! What the leader of an origin knows of its standbys: which are connected, and what each has committed.
 
 use std::collections::BTreeMap;
-use std::ops::ControlFlow;
 use std::time::Duration;
 
+use levee_broker_core::feed::standby::time_of;
 use levee_broker_core::stream::{MessageView, StreamMachine};
 use levee_protocol::api::site::Lag;
 use levee_protocol::command::site::RemoteStream;
 use levee_protocol::ids::Seq;
-use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::time::Nanos;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -30,6 +30,7 @@ struct Standby {
     /// Open feeds. That of a dead leader stays open until its link times out.
     feeds: usize,
     stored_seq: u64,
+    confirmed_seq: u64,
     last_contact: Instant,
 }
 
@@ -47,7 +48,7 @@ impl Default for Standbys {
 
 impl Standbys {
     pub(super) fn connect(&self, standby: RemoteStream) -> Connected<'_> {
-        let new = || Standby { feeds: 0, stored_seq: 0, last_contact: clock::monotonic() };
+        let new = || Standby { feeds: 0, stored_seq: 0, confirmed_seq: 0, last_contact: clock::monotonic() };
         self.0.lock().known.entry(standby.clone()).or_insert_with(new).feeds += 1;
         Connected { standbys: self, standby }
     }
@@ -57,9 +58,9 @@ impl Standbys {
         self.0.lock().since = clock::monotonic();
     }
 
-    /// The highest sequence that a standby in `site` has committed.
+    /// Up to this sequence, a promotion of a standby in `site` loses nothing.
     pub(crate) fn confirmed_seq(&self, site: &str) -> u64 {
-        self.0.lock().in_site(site).map(|standby| standby.stored_seq).max().unwrap_or(0)
+        self.0.lock().in_site(site).map(|standby| standby.confirmed_seq).max().unwrap_or(0)
     }
 
     /// Whether a standby in `site` is connected, or may be about to.
@@ -99,16 +100,6 @@ impl Standbys {
     }
 }
 
-/// When a live message was stored. Its outline is local even if the message is tiered.
-fn time_of(seq: Seq, view: &dyn MessageView) -> Option<Timestamp> {
-    let mut time = None;
-    let read = view.outlines(seq, &mut |_, record| {
-        time = Some(record.timestamp);
-        ControlFlow::Break(())
-    });
-    read.ok().and(time)
-}
-
 impl State {
     fn in_site<'a>(&'a self, site: &'a str) -> impl Iterator<Item = &'a Standby> {
         self.known.iter().filter(move |(name, _)| name.site == site).map(|(_, standby)| standby)
@@ -116,11 +107,12 @@ impl State {
 }
 
 impl Connected<'_> {
-    /// The standby has committed everything up to this sequence.
-    pub(super) fn confirm(&self, stored_seq: u64) {
+    /// The standby has committed everything up to `stored_seq`, and what replaced the messages up to `confirmed_seq`.
+    pub(super) fn confirm(&self, stored_seq: u64, confirmed_seq: u64) {
         if let Some(standby) = self.standbys.0.lock().known.get_mut(&self.standby) {
             // Not the maximum: a standby that was deleted and created again starts over.
             (standby.stored_seq, standby.last_contact) = (stored_seq, clock::monotonic());
+            standby.confirmed_seq = confirmed_seq;
         }
     }
 }

@@ -22,7 +22,7 @@ pub(super) async fn store(
     mut update: Update,
 ) -> Result<(), ApiError> {
     let messages = update.answer.messages().map_err(ApiError::replication_refused)?;
-    if let Some(changes) = update.changes.take() {
+    if let Some(changes) = replica.read(|machine, _| standby::take_changes(machine, &mut update)) {
         let (now, command) = (replica.now(jetstream.clock()), SiteCommand::Follow(changes));
         if let Reply::Rejected(error) =
             replica.propose(&StreamCommand::Site { now, command }).await.map_err(failed)?

@@ -191,12 +191,7 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
                 for reading in &readings {
                     reading.copy_before_removal(first, last, &RepairedMessages(replica));
                 }
-                match command {
-                    StreamCommand::EraseMessage { seq, .. } if (first, last) == (*seq, *seq) => {
-                        replica.messages.erased(*seq)?;
-                    }
-                    _ => replica.messages.removed(first, last)?,
-                }
+                remove(&replica.messages, (first, last), &outcome.erased)?;
             }
             Change::Tiered { first, last, summary } => replica.messages.tiered(first, last, summary)?,
         }
@@ -219,6 +214,18 @@ fn apply(replica: &Replica, log_index: u64, command: &StreamCommand) -> Result<R
         replica.events.lock().extend(outcome.events);
     }
     Ok(Box::new(outcome.reply))
+}
+
+/// Removes a range from the store, and has those of its messages overwritten that are in `erased`.
+fn remove(messages: &MessageStore, (mut first, last): (Seq, Seq), erased: &[Seq]) -> Result<(), Error> {
+    for seq in erased[erased.partition_point(|seq| *seq < first)..].iter().take_while(|seq| **seq <= last) {
+        if first < *seq {
+            messages.removed(first, Seq(seq.0 - 1))?;
+        }
+        messages.erased(*seq)?;
+        first = seq.next();
+    }
+    if first <= last { messages.removed(first, last) } else { Ok(()) }
 }
 
 impl ReplicatedMachine for Machine {

@@ -274,6 +274,7 @@ fn bytes_of_stream_commands_are_pinned() {
         (SiteCommand::Fence(fence), "1a0a0a017712016918022001"),
         (SiteCommand::Reclaim(true), "2001"),
         (SiteCommand::FenceConfirmed(2), "2802"),
+        (SiteCommand::RolledBack(2), "4002"),
         (SiteCommand::AddStandby(standby.clone()), "32060a0177120153"),
         (SiteCommand::RemoveStandby(standby), "3a060a0177120153"),
     ] {

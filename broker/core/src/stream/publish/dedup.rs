@@ -32,6 +32,8 @@ pub(crate) struct DuplicateWindow {
     unwritten: u64,
     /// The rows of pages below this have been deleted.
     rows_from: u64,
+    /// The first ordinal whose id has changed since it was written.
+    changed: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -74,6 +76,23 @@ impl DuplicateWindow {
             self.seen.shrink_to(2 * len);
             let (seen, head) = (&self.seen, self.head);
             self.table.shrink_to(2 * len, |ordinal| table_hash(seen[index(*ordinal, head)].id));
+        }
+    }
+
+    /// Evicts the ids of messages from `seq` on that `is_kept` does not select. Each leaves a placeholder, because ordinals
+    /// are consecutive.
+    pub(crate) fn retain_from(&mut self, seq: u64, is_kept: impl Fn(u64) -> bool) {
+        for at in self.seen.partition_point(|seen| seen.seq.0 < seq)..self.seen.len() {
+            let (Seen { id, seq, .. }, ordinal) = (self.seen[at], self.head + at as u64);
+            if is_kept(seq.0) {
+                continue;
+            }
+            if let Ok(slot) = self.table.find_entry(table_hash(id), |other| *other == ordinal) {
+                slot.remove();
+            }
+            // A hash of a hash is that of no message id.
+            self.seen[at].id = SipHasher13::new().hash(&id.to_le_bytes()).as_u128();
+            self.changed = Some(self.changed.map_or(ordinal, |first| first.min(ordinal)));
         }
     }
 
@@ -121,7 +140,7 @@ impl DuplicateWindow {
             rows.push(StateRow::delete(RowKind::Dedup, &page.to_be_bytes()));
         }
         self.rows_from = first_page;
-        let mut from = self.unwritten.max(self.head);
+        let mut from = self.unwritten.min(self.changed.take().unwrap_or(u64::MAX)).max(self.head);
         while from < self.next() {
             let page = from / PAGE;
             rows.push(self.page_row(page));

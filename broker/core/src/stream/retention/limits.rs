@@ -1,5 +1,7 @@
 //! Stream limits and the discard policy that enforces them.
 
+use std::collections::BTreeMap;
+
 use levee_protocol::api::{ApiError, DiscardPolicy, StreamConfig};
 use levee_protocol::record::RecordRef;
 use levee_protocol::time::{Nanos, Timestamp};
@@ -37,7 +39,7 @@ pub(crate) struct Limits {
     max_msgs: Option<u64>,
     max_bytes: Option<u64>,
     pub(crate) max_age: Option<Nanos>,
-    per_subject: Option<u64>,
+    pub(crate) per_subject: Option<u64>,
     max_msg_size: Option<usize>,
     discard: DiscardPolicy,
     discard_new_per_subject: bool,
@@ -55,6 +57,12 @@ impl Limits {
             discard: config.discard,
             discard_new_per_subject: config.discard_new_per_subject,
         }
+    }
+
+    /// The same limits, with room for twice as many messages and bytes.
+    pub(crate) fn doubled(self) -> Self {
+        let double = |max: Option<u64>| max.map(|max| max.saturating_mul(2));
+        Self { max_msgs: double(self.max_msgs), max_bytes: double(self.max_bytes), ..self }
     }
 
     /// Whether the subject index should track every message of each subject.
@@ -201,27 +209,24 @@ impl Limits {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        let Some(limit) = self.per_subject else { return Ok(()) };
-        // Sorted by subject, so that all replicas remove in the same order.
-        let mut over: Vec<(Box<[u8]>, u64)> = messages
-            .subjects
-            .iter()
-            .filter(|entry| entry.count > limit)
-            .map(|entry| (entry.subject().into(), entry.count - limit))
-            .collect();
-        if over.is_empty() {
+        let mut surplus = self.surplus(messages);
+        if surplus.is_empty() {
             return Ok(());
         }
-        over.sort_unstable();
-        let mut surplus: std::collections::BTreeMap<Box<[u8]>, u64> = over.into_iter().collect();
-        let mut unwanted = |_, subject: &[u8]| match surplus.get_mut(subject) {
-            Some(left) if *left > 0 => {
-                *left -= 1;
-                true
-            }
-            _ => false,
-        };
+        let mut unwanted = |_, subject: &[u8]| Self::take_surplus(&mut surplus, subject);
         messages.remove_run((messages.first, messages.last), &mut unwanted, reads, removals)
+    }
+
+    /// The subjects that exceed the per-subject limit, and by how many messages.
+    pub(crate) fn surplus(&self, messages: &Messages) -> BTreeMap<Box<[u8]>, u64> {
+        let Some(limit) = self.per_subject else { return BTreeMap::new() };
+        let over = messages.subjects.iter().filter(|entry| entry.count > limit);
+        over.map(|entry| (entry.subject().into(), entry.count - limit)).collect()
+    }
+
+    /// Counts one message off its subject's [`surplus`](Self::surplus). False if none is left.
+    pub(crate) fn take_surplus(surplus: &mut BTreeMap<Box<[u8]>, u64>, subject: &[u8]) -> bool {
+        surplus.get_mut(subject).filter(|left| **left > 0).map(|left| *left -= 1).is_some()
     }
 }
 

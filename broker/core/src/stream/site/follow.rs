@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use levee_protocol::api::site::Role;
 use levee_protocol::api::{ApiError, StreamConfig, StreamSource};
 use levee_protocol::archive::consumer::ArchivedConsumer;
-use levee_protocol::feed::{Changes, OriginState, Removals as OriginRemovals, RemovedId, SourcePosition};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::{Changes, OriginState, RemovedId, SourcePosition};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;
 
@@ -65,15 +66,28 @@ impl StreamMachine {
                 // The switchover was called off, and the origin's sources move on.
                 self.sources.clear();
             }
+            let mut lineage = origin.lineage.clone();
+            if self.level < FeatureLevel::V3 {
+                lineage.promotions.iter_mut().for_each(|promotion| promotion.is_rollback = false);
+            }
             let state = self.site.edit();
-            state.lineage = Some(origin.lineage.clone());
+            state.lineage = Some(lineage);
             (state.origin_config, state.drained_seq) = (Some(Box::new(config)), origin.drained_seq);
             outcome = self.reconfigure(log_index, view)?;
         }
         self.follow_sources(&changes.sources);
+        changes.erasures.iter().for_each(|erasures| self.follow_erasures(erasures));
+        changes.schedules.iter().for_each(|mark| self.follow_schedule_mark(*mark));
+        let (reads, mut removals) = (Reads::stored_only(view), Removals::default());
         if let Some(removed) = &changes.removals {
-            outcome.remove(self.follow_removals(removed, view)?);
+            self.remove_all(removed.below, removed.runs.iter(), &reads, &mut removals)?;
         }
+        self.follow_cut(changes.cut.as_ref(), self.messages.last, &reads, &mut removals)?;
+        if changes.removals.is_some() || changes.cut.is_some() {
+            self.messages.resolve_bounds(&reads)?;
+            self.expiries.sweep(&self.messages);
+        }
+        outcome.remove(removals);
         Ok(outcome)
     }
 
@@ -103,20 +117,20 @@ impl StreamMachine {
         }
     }
 
-    fn follow_removals(
+    /// Removes the messages below a sequence and those in ascending runs, as far as the standby has them.
+    pub(super) fn remove_all(
         &mut self,
-        removed: &OriginRemovals,
-        view: &dyn MessageView,
-    ) -> Result<Removals, ReadFailed> {
-        let (reads, mut removals) = (Reads::stored_only(view), Removals::default());
+        below: u64,
+        runs: impl Iterator<Item = (u64, u64)>,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
         let last = self.messages.last;
-        self.messages.remove_below(removed.below.min(last + 1), &reads, &mut removals)?;
-        for (first, end) in removed.runs.iter().take_while(|(first, _)| *first <= last) {
-            self.messages.remove_run((first, end.min(last)), &mut |_, _| true, &reads, &mut removals)?;
+        self.messages.remove_below(below.min(last + 1), reads, removals)?;
+        for (first, end) in runs.take_while(|(first, _)| *first <= last) {
+            self.messages.remove_run((first, end.min(last)), &mut |_, _| true, reads, removals)?;
         }
-        self.messages.resolve_bounds(&reads)?;
-        self.expiries.sweep(&self.messages);
-        Ok(removals)
+        Ok(())
     }
 
     /// Takes the ids of removed messages below `seq` off the front of `ids`, into the duplicate window.

@@ -3,14 +3,16 @@
 //! It is neither replicated nor stored, and no apply rule reads it. A feed that falls behind it compares states instead.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 use levee_protocol::ids::ConsumerName;
 
-use crate::stream::{Change, Event, Outcome, StreamMachine};
+use crate::feed::retained::Retained;
+use crate::stream::{Change, Event, MessageView, Outcome, StreamMachine};
 
-/// Runs of removed messages that are kept: 2 MiB.
+/// Runs of removed messages that each log keeps: 2 MiB.
 const RUNS_MAX: usize = if cfg!(test) { 8 } else { 128 * 1024 };
 
 #[derive(Debug, Default)]
@@ -24,7 +26,17 @@ pub(crate) struct Journal {
     /// A durable consumer was deleted.
     pub(crate) names_version: u64,
     consumers: BTreeMap<ConsumerName, u64>,
-    /// Removals behind the first message, in the order of removal.
+    /// Messages that consumers have settled.
+    pub(crate) acked: RunLog,
+    /// Other removals behind the first message.
+    pub(crate) removed: RunLog,
+    /// The feeds that need messages as they were at a cut. Feeds only read the stream, hence the lock.
+    retained: Mutex<Vec<Weak<Retained>>>,
+}
+
+/// Runs of removed messages, in the order of removal.
+#[derive(Debug, Default)]
+pub(crate) struct RunLog {
     runs: VecDeque<(u64, u64)>,
     /// How many runs were dropped from the front.
     dropped: u64,
@@ -35,23 +47,30 @@ impl Journal {
         *self = Self { generation: self.generation + 1, ..Self::default() };
     }
 
-    /// The position behind the last run.
-    pub(crate) fn runs_end(&self) -> u64 {
-        self.dropped + self.runs.len() as u64
-    }
-
-    /// The runs from a position on. `None` if some of them were dropped.
-    pub(crate) fn runs_from(&self, position: u64) -> Option<impl Iterator<Item = (u64, u64)>> {
-        let skipped = usize::try_from(position.checked_sub(self.dropped)?).ok()?;
-        Some(self.runs.iter().skip(skipped).copied())
-    }
-
     /// Consumers that changed after `version`.
     pub(crate) fn consumers_since(&self, version: u64) -> impl Iterator<Item = &ConsumerName> {
         self.consumers.iter().filter(move |(_, changed)| **changed > version).map(|(name, _)| name)
     }
 
-    fn push_run(&mut self, run: (u64, u64)) {
+    /// Has `retained` copy messages before they are removed, until it is dropped.
+    pub(crate) fn retain_for(&self, retained: &Arc<Retained>) {
+        self.retained.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::downgrade(retained));
+    }
+}
+
+impl RunLog {
+    /// The position behind the last run.
+    pub(crate) fn end(&self) -> u64 {
+        self.dropped + self.runs.len() as u64
+    }
+
+    /// The runs from a position on. `None` if some of them were dropped.
+    pub(crate) fn since(&self, position: u64) -> Option<impl Iterator<Item = (u64, u64)>> {
+        let skipped = usize::try_from(position.checked_sub(self.dropped)?).ok()?;
+        Some(self.runs.iter().skip(skipped).copied())
+    }
+
+    fn push(&mut self, run: (u64, u64)) {
         if self.runs.len() == RUNS_MAX {
             self.runs.pop_front();
             self.dropped += 1;
@@ -61,25 +80,39 @@ impl Journal {
 }
 
 impl StreamMachine {
-    /// Records what a command did, if the stream has standbys.
+    /// Records what a command did, if the stream has standbys. `view` still has the messages that it removed.
     #[inline]
-    pub(in crate::stream) fn record_in_journal(&mut self, command: &StreamCommand, outcome: &Outcome) {
+    pub(in crate::stream) fn record_in_journal(
+        &mut self,
+        command: &StreamCommand,
+        outcome: &Outcome,
+        view: &dyn MessageView,
+    ) {
         if !self.site.state.standbys.is_empty() {
+            self.site.journal.version += 1;
+            self.record_removals(command, outcome, view);
             self.record(command, outcome);
         }
     }
 
-    fn record(&mut self, command: &StreamCommand, outcome: &Outcome) {
-        let journal = &mut self.site.journal;
-        journal.version += 1;
-        for change in &outcome.changes {
-            // The first sequence tells of the others.
-            if let Change::Removed { first, last } = change
-                && last.0 >= self.messages.first
-            {
-                journal.push_run((first.0, last.0));
-            }
+    fn record_removals(&mut self, command: &StreamCommand, outcome: &Outcome, view: &dyn MessageView) {
+        let Journal { acked, removed, retained, .. } = &mut self.site.journal;
+        let runs = outcome.changes.iter().filter_map(|change| match change {
+            Change::Removed { first, last } => Some((first.0, last.0)),
+            Change::Stored { .. } | Change::Tiered { .. } => None,
+        });
+        if matches!(command, StreamCommand::Progress(_)) {
+            return runs.for_each(|run| acked.push(run));
         }
+        // The first sequence tells of the others.
+        runs.clone().filter(|(_, last)| *last >= self.messages.first).for_each(|run| removed.push(run));
+        retained.get_mut().unwrap_or_else(PoisonError::into_inner).retain(|retained| {
+            let retained = retained.upgrade();
+            retained.inspect(|retained| retained.on_removed(runs.clone(), &outcome.erased, view)).is_some()
+        });
+    }
+
+    fn record(&mut self, command: &StreamCommand, outcome: &Outcome) {
         for event in &outcome.events {
             match event {
                 Event::Configured => self.site.journal.state_version = self.site.journal.version,

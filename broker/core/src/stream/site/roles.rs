@@ -3,9 +3,11 @@
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::site::{IMPORT_SITE, Role};
 use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Promotion;
 
 use super::{FencedBy, SiteState};
+use crate::meta::recovery::REVISION_GAP;
 use crate::stream::{MessageView, Outcome, ReadFailed, Reply, StreamMachine};
 
 impl StreamMachine {
@@ -22,7 +24,12 @@ impl StreamMachine {
             SiteCommand::FenceConfirmed(epoch) if *epoch == self.lineage().epoch() => {
                 self.site.edit().unfenced = None;
             }
-            SiteCommand::FenceConfirmed(_) => {}
+            SiteCommand::RolledBack(epoch) if *epoch == self.lineage().epoch() => {
+                // Where the histories part is unknown, so the standby shares no message with the new one.
+                self.begin_rollback(0);
+                return self.reconfigure(log_index, view);
+            }
+            SiteCommand::FenceConfirmed(_) | SiteCommand::RolledBack(_) => {}
             SiteCommand::AddStandby(standby) => drop(self.site.edit().standbys.insert(standby.clone())),
             SiteCommand::RemoveStandby(standby) => {
                 self.site.edit().standbys.remove(standby);
@@ -81,9 +88,13 @@ impl StreamMachine {
         }
         match self.role() {
             Role::Fenced if becomes_standby => {
-                let lineage = Some(self.lineage());
-                *self.site.edit() =
-                    SiteState { lineage, origin_config: Some(Box::new(old)), ..SiteState::default() };
+                let (lineage, erasures) = (Some(self.lineage()), self.site.state.erasures.clone());
+                *self.site.edit() = SiteState {
+                    lineage,
+                    erasures,
+                    origin_config: Some(Box::new(old)),
+                    ..SiteState::default()
+                };
                 self.site.journal.restart();
                 // A promotion finds the positions again in the messages, which the other site has added to.
                 self.sources.clear();
@@ -123,9 +134,35 @@ impl StreamMachine {
         self.site.edit().lineage = Some(lineage);
     }
 
+    /// Whether this revision comes from a `levee recover` that the stream has not recorded yet.
+    #[must_use]
+    pub fn missed_recovery(&self, revision: u64) -> bool {
+        self.settings.is_some() && revision / REVISION_GAP > self.revision / REVISION_GAP
+    }
+
+    /// Begins an epoch because the sequences after `after_seq` may have been used before. A standby or fenced stream needs
+    /// none: it assigns no sequence before its next promotion.
+    pub(in crate::stream) fn begin_rollback(&mut self, after_seq: u64) {
+        if self.level < FeatureLevel::V3 || self.is_frozen() {
+            return;
+        }
+        let mut lineage = self.lineage();
+        let (epoch, messages) = (lineage.epoch().saturating_add(1), self.messages.count);
+        lineage.promotions.push(Promotion {
+            epoch,
+            after_seq,
+            messages,
+            at: self.clock.0,
+            is_rollback: true,
+        });
+        self.site.edit().lineage = Some(lineage);
+        self.site.journal.restart();
+    }
+
     /// A standby goes on as an ordinary mirror.
     fn forget_origin(&mut self) {
         *self.site.edit() = SiteState::default();
+        self.site.deferred.clear();
         self.site.take_parked();
         self.site.journal.restart();
     }

@@ -16,7 +16,6 @@ mod tests;
 use std::ops::ControlFlow;
 
 use levee_protocol::api::ApiError;
-use levee_protocol::command::StreamCommand;
 use levee_protocol::command::tier::{TierCommand, UploadedObject};
 use levee_protocol::ids::Seq;
 
@@ -137,15 +136,14 @@ impl StreamMachine {
 
     /// Drops the objects whose last message a command removed, and marks those that should be rewritten.
     #[inline]
-    pub(super) fn update_manifest(&mut self, command: &StreamCommand, outcome: &mut Outcome) {
+    pub(super) fn update_manifest(&mut self, outcome: &mut Outcome) {
         if self.messages.tier.epoch() > 0 {
-            self.update_objects(command, outcome);
+            self.update_objects(outcome);
         }
     }
 
-    fn update_objects(&mut self, command: &StreamCommand, outcome: &mut Outcome) {
-        let is_erasure =
-            matches!(command, StreamCommand::EraseMessage { .. }) && outcome.reply == Reply::Deleted;
+    fn update_objects(&mut self, outcome: &mut Outcome) {
+        let is_erasure = !outcome.erased.is_empty();
         self.messages.tier.state.erasures += u64::from(is_erasure);
         let tier = &self.messages.tier;
         let mut touched = Vec::new();

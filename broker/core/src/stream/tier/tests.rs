@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use levee_protocol::api::tiering::KEY;
 use levee_protocol::api::{ConsumerConfig, ConsumerCreateAction, DeliverPolicy, PurgeRequest, StreamConfig};
+use levee_protocol::command::StreamCommand;
 use levee_protocol::command::tier::{ObjectId, TierObject};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::ConsumerName;

@@ -1,0 +1,139 @@
+//! How an origin leads a standby from one of its states to a later one.
+//!
+//! The origin picks its present state as a [`Cut`], and sends the removals that precede it and the messages that are live in
+//! it. A standby that keeps up reaches a cut with every update. One that lags skips the states in between, so it is sent
+//! fewer messages than the origin stored.
+
+use std::sync::Arc;
+
+use levee_protocol::feed::{Changes, Cut, Removals, Runs, StandbyPosition, Update};
+
+use super::removals::RemovalTracker;
+use super::retained::{CopyBudget, Retained};
+use crate::stream::StreamMachine;
+
+/// The cuts of one feed.
+#[derive(Debug)]
+pub(super) struct Cuts {
+    removals: RemovalTracker,
+    target: Target,
+    mode: Mode,
+    pub(super) budget: Arc<CopyBudget>,
+}
+
+/// Where the standby is once it has stored all that was sent.
+#[derive(Debug)]
+enum Target {
+    /// It is at a cut.
+    Reached,
+    /// It is between cuts, and the next one is not chosen yet.
+    Open,
+    /// It lacks these messages of a cut.
+    Ahead(Arc<Retained>),
+}
+
+#[derive(Debug)]
+enum Mode {
+    /// The standby defers removals itself. It has been sent this many secure deletes.
+    Deferred { erasures: u64 },
+    /// The standby is below feature level 3 and applies removals at once, so these are held back until the cut.
+    Held(Option<Removals>),
+}
+
+impl Cuts {
+    pub(super) fn new(machine: &StreamMachine, position: &StandbyPosition) -> Self {
+        let mode = match position.confirmed_seq {
+            Some(_) => Mode::Deferred { erasures: position.erasures },
+            None => Mode::Held(None),
+        };
+        Self {
+            removals: RemovalTracker::new(machine, position),
+            target: Target::Open,
+            mode,
+            budget: Arc::default(),
+        }
+    }
+
+    /// The unsent part of the cut, and its last sequence. A cut that can no longer be reached is abandoned.
+    pub(super) fn ahead(&mut self) -> Option<(Arc<Retained>, u64)> {
+        let Target::Ahead(retained) = &self.target else { return None };
+        let ahead = retained.last().map(|last| (Arc::clone(retained), last));
+        if ahead.is_none() {
+            self.target = Target::Open;
+        }
+        ahead
+    }
+
+    /// Whether the standby is at a cut once it has stored all that was sent.
+    pub(super) fn is_reached(&self) -> bool {
+        matches!(self.target, Target::Reached)
+    }
+
+    /// Whether the standby has been sent every removal, and is at a cut.
+    pub(super) fn is_complete(&self, machine: &StreamMachine) -> bool {
+        matches!((&self.target, &self.mode), (Target::Reached, Mode::Deferred { .. } | Mode::Held(None)))
+            && !(self.removals.has_acked(machine) || self.removals.has_removed(machine))
+    }
+
+    /// Whether removals are waiting that did not fit into the last update.
+    pub(super) fn has_backlog(&self, machine: &StreamMachine) -> bool {
+        let is_ahead = matches!(self.target, Target::Ahead(_));
+        self.removals.has_acked(machine) || (!is_ahead && self.removals.has_removed(machine))
+    }
+
+    /// Adds the removals to an update that has its messages. Unless `is_due`, it adds none that would cost the standby a log
+    /// entry of their own.
+    pub(super) fn advance(
+        &mut self,
+        machine: &StreamMachine,
+        update: &mut Update,
+        changes: &mut Changes,
+        is_due: bool,
+    ) {
+        let (from, through) = (update.answer.from, update.answer.through);
+        let (ahead, is_reached) = (self.ahead(), self.is_reached());
+        let mut seq = ahead.as_ref().map_or(machine.last_seq().0, |(_, last)| *last);
+        // An expired message stays on the standby until its delete marker follows, or a promotion writes that marker.
+        let is_due = is_due && !machine.has_pending_markers();
+        match &mut self.mode {
+            Mode::Deferred { .. } if is_reached && through < from && !is_due => return,
+            Mode::Deferred { erasures } => {
+                let (acked, mut removals) = (self.removals.acked(machine, from), None);
+                if ahead.is_none() {
+                    removals = self.removals.removed(machine, from);
+                    changes.erasures =
+                        machine.erasures_since(std::mem::replace(erasures, machine.erasure_count()));
+                    if self.removals.has_removed(machine) {
+                        seq = Cut::OPEN;
+                    }
+                }
+                // Plain appends lead from one cut to the next implicitly.
+                let is_plain =
+                    is_reached && seq <= through && update.answer.seqs.len() as u64 == through + 1 - from;
+                let is_known = (ahead.is_some() || is_plain) && removals.is_none() && acked.is_empty();
+                update.cut = (!is_known).then(|| Cut { seq, removals: removals.unwrap_or_default(), acked });
+            }
+            Mode::Held(held) => {
+                changes.removals = held.take_if(|_| is_reached);
+                let acked = if is_due { self.removals.acked(machine, from) } else { Runs::default() };
+                if !acked.is_empty() {
+                    let runs = &mut changes.removals.get_or_insert_default().runs;
+                    *runs = runs.iter().chain(acked.iter()).collect();
+                }
+                if is_due && ahead.is_none() && held.is_none() {
+                    *held = self.removals.removed(machine, from);
+                }
+            }
+        }
+        self.target = match ahead {
+            _ if seq == Cut::OPEN => Target::Open,
+            _ if seq <= through => Target::Reached,
+            Some((retained, _)) => Target::Ahead(retained),
+            None => {
+                let retained = Arc::new(Retained::new(through + 1, seq, Arc::clone(&self.budget)));
+                machine.journal().retain_for(&retained);
+                Target::Ahead(retained)
+            }
+        };
+    }
+}

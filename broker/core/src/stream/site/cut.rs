@@ -1,0 +1,214 @@
+//! The removals that a standby defers until it has the messages that caused them. Feature level 3.
+//!
+//! An origin removes a key's old value when it stores the new one. The standby learns of the removal first, so it only marks
+//! the old value, and removes it when it reaches the [`Cut`], or earlier if a message that it has stored replaces that value.
+//! The second rule bounds the extra space while the origin stays ahead.
+
+use levee_protocol::api::{PublishIntent, RetentionPolicy, Rollup};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::Cut;
+use levee_protocol::ids::Seq;
+use levee_protocol::record::Block;
+use levee_protocol::time::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::rows::RowKind;
+use crate::stream::index::deleted::DeletedSet;
+use crate::stream::messages::{Messages, Removals};
+use crate::stream::reads::Reads;
+use crate::stream::retention::is_wanted;
+use crate::stream::retention::limits::Limits;
+use crate::stream::state::Settings;
+use crate::stream::{ReadFailed, SEQ_MAX, StreamMachine};
+
+/// Field names are persisted.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
+pub(super) struct PendingCut {
+    seq: u64,
+    /// The sequence before the first gap since the last cut. The message that stands in for a gap may not have arrived.
+    confirmed_seq: u64,
+    /// The removal of all messages below this sequence is deferred too.
+    below: u64,
+}
+
+/// The sequences whose removal is deferred.
+#[derive(Debug)]
+pub(super) struct Deferred(pub(super) DeletedSet);
+
+impl Default for Deferred {
+    fn default() -> Self {
+        Self(DeletedSet::of_kind(RowKind::DeferredRemoval))
+    }
+}
+
+impl Deferred {
+    fn insert(&mut self, first: u64, last: u64) {
+        let new: Vec<(u64, u64)> = self.0.gaps(first, last).collect();
+        for (first, last) in new {
+            self.0.insert_run(first, last);
+        }
+    }
+
+    fn take(&mut self) -> Vec<(u64, u64)> {
+        let runs = self.0.runs(0, SEQ_MAX).collect();
+        self.clear();
+        runs
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.0.remove_range(0, SEQ_MAX);
+    }
+}
+
+impl StreamMachine {
+    /// Up to this sequence the stream has each message, or the one that replaced it.
+    pub(crate) fn confirmed_seq(&self) -> u64 {
+        self.site.state.cut.map_or(self.messages.last, |cut| cut.confirmed_seq)
+    }
+
+    /// Takes a new cut, if any, and applies the pending one if it is reached. The command has stored the messages after
+    /// `before`.
+    pub(in crate::stream) fn follow_cut(
+        &mut self,
+        new: Option<&Cut>,
+        before: u64,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let (new, last) = (new.filter(|_| self.level >= FeatureLevel::V3), self.messages.last);
+        let begun = new.map(|new| PendingCut { seq: new.seq, confirmed_seq: before, below: 0 });
+        let Some(mut cut) = self.site.state.cut.or(begun) else { return Ok(()) };
+        if let Some(new) = new {
+            (cut.seq, cut.below) = (new.seq, cut.below.max(new.removals.below));
+        }
+        if cut.confirmed_seq == before && self.messages.count_from(before + 1) == last - before {
+            cut.confirmed_seq = last;
+        }
+        let runs = new.into_iter().flat_map(|new| new.removals.runs.iter());
+        let pending = (last < cut.seq).then_some(cut);
+        if pending.is_some() {
+            for (first, end) in runs.take_while(|(first, _)| *first <= last) {
+                if let Some(first) = self.messages.next_live(first).filter(|first| *first <= end) {
+                    self.site.deferred.insert(first, end.min(last));
+                }
+            }
+        } else {
+            let deferred = self.site.deferred.take();
+            self.remove_all(cut.below, deferred.into_iter(), reads, removals)?;
+            self.remove_all(0, runs, reads, removals)?;
+        }
+        if self.site.state.cut != pending {
+            self.site.edit().cut = pending;
+        }
+        self.remove_all(0, new.into_iter().flat_map(|new| new.acked.iter()), reads, removals)
+    }
+
+    /// Carries out the deferred removals that the origin's limits and rollups explain, now that a block is stored. Its first
+    /// message has the sequence `first_seq`.
+    pub(in crate::stream) fn remove_replaced(
+        &mut self,
+        block: &Block,
+        first_seq: u64,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let Some((cut, origin)) = self.site.state.cut.zip(self.site.state.origin_config.as_deref()) else {
+            return Ok(());
+        };
+        let (limits, messages, now) = (Limits::of(origin), &mut self.messages, self.clock);
+        let is_deferred = |seq: u64| seq < cut.below || self.site.deferred.0.contains(seq);
+        let may_roll_up = origin.allow_rollup_hdrs && !origin.deny_purge;
+        let is_keyed = may_roll_up || limits.per_subject.is_some();
+        let mut rolled_up = 0;
+        for (seq, position) in (first_seq..=messages.last).zip(1..block.count()).filter(|_| is_keyed) {
+            let record = block.record(position);
+            let Some(subject) = messages.subjects.position(record.subject) else { continue };
+            let rollup = PublishIntent::parse(record.header).ok().and_then(|intent| intent.rollup);
+            let rollup = rollup.filter(|_| may_roll_up);
+            if matches!(rollup, Some(Rollup::All)) {
+                rolled_up = seq;
+            }
+            let rolls_up = matches!(rollup, Some(Rollup::Subject));
+            let kept = if rolls_up { 1 } else { limits.per_subject.unwrap_or(u64::MAX) };
+            while messages.subjects.at(subject).count > kept {
+                let oldest = messages.oldest_of(subject, reads)?;
+                if oldest.seq >= seq || !is_deferred(oldest.seq) {
+                    break;
+                }
+                messages.remove_indexed(subject, oldest, removals);
+            }
+        }
+        // The stream's limits only bound the space here. The oldest message may not be the one that made room at the origin.
+        let doubled = limits.doubled();
+        let mut is_over = |messages: &Messages, _: &Removals, time: Timestamp| {
+            let is_old = limits.max_age.is_some_and(|age| time.plus(age) <= now);
+            is_deferred(messages.first)
+                && (messages.first < rolled_up || is_old || doubled.are_exceeded(messages))
+        };
+        messages.evict_while(&mut is_over, reads, removals)
+    }
+
+    /// A standby is promoted before it has reached its cut. It keeps the deferred messages, but where its limits need room,
+    /// those go before the messages that the origin still had.
+    pub(in crate::stream) fn abandon_cut(
+        &mut self,
+        settings: &Settings,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let Some(cut) = self.site.state.cut else { return Ok(()) };
+        self.site.edit().cut = None;
+        // The retry of a message must be stored if neither it nor its replacement has arrived.
+        self.window.retain_from(cut.confirmed_seq + 1, |seq| self.messages.is_live(seq));
+        let erased = self.pending_erasures();
+        self.remove_all(0, erased.into_iter().map(|seq| (seq, seq)), reads, removals)?;
+        let mut deferred = vec![(1, cut.below.saturating_sub(1).min(self.messages.last))];
+        deferred.extend(self.site.deferred.take());
+        self.remove_settled(settings, &deferred, reads, removals)?;
+        remove_surplus(&mut self.messages, &settings.limits, &deferred, reads, removals)?;
+        self.messages.resolve_bounds(reads)
+    }
+
+    /// Removes the deferred messages that the restored consumers are done with. No ack would ever remove them.
+    fn remove_settled(
+        &mut self,
+        settings: &Settings,
+        deferred: &[(u64, u64)],
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        if settings.config.retention == RetentionPolicy::Limits {
+            return Ok(());
+        }
+        let consumers = &self.consumers;
+        let mut is_settled = |seq, subject: &[u8]| {
+            !is_wanted(consumers, Seq(seq), subject) && consumers.values().any(|ledger| ledger.wants(subject))
+        };
+        deferred.iter().try_for_each(|run| self.messages.remove_run(*run, &mut is_settled, reads, removals))
+    }
+}
+
+/// Removes deferred messages, oldest first, until each subject and then the stream is within its limits.
+fn remove_surplus(
+    messages: &mut Messages,
+    limits: &Limits,
+    deferred: &[(u64, u64)],
+    reads: &Reads<'_>,
+    removals: &mut Removals,
+) -> Result<(), ReadFailed> {
+    let mut surplus = limits.surplus(messages);
+    if !surplus.is_empty() {
+        let mut is_surplus = |_, subject: &[u8]| Limits::take_surplus(&mut surplus, subject);
+        deferred.iter().try_for_each(|run| messages.remove_run(*run, &mut is_surplus, reads, removals))?;
+    }
+    for (first, last) in deferred {
+        let mut from = *first;
+        while limits.are_exceeded(messages)
+            && let Some(seq) = messages.next_live(from).filter(|seq| seq <= last)
+        {
+            messages.remove(seq, reads, removals)?;
+            from = seq + 1;
+        }
+    }
+    Ok(())
+}

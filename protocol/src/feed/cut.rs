@@ -1,0 +1,49 @@
+//! The points at which a standby equals its origin, and the removals that wait for them.
+
+use prost::Message;
+
+use super::{Removals, Runs};
+
+/// One past state of an origin. A standby reaches it by storing the messages up to `seq` and then applying `removals`.
+///
+/// A cut replaces an earlier one that the standby has not reached, and inherits its removals.
+#[derive(Clone, Eq, PartialEq, Message)]
+pub struct Cut {
+    /// The origin's last sequence in that state, or [`Cut::OPEN`].
+    #[prost(uint64, tag = "1")]
+    pub seq: u64,
+    /// Messages that may have been removed because of one that the standby still lacks.
+    #[prost(message, required, tag = "2")]
+    pub removals: Removals,
+    /// Messages that consumers have settled. They are removed at once, because no other message stands in for them.
+    #[prost(message, required, tag = "3")]
+    pub acked: Runs,
+}
+
+impl Cut {
+    /// The sequence of a cut whose removals continue in the next update.
+    pub const OPEN: u64 = u64::MAX;
+
+    /// One cut that does what this one and `next` do.
+    #[must_use]
+    pub fn followed_by(self, next: &Self) -> Self {
+        let union = |one: &Runs, other: &Runs| one.iter().chain(other.iter()).collect();
+        let below = self.removals.below.max(next.removals.below);
+        Self {
+            seq: next.seq,
+            removals: Removals { below, runs: union(&self.removals.runs, &next.removals.runs) },
+            acked: union(&self.acked, &next.acked),
+        }
+    }
+}
+
+/// An origin's latest secure deletes.
+#[derive(Clone, Eq, PartialEq, Message)]
+pub struct Erasures {
+    /// How many there have been.
+    #[prost(uint64, tag = "1")]
+    pub count: u64,
+    /// The sequences of the last ones, oldest first. A standby that has missed earlier ones erases all that it removes next.
+    #[prost(uint64, repeated, tag = "2")]
+    pub seqs: Vec<u64>,
+}
