@@ -97,6 +97,8 @@ pub(super) async fn run(
     let holders = streams.iter().map(|group| (*group, current.holders(*group)));
     let holders = holders.filter(|(_, holders)| !holders.is_empty()).collect();
     coordinator.call(leader, RemoveRpc, Json(RemoveRequest { survivors: planned.nodes(), holders })).await?;
+    // A stream's new leader must know of the recovery before it accepts a publish.
+    let (current, _) = coordinator.wait_for_none(unsettled).await?;
     recovery.report("electing stream leaders");
     coordinator.elect(&current, &streams).await?;
 

@@ -10,6 +10,7 @@ use serde::de::IgnoredAny;
 
 use crate::jetstream::replication::fencing;
 use crate::jetstream::replication::follower::Follower;
+use crate::jetstream::stream::ingest::release::Paused;
 use crate::jetstream::stream::{Leader, Replica};
 use crate::jetstream::{JetStream, api};
 use crate::runtime::tasks::Scope;
@@ -29,6 +30,8 @@ struct Running {
     fencer: Option<(u64, Scope)>,
     refresher: Option<Scope>,
     announcer: Option<Scope>,
+    /// Holds publishes back until the stream has recorded a `levee recover`.
+    recovering: Option<Paused>,
     is_stopped: bool,
 }
 
@@ -36,6 +39,10 @@ impl Duties {
     /// Tells the stream's standbys that this server leads it. Must be called before publishes can reach the leader.
     pub(crate) fn announce(&self, jetstream: &Arc<JetStream>, replica: &Arc<Replica>, leader: &Leader) {
         let standbys = replica.read(|machine, _| machine.standbys().clone());
+        if replica.read(|machine, _| machine.missed_recovery(replica.assignment().revision)) {
+            // The new epoch must begin before a sequence is used again.
+            self.0.lock().recovering = Some(leader.ingest.pause_now());
+        }
         if !standbys.is_empty() {
             let announce = fencing::announce(jetstream, replica, &leader.ingest, standbys);
             self.0.lock().announcer = Some(spawned("announce a leader to its standbys", announce));
@@ -52,6 +59,9 @@ impl Duties {
         if running.is_stopped {
             return;
         }
+        running
+            .recovering
+            .take_if(|_| !replica.read(|machine, _| machine.missed_recovery(replica.assignment().revision)));
         let (source, unfenced) = replica.read(|machine, _| {
             let source = machine.config().filter(|_| machine.role() == Role::Standby);
             let unfenced = machine.unfenced_origin().map(|origin| (origin.clone(), machine.lineage()));

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use levee_broker_core::feed::standby;
 use levee_protocol::api::site::{FenceRequest, LeaderNotice, Replication, Role};
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::feed::Lineage;
+use levee_protocol::feed::{Lineage, StandbyPosition};
 
 use crate::jetstream::JetStream;
 use crate::jetstream::replication::{STREAM_NOT_FOUND, request_at};
@@ -34,21 +35,89 @@ pub(super) async fn fence(
 ) {
     let (account, epoch) = (replica.assignment().account.clone(), lineage.epoch());
     let site = jetstream.domain().to_owned();
-    let request = FenceRequest { site, identity: lineage.identity, epoch, planned: false };
+    let mut request =
+        FenceRequest { site, epoch: lineage.promoted_epoch(), identity: lineage.identity, planned: false };
     let mut connected = jetstream.links().connected();
     loop {
         connected.mark_unchanged();
+        let was_forced = request.planned;
         let endpoint = (Endpoint::SiteFence, origin.stream.as_str());
         let fenced =
             request_at::<Replication>(&jetstream, (&origin.site, &account), endpoint, &request).await;
-        if fenced.is_ok() || fenced.is_err_and(|error| error.err_code == STREAM_NOT_FOUND) {
+        let is_done = match fenced {
+            Ok(other) => break_tie(&jetstream, &replica, &origin.site, &other, &mut request).await,
+            Err(error) => error.err_code == STREAM_NOT_FOUND,
+        };
+        if is_done {
             let (now, command) = (replica.now(jetstream.clock()), SiteCommand::FenceConfirmed(epoch));
             if replica.propose(&StreamCommand::Site { now, command }).await.is_ok() {
                 return;
             }
         }
-        let _ = tokio::time::timeout(FENCE_RETRY, connected.changed()).await;
+        let pause = if request.planned == was_forced { FENCE_RETRY } else { Duration::ZERO };
+        let _ = tokio::time::timeout(pause, connected.changed()).await;
     }
+}
+
+/// Decides between this stream and one that `request` has not fenced because its epoch is as high. False if the request has to
+/// be sent again.
+async fn break_tie(
+    jetstream: &JetStream,
+    replica: &Replica,
+    site: &str,
+    other: &Replication,
+    request: &mut FenceRequest,
+) -> bool {
+    let (own, is_frozen) = replica.read(|machine, _| (machine.lineage(), machine.is_frozen()));
+    let Some(theirs) = rival(&own, other).filter(|_| !is_frozen) else { return true };
+    if own.outranks(theirs) {
+        // The form that does not compare epochs, and that every release knows.
+        request.planned = true;
+        return false;
+    }
+    yield_to(jetstream, replica, site, theirs).await.is_ok()
+}
+
+/// The lineage of another site's stream, if that is a writable copy of this one.
+fn rival<'a>(own: &Lineage, other: &'a Replication) -> Option<&'a Lineage> {
+    let is_writable = matches!(other.role, Role::Origin | Role::Mirror);
+    other.lineage.as_ref().filter(|theirs| is_writable && theirs.identity == own.identity)
+}
+
+async fn yield_to(
+    jetstream: &JetStream,
+    replica: &Replica,
+    site: &str,
+    theirs: &Lineage,
+) -> Result<(), ApiError> {
+    let (site, identity) = (site.to_owned(), theirs.identity.clone());
+    accept(jetstream, replica, FenceRequest { site, identity, epoch: theirs.epoch(), planned: true }).await
+}
+
+/// Refuses a standby that has messages which this origin has lost, and begins an epoch so that the refusal lasts.
+pub(super) async fn check_history(
+    jetstream: &JetStream,
+    replica: &Replica,
+    standby: &StandbyPosition,
+    site: &str,
+) -> Result<(), ApiError> {
+    let rolled_back = replica.read(|machine, view| {
+        standby::is_rolled_back(machine, view, standby).then(|| (machine.level(), machine.lineage().epoch()))
+    });
+    let Some((level, epoch)) = rolled_back else { return Ok(()) };
+    if level < FeatureLevel::V3 {
+        return Err(ApiError::replication_refused(
+            "the origin has lost messages that this standby has. Promote or delete the standby",
+        ));
+    }
+    let command =
+        StreamCommand::Site { now: replica.now(jetstream.clock()), command: SiteCommand::RolledBack(epoch) };
+    replica.propose(&command).await.map_err(|_| ApiError::not_available())?;
+    let name = &replica.assignment().config.name;
+    tracing::error!(
+        "stream '{name}' has lost messages that its standby in site {site} has; a new epoch begins"
+    );
+    Ok(())
 }
 
 /// Stops writes at a stream that this server leads, if `request` concerns it.
@@ -103,15 +172,9 @@ async fn announce_to(jetstream: &Arc<JetStream>, replica: &Replica, standby: &Re
             Err(_) => return,
         }
     };
-    let own = replica.read(|machine, _| machine.lineage().epoch());
-    if let Some(lineage) = other.lineage.filter(|_| other.role == Role::Origin && other.epoch > own) {
-        let request = FenceRequest {
-            site: standby.site.clone(),
-            identity: lineage.identity,
-            epoch: other.epoch,
-            planned: false,
-        };
+    let own = replica.read(|machine, _| machine.lineage());
+    if let Some(theirs) = rival(&own, &other).filter(|theirs| theirs.outranks(&own)) {
         // The promoted stream tries too, until it succeeds.
-        let _ = accept(jetstream, replica, request).await;
+        let _ = yield_to(jetstream, replica, &standby.site, theirs).await;
     }
 }

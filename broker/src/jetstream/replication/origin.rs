@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::jetstream::JetStream;
 use crate::jetstream::mirror::origin::track_reader;
-use crate::jetstream::replication::tunnel;
+use crate::jetstream::replication::{fencing, tunnel};
 use crate::jetstream::stream::LeaderHandle;
 use crate::site::{Channel, ChannelReceiver, Incoming};
 
@@ -143,7 +143,7 @@ async fn stream(jetstream: &Arc<JetStream>, led: &LeaderHandle, subscribe: Subsc
     let request = subscribe.request.clone();
     let reader = request.reader.clone().unwrap_or_default();
     let standby = RemoteStream { site: reader.site, stream: reader.stream };
-    let position = subscribe.standby.as_ref().map(|position| position.last_seq);
+    let position = subscribe.standby.as_ref().map(|position| (position.last_seq, position.confirmed_seq));
     let registered = match position {
         Some(_) => register(jetstream, led, &subscribe, &standby).await,
         None => track_reader(jetstream, &led.replica, &request).await,
@@ -156,12 +156,12 @@ async fn stream(jetstream: &Arc<JetStream>, led: &LeaderHandle, subscribe: Subsc
         return Ended::Closed;
     }
     let sender = match led.replica.read(|machine, _| FeedSender::new(machine, subscribe)) {
-        Ok(sender) => sender,
+        Ok(sender) => sender.sharing(&jetstream.replication().copy_budget),
         Err(error) => return error.into(),
     };
     let reports = async {
         match position {
-            Some(stored_seq) => confirm(led, standby, stored_seq, ends.progress.clone()).await,
+            Some(position) => confirm(led, standby, position, ends.progress.clone()).await,
             None => settle(jetstream, led, request, ends.progress.clone()).await,
         }
     };
@@ -183,6 +183,9 @@ async fn register(
 ) -> Result<(), ApiError> {
     jetstream.meta().read(|meta| meta.require_level("a standby in another site", FeatureLevel::V2))?;
     let leaves = subscribe.request.reader.as_ref().is_some_and(|reader| reader.leaves);
+    if let Some(position) = &subscribe.standby {
+        fencing::check_history(jetstream, replica, position, &standby.site).await?;
+    }
     let command = replica.read(|machine, _| {
         if machine.level() < FeatureLevel::V2 {
             return Err(ApiError::not_available());
@@ -258,19 +261,18 @@ async fn send_updates(
 async fn confirm(
     led: &LeaderHandle,
     standby: RemoteStream,
-    stored_seq: u64,
+    (mut stored_seq, mut confirmed_seq): (u64, Option<u64>),
     mut progress: watch::Receiver<Progress>,
 ) -> Ended {
     let ingest = &led.leader.ingest;
     let feed = ingest.standbys.connect(standby);
-    let mut stored_seq = stored_seq;
     loop {
-        feed.confirm(stored_seq);
+        feed.confirm(stored_seq, confirmed_seq.unwrap_or(stored_seq));
         ingest.on_confirmed();
         if progress.changed().await.is_err() {
             return Ended::Closed;
         }
-        stored_seq = progress.borrow_and_update().stored_seq;
+        Progress { stored_seq, confirmed_seq, .. } = *progress.borrow_and_update();
     }
 }
 
