@@ -1,8 +1,10 @@
 //! A feed from an origin to its standby, over a link that reorders, duplicates and loses frames.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
-use levee_broker_core::feed::{FeedReader, FeedSender, Next, seed, standby};
-use levee_broker_core::stream::Reply;
+use levee_broker_core::feed::{CopyBudget, FeedReader, FeedSender, Next, seed, standby};
+use levee_broker_core::stream::{Reply, StreamMachine};
 use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{RemoteStream, SiteCommand};
@@ -41,6 +43,24 @@ impl Wire {
     }
 }
 
+/// A standby, and what checks it after each log entry.
+pub(super) struct Watched<'a> {
+    pub(super) site: &'a mut Site,
+    pub(super) check: &'a mut dyn FnMut(&Site),
+}
+
+impl Watched<'_> {
+    fn machine(&self) -> &StreamMachine {
+        self.site.machine()
+    }
+
+    fn apply(&mut self, command: &StreamCommand) -> Reply {
+        let reply = self.site.apply(command);
+        (self.check)(self.site);
+        reply
+    }
+}
+
 /// One subscription. Frames of earlier ones go with them, as those of a closed QUIC stream do.
 pub(super) struct Feed {
     sender: FeedSender,
@@ -60,7 +80,7 @@ impl Feed {
     pub(super) fn subscribe(
         origin: &mut Site,
         copy: &Site,
-        window_bytes: u64,
+        (window_bytes, budget): (u64, &Arc<CopyBudget>),
         injected_bug: InjectedBug,
     ) -> Result<Self, ApiError> {
         let last_seq = copy.machine().last_seq().0;
@@ -68,19 +88,20 @@ impl Feed {
             copy.seed.as_ref().map(|(stream, through)| seed::available(&stream.machine, last_seq, *through));
         let position = standby::position(copy.machine(), seeded.unwrap_or_default());
         standby::check_position(origin.machine(), &position)?;
+        let confirmed_seq = position.confirmed_seq.unwrap_or(last_seq);
         let (site, stream) = (copy.name.to_owned(), copy.config().name);
         origin.apply_site(SiteCommand::AddStandby(RemoteStream { site: site.clone(), stream }));
         let request =
             FetchRequest { reader: Some(Reader { site, ..Reader::default() }), ..FetchRequest::default() };
         let subscribe = Subscribe { request, window_bytes, standby: Some(position), may_tunnel: false };
         Ok(Self {
-            sender: FeedSender::new(origin.machine(), subscribe)?,
+            sender: FeedSender::new(origin.machine(), subscribe)?.sharing(budget),
             reader: FeedReader::default(),
             updates: Wire::default(),
             reports: Wire::default(),
             window_bytes,
             silent_steps: 0,
-            confirmed_seq: last_seq,
+            confirmed_seq,
             transferred: 0,
             injected_bug,
         })
@@ -89,7 +110,7 @@ impl Feed {
     /// Lets both ends work for one step. False when the feed is over.
     pub(super) fn step(
         &mut self,
-        (origin, copy): (&Site, &mut Site),
+        (origin, copy): (&Site, &mut Watched<'_>),
         step: u64,
         faults: Faults,
         rng: &mut Rng,
@@ -106,6 +127,12 @@ impl Feed {
                     if self.injected_bug == InjectedBug::OmitsRemovedIds {
                         update.removed_ids.clear();
                     }
+                    if self.injected_bug == InjectedBug::RemovesAtOnce
+                        && let Some(cut) = &mut update.cut
+                    {
+                        update.changes.get_or_insert_default().removals =
+                            Some(std::mem::take(&mut cut.removals));
+                    }
                     self.transferred += update.answer.seqs.len() as u64;
                     self.updates.send(update.encode_to_vec(), step, faults, rng);
                 }
@@ -117,7 +144,7 @@ impl Feed {
         rng.percent(30) || (self.receive(copy, step, faults, rng) && self.silent_steps < SILENT_STEPS_MAX)
     }
 
-    fn receive(&mut self, copy: &mut Site, step: u64, faults: Faults, rng: &mut Rng) -> bool {
+    fn receive(&mut self, copy: &mut Watched<'_>, step: u64, faults: Faults, rng: &mut Rng) -> bool {
         let mut updates = Vec::new();
         let mut is_in_order = true;
         for frame in self.updates.arrived(step) {
@@ -143,9 +170,10 @@ impl Feed {
     }
 }
 
-fn store(copy: &mut Site, mut update: Update) -> Result<(), ApiError> {
-    if let Some(changes) = update.changes.take()
-        && let Reply::Rejected(error) = copy.apply_site(SiteCommand::Follow(changes))
+fn store(copy: &mut Watched<'_>, mut update: Update) -> Result<(), ApiError> {
+    if let Some(changes) = standby::take_changes(copy.machine(), &mut update)
+        && let Reply::Rejected(error) =
+            copy.apply(&StreamCommand::Site { now: copy.site.now, command: SiteCommand::Follow(changes) })
     {
         return Err(error);
     }
@@ -154,7 +182,7 @@ fn store(copy: &mut Site, mut update: Update) -> Result<(), ApiError> {
     }
     let sent = update.answer.messages().map_err(ApiError::stream_general)?;
     while copy.machine().last_seq().0 < update.answer.through {
-        let (stream, _) = copy.seed.as_ref().expect("only a standby with a seed is sent a list");
+        let (stream, _) = copy.site.seed.as_ref().expect("only a standby with a seed is sent a list");
         let from = update.answer.from.max(copy.machine().last_seq().0 + 1);
         let part = seed::resolve(&update, sent.as_ref(), from, (&stream.machine, &stream.view));
         store_messages(copy, &part.map_err(ApiError::stream_general)?)?;
@@ -162,13 +190,13 @@ fn store(copy: &mut Site, mut update: Update) -> Result<(), ApiError> {
     Ok(())
 }
 
-fn store_messages(copy: &mut Site, update: &Update) -> Result<(), ApiError> {
+fn store_messages(copy: &mut Watched<'_>, update: &Update) -> Result<(), ApiError> {
     let messages = update.answer.messages().map_err(ApiError::stream_general)?;
-    while let Some(block) = standby::next_block(copy.machine(), update, messages.as_ref(), copy.now)? {
-        // Twice, as when a new leader proposes what the old one had proposed.
-        for _ in 0..2 {
-            copy.apply(&StreamCommand::Publish(block.clone()));
-        }
+    while let Some(block) = standby::next_block(copy.machine(), update, messages.as_ref(), copy.site.now)? {
+        let command = StreamCommand::Publish(block);
+        copy.apply(&command);
+        // As when a new leader proposes what the old one had proposed.
+        copy.site.apply(&command);
     }
     Ok(())
 }

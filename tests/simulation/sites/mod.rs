@@ -2,9 +2,12 @@
 //!
 //! Each site is one log, because the cluster simulation covers Raft. The link between them reorders, duplicates and loses
 //! frames, and is cut at times. Clients publish, retry, delete, purge and consume; leaders restart from their checkpoints; an
-//! operator switches over, promotes during cuts, and rejoins. `LEVEE_SIM_SEED` and `LEVEE_SIM_SEEDS` select runs as elsewhere.
+//! operator switches over, promotes during cuts, and rejoins. After each log entry of the standby, an [oracle] promotes a
+//! copy of it and checks that nothing is lost. `LEVEE_SIM_SEED` and `LEVEE_SIM_SEEDS` select runs as elsewhere.
 
+mod clients;
 mod feed;
+mod oracle;
 mod site;
 mod world;
 
@@ -24,6 +27,10 @@ enum InjectedBug {
     OmitsRemovedIds,
     /// Zero-loss mode acknowledges without the standby.
     AcksEarly,
+    /// The standby applies removals without waiting for the messages that caused them.
+    RemovesAtOnce,
+    /// The standby confirms a message that was replaced before it was sent, without having the replacement.
+    ConfirmsGaps,
 }
 
 #[test]
@@ -48,9 +55,24 @@ fn sites_converge_through_reordering_duplication_and_loss() {
 
 #[test]
 fn the_checks_of_sites_notice_a_broken_protocol() {
-    for injected_bug in [InjectedBug::IgnoresOrder, InjectedBug::OmitsRemovedIds, InjectedBug::AcksEarly] {
+    for injected_bug in [
+        InjectedBug::IgnoresOrder,
+        InjectedBug::OmitsRemovedIds,
+        InjectedBug::AcksEarly,
+        InjectedBug::RemovesAtOnce,
+        InjectedBug::ConfirmsGaps,
+    ] {
         let noticed = (1..=SEEDS).any(|seed| World::new(seed, injected_bug).run().is_err());
 
         assert!(noticed, "{injected_bug:?} went unnoticed");
+    }
+}
+
+#[test]
+fn a_standby_advances_in_bounded_space_under_overwrites_that_outrun_the_link() {
+    for seed in 1..=8 {
+        if let Err(why) = World::overwrite_without_pause(seed) {
+            panic!("seed {seed}: {why}");
+        }
     }
 }

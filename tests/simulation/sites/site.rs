@@ -3,17 +3,20 @@
 use std::collections::BTreeMap;
 
 use levee_broker_core::consumer::Ledger;
+use levee_broker_core::stream::publish::counter;
 use levee_broker_core::stream::{PublishReply, Reply, StreamMachine};
-use levee_broker_core::testing::Bench;
-use levee_protocol::api::site::{InfoRequest, Replication};
+use levee_broker_core::testing::{Bench, load};
+use levee_protocol::api::site::{InfoRequest, Replication, promoted_config};
 use levee_protocol::api::{AckPolicy, ConsumerConfig, ConsumerCreateAction, StreamConfig};
 use levee_protocol::command::progress::{DeliveredRun, SettledRun, Settlement};
 use levee_protocol::command::site::SiteCommand;
 use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
-use levee_protocol::record::{BlockBuilder, Record};
+use levee_protocol::record::{BlockBuilder, Record, RecordFlags};
 use levee_protocol::time::Timestamp;
+
+use super::oracle::History;
 
 pub(super) struct Site {
     pub(super) name: &'static str,
@@ -22,12 +25,22 @@ pub(super) struct Site {
     pub(super) seed: Option<(Bench, u64)>,
     /// This site's clock.
     pub(super) now: Timestamp,
+    pub(super) history: History,
+    level: FeatureLevel,
     revision: u64,
 }
 
 impl Site {
-    pub(super) fn new(name: &'static str, config: StreamConfig, now: Timestamp) -> Self {
-        let mut site = Self { name, stream: Bench::default(), seed: None, now, revision: 0 };
+    pub(super) fn new(name: &'static str, config: StreamConfig, level: FeatureLevel, now: Timestamp) -> Self {
+        let mut site = Self {
+            name,
+            stream: Bench::default(),
+            seed: None,
+            now,
+            history: History::default(),
+            level,
+            revision: 0,
+        };
         site.create(config);
         site
     }
@@ -35,7 +48,7 @@ impl Site {
     /// Replaces the stream with an empty one, and returns the old one.
     pub(super) fn create(&mut self, config: StreamConfig) -> Bench {
         let old = std::mem::take(&mut self.stream);
-        self.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
+        self.apply(&StreamCommand::RaiseLevel { level: self.level });
         self.configure(config);
         old
     }
@@ -55,7 +68,9 @@ impl Site {
     /// Applies a command as the log would bring it: through its encoding.
     pub(super) fn apply(&mut self, command: &StreamCommand) -> Reply {
         let decoded = StreamCommand::decode(command.encode().into_bytes()).expect("a command decodes");
-        self.stream.apply(&decoded).reply
+        let outcome = self.stream.apply(&decoded);
+        self.history.record(&decoded, &outcome, self.stream.machine.last_seq().0);
+        outcome.reply
     }
 
     pub(super) fn apply_site(&mut self, command: SiteCommand) -> Reply {
@@ -68,10 +83,45 @@ impl Site {
         self.apply(&StreamCommand::Configure { now, created: now, revision, config });
     }
 
-    pub(super) fn publish(&mut self, subject: &str, id: u64) -> PublishReply {
-        let mut block = BlockBuilder::default();
-        let header = format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n\r\n");
-        block.push(subject.as_bytes(), header.as_bytes(), format!("{id} at {}", self.name).as_bytes());
+    /// What a promotion would give now, from the standby's rows. `None` if it has not reached its origin.
+    pub(super) fn promoted_copy(&self) -> Result<Option<Self>, String> {
+        let Some(origin) = self.machine().origin_config() else { return Ok(None) };
+        let mut stream = Bench::default();
+        stream.machine = load(self.machine().all_rows()).map_err(|error| error.to_string())?;
+        stream.view = self.stream.view.clone();
+        let mut copy = Self { stream, seed: None, history: History::default(), ..*self };
+        copy.configure(promoted_config(&self.config(), origin, None));
+        Ok(Some(copy))
+    }
+
+    /// Starts the history anew, at a moment when the two sites are equal.
+    pub(super) fn forget_history(&mut self) {
+        self.history = History::beginning_with(self.messages(), &self.config());
+    }
+
+    pub(super) fn retry(&mut self, id: u64) -> PublishReply {
+        self.publish("s.0.0", id, "")
+    }
+
+    /// `headers` are further header lines. A counter stream gets an increment instead.
+    pub(super) fn publish(&mut self, subject: &str, id: u64, headers: &str) -> PublishReply {
+        let (mut block, subject) = (BlockBuilder::default(), subject.as_bytes());
+        let header = |more: &str| format!("NATS/1.0\r\nNats-Msg-Id: {id}\r\n{more}\r\n").into_bytes();
+        if self.machine().config().is_some_and(|config| config.allow_msg_counter) {
+            let last = self.stream.view.records().filter(|record| record.subject == subject).last();
+            let digits =
+                last.iter().flat_map(|record| record.payload.iter()).filter(|byte| byte.is_ascii_digit());
+            let sum = digits.fold(0, |sum, digit| sum * 10 + u64::from(digit - b'0')) + 1;
+            let flags = RecordFlags::PUBLISHED.and(RecordFlags::COUNTED);
+            block.push_flagged(
+                flags,
+                subject,
+                &header("Nats-Incr: +1\r\n"),
+                &counter::body(&sum.to_string()),
+            );
+        } else {
+            block.push(subject, &header(headers), format!("{id} at {}", self.name).as_bytes());
+        }
         match self.apply(&StreamCommand::Publish(block.finish(self.now))) {
             Reply::Publish(mut replies) => replies.remove(0),
             other => panic!("a publish got {other:?}"),

@@ -1,18 +1,23 @@
-//! One run: clients, faults and an operator act on two sites, and the promises are checked at each change of role.
+//! One run: clients, faults and an operator act on two sites, and the promises are checked throughout.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use levee_broker_core::feed::rejoin::{Rejoin, plan};
+use levee_broker_core::feed::{CopyBudget, standby};
 use levee_broker_core::stream::PublishReply;
 use levee_protocol::api::site::{Role, diverged_config, promoted_config, refreshed_config, standby_config};
-use levee_protocol::api::{PurgeRequest, RetentionPolicy, StreamConfig};
+use levee_protocol::api::{DiscardPolicy, StreamConfig};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{Fence, SiteCommand};
-use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::InjectedBug;
-use super::feed::{Faults, Feed};
+use super::clients::{act, draw_config, plain_config};
+use super::feed::{Faults, Feed, Watched};
+use super::oracle::Oracle;
 use super::site::{Site, messages_of};
 use crate::rng::Rng;
 
@@ -29,6 +34,8 @@ pub(super) struct Counts {
     diverged_messages: u64,
     seeded_messages: u64,
     retries_of_removed_messages: u64,
+    promotions_between_cuts: u64,
+    erasures: u64,
 }
 
 impl Counts {
@@ -39,11 +46,14 @@ impl Counts {
         self.diverged_messages += other.diverged_messages;
         self.seeded_messages += other.seeded_messages;
         self.retries_of_removed_messages += other.retries_of_removed_messages;
+        self.promotions_between_cuts += other.promotions_between_cuts;
+        self.erasures += other.erasures;
     }
 
     pub(super) fn covers_everything(&self) -> bool {
-        let rejoins = [self.switchovers, self.rejoins_in_place, self.rebuilds];
-        let messages = [self.diverged_messages, self.seeded_messages, self.retries_of_removed_messages];
+        let rejoins = [self.switchovers, self.rejoins_in_place, self.rebuilds, self.promotions_between_cuts];
+        let messages =
+            [self.diverged_messages, self.seeded_messages, self.retries_of_removed_messages, self.erasures];
         rejoins.iter().chain(&messages).all(|count| *count > 0)
     }
 }
@@ -55,6 +65,11 @@ pub(super) struct World {
     /// The standby; between a promotion and the rejoin, the old origin.
     copy: Site,
     feed: Option<Feed>,
+    /// `None` while the copy is not a standby that follows the origin's history.
+    oracle: Option<Oracle>,
+    /// The sizes of a feed's window. A small one makes the link slower than the clients.
+    windows: &'static [u64],
+    copy_budget: Arc<CopyBudget>,
     faults: Faults,
     step: u64,
     next_id: u64,
@@ -78,19 +93,19 @@ macro_rules! check {
 impl World {
     pub(super) fn new(seed: u64, injected_bug: InjectedBug) -> Self {
         let mut rng = Rng::new(seed, "sites");
-        let retentions = [RetentionPolicy::Limits, RetentionPolicy::WorkQueue, RetentionPolicy::Interest];
-        let mut config = StreamConfig {
-            name: "S".into(),
-            subjects: vec!["s.>".into()],
-            retention: rng.pick(&retentions),
-            duplicate_window: Nanos::from_secs(3600),
-            ..StreamConfig::default()
-        };
-        draw_limits(&mut config, &mut rng);
+        // Some runs are of sites that have not finalized their upgrade.
+        let level = if rng.percent(15) { FeatureLevel::V2 } else { FeatureLevel::LATEST };
+        Self::of(draw_config(&mut rng), level, rng, injected_bug)
+    }
+
+    fn of(config: StreamConfig, level: FeatureLevel, mut rng: Rng, injected_bug: InjectedBug) -> Self {
         let (start, skew) = (Timestamp(1 << 60), Nanos::from_millis(rng.pick(&[-2000, 0, 2000])));
         Self {
-            copy: Site::new("west", standby_config(&config, "east", 1), start.plus(skew)),
-            origin: Site::new("east", config, start),
+            copy: Site::new("west", standby_config(&config, "east", 1), level, start.plus(skew)),
+            origin: Site::new("east", config, level, start),
+            oracle: None,
+            windows: &[100, 400, 2000, 1 << 20],
+            copy_budget: Arc::new(CopyBudget::new(rng.pick(&[0, 2000, 1 << 20, 1 << 20]))),
             feed: None,
             faults: Faults(0),
             step: 0,
@@ -107,6 +122,7 @@ impl World {
     pub(super) fn run(mut self) -> Result<Counts, String> {
         self.catch_up()?;
         for _ in 0..4 {
+            self.watch();
             self.faults = Faults(self.rng.pick(&[0, 3, 15]));
             for _ in 0..self.rng.between(50, 400) {
                 self.work()?;
@@ -117,11 +133,47 @@ impl World {
         Ok(self.counts)
     }
 
+    /// Overwrites a few keys several times faster than the link carries them.
+    pub(super) fn overwrite_without_pause(seed: u64) -> Result<(), String> {
+        const KEYS: u64 = 30;
+        let config = StreamConfig { max_msgs_per_subject: 1, discard: DiscardPolicy::New, ..plain_config() };
+        let mut world =
+            Self::of(config, FeatureLevel::LATEST, Rng::new(seed, "overwrites"), InjectedBug::None);
+        // Without memory for copies the standby can confirm nothing, but must still take newer values.
+        let has_memory = seed.is_multiple_of(2);
+        (world.windows, world.copy_budget) =
+            (&[400], Arc::new(CopyBudget::new(usize::from(has_memory) << 20)));
+        world.catch_up()?;
+        world.watch();
+        for _ in 0..4 {
+            let before = world.origin.machine().last_seq().0;
+            for _ in 0..200 {
+                for key in [0, 0, world.rng.below(KEYS), world.rng.below(KEYS), world.rng.below(KEYS)] {
+                    world.next_id += 1;
+                    world.origin.publish(&format!("s.0.{key}"), world.next_id, "");
+                }
+                world.replicate()?;
+                let messages = world.copy.machine().state().messages;
+                check!(messages <= 2 * KEYS, "the standby holds {messages} values of {KEYS} keys");
+            }
+            let reached = if has_memory { world.confirmed_seq } else { world.copy.machine().last_seq().0 };
+            check!(reached > before, "the standby stays at {reached}, before {before}");
+        }
+        world.end_feed();
+        check!(world.transferred < world.next_id / 2, "the link was not the bottleneck");
+        world.catch_up()
+    }
+
+    /// Starts to check the standby, which must equal the origin.
+    fn watch(&mut self) {
+        self.origin.forget_history();
+        self.copy.forget_history();
+        self.oracle = Some(Oracle::new(self.injected_bug == InjectedBug::ConfirmsGaps));
+    }
+
     /// One step of clients, faults and replication.
     fn work(&mut self) -> Result<(), String> {
-        if let Some((seq, id)) = act(&mut self.origin, &mut self.next_id, &mut self.rng) {
-            self.ids.insert(seq, id);
-        }
+        self.ids.extend(act(&mut self.origin, &mut self.next_id, &mut self.rng));
         if self.rng.percent(1) {
             if self.rng.percent(50) { &mut self.origin } else { &mut self.copy }.restart()?;
             self.end_feed();
@@ -135,13 +187,21 @@ impl World {
         self.copy.apply(&StreamCommand::Tick { now: self.copy.now });
         let Some(feed) = &mut self.feed else {
             if self.rng.percent(10) {
-                let window_bytes = self.rng.pick(&[100, 2000, 1 << 20]);
-                let feed = Feed::subscribe(&mut self.origin, &self.copy, window_bytes, self.injected_bug);
+                let limits = (self.rng.pick(self.windows), &self.copy_budget);
+                let feed = Feed::subscribe(&mut self.origin, &self.copy, limits, self.injected_bug);
                 self.feed = Some(feed.map_err(|error| format!("the origin refuses its standby: {error}"))?);
             }
             return Ok(());
         };
-        let goes_on = feed.step((&self.origin, &mut self.copy), self.step, self.faults, &mut self.rng);
+        let mut verdict = Ok(());
+        let mut check = |copy: &Site| {
+            if let Some(oracle) = self.oracle.as_mut().filter(|_| verdict.is_ok()) {
+                verdict = oracle.check(&self.origin, copy, &self.ids);
+            }
+        };
+        let mut copy = Watched { site: &mut self.copy, check: &mut check };
+        let goes_on = feed.step((&self.origin, &mut copy), self.step, self.faults, &mut self.rng);
+        verdict?;
         self.confirmed_seq = self.confirmed_seq.max(feed.confirmed_seq);
         if self.injected_bug == InjectedBug::AcksEarly {
             self.confirmed_seq = self.origin.machine().last_seq().0;
@@ -170,10 +230,26 @@ impl World {
                     origin.origin_config == copy.origin_config || !copy.is_drained,
                     "it has another configuration"
                 );
-                return Ok(());
+                return self.check_erasures();
             }
         }
         Err(format!("the standby does not catch up: {:?} against {:?}", self.copy.info(), self.origin.info()))
+    }
+
+    /// A standby that has caught up has erased each message that it held and its origin has erased.
+    fn check_erasures(&mut self) -> Result<(), String> {
+        let oracle = self.oracle.as_ref().filter(|_| self.copy.machine().level() >= FeatureLevel::V3);
+        for seq in self
+            .origin
+            .history
+            .erased
+            .iter()
+            .filter(|seq| oracle.is_some_and(|oracle| oracle.has_held(**seq)))
+        {
+            check!(self.copy.history.erased.contains(seq), "the standby has not erased message {seq}");
+            self.counts.erasures += 1;
+        }
+        Ok(())
     }
 
     fn switch_over(&mut self) -> Result<(), String> {
@@ -218,16 +294,19 @@ impl World {
     fn promote(&mut self) -> Result<(), String> {
         self.end_feed();
         let (standby, old_epoch) = (self.copy.info(), self.origin.info().epoch);
+        self.counts.promotions_between_cuts += self.oracle.take().map_or(0, |oracle| oracle.between_cuts);
+        let confirmed_seq = standby::confirmed_seq(self.copy.machine()).ok_or("the copy is not a standby")?;
+        let held = self.copy.messages();
         let config = standby.origin_config.ok_or("the standby lacks its origin's configuration")?;
         self.copy.configure(promoted_config(&self.copy.config(), &config, None));
         std::mem::swap(&mut self.origin, &mut self.copy);
         check!(self.origin.info().epoch == old_epoch + 1, "a promotion did not raise the epoch");
-        check!(self.confirmed_seq <= standby.last_seq, "confirmed sequence {} is lost", self.confirmed_seq);
+        check!(self.confirmed_seq <= confirmed_seq, "confirmed sequence {} is lost", self.confirmed_seq);
         let ahead = self.origin.consumers().into_values().find(|(seq, _)| seq.0 > standby.last_seq);
         check!(ahead.is_none(), "a consumer would skip new messages: {ahead:?}");
-        self.ids.retain(|seq, _| *seq <= standby.last_seq);
+        self.ids.retain(|seq, _| *seq <= confirmed_seq || held.contains_key(seq));
         for (seq, id) in self.ids.clone() {
-            let reply = self.origin.publish("s.0.0", id);
+            let reply = self.origin.retry(id);
             check!(reply == PublishReply::Duplicate { seq: Seq(seq) }, "the retry of {seq} got {reply:?}");
             self.counts.retries_of_removed_messages += u64::from(!self.origin.machine().is_live(Seq(seq)));
         }
@@ -242,7 +321,10 @@ impl World {
         let (before, wanted) = (self.copy.messages(), self.origin.messages());
         if rejoin == Rejoin::Rebuild {
             self.copy.configure(diverged_config(&self.copy.config(), "S_DIVERGED"));
-            self.copy.apply(&StreamCommand::Tick { now: self.copy.now.plus(Nanos::from_secs(3600)) });
+            // A message's own TTL still applies there.
+            if !config.allow_msg_ttl {
+                self.copy.apply(&StreamCommand::Tick { now: self.copy.now.plus(Nanos::from_secs(3600)) });
+            }
             let set_aside = self.copy.create(config);
             check!(messages_of(&set_aside) == before, "setting a stream aside changed its messages");
             self.copy.seed = Some((set_aside, common_seq));
@@ -274,47 +356,8 @@ fn fence(site: &mut Site, by: &str, epoch: Option<u64>) -> Result<(), String> {
         epoch,
         planned,
     }));
-    let reply = site.publish("s.0.0", u64::MAX);
+    let reply = site.retry(u64::MAX);
     let names_site = matches!(&reply, PublishReply::Rejected(error) if error.description.contains(by));
     check!(names_site, "a fenced stream answered a publish with {reply:?}");
     Ok(())
-}
-
-/// One action of a client. Returns the sequence and id of a message that was stored.
-fn act(site: &mut Site, next_id: &mut u64, rng: &mut Rng) -> Option<(u64, u64)> {
-    let (now, group) = (site.now, rng.below(3));
-    let consumer = ConsumerName::parse(&format!("c{group}")).expect("a valid name");
-    let some_seq = rng.between(0, site.machine().last_seq().0);
-    match rng.below(100) {
-        0..50 => {
-            *next_id += 1;
-            let reply = site.publish(&format!("s.{group}.{}", rng.below(6)), *next_id);
-            return if let PublishReply::Stored { seq, .. } = reply { Some((seq.0, *next_id)) } else { None };
-        }
-        50..80 => site.consume(&consumer, rng.percent(80)),
-        80..85 => site.create_consumer(&consumer, &format!("s.{group}.*")),
-        85 => drop(site.apply(&StreamCommand::DeleteConsumer { now, name: consumer, incarnation: None })),
-        86..93 => drop(site.apply(&StreamCommand::DeleteMessage { now, seq: Seq(some_seq) })),
-        93 => {
-            let filter = if rng.percent(70) { format!("s.{group}.*") } else { String::new() };
-            site.apply(&StreamCommand::Purge {
-                now,
-                request: PurgeRequest { filter, seq: some_seq, keep: 0 },
-            });
-        }
-        94 => {
-            let mut config = site.config();
-            draw_limits(&mut config, rng);
-            site.configure(config);
-        }
-        _ => drop(site.apply(&StreamCommand::Tick { now })),
-    }
-    None
-}
-
-fn draw_limits(config: &mut StreamConfig, rng: &mut Rng) {
-    config.max_msgs = rng.pick(&[-1, -1, 20, 200]);
-    config.max_msgs_per_subject = rng.pick(&[-1, -1, 1, 5]);
-    config.max_age = Nanos::from_secs(rng.pick(&[0, 0, 0, 2]));
-    config.store_metadata();
 }
