@@ -2,12 +2,15 @@
 //! it, give the same responses as the first release, and keep working on it. `old_store/make.py` wrote the
 //! store and recorded the responses.
 
+mod second;
+
 use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::raw::Raw;
+use levee_tests::upgrade::{LATEST_FORMAT, LATEST_LEVEL};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, upgrade};
 use serde_json::{Value, json};
@@ -54,19 +57,18 @@ async fn a_store_of_the_first_release_keeps_its_level_until_the_upgrade_is_final
 
     let printed = upgrade::run(&url, &["finalize"]).await?;
 
-    ensure!(printed.contains("raised from 1 to 2"), "{printed}");
-    assert_eq!(store_format(&cluster)?, "levee store format 3\n");
+    ensure!(printed.contains(&format!("raised from 1 to {LATEST_LEVEL}")), "{printed}");
+    assert_eq!(store_format(&cluster)?, format!("levee store format {LATEST_FORMAT}\n"));
     cluster.kill(0)?;
     cluster.start(0)?;
     cluster.answers(0).await?;
-    ensure!(upgrade::status(&url).await?["level"] == 2);
+    ensure!(upgrade::status(&url).await?["level"] == LATEST_LEVEL);
     replay(&cluster, &serde_json::from_str::<Vec<Value>>(ANSWERS)?).await
 }
 
 /// A server that runs on a copy of the store. `None` if the server under test is not Levee.
 async fn start_on_old_store(test: &str) -> Result<Option<Cluster>> {
-    let operator = "accounts {\n  OPS { users: [{ user: operator, password: operator }] }";
-    let extra = ACCOUNTS.replace("accounts {", operator) + "system_account: OPS\n";
+    let extra = accounts_with_operator();
     let mut cluster = Cluster::with(Setup { started: 0, extra, ..Setup::default() }).await?;
     if !cluster.program().is_levee() {
         skip::not_claimed(test, "a store of Levee");
@@ -78,13 +80,23 @@ async fn start_on_old_store(test: &str) -> Result<Option<Cluster>> {
     Ok(Some(cluster))
 }
 
+/// [`ACCOUNTS`], and a system account with the user `operator`.
+fn accounts_with_operator() -> String {
+    let operator = "accounts {\n  OPS { users: [{ user: operator, password: operator }] }";
+    ACCOUNTS.replace("accounts {", operator) + "system_account: OPS\n"
+}
+
 fn store_format(cluster: &Cluster) -> Result<String> {
     Ok(std::fs::read_to_string(cluster.node(0).store().join("jetstream/format"))?)
 }
 
 pub(crate) fn unpack(store: &Path) -> Result<()> {
+    extract(ARCHIVE, store)
+}
+
+fn extract(archive: &[u8], store: &Path) -> Result<()> {
     std::fs::create_dir_all(store)?;
-    std::fs::write(store.join("store.tar.gz"), ARCHIVE)?;
+    std::fs::write(store.join("store.tar.gz"), archive)?;
     let status = Command::new("tar").args(["-xmzf", "store.tar.gz"]).current_dir(store).status()?;
     ensure!(status.success(), "tar: {status}");
     Ok(())

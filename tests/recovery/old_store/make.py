@@ -359,15 +359,16 @@ def record_further_work(shop: Recorder, bank: Recorder, acks: list[str]) -> None
     bank.write("$JS.API.STREAM.CREATE.THIRD", json.dumps({"name": "THIRD"}))
 
 
-def archive(store: Path) -> None:
+def archive(name: str, *directories: Path) -> None:
     def anonymous(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
         member.uid = member.gid = member.mtime = 0
         member.uname = member.gname = ""
         # RocksDB's text logs hold paths.
         return None if Path(member.name).name.startswith("LOG") else member
 
-    with tarfile.open(HERE / "store.tar.gz", "w:gz") as tar:
-        tar.add(store, arcname=store.name, filter=anonymous)
+    with tarfile.open(HERE / name, "w:gz") as tar:
+        for directory in directories:
+            tar.add(directory, arcname=directory.name, filter=anonymous)
 
 
 def main(binary: Path, work: Path) -> None:
@@ -386,7 +387,7 @@ def main(binary: Path, work: Path) -> None:
         write_log_tail(shop, bank, acks.pop())
     if time.monotonic() - began > CHECKPOINT_S / 2:
         raise RuntimeError("a checkpoint may cover the last entries; try again on an idle machine")
-    archive(work / "jetstream")
+    archive("store.tar.gz", work / "jetstream")
 
     time.sleep(SOON_S)
     shutil.rmtree(work / "jetstream")
