@@ -119,9 +119,9 @@ impl Drained<'_> {
             let Some(leader) = jetstream.directory().leader(*group).filter(takes_part) else { return Ok(0) };
             let request = Proto(Request { group: group.0, ..request.clone() });
             let why = match peers.call(leader, DrainRpc, request, timeout).await {
-                Ok(Some(Proto(Response { blocks_copied, error: None }))) => return Ok(blocks_copied),
+                Ok(Some(Proto(Response { blocks_copied: Some(blocks), error: None }))) => return Ok(blocks),
                 Ok(Some(Proto(Response { error: Some(why), .. }))) => why,
-                Ok(None) | Err(_) => "its leader does not answer".to_owned(),
+                Ok(_) | Err(_) => "its leader does not answer".to_owned(),
             };
             let name = jetstream.directory().name(*group).unwrap_or_default();
             Err(ApiError::replication_refused(format_args!(
@@ -205,8 +205,9 @@ struct Request {
 
 #[derive(Clone, PartialEq, Message)]
 struct Response {
-    #[prost(uint64, tag = "1")]
-    blocks_copied: u64,
+    /// Optional, so that a zero is encoded: an empty response would arrive as `None`.
+    #[prost(uint64, optional, tag = "1")]
+    blocks_copied: Option<u64>,
     #[prost(string, optional, tag = "2")]
     error: Option<String>,
 }
@@ -228,7 +229,7 @@ async fn answer(jetstream: Arc<JetStream>, Proto(request): Proto<Request>) -> Op
             );
         }
         republishing.end_drain(fenced);
-        return Some(Proto(Response::default()));
+        return Some(Proto(Response { blocks_copied: Some(0), error: None }));
     }
     republishing.begin_drain(fenced, monotonic() + LEASE);
     let flushed = async {
@@ -239,8 +240,8 @@ async fn answer(jetstream: Arc<JetStream>, Proto(request): Proto<Request>) -> Op
         republishing.flush(&jetstream).await
     };
     Some(Proto(match tokio::time::timeout(DRAIN_TIMEOUT, flushed).await.ok()? {
-        Ok(blocks_copied) => Response { blocks_copied, error: None },
-        Err(error) => Response { blocks_copied: 0, error: Some(error.description) },
+        Ok(blocks) => Response { blocks_copied: Some(blocks), error: None },
+        Err(error) => Response { blocks_copied: None, error: Some(error.description) },
     }))
 }
 
