@@ -71,12 +71,12 @@ class Node:
         self.config, self.log, self.store = (directory / f"{name}.{end}" for end in ("conf", "log", "store"))
         self.url, self.nats_url = f"http://127.0.0.1:{self.gateway}", f"nats://127.0.0.1:{self.port}"
 
-    def configure(self, nodes, top="", gateway="allow_sinks: ['127.0.0.1']", levee=""):
+    def configure(self, nodes, top="", gateway="allow_sinks: ['127.0.0.1']", levee="", jetstream=""):
         routes = json.dumps([f"nats://127.0.0.1:{node.route}" for node in nodes])
         cluster = f"cluster {{ name: C, listen: '127.0.0.1:{self.route}', routes: {routes} }}"
         self.config.write_text(f"""
             server_name: {self.name}, listen: '127.0.0.1:{self.port}', http: '127.0.0.1:{self.monitoring}'
-            jetstream {{ store_dir: '{self.store}' }}
+            jetstream {{ store_dir: '{self.store}', {jetstream} }}
             {cluster if len(nodes) > 1 else ""}
             {top}
             levee {{

@@ -9,6 +9,7 @@ import subprocess
 import time
 import urllib.request
 
+import sites
 from harness import LEVEE, TIMEOUT, free_port
 
 MOSQUITTO = os.environ["LEVEE_MOSQUITTO"]
@@ -126,6 +127,19 @@ class Brokers:
             self.all.append(node)
         for node in nodes:
             node.ready()
+        return nodes
+
+    def start_sites(self):
+        """The linked sites east and west, of one server each."""
+        nodes = [Levee(self.directory, name) for name in ("east", "west")]
+        blocks = sites.links(self.directory, {node.name: [node.name] for node in nodes})
+        for node in nodes:
+            node.configure([node], f"levee {{ {blocks[node.name]} }}", jetstream=f"domain: {node.name}")
+            node.start()
+            self.all.append(node)
+        for node in nodes:
+            node.ready()
+            until(lambda node=node: sites.is_linked(node))
         return nodes
 
     def __exit__(self, *_):

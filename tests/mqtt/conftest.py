@@ -12,6 +12,12 @@ def start(tmp_path):
         yield brokers.start
 
 
+@pytest.fixture
+def two_sites(tmp_path):
+    with Brokers(tmp_path) as brokers:
+        yield brokers.start_sites()
+
+
 @pytest.fixture(scope="session")
 def shared(tmp_path_factory):
     """Brokers for the tests that leave them running, each started at its first use."""

@@ -1,0 +1,164 @@
+"""Two linked sites: sessions continue in the other one, and only one of them serves clients."""
+
+import json
+import os
+import socket
+import subprocess
+
+from brokers import until
+from clients import CONNACK, DISCONNECT, DUP, PUBACK, PUBCOMP, PUBREC, PUBREL, V3, V5, Raw, connect, text
+from harness import TIMEOUT
+from sites import site
+
+STREAMS = ["$MQTT_messages", "$MQTT_retained", "$MQTT_sessions"]
+FROM_EAST, FROM_WEST = (("--from", name, "--all", "--yes") for name in ("east", "west"))
+USE_ANOTHER_SERVER = 0x9C
+PERSISTENT = {"flags": 0}
+
+
+def api(node, endpoint, body=None):
+    command = [os.environ["LEVEE_NATS_CLI"], "-s", f"127.0.0.1:{node.port}", "request", "--raw"]
+    request = [f"$JS.API.{endpoint}", json.dumps(body or {})]
+    done = subprocess.run(command + request, capture_output=True, timeout=TIMEOUT, check=True)
+    return json.loads(done.stdout)
+
+
+def roles(node):
+    return [api(node, f"LEVEE.SITE.INFO.{stream}").get("role") for stream in STREAMS]
+
+
+def refusal(node, version):
+    """The code and the rest of a CONNACK."""
+    kind, body = Raw(node.mqtt, connect("probe", version)).read()
+    assert kind == CONNACK
+    return body[1], body[2:]
+
+
+def leave(client):
+    client.send(DISCONNECT)
+    assert client.read() is None
+
+
+def publish(node, topic, payload, qos=1, flags=0):
+    client = Raw.connected(node.mqtt, "publisher")
+    client.publish(topic, payload, qos, flags=flags)
+    client.expect(PUBACK if qos == 1 else PUBREC, 1)
+    if qos == 2:
+        client.ack(PUBREL, 1)
+        client.expect(PUBCOMP, 1)
+    leave(client)
+
+
+def test_a_protecting_site_creates_no_streams_and_names_the_site_to_use(two_sites):
+    east, west = two_sites
+    site(west, "protect", *FROM_EAST)
+
+    code, reason = refusal(west, V5)
+    assert code == USE_ANOTHER_SERVER and b"connect to site east" in reason
+    assert roles(west) == [None] * 3
+
+    publish(east, "lamp", b"on", flags=1)
+    until(lambda: roles(west) == ["standby"] * 3)
+    code, reason = refusal(west, V5)
+    assert code == USE_ANOTHER_SERVER and b"is a standby in this site; connect to site east" in reason
+    assert refusal(west, V3) == (3, b"")
+    assert "is a standby in this site; connect to site east" in west.log.read_text()
+
+
+def test_local_streams_are_replaced_only_once_they_hold_nothing(two_sites):
+    east, west = two_sites
+    publish(east, "lamp", b"on", flags=1)
+    publish(west, "own", b"kept", flags=1)
+
+    assert "retained messages" in site(west, "protect", *FROM_EAST, expect=1)
+    assert api(west, "STREAM.INFO.$MQTT_retained")["state"]["messages"] == 1
+
+    publish(west, "own", b"", flags=1)
+    until(lambda: roles(west) == ["standby"] * 3)
+    site(west, "protect", *FROM_EAST)
+
+
+def test_exchanges_in_flight_continue_after_a_switchover_and_back(two_sites):
+    east, west = two_sites
+    meter = Raw.connected(east.mqtt, "meter", **PERSISTENT)
+    meter.subscribe("charge", 2)
+    publish(east, "charge", b"pay 10", qos=2)
+    _, first, _ = meter.message()
+    shop = Raw.connected(east.mqtt, "shop", **PERSISTENT)
+    shop.publish("charge", b"pay 20", qos=2, id=7)
+    shop.expect(PUBREC, 7)
+    expiry = b"\x11\0\0\1\0"
+    worker = Raw.connected(east.mqtt, "worker", V5, flags=0, properties=expiry)
+    worker.subscribe("$share/g/jobs", 1)
+    leave(worker)
+    publish(east, "jobs", b"job")
+    publish(east, "lamp", b"on", flags=1)
+    will = b"\0" + text("gone") + text("sensor")
+    sensor = Raw.connected(east.mqtt, "sensor", V5, flags=0x0C, properties=expiry, tail=will)
+    watcher = Raw.connected(east.mqtt, "watcher", **PERSISTENT)
+    watcher.subscribe("gone", 1)
+    site(west, "protect", *FROM_EAST)
+    for stream in STREAMS:
+        config = api(east, f"STREAM.INFO.{stream}")["config"]
+        config["metadata"]["levee.sync_site"] = "west"
+        assert "error" not in api(east, f"STREAM.UPDATE.{stream}", config)
+
+    site(west, "switchover", *FROM_EAST)
+
+    kind, body = sensor.read()
+    assert (kind, body[0]) == (DISCONNECT, USE_ANOTHER_SERVER) and b"site west" in body
+    assert meter.read() is None
+    assert refusal(east, V5)[0] == USE_ANOTHER_SERVER
+    meter = Raw.connected(west.mqtt, "meter", **PERSISTENT)
+    assert meter.session_present and meter.message() == (DUP | 4, first, b"pay 10")
+    meter.ack(PUBREC, first)
+    meter.expect(PUBREL, first)
+    meter.ack(PUBCOMP, first)
+    shop = Raw.connected(west.mqtt, "shop", **PERSISTENT)
+    shop.ack(PUBREL, 7)
+    shop.expect(PUBCOMP, 7)
+    _, second, payload = meter.message()
+    assert payload == b"pay 20"
+    assert Raw.connected(west.mqtt, "worker", V5, flags=0, properties=expiry).message()[2] == b"job"
+    reader = Raw.connected(west.mqtt, "reader")
+    reader.subscribe("lamp", 1)
+    assert reader.message()[2] == b"on"
+    Raw.connected(west.mqtt, "sensor", V5, flags=0, properties=expiry)
+    watcher = Raw.connected(west.mqtt, "watcher", **PERSISTENT)
+    assert watcher.message()[2] == b"sensor"
+    watcher.ping()
+    assert [api(west, f"LEVEE.SITE.INFO.{stream}")["sync_site"] for stream in STREAMS] == ["east"] * 3
+
+    site(east, "switchover", *FROM_WEST)
+
+    meter = Raw.connected(east.mqtt, "meter", **PERSISTENT)
+    assert meter.message() == (DUP | 4, second, b"pay 20")
+    meter.ping()
+
+
+def test_a_sequence_that_a_promotion_gives_to_another_message_is_delivered(two_sites):
+    east, west = two_sites
+    meter = Raw.connected(east.mqtt, "meter", **PERSISTENT)
+    meter.subscribe("charge", 2)
+    site(west, "protect", *FROM_EAST)
+    until(lambda: api(west, "LEVEE.SITE.INFO.$MQTT_messages")["consumers"] == 1)
+    # The session gets ahead of the messages, because only their standby stops following.
+    west.kill()
+    publish(east, "charge", b"lost", qos=2)
+    _, lost, _ = meter.message()
+    meter.socket.shutdown(socket.SHUT_RDWR)
+    assert "error" not in api(east, "STREAM.DELETE.$MQTT_messages", {})
+    west.start()
+    west.ready()
+    saved = api(east, "LEVEE.SITE.INFO.$MQTT_sessions")["last_seq"]
+    until(lambda: api(west, "LEVEE.SITE.INFO.$MQTT_sessions").get("last_seq", 0) >= saved)
+    east.kill()
+    for stream in STREAMS:
+        assert "error" not in api(west, f"LEVEE.SITE.PROMOTE.{stream}", {"from": "east"})
+
+    publish(west, "charge", b"new", qos=2)
+
+    meter = Raw.connected(west.mqtt, "meter", **PERSISTENT)
+    meter.expect(PUBREL, lost)
+    _, id, payload = meter.message()
+    assert payload == b"new" and id != lost
