@@ -124,10 +124,8 @@ async def test_copies_follow_refuse_changes_and_take_over_with_their_secrets(sta
 
 async def test_switchovers_under_load_lose_no_delivery_and_no_change(start_sites, sink):
     east, west = await start_sites(3)
-    is_down = True
-    sink.respond = lambda delivery: {"/refuse": 400, "/retry": 503 if is_down else 204}.get(
-        delivery.path, 204
-    )
+    statuses = {"/refuse": 400, "/retry": 503, "/later": 503, "/paused": 410}
+    sink.respond = lambda delivery: statuses.get(delivery.path, 204)
     await east.create(ORDERS)
     await east.create("/v1/buses/audit")
     await api(east, "$JS.API.STREAM.CREATE.COPIES", {"name": "COPIES", "subjects": ["copies"]})
@@ -140,10 +138,13 @@ async def test_switchovers_under_load_lose_no_delivery_and_no_change(start_sites
         "refuse": {"sink": sink.url + "/refuse"},
         "parked": {"sink": sink.url + "/parked", "filters": rare},
         "retry": {"sink": sink.url + "/retry", "filters": rare, "delivery": slowly},
+        "later": {"sink": sink.url + "/later", "filters": rare, "delivery": {"backoffDelay": "PT10M"}},
+        "paused": {"sink": sink.url + "/paused", "filters": rare},
     }.items():
         await east.create(TRIGGERS + name, spec)
     await east.send(event("first", "rare"))
-    await sink.wait(1, "/retry")
+    for path in ("/retry", "/later", "/paused"):
+        await sink.wait(1, path)
     await site(west, "protect", "east")
     sent, types, is_running = ["first"], [], True
 
@@ -172,7 +173,7 @@ async def test_switchovers_under_load_lose_no_delivery_and_no_change(start_sites
         await until(lambda before=before: len(sent) > before + 2 or loading.done())
     is_running = False
     await loading
-    failed, is_down = len(sink.at("/retry")), False
+    failed, statuses["/retry"] = len(sink.at("/retry")), 204
     last_seq = (await west.send(event("last", "rare")))["seq"]
     sent.append("last")
 
@@ -189,6 +190,8 @@ async def test_switchovers_under_load_lose_no_delivery_and_no_change(start_sites
     await until(is_complete)
     await until(lambda: "last" in ids("/parked"))
     assert collections.Counter(delivery.id for delivery in sink.at("/parked")) == {"first": 1, "last": 1}
+    assert [delivery.id for delivery in await sink.wait(2, "/later")] == ["first", "last"]
+    assert (await west.status("paused"))["state"] == "paused" and len(sink.at("/paused")) == 1
     assert sorted(await west.get(ORDERS + "/types")) == sorted(types)
     assert set((await states(east, "west")).values()) == {"current"}
     async with west.http.get(west.url + ORDERS + "/events", headers={"last-event-id": "1"}) as response:

@@ -70,7 +70,7 @@ def test_local_streams_are_replaced_only_once_they_hold_nothing(two_sites):
     publish(east, "lamp", b"on", flags=1)
     publish(west, "own", b"kept", flags=1)
 
-    assert "retained messages" in site(west, "protect", *FROM_EAST, expect=1)
+    assert "MQTT clients have used this site" in site(west, "protect", *FROM_EAST, expect=1)
     assert api(west, "STREAM.INFO.$MQTT_retained")["state"]["messages"] == 1
 
     publish(west, "own", b"", flags=1)
