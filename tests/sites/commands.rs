@@ -1,4 +1,9 @@
-//! The commands `levee site status | protect | switchover | promote | rejoin`.
+//! The commands `levee site status | protect | switchover | promote | rejoin | drill`.
+
+mod accounts;
+mod conflicts;
+mod drill;
+mod unit;
 
 use std::time::Duration;
 
@@ -250,6 +255,28 @@ async fn results(at: &Site, command: &str) -> Result<Vec<String>> {
         .as_array()
         .and_then(|rows| rows.iter().map(line).collect())
         .with_context(|| report.to_string())
+}
+
+/// Runs a command that must fail, and returns its JSON output.
+async fn failed(at: &Site, command: &str) -> Result<Value> {
+    let output = site(at, &format!("{command} --json")).await?;
+    let report = serde_json::from_str(&output.stdout).with_context(|| format!("{output:?}"));
+    output.failure()?;
+    report
+}
+
+/// Asserts that a report has a stream with this result, whose detail contains `words`.
+#[track_caller]
+fn assert_row<'a>(report: &'a Value, stream: &str, result: &str, words: &str) -> &'a Value {
+    let row = report["streams"].as_array().into_iter().flatten().find(|row| row["stream"] == stream);
+    let row = row.unwrap_or(&Value::Null);
+    assert!(row["result"] == result && row["detail"].to_string().contains(words), "{stream}: {report:#}");
+    row
+}
+
+/// Creates a stream from a configuration that has its name.
+async fn create_with(client: &Client, config: Value) -> Result<Value> {
+    api_ok(client, &format!("STREAM.CREATE.{}", config["name"].as_str().context("no name")?), &config).await
 }
 
 /// Waits until `levee site status` shows a value for a stream.

@@ -73,7 +73,7 @@ impl Switchover {
         }
         report.note_divergence(from);
         if report.has(Outcome::Done) {
-            for Plan { here, there, standbys, .. } in &plans {
+            for Plan { here, there, standbys, .. } in plans.iter().filter(|plan| !plan.standbys.is_empty()) {
                 let copied = resources::check(&there.api, site)
                     .await
                     .of_streams(|stream| standbys.contains_key(stream));
