@@ -1,30 +1,25 @@
-//! The rolling upgrade of `deploy/docs/upgrade.md`, from a real build of the last release, under load.
+//! The rolling upgrade of `deploy/docs/upgrade.md`, from a real build of each release, under load.
 //!
-//! `deploy/test --upgrade` builds that release and names it in `LEVEE_RELEASE`.
+//! `deploy/test --upgrade` builds the releases and names their directory in `LEVEE_RELEASES`.
 
 mod load;
-
-use std::path::Path;
+mod release;
+mod sites;
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::{api_ok, lead, read_all, read_replica, replicas_current};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
-use levee_tests::upgrade;
+use levee_tests::upgrade::{self, LATEST_LEVEL};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::fill;
 use serde_json::json;
 
 use crate::load::Load;
+use crate::release::Release;
 
 /// Enough log entries for the first ones to be purged, so that a new replica needs a snapshot.
 const PURGED_LOG_ENTRIES: u64 = 2500;
-
-fn release() -> Result<Program> {
-    let path =
-        std::env::var_os("LEVEE_RELEASE").context("LEVEE_RELEASE is not set: run deploy/test --upgrade")?;
-    Program::at(Path::new(&path))
-}
 
 /// Stops a server gracefully, restarts it from `program`, and waits until the next restart is safe.
 async fn replace(cluster: &mut Cluster, index: usize, program: &Program) -> Result<()> {
@@ -74,29 +69,44 @@ async fn finalize_is_refused(cluster: &Cluster, index: usize, reason: &str) -> R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_servers_are_upgraded_rolled_back_and_finalized_under_load() -> Result<()> {
-    let (old, new) = (release()?, Program::subject()?);
+async fn three_servers_of_the_first_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
+    upgrade_roll_back_and_finalize(Release::FIRST).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn three_servers_of_the_second_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
+    upgrade_roll_back_and_finalize(Release::SECOND).await
+}
+
+async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
+    let (old, new) = (release.program()?, Program::subject()?);
     let mut cluster =
         Cluster::with(Setup { nodes: 3, program: Some(old.clone()), ..Setup::default() }).await?;
     let load = Load::start(&cluster).await?;
-    finalize_is_refused(&cluster, 0, "upgrade one server first").await?;
+    if release == Release::FIRST {
+        finalize_is_refused(&cluster, 0, "upgrade one server first").await?;
+    }
 
     for index in 0..3 {
         replace(&mut cluster, index, &new).await?;
         exercise(&cluster, &load, &format!("upgraded{index}")).await?;
-        ensure!(level(&cluster, 2).await? == 1, "the level waits for the operator");
+        ensure!(level(&cluster, 2).await? == release.level, "the level waits for the operator");
     }
 
     replace(&mut cluster, 1, &old).await?;
     exercise(&cluster, &load, "rolled-back").await?;
-    finalize_is_refused(&cluster, 1, "server n2 still runs version 0.1.0").await?;
+    // The old server knows nothing of the new level, and must not be taken at its word.
+    for index in 0..3 {
+        finalize_is_refused(&cluster, index, &format!("server n2 still runs version {}", release.version))
+            .await?;
+    }
 
     replace(&mut cluster, 1, &new).await?;
     let printed = upgrade::run(&cluster.node(0).url(), &["finalize"]).await?;
-    ensure!(printed.contains("raised from 1 to 2"), "{printed}");
+    ensure!(printed.contains(&format!("raised from {} to {LATEST_LEVEL}", release.level)), "{printed}");
     for index in 0..3 {
         ensure!(
-            level(&cluster, index).await? == 2,
+            level(&cluster, index).await? == LATEST_LEVEL,
             "every server has the new level when the command returns"
         );
     }
@@ -108,15 +118,16 @@ async fn three_servers_are_upgraded_rolled_back_and_finalized_under_load() -> Re
     cluster.node(1).logs("the reason", PATIENCE, "format version").await?;
     cluster.start_as(1, &new)?;
     upgrade::wait_until_restart_is_safe(&cluster.node(1).url()).await?;
-    ensure!(level(&cluster, 1).await? == 2);
+    ensure!(level(&cluster, 1).await? == LATEST_LEVEL);
 
     load.finish_and_verify(&cluster).await
 }
 
 #[tokio::test]
 async fn a_new_replica_installs_a_snapshot_of_the_other_release() -> Result<()> {
-    let (old, new) = (release()?, Program::subject()?);
-    for (others, joining) in [(&old, &new), (&new, &old)] {
+    let (first, second, new) = (Release::FIRST.program()?, Release::SECOND.program()?, Program::subject()?);
+    let cases = [&first, &second].map(|old| [(old, old, &new), (old, &new, old)]);
+    for (old, others, joining) in cases.into_iter().flatten() {
         let setup = Setup { nodes: 4, started: 3, program: Some(old.clone()), ..Setup::default() };
         let mut cluster = Cluster::with(setup).await?;
         let client = cluster.any_client().await?;
@@ -148,11 +159,15 @@ async fn a_new_replica_installs_a_snapshot_of_the_other_release() -> Result<()> 
 }
 
 #[tokio::test]
-async fn the_release_can_not_join_a_new_cluster() -> Result<()> {
-    let mut cluster = Cluster::with(Setup { nodes: 3, started: 2, ..Setup::default() }).await?;
-    upgrade::wait_until_restart_is_safe(&cluster.node(0).url()).await?;
+async fn no_release_can_join_a_new_cluster() -> Result<()> {
+    for release in [Release::FIRST, Release::SECOND] {
+        let mut cluster = Cluster::with(Setup { nodes: 3, started: 2, ..Setup::default() }).await?;
+        upgrade::wait_until_restart_is_safe(&cluster.node(0).url()).await?;
 
-    cluster.start_as(2, &release()?)?;
+        cluster.start_as(2, &release.program()?)?;
 
-    cluster.node(2).logs("the refusal", PATIENCE, "the cluster is at level 2; upgrade that server").await
+        let refusal = format!("the cluster is at level {LATEST_LEVEL}; upgrade that server");
+        cluster.node(2).logs("the refusal", PATIENCE, &refusal).await?;
+    }
+    Ok(())
 }

@@ -1,0 +1,161 @@
+//! The rolling upgrade of two sites, in zero-loss mode and under load. The first release has no links.
+
+use std::cell::{Cell, RefCell};
+
+use anyhow::{Context as _, Result, ensure};
+use async_nats::HeaderMap;
+use levee_tests::client::{api_ok, lead};
+use levee_tests::program::Program;
+use levee_tests::sites::{Overwrites, Plan, Route, Side, Sites, contents, equal_contents};
+use levee_tests::upgrade::{self, LATEST_LEVEL};
+use levee_tests::wait::{PATIENCE, wait_until};
+use levee_tests::{tools, workload};
+use serde_json::json;
+use tokio::process::Command;
+
+use crate::release::Release;
+use crate::replace;
+
+const SERVERS: usize = 3;
+const PROTECTED: [&str; 2] = ["ORDERS", Overwrites::STREAM];
+/// How many more writes of each client are acknowledged at each stage.
+const PROGRESS: u64 = 10;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standbys_keep_working_when_their_site_is_upgraded_first() -> Result<()> {
+    upgrade_both_sites(Side::West).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standbys_keep_working_when_their_origins_are_upgraded_first() -> Result<()> {
+    upgrade_both_sites(Side::East).await
+}
+
+async fn upgrade_both_sites(first: Side) -> Result<()> {
+    let (old, new) = (Release::SECOND.program()?, Program::subject()?);
+    let mut sites = start(&old).await?;
+    let load = Load::create(&mut sites, &old).await?;
+    let operate = async {
+        for side in [first, first.other()] {
+            for index in 0..SERVERS {
+                let stage = format!("with {} of {SERVERS} servers of {} upgraded", index + 1, side.name());
+                replace(&mut side.of(&mut sites).cluster, index, &new).await?;
+                for stream in PROTECTED {
+                    lead(load.route.client(side), stream, side.of(&mut sites).cluster.node(index).name())
+                        .await?;
+                }
+                load.switch_over_and_back(&mut sites, [&new, &old]).await.context(stage)?;
+            }
+            // The manual finalizes last, but the sites must also work at different levels.
+            let printed = upgrade::run(&side.of(&mut sites).url()?, &["finalize"]).await?;
+            ensure!(printed.contains(&format!("raised from 2 to {LATEST_LEVEL}")), "{printed}");
+            let stage = format!("with {} finalized", side.name());
+            load.switch_over_and_back(&mut sites, [&old, &new]).await.context(stage)?;
+        }
+        let [east, west] = [Side::East, Side::West].map(|side| load.route.client(side));
+        equal_contents((east, "LOG"), (west, "LOG_COPY")).await?;
+
+        sites.east.kill()?;
+        load.route.fail_over(&mut sites, "promote").await?;
+        load.progresses().await?;
+        load.is_stopped.set(true);
+        Ok(())
+    };
+
+    tokio::try_join!(operate, load.bucket.run(&load.route, &load.is_stopped), load.publish_orders())?;
+
+    let stored = contents(load.route.client(Side::West), "ORDERS").await?;
+    let stored: Vec<_> = stored
+        .iter()
+        .map(|order| (order.seq, String::from_utf8_lossy(&order.payload).into_owned()))
+        .collect();
+    assert_eq!(stored, *load.orders.borrow());
+    Ok(())
+}
+
+async fn start(program: &Program) -> Result<Sites> {
+    let mut plan = Plan::new(SERVERS, SERVERS);
+    plan.site("east").started = false;
+    plan.site("west").started = false;
+    let mut sites = Sites::with(plan).await?;
+    for site in [&mut sites.east, &mut sites.west] {
+        (0..SERVERS).try_for_each(|index| site.cluster.start_as(index, program))?;
+        site.cluster.ready().await?;
+    }
+    sites.wait_for_link().await?;
+    Ok(sites)
+}
+
+/// Runs `levee site <command>` of one release in the site that is not active, for the protected streams.
+async fn site_command(sites: &mut Sites, route: &Route, program: &Program, command: &str) -> Result<()> {
+    let (from, site) = (route.active(), route.active().other().of(sites));
+    for stream in PROTECTED {
+        let mut levee = Command::new(program.path());
+        levee.args(["site", command, "--from", from.name(), "--stream", stream, "--yes", "--no-context"]);
+        tools::output(levee.arg("--server").arg(site.url()?)).await?;
+    }
+    Ok(())
+}
+
+struct Load {
+    route: Route,
+    bucket: Overwrites,
+    /// The sequence and the id of each acknowledged order.
+    orders: RefCell<Vec<(u64, String)>>,
+    is_stopped: Cell<bool>,
+}
+
+impl Load {
+    /// Creates the protected streams, and `LOG` with an ordinary mirror in west.
+    async fn create(sites: &mut Sites, program: &Program) -> Result<Self> {
+        let route = Route::new(sites).await?;
+        let bucket = Overwrites::create(&route).await?;
+        let mirror = json!({ "name": "LOG", "external": { "api": "$JS.east.API" } });
+        for (side, name, mirror) in
+            [(Side::East, "ORDERS", None), (Side::East, "LOG", None), (Side::West, "LOG_COPY", Some(mirror))]
+        {
+            let config = json!({ "name": name, "num_replicas": SERVERS, "mirror": mirror });
+            api_ok(route.client(side), &format!("STREAM.CREATE.{name}"), &config).await?;
+        }
+        site_command(sites, &route, program, "protect").await?;
+        for stream in PROTECTED {
+            route.require_standby(stream).await?;
+        }
+        Ok(Self { route, bucket, orders: RefCell::default(), is_stopped: Cell::new(false) })
+    }
+
+    async fn publish_orders(&self) -> Result<()> {
+        for number in (1_u64..).take_while(|_| !self.is_stopped.get()) {
+            let id = format!("order-{number}");
+            let seq = self.route.publish("ORDERS", &id, HeaderMap::new()).await?;
+            self.orders.borrow_mut().push((seq, id));
+        }
+        Ok(())
+    }
+
+    /// Switches over to west with the first command line, and back with the second.
+    async fn switch_over_and_back(&self, sites: &mut Sites, programs: [&Program; 2]) -> Result<()> {
+        sites.wait_for_link().await?;
+        workload::fill(self.route.client(Side::East), "LOG", PROGRESS).await?;
+        self.progresses().await?;
+        for program in programs {
+            site_command(sites, &self.route, program, "switchover").await?;
+            self.route.point_at(self.route.active().other());
+            self.progresses().await?;
+            for stream in PROTECTED {
+                self.route.check_zero_loss(stream).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for more acknowledgements. In zero-loss mode, each proves that the standby keeps up.
+    async fn progresses(&self) -> Result<()> {
+        let counts = || [self.bucket.progress(), self.orders.borrow().len() as u64];
+        let before = counts();
+        wait_until("every client makes progress", PATIENCE, async || {
+            Ok(counts().iter().zip(before).all(|(now, before)| *now >= before + PROGRESS).then_some(()))
+        })
+        .await
+    }
+}
