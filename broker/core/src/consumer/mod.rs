@@ -42,7 +42,7 @@ mod archived;
 mod backlog;
 mod backoff;
 pub(crate) mod carried;
-mod dead_letter;
+pub(crate) mod dead_letter;
 pub mod dispatch;
 mod keyed;
 pub mod ledger;

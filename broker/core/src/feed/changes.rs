@@ -97,6 +97,10 @@ impl ChangeTracker {
     /// Sends a mark once the standby has what it covers. True if the standby then has the current one.
     fn schedules(&mut self, machine: &StreamMachine, next_seq: u64, changes: &mut Changes) -> bool {
         let Some(current) = machine.schedule_mark() else { return true };
+        if self.schedules.is_none() {
+            // An empty mark claims nothing. Without any, a promotion would skip missed occurrences, as for an earlier release.
+            changes.schedules = Some(ScheduleMark::default());
+        }
         self.schedules.take_if(|(mark, is_sent)| *is_sent && mark.due != current.due);
         let (mark, is_sent) = self.schedules.get_or_insert((current, false));
         if !*is_sent && mark.as_of_seq < next_seq && self.cuts.is_reached() {

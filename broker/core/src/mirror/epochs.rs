@@ -116,3 +116,58 @@ fn shared_seq(lineage: &Lineage, epoch: u64) -> u64 {
     let later = lineage.promotions.iter().filter(|promotion| promotion.epoch > epoch);
     later.map(|promotion| promotion.after_seq).min().unwrap_or(u64::MAX)
 }
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::feed::Promotion;
+
+    use super::*;
+
+    /// From an origin that was promoted after sequence 10 at time 100, and after sequence 20 at time 200.
+    fn answer() -> FetchAnswer {
+        let promotion = |(epoch, after_seq, at)| Promotion { epoch, after_seq, at, ..Promotion::default() };
+        let promotions = [(2, 10, 100), (3, 20, 200)].map(promotion).into();
+        let lineage = Some(Lineage { identity: "id".into(), promotions, ..Lineage::default() });
+        FetchAnswer { identity: "id".into(), lineage, ..FetchAnswer::default() }
+    }
+
+    #[test]
+    fn a_position_goes_back_to_the_first_promotion_after_its_epoch() {
+        for (identity, stored_at, expected) in [
+            ("id/1", 300, 10),
+            ("id/2", 0, 20),
+            ("id/3", 0, 25),
+            ("id/4", 0, 25),
+            ("id", 50, 10),
+            ("id", 150, 20),
+            ("id", 250, 25),
+        ] {
+            let has = Origin { identity: identity.into(), created: 7, seq: 25 };
+            let mut epochs = OriginEpochs::new(Timestamp(stored_at));
+
+            assert_eq!(epochs.on_response(&answer(), &has, Timestamp(400)), expected == 25, "{identity}");
+            assert!(epochs.on_response(&answer(), &has, Timestamp(400)));
+
+            let next = epochs.incarnation(&answer(), &has);
+            assert_eq!(
+                (epochs.position(&has).seq, has.seq_of(&next.identity, next.seq)),
+                (expected, expected)
+            );
+            assert_eq!(next.created > has.created, next.identity != has.identity, "{identity}");
+        }
+    }
+
+    #[test]
+    fn a_reader_keeps_its_position_with_an_origin_of_an_earlier_release() {
+        let (answer, has) = (
+            FetchAnswer { lineage: None, ..answer() },
+            Origin { identity: "id/3".into(), created: 7, seq: 25 },
+        );
+        let mut epochs = OriginEpochs::new(Timestamp::ZERO);
+
+        assert!(epochs.on_response(&answer, &has, Timestamp(400)));
+
+        assert_eq!(epochs.reported_identity(&has), "id");
+        assert_eq!(epochs.incarnation(&answer, &has), Origin { identity: "id".into(), created: 8, seq: 25 });
+    }
+}

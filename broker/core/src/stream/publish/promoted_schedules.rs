@@ -26,7 +26,8 @@ impl StreamMachine {
 
     /// Records the origin's mark. One that is ahead of this standby's messages would hide occurrences whose messages are lost.
     pub fn follow_schedule_mark(&mut self, mark: ScheduleMark) {
-        if self.level >= FeatureLevel::V3 && mark.as_of_seq <= self.messages.last {
+        let known_seq = self.schedules.origin_mark.map_or(0, |known| known.as_of_seq);
+        if self.level >= FeatureLevel::V3 && (known_seq..=self.messages.last).contains(&mark.as_of_seq) {
             self.schedules.set_origin_mark(Some(mark));
         }
     }

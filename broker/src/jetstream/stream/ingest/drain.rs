@@ -58,6 +58,10 @@ pub(crate) async fn before_fence<'a>(
     };
     if let Err(error) = tokio::time::timeout(DRAIN_TIMEOUT, drained.drain()).await.unwrap_or_else(late) {
         drained.finish().await;
+        if error == ApiError::not_available() {
+            // The dispatcher sends the request to the next leader.
+            return Err(error);
+        }
         return Err(ApiError::replication_refused(format_args!(
             "the stream was not fenced: {}",
             error.description
