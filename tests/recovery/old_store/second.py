@@ -96,7 +96,9 @@ class Site:
 
     def site_command(self, command: str) -> None:
         server = ["--no-context", "--server", f"nats://bank:bank@127.0.0.1:{self.port}"]
-        subprocess.run([self.binary, "site", command, "--from", "east", "--all", "--yes", *server], check=True)
+        subprocess.run(
+            [self.binary, "site", command, "--from", "east", "--all", "--yes", *server], check=True
+        )
 
     def http(self, method: str, path: str, body: Any, content_type: str = "application/json") -> None:
         url, headers = f"http://127.0.0.1:{self.gateway}{path}", {"Content-Type": content_type}
@@ -105,7 +107,9 @@ class Site:
 
     def send_event(self, number: int) -> None:
         event = {"specversion": "1.0", "type": "sale", "source": "/till", "id": str(number)}
-        self.http("POST", "/v1/buses/shop", {**event, "data": {"total": number}}, "application/cloudevents+json")
+        self.http(
+            "POST", "/v1/buses/shop", {**event, "data": {"total": number}}, "application/cloudevents+json"
+        )
 
 
 class Device:
@@ -145,7 +149,9 @@ def write_origins(bank: Client) -> list[str]:
     bank.consumer("LEDGER", "odd", filter_subject="ledger.1")
     bank.request(bank.pull("LEDGER", "odd"), "+ACK")
     bank.api("STREAM.MSG.DELETE.LEDGER", seq=6, no_erase=True)
-    bank.stream("KV_rates", subjects=["$KV.rates.>"], max_msgs_per_subject=1, discard="new", allow_direct=True)
+    bank.stream(
+        "KV_rates", subjects=["$KV.rates.>"], max_msgs_per_subject=1, discard="new", allow_direct=True
+    )
     for key in ("euro", "yen", "euro"):
         bank.publish(f"$KV.rates.{key}", f"a rate of the {key}")
     return acks
@@ -159,7 +165,12 @@ def write_tiered(shop: Client) -> None:
     shop.api("STREAM.MSG.DELETE.HISTORY", seq=2, no_erase=True)
     shop.consumer("HISTORY", "reader")
     # Later messages stay local.
-    shop.api("STREAM.UPDATE.HISTORY", name="HISTORY", subjects=["history.>"], metadata={"levee.local_retention": "1GB"})
+    shop.api(
+        "STREAM.UPDATE.HISTORY",
+        name="HISTORY",
+        subjects=["history.>"],
+        metadata={"levee.local_retention": "1GB"},
+    )
     shop.publish("history.local", "not tiered")
 
 
@@ -241,7 +252,9 @@ def main(binary: Path, work: Path) -> None:
     opened: list[Any] = []
     promoted: list[Any] = []
     with west.running(kill=True) as (shop, bank):
-        record_streams(Recorder(shop, opened), ("HISTORY", "BUS_shop", "BILLED", "$MQTT_messages", "$MQTT_retained"))
+        record_streams(
+            Recorder(shop, opened), ("HISTORY", "BUS_shop", "BILLED", "$MQTT_messages", "$MQTT_retained")
+        )
         record_streams(Recorder(bank, opened), ("LEDGER", "KV_rates"))
         west.site_command("promote")
         record_promoted(Recorder(shop, promoted), Recorder(bank, promoted), acks)
