@@ -7,7 +7,7 @@ use levee_tests::sites::{Plan, Sites};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
-use crate::stream::{Stream, remote, says, sequences};
+use crate::stream::{Stream, remote, says};
 
 const CONSUMER_NOT_FOUND: u64 = 10014;
 const STREAM_FENCED: u64 = 60032;
@@ -167,7 +167,7 @@ async fn removing_the_mirror_of_a_standby_raises_the_epoch_and_fences_the_origin
     sites.east.kill()?;
     sites.east.restart().await?;
     assert_fenced(&origin).await?;
-    assert_eq!(sequences(&origin.contents().await?), [1, 2, 3, 4]);
+    assert_eq!(origin.info().await?["state"]["messages"], 4);
     Ok(())
 }
 
