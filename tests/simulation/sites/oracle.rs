@@ -39,6 +39,7 @@ struct Message {
     subject: Bytes,
     at: Timestamp,
     has_ttl: bool,
+    rollup: Option<String>,
     removal: Option<Removal>,
 }
 
@@ -46,7 +47,9 @@ struct Message {
 enum Removal {
     Acked,
     Erased,
-    /// The origin's last sequence then: the message that replaced or evicted it, or that preceded its deletion.
+    /// Deleted or purged when this was the origin's last sequence.
+    Deleted(u64),
+    /// The origin's last sequence then, which is usually the message that replaced or evicted it.
     After(u64),
 }
 
@@ -63,6 +66,7 @@ impl History {
         let removal = match command {
             StreamCommand::Progress(_) => Removal::Acked,
             StreamCommand::EraseMessage { .. } => Removal::Erased,
+            StreamCommand::DeleteMessage { .. } | StreamCommand::Purge { .. } => Removal::Deleted(last_seq),
             _ => Removal::After(last_seq),
         };
         for change in &outcome.changes {
@@ -85,7 +89,8 @@ impl History {
 
     fn add(&mut self, Record { seq, subject, timestamp, header, .. }: Record) {
         let has_ttl = HeaderBlock(&header).get_str("Nats-TTL").is_some();
-        self.messages.insert(seq.0, Message { subject, at: timestamp, has_ttl, removal: None });
+        let rollup = HeaderBlock(&header).get_str("Nats-Rollup").map(str::to_owned);
+        self.messages.insert(seq.0, Message { subject, at: timestamp, has_ttl, rollup, removal: None });
     }
 
     fn configured(&mut self, config: &StreamConfig) {
@@ -98,6 +103,15 @@ impl History {
             tighten(&mut self.max_msgs, config.max_msgs);
             tighten(&mut self.max_bytes, config.max_bytes);
         }
+    }
+
+    fn is_subject_full(&self, stream: &StreamMachine, subject: &Bytes) -> bool {
+        let limit = stream.config().and_then(|config| usize::try_from(config.max_msgs_per_subject).ok());
+        let live = self
+            .messages
+            .iter()
+            .filter(|(seq, other)| other.subject == subject && stream.is_live(Seq(**seq)));
+        limit.is_some_and(|limit| limit > 0 && live.count() >= limit)
     }
 
     fn has_expired(&self, message: &Message, now: Timestamp) -> bool {
@@ -168,9 +182,12 @@ impl Oracle {
         // The messages that the stream has, or lacks for a good reason. Newest first, because reasons lie ahead.
         let mut accounted = BTreeSet::new();
         let (mut newer, mut newer_on) = (0, BTreeMap::<&[u8], i64>::new());
+        let (mut rolled_up, mut is_all_rolled_up) = (BTreeSet::new(), false);
         for (seq, message) in history.messages.range(..=last).rev() {
             let newer_on = newer_on.entry(&message.subject).or_default();
             let is_displaced = is_full
+                || is_all_rolled_up
+                || rolled_up.contains(&message.subject)
                 || history.per_subject.is_some_and(|limit| *newer_on >= limit)
                 || history.max_msgs.is_some_and(|limit| newer >= limit)
                 || history.max_bytes.is_some_and(|limit| {
@@ -181,7 +198,8 @@ impl Oracle {
                 || match message.removal {
                     None => false,
                     Some(Removal::Acked | Removal::Erased) => true,
-                    Some(Removal::After(cause)) => {
+                    Some(Removal::Deleted(_)) if history.is_subject_full(stream, &message.subject) => true,
+                    Some(Removal::After(cause) | Removal::Deleted(cause)) => {
                         let has_cause = cause == *seq
                             || accounted.contains(&cause)
                             || !history.messages.contains_key(&cause);
@@ -196,6 +214,11 @@ impl Oracle {
                 return Err(format!(
                     "a promotion at sequence {last}, with {confirmed} confirmed, loses message {seq} on {subject:?}; its removal at the origin: {removal:?}"
                 ));
+            }
+            match message.rollup.as_deref().filter(|_| was_held) {
+                Some("all") => is_all_rolled_up = true,
+                Some(_) => drop(rolled_up.insert(&message.subject)),
+                None => {}
             }
             newer += i64::from(was_held);
             *newer_on += i64::from(was_held);
