@@ -194,7 +194,9 @@ impl<'a> Planner<'a> {
             (Some((local, own)), Some((remote, stream))) if is_standby(stream) => {
                 let is_equal = local.members() == remote.members();
                 let is_orphaned_copy = local.is_copy() && !self.streams.contains_key(own);
-                let verdict = if !is_standby(own) && !is_orphaned_copy && !(is_equal && path[0] == HOOKS) {
+                // The stream of a hook changes with its bus, which may be copied in the same plan.
+                let is_same_hook = is_equal && path[0] == HOOKS;
+                let verdict = if !(is_standby(own) || is_orphaned_copy || is_same_hook) {
                     Verdict::Conflict(format!(
                         "this site has one of that name for its stream {own}; delete it here, or rename one of them"
                     ))
