@@ -1,15 +1,13 @@
 //! A secure delete removes a message's bytes from every file of every replica.
 
-use std::path::{Path, PathBuf};
-
 use anyhow::{Result, ensure};
 use async_nats::{Client, HeaderMap};
 use levee_tests::client::{api, api_ok, lead, replicas_current};
 use levee_tests::cluster::Cluster;
+use levee_tests::files::files_containing;
 use levee_tests::program::Program;
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{base64, skip};
-use regex::bytes::Regex;
 use serde_json::{Value, json};
 
 /// Has no repetitions, so that it survives the compression of table files.
@@ -47,20 +45,6 @@ async fn publish(client: &Client, stream: &str, payloads: &[String]) -> Result<(
     Ok(())
 }
 
-fn files_with_secret(dir: &Path) -> Result<Vec<PathBuf>> {
-    let secret = Regex::new(&regex::escape(SECRET))?;
-    let mut found = Vec::new();
-    for entry in std::fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.is_dir() {
-            found.extend(files_with_secret(&path)?);
-        } else if secret.is_match(&std::fs::read(&path)?) {
-            found.push(path);
-        }
-    }
-    Ok(found)
-}
-
 async fn wait_until_gone(cluster: &Cluster, index: usize) -> Result<()> {
     let node = cluster.node(index);
     let (mut searched_after, mut found) = (0, vec![node.store().to_owned()]);
@@ -68,7 +52,7 @@ async fn wait_until_gone(cluster: &Cluster, index: usize) -> Result<()> {
         // A search is expensive, so there is one per completed pass.
         let passes = node.log().matches("overwrote securely deleted messages").count();
         if passes > searched_after {
-            found = files_with_secret(node.store())?;
+            found = files_containing(node.store(), SECRET)?;
             searched_after = passes;
         }
         ensure!(found.is_empty(), "it is in {found:?}");
@@ -96,7 +80,7 @@ async fn a_secure_delete_reaches_every_file_of_every_replica_also_one_that_was_d
         replicas_current(&client, name, 3).await?;
     }
     for index in 0..3 {
-        let has_secret = async || Ok(files_with_secret(cluster.node(index).store())?.pop());
+        let has_secret = async || Ok(files_containing(cluster.node(index).store(), SECRET)?.pop());
         wait_until("the secret is stored", PATIENCE, has_secret).await?;
     }
     cluster.kill(2)?;

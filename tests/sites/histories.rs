@@ -1,0 +1,102 @@
+//! Two histories of one stream are told apart: rival promotions, and an origin that goes back in time.
+
+use std::process::Command;
+
+use anyhow::{Result, ensure};
+use levee_tests::client::replicas_current;
+use levee_tests::sites::{Plan, Sites};
+use levee_tests::wait::{PATIENCE, wait_until};
+use serde_json::{Value, json};
+
+use crate::stream::{Stream, says, sequences};
+
+#[tokio::test]
+async fn of_two_promotions_to_one_epoch_exactly_one_is_fenced() -> Result<()> {
+    let sites = Sites::with(Plan::new(1, 1).proxied()).await?;
+    sites.wait_for_link().await?;
+    let origin = Stream::origin(&sites.east.client().await?, "O", json!({})).await?;
+    let standby = Stream::standby(&sites.west.client().await?, "east", "O", 1).await?;
+    let identity = standby.api("LEVEE.SITE.INFO", json!({})).await?["lineage"]["identity"].take();
+    let fence = json!({ "site": "west", "identity": identity, "epoch": 1, "planned": true });
+    origin.api("LEVEE.SITE.FENCE", fence).await?;
+
+    sites.proxy().cut();
+    assert_eq!(origin.promote("west").await?["replication"]["epoch"], 2);
+    assert_eq!(standby.promote("east").await?["replication"]["epoch"], 2);
+    sites.proxy().heal();
+
+    origin.replication_until("the earlier promotion yields", |state| state["role"] == "fenced").await?;
+    let is_settled = |state: &Value| state["unfenced_site"].is_null();
+    assert_eq!(standby.replication_until("it has no rival", is_settled).await?["role"], "origin");
+    sites.east.levee(&["site", "rejoin", "--from", "west", "--all", "--yes"]).await?.success()?;
+    standby.fill("a", [1]).await?;
+    assert_eq!(origin.equals(&standby).await?, [1]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_standby_that_is_ahead_of_a_recovered_origin_stops_until_it_rejoins() -> Result<()> {
+    let mut sites = Sites::linked(3, 1).await?;
+    let east = sites.east.client().await?;
+    let origin = Stream::origin(&east, "O", json!({ "num_replicas": 3 })).await?;
+    let standby = Stream::standby(&sites.west.client().await?, "east", "O", 1).await?;
+    origin.fill("a", 1..=2).await?;
+    replicas_current(&east, "O", 3).await?;
+    sites.east.cluster.stop(2).await?;
+    origin.fill("a", 3..=4).await?;
+    standby.holds(4).await?;
+
+    // The standby first sees the origin when that has passed it again.
+    sites.west.kill()?;
+    sites.east.kill()?;
+    sites.east.cluster.start(2)?;
+    wait_until("east is recovered", PATIENCE, async || {
+        sites.east.levee(&["recover", "--yes"]).await?.success().map(Some)
+    })
+    .await?;
+    let origin = Stream::named(&sites.east.client().await?, "O");
+    origin.fill("a", 13..=15).await?;
+    sites.west.restart().await?;
+
+    rejoins_after(&sites, &origin, &standby, 2).await
+}
+
+#[tokio::test]
+async fn a_standby_notices_that_its_origin_runs_on_an_older_copy_of_its_store() -> Result<()> {
+    let mut sites = Sites::linked(1, 1).await?;
+    let origin = Stream::origin(&sites.east.client().await?, "O", json!({})).await?;
+    let standby = Stream::standby(&sites.west.client().await?, "east", "O", 1).await?;
+    origin.fill("a", 1..=2).await?;
+    let store = sites.east.cluster.node(0).store().to_owned();
+    let older = store.with_extension("older");
+    sites.east.cluster.stop(0).await?;
+    ensure!(Command::new("cp").arg("-a").arg(&store).arg(&older).status()?.success());
+    sites.east.restart().await?;
+    origin.fill("a", 3..=4).await?;
+    standby.holds(4).await?;
+
+    sites.west.kill()?;
+    sites.east.kill()?;
+    std::fs::remove_dir_all(&store)?;
+    std::fs::rename(&older, &store)?;
+    sites.east.restart().await?;
+    origin.fill("a", 13..=15).await?;
+    sites.west.restart().await?;
+
+    rejoins_after(&sites, &origin, &standby, 0).await
+}
+
+/// The standby has four messages and the origin five, which are known to be the same up to `common_seq`.
+async fn rejoins_after(sites: &Sites, origin: &Stream, standby: &Stream, common_seq: u64) -> Result<()> {
+    let cause = format!("diverged from its origin after sequence {common_seq}");
+    let info = standby.info_until("it has stopped", |info| says(&info["mirror"]["error"], &cause)).await?;
+    assert_eq!(info["state"]["last_seq"], 4);
+    assert_eq!(origin.api("LEVEE.SITE.INFO", json!({})).await?["epoch"], 2);
+
+    sites.west.levee(&["site", "rejoin", "--from", "east", "--all", "--yes"]).await?.success()?;
+
+    assert_eq!(standby.equals(origin).await?, [1, 2, 3, 4, 5]);
+    let diverged = Stream::named(&standby.client, "O_DIVERGED_1").holds(4 - common_seq).await?;
+    assert_eq!(sequences(&diverged), Vec::from_iter(common_seq + 1..=4));
+    Ok(())
+}
