@@ -326,7 +326,12 @@ impl Ingest {
     fn propose_here(self: &Arc<Self>) -> bool {
         let Some(replica) = self.replica.upgrade() else { return true };
         // A link's reader carries other traffic too, so only the ingest task may block on a busy stream.
-        let is_simple = || replica.machine.try_read().is_some_and(|machine| machine.composition().is_none());
+        let is_simple = || {
+            replica
+                .machine
+                .try_read()
+                .is_some_and(|machine| machine.composition().is_none() && !machine.is_frozen())
+        };
         if self.is_behind() || !is_simple() {
             return false;
         }
@@ -353,7 +358,9 @@ impl Ingest {
             return false;
         }
         let Some(replica) = self.replica.upgrade() else { return false };
-        let composition = replica.read(|machine, _| machine.composition().cloned());
+        let (composition, standby_error) = replica.read(|machine, _| {
+            (machine.composition().cloned(), machine.role_error().filter(|_| machine.fenced_by().is_none()))
+        });
         let mut queue = self.queue.lock();
         // A sum follows from the one before, so that one has to be applied.
         let counts = composition.as_ref().is_some_and(|composition| composition.counts);
@@ -365,6 +372,13 @@ impl Ingest {
         let is_lone = queue.has_lone_publisher();
         let Some(batches) = self.take(&mut queue) else { return false };
         drop(queue);
+        // A promotion may be ahead of this block in the log. The block would then be stored, although a standby's
+        // configuration has neither republished nor transformed it.
+        if let Some(error) = standby_error {
+            self.note_refused_copies(&batches, &[PublishReply::Rejected(error.clone())]);
+            self.done(BlockSource::Plain(batches), Err(Refused::With(error)));
+            return true;
+        }
         let propose = || match composition {
             Some(composition) => self.propose_composed(&replica, &composition, composer, batches),
             None => self.propose(&replica, batches),
