@@ -448,6 +448,9 @@ impl StreamMachine {
             )?;
         }
         self.messages.resolve_bounds(&reads)?;
-        Ok(Outcome::removed(removals, Reply::None))
+        // A fence has parked the consumers without these acks, so the leader must not confirm them.
+        let reply =
+            if self.fenced_by().is_some() { Reply::Rejected(self.frozen_error()) } else { Reply::None };
+        Ok(Outcome::removed(removals, reply))
     }
 }

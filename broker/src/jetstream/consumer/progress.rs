@@ -165,15 +165,15 @@ pub(super) async fn run<H: Host>(
     let confirm = |confirmations: Vec<Bytes>, reply| {
         let reports = in_flight.lock().pop_front().unwrap_or(0);
         collector.advance(|counts| counts.applied += reports);
-        if stream_existed(reply) {
+        if was_accepted(reply) {
             confirm(&cx, &confirmations);
         }
     };
     collector.outbox.run(replica.group(), raft_term, encode, confirm).await;
 }
 
-/// Whether the stream existed when an entry was applied. If not, there is nothing to confirm.
-fn stream_existed(reply: Reply) -> bool {
+/// Whether the stream existed and was not fenced when an entry was applied. If not, there is nothing to confirm.
+fn was_accepted(reply: Reply) -> bool {
     matches!(reply.downcast::<Decided>(), Ok(reply) if !matches!(*reply, Decided::Rejected(_)))
 }
 
