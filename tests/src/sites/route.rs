@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use async_nats::connection::State;
 use async_nats::{Client, HeaderMap, Request};
 use serde_json::Value;
@@ -131,20 +131,21 @@ impl Route {
     /// # Errors
     /// When none does, with the last error in each site.
     pub async fn retry<T>(&self, what: &str, mut attempt: impl AsyncFnMut(Side) -> Result<T>) -> Result<T> {
-        wait_until(what, PATIENCE, async || {
-            let mut errors = Vec::new();
+        let mut errors = [String::new(), String::new()];
+        let waited = wait_until(what, PATIENCE, async || {
             for side in [self.active(), self.active().other()] {
                 // A request to a site that is down would wait for its timeout.
                 if self.client(side).connection_state() == State::Connected {
                     match attempt(side).await {
                         Ok(value) => return Ok(Some(value)),
-                        Err(error) => errors.push(format!("{}: {error:#}", side.name())),
+                        Err(error) => errors[side as usize] = format!("{error:#}"),
                     }
                 }
             }
-            anyhow::bail!("{}", errors.join("; "))
+            Ok(None)
         })
-        .await
+        .await;
+        waited.with_context(|| format!("the last errors in east and west: {errors:?}"))
     }
 
     /// Publishes `id`, as message id and payload, until a site acknowledges it. Returns its sequence.
