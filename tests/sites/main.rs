@@ -3,11 +3,15 @@
 //! nats-server has no links, so these tests run against Levee only.
 
 mod api;
+mod application;
 mod commands;
 mod dev;
 mod faults;
+mod histories;
 mod links;
 mod mirrors;
 mod proxy;
+mod removals;
+mod roles;
 mod standby;
 mod stream;
