@@ -70,11 +70,8 @@ impl Graph {
             };
             (stream.stream.clone(), state)
         };
-        let states: Vec<_> = futures::stream::iter(streams)
-            .map(|stream| read(stream))
-            .buffer_unordered(CONCURRENCY)
-            .collect()
-            .await;
+        let states: Vec<_> =
+            futures::stream::iter(streams).map(read).buffer_unordered(CONCURRENCY).collect().await;
         let mut graph = Self::default();
         for (name, state) in states {
             match state {

@@ -92,7 +92,7 @@ impl Switchover {
         let plan = async |here: &'a Snapshot| {
             anyhow::Ok(Plan::new(here, here.of_remote(from).await?, options).await)
         };
-        let results = futures::stream::iter(sites).map(|here| plan(here)).buffered(accounts::CONCURRENCY);
+        let results = futures::stream::iter(sites).map(plan).buffered(accounts::CONCURRENCY);
         let mut plans = Vec::new();
         for (here, result) in sites.iter().zip(results.collect::<Vec<_>>().await) {
             let is_involved =
@@ -139,7 +139,7 @@ impl Switchover {
             failed.map(|row| row.in_account(plan.here.account())).collect::<Vec<_>>()
         };
         let mut report = Report::new("", &self.options);
-        report.streams.extend(join_all(plans.iter().map(|plan| wait(plan))).await.into_iter().flatten());
+        report.streams.extend(join_all(plans.iter().map(wait)).await.into_iter().flatten());
         report
     }
 
