@@ -109,3 +109,15 @@ async fn the_retry_of_a_message_whose_copy_was_refused_republishes_it() -> Resul
     assert_eq!(b.east.contents().await?.len(), 1);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_stream_that_stays_in_its_site_may_republish_to_the_subjects_of_a_standby() -> Result<()> {
+    let sites = Sites::linked(1, 1).await?;
+    let b = Pair::new(&sites, "B", json!({})).await?;
+    let knows_subjects = |info: &Value| info["config"]["metadata"].to_string().contains("B.>");
+    b.west.info_until("it knows its origin's subjects", knows_subjects).await?;
+    let a = Stream::origin(&b.west.client, "A", republishing("A", "B", 1)).await?;
+
+    assert_eq!(a.try_publish("in.x", "1").await?["seq"], 1);
+    Ok(())
+}

@@ -198,6 +198,14 @@ impl StreamMachine {
         &self.site.state.standbys
     }
 
+    /// Whether the stream has standbys, or has come from another site.
+    #[must_use]
+    pub fn is_replicated(&self) -> bool {
+        let state = &self.site.state;
+        !state.standbys.is_empty()
+            || state.lineage.as_ref().is_some_and(|lineage| lineage.promoted_epoch() > 1)
+    }
+
     /// The site that has fenced the stream.
     #[must_use]
     pub fn fenced_by(&self) -> Option<&str> {

@@ -89,8 +89,7 @@ impl StreamMachine {
         } else if let (StreamCommand::EraseMessage { seq, .. }, Reply::Deleted) = (command, &outcome.reply) {
             outcome.erased.push(*seq);
             // A promoted stream's former origin is about to become its standby.
-            let is_replicated = !self.standbys().is_empty() || self.site.state.lineage.is_some();
-            if is_replicated && self.level >= FeatureLevel::V3 {
+            if self.is_replicated() && self.level >= FeatureLevel::V3 {
                 let log = &mut self.site.edit().erasures;
                 log.count += 1;
                 log.push(seq.0);

@@ -227,8 +227,9 @@ impl Composer {
         let (jetstream, mut arrived) = (Arc::clone(&self.jetstream), arrived.peekable());
         // A fenced stream's own error names the new origin.
         let first = arrived.peek().filter(|_| composition.republishes() && !machine.is_frozen());
-        let copy_check =
-            first.and_then(|(account, _)| self.republishing.check(jetstream.directory(), account));
+        let copy_check = first.and_then(|(account, _)| {
+            self.republishing.check(jetstream.directory(), account, machine.is_replicated())
+        });
         let (sums, chains) = (PendingSums::new(), BTreeMap::new());
         let mut draft = Draft { composition, block, sums, machine, view, chains, copy_check };
         let mut askers = Vec::new();
@@ -558,8 +559,10 @@ impl Composer {
         let mut into = BTreeSet::new();
         if let Some(asker) = composed.pending_acks.first() {
             let (account, composition) = (&asker.account, &*composed.composition);
+            let is_replicated =
+                composition.republishes() && replica.read(|machine, _| machine.is_replicated());
             let mut published = |subject: &[u8]| {
-                into.extend(destination(self.jetstream.directory(), account, subject));
+                into.extend(destination(self.jetstream.directory(), account, subject, is_replicated));
             };
             for record in &missed {
                 // The previous sequence on its subject is no longer known.

@@ -68,6 +68,7 @@ pub(super) struct CopyCheck<'a> {
     directory: &'a Directory,
     account: AccountName,
     is_draining: bool,
+    minds_standbys: bool,
     refusing: BTreeMap<GroupId, ApiError>,
 }
 
@@ -85,15 +86,23 @@ pub(super) enum Sender {
 pub(crate) struct OwnWrite(Arc<Republishing>);
 
 impl Republishing {
-    /// `None` if nothing can be refused.
-    pub(super) fn check<'a>(&self, directory: &'a Directory, account: &AccountName) -> Option<CopyCheck<'a>> {
+    /// `None` if nothing can be refused. A stream that is not [replicated](levee_broker_core::stream::StreamMachine::is_replicated)
+    /// has always been in this site, so its copies were never meant for a standby's origin.
+    pub(super) fn check<'a>(
+        &self,
+        directory: &'a Directory,
+        account: &AccountName,
+        is_replicated: bool,
+    ) -> Option<CopyCheck<'a>> {
         let mut state = self.0.lock();
         let (is_draining, refusing) = (state.is_draining(), state.refusing.clone());
         drop(state);
-        (is_draining || !refusing.is_empty() || directory.has_standby_subjects(account)).then(|| CopyCheck {
+        let minds_standbys = is_replicated && directory.has_standby_subjects(account);
+        (is_draining || !refusing.is_empty() || minds_standbys).then(|| CopyCheck {
             directory,
             account: account.clone(),
             is_draining,
+            minds_standbys,
             refusing,
         })
     }
@@ -250,12 +259,15 @@ impl CopyCheck<'_> {
             Err(ApiError::republish_refused(self.directory.name(group).unwrap_or_default(), why))
         };
         let Some(group) = self.directory.capturing(&self.account, &subject) else {
-            let standby = self.directory.standby_capturing(&self.account, &subject);
+            let standby =
+                self.directory.standby_capturing(&self.account, &subject).filter(|_| self.minds_standbys);
             return standby.map_or(Ok(()), |group| refuse(group, "it is a standby"));
         };
         match self.refusing.get(&group) {
             Some(error) => refuse(group, &error.description),
-            None if self.is_draining && sender == Sender::Other => refuse(group, "a switchover is under way"),
+            None if self.is_draining && sender == Sender::Other => {
+                refuse(group, "a switchover is in progress")
+            }
             None => Ok(()),
         }
     }
@@ -279,12 +291,18 @@ impl Ingest {
     ) -> Result<Vec<PublishReply>, Option<ApiError>> {
         let (jetstream, account) =
             (self.jetstream.upgrade().ok_or(None)?, replica.assignment().account.clone());
-        let republisher =
-            || replica.read(|machine, _| machine.composition().filter(|all| all.republishes()).cloned());
+        let republisher = || {
+            replica.read(|machine, _| {
+                machine
+                    .composition()
+                    .filter(|all| all.republishes())
+                    .map(|all| (Arc::clone(all), machine.is_replicated()))
+            })
+        };
         // Before the check, so that a drain either refuses this write or waits for it.
         let _write = self.republishing.begin_write();
-        if let Some(composition) = republisher()
-            && let Some(check) = self.republishing.check(jetstream.directory(), &account)
+        if let Some((composition, is_replicated)) = republisher()
+            && let Some(check) = self.republishing.check(jetstream.directory(), &account, is_replicated)
         {
             // A drain waits for pending markers, so they are never refused.
             let is_exempt =
@@ -298,10 +316,11 @@ impl Ingest {
             Refused::With(error) | Refused::Unconfirmed { error, .. } => Some(error),
             Refused::OutcomeUnknown | Refused::NotLeader => None,
         })?;
-        if let Some(composition) = republisher() {
+        if let Some((composition, is_replicated)) = republisher() {
             let mut destinations = BTreeSet::new();
-            let mut published =
-                |subject: &[u8]| destinations.extend(destination(jetstream.directory(), &account, subject));
+            let mut published = |subject: &[u8]| {
+                destinations.extend(destination(jetstream.directory(), &account, subject, is_replicated))
+            };
             republish(route, &account, (&composition, block), &replies, rng, &mut published);
             route.flush();
             self.republishing.note_copies(&destinations);
@@ -347,9 +366,16 @@ impl Ingest {
     }
 }
 
-/// The stream that a copy on this subject is meant for.
-pub(super) fn destination(directory: &Directory, account: &AccountName, subject: &[u8]) -> Option<GroupId> {
-    directory.capturing(account, subject).or_else(|| directory.standby_capturing(account, subject))
+/// The stream that a copy on this subject is meant for. See [`Republishing::check`] for `is_replicated`.
+pub(super) fn destination(
+    directory: &Directory,
+    account: &AccountName,
+    subject: &[u8],
+    is_replicated: bool,
+) -> Option<GroupId> {
+    directory
+        .capturing(account, subject)
+        .or_else(|| is_replicated.then(|| directory.standby_capturing(account, subject)).flatten())
 }
 
 /// Sends a barrier now, and waits for its verdict.
