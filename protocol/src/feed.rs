@@ -182,11 +182,11 @@ pub struct Changes {
     #[prost(message, repeated, tag = "5")]
     pub sources: Vec<SourcePosition>,
     /// The [`Update::cut`], which the standby copies here so that it commits together with the consumers. Feature level 3.
-    #[prost(message, optional, tag = "6")]
-    pub cut: Option<Cut>,
+    #[prost(message, optional, boxed, tag = "6")]
+    pub cut: Option<Box<Cut>>,
     /// Secure deletes, ahead of the removal of their messages. Feature level 3.
-    #[prost(message, optional, tag = "7")]
-    pub erasures: Option<Erasures>,
+    #[prost(message, optional, boxed, tag = "7")]
+    pub erasures: Option<Box<Erasures>>,
     /// How far the origin had fired its schedules at a cut that the standby has reached. Feature level 3.
     #[prost(message, optional, tag = "8")]
     pub schedules: Option<ScheduleMark>,

@@ -92,7 +92,7 @@ impl Cuts {
     ) {
         let (from, through) = (update.answer.from, update.answer.through);
         let (ahead, is_reached) = (self.ahead(), self.is_reached());
-        let mut seq = ahead.as_ref().map_or(machine.last_seq().0, |(_, last)| *last);
+        let mut seq = ahead.as_ref().map_or_else(|| machine.last_seq().0, |(_, last)| *last);
         // An expired message stays on the standby until its delete marker follows, or a promotion writes that marker.
         let is_due = is_due && !machine.has_pending_markers();
         match &mut self.mode {
@@ -101,8 +101,9 @@ impl Cuts {
                 let (acked, mut removals) = (self.removals.acked(machine, from), None);
                 if ahead.is_none() {
                     removals = self.removals.removed(machine, from);
-                    changes.erasures =
-                        machine.erasures_since(std::mem::replace(erasures, machine.erasure_count()));
+                    changes.erasures = machine
+                        .erasures_since(std::mem::replace(erasures, machine.erasure_count()))
+                        .map(Box::new);
                     if self.removals.has_removed(machine) {
                         seq = Cut::OPEN;
                     }

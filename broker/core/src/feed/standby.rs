@@ -115,7 +115,7 @@ pub fn take_changes(machine: &StreamMachine, update: &mut Update) -> Option<Chan
         update.answer.through > machine.last_seq().0 && update.answer.through >= update.answer.from;
     let changes =
         update.changes.take().or_else(|| (update.cut.is_some() && !has_block).then(Changes::default));
-    changes.map(|changes| Changes { cut: update.cut.clone(), ..changes })
+    changes.map(|changes| Changes { cut: update.cut.clone().map(Box::new), ..changes })
 }
 
 /// The next block to propose for an update whose parsed messages are `messages`. `None` when the standby has all of it.

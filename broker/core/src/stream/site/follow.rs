@@ -82,7 +82,7 @@ impl StreamMachine {
         if let Some(removed) = &changes.removals {
             self.remove_all(removed.below, removed.runs.iter(), &reads, &mut removals)?;
         }
-        self.follow_cut(changes.cut.as_ref(), self.messages.last, &reads, &mut removals)?;
+        self.follow_cut(changes.cut.as_deref(), self.messages.last, &reads, &mut removals)?;
         if changes.removals.is_some() || changes.cut.is_some() {
             self.messages.resolve_bounds(&reads)?;
             self.expiries.sweep(&self.messages);
