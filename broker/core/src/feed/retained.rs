@@ -13,6 +13,7 @@ use levee_protocol::record::{Block, BlockBuilder, Record, RecordRef};
 use levee_protocol::time::Timestamp;
 
 use super::seed::{finished, is_full, push};
+use crate::mirror::server::{WHOLE_BATCH_BYTES_MAX, continues_batch};
 use crate::stream::MessageView;
 
 /// The copies of one feed.
@@ -154,19 +155,20 @@ impl Copies {
         let (mut live, mut block) = (seqs.into_iter().zip(records).peekable(), BlockBuilder::timed(0));
         loop {
             let end = live.peek().map_or(answer.through, |(seq, _)| *seq);
-            let seq = if let Some(copy) = self.records.first_entry().filter(|copy| *copy.key() <= end) {
-                let (seq, record) = copy.remove_entry();
-                push(&mut answer, &mut block, seq, &record.borrowed());
-                self.bytes -= copy_bytes(&record.borrowed());
-                self.budget.give_back(copy_bytes(&record.borrowed()));
-                seq
-            } else if let Some((seq, record)) = live.next() {
-                push(&mut answer, &mut block, seq, &record);
-                seq
-            } else {
-                break;
-            };
-            if is_full(&answer, &block) {
+            let (seq, is_in_batch) =
+                if let Some(copy) = self.records.first_entry().filter(|copy| *copy.key() <= end) {
+                    let (seq, record) = copy.remove_entry();
+                    push(&mut answer, &mut block, seq, &record.borrowed());
+                    self.bytes -= copy_bytes(&record.borrowed());
+                    self.budget.give_back(copy_bytes(&record.borrowed()));
+                    (seq, continues_batch(&record.borrowed()))
+                } else if let Some((seq, record)) = live.next() {
+                    push(&mut answer, &mut block, seq, &record);
+                    (seq, continues_batch(&record))
+                } else {
+                    break;
+                };
+            if is_full(&answer, &block) && !(is_in_batch && block.bytes() < WHOLE_BATCH_BYTES_MAX) {
                 answer.through = seq;
                 break;
             }

@@ -12,7 +12,7 @@ use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
 
-use crate::mirror::server::{BYTES_MAX, MESSAGES_MAX, empty_response, respond_at};
+use crate::mirror::server::{BYTES_MAX, MESSAGES_MAX, empty_response, respond_to_standby};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Runs that a standby lists, about 8 MiB. Later messages are transferred.
@@ -21,8 +21,6 @@ const RUNS_MAX: usize = 2 << 20;
 const LISTED_MAX: usize = if cfg!(test) { 32 } else { 32 * 1024 };
 /// So many consecutive messages that the seed lacks are read by a scan and not one by one.
 const SCANNED_MIN: u64 = if cfg!(test) { 4 } else { 256 };
-/// A standby also gets messages that have expired and are not removed yet: a longer `max_age` may still save them.
-const BEFORE_EXPIRY: Timestamp = Timestamp(0);
 
 /// The messages of a seed in `after + 1..=through`.
 #[must_use]
@@ -59,13 +57,13 @@ impl Seeded {
     ) -> Result<(), ReadFailed> {
         let Some(next) = self.next_from(request.from) else {
             self.0 = Vec::new();
-            update.answer = respond_at(machine, view, request, BEFORE_EXPIRY)?;
+            update.answer = respond_to_standby(machine, view, request)?;
             return Ok(());
         };
         let until = if request.until == 0 { u64::MAX } else { request.until };
         if next - request.from >= SCANNED_MIN {
             let request = FetchRequest { until: until.min(next - 1), ..request.clone() };
-            update.answer = respond_at(machine, view, &request, BEFORE_EXPIRY)?;
+            update.answer = respond_to_standby(machine, view, &request)?;
             return Ok(());
         }
         let mut answer = empty_response(machine, request.from);

@@ -2,10 +2,10 @@
 
 use std::ops::ControlFlow;
 
-use levee_protocol::api::{AckPolicy, ApiError};
+use levee_protocol::api::{AckPolicy, ApiError, PublishIntent};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
-use levee_protocol::record::{BlockBuilder, RecordFlags};
+use levee_protocol::record::{BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::subject::{Filter, Filters};
 use levee_protocol::time::Timestamp;
 
@@ -16,6 +16,8 @@ use crate::stream::{MessageView, ReadFailed, StreamMachine};
 pub(crate) const MESSAGES_MAX: usize = 2048;
 /// Approximate size limit of a response, the same as for a block of publishes.
 pub(crate) const BYTES_MAX: u64 = 1 << 20;
+/// A response for a standby grows to this size to complete an atomic batch.
+pub(crate) const WHOLE_BATCH_BYTES_MAX: usize = 64 << 20;
 /// Limits on the number and size of the messages skipped for one response, because the scan holds the
 /// stream's lock.
 const SKIPPED_MAX: usize = 8192;
@@ -30,6 +32,32 @@ pub fn respond_at(
     request: &FetchRequest,
     now: Timestamp,
 ) -> Result<FetchAnswer, ReadFailed> {
+    respond_within(machine, view, request, (now, 0))
+}
+
+/// Like [`respond_at`], for a standby. It also gets messages that have expired and are not removed yet, because a longer
+/// `max_age` may still save them, and whole atomic batches, because it may be promoted after any response.
+pub(crate) fn respond_to_standby(
+    machine: &StreamMachine,
+    view: &dyn MessageView,
+    request: &FetchRequest,
+) -> Result<FetchAnswer, ReadFailed> {
+    respond_within(machine, view, request, (Timestamp(0), WHOLE_BATCH_BYTES_MAX))
+}
+
+/// Whether a stored message is part of an atomic batch, and not its last.
+pub(crate) fn continues_batch(record: &RecordRef<'_>) -> bool {
+    let rare = PublishIntent::parse(record.header).ok().and_then(|intent| intent.rare);
+    rare.is_some_and(|rare| rare.batch_id.is_some() && rare.batch_commit.is_none())
+}
+
+/// A full response grows up to `batch_bytes_max` to complete an atomic batch.
+fn respond_within(
+    machine: &StreamMachine,
+    view: &dyn MessageView,
+    request: &FetchRequest,
+    (now, batch_bytes_max): (Timestamp, usize),
+) -> Result<FetchAnswer, ReadFailed> {
     let filters: Filters = request.filters.iter().filter_map(|text| Filter::parse(text).ok()).collect();
     let mut answer = empty_response(machine, 0);
     let from = first_wanted(machine, view, request, &answer.identity)?;
@@ -41,7 +69,7 @@ pub fn respond_at(
     let span = machine.span_of(&filters, from, SKIPPED_MAX);
     if let Some((first, last)) = span.filter(|(first, _)| first.0 <= answer.through) {
         let span = (first, last.min(Seq(answer.through)));
-        fill(&mut answer, machine, view, &filters, (span, request.bytes_max), now)?;
+        fill(&mut answer, machine, view, &filters, (span, request.bytes_max, batch_bytes_max), now)?;
     }
     if request.count {
         answer.pending = Some(pending(machine, view, &filters, Seq(answer.through).next())?);
@@ -168,7 +196,7 @@ fn fill(
     machine: &StreamMachine,
     view: &dyn MessageView,
     filters: &Filters,
-    ((first, last), bytes_max): ((Seq, Seq), u64),
+    ((first, last), bytes_max, batch_bytes_max): ((Seq, Seq), u64, usize),
     now: Timestamp,
 ) -> Result<(), ReadFailed> {
     let mut block = BlockBuilder::timed(0);
@@ -189,7 +217,7 @@ fn fill(
             || block.bytes() as u64 >= bytes_max
             || stepped_over >= SKIPPED_MAX
             || stepped_over_bytes >= SKIPPED_BYTES_MAX;
-        if is_full {
+        if is_full && !(block.bytes() < batch_bytes_max && continues_batch(&record)) {
             answer.through = seq.0;
             return ControlFlow::Break(());
         }
