@@ -13,6 +13,8 @@ use crate::stream::StreamMachine;
 
 /// No further consumer is added to an update with this many bytes of them.
 const CONSUMER_BYTES_MAX: usize = if cfg!(test) { 1 } else { 512 << 10 };
+/// The size of an update, messages included, up to which it takes every consumer that is new or updated.
+const DEFINITIONS_BYTES_MAX: usize = if cfg!(test) { 1 } else { 16 << 20 };
 
 /// What one standby has been sent of its origin's [journal](crate::stream::site::Journal).
 #[derive(Debug)]
@@ -69,14 +71,15 @@ impl ChangeTracker {
         let may_send_state = self.cuts.ahead().is_none();
         let has_new_state =
             may_send_state && self.state.is_none_or(|(version, _)| version != journal.state_version);
-        let is_due = now >= self.due || has_new_state;
+        let is_due = now >= self.due || has_new_state || self.lacks_definitions(machine);
         // As of the update before, because a standby applies changes before messages.
         let has_all_messages = self.cuts.is_complete(machine) && update.answer.from > machine.last_seq().0;
         let mut changes = Changes::default();
         let has_schedules = is_due && self.schedules(machine, update.answer.from, &mut changes);
         self.cuts.advance(machine, update, &mut changes, is_due);
         if is_due {
-            self.consumers(machine, &mut changes);
+            let room = DEFINITIONS_BYTES_MAX.saturating_sub(update.answer.block.len());
+            self.consumers(machine, room.max(CONSUMER_BYTES_MAX), &mut changes);
             let is_complete = has_all_messages
                 && has_schedules
                 && self.unsent.is_empty()
@@ -127,10 +130,16 @@ impl ChangeTracker {
         Ok(())
     }
 
-    fn consumers(&mut self, machine: &StreamMachine, changes: &mut Changes) {
-        let journal = machine.journal();
+    /// A consumer must arrive before the messages that follow its creation. Otherwise a promotion could keep a confirmed
+    /// message and lose the subscription that it was stored for.
+    fn lacks_definitions(&self, machine: &StreamMachine) -> bool {
+        self.version.is_none_or(|version| machine.journal().definitions_version > version)
+    }
+
+    fn consumers(&mut self, machine: &StreamMachine, definitions_bytes_max: usize, changes: &mut Changes) {
+        let (journal, has_definitions) = (machine.journal(), self.lacks_definitions(machine));
         // Not before the last round is sent, so that busy consumers do not starve the others.
-        if self.unsent.is_empty() {
+        if self.unsent.is_empty() || has_definitions {
             match self.version {
                 Some(version) => self.unsent.extend(journal.consumers_since(version).cloned()),
                 None => self.unsent.extend(machine.replicated_consumers().cloned()),
@@ -141,8 +150,9 @@ impl ChangeTracker {
             }
             self.version = Some(journal.version);
         }
-        let mut bytes = 0;
-        while bytes < CONSUMER_BYTES_MAX
+        let (mut bytes, bytes_max) =
+            (0, if has_definitions { definitions_bytes_max } else { CONSUMER_BYTES_MAX });
+        while bytes < bytes_max
             && let Some(name) = self.unsent.pop_first()
         {
             if let Some(state) = machine.replicated_consumer(&name) {

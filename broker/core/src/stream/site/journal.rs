@@ -23,6 +23,8 @@ pub(crate) struct Journal {
     pub(crate) version: u64,
     /// The configuration, lineage or role changed.
     pub(crate) state_version: u64,
+    /// A durable consumer was created or updated.
+    pub(crate) definitions_version: u64,
     /// A durable consumer was deleted.
     pub(crate) names_version: u64,
     consumers: BTreeMap<ConsumerName, u64>,
@@ -116,9 +118,14 @@ impl StreamMachine {
         for event in &outcome.events {
             match event {
                 Event::Configured => self.site.journal.state_version = self.site.journal.version,
-                Event::ConsumerCreated { name }
-                | Event::ConsumerUpdated { name }
-                | Event::ConsumerDeleted { name, .. } => self.record_consumer(name),
+                Event::ConsumerCreated { name } | Event::ConsumerUpdated { name } => {
+                    self.record_consumer(name);
+                    let journal = &mut self.site.journal;
+                    if journal.consumers.contains_key(name) {
+                        journal.definitions_version = journal.version;
+                    }
+                }
+                Event::ConsumerDeleted { name, .. } => self.record_consumer(name),
                 Event::Appended { .. } | Event::Removed { .. } | Event::ObjectDropped(_) => {}
             }
             if matches!(event, Event::ConsumerDeleted { config, .. } if config.is_durable()) {
