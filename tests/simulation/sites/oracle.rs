@@ -190,9 +190,9 @@ impl Oracle {
                 || rolled_up.contains(&message.subject)
                 || history.per_subject.is_some_and(|limit| *newer_on >= limit)
                 || history.max_msgs.is_some_and(|limit| newer >= limit)
-                || history.max_bytes.is_some_and(|limit| {
-                    newer.unsigned_abs() * MESSAGE_BYTES_MAX >= 2 * limit.unsigned_abs()
-                });
+                || history
+                    .max_bytes
+                    .is_some_and(|limit| newer.unsigned_abs() * MESSAGE_BYTES_MAX >= limit.unsigned_abs());
             let is_accounted = stream.is_live(Seq(*seq))
                 || history.has_expired(message, stream.clock())
                 || match message.removal {

@@ -68,7 +68,9 @@ async fn store_messages(
         let now = replica.now(jetstream.clock());
         let next = replica.read(|machine, _| standby::next_block(machine, update, messages, now))?;
         let Some(block) = next else { return Ok(()) };
-        let _charge = quota::admit(jetstream, &replica.assignment(), block.as_bytes().len())?;
+        // A block without messages may complete a cut whose removals free a full standby.
+        let admit = |_| quota::admit(jetstream, &replica.assignment(), block.as_bytes().len());
+        let _charge = messages.map(admit).transpose()?;
         let (_, reply) = replica.group().propose(BLOCK, block.as_bytes().clone()).await.map_err(failed)?;
         // A block whose claim is outdated changes nothing, and the next one starts from what the log has.
         if let Some(Reply::Publish(replies)) = reply.downcast_ref::<Reply>()

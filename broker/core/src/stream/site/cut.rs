@@ -138,12 +138,13 @@ impl StreamMachine {
                 messages.remove_indexed(subject, oldest, removals);
             }
         }
-        // The stream's limits only bound the space here. The oldest message may not be the one that made room at the origin.
-        let doubled = limits.doubled();
+        // A key's old value may be the oldest message while another made room at the origin. So with keys, the stream's limits
+        // only bound the space.
+        let bounds = if is_keyed { limits.doubled() } else { limits };
         let mut is_over = |messages: &Messages, _: &Removals, time: Timestamp| {
             let is_old = limits.max_age.is_some_and(|age| time.plus(age) <= now);
             is_deferred(messages.first)
-                && (messages.first < rolled_up || is_old || doubled.are_exceeded(messages))
+                && (messages.first < rolled_up || is_old || bounds.are_exceeded(messages))
         };
         messages.evict_while(&mut is_over, reads, removals)
     }
