@@ -14,7 +14,7 @@ use crate::site::check::{self, Findings};
 use crate::site::graph::{self, Graph};
 use crate::site::loss::{self, AcknowledgedLoss};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, accounts, has_moved, is_standby_of, resources};
+use crate::site::{Options, accounts, has_moved, is_same_stream, is_standby_of, resources};
 use crate::{progress, table};
 
 #[derive(Debug, clap::Args)]
@@ -121,6 +121,13 @@ impl Promote {
         let (options, from) = (&self.options, self.options.from.as_str());
         let mut report = Report::new(here.name(), options);
         let mut selected = self.select(here, include_deleted, &mut report);
+        let taken_over = taken_over(here, from, &selected).await;
+        for stream in selected.extract_if(.., |stream| taken_over.contains(&stream.stream)) {
+            let reason = format!(
+                "{from} has taken it over and accepts writes; run `levee site rejoin --from {from}`, and then a switchover"
+            );
+            report.streams.push(Row::new(&stream.stream, Outcome::Failed, reason));
+        }
         let names: Vec<&str> = selected.iter().map(|stream| stream.stream.as_str()).collect();
         let is_wanted = |stream: &&Replication| {
             follows(stream, from)
@@ -205,6 +212,23 @@ impl Promote {
         }
         selected
     }
+}
+
+/// The fenced streams whose copy in `from` accepts writes. Promoting one would fence that copy and displace its messages. Empty if
+/// that site does not respond, because it may be lost.
+async fn taken_over(here: &Snapshot, from: &str, selected: &[&Replication]) -> BTreeSet<String> {
+    let mut fenced = selected.iter().filter(|stream| stream.role == Role::Fenced).peekable();
+    if fenced.peek().is_none() || !here.is_connected_to(from) {
+        return BTreeSet::new();
+    }
+    let Ok(there) = here.of_remote(from).await else { return BTreeSet::new() };
+    let is_taken = |stream: &Replication| {
+        there
+            .streams
+            .get(&stream.stream)
+            .is_some_and(|other| other.role == Role::Origin && is_same_stream(stream, other))
+    };
+    fenced.filter(|stream| is_taken(stream)).map(|stream| stream.stream.clone()).collect()
 }
 
 fn follows(stream: &Replication, from: &str) -> bool {
