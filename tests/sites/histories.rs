@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use levee_tests::client::replicas_current;
 use levee_tests::sites::{Plan, Sites};
 use levee_tests::wait::{PATIENCE, wait_until};
+use levee_tests::{skip, tools};
 use serde_json::{Value, json};
 
 use crate::stream::{Stream, says, sequences};
@@ -28,6 +29,9 @@ async fn of_two_promotions_to_one_epoch_exactly_one_is_fenced() -> Result<()> {
     origin.replication_until("the earlier promotion yields", |state| state["role"] == "fenced").await?;
     let is_settled = |state: &Value| state["unfenced_site"].is_null();
     assert_eq!(standby.replication_until("it has no rival", is_settled).await?["role"], "origin");
+    let refusal =
+        sites.east.levee(&["site", "promote", "--from", "west", "--all", "--yes"]).await?.failure()?;
+    assert!(refusal.contains("west has taken it over"), "{refusal}");
     sites.east.levee(&["site", "rejoin", "--from", "west", "--all", "--yes"]).await?.success()?;
     standby.fill("a", [1]).await?;
     assert_eq!(origin.equals(&standby).await?, [1]);
@@ -99,4 +103,41 @@ async fn rejoins_after(sites: &Sites, origin: &Stream, standby: &Stream, common_
     let diverged = Stream::named(&standby.client, "O_DIVERGED_1").holds(4 - common_seq).await?;
     assert_eq!(sequences(&diverged), Vec::from_iter(common_seq + 1..=4));
     Ok(())
+}
+
+#[tokio::test]
+async fn a_restored_origin_is_followed_or_fenced_as_the_operator_decides() -> Result<()> {
+    if tools::nats_cli().is_none() {
+        return skip::missing(
+            "a_restored_origin_is_followed_or_fenced_as_the_operator_decides",
+            "there is no `nats`",
+        );
+    }
+    let sites = Sites::linked(1, 1).await?;
+    let (east, west) = (sites.east.client().await?, sites.west.client().await?);
+    let mut pairs = Vec::new();
+    for name in ["EAST", "WEST"] {
+        let origin = Stream::origin(&east, name, json!({})).await?;
+        let standby = Stream::standby(&west, "east", name, 1).await?;
+        origin.fill("a", 1..=2).await?;
+        let backup = sites.east.cluster.dir().join(name).display().to_string();
+        sites.east.nats(&["stream", "backup", name, &backup, "--no-progress"]).await?.success()?;
+        origin.fill("a", 3..=4).await?;
+        standby.holds(4).await?;
+        origin.api("STREAM.DELETE", Value::Null).await?;
+        sites.east.nats(&["stream", "restore", &backup, "--no-progress"]).await?.success()?;
+        origin.fill("a", 13..=15).await?;
+        standby.info_until("it has stopped", |info| says(&info["mirror"]["error"], "restored")).await?;
+        pairs.push((origin, standby));
+    }
+
+    sites.west.levee(&["site", "rejoin", "--from", "east", "--stream", "EAST", "--yes"]).await?.success()?;
+    assert_eq!(pairs[0].1.equals(&pairs[0].0).await?, [1, 2, 3, 4, 5]);
+    Stream::named(&west, "EAST_DIVERGED_1").holds(4).await?;
+
+    pairs[1].1.promote("east").await?;
+    pairs[1].0.replication_until("it is fenced", |state| state["role"] == "fenced").await?;
+    sites.east.levee(&["site", "rejoin", "--from", "west", "--stream", "WEST", "--yes"]).await?.success()?;
+    assert_eq!(pairs[1].0.equals(&pairs[1].1).await?, [1, 2, 3, 4]);
+    Stream::named(&east, "WEST_DIVERGED_1").holds(5).await.map(drop)
 }

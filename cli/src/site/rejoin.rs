@@ -134,6 +134,10 @@ fn step(local: Option<&Replication>, remote: Option<&Replication>, from: &str) -
         // The server decides about a stream whose leader did not report.
         (Some(local), _) if !local.error.is_empty() || !remote.error.is_empty() => Step::Rejoin,
         (Some(local), _) if !is_same_stream(local, remote) => {
+            let was_promoted = remote.lineage.as_ref().is_some_and(|lineage| lineage.promoted_epoch() > 1);
+            if local.is_restored && was_promoted {
+                return Step::Rejoin;
+            }
             Step::NotApplicable("this site has a different stream of that name".to_owned())
         }
         (Some(local), _) if outranks(local, remote) => {

@@ -188,6 +188,9 @@ pub struct Replication {
     pub is_drained: bool,
     /// A rejoined standby that still copies its own former messages locally.
     pub seeding: bool,
+    /// The stream was restored from an archive. It has a lineage of its own then, but stands in for the archived stream.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_restored: bool,
     /// The site of a former origin that has not confirmed yet that it is fenced. Otherwise empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub unfenced_site: String,

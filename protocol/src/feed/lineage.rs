@@ -35,7 +35,7 @@ pub struct Promotion {
     /// When, in nanoseconds since the epoch. Tells promotions in different sites apart.
     #[prost(sint64, tag = "4")]
     pub at: i64,
-    /// The stream did not change sites. It went back to an earlier state, as in a recovery or restore. Feature level 3.
+    /// The stream did not change sites. It went back to an earlier state, as in a recovery. Feature level 3.
     #[prost(bool, tag = "5")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rollback: bool,

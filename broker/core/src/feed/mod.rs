@@ -33,6 +33,6 @@ pub use sender::{FeedSender, Next};
 /// The origin is not the stream that the standby is a copy of.
 pub(crate) fn another_stream() -> ApiError {
     ApiError::replication_refused(
-        "the origin is another stream than this standby has copied: it was deleted and created again. Promote or delete the standby",
+        "the origin is another stream than this standby has copied: it was deleted and created again, or restored. Promote or delete the standby, or run `levee site rejoin`",
     )
 }

@@ -27,6 +27,10 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
         return Ok((if follows { Rejoin::Done } else { Rejoin::Rebuild }, 0));
     };
     if own.identity != theirs.identity {
+        // The origin was replaced, or this stream was restored in place of one that the other site has taken over.
+        if follows || (local.is_restored && theirs.promoted_epoch() > 1) {
+            return Ok((Rejoin::Rebuild, 0));
+        }
         return refuse(format!("the stream in site {site} has the same name but is not a copy of this one"));
     }
     if theirs.is_behind(own) {

@@ -82,7 +82,7 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
         }
         if let Some(promotion) = lineage.left_by(followed, last, standby.messages) {
             let cause = if promotion.is_rollback {
-                ", because the origin was recovered, restored or lost messages"
+                ", because the origin was recovered or has lost messages"
             } else {
                 ""
             };

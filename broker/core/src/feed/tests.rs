@@ -5,12 +5,13 @@ use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, Stream
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::feed::{Runs, Subscribe, Update};
+use levee_protocol::feed::{Progress, Runs, Subscribe, Update};
 use levee_protocol::ids::{ConsumerName, Seq};
-use levee_protocol::record::{BlockBuilder, RecordFlags, RecordRef};
+use levee_protocol::record::{BlockBuilder, RecordFlags};
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{FeedSender, Next, seed, standby};
+use crate::meta::recovery::REVISION_GAP;
 use crate::stream::{PublishReply, Reply};
 use crate::testing::Bench;
 
@@ -235,24 +236,68 @@ fn a_standby_that_missed_more_secure_deletes_than_the_origin_keeps_erases_them_a
 }
 
 #[test]
-fn an_origin_that_is_restored_refuses_a_standby_that_has_seen_more() {
-    let restored = |last: u64| {
-        let (mut stream, mut block) = (stream(config(), NOW), BlockBuilder::placed(Seq(1), 0));
-        let record = RecordRef { timestamp: NOW, subject: b"s", header: b"", payload: b"x" };
-        (0..last).for_each(|_| block.push_timed(RecordFlags::PUBLISHED, &record));
-        stream.apply(&StreamCommand::RestoreBegin { now: NOW, first: Seq(1) });
-        stream.apply(&StreamCommand::Restore(block.finish(NOW)));
-        stream.apply(&StreamCommand::RestoreEnd { now: NOW, last: Seq(last), last_time: NOW });
+fn a_recovered_origin_refuses_a_standby_that_has_seen_more() {
+    let recovered = |last: u64| {
+        let (mut stream, config) = (origin(last), Box::new(config()));
+        stream.apply(&StreamCommand::Configure {
+            now: NOW,
+            created: NOW,
+            revision: REVISION_GAP + 1,
+            config,
+        });
         (101..110).for_each(|id| drop(publish(&mut stream, id)));
         stream
     };
     let (mut origin, mut standby) = (origin(5), empty_standby());
     follow(&origin, &mut standby);
     let accepts = |origin: &Bench, standby: &Bench| subscribe(origin, standby, Runs::default()).is_ok();
-    assert!(accepts(&restored(5), &standby) && !accepts(&restored(4), &standby));
+    assert!(accepts(&recovered(5), &standby) && !accepts(&recovered(4), &standby));
 
     delete(&mut origin, 1..=2);
     follow(&origin, &mut standby);
 
-    assert!(!accepts(&restored(5), &standby), "the archive has messages that the standby has removed");
+    assert!(!accepts(&recovered(5), &standby), "the origin has messages again that the standby has removed");
+}
+
+#[test]
+fn an_update_never_ends_inside_an_atomic_batch() {
+    let mut origin = stream(StreamConfig { allow_atomic: true, ..config() }, NOW);
+    for batch in 0..3 {
+        let mut block = BlockBuilder::default();
+        for number in 1..=5 {
+            let (commit, end) = if number == 5 {
+                ("Nats-Batch-Commit: 1\r\n", RecordFlags::ENDS_BATCH)
+            } else {
+                ("", RecordFlags::IN_BATCH)
+            };
+            let header = format!(
+                "NATS/1.0\r\nNats-Batch-Id: {batch}\r\nNats-Batch-Sequence: {number}\r\n{commit}\r\n"
+            );
+            block.push_flagged(RecordFlags::IN_BATCH.and(end), b"s", header.as_bytes(), b"x");
+        }
+        origin.apply(&StreamCommand::Publish(block.finish(NOW)));
+    }
+    let standby = Some(standby::position(&empty_standby().machine, Runs::default()));
+    let subscribe = Subscribe { window_bytes: 100, standby, ..Subscribe::default() };
+    let (mut sender, mut ends) = (FeedSender::new(&origin.machine, subscribe).unwrap(), Vec::new());
+
+    while let Next::Send(update) = sender.poll(&origin.machine, &origin.view, NOW).unwrap() {
+        ends.push(update.answer.through);
+        sender.on_progress(&Progress { consumed_bytes: u64::MAX, window_bytes: 100, ..Progress::default() });
+    }
+
+    assert_eq!(ends, [5, 10, 15]);
+}
+
+#[test]
+fn a_new_consumer_arrives_no_later_than_the_next_message() {
+    let (mut origin, mut standby) = (origin(1), empty_standby());
+    let mut sender = follow(&origin, &mut standby);
+
+    create_consumer(&mut origin, "a");
+    publish(&mut origin, 2);
+    drain(&mut sender, &origin, &mut standby, &Bench::default(), NOW);
+
+    let state = standby.machine.replication(&InfoRequest::default());
+    assert_eq!((state.last_seq, state.consumers), (2, 1));
 }

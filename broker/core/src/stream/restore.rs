@@ -179,7 +179,6 @@ impl StreamMachine {
         settings.limits.enforce_all_subjects(&mut self.messages, &reads, &mut removals)?;
         self.enforce(settings, &reads, &mut removals)?;
         self.has_foreign_subjects = true;
-        self.begin_rollback(last.0);
         let mut outcome = Outcome::removed(removals, Reply::None);
         // Emitted only now, because nothing may be delivered or copied from other streams during a restore.
         outcome.events.push(Event::Configured);

@@ -230,6 +230,7 @@ impl StreamMachine {
             messages_after: self.messages.count_from(request.after_seq.saturating_add(1)),
             consumers: self.replicated_consumers().count(),
             sync_site: config.and_then(StreamConfig::sync_site).unwrap_or_default().to_owned(),
+            is_restored: self.restored_to > 0,
             is_drained: role == Role::Standby && state.drained_seq == Some(self.messages.last),
             unfenced_site: state.unfenced.as_ref().map(|origin| origin.site.clone()).unwrap_or_default(),
             origin_config: origin_config.cloned().map(Box::new),

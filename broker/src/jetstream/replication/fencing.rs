@@ -59,7 +59,7 @@ pub(super) async fn fence(
     }
 }
 
-/// Decides between this stream and one that `request` has not fenced because its epoch is as high. False if the request has to
+/// Decides between this stream and one that `request` has not fenced because its epoch is as high, or it was restored. False if the request has to
 /// be sent again.
 async fn break_tie(
     jetstream: &JetStream,
@@ -69,6 +69,12 @@ async fn break_tie(
     request: &mut FenceRequest,
 ) -> bool {
     let (own, is_frozen) = replica.read(|machine, _| (machine.lineage(), machine.is_frozen()));
+    // A stream that was restored in the old origin's place has another identity, and the same clients.
+    let restored = other.lineage.as_ref().filter(|_| other.is_restored && other.role == Role::Origin);
+    if let Some(theirs) = restored.filter(|theirs| theirs.identity != own.identity && !is_frozen) {
+        (request.identity, request.planned) = (theirs.identity.clone(), true);
+        return false;
+    }
     let Some(theirs) = rival(&own, other).filter(|_| !is_frozen) else { return true };
     if own.outranks(theirs) {
         // The form that does not compare epochs, and that every release knows.
@@ -136,9 +142,7 @@ pub(crate) async fn accept(
     replica.propose(&command).await.map_err(|_| ApiError::not_available())?;
     if role != Role::Fenced && replica.read(|machine, _| machine.role()) == Role::Fenced {
         let name = &replica.assignment().config.name;
-        tracing::warn!(
-            "stream '{name}' is fenced and refuses writes: site {site} takes over at epoch {epoch}"
-        );
+        tracing::warn!("stream '{name}' is fenced and refuses writes: site {site} takes over");
     }
     Ok(())
 }

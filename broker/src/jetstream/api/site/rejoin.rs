@@ -23,7 +23,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     plan(&local, &origin, &from)?;
     if local.role != Role::Standby && !dry_run {
         // From here on its messages do not change.
-        let identity = origin.lineage.as_ref().map(|lineage| lineage.identity.clone()).unwrap_or_default();
+        let identity = local.lineage.as_ref().map(|lineage| lineage.identity.clone()).unwrap_or_default();
         let fence = FenceRequest { site: from.clone(), identity, epoch: origin.epoch, planned: true };
         local = internal::request(cx.jetstream, cx.account, (Endpoint::SiteFence, name), &fence).await?;
     }
