@@ -377,6 +377,7 @@ tests:
       - {series: 'levee_mirror_connected{job="levee", instance="n1", stream="LATE"}', values: 1x10}
       - {series: 'levee_mirror_connected{job="levee", instance="n1", stream="CUT"}', values: 0x10}
       - {series: 'levee_mirror_lag_seconds{job="levee", instance="n1", stream="FINE"}', values: 1x10}
+      - {series: 'levee_standby_lag_seconds{job="levee", instance="n1", stream="ORIGIN"}', values: 100x10}
     promql_expr_test:
       - expr: *firing
         eval_time: 4m
@@ -384,6 +385,7 @@ tests:
       - expr: *firing
         eval_time: 6m
         exp_samples:
+          - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="ORIGIN"}', value: 1}
           - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="LATE"}', value: 1}
           - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="CUT"}', value: 1}
 

@@ -223,10 +223,11 @@ groups:
         expr: |
           max by (job, account, stream, site, remote_stream) (levee_mirror_lag_seconds) > 60
           or max by (job, account, stream, site, remote_stream) (levee_mirror_connected) == 0
+          or max by (job, account, stream, site, remote_stream) (levee_standby_lag_seconds) > 60
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Stream {{ $labels.stream }} is behind its origin {{ $labels.remote_stream }}, or not connected to it."
+          summary: "Replication between stream {{ $labels.stream }} and {{ $labels.remote_stream }} of site {{ $labels.site }} is behind, or not connected."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveereplicationlagging
 
       - alert: LeveeTriggerDeadLettering
