@@ -2,6 +2,8 @@
 
 use axum::Json;
 use axum::body::Body;
+use levee_events::Invalid;
+use levee_events::budget::Budget;
 use levee_events::codec::structured;
 use levee_events::filter::{Candidate, Filter};
 use levee_gateway::Problem;
@@ -40,11 +42,16 @@ pub(crate) async fn post(_: User, body: Body) -> Result<Json<Value>, Problem> {
 
 impl Test {
     fn run(&self) -> Result<Vec<bool>, Problem> {
-        let filter = Filter::parse(&self.filters).map_err(|invalid| invalid.within("filters"))?;
+        let filter = Filter::parse(&self.filters)
+            .and_then(|filter| filter.check_size().map(|()| filter))
+            .map_err(|invalid| invalid.within("filters"))?;
+        // One budget for all events, so that a request is bounded like a delivery.
+        let budget = Budget::for_event(BODY_BYTES_MAX);
         let outcomes = self.events.iter().enumerate().map(|(at, sample)| {
             let event = structured::decode(&sample.event.to_string().into())
                 .map_err(|invalid| invalid.within("event").within(at).within("events"))?;
-            Ok(filter.matches(&Candidate::new(&event, &sample.subject)))
+            let is_match = filter.evaluate(&Candidate::new(&event, &sample.subject), &budget);
+            Ok(is_match.map_err(|exhausted| Invalid::at(at, exhausted).within("events"))?)
         });
         outcomes.collect()
     }

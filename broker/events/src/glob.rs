@@ -1,5 +1,7 @@
 //! Wildcard patterns, for CESQL's `LIKE` and the `wildcard` of data patterns.
 
+use crate::budget::{Budget, Exhausted};
+
 /// One element of a pattern.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Piece {
@@ -27,24 +29,29 @@ impl Glob {
         Self(pieces)
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
     /// Only the last run is retried, so the time is at most the product of the two lengths.
-    pub(crate) fn matches(&self, text: &str) -> bool {
+    pub(crate) fn matches(&self, text: &str, budget: &Budget) -> Result<bool, Exhausted> {
         let (mut pieces, mut rest) = (&self.0[..], text.chars());
         let mut retry: Option<(&[Piece], std::str::Chars<'_>)> = None;
         loop {
+            budget.spend(1)?;
             if let [Piece::AnyRun, after @ ..] = pieces {
                 pieces = after;
                 retry = Some((after, rest.clone()));
                 continue;
             }
             match (pieces, rest.next()) {
-                ([], None) => return true,
+                ([], None) => return Ok(true),
                 ([Piece::AnyChar, after @ ..], Some(_)) => pieces = after,
                 ([Piece::Char(wanted), after @ ..], Some(char)) if *wanted == char => pieces = after,
                 _ => {
-                    let Some((after_run, from)) = &mut retry else { return false };
+                    let Some((after_run, from)) = &mut retry else { return Ok(false) };
                     if from.next().is_none() {
-                        return false;
+                        return Ok(false);
                     }
                     (pieces, rest) = (*after_run, from.clone());
                 }

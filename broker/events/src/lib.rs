@@ -3,7 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`event`], [`codec`] | a CloudEvent, and its forms in HTTP, JSON and NATS |
-//! | [`filter`], [`cesql`] | the filter dialects of triggers |
+//! | [`filter`], [`cesql`], [`budget`] | the filter dialects of triggers, and the limit on their work |
 //! | [`template`] | the subject of an event |
 //! | [`schema`] | JSON Schemas and their compatibility |
 //! | [`transform`] | jq programs |
@@ -12,6 +12,7 @@
 //! | [`resource`] | buses, triggers, event types and hooks, as users write them |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod budget;
 pub mod cesql;
 pub mod codec;
 pub mod delivery;

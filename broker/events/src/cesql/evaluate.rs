@@ -4,13 +4,15 @@
 use std::borrow::Cow;
 
 use super::{ErrorKind, Node, Operator, Value};
+use crate::budget::{Budget, STEP};
 
+/// The result means nothing if the budget has run out.
 pub(super) fn evaluate<'a>(
     node: &'a Node,
     lookup: &dyn Fn(&str) -> Option<Value<'a>>,
-) -> (Value<'a>, Option<ErrorKind>) {
+budget: &Budget) -> (Value<'a>, Option<ErrorKind>) {
     let mut errors = Errors(None);
-    let value = value_of(node, lookup, &mut errors);
+    let value = value_of(node, lookup, &mut errors, budget);
     (value, errors.0)
 }
 
@@ -63,10 +65,21 @@ pub(super) fn text<'a>(value: &'a Value<'_>) -> Cow<'a, str> {
     }
 }
 
-fn value_of<'a>(
+/// Charges for a node, and for the operator or function that will read its value.
+fn value_of<'a>(node: &'a Node, lookup: &dyn Fn(&str) -> Option<Value<'a>>, errors: &mut Errors, budget: &Budget) -> Value<'a> {
+    if budget.spend(4 * STEP).is_err() {
+        return Value::Bool(false);
+    }
+    match compute(node, lookup, errors, budget) {
+        Value::Text(text) if budget.spend(4 * text.len()).is_err() => Value::Bool(false),
+        value => value,
+    }
+}
+
+fn compute<'a>(
     node: &'a Node,
     lookup: &dyn Fn(&str) -> Option<Value<'a>>,
-    errors: &mut Errors,
+    errors: &mut Errors, budget: &Budget,
 ) -> Value<'a> {
     match node {
         Node::Literal(Value::Text(text)) => Value::Text(Cow::Borrowed(text)),
@@ -76,36 +89,36 @@ fn value_of<'a>(
         }
         Node::Exists(name) => Value::Bool(lookup(name).is_some()),
         Node::Not(operand) => {
-            let operand = value_of(operand, lookup, errors);
+            let operand = value_of(operand, lookup, errors, budget);
             Value::Bool(!errors.any() && !errors.bool(&operand))
         }
         Node::Negate(operand) => {
-            let operand = value_of(operand, lookup, errors);
+            let operand = value_of(operand, lookup, errors, budget);
             apply(Operator::Subtract, &Value::Int(0), &operand, errors)
         }
         Node::Like { value, pattern, is_negated } => {
-            let value = value_of(value, lookup, errors);
-            Value::Bool(!errors.any() && pattern.matches(&text(&value)) != *is_negated)
+            let value = value_of(value, lookup, errors, budget);
+            Value::Bool(!errors.any() && pattern.matches(&text(&value), budget) == Ok(!*is_negated))
         }
         Node::In { value, set, is_negated } => {
-            let value = value_of(value, lookup, errors);
+            let value = value_of(value, lookup, errors, budget);
             let is_member = set.iter().any(|member| {
-                let member = value_of(member, lookup, errors);
+                let member = value_of(member, lookup, errors, budget);
                 errors.equals(&member, &value)
             });
             Value::Bool(!errors.any() && is_member != *is_negated)
         }
         Node::Chain(first, rest) => {
-            let first = value_of(first, lookup, errors);
+            let first = value_of(first, lookup, errors, budget);
             rest.iter().fold(first, |left, (operator, right)| match operator {
                 Operator::And if errors.any() || !errors.bool(&left) => Value::Bool(false),
                 Operator::Or if !errors.any() && errors.bool(&left) => Value::Bool(true),
-                _ => apply(*operator, &left, &value_of(right, lookup, errors), errors),
+                _ => apply(*operator, &left, &value_of(right, lookup, errors, budget), errors),
             })
         }
         Node::Call(function, arguments) => {
             let arguments: Vec<Value<'a>> =
-                arguments.iter().map(|node| value_of(node, lookup, errors)).collect();
+                arguments.iter().map(|node| value_of(node, lookup, errors, budget)).collect();
             if errors.any() { function.zero() } else { function.call(&arguments, errors) }
         }
     }

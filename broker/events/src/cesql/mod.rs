@@ -9,6 +9,7 @@ use std::borrow::Cow;
 
 use self::functions::Function;
 use crate::Event;
+use crate::budget::{Budget, Exhausted};
 use crate::glob::Glob;
 
 /// The limit on the text of an expression.
@@ -18,7 +19,10 @@ pub const DEPTH_MAX: usize = 32;
 
 /// A parsed expression.
 #[derive(Clone, Debug)]
-pub struct Expression(Node);
+pub struct Expression {
+    root: Node,
+    text_bytes: usize,
+}
 
 /// A value of one of the three types.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -102,7 +106,11 @@ enum Operator {
 impl Expression {
     /// Parses an expression.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
-        parser::parse(text).map(Self)
+        parser::parse(text).map(|root| Self { root, text_bytes: text.len() })
+    }
+
+    pub(crate) const fn text_bytes(&self) -> usize {
+        self.text_bytes
     }
 
     /// The value for the attributes that `lookup` knows, and the first error. There is a value even after an error.
@@ -110,13 +118,20 @@ impl Expression {
         &'a self,
         lookup: &dyn Fn(&str) -> Option<Value<'a>>,
     ) -> (Value<'a>, Option<ErrorKind>) {
-        evaluate::evaluate(&self.0, lookup)
+        evaluate::evaluate(&self.root, lookup, &Budget::new(usize::MAX))
     }
 
     /// Whether the expression is true for an event, without an error.
     #[must_use]
     pub fn matches(&self, event: &Event) -> bool {
-        self.evaluate(&|name| Some(Value::Text(event.get(name)?.into()))) == (Value::Bool(true), None)
+        self.matches_within(event, &Budget::new(usize::MAX)) == Ok(true)
+    }
+
+    /// Like [`Self::matches`], if the budget suffices to tell.
+    pub fn matches_within(&self, event: &Event, budget: &Budget) -> Result<bool, Exhausted> {
+        let lookup = |name: &str| Some(Value::Text(event.get(name)?.into()));
+        let outcome = evaluate::evaluate(&self.root, &lookup, budget);
+        budget.spend(0).map(|()| outcome == (Value::Bool(true), None))
     }
 }
 

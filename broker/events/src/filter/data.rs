@@ -6,6 +6,7 @@ use serde_json::Value;
 
 use super::only_member;
 use crate::Invalid;
+use crate::budget::{Budget, Exhausted};
 use crate::glob::Glob;
 
 /// The limit on a wildcard pattern, whose cost grows with its length.
@@ -51,18 +52,30 @@ impl Pattern {
         conditions.collect::<Result<_, _>>().map(Self)
     }
 
-    pub(super) fn matches(&self, data: &Value) -> bool {
+    /// The number of its fields, values and operators, and of the characters of its wildcards.
+    pub(super) fn size(&self) -> usize {
+        let size = |condition: &Condition| match condition {
+            Condition::Nested(_, pattern) => pattern.size(),
+            Condition::Field(_, matchers) => matchers.iter().map(Matcher::size).sum(),
+            Condition::Or(patterns) => patterns.iter().map(Self::size).sum(),
+        };
+        self.0.iter().map(|condition| 1 + size(condition)).sum()
+    }
+
+    pub(super) fn matches(&self, data: &Value, budget: &Budget) -> Result<bool, Exhausted> {
         if let Value::Array(elements) = data
             && !elements.is_empty()
         {
-            return elements.iter().any(|element| self.matches(element));
+            return budget.any(elements, |element| self.matches(element, budget));
         }
-        self.0.iter().all(|condition| match condition {
-            Condition::Nested(name, pattern) => pattern.matches(&data[name]),
+        let member = |name: &str| budget.spend(name.len()).map(|()| data.get(name));
+        budget.all(&self.0, |condition| match condition {
+            Condition::Nested(name, pattern) => pattern.matches(member(name)?.unwrap_or(&Value::Null), budget),
             Condition::Field(name, matchers) => {
-                matchers.iter().any(|matcher| matcher.matches_field(data.get(name)))
+                let field = member(name)?;
+                budget.any(matchers, |matcher| matcher.matches_field(field, budget))
             }
-            Condition::Or(patterns) => patterns.iter().any(|pattern| pattern.matches(data)),
+            Condition::Or(patterns) => budget.any(patterns, |pattern| pattern.matches(data, budget)),
         })
     }
 }
@@ -76,10 +89,10 @@ fn each<T>(list: &Value, parse: impl Fn(&Value) -> Result<T, Invalid>) -> Result
 }
 
 /// Whether the value, or an element of it, is a scalar that passes.
-fn any_leaf(value: &Value, passes: &impl Fn(&Value) -> bool) -> bool {
+fn any_leaf(value: &Value, budget: &Budget, passes: &impl Fn(&Value) -> Result<bool, Exhausted>) -> Result<bool, Exhausted> {
     match value {
-        Value::Array(elements) => elements.iter().any(|element| any_leaf(element, passes)),
-        Value::Object(_) => false,
+        Value::Array(elements) => budget.any(elements, |element| any_leaf(element, budget, passes)),
+        Value::Object(_) => Ok(false),
         leaf => passes(leaf),
     }
 }
@@ -159,15 +172,27 @@ impl Matcher {
             .ok_or_else(|| Invalid::new(r#"expected one or two comparisons, such as [">", 0, "<=", 5]"#))
     }
 
-    fn matches_field(&self, field: Option<&Value>) -> bool {
-        match self {
-            Self::Exists(wanted) => field.is_some_and(|field| any_leaf(field, &|_| true)) == *wanted,
-            _ => field.is_some_and(|field| any_leaf(field, &|leaf| self.matches(leaf))),
+    fn size(&self) -> usize {
+        1 + match self {
+            Self::Wildcard(pattern) => pattern.len(),
+            Self::AnythingBut(excluded) => excluded.iter().map(Self::size).sum(),
+            _ => 0,
         }
     }
 
-    fn matches(&self, leaf: &Value) -> bool {
-        match (self, leaf) {
+    fn matches_field(&self, field: Option<&Value>, budget: &Budget) -> Result<bool, Exhausted> {
+        let Some(field) = field else { return Ok(matches!(self, Self::Exists(false))) };
+        match self {
+            Self::Exists(wanted) => Ok(any_leaf(field, budget, &|_| Ok(true))? == *wanted),
+            _ => any_leaf(field, budget, &|leaf| self.matches(leaf, budget)),
+        }
+    }
+
+    fn matches(&self, leaf: &Value, budget: &Budget) -> Result<bool, Exhausted> {
+        if let Self::Equals(Value::String(text)) | Self::Prefix(text) | Self::Suffix(text) = self {
+            budget.spend(text.len())?;
+        }
+        Ok(match (self, leaf) {
             (Self::Equals(Value::Number(wanted)), Value::Number(found))
                 if wanted.is_f64() || found.is_f64() =>
             {
@@ -176,9 +201,11 @@ impl Matcher {
             (Self::Equals(wanted), _) => wanted == leaf,
             (Self::Prefix(prefix), Value::String(text)) => text.starts_with(prefix),
             (Self::Suffix(suffix), Value::String(text)) => text.ends_with(suffix),
-            (Self::IgnoringCase(inner), Value::String(text)) => inner.matches(&text.to_lowercase().into()),
-            (Self::Wildcard(pattern), Value::String(text)) => pattern.matches(text),
-            (Self::AnythingBut(excluded), _) => !excluded.iter().any(|matcher| matcher.matches(leaf)),
+            (Self::IgnoringCase(inner), Value::String(text)) => {
+// Outside ASCII, each character is looked up in a table.
+budget.spend(16 * text.len())?; inner.matches(&text.to_lowercase().into(), budget)? }
+            (Self::Wildcard(pattern), Value::String(text)) => pattern.matches(text, budget)?,
+            (Self::AnythingBut(excluded), _) => !budget.any(excluded, |matcher| matcher.matches(leaf, budget))?,
             (Self::Numeric(bounds), Value::Number(number)) => bounds.iter().all(|(accepted, bound)| {
                 number
                     .as_f64()
@@ -187,7 +214,7 @@ impl Matcher {
             }),
             (Self::Exists(wanted), _) => *wanted,
             _ => false,
-        }
+        })
     }
 }
 
@@ -223,7 +250,7 @@ mod tests {
             (json!({"missing": {"deep": [{"exists": false}]}, "state": [{"exists": true}]}), true),
             (json!({"$or": [{"state": ["New"]}, {"customer": {"tier": ["gold"]}}]}), true),
         ] {
-            assert_eq!(Pattern::parse(&pattern).unwrap().matches(&data), expected, "{pattern}");
+            assert_eq!(Pattern::parse(&pattern).unwrap().matches(&data, &Budget::new(1000)), Ok(expected), "{pattern}");
         }
     }
 

@@ -7,6 +7,7 @@ use std::cell::OnceCell;
 use serde_json::Value;
 
 use self::data::Pattern;
+use crate::budget::{Budget, Exhausted, STEP};
 use crate::cesql::Expression;
 use crate::{Event, Invalid, event, json};
 
@@ -14,6 +15,11 @@ use crate::{Event, Invalid, event, json};
 pub const FILTERS_MAX: usize = 256;
 /// The limit on nested `all`, `any` and `not`.
 pub const DEPTH_MAX: usize = 16;
+/// The limit on the size of a trigger's filters. Each filter, field, value and operator counts one, and so does each
+/// character of a wildcard and each byte of CESQL.
+pub const SIZE_MAX: usize = 16_384;
+/// The cost of parsing one byte of JSON.
+const PARSE_UNITS: usize = 8;
 
 /// A validated filter.
 #[derive(Clone, Debug)]
@@ -51,10 +57,13 @@ impl<'a> Candidate<'a> {
         Self { event, subject, data: OnceCell::new() }
     }
 
-    fn data(&self) -> Option<&Value> {
-        self.data
+    fn data(&self, budget: &Budget) -> Result<Option<&Value>, Exhausted> {
+        if self.data.get().is_none() {
+            budget.spend(self.event.data.len().saturating_mul(PARSE_UNITS))?;
+        }
+        Ok(self.data
             .get_or_init(|| self.event.may_have_json().then(|| json::parse(&self.event.data).ok())?)
-            .as_ref()
+            .as_ref())
     }
 }
 
@@ -64,16 +73,38 @@ impl Filter {
         Parser { count: 0 }.list(filters, 0).map(|all| Self(Node::All(all)))
     }
 
-    /// Whether an event passes.
+    /// Refuses a filter above [`SIZE_MAX`]. [`Self::parse`] accepts one, because an earlier release may have stored it.
+    pub fn check_size(&self) -> Result<(), Invalid> {
+        match self.0.size() {
+            ..=SIZE_MAX => Ok(()),
+            size => Err(Invalid::new(format_args!(
+                "the filters have {size} fields, values, operators and characters of wildcards and CESQL; the limit is {SIZE_MAX}"
+            ))),
+        }
+    }
+
+    /// Whether an event passes, however long that takes. A server uses [`Self::evaluate`].
     #[must_use]
     pub fn matches(&self, candidate: &Candidate<'_>) -> bool {
-        self.0.matches(candidate)
+        self.evaluate(candidate, &Budget::new(usize::MAX)) == Ok(true)
+    }
+
+    /// Whether an event passes, if the budget suffices to tell.
+    pub fn evaluate(&self, candidate: &Candidate<'_>, budget: &Budget) -> Result<bool, Exhausted> {
+        budget.spend(STEP)?;
+        self.0.matches(candidate, budget)
+    }
+
+    /// Like [`Self::may_match_type`], within a budget.
+    pub fn evaluate_type(&self, kind: &str, budget: &Budget) -> Result<bool, Exhausted> {
+        budget.spend(STEP)?;
+        self.0.may_match_type(kind, budget)
     }
 
     /// False if no event of this type can pass. It rules out many events at the cost of one.
     #[must_use]
     pub fn may_match_type(&self, kind: &str) -> bool {
-        self.0.may_match_type(kind)
+        self.evaluate_type(kind, &Budget::new(usize::MAX)) != Ok(false)
     }
 }
 
@@ -88,26 +119,45 @@ impl Test {
 }
 
 impl Node {
-    fn matches(&self, candidate: &Candidate<'_>) -> bool {
-        match self {
-            Self::Attribute { name, test, value } => {
-                candidate.event.get(name).is_some_and(|found| test.passes(found, value))
-            }
-            Self::All(nodes) => nodes.iter().all(|node| node.matches(candidate)),
-            Self::Any(nodes) => nodes.iter().any(|node| node.matches(candidate)),
-            Self::Not(node) => !node.matches(candidate),
-            Self::Cesql(expression) => expression.matches(candidate.event),
-            Self::Subject(filter) => filter.matches(candidate.subject.as_bytes()),
-            Self::Data(pattern) => candidate.data().is_some_and(|data| pattern.matches(data)),
+    fn size(&self) -> usize {
+        1 + match self {
+            Self::Attribute { .. } | Self::Subject(_) => 0,
+            Self::All(nodes) | Self::Any(nodes) => nodes.iter().map(Self::size).sum(),
+            Self::Not(node) => node.size(),
+            Self::Cesql(expression) => expression.text_bytes(),
+            Self::Data(pattern) => pattern.size(),
         }
     }
 
-    fn may_match_type(&self, kind: &str) -> bool {
+    fn matches(&self, candidate: &Candidate<'_>, budget: &Budget) -> Result<bool, Exhausted> {
+        Ok(match self {
+            Self::Attribute { name, test, value } => {
+                budget.spend(4 * STEP + name.len() + value.len())?;
+                candidate.event.get(name).is_some_and(|found| test.passes(found, value))
+            }
+            Self::All(nodes) => budget.all(nodes, |node| node.matches(candidate, budget))?,
+            Self::Any(nodes) => budget.any(nodes, |node| node.matches(candidate, budget))?,
+            Self::Not(node) => !node.matches(candidate, budget)?,
+            Self::Cesql(expression) => expression.matches_within(candidate.event, budget)?,
+            Self::Subject(filter) => {
+                budget.spend(candidate.subject.len())?;
+                filter.matches(candidate.subject.as_bytes())
+            }
+            Self::Data(pattern) => match candidate.data(budget)? {
+                Some(data) => pattern.matches(data, budget)?,
+                None => false,
+            },
+        })
+    }
+
+    fn may_match_type(&self, kind: &str, budget: &Budget) -> Result<bool, Exhausted> {
         match self {
-            Self::Attribute { name, test, value } => name != "type" || test.passes(kind, value),
-            Self::All(nodes) => nodes.iter().all(|node| node.may_match_type(kind)),
-            Self::Any(nodes) => nodes.iter().any(|node| node.may_match_type(kind)),
-            Self::Not(_) | Self::Cesql(_) | Self::Subject(_) | Self::Data(_) => true,
+            Self::Attribute { name, test, value } => {
+                budget.spend(value.len()).map(|()| name != "type" || test.passes(kind, value))
+            }
+            Self::All(nodes) => budget.all(nodes, |node| node.may_match_type(kind, budget)),
+            Self::Any(nodes) => budget.any(nodes, |node| node.may_match_type(kind, budget)),
+            Self::Not(_) | Self::Cesql(_) | Self::Subject(_) | Self::Data(_) => Ok(true),
         }
     }
 }
@@ -221,6 +271,39 @@ mod tests {
             (json!({"data": {"total": [{"numeric": [">", 100]}]}}), true),
         ] {
             assert_eq!(matches(&filter), expected, "{filter}");
+        }
+    }
+
+    #[test]
+    fn every_part_counts_against_the_size() {
+        let fits = |filter: Value| Filter::parse(&[filter]).unwrap().check_size().is_ok();
+        let values = |count: usize| (0..count).collect::<Vec<_>>();
+
+        assert!(fits(json!({"data": {"id": values(10_000)}})));
+        assert!(!fits(json!({"data": {"id": values(SIZE_MAX)}})));
+        assert!(!fits(json!({"data": {"id": [{"anything-but": values(SIZE_MAX)}]}})));
+        assert!(!fits(json!({"data": {"$or": vec![json!({"a": {"b": [1]}}); SIZE_MAX / 3]}})));
+        assert!(!fits(json!({"not": {"data": {"s": vec![json!({"wildcard": "a".repeat(250)}); 70]}}})));
+        assert!(!fits(json!({"any": vec![json!({"cesql": "id = '' OR ".repeat(300) + "TRUE"}); 5]})));
+    }
+
+    #[test]
+    fn every_kind_of_work_counts_against_the_budget() {
+        let long = "a".repeat(10_000);
+        let data = json!({"text": long, "numbers": vec![0; 5000], "objects": vec![json!({}); 5000]});
+        let event = Event::new("1", &long, "t", data.to_string().into()).unwrap();
+        let slow_pattern = |run: &str| format!("{run}{}b", "a".repeat(200));
+        for filter in [
+            json!({"data": {"text": [{"wildcard": slow_pattern("*")}]}}),
+            json!({"data": {"text": vec![json!({"equals-ignore-case": "b"}); 100]}}),
+            json!({"data": {"numbers": vec![1; 100]}}),
+            json!({"data": {"objects": {"$or": vec![json!({"a": [1]}); 100]}}}),
+            json!({"cesql": format!("source LIKE '{}'", slow_pattern("%"))}),
+            json!({"cesql": "UPPER(source) = '' OR ".repeat(100) + "FALSE"}),
+        ] {
+            let (parsed, candidate) = (Filter::parse(std::slice::from_ref(&filter)).unwrap(), Candidate::new(&event, "s"));
+            assert_eq!(parsed.evaluate(&candidate, &Budget::new(1_000_000)), Err(Exhausted), "{filter}");
+            assert_eq!(parsed.evaluate(&candidate, &Budget::for_event(0)), Ok(false), "{filter}");
         }
     }
 
