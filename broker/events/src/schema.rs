@@ -25,9 +25,15 @@ impl Schema {
     /// The ways in which an event's data violates the schema, with pointers into the structured event. They quote no data.
     #[must_use]
     pub fn violations(&self, event: &Event) -> Vec<Invalid> {
-        let data = match json::parse(&event.data) {
-            _ if event.data.is_empty() => Value::Null,
-            Ok(data) if event.may_have_json() => data,
+        self.violations_of_data(&event.data, event.may_have_json())
+    }
+
+    /// Like [`Self::violations`], given the data and [`Event::may_have_json`].
+    #[must_use]
+    pub fn violations_of_data(&self, data: &[u8], may_be_json: bool) -> Vec<Invalid> {
+        let data = match json::parse(data) {
+            _ if data.is_empty() => Value::Null,
+            Ok(data) if may_be_json => data,
             Ok(_) => return vec![Invalid::at("datacontenttype", "this event type has JSON data")],
             Err(error) => return vec![error.within("data")],
         };

@@ -101,6 +101,13 @@ pub struct Bus {
 impl Bus {
     /// Validates a bus.
     pub fn new(name: &str, spec: BusSpec) -> Result<Self, Invalid> {
+        let bus = Self::deferred(name, spec)?;
+        field("transform", bus.transform.as_ref(), Transform::check)?;
+        Ok(bus)
+    }
+
+    /// Validates a bus without compiling its transform.
+    pub fn deferred(name: &str, spec: BusSpec) -> Result<Self, Invalid> {
         field("stream", spec.stream.as_deref(), |stream| StreamName::parse(stream).map_err(Invalid::new))?;
         let own_settings = [("replicas", spec.replicas.is_some()), ("max_age", spec.max_age.is_some())];
         if let Some((setting, _)) = own_settings.iter().find(|(_, is_set)| *is_set && spec.stream.is_some()) {
@@ -122,7 +129,7 @@ impl Bus {
             dead_letter_prefix: format!("dead.{name}"),
             template: Template::parse(&subject).map_err(|error| error.within("subject"))?,
             max_age: field("max_age", spec.max_age.as_deref(), parse_duration)?,
-            transform: field("transform", spec.transform.as_deref(), Transform::compile)?,
+            transform: field("transform", spec.transform.as_deref(), Transform::deferred)?,
             spec,
         })
     }

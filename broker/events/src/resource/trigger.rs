@@ -223,6 +223,19 @@ impl std::fmt::Debug for Trigger {
 impl Trigger {
     /// Validates a trigger.
     pub fn new(spec: TriggerSpec) -> Result<Self, Invalid> {
+        let trigger = Self::deferred(spec)?;
+        trigger.check_filter_size()?;
+        field("transform", trigger.transform.as_ref(), Transform::check)?;
+        Ok(trigger)
+    }
+
+    /// Refuses filters above their limit.
+    pub fn check_filter_size(&self) -> Result<(), Invalid> {
+        self.filter.check_size().map_err(|error| error.within("filters"))
+    }
+
+    /// Validates a trigger without [`Self::check_filter_size`], and without compiling its transform.
+    pub fn deferred(spec: TriggerSpec) -> Result<Self, Invalid> {
         let sink = Sink::parse(&spec.sink).map_err(|error| error.within("sink"))?;
         let for_webhooks = [
             ("auth", spec.auth.is_some()),
@@ -251,7 +264,7 @@ impl Trigger {
             policy: policy(&spec.delivery).map_err(|error| error.within("delivery"))?,
             start: start.unwrap_or(Start::New),
             max_in_flight,
-            transform: field("transform", spec.transform.as_deref(), Transform::compile)?,
+            transform: field("transform", spec.transform.as_deref(), Transform::deferred)?,
             keys: field("signing", spec.signing.as_ref(), |signing| {
                 rotating(&signing.secrets, Key::standard)
             })?

@@ -1,8 +1,14 @@
 //! jq programs over structured events, run by jaq within a [`budget`].
+//!
+//! The budget ends the common runaway programs early, and at the same point on every server. It does not see the work of
+//! built-in filters or of the compiler, so a server runs programs only in a process that it can lose.
 
 mod budget;
 mod instrument;
 
+use std::sync::OnceLock;
+
+use bytes::Bytes;
 use jaq_core::load::parse::Def;
 use jaq_core::load::{self, Arena, File, Loader};
 use jaq_core::{Compiler, Ctx, Vars};
@@ -19,8 +25,13 @@ const COMPILER_STACK_BYTES: usize = 256 << 20;
 /// Filters that reach outside the event: the environment, the log and the process.
 const WITHHELD: [&str; 7] = ["env", "halt", "halt_error", "debug", "debug_empty", "stderr", "stderr_empty"];
 
-/// A compiled program.
-pub struct Transform(jaq_core::Filter<Metered>);
+/// A program.
+pub struct Transform {
+    text: String,
+    compiled: OnceLock<Result<Compiled, Invalid>>,
+}
+
+type Compiled = jaq_core::Filter<Metered>;
 
 impl std::fmt::Debug for Transform {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -31,6 +42,12 @@ impl std::fmt::Debug for Transform {
 impl Transform {
     /// Compiles a program.
     pub fn compile(program: &str) -> Result<Self, Invalid> {
+        let transform = Self::deferred(program)?;
+        transform.check().map(|()| transform)
+    }
+
+    /// A program that is compiled at its first use.
+    pub fn deferred(program: &str) -> Result<Self, Invalid> {
         if program.len() > PROGRAM_BYTES_MAX {
             return Err(Invalid::new(format_args!("the program is longer than {PROGRAM_BYTES_MAX} bytes")));
         }
@@ -40,24 +57,47 @@ impl Transform {
                 instrument::RESERVED
             )));
         }
-        std::thread::scope(|scope| {
-            let compiler = std::thread::Builder::new()
-                .stack_size(COMPILER_STACK_BYTES)
-                .spawn_scoped(scope, || compile(program));
-            compiler
-                .map_err(Invalid::new)?
-                .join()
-                .map_err(|_| Invalid::new("the program can not be compiled"))?
-        })
+        Ok(Self { text: program.to_owned(), compiled: OnceLock::new() })
+    }
+
+    /// Compiles a program on the caller's stack, which a deeply nested one overflows.
+    pub fn compile_on_this_thread(program: &str) -> Result<Self, Invalid> {
+        let transform = Self::deferred(program)?;
+        Ok(Self { compiled: OnceLock::from(Ok(compile(program)?)), ..transform })
+    }
+
+    /// Compiles the program, unless that is done.
+    pub(crate) fn check(&self) -> Result<(), Invalid> {
+        self.compiled().map(drop)
+    }
+
+    fn compiled(&self) -> Result<&Compiled, Invalid> {
+        let on_large_stack = || {
+            std::thread::scope(|scope| {
+                let compiler = std::thread::Builder::new()
+                    .stack_size(COMPILER_STACK_BYTES)
+                    .spawn_scoped(scope, || compile(&self.text));
+                compiler
+                    .map_err(Invalid::new)?
+                    .join()
+                    .map_err(|_| Invalid::new("the program can not be compiled"))?
+            })
+        };
+        self.compiled.get_or_init(on_large_stack).as_ref().map_err(Invalid::clone)
     }
 
     /// The event that the program makes of another; `None` if it outputs nothing or `null`, which drops the event.
     pub fn apply(&self, event: &Event) -> Result<Option<Event>, Invalid> {
         let mut json = Vec::new();
         structured::encode(event, &mut json);
-        let input = jaq_json::read::parse_single(&json).map_err(Invalid::new)?;
-        let output = Budget::run(&self.0.lut, |budget| {
-            let mut outputs = self.0.id.run((Ctx::<Metered>::new(budget, Vars::new([])), input));
+        self.apply_to_json(&json)?.map(|output| decode_output(&output.into())).transpose()
+    }
+
+    /// Like [`Self::apply`], on a structured event. [`decode_output`] reads the result.
+    pub fn apply_to_json(&self, json: &[u8]) -> Result<Option<String>, Invalid> {
+        let (compiled, input) = (self.compiled()?, jaq_json::read::parse_single(json).map_err(Invalid::new)?);
+        Budget::run(&compiled.lut, |budget| {
+            let mut outputs = compiled.id.run((Ctx::<Metered>::new(budget, Vars::new([])), input));
             let first = outputs.next().transpose().map_err(|exception| match exception.get_err() {
                 Ok(error) => Invalid::new(error.to_string().chars().take(200).collect::<String>()),
                 Err(_) => Invalid::new("the program stopped"),
@@ -66,16 +106,16 @@ impl Transform {
                 return Err(Invalid::new("the program has more than one output"));
             }
             Ok(first.filter(|output| !matches!(output, Val::Null)).map(|output| output.to_string()))
-        })??;
-        let decode = |json: String| structured::decode(&json.into());
-        output
-            .map(decode)
-            .transpose()
-            .map_err(|error| Invalid::new(format_args!("the output is not an event: {error}")))
+        })?
     }
 }
 
-fn compile(program: &str) -> Result<Transform, Invalid> {
+/// The event in a program's output.
+pub fn decode_output(json: &Bytes) -> Result<Event, Invalid> {
+    structured::decode(json).map_err(|error| Invalid::new(format_args!("the output is not an event: {error}")))
+}
+
+fn compile(program: &str) -> Result<Compiled, Invalid> {
     let position = |part: &str| {
         let offset = part.as_ptr().addr().checked_sub(program.as_ptr().addr());
         offset.and_then(|offset| program.get(..offset)).unwrap_or(program).chars().count() + 1
@@ -109,7 +149,7 @@ fn compile(program: &str) -> Result<Transform, Invalid> {
     let modules = Loader::new(defs).load(&arena, File { code: instrument::MAIN, path: () });
     let modules = modules.map_err(|_| Invalid::new("the program can not be loaded"))?;
     let compiled = Compiler::default().with_funs(natives().chain(budget::natives())).compile(modules);
-    compiled.map(Transform).map_err(|errors| match errors.iter().flat_map(|(_, errors)| errors).next() {
+    compiled.map_err(|errors| match errors.iter().flat_map(|(_, errors)| errors).next() {
         Some((name, undefined)) => at(format!("undefined {} {name}", undefined.as_str()), name),
         None => Invalid::new("the program can not be compiled"),
     })
