@@ -139,6 +139,9 @@ fn is_flag_of_serve(argument: &str) -> bool {
 }
 
 fn main() -> ExitCode {
+    if let Some(exit_code) = levee_gateway::run_if_worker() {
+        return exit_code;
+    }
     let mut arguments = std::env::args();
     let program = arguments.next().unwrap_or_default();
     let program =

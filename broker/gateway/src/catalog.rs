@@ -11,7 +11,7 @@ use levee_broker::jetstream::meta::Meta;
 use levee_broker::jetstream::resources;
 use levee_events::Invalid;
 use levee_events::json::convert;
-use levee_events::resource::{Bus, EventType, HookSpec, Trigger};
+use levee_events::resource::{Bus, HookSpec, Trigger, TypeSpec};
 use levee_protocol::ids::{AccountName, StreamName};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,7 @@ use crate::access::TIMEOUT;
 use crate::gateway::Gateway;
 use crate::metrics::BusMetrics;
 use crate::problem::Problem;
+use crate::programs::{Failure, Pool, Program};
 
 /// The collections in the paths of resources. They are stored.
 pub(crate) const BUSES: &str = "buses";
@@ -45,6 +46,23 @@ pub(crate) struct Entry<T> {
     pub(crate) revision: u64,
     pub(crate) document: Document,
     pub(crate) value: T,
+    /// Its transform or its schema.
+    pub(crate) program: Option<Arc<Program>>,
+    /// The limit that a trigger from an earlier release exceeds. Such a trigger does not run, and its events wait.
+    pub(crate) excess: Option<Invalid>,
+}
+
+impl<T> Entry<T> {
+    /// Why the resource can not be used. An earlier release had fewer limits.
+    pub(crate) async fn failure(&self) -> Option<Invalid> {
+        if self.excess.is_some() {
+            return self.excess.clone();
+        }
+        match self.program.as_ref()?.check().await {
+            Err(Failure::Program(invalid)) => Some(invalid),
+            Ok(()) | Err(Failure::Unavailable(_)) => None,
+        }
+    }
 }
 
 pub(crate) type Entries<T> = BTreeMap<String, Arc<Entry<T>>>;
@@ -64,7 +82,7 @@ pub(crate) struct LiveBus {
 pub(crate) struct BusNode {
     pub(crate) bus: Arc<Entry<LiveBus>>,
     pub(crate) triggers: Entries<Trigger>,
-    pub(crate) types: Entries<EventType>,
+    pub(crate) types: Entries<TypeSpec>,
     /// The site of its stream's origin, while that stream is a standby.
     pub(crate) standby_of: Option<String>,
 }
@@ -120,26 +138,31 @@ fn standby_of(meta: &Meta, account: &AccountName, node: &BusNode) -> Option<Stri
 enum Compiled {
     Bus(Arc<Entry<LiveBus>>),
     Trigger(Arc<Entry<Trigger>>),
-    Type(Arc<Entry<EventType>>),
+    Type(Arc<Entry<TypeSpec>>),
     Hook(Arc<Entry<HookSpec>>),
     /// A later release wrote it, or it is not the gateway's.
     Unusable,
 }
 
-#[derive(Default)]
 pub(crate) struct Catalog {
+    /// They run the programs of the resources.
+    pub(crate) workers: Arc<Pool>,
     snapshot: ArcSwap<Snapshot>,
     /// By revision, which is a log index and so names one resource.
     compiled: Mutex<HashMap<u64, Compiled>>,
 }
 
 impl Catalog {
+    pub(crate) fn new(max_payload: usize) -> Self {
+        Self { workers: Pool::new(max_payload), snapshot: ArcSwap::default(), compiled: Mutex::default() }
+    }
+
     /// The resources as this server knows them.
     pub(crate) fn snapshot(&self) -> Arc<Snapshot> {
         self.snapshot.load_full()
     }
 
-    /// Compiles what has changed. Schemas and programs take long to compile, so this blocks.
+    /// Parses what has changed. At a start that is every resource, so this blocks.
     fn refresh(&self, meta: &Meta) {
         let mut known = self.compiled.lock();
         let has_roles = self.snapshot.load().has_roles_of(meta);
@@ -157,7 +180,7 @@ impl Catalog {
         let (mut snapshot, mut compiled) = (Snapshot::default(), HashMap::new());
         for (account, path, revision, body) in resources {
             let resource = known.remove(&revision).unwrap_or_else(|| {
-                compile(&account, &path, revision, &body).unwrap_or_else(|error| {
+                compile(&self.workers, &account, &path, revision, &body).unwrap_or_else(|error| {
                     tracing::error!(
                         "the event gateway ignores {:?} of account {account}: {error}",
                         path.join("/")
@@ -194,24 +217,36 @@ impl AccountResources {
     }
 }
 
-fn compile(account: &AccountName, path: &[String], revision: u64, body: &str) -> Result<Compiled, Invalid> {
-    fn entry<T>(revision: u64, value: T, document: Document) -> Arc<Entry<T>> {
-        Arc::new(Entry { revision, document, value })
+fn compile(workers: &Arc<Pool>, account: &AccountName, path: &[String], revision: u64, body: &str) -> Result<Compiled, Invalid> {
+    fn entry<T>(revision: u64, value: T, document: Document) -> Entry<T> {
+        Entry { revision, document, value, program: None, excess: None }
     }
     if path.first().is_some_and(|collection| collection == resources::RECEIPTS) {
         return Ok(Compiled::Unusable);
     }
     let document: Document = serde_json::from_str(body).map_err(Invalid::new)?;
     let spec = &document.spec;
+    let transform = |text: &Option<String>| text.as_ref().map(|text| Program::transform(workers, account, text));
     Ok(match path.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [BUSES, name] => {
-            Compiled::Bus(entry(revision, live_bus(account, name, Bus::new(name, convert(spec)?)?), document))
+            let bus = Bus::deferred(name, convert(spec)?)?;
+            let program = transform(&bus.spec.transform);
+            Compiled::Bus(Arc::new(Entry { program, ..entry(revision, live_bus(account, name, bus), document) }))
         }
-        [BUSES, _, TRIGGERS, _] => {
-            Compiled::Trigger(entry(revision, Trigger::new(convert(spec)?)?, document))
+        [BUSES, bus, TRIGGERS, name] => {
+            let trigger = Trigger::deferred(convert(spec)?)?;
+            let (program, excess) = (transform(&trigger.spec.transform), trigger.check_filter_size().err());
+            if let Some(excess) = &excess {
+                tracing::error!("trigger '{account} > {bus} > {name}' does not run until it is replaced: {excess}");
+            }
+            Compiled::Trigger(Arc::new(Entry { program, excess, ..entry(revision, trigger, document) }))
         }
-        [BUSES, _, TYPES, _] => Compiled::Type(entry(revision, EventType::new(convert(spec)?)?, document)),
-        [HOOKS, _] => Compiled::Hook(entry(revision, convert::<HookSpec>(spec)?.validated()?, document)),
+        [BUSES, _, TYPES, _] => {
+            let kind: TypeSpec = convert(spec)?;
+            let program = kind.schema.as_ref().map(|schema| Program::schema(workers, account, schema));
+            Compiled::Type(Arc::new(Entry { program, ..entry(revision, kind, document) }))
+        }
+        [HOOKS, _] => Compiled::Hook(entry(revision, convert::<HookSpec>(spec)?.validated()?, document).into()),
         _ => return Err(Invalid::new("unknown kind of resource")),
     })
 }

@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use crate::access::Access;
 use crate::body::BodyBudget;
 use crate::catalog::Catalog;
+use crate::filters::FilterThreads;
 use crate::read::Tails;
 use crate::trigger::Triggers;
 
@@ -28,6 +29,7 @@ pub(crate) struct Gateway {
     pub(crate) catalog: Catalog,
     pub(crate) bodies: BodyBudget,
     pub(crate) open_streams: Arc<Semaphore>,
+    pub(crate) filters: FilterThreads,
     pub(crate) tails: Tails,
     pub(crate) triggers: Triggers,
     settings: ArcSwap<Settings>,
@@ -52,15 +54,17 @@ impl Gateway {
         jetstream: Arc<JetStream>,
     ) -> Arc<Self> {
         let settings = Settings::new(config, own_addresses, &sessions, Stop::new());
+        let catalog = Catalog::new(sessions.limits().max_payload);
         Arc::new(Self {
             sessions,
             jetstream,
             gate,
             closing: Stop::new(),
-            catalog: Catalog::default(),
+            catalog,
             bodies: BodyBudget::default(),
             open_streams: Arc::new(Semaphore::new(settings.options.max_open_streams)),
-            tails: Tails::default(),
+            filters: FilterThreads::default(),
+ tails: Tails::default(),
             triggers: Triggers::default(),
             settings: ArcSwap::from_pointee(settings),
         })

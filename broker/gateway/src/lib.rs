@@ -9,6 +9,7 @@
 //! | `manage` | creating, reading and deleting resources, over HTTP and over NATS |
 //! | `ingest` | from a request to a stored event |
 //! | `read` | Server-Sent Events, WebSocket and pages |
+//! | `programs`, `filters`, `turns` | where users' transforms, schemas and filters run, and each account's share of that |
 //! | `trigger` | delivery to sinks, on the leader of a bus's stream |
 //!
 //! The web console shares [`Client`], [`Problem`] and [`Source`].
@@ -17,15 +18,18 @@
 mod access;
 mod body;
 mod catalog;
+mod filters;
 mod gateway;
 mod ingest;
 mod manage;
 mod metrics;
 mod problem;
+mod programs;
 mod read;
 mod routes;
 mod server;
 mod trigger;
+mod turns;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,6 +45,7 @@ pub use self::access::Client;
 use self::gateway::Gateway;
 pub use self::manage::over_nats;
 pub use self::problem::Problem;
+pub use self::programs::run_if_worker;
 pub use self::read::page::{Entry, Page, Source};
 use self::server::Server;
 
@@ -74,6 +79,7 @@ impl Frontend for GatewayFrontend {
         }
         over_nats::register(&self.gateway, self.server.router());
         tasks.spawn("gateway catalog", catalog::follow(Arc::clone(&self.gateway)));
+        tasks.spawn("idle workers", Arc::clone(&self.gateway.catalog.workers).sweep());
         tasks.spawn("triggers", trigger::supervise(Arc::clone(&self.gateway)));
         tasks.spawn("gateway port", Arc::clone(&self.server).accept(port));
     }

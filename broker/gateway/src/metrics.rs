@@ -11,6 +11,7 @@ const DEPRECATED: &str = "levee_bus_deprecated_events_total";
 const DELIVERIES: &str = "levee_trigger_events_total";
 const IN_FLIGHT: &str = "levee_trigger_in_flight";
 const LAG: &str = "levee_trigger_lag";
+const WORKER_FAILURES: &str = "levee_gateway_worker_failures_total";
 const OPEN_STREAMS: &str = "levee_gateway_open_streams";
 
 pub(crate) fn describe() {
@@ -22,7 +23,12 @@ pub(crate) fn describe() {
     describe_counter!(DELIVERIES, "Outcomes of a trigger's attempts: delivered, retried or dead_lettered");
     describe_gauge!(IN_FLIGHT, "Deliveries of a trigger that are in progress on this server");
     describe_gauge!(LAG, "Messages that a trigger on this server has not finished");
+    describe_counter!(WORKER_FAILURES, "Events and requests that failed because a worker process was lost, by cause");
     describe_gauge!(OPEN_STREAMS, "Open event streams and WebSockets");
+}
+
+pub(crate) fn count_worker_failure(account: &AccountName, cause: &'static str) {
+    counter!(WORKER_FAILURES, "account" => account.to_string(), "cause" => cause).increment(1);
 }
 
 pub(crate) fn open_streams() -> Gauge {

@@ -11,6 +11,7 @@ use levee_events::codec::stored;
 use levee_events::resource::SchemaMode;
 use levee_events::{Event, Invalid};
 
+use super::BATCH_BYTES_MAX;
 use super::store::{self, Carried, Draft, Stored};
 use crate::access::Client;
 use crate::catalog::{BusNode, LiveBus};
@@ -36,14 +37,7 @@ pub(crate) async fn publish(
     let (count, bytes) = (events.len() as u64, events.iter().map(|event| event.data.len() as u64).sum());
     client.throttle.try_take(count, bytes)?;
     bus.buckets.try_take(count, bytes)?;
-    let drafts = if bus.rules.transform.is_some() {
-        let node = Arc::clone(node);
-        tokio::task::spawn_blocking(move || drafts(&node, events, is_batch))
-            .await
-            .map_err(Problem::unavailable)??
-    } else {
-        drafts(node, events, is_batch)?
-    };
+    let drafts = drafts(node, events, is_batch, client.max_payload).await?;
     let is_kept: Vec<bool> = drafts.iter().map(Option::is_some).collect();
     let mut stored = store::all(client, drafts.into_iter().flatten().collect(), carried).await?.into_iter();
     bus.metrics.bytes.increment(bytes);
@@ -66,55 +60,90 @@ pub(crate) async fn publish(
 }
 
 /// The message for each event; `None` where the transform drops it.
-fn drafts(node: &BusNode, events: Vec<Event>, is_batch: bool) -> Result<Vec<Option<Draft>>, Problem> {
-    let rules = &node.bus.value.rules;
-    let draft = |(at, event): (usize, Event)| {
-        let refuse = |errors: Vec<Invalid>| {
-            let located = |error: Invalid| if is_batch { error.within(at) } else { error };
-            Problem::of_fields(StatusCode::UNPROCESSABLE_ENTITY, errors.into_iter().map(located).collect())
-        };
-        check_schema(node, &event).map_err(refuse)?;
-        // Of the event as it was sent, so that a resend is recognized whatever the transform does.
-        let id = stored::message_id(&event);
-        let failed =
-            |error| refuse(vec![Invalid::new(format_args!("the transform of the bus failed: {error}"))]);
-        let event = match &rules.transform {
-            Some(transform) => transform.apply(&event).map_err(failed)?,
-            None => Some(event),
-        };
-        Ok(event.map(|event| Draft::of_event(rules.template.subject(&event), &event, &id)))
+async fn drafts(node: &BusNode, events: Vec<Event>, is_batch: bool, max_payload: usize) -> Result<Vec<Option<Draft>>, Problem> {
+    let bus = &node.bus.value;
+    let refuse = |at: usize, errors: Vec<Invalid>| {
+        let located = |error: Invalid| if is_batch { error.within(at) } else { error };
+        Problem::of_fields(StatusCode::UNPROCESSABLE_ENTITY, errors.into_iter().map(located).collect())
     };
-    events.into_iter().enumerate().map(draft).collect()
+    let failed = |at: usize, problem: Problem| {
+        if problem.is(StatusCode::UNPROCESSABLE_ENTITY) { refuse(at, vec![Invalid::new(problem.detail)]) } else { problem }
+    };
+    check_schemas(node, &events).await.map_err(|(at, refusal)| match refusal {
+        Refusal::Violations(violations) => refuse(at, violations),
+        Refusal::Failed(problem) => failed(at, problem),
+    })?;
+    // The id is of the event as it was sent, so that a resend is recognized whatever the transform does.
+    let draft = |sent: &Event, event: &Event| Draft::of_event(bus.rules.template.subject(event), event, &stored::message_id(sent));
+    let Some(transform) = &node.bus.program else {
+        return Ok(events.iter().map(|event| Some(draft(event, event))).collect());
+    };
+    let outputs: Vec<_> = events.iter().map(|event| transform.apply(event)).collect();
+    let (mut drafts, mut bytes) = (Vec::new(), 0);
+    let bytes_max = max_payload.max(BATCH_BYTES_MAX);
+    for (at, (sent, output)) in events.iter().zip(outputs).enumerate() {
+        let output = output.await.map_err(|failure| failed(at, failure.of_event(format_args!("the transform of the bus {}", bus.name))))?;
+        bytes += output.as_ref().map_or(0, |event| event.data.len());
+        if bytes > bytes_max {
+            let detail = format_args!("the transform of the bus {} made more than {bytes_max} bytes of data", bus.name);
+            return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
+        }
+        drafts.push(output.map(|event| draft(sent, &event)));
+    }
+    Ok(drafts)
 }
 
-fn check_schema(node: &BusNode, event: &Event) -> Result<(), Vec<Invalid>> {
-    let (bus, kind) = (&node.bus.value, node.types.get(event.kind()).map(|kind| &kind.value));
-    if kind.is_some_and(|kind| kind.spec.deprecated) {
-        bus.metrics.deprecated.increment(1);
+/// Why an event did not pass its schema.
+enum Refusal {
+    Violations(Vec<Invalid>),
+    Failed(Problem),
+}
+
+/// The error has the index of the first event that the bus refuses.
+async fn check_schemas(node: &BusNode, events: &[Event]) -> Result<(), (usize, Refusal)> {
+    let (bus, mode) = (&node.bus.value, node.bus.value.rules.spec.schema_mode);
+    // All are queued first, so that they reach a worker together. An unregistered type has no check.
+    let mut checks = Vec::new();
+    for (at, event) in events.iter().enumerate() {
+        let kind = node.types.get(event.kind());
+        if kind.is_some_and(|kind| kind.value.deprecated) {
+            bus.metrics.deprecated.increment(1);
+        }
+        match (mode, kind) {
+            (SchemaMode::Strict, None) => checks.push((at, None)),
+            (SchemaMode::Off, _) | (_, None) => {}
+            (_, Some(kind)) => checks.extend(kind.program.as_ref().map(|schema| (at, Some(schema.violations(event))))),
+        }
     }
-    let mode = bus.rules.spec.schema_mode;
-    let violations = match (mode, kind) {
-        (SchemaMode::Strict, None) => vec![Invalid::at("type", "this type is not registered on the bus")],
-        (SchemaMode::Off, _) | (_, None) => return Ok(()),
-        (_, Some(kind)) => kind.schema.as_ref().map(|schema| schema.violations(event)).unwrap_or_default(),
-    };
-    let Some(first) = violations.first() else { return Ok(()) };
-    bus.metrics.violations.increment(1);
-    if mode != SchemaMode::Warn {
-        return Err(violations);
+    for (at, check) in checks {
+        let violations = match check {
+            Some(check) => check.await,
+            None => Ok(vec![Invalid::at("type", "this type is not registered on the bus")]),
+        };
+        let refusal = match violations {
+            Ok(violations) if violations.is_empty() => continue,
+            Ok(violations) => {
+                bus.metrics.violations.increment(1);
+                Refusal::Violations(violations)
+            }
+            Err(failure) => Refusal::Failed(failure.of_event(format_args!("the schema of the type {:?}", events[at].kind()))),
+        };
+        if mode != SchemaMode::Warn {
+            return Err((at, refusal));
+        }
+        warn(bus, &events[at], &refusal);
     }
-    warn(bus, event, first);
     Ok(())
 }
 
-fn warn(bus: &LiveBus, event: &Event, violation: &Invalid) {
+fn warn(bus: &LiveBus, event: &Event, refusal: &Refusal) {
     let last = bus.warned_at.load(Ordering::Relaxed);
     if last == 0 || clock::since(last) >= WARNING_INTERVAL {
         bus.warned_at.store(clock::ticks().max(1), Ordering::Relaxed);
-        let (kind, id, violation) = (event.kind(), event.id(), violation.to_string());
-        tracing::warn!(
-            "bus '{}': event {id:?} of type {kind:?} violates its schema: {violation:?}",
-            bus.name
-        );
+        let (verdict, reason) = match refusal {
+            Refusal::Violations(violations) => ("violates its schema", violations[0].to_string()),
+            Refusal::Failed(problem) => ("was not validated", problem.detail.clone()),
+        };
+        tracing::warn!("bus '{}': event {:?} of type {:?} {verdict}: {reason:?}", bus.name, event.id(), event.kind());
     }
 }

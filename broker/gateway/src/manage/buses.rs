@@ -12,7 +12,7 @@ use levee_events::resource::{Bus, BusSpec, check_name};
 use levee_protocol::subject::is_subset;
 use serde_json::{Value, json};
 
-use super::{Change, listed, read_spec, shown, stream_api, validate};
+use super::{Change, listed, read_spec, shown_with_failure, stream_api, check_transform};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode};
 use crate::gateway::Gateway;
@@ -50,7 +50,7 @@ pub(crate) async fn get(
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &name)?;
     require(&client, "INFO", node)?;
-    Ok(shown(&node.bus))
+    Ok(shown_with_failure(&node.bus).await)
 }
 
 /// Create or replace a bus.
@@ -68,12 +68,13 @@ pub(crate) async fn put(
     body: Body,
 ) -> Result<Response, Problem> {
     check_name(&name)?;
-    let (spec, own_name) = (read_spec(&gateway, &headers, body).await?, name.clone());
-    let bus = validate(&spec, move |spec| Bus::new(&own_name, convert(spec)?)).await?;
+    let spec = read_spec(&gateway, &headers, body).await?;
+    let bus = Bus::deferred(&name, convert(&spec)?)?;
     let catalog = catalog::current(&gateway).await?;
     let existing = catalog.find_bus(client.account(), &name);
     let creates_stream = existing.is_none() && bus.spec.stream.is_none();
     client.require(&stream_api(if creates_stream { "CREATE" } else { "UPDATE" }, &bus.stream))?;
+    check_transform(&gateway, &client, bus.spec.transform.as_deref()).await?;
     let path = [BUSES, &name];
     let change = Change::begin(&gateway, &client, &path, existing.map(|node| &node.bus), &headers)?;
     change.check_writable(&bus.stream).await?;

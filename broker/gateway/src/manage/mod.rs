@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, StatusCode, header};
 use levee_broker::jetstream::resources;
 use levee_events::resource::{SPEC_BYTES_MAX, secrets};
-use levee_events::{Invalid, json};
+use levee_events::json;
 use levee_protocol::command::meta::ResourceChange;
 use serde_json::{Map, Value};
 
@@ -23,6 +23,7 @@ use crate::access::Client;
 use crate::catalog::{self, Document, Entry};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
+use crate::programs::Program;
 
 /// A request to change one resource.
 struct Change<'a, T> {
@@ -100,23 +101,20 @@ impl<'a, T> Change<'a, T> {
     }
 }
 
-/// Reads the JSON of a resource. An empty body is `{}`.
+/// Reads the JSON of a resource. An empty body is `{}`. The `status` that `GET` adds is ignored.
 async fn read_spec(gateway: &Gateway, headers: &HeaderMap, body: Body) -> Result<Value, Problem> {
     let body = gateway.bodies.read(body, SPEC_BYTES_MAX).await?.decoded(headers, SPEC_BYTES_MAX)?;
-    let spec = if body.bytes.is_empty() { Value::Object(Map::new()) } else { json::parse(&body.bytes)? };
-    if !spec.is_object() {
-        return Err(Problem::bad_request("a resource is a JSON object"));
-    }
+    let mut spec = if body.bytes.is_empty() { Value::Object(Map::new()) } else { json::parse(&body.bytes)? };
+    let members = spec.as_object_mut().ok_or_else(|| Problem::bad_request("a resource is a JSON object"))?;
+    members.shift_remove("status");
     Ok(spec)
 }
 
-/// Validates a resource on a blocking thread, because schemas and programs take long to compile.
-async fn validate<T: Send + 'static>(
-    spec: &Value,
-    check: impl FnOnce(&Value) -> Result<T, Invalid> + Send + 'static,
-) -> Result<T, Problem> {
-    let spec = spec.clone();
-    Ok(tokio::task::spawn_blocking(move || check(&spec)).await.map_err(Problem::unavailable)??)
+/// Refuses a transform that does not compile.
+async fn check_transform(gateway: &Gateway, client: &Client, text: Option<&str>) -> Result<(), Problem> {
+    let Some(text) = text else { return Ok(()) };
+    let program = Program::transform(&gateway.catalog.workers, client.account(), text);
+    program.check().await.map_err(|failure| failure.in_field("transform"))
 }
 
 fn etag(revision: u64) -> String {
@@ -129,6 +127,15 @@ fn with_etag(revision: u64, body: Value) -> Response {
 
 fn shown<T>(entry: &Entry<T>) -> Response {
     with_etag(entry.revision, secrets::redacted(&entry.document.spec))
+}
+
+/// A bus or an event type. It has a `status` only if its program can not be used.
+async fn shown_with_failure<T>(entry: &Entry<T>) -> Response {
+    let mut body = secrets::redacted(&entry.document.spec);
+    if let Some(failure) = entry.failure().await {
+        body["status"] = serde_json::json!({"state": "failed", "reason": failure.to_string()});
+    }
+    with_etag(entry.revision, body)
 }
 
 /// An object of resources by name.

@@ -12,7 +12,7 @@ use levee_events::resource::{Trigger, TriggerSpec, check_name, secrets};
 use levee_events::sink::Sink;
 use serde_json::json;
 
-use super::{Change, listed, read_spec, validate, with_etag};
+use super::{Change, listed, read_spec, check_transform, with_etag};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode, Snapshot, TRIGGERS};
 use crate::gateway::Gateway;
@@ -86,9 +86,10 @@ pub(crate) async fn put(
     let (path, existing) = ([BUSES, &bus, TRIGGERS, &name], node.triggers.get(&name));
     let change = Change::begin(&gateway, &client, &path, existing, &headers)?;
     change.check_writable(&node.bus.value.rules.stream).await?;
-    spec.as_object_mut().and_then(|members| members.shift_remove("status"));
     secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
-    let trigger = validate(&spec, |spec| Trigger::new(convert(spec)?)).await?;
+    let trigger = Trigger::deferred(convert(&spec)?)?;
+    trigger.check_filter_size()?;
+    check_transform(&gateway, &client, trigger.spec.transform.as_deref()).await?;
     check_sinks(&gateway, &client, &catalog, &trigger)?;
     if trigger.sink == Sink::Bus(bus.clone()) && trigger.transform.is_none() {
         return Err(Invalid::at(

@@ -9,15 +9,15 @@ use http::HeaderMap;
 use levee_events::Invalid;
 use levee_events::json::convert;
 use levee_events::resource::{EventType, TypeSpec};
-use levee_events::schema::check_compatible;
 use serde::Deserialize;
 
 use super::buses::require;
-use super::{Change, listed, read_spec, shown, validate};
+use super::{Change, listed, read_spec, shown_with_failure};
 use crate::access::Caller;
 use crate::catalog::{self, BUSES, TYPES};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
+use crate::programs::{Failure, Program};
 
 #[derive(Deserialize, utoipa::IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -58,7 +58,8 @@ pub(crate) async fn get(
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &bus)?;
     require(&client, "INFO", node)?;
-    node.types.get(&name).map(|kind| shown(kind)).ok_or_else(|| Problem::not_found("event type", &name))
+    let kind = node.types.get(&name).ok_or_else(|| Problem::not_found("event type", &name))?;
+Ok(shown_with_failure(kind).await)
 }
 
 /// Register or replace an event type.
@@ -83,16 +84,21 @@ pub(crate) async fn put(
     require(&client, "UPDATE", node)?;
     let (path, existing) = ([BUSES, &bus, TYPES, &name], node.types.get(&name));
     let change = Change::begin(&gateway, &client, &path, existing, &headers)?;
-    let old = existing.and_then(|existing| existing.value.spec.schema.clone()).filter(|_| !options.force);
-    let compatibility = validate(&spec, move |spec| {
-        let new = EventType::new(convert(spec)?)?.spec.schema;
-        Ok(old.zip(new).map_or(Ok(()), |(old, new)| check_compatible(&old, &new)))
-    });
-    compatibility.await?.map_err(|Invalid { pointer, detail }| {
-        let detail = format!("{detail}; force the change to replace the schema anyway");
-        Problem::conflict(Invalid { pointer, detail }.within("schema"))
-    })?;
+    if let Some(schema) = convert::<TypeSpec>(&spec)?.schema {
+        let new = Program::schema(&gateway.catalog.workers, client.account(), &schema);
+        new.check().await.map_err(|failure| failure.in_field("schema"))?;
+        let old = existing.and_then(|existing| existing.value.schema.as_ref());
+        if let Some(old) = old.filter(|_| !options.force) {
+            new.check_replaces(old).await.map_err(incompatible)?;
+        }
+    }
     change.write(spec).await
+}
+
+fn incompatible(failure: Failure) -> Problem {
+    let Failure::Program(Invalid { pointer, detail }) = failure else { return failure.in_field("schema") };
+    let detail = format!("{detail}; force the change to replace the schema anyway");
+    Problem::conflict(Invalid { pointer, detail }.within("schema"))
 }
 
 /// Delete an event type.

@@ -4,7 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use http::StatusCode;
+use levee_events::budget::{Budget, Exhausted};
 use levee_events::cesql::Expression;
 use levee_events::codec::stored;
 use levee_protocol::subject::Filter;
@@ -14,6 +17,7 @@ use tokio::sync::broadcast::{self, error::RecvError};
 use super::page::{Entry, Page, RETRY_INTERVAL, Source, json_of};
 use crate::access::Client;
 use crate::catalog::BusNode;
+use crate::filters::Evaluation;
 use crate::gateway::Gateway;
 use crate::trigger::REDRIVEN_TO;
 
@@ -42,7 +46,9 @@ pub(super) struct Selection {
 pub(super) struct Cursor {
     gateway: Arc<Gateway>,
     source: Source,
-    selection: Selection,
+    selection: Arc<Selection>,
+    /// The page that is being filtered. It is kept here so that a cancelled call does not lose the work.
+    selecting: Option<BoxFuture<'static, (Selected, Result<(), Exhausted>)>>,
     /// The first sequence that the reader has not been offered.
     pub(super) next: u64,
     identity: Option<String>,
@@ -52,7 +58,7 @@ pub(super) struct Cursor {
 
 impl Cursor {
     pub(super) fn new(gateway: Arc<Gateway>, source: Source, selection: Selection, next: u64) -> Self {
-        Self { gateway, source, selection, next, identity: None, tail: None, is_behind: true }
+        Self { gateway, source, selection: Arc::new(selection), selecting: None, next, identity: None, tail: None, is_behind: true }
     }
 
     pub(super) fn stream(&self) -> &str {
@@ -62,23 +68,37 @@ impl Cursor {
     /// Waits for the next items. The error says why there will be none. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Vec<Item>, String> {
         loop {
-            let Some(page) = self.page().await? else { continue };
-            if *self.identity.get_or_insert_with(|| page.identity.clone()) != page.identity {
-                return Err("the stream was deleted and created again".to_owned());
+            let Some(selecting) = &mut self.selecting else {
+                let Some(page) = self.page().await? else { continue };
+                if *self.identity.get_or_insert_with(|| page.identity.clone()) != page.identity {
+                    return Err("the stream was deleted and created again".to_owned());
+                }
+                self.select(page);
+                continue;
+            };
+            let (Selected { page, next, items, .. }, outcome) = selecting.await;
+            self.selecting = None;
+            let is_stuck = std::mem::replace(&mut self.next, next) == next;
+            match outcome {
+                Ok(()) => {}
+                Err(exhausted) if is_stuck => return Err(format!("event {next}: {exhausted}")),
+                Err(_) => self.select(page),
             }
-            let mut items = Vec::new();
-            if self.next < page.first_seq {
-                items.push(Item::Gap { requested: self.next, first: page.first_seq });
-            }
-            let unread = page.entries.iter().filter(|entry| entry.record.seq.0 >= self.next);
-            items.extend(unread.filter_map(|entry| self.selection.item(entry, &self.source.stream)));
-            self.next = self.next.max(page.through + 1).max(page.first_seq);
             if !items.is_empty() {
                 return Ok(items);
             }
             // A filter may pass over a long stream without ever waiting.
             tokio::task::yield_now().await;
         }
+    }
+
+    /// Begins to filter a page from the position on.
+    fn select(&mut self, page: Arc<Page>) {
+        let (gateway, account) = (Arc::clone(&self.gateway), self.source.account.clone());
+        let (selection, stream) = (Arc::clone(&self.selection), self.source.stream.clone());
+        let gap = (self.next < page.first_seq).then_some(Item::Gap { requested: self.next, first: page.first_seq });
+        let selected = Selected { next: self.next.max(page.first_seq), items: Vec::from_iter(gap), selection, stream, page };
+        self.selecting = Some(async move { gateway.filters.run(&account, selected).await }.boxed());
     }
 
     /// A page that starts at or before the position; `None` to try again.
@@ -110,27 +130,52 @@ impl Cursor {
     }
 }
 
+/// The items of a page, up to `next`.
+struct Selected {
+    selection: Arc<Selection>,
+    stream: String,
+    page: Arc<Page>,
+    next: u64,
+    items: Vec<Item>,
+}
+
+impl Evaluation for Selected {
+    fn resume(&mut self, budget: &Budget) -> Result<(), Exhausted> {
+        let first = self.page.entries.partition_point(|entry| entry.record.seq.0 < self.next);
+        for entry in &self.page.entries[first..] {
+            self.next = entry.record.seq.0;
+            self.items.extend(self.selection.item(entry, &self.stream, budget)?);
+        }
+        self.next = self.next.max(self.page.through + 1);
+        Ok(())
+    }
+
+    fn data_bytes(&self) -> usize {
+        self.page.data_bytes_max()
+    }
+}
+
 impl Selection {
-    fn item(&self, entry: &Entry, stream: &str) -> Option<Item> {
+    fn item(&self, entry: &Entry, stream: &str, budget: &Budget) -> Result<Option<Item>, Exhausted> {
         let (subject, header) = (&entry.record.subject, &entry.record.header);
         if !self.subjects.iter().all(|filter| filter.matches(subject)) || self.client.is_denied(subject) {
-            return None;
+            return Ok(None);
         }
         // A redriven dead letter is a second copy, meant for one trigger.
         if self.bus.is_some() && HeaderBlock(header).get(REDRIVEN_TO).is_some() {
-            return None;
+            return Ok(None);
         }
         let wrap_as = self.bus.as_ref().and_then(|node| node.bus.value.rules.wrap_as());
         let is_wrapped = || entry.event(stream).kind() == stored::WRAPPED_TYPE;
         let rewrapped =
             wrap_as.filter(|_| is_wrapped()).map(|wrap_as| entry.message(stream).to_event(Some(wrap_as)));
         let event = rewrapped.as_ref().unwrap_or_else(|| entry.event(stream));
-        if self.cesql.as_ref().is_some_and(|cesql| !cesql.matches(event)) {
-            return None;
+        if let Some(cesql) = &self.cesql && !cesql.matches_within(event, budget)? {
+            return Ok(None);
         }
-        Some(Item::Event {
+        Ok(Some(Item::Event {
             seq: entry.record.seq.0,
             json: rewrapped.as_ref().map_or_else(|| entry.json(stream), json_of),
-        })
+        }))
     }
 }

@@ -56,6 +56,13 @@ pub struct Entry {
     json: OnceLock<Bytes>,
 }
 
+impl Page {
+    /// The size of the largest payload.
+    pub(crate) fn data_bytes_max(&self) -> usize {
+        self.entries.iter().map(|entry| entry.record.payload.len()).max().unwrap_or(0)
+    }
+}
+
 impl Entry {
     pub(crate) fn subject(&self) -> &str {
         std::str::from_utf8(&self.record.subject).unwrap_or_default()

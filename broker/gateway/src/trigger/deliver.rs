@@ -17,12 +17,12 @@ use levee_protocol::wire::headers::HeaderBlock;
 
 use super::status::Progress;
 use super::webhook::Webhook;
-use super::{REDRIVEN_TO, Route, consumer};
-use crate::catalog;
+use super::{REDRIVEN_TO, Route, consumer, selection};
 use crate::gateway::Gateway;
 use crate::ingest::store::{self, Carried, Draft};
 use crate::ingest::{admit, standby_capturing};
 use crate::problem::Problem;
+use crate::{catalog, programs};
 
 /// How often an event and its causes may be published by triggers. It ends loops.
 const HOPS_MAX: u32 = 16;
@@ -42,6 +42,8 @@ pub(super) struct Delivery {
     pub(super) subject: String,
     pub(super) header: Bytes,
     pub(super) event: Event,
+    /// The filter is too costly for the dispatcher, so it is not known yet whether the event matches.
+    pub(super) needs_filter: bool,
 }
 
 /// What the consumer is told.
@@ -103,6 +105,10 @@ impl Delivery {
         route: &Arc<Route>,
         progress: &Progress,
     ) -> Verdict {
+        let is_match = if self.needs_filter { selection::matches(gateway, route, &self.event, &self.subject).await } else { Ok(true) };
+        if is_match == Ok(false) {
+            return Verdict::Done;
+        }
         if HeaderBlock(&self.header).get(REDRIVEN_TO).is_some() {
             ANNOTATIONS.into_iter().filter(|name| *name != HOPS).for_each(|name| self.event.remove(name));
         }
@@ -112,7 +118,11 @@ impl Delivery {
             delivery: &self,
             carried: Carried::of_message(&self.header, &self.event),
         };
-        let Err(failure) = attempt.deliver().await else {
+        let outcome = match is_match {
+            Ok(_) => attempt.deliver().await,
+            Err(exhausted) => Err(unprocessable(format_args!("trigger {}: {exhausted}", route.name()))),
+        };
+        let Err(failure) = outcome else {
             progress.metrics.delivered.increment(1);
             return Verdict::Done;
         };
@@ -157,17 +167,9 @@ impl Attempt<'_> {
     async fn deliver(&self) -> Result<(), Failure> {
         let (trigger, original) = (&self.route.trigger, &self.delivery.event);
         let mut transformed = None;
-        if trigger.value.transform.is_some() {
-            let (trigger, event) = (Arc::clone(trigger), original.clone());
-            let apply = move || {
-                trigger.value.transform.as_ref().map_or(Ok(None), |transform| transform.apply(&event))
-            };
-            let output = tokio::task::spawn_blocking(apply).await.map_err(unprocessable)?;
-            let Some(event) =
-                output.map_err(|error| unprocessable(format_args!("the transform failed: {error}")))?
-            else {
-                return Ok(());
-            };
+        if let Some(transform) = &trigger.program {
+            let failed = |failure: programs::Failure| failure.of_event(format_args!("the transform of the trigger {}", self.route.name()));
+            let Some(event) = transform.apply(original).await.map_err(failed)? else { return Ok(()) };
             transformed = Some(event);
         }
         let event = transformed.as_ref().unwrap_or(original);
@@ -300,8 +302,7 @@ impl Attempt<'_> {
     /// The headers are those of a consumer's dead letters, so that `levee redrive` takes it.
     async fn store_dead_letter(&self, event: &Event) -> Result<(), Failure> {
         let (route, bus) = (self.route, &self.route.bus.value.rules);
-        let name = route.consumer.rsplit(':').next().unwrap_or_default();
-        let subject = format!("{}.{name}", bus.dead_letter_prefix);
+        let subject = format!("{}.{}", bus.dead_letter_prefix, route.name());
         let client = route.settings.access.own_client(&route.account);
         if self.gateway.jetstream.directory().capturing(&route.account, subject.as_bytes()).is_none() {
             consumer::provide_dead_letters(&client, bus).await?;

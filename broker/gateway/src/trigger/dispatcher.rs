@@ -19,14 +19,13 @@ use levee_broker::router::MessageRef;
 use levee_broker::router::local_client::{LocalClient, Received};
 use levee_broker::runtime::{clock, nuid};
 use levee_events::codec::stored;
-use levee_events::filter::Candidate;
 use levee_protocol::api::{AckReply, ConsumerInfo};
 use levee_protocol::wire::headers::HeaderBlock;
 use tokio::sync::watch;
 
 use super::deliver::{Delivery, Verdict};
 use super::status::Progress;
-use super::{REDRIVEN_TO, Route, consumer, scanner};
+use super::{REDRIVEN_TO, Route, consumer, scanner, selection};
 use crate::access::local_user;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
@@ -105,6 +104,7 @@ impl Dispatcher {
                     Some(_) => pull_due.as_mut().reset(clock::monotonic() + RETRY_INTERVAL),
                     None => has_matched |= self.receive(message),
                 }
+                tokio::task::coop::consume_budget().await;
             }
             self.start_deliveries();
             // Acks and pulls are bounded by what the consumer delivered, so they need no backpressure.
@@ -150,10 +150,11 @@ impl Dispatcher {
             payload: &message.payload,
         };
         let event = stored.to_event(route.bus.value.rules.wrap_as());
-        let is_wanted = match HeaderBlock(&message.header).get(REDRIVEN_TO) {
-            Some(consumer) if consumer != route.consumer.as_bytes() => false,
-            _ => route.trigger.value.filter.matches(&Candidate::new(&event, &subject)),
+        let is_match = match HeaderBlock(&message.header).get(REDRIVEN_TO) {
+            Some(consumer) if consumer != route.consumer.as_bytes() => Ok(false),
+            _ => selection::matches_quickly(route, &event, &subject),
         };
+        let is_wanted = is_match != Ok(false);
         if is_wanted {
             self.waiting.push_back(Delivery {
                 seq,
@@ -162,6 +163,7 @@ impl Dispatcher {
                 subject: subject.into_owned(),
                 header: message.header,
                 event,
+                needs_filter: is_match.is_err(),
             });
             self.held.insert(seq, message.reply);
         } else {

@@ -7,6 +7,7 @@
 //! | [`consumer`] | the consumer and the dead-letter stream |
 //! | [`dispatcher`] | pulls, filters and acknowledges |
 //! | [`scanner`] | watches a stream for the triggers that have nothing to do |
+//! | [`selection`] | applies the filter to an event |
 //! | [`deliver`] | one attempt, with its reply or its dead letter |
 //! | [`webhook`], [`connector`] | HTTP requests to sinks, and the addresses that they may have |
 //! | [`status`] | what `GET` shows |
@@ -16,6 +17,7 @@ pub(crate) mod consumer;
 mod deliver;
 mod dispatcher;
 mod scanner;
+mod selection;
 pub(crate) mod status;
 pub(crate) mod webhook;
 
@@ -92,6 +94,11 @@ impl Route {
         })
     }
 
+    /// The trigger's name.
+    fn name(&self) -> &str {
+        self.consumer.rsplit(':').next().unwrap_or_default()
+    }
+
     fn stream(&self) -> &str {
         &self.bus.value.rules.stream
     }
@@ -137,7 +144,7 @@ fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings
     let mut running = gateway.triggers.running.lock();
     let mut before = std::mem::take(&mut *running);
     for ((account, node), _) in buses(catalog).zip(leads).filter(|(_, leads)| **leads) {
-        for (name, trigger) in &node.triggers {
+        for (name, trigger) in node.triggers.iter().filter(|(_, trigger)| trigger.excess.is_none()) {
             let key = (account.clone(), node.bus.value.name.clone(), name.clone());
             let route = || Route::new(&key, &node.bus, trigger, settings);
             let dispatcher = before.remove(&key).unwrap_or_else(|| start(gateway, &key, route()));

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_broker::runtime::{clock, tasks};
+use levee_events::budget::{Budget, Exhausted};
 use levee_events::codec::stored::WRAPPED_TYPE;
 use levee_events::filter::Candidate;
 use levee_events::resource::Order;
@@ -15,6 +16,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::Route;
+use crate::filters::Evaluation;
 use crate::gateway::Gateway;
 use crate::read::page::{Page, RETRY_INTERVAL, Source};
 
@@ -27,7 +29,7 @@ type Streams = HashMap<(AccountName, String), Arc<Inbox>>;
 
 /// The streams that have parked triggers.
 #[derive(Default)]
-pub(super) struct Scanners(Arc<Mutex<Streams>>);
+pub(super) struct Scanners(Mutex<Streams>);
 
 /// Triggers that have parked since the scanner last looked.
 #[derive(Default)]
@@ -66,7 +68,7 @@ pub(super) fn may_skip(gateway: &Gateway, route: &Route) -> bool {
 
 /// Waits for a message at `next` or later that may match, for about `timeout` at most. Cancel safe.
 pub(super) async fn wait(
-    gateway: &Gateway,
+    gateway: &Arc<Gateway>,
     route: &Arc<Route>,
     next: u64,
     applies_filter: bool,
@@ -84,7 +86,7 @@ pub(super) async fn wait(
                     stream: stream.clone(),
                 };
                 let inbox = Arc::<Inbox>::default();
-                tasks::spawn("trigger scanner", scan(Arc::clone(streams), source, Arc::clone(&inbox)));
+                tasks::spawn("trigger scanner", scan(Arc::clone(gateway), source, Arc::clone(&inbox)));
                 inbox
             },
         );
@@ -100,7 +102,8 @@ pub(super) async fn wait(
     woken.await.unwrap_or(Found { seq: next, is_match: true })
 }
 
-async fn scan(streams: Arc<Mutex<Streams>>, source: Source, inbox: Arc<Inbox>) {
+async fn scan(gateway: Arc<Gateway>, source: Source, inbox: Arc<Inbox>) {
+let Scanners(streams) = &gateway.triggers.scanners;
     let mut parked: Vec<Parked> = Vec::new();
     loop {
         let now = clock::monotonic();
@@ -123,41 +126,90 @@ async fn scan(streams: Arc<Mutex<Streams>>, source: Source, inbox: Arc<Inbox>) {
             page = source.page(from, WAIT) => page,
             () = inbox.added.notified() => continue,
         };
-        match page {
-            Ok(page) if !advance(&mut parked, &page, &source.stream) && page.through >= page.last_seq => {
-                tokio::time::sleep(PACE).await
+        let Ok(page) = page else {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            continue;
+        };
+        let mut pass = Pass { page, stream: source.stream.clone(), waiting: parked, done: Vec::new(), has_woken: false };
+        loop {
+            let outcome;
+            (pass, outcome) = gateway.filters.run(&source.account, pass).await;
+            if outcome.is_ok() {
+                break;
             }
-            Ok(_) => tokio::task::yield_now().await,
-            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
+            // A trigger may be woken for nothing. Its dispatcher has a whole budget for each event.
+            pass.wake_last();
+        }
+        parked = pass.done;
+        if !pass.has_woken && pass.page.through >= pass.page.last_seq {
+            tokio::time::sleep(PACE).await;
+        } else {
+            tokio::task::yield_now().await;
         }
     }
 }
 
-/// Moves the triggers over a page that starts at or before each of them. Returns whether one was woken.
-fn advance(parked: &mut Vec<Parked>, page: &Page, stream: &str) -> bool {
-    let kinds: BTreeSet<&str> = page.entries.iter().map(|entry| entry.event(stream).kind()).collect();
-    let candidates: Vec<Candidate<'_>> =
-        page.entries.iter().map(|entry| Candidate::new(entry.event(stream), entry.subject())).collect();
-    let has_match = |trigger: &mut Parked| {
-        let filter = &trigger.route.trigger.value.filter;
-        // The bus gives such a message another type, so the dispatcher has to decide.
-        let rewraps = trigger.route.bus.value.rules.wrap_as().is_some();
-        let is_certain = |kind: &str| !trigger.applies_filter || (rewraps && kind == WRAPPED_TYPE);
-        let may_match = kinds.iter().any(|kind| is_certain(kind) || filter.may_match_type(kind));
-        let mut unread =
-            page.entries.iter().zip(&candidates).filter(|(entry, _)| entry.record.seq.0 >= trigger.next);
-        let found = may_match.then(|| {
-            unread.find(|(entry, candidate)| {
-                is_certain(entry.event(stream).kind()) || filter.matches(candidate)
-            })
-        });
-        let found = found.flatten().map(|(entry, _)| entry.record.seq.0);
-        trigger.next = found.unwrap_or_else(|| trigger.next.max(page.through + 1));
-        found.is_some()
-    };
-    let mut has_woken = false;
-    for trigger in parked.extract_if(.., has_match) {
-        has_woken |= trigger.wake.send(Found { seq: trigger.next, is_match: true }).is_ok();
+/// Moves triggers over a page that starts at or before each of them.
+struct Pass {
+    page: Page,
+    stream: String,
+    /// The triggers that have not reached the end of the page. The last one is next.
+    waiting: Vec<Parked>,
+    /// Those that have, without a match.
+    done: Vec<Parked>,
+    has_woken: bool,
+}
+
+impl Pass {
+    fn wake_last(&mut self) {
+        self.has_woken |= self.waiting.pop().is_some_and(Parked::wake);
     }
-    has_woken
+}
+
+impl Evaluation for Pass {
+    fn resume(&mut self, budget: &Budget) -> Result<(), Exhausted> {
+        let (entries, stream) = (&self.page.entries, &self.stream);
+        let kinds: BTreeSet<&str> = entries.iter().map(|entry| entry.event(stream).kind()).collect();
+        let candidates: Vec<Candidate<'_>> =
+            entries.iter().map(|entry| Candidate::new(entry.event(stream), entry.subject())).collect();
+        // Moves a trigger to its first match, or else to the end.
+        let advance = |trigger: &mut Parked| {
+            let filter = &trigger.route.trigger.value.filter;
+            // The bus gives such a message another type, so the dispatcher has to decide.
+            let rewraps = trigger.route.bus.value.rules.wrap_as().is_some();
+            let is_certain = |kind: &str| !trigger.applies_filter || (rewraps && kind == WRAPPED_TYPE);
+            let mut may_match = false;
+            for kind in &kinds {
+                may_match = may_match || is_certain(kind) || filter.evaluate_type(kind, budget)?;
+            }
+            let first = if may_match { entries.partition_point(|entry| entry.record.seq.0 < trigger.next) } else { entries.len() };
+            for (entry, candidate) in entries[first..].iter().zip(&candidates[first..]) {
+                trigger.next = entry.record.seq.0;
+                if is_certain(entry.event(stream).kind()) || filter.evaluate(candidate, budget)? {
+                    return Ok(true);
+                }
+            }
+            trigger.next = trigger.next.max(self.page.through + 1);
+            Ok(false)
+        };
+        while let Some(trigger) = self.waiting.last_mut() {
+            if advance(trigger)? {
+                self.has_woken |= self.waiting.pop().is_some_and(Parked::wake);
+            } else {
+                self.done.extend(self.waiting.pop());
+            }
+        }
+        Ok(())
+    }
+
+    fn data_bytes(&self) -> usize {
+        self.page.data_bytes_max()
+    }
+}
+
+impl Parked {
+    /// Returns whether its dispatcher was still waiting.
+    fn wake(self) -> bool {
+        self.wake.send(Found { seq: self.next, is_match: true }).is_ok()
+    }
 }

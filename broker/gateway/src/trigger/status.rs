@@ -24,8 +24,11 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// The state of a trigger.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(crate) struct Status {
-    /// `running`; `paused` after a 410 or `nats consumer pause`; `standby` while its stream is one; or `waiting` while no server dispatches it.
+    /// `running`; `paused` after a 410 or `nats consumer pause`; `standby` while its stream is one; `failed` if it exceeds a limit; or `waiting` while no server dispatches it.
     state: String,
+    /// Why it has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
     /// The messages that it has not finished, whether they match or not. Absent while the stream has no leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     lag: Option<u64>,
@@ -146,13 +149,18 @@ pub(crate) async fn wait_for_revision(
 
 pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode, name: &str) -> Status {
     if node.standby_of.is_some() {
-        return Status { state: "standby".to_owned(), lag: None, in_flight: 0, last_error: None };
+        return Status { state: "standby".to_owned(), reason: None, lag: None, in_flight: 0, last_error: None };
     }
     let bus = &node.bus.value;
     let client = gateway.settings().access.own_client(account);
     let info = consumer::info(&client, &bus.rules.stream, &consumer::name(bus, name)).await.ok();
     let report = ask_leader(gateway, account, bus, name).await;
+    let failure = match node.triggers.get(name) {
+        Some(trigger) => trigger.failure().await,
+        None => None,
+    };
     let state = match (&info, &report) {
+        _ if failure.is_some() => "failed",
         (Some(info), _) if info.paused => "paused",
         (Some(_), Some(_)) => "running",
         _ => "waiting",
@@ -160,6 +168,7 @@ pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode,
     let is_idle = state == "running" && report.as_ref().is_some_and(|report| report.is_parked);
     Status {
         state: state.to_owned(),
+reason: failure.map(|failure| failure.to_string()),
         lag: info.map(|info| if is_idle { 0 } else { info.num_pending + info.num_ack_pending }),
         in_flight: report.as_ref().map_or(0, |report| report.in_flight),
         last_error: report.and_then(|report| report.last_error),
