@@ -65,3 +65,53 @@ async fn each_tier_has_its_own_streams_and_storage() -> Result<()> {
     );
     Ok(())
 }
+
+#[tokio::test]
+async fn a_consumer_counts_toward_the_tier_of_its_own_replicas() -> Result<()> {
+    let (operator, account) = (Operator::new(), KeyPair::new_account());
+    let tiers = json!({
+        "R1": { "disk_storage": 10_000, "streams": -1, "consumer": 2, "max_ack_pending": 7 },
+        "R3": { "disk_storage": 10_000, "streams": -1, "consumer": 1 },
+    });
+    let jwt = operator.account(&account, &json!({ "nats": { "limits": { "tiered_limits": tiers } } }));
+    let cluster = operator.start(3, FULL, &[jwt]).await?;
+    let mut client = User::new(&account, &json!({})).login_eventually(cluster.node(0)).await?;
+    create(&mut client, &stream("S", 3, -1)).await?;
+
+    for (name, durable_name, replicas, max_ack_pending) in [
+        ("ONE", "ONE", 1, Some(7)),
+        ("THREE", "THREE", 0, Some(1000)),
+        ("THREE_MORE", "THREE_MORE", 3, None),
+        ("EPHEMERAL", "", 0, Some(7)),
+        ("ONE_MORE", "ONE_MORE", 1, None),
+        ("ONE", "ONE", 1, Some(7)),
+    ] {
+        let config = json!({
+            "name": name, "durable_name": durable_name, "num_replicas": replicas, "ack_policy": "explicit",
+            "inactive_threshold": 600_000_000_000_u64,
+        });
+        let (subject, request) =
+            (format!("$JS.API.CONSUMER.CREATE.S.{name}"), json!({ "stream_name": "S", "config": config }));
+        if let Some(expected) = max_ack_pending {
+            assert_eq!(
+                api(&mut client, &subject, &request).await?["config"]["max_ack_pending"],
+                expected,
+                "{name}"
+            );
+        } else {
+            let refused = client.request_json(&subject, &request.to_string()).await?;
+            assert_eq!(refused["error"]["err_code"], 10026, "{name}: {refused}");
+        }
+    }
+
+    let tiers = wait_until("the consumers are counted", PATIENCE, async || {
+        let tiers = client.request_json("$JS.API.INFO", "").await?["tiers"].take();
+        anyhow::ensure!(tiers["R1"]["consumers"] == 2 && tiers["R3"]["consumers"] == 1, "{tiers}");
+        Ok(Some(tiers))
+    })
+    .await?;
+    for omitted in ["max_ack_pending", "memory_max_stream_bytes", "storage_max_stream_bytes"] {
+        assert_eq!(tiers["R3"]["limits"][omitted], -1, "{omitted}");
+    }
+    Ok(())
+}

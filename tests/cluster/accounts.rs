@@ -274,3 +274,31 @@ async fn an_atomic_batch_is_charged_for_all_of_its_messages() -> Result<()> {
     ensure!(codes == [None, None, Some(10002)], "{codes:?}");
     Ok(())
 }
+
+#[tokio::test]
+async fn the_consumer_limit_of_an_account_replaces_the_default_and_bounds_that_of_a_stream() -> Result<()> {
+    let extra = ACCOUNTS.replace("max_store: 300000", "max_consumers: 4");
+    let jetstream = "limits { default_max_consumers: 2 }".to_owned();
+    let cluster = Cluster::with(Setup { extra, jetstream, ..Setup::default() }).await?;
+    let (a, b) = (client(&cluster, 0, "a").await?, client(&cluster, 0, "b").await?);
+    let consumers_accepted = async |client: &Client, stream: &str| {
+        for count in 0..10 {
+            let request = json!({ "stream_name": stream, "config": { "durable_name": format!("C{count}") } });
+            let response = api(client, &format!("CONSUMER.CREATE.{stream}.C{count}"), &request).await?;
+            if response.get("error").is_some() {
+                ensure!(response["error"]["err_code"] == 10026, "{response}");
+                return Ok(count);
+            }
+        }
+        anyhow::bail!("there is no limit")
+    };
+    api_ok(&a, "STREAM.CREATE.S", &json!({ "name": "S" })).await?;
+    api_ok(&a, "STREAM.CREATE.OWN", &json!({ "name": "OWN", "max_consumers": 4 })).await?;
+    api_ok(&b, "STREAM.CREATE.S", &json!({ "name": "S" })).await?;
+
+    assert_eq!(consumers_accepted(&a, "S").await?, 4);
+    assert_eq!(consumers_accepted(&b, "S").await?, 2);
+    cluster.reload(0, &[("max_consumers: 4", "max_consumers: 3")], "Reloaded server configuration").await?;
+    assert_eq!(consumers_accepted(&client(&cluster, 0, "a").await?, "OWN").await?, 3);
+    Ok(())
+}

@@ -74,6 +74,8 @@ pub enum Call {
     Stopping = 17,
     /// From a node without JetStream: which streams changed. Feature level 2.
     Catalog = 18,
+    /// The number of consumers in each tier of an account, for streams that the peer leads. Feature level 3.
+    ConsumerTiers = 23,
     /// What the peer's `/healthz` would report of its streams. Feature level 2.
     Health = 32,
     /// Answered when the peer has applied the feature level in the request. Feature level 2.

@@ -16,6 +16,7 @@ use crate::jetstream::{JetStream, api, balance, recovery, replication, resources
 pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     join::register_rpcs(jetstream, bootstrap);
     api::register_rpcs(jetstream);
+    api::consumer_tiers::register_rpcs(jetstream);
     catalog::register_rpcs(jetstream);
     origin::register_rpcs(jetstream);
     replication::register_rpcs(jetstream);

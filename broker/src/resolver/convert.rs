@@ -143,14 +143,16 @@ fn keep<T>(account: &AccountName, part: &str, name: &str, converted: Result<T, F
 
 /// `None` if they allow no storage.
 fn stream_limits(limits: &StreamLimits) -> Option<AccountLimits> {
+    // A JWT omits a limit of 0, and clients expect -1 for these.
+    let or_unlimited = |limit: i64| if limit > 0 { limit } else { -1 };
     (limits.mem_storage != 0 || limits.disk_storage != 0).then_some(AccountLimits {
         max_memory: limits.mem_storage,
         max_storage: limits.disk_storage,
         max_streams: limits.streams,
         max_consumers: limits.consumer,
-        max_ack_pending: limits.max_ack_pending,
-        memory_max_stream_bytes: limits.mem_max_stream_bytes,
-        storage_max_stream_bytes: limits.disk_max_stream_bytes,
+        max_ack_pending: or_unlimited(limits.max_ack_pending),
+        memory_max_stream_bytes: or_unlimited(limits.mem_max_stream_bytes),
+        storage_max_stream_bytes: or_unlimited(limits.disk_max_stream_bytes),
         max_bytes_required: limits.max_bytes_required,
     })
 }

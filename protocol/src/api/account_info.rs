@@ -110,7 +110,7 @@ impl AccountLimits {
         if max >= 0 && reserved > max { Err(storage.exceeded()) } else { Ok(()) }
     }
 
-    /// The server's limits as they apply to this account.
+    /// The server's limits as they apply to this account. Its `max_consumers` replaces the server's default.
     #[must_use]
     pub fn within(&self, server: &ServerLimits) -> ServerLimits {
         let smaller = |of_server: i64, own: i64| match (of_server > 0, own > 0) {
@@ -120,7 +120,11 @@ impl AccountLimits {
         };
         ServerLimits {
             max_ack_pending: smaller(server.max_ack_pending, self.max_ack_pending),
-            default_max_consumers: smaller(server.default_max_consumers, self.max_consumers),
+            default_max_consumers: if self.max_consumers > 0 {
+                self.max_consumers
+            } else {
+                server.default_max_consumers
+            },
             ..*server
         }
     }

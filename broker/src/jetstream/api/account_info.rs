@@ -9,6 +9,7 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::GroupId;
 
 use crate::jetstream::ApiCalls;
+use crate::jetstream::api::consumer_tiers::{self, Counts};
 use crate::jetstream::api::context::{ApiResult, Context};
 use crate::jetstream::stream::remote_info;
 
@@ -32,7 +33,14 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let streams: Vec<Counted> =
         cx.jetstream.meta().read(|machine| machine.streams(cx.account).map(Counted::of).collect());
     let wanted = streams.iter().map(|stream| (stream.group, 0)).collect();
-    let mut sizes = remote_info::available_sizes(cx.jetstream, wanted).await;
+    let has_tiers = cx.jetstream.accounts().tiers(cx.account).is_some();
+    // Only a replicated stream can have consumers in another tier than its own.
+    let mixed: Vec<GroupId> =
+        streams.iter().filter(|stream| has_tiers && stream.replicas > 1).map(|stream| stream.group).collect();
+    let (mut sizes, mut consumers) = futures::join!(
+        remote_info::available_sizes(cx.jetstream, wanted),
+        consumer_tiers::counts(cx.jetstream, mixed)
+    );
     let ApiCalls { total, errors } = cx.jetstream.api_stats().totals(Some(cx.account));
     let mut account = AccountInfo {
         limits: cx.account_limits(),
@@ -55,7 +63,12 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
             // Like a tier's limits, its reservations count one replica.
             *reservations += reserved / replicas;
             tier.streams += 1;
-            tier.consumers += held.consumer_count;
+        }
+        let in_own_tier = || Counts::from([(replicas as usize, held.consumer_count)]);
+        for (replicas, count) in consumers.remove(&group).unwrap_or_else(in_own_tier) {
+            if let Some(tier) = account.tiers.get_mut(&format!("R{replicas}")) {
+                tier.consumers += count;
+            }
         }
         account.streams += 1;
         account.consumers += held.consumer_count;

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::jetstream::advisory;
 use crate::jetstream::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
-use crate::jetstream::api::{LEADER_TIMEOUT, consumer_info, sourcing, stream_create};
+use crate::jetstream::api::{LEADER_TIMEOUT, consumer_info, consumer_tiers, sourcing, stream_create};
 use crate::jetstream::stream::LeaderHandle;
 use crate::jetstream::stream::members::cluster_info;
 use crate::runtime::nuid;
@@ -44,7 +44,8 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         led.replica.read(|machine, _| machine.config().cloned()).ok_or_else(ApiError::not_available)?;
     let adjust = Adjust::from_pedantic(request.pedantic);
     let inactive_threshold = config.inactive_threshold;
-    let limits = cx.limits(stream.replica_count());
+    let tier = consumer_tiers::tier_of(&cx.jetstream.accounts(), cx.account, &config, &stream);
+    let limits = cx.limits(tier);
     config.apply_defaults_and_validate(&stream, &limits, adjust)?;
     led.replica.read(|machine, _| {
         let existing = machine.consumer(&name).map(|ledger| ledger.config());
@@ -77,13 +78,15 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     }) {
         return Err(ApiError::consumer_name_in_use());
     }
+    let default_max =
+        led.replica.read(|machine, _| consumer_tiers::default_max(cx, machine, (&name, &config), tier))?;
     config.store_metadata();
     let command = StreamCommand::CreateConsumer {
         now: cx.jetstream.clock().now(),
         name: name.clone(),
         config: Box::new(config),
         action: request.action,
-        default_max: limits.default_max_consumers,
+        default_max,
     };
     let decided = led.replica.propose(&command).await;
     drop(claim);

@@ -34,7 +34,7 @@ impl Context<'_> {
         self.jetstream.accounts().limits(self.account).unwrap_or_default()
     }
 
-    /// This node's limits for the account's streams with this replica count, and for their consumers.
+    /// This node's limits for the account's streams and consumers with this replica count.
     #[must_use]
     pub fn limits(&self, replicas: usize) -> ServerLimits {
         let own = self.jetstream.accounts().stream_limits(self.account, replicas).unwrap_or_default();

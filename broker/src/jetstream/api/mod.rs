@@ -16,6 +16,7 @@ mod consumer_list;
 mod consumer_next;
 mod consumer_pause;
 mod consumer_reset;
+pub(crate) mod consumer_tiers;
 mod consumer_unpin;
 pub mod context;
 mod direct_get;
