@@ -34,7 +34,9 @@ pub(crate) async fn wait(jetstream: &JetStream) {
     let mut told = false;
     loop {
         let missing = missing(jetstream.meta(), jetstream.directory());
-        if missing == Some(0) || (!was_bound && is_new_cluster(jetstream, began)) {
+        if (missing == Some(0) && !waits_for_level(jetstream, began))
+            || (!was_bound && is_new_cluster(jetstream, began))
+        {
             return;
         }
         // A blocked rebuild may last, and the health check must be able to say why.
@@ -70,9 +72,16 @@ fn is_new_cluster(jetstream: &JetStream, began: Instant) -> bool {
         Membership::Fresh | Membership::Asking { .. } => {
             began.elapsed() >= DISCOVERY_TIMEOUT && !is_waiting_to_join(jetstream)
         }
-        Membership::Member { origin: Origin::Founded { .. } | Origin::Promised, .. } => true,
+        Membership::Member { origin: Origin::Founded { .. } | Origin::Promised, .. } => {
+            !waits_for_level(jetstream, began)
+        }
         Membership::Member { origin: Origin::Invited, .. } => false,
     }
+}
+
+/// Whether the cluster has just been bootstrapped, and is about to get its feature level.
+fn waits_for_level(jetstream: &JetStream, began: Instant) -> bool {
+    began.elapsed() < PROGRESS_TIMEOUT && jetstream.meta().read(MetaMachine::is_level_pending)
 }
 
 /// Whether a peer belongs to a cluster and this node's copy of meta, if it has one, does not know this node.

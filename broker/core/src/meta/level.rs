@@ -21,13 +21,22 @@ impl MetaMachine {
         self.nodes.is_empty() && self.removed.is_empty() && self.next_group == GroupId::FIRST_STREAM
     }
 
+    /// Whether the level is yet to be set: the first meta leader raises it before it registers any node.
+    #[must_use]
+    pub fn is_level_pending(&self) -> bool {
+        self.level < FeatureLevel::LATEST && self.is_new()
+    }
+
     /// Rejects `feature` until the cluster is at the level that it needs, with an error that explains how to
     /// get there.
     pub fn require_level(&self, feature: &str, needed: FeatureLevel) -> Result<(), ApiError> {
-        if self.level < needed {
-            return Err(ApiError::feature_level_too_low(feature, needed, self.level));
+        if self.level >= needed {
+            Ok(())
+        } else if self.is_level_pending() {
+            Err(ApiError::not_available())
+        } else {
+            Err(ApiError::feature_level_too_low(feature, needed, self.level))
         }
-        Ok(())
     }
 
     pub(super) fn raise_level(&mut self, level: FeatureLevel) -> MetaReply {

@@ -902,3 +902,14 @@ fn a_raised_level_reaches_old_and_new_streams_survives_a_checkpoint_and_never_fa
     let levels: Vec<FeatureLevel> = loaded.all_streams().map(|stream| stream.level).collect();
     assert_eq!(levels, [FeatureLevel::V2; 2]);
 }
+
+#[test]
+fn a_cluster_whose_level_is_not_set_yet_does_not_ask_for_an_upgrade() {
+    let mut meta = MetaMachine::new();
+    assert_eq!(meta.require_level("tiered storage", FeatureLevel::V2), Err(ApiError::not_available()));
+
+    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::LATEST });
+
+    assert!(!meta.is_level_pending());
+    assert_eq!(meta.require_level("tiered storage", FeatureLevel::V2), Ok(()));
+}

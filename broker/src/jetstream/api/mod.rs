@@ -54,6 +54,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use levee_broker_core::meta::MetaMachine;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::endpoint::{Endpoint, Request, Scope};
 use levee_protocol::api::{ApiError, endpoint, envelope, level};
@@ -440,7 +441,10 @@ fn meta_handler_node(jetstream: &JetStream) -> HandlerNode {
     let Some(group) = jetstream.meta().group() else { return HandlerNode::Unknown };
     let leadership = *group.leadership().borrow();
     match leadership.leader {
-        Some(_) if leadership.leading => HandlerNode::Here,
+        // The first leader of a cluster sets the feature level before it serves requests.
+        Some(_) if leadership.leading && !jetstream.meta().read(MetaMachine::is_level_pending) => {
+            HandlerNode::Here
+        }
         Some(node) if node != jetstream.node() => HandlerNode::At(node),
         Some(_) | None => HandlerNode::Unknown,
     }
