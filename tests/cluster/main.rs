@@ -8,6 +8,7 @@ mod balancing;
 mod certs;
 mod consumer_failover;
 mod failover;
+mod first_start;
 mod health;
 mod joining;
 mod leader_transfer;

@@ -16,9 +16,9 @@ use tonic::{Code, Request};
 
 use crate::cluster::outgoing::Outgoing;
 use crate::cluster::proto::peer_client::PeerClient;
+use crate::cluster::routes::{Responder, look_up};
 use crate::cluster::tls::TlsError;
 use crate::cluster::{PeerEvent, Peers, reachable};
-use crate::net::tcp;
 use crate::router::peer_frames;
 use crate::router::peer_queue::{FRAME_BYTES_MAX, Link};
 use crate::runtime::clock;
@@ -112,7 +112,9 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
 async fn dial_others(peers: &Peers, name: &str) {
     let since = Some(clock::monotonic());
     loop {
-        for address in tcp::resolve_non_local(name).await.iter().map(ToString::to_string) {
+        let found = look_up(name.to_owned()).await;
+        for address in found.iter().filter(|at| !peers.is_own_host(at.ip(), &found)).map(ToString::to_string)
+        {
             if peers.state.lock().dialed.insert(address.clone()) {
                 peers.spawn_dial(address);
             }
@@ -209,7 +211,7 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
             return Ended::Refused("a gRPC server, but not one of a cluster like ours".into());
         }
         Ok(Err(status)) if status.code() == Code::Unauthenticated => {
-            peers.answered(address, false);
+            peers.answered(address, Responder::Other);
             // Drop the cached credentials: they are outdated, or were accepted during a reload here.
             for peer in peers.state.lock().peers.values_mut().filter(|peer| peer.address == address) {
                 peer.credentials = None;
@@ -228,7 +230,12 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
     };
     let Some(identity) = welcome.identity else { return Ended::Failed("a welcome without a name".into()) };
     let vetted = peers.validate_certified_peer(&identity, certificate.as_ref());
-    peers.answered(address, matches!(vetted, Ok(None)));
+    let responder = match vetted {
+        Ok(None) => Responder::ThisNode,
+        Ok(Some(_)) if !identity.jetstream => Responder::WithoutJetStream,
+        Ok(Some(_)) | Err(_) => Responder::Other,
+    };
+    peers.answered(address, responder);
     let node = match vetted {
         Ok(None) => return Ended::Ourselves,
         Ok(Some(node)) => node,

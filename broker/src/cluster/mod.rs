@@ -38,7 +38,7 @@ mod levels;
 mod outgoing;
 mod receive;
 mod round_trip;
-mod routes;
+pub(crate) mod routes;
 pub mod rpc;
 mod service;
 #[cfg(test)]

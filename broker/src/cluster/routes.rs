@@ -1,9 +1,10 @@
 //! The configured routes, and how many nodes they imply. Often only dialing reveals that a route leads to
 //! this node: in a container, the host's address is not local. A route counts as another node unless it is
 //! known to be this one, because a node that undercounts bootstraps a second cluster.
+//! For the same reason a node counts as having JetStream until it has said otherwise.
 
 use std::collections::HashSet;
-use std::net::{SocketAddr, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::Arc;
 
 use futures::future::join_all;
@@ -27,8 +28,8 @@ impl<'a> Routes<'a> {
         routes
     }
 
-    /// Looks names up, which can take many seconds, and counts the nodes, this one included, whether it is among its own
-    /// routes or not.
+    /// Looks names up, which can take many seconds, and counts the nodes with JetStream, this one included, whether it is
+    /// among its own routes or not.
     pub async fn count_nodes(&mut self) -> usize {
         self.follow();
         let lookups = self.routes.iter().map(|(route, _)| look_up(route.clone()));
@@ -60,33 +61,69 @@ impl<'a> Routes<'a> {
         self.routes.iter().map(|(route, addresses)| self.others(route, addresses)).sum::<usize>() + 1
     }
 
-    /// A name that leads to this node and to others stands for all of them. Any other route is one node.
+    /// A name that leads to this node and to others stands for all of them. Any other route is one node at most.
     fn others(&self, route: &str, addresses: &[SocketAddr]) -> usize {
-        let others: Vec<SocketAddr> = addresses.iter().copied().filter(|at| !self.is_own(*at)).collect();
+        let mut others: Vec<SocketAddr> =
+            addresses.iter().copied().filter(|at| !self.is_own(*at, addresses)).collect();
         let has_led_here = self.peers.state.lock().answers.here.contains(route);
-        if addresses.is_empty() || (others.len() == addresses.len() && !has_led_here) {
-            return 1;
+        let stands_for_all = !addresses.is_empty() && (others.len() < addresses.len() || has_led_here);
+        if !stands_for_all && most_of_one_family(addresses) <= 1 && self.lacks_jetstream(route) {
+            return 0;
         }
-        // A node may have an address of each family.
-        let v6 = others.iter().filter(|at| at.is_ipv6()).count();
-        v6.max(others.len() - v6)
+        others.retain(|at| !self.lacks_jetstream(&at.to_string()));
+        if stands_for_all {
+            most_of_one_family(&others)
+        } else {
+            usize::from(addresses.is_empty() || !others.is_empty())
+        }
     }
 
-    fn is_own(&self, at: SocketAddr) -> bool {
+    fn is_own(&self, at: SocketAddr, of_name: &[SocketAddr]) -> bool {
         let answer = self.peers.state.lock().answers.is_own(&at.to_string());
-        answer.unwrap_or_else(|| at.port() == self.port && tcp::is_local(at.ip()))
+        answer.unwrap_or_else(|| at.port() == self.port && self.peers.is_own_host(at.ip(), of_name))
     }
+
+    /// Whether only nodes without JetStream have responded at an address, or advertise it.
+    fn lacks_jetstream(&self, address: &str) -> bool {
+        let state = self.peers.state.lock();
+        let Answers { here, elsewhere, without_jetstream, .. } = &state.answers;
+        let there = || state.peers.values().filter(|peer| peer.address == address);
+        let is_known = without_jetstream.contains(address) || there().next().is_some();
+        is_known
+            && !here.contains(address)
+            && !elsewhere.contains(address)
+            && there().all(|peer| !peer.identity.jetstream)
+    }
+}
+
+/// The number of nodes that these addresses imply: a node may have one of each family.
+fn most_of_one_family(addresses: &[SocketAddr]) -> usize {
+    let v6 = addresses.iter().filter(|at| at.is_ipv6()).count();
+    v6.max(addresses.len() - v6)
+}
+
+/// The node that responded at a dialed address.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Responder {
+    ThisNode,
+    WithoutJetStream,
+    /// Another node that has JetStream, or may have.
+    Other,
 }
 
 /// The addresses at which this node or others responded. One address may balance several nodes.
 #[derive(Default)]
 pub(super) struct Answers {
+    /// The address that the cluster port is bound to; `None` if it is bound to all of this machine's.
+    bound: Option<IpAddr>,
     here: HashSet<String>,
+    /// Where another node responded that has JetStream, or may have.
     elsewhere: HashSet<String>,
+    without_jetstream: HashSet<String>,
 }
 
 impl Answers {
-    /// Whether only this node is at an address; `None` if no node has responded there.
+    /// Whether this is the only node with JetStream at an address; `None` if no such node has responded there.
     fn is_own(&self, address: &str) -> Option<bool> {
         if self.elsewhere.contains(address) {
             return Some(false);
@@ -133,6 +170,20 @@ impl Peers {
         self.configured.load().iter().any(|route| route == address)
     }
 
+    /// Records the address of the cluster port. Another node may use the same port at another address of this machine.
+    pub(crate) fn set_bound_address(&self, ip: IpAddr) {
+        self.state.lock().answers.bound = Some(ip.to_canonical()).filter(|ip| !ip.is_unspecified());
+    }
+
+    /// Whether `ip`, one of the addresses of a name, is this node's.
+    pub(super) fn is_own_host(&self, ip: IpAddr, of_name: &[SocketAddr]) -> bool {
+        let (ip, bound) = (ip.to_canonical(), self.state.lock().answers.bound);
+        let Some(bound) = bound else { return tcp::is_local(ip) };
+        // A name such as `localhost` has an address of each family for the same node.
+        let is_of_other_family = ip.is_ipv4() != bound.is_ipv4() && of_name.iter().any(|at| at.ip() == bound);
+        ip == bound || (is_of_other_family && tcp::is_local(ip))
+    }
+
     /// Whether this node may still bootstrap a cluster, and so must know the other nodes.
     pub(super) fn may_bootstrap(&self) -> bool {
         let own = self.own.lock();
@@ -141,20 +192,24 @@ impl Peers {
 
     /// Records which node responded at a dialed address. Matters only while this node may bootstrap a
     /// cluster.
-    pub(crate) fn answered(&self, address: &str, is_this_node: bool) {
+    pub(crate) fn answered(&self, address: &str, responder: Responder) {
         if !self.may_bootstrap() {
             return;
         }
         // Normalize it to the form that a lookup returns.
         let address = address.parse::<SocketAddr>().map_or_else(|_| address.to_owned(), |at| at.to_string());
         let mut state = self.state.lock();
-        let same = if is_this_node { &mut state.answers.here } else { &mut state.answers.elsewhere };
+        let same = match responder {
+            Responder::ThisNode => &mut state.answers.here,
+            Responder::WithoutJetStream => &mut state.answers.without_jetstream,
+            Responder::Other => &mut state.answers.elsewhere,
+        };
         same.insert(address);
     }
 }
 
 /// The addresses of a route; none if its name is not known now.
-async fn look_up(route: String) -> Vec<SocketAddr> {
+pub(super) async fn look_up(route: String) -> Vec<SocketAddr> {
     let found = tokio::task::spawn_blocking(move || {
         let mut found: Vec<SocketAddr> = route.to_socket_addrs().into_iter().flatten().collect();
         found.sort_unstable();
@@ -182,11 +237,43 @@ mod tests {
         let mut routes = Routes::new(&peers, 6222);
         assert_eq!(routes.count_nodes().await, 3);
 
-        peers.answered(route, true);
+        peers.answered(route, Responder::ThisNode);
         assert_eq!(routes.count_nodes().await, 2);
 
-        peers.answered(route, false);
+        peers.answered(route, Responder::Other);
         assert_eq!(routes.count_nodes().await, 3, "it leads to several nodes in turn");
+    }
+
+    #[tokio::test]
+    async fn a_route_counts_until_it_has_led_only_to_a_node_without_jetstream() {
+        let peers = testing::peers(NodeId(1), "", vec!["127.0.0.1:1".to_owned(), "plain:2".to_owned()]);
+        let mut routes = Routes::new(&peers, 6222);
+        routes.found(vec![vec![address("127.0.0.1:1")], vec![address("127.0.0.1:2"), address("[::1]:2")]]);
+        assert_eq!(routes.nodes(), 3);
+
+        peers.answered("127.0.0.1:1", Responder::WithoutJetStream);
+        peers.answered("plain:2", Responder::WithoutJetStream);
+        assert_eq!(routes.nodes(), 1);
+
+        peers.answered("127.0.0.1:1", Responder::Other);
+        assert_eq!(routes.nodes(), 2, "it leads to several nodes in turn");
+    }
+
+    #[tokio::test]
+    async fn another_address_of_this_machine_is_another_node_if_the_port_is_bound_to_one() {
+        let check = |bound: &str, of_name: &[&str]| {
+            let peers = testing::peers(NodeId(1), "", vec!["levee:6222".to_owned()]);
+            peers.set_bound_address(bound.parse().unwrap());
+            let mut routes = Routes::new(&peers, 6222);
+            routes.found(vec![of_name.iter().copied().map(address).collect()]);
+            routes.nodes()
+        };
+
+        assert_eq!(check("127.0.0.1", &["127.0.0.2:6222"]), 2);
+        assert_eq!(check("127.0.0.1", &["[::1]:6222"]), 2);
+        assert_eq!(check("127.0.0.1", &["127.0.0.1:6222", "127.0.0.2:6222", "127.0.0.3:6222"]), 3);
+        assert_eq!(check("127.0.0.1", &["127.0.0.1:6222", "[::1]:6222"]), 1);
+        assert_eq!(check("::", &["127.0.0.2:6222"]), 1);
     }
 
     #[tokio::test]
@@ -224,10 +311,10 @@ mod tests {
         let peers = testing::peers(NodeId(1), "", vec!["levee:6222".to_owned()]);
         let mut routes = Routes::new(&peers, 6222);
         routes.found(vec![all.to_vec()]);
-        peers.answered("levee:6222", true);
+        peers.answered("levee:6222", Responder::ThisNode);
         assert_eq!(routes.nodes(), 4, "which address is its own is not known yet");
 
-        peers.answered("198.51.100.1:6222", true);
+        peers.answered("198.51.100.1:6222", Responder::ThisNode);
 
         assert_eq!(routes.nodes(), 3);
     }

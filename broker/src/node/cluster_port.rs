@@ -34,6 +34,7 @@ pub(super) fn serve(
     let config = Arc::clone(&in_force.load().config);
     if let (Some(cluster), Ok(address)) = (&config.cluster, listener.local_addr()) {
         warn_of_exposure(cluster, address);
+        peers.set_bound_address(address.ip());
     }
     if let Some(tls) = &tls {
         tracing::info!("TLS required for route connections");

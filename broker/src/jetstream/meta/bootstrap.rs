@@ -17,7 +17,8 @@
 //!    a crash.
 //! 6. A node whose routes name no other node may be the seed that all others dial, with a new disk. So it
 //!    bootstraps alone only if no node has connected for a while, and never after it has met a cluster.
-//! 7. A route that is not known to lead to this node counts as another node.
+//! 7. A route that is not known to lead to this node counts as another node, unless it is known to lead
+//!    to a node without JetStream. Such a node gives no promises.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -312,7 +313,7 @@ impl Bootstrap {
                     tracing::info!("JetStream waits to be invited to the cluster of the other servers");
                 } else if configured == 1 {
                     tracing::info!(
-                        "the routes name no other server; JetStream bootstraps alone if none connects within {} s",
+                        "the routes name no other server with JetStream; this one bootstraps alone if none connects within {} s",
                         SOLO_BOOTSTRAP_TIMEOUT.as_secs()
                     );
                 } else {
@@ -453,6 +454,7 @@ mod tests {
     use levee_storage::MemoryDisk;
 
     use super::*;
+    use crate::cluster::routes::Responder;
     use crate::jetstream::meta::testing;
 
     /// The texts are those of the first release and must not change.
@@ -507,7 +509,7 @@ mod tests {
         let learn = async {
             tokio::time::sleep(SOLO_BOOTSTRAP_TIMEOUT * 2).await;
             assert_eq!(bootstrap.membership(), Membership::Fresh, "there may be another node");
-            peers.answered(address, true);
+            peers.answered(address, Responder::ThisNode);
             tokio::time::sleep(SOLO_BOOTSTRAP_TIMEOUT / 2).await;
             assert_eq!(bootstrap.membership(), Membership::Fresh, "others may come");
         };
