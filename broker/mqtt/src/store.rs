@@ -91,6 +91,8 @@ impl From<ApiError> for StoreError {
         } else if [ApiError::not_available, ApiError::publish_outcome_unknown, ApiError::too_many_requests]
             .into_iter()
             .any(|transient| is(transient()))
+            || is(ApiError::stream_offline())
+            || is(ApiError::consumer_offline())
             || is(ApiError::sync_site_unreachable(""))
             || is(ApiError::sync_site_unconfirmed(""))
         {

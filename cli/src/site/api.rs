@@ -192,7 +192,7 @@ pub(super) fn is_refusal(error: &anyhow::Error) -> bool {
 }
 
 fn is_transient(error: &ApiError) -> bool {
-    error.code == 503
+    (error.code == 503 || [ApiError::stream_offline(), ApiError::consumer_offline()].contains(error))
         && error.err_code != ApiError::not_enabled_for_account().err_code
         && !is_unsupported(error)
 }

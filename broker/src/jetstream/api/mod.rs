@@ -44,6 +44,7 @@ mod stream_snapshot;
 mod stream_update;
 mod tiered_get;
 mod tiers;
+mod unavailable;
 mod upgrade;
 mod waiting_get;
 
@@ -73,7 +74,6 @@ use crate::jetstream::api::context::{ApiResult, Context, non_retryable};
 use crate::jetstream::api::peer_call::call;
 use crate::jetstream::api::read_queue::Load;
 use crate::jetstream::api::sourcing::IdentityCheck;
-use crate::jetstream::rebuild::offline;
 use crate::jetstream::stream::{Leader, forward, no_responders};
 use crate::jetstream::{JetStream, advisory};
 use crate::router::Router;
@@ -245,14 +245,8 @@ async fn answer(
         Err(error) => {
             jetstream.api_stats().record(caller.account, true);
             let request = parse(jetstream, subject)?;
-            let needs_stream =
-                matches!(request.endpoint.scope(), Scope::Stream | Scope::Consumer | Scope::Replica);
-            let offline = if needs_stream {
-                offline::error(jetstream, caller.account, request.stream).await
-            } else {
-                None
-            };
-            request.endpoint.failure(&offline.unwrap_or(error))
+            let cause = unavailable::cause(jetstream, caller.account, &request).await;
+            request.endpoint.failure(&cause.unwrap_or(error))
         }
     })
 }

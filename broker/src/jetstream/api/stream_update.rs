@@ -15,11 +15,17 @@ use serde_json::json;
 use crate::jetstream::advisory;
 use crate::jetstream::api::context::{ApiResult, Context};
 use crate::jetstream::api::{self, stream_create};
-use crate::jetstream::stream::remote_info;
+use crate::jetstream::stream::{members, remote_info};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let config = stream_create::requested_config(cx)?;
     let ended_standby = check_standby(cx, &config)?;
+    if current(cx, &config, StreamAssignment::clone)
+        .is_some_and(|stream| !members::may_be_led(cx.jetstream, &stream))
+    {
+        // Otherwise the update would fail, and yet take effect when one of the stream's servers returns.
+        return Err(ApiError::not_available());
+    }
     check_consumers(cx, &config).await?;
     let turn =
         if reserves_more(cx, &config) { stream_create::check_reservation(cx, &config).await? } else { None };
