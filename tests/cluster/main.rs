@@ -29,6 +29,7 @@ mod proxy;
 mod reading;
 mod redrive;
 mod restoring;
+mod server_down;
 mod telemetry;
 mod tls;
 mod upgrade;

@@ -380,6 +380,8 @@ impl Cluster {
             ensure!(made.get("error").is_none(), "{made}");
             let gone = raw.request_json("$JS.API.STREAM.DELETE.READY", "").await?;
             ensure!(gone["success"] == true, "{gone}");
+            let mut followers = made["cluster"]["replicas"].as_array().into_iter().flatten();
+            ensure!(followers.all(|follower| follower["offline"] != true), "{made}");
             Ok(Some(()))
         })
         .await

@@ -46,6 +46,12 @@ impl Nodes {
         alive
     }
 
+    /// The members of the cluster that are not among `online`.
+    pub(crate) fn members_except(&self, online: &[NodeId]) -> Vec<NodeId> {
+        self.meta
+            .read(|machine| machine.nodes().map(|node| node.id).filter(|id| !online.contains(id)).collect())
+    }
+
     /// Nodes that can serve replica data now: this one and all connected ones, including removed nodes that
     /// still hold data.
     #[must_use]

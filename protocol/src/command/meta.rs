@@ -39,7 +39,7 @@ pub enum MetaCommand {
         account: AccountName,
         /// As requested, defaults filled in.
         config: Box<StreamConfig>,
-        /// Nodes that the leader considered alive; replicas are placed on these only.
+        /// Nodes that the leader considered alive, and offline ones if those are too few; replicas are placed on these only.
         alive: Vec<NodeId>,
         /// The account's limits, as configured on the leader.
         #[serde(default)]
@@ -56,7 +56,7 @@ pub enum MetaCommand {
         account: AccountName,
         /// The whole new configuration, defaults filled in.
         config: Box<StreamConfig>,
-        /// Nodes that the leader considered alive.
+        /// Nodes that the leader considered alive, and offline ones if those are too few for the added replicas.
         alive: Vec<NodeId>,
         /// The account's limits, as configured on the leader.
         #[serde(default)]

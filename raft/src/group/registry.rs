@@ -40,6 +40,9 @@ pub enum JoinMode {
     /// The group is new, and these are its initial voters, including this node. Every founder passes the same
     /// set. An existing log is left unchanged.
     Bootstrap(BTreeSet<NodeId>),
+    /// Like `Bootstrap`, but the other founders may have elected a leader. This node campaigns only after a
+    /// pre-vote, because openraft orders candidates within a term, and its first vote could depose that leader.
+    BootstrapLate(BTreeSet<NodeId>),
     /// The group is new, and this node promised a founder to be an initial voter. The founder supplies the
     /// membership.
     Promised,
@@ -161,14 +164,19 @@ impl Groups {
         let log = self.storage.entry_log(group, sync)?;
         let unborn = self.check_stored_state(group, &log, &birth)?;
         let floor = read_floor(&self.storage, group)?;
+        let is_late = matches!(birth, JoinMode::BootstrapLate(_));
         let founders = match birth {
             // A replica that was reset is empty, but its group is not new.
-            JoinMode::Bootstrap(founders)
+            JoinMode::Bootstrap(founders) | JoinMode::BootstrapLate(founders)
                 if log.last().is_none() && log.purged().is_none() && floor.is_none() =>
             {
                 Some(founders)
             }
-            JoinMode::Bootstrap(_) | JoinMode::Promised | JoinMode::Joining | JoinMode::Existing => None,
+            JoinMode::Bootstrap(_)
+            | JoinMode::BootstrapLate(_)
+            | JoinMode::Promised
+            | JoinMode::Joining
+            | JoinMode::Existing => None,
         };
         if let Some(founders) = &founders {
             bootstrap_log(&log, group, self.node, founders)?;
@@ -240,7 +248,7 @@ impl Groups {
         core.clear_vote_floor_if_reached();
         self.prompt_leader(&core);
         self.election_triggers.mark(group);
-        if founders.is_some_and(|founders| campaign_rank(&founders, group, self.node) == 0) {
+        if !is_late && founders.is_some_and(|founders| campaign_rank(&founders, group, self.node) == 0) {
             core.campaign(CampaignKind::Vote);
         }
         Ok(Group(core))
@@ -258,7 +266,7 @@ impl Groups {
                     tracing::error!(%group, "the group was in this store and its log is gone; refusing to open it");
                     Err(Error::Lost(group))
                 }
-                (false, JoinMode::Bootstrap(_) | JoinMode::Promised) => {
+                (false, JoinMode::Bootstrap(_) | JoinMode::BootstrapLate(_) | JoinMode::Promised) => {
                     // Nothing of the group was ever written here, so this member never voted. The marker is
                     // stored with the first write, so a founder that crashes before it may bootstrap again.
                     mark_log_created(log, group);

@@ -16,10 +16,12 @@
 //! | [`voters`] | the choice of the nodes that vote in this group |
 //! | `recovery` | the removal of nodes after a lost quorum |
 //! | [`placement`] | the choice of replicas and a preferred leader |
+//! | `offline` | the offline nodes that get a replica when too few are online |
 
 mod level;
 mod moves;
 mod nodes;
+mod offline;
 pub mod placement;
 pub(crate) mod recovery;
 mod resources;
@@ -37,6 +39,7 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::NodeId;
 use levee_protocol::time::{Nanos, Timestamp};
 
+pub use offline::TooFewOnline;
 pub use resources::Resource;
 pub use state::{MetaMachine, Touched};
 

@@ -285,6 +285,56 @@ fn tagged_cluster(unique_tag: &str) -> MetaMachine {
     meta
 }
 
+#[test]
+fn a_new_stream_takes_offline_nodes_only_if_it_must_and_keeps_a_quorum_online() {
+    let check = |meta: &MetaMachine, config: &StreamConfig, online: &[u64], offline: &[u64]| {
+        meta.offline_for_create(config, &alive(online), &alive(offline))
+    };
+    let (meta, replicas) = (cluster(5), |count| config("A", &["a"], count));
+
+    assert_eq!(check(&meta, &replicas(3), &[2, 3, 4], &[1, 5]), Ok(alive(&[])));
+    assert_eq!(check(&meta, &replicas(3), &[2, 3], &[1, 4, 5]), Ok(alive(&[1])));
+    assert_eq!(check(&meta, &replicas(5), &[1, 2, 3], &[4, 5]), Ok(alive(&[4, 5])));
+    assert_eq!(check(&meta, &replicas(5), &[1, 2, 3], &[4]), Ok(alive(&[])), "all together are too few");
+    for (count, online) in [(1, &[][..]), (2, &[1]), (3, &[1]), (4, &[1, 2]), (5, &[1, 2])] {
+        assert_eq!(check(&meta, &replicas(count), online, &[3, 4, 5]), Err(TooFewOnline), "{count}");
+    }
+    let fast = placed("A", 2, &["fast"]);
+    assert_eq!(check(&tagged_cluster(""), &fast, &[1, 2, 4], &[3]), Err(TooFewOnline));
+}
+
+#[test]
+fn an_offline_replica_is_in_a_zone_of_its_own() {
+    let mut meta = tagged_cluster("az:");
+    let MetaCommand::RegisterNode { now, mut node } = register(5, "n5", "127.0.0.1:1") else { panic!() };
+    node.tags = vec!["az:c".to_owned()];
+    meta.apply(5, &MetaCommand::RegisterNode { now, node });
+    let config = config("A", &["a"], 3);
+
+    assert_eq!(meta.offline_for_create(&config, &alive(&[1, 2, 3]), &alive(&[4, 5])), Ok(alive(&[5])));
+    assert_eq!(created(create(&mut meta, &config, &[1, 2, 3, 5])).replicas, alive(&[1, 3, 5]));
+    assert_eq!(meta.offline_for_create(&config, &alive(&[1, 2]), &alive(&[3, 4, 5])), Err(TooFewOnline));
+}
+
+#[test]
+fn a_stream_grows_onto_an_offline_node_only_if_the_online_ones_give_it_a_full_quorum() {
+    let mut meta = cluster(5);
+    let one = created(create(&mut meta, &config("A", &["a"], 1), &[1]));
+    let check = |meta: &MetaMachine, count, online: &[u64]| {
+        let offline: Vec<u64> = (1..=5).filter(|node| !online.contains(node)).collect();
+        meta.offline_for_update((&one, &config("A", &["a"], count)), &alive(online), &alive(&offline))
+    };
+    assert_eq!(check(&meta, 3, &[1, 2]), Ok(alive(&[])), "its leader may be of an earlier release");
+
+    meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
+
+    assert_eq!(check(&meta, 3, &[1, 2]), Ok(alive(&[3])));
+    assert_eq!(check(&meta, 3, &[1, 4, 5]), Ok(alive(&[])));
+    assert_eq!(check(&meta, 5, &[1, 2, 3, 4]), Ok(alive(&[5])));
+    assert_eq!(check(&meta, 5, &[1, 2, 3]), Err(TooFewOnline));
+    assert_eq!(check(&meta, 2, &[1]), Err(TooFewOnline));
+}
+
 fn placed(name: &str, num_replicas: i32, tags: &[&str]) -> StreamConfig {
     let tags = tags.iter().map(|tag| (*tag).to_owned()).collect();
     let placement = Some(Placement { tags, ..Placement::default() });

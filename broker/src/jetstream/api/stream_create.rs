@@ -1,6 +1,6 @@
 //! `$JS.API.STREAM.CREATE.*`: the meta group commits the stream, and its leader supplies the resulting info.
 
-use levee_broker_core::meta::MetaReply;
+use levee_broker_core::meta::{MetaReply, TooFewOnline};
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::leader_tags::LeaderTags;
@@ -156,7 +156,7 @@ fn is_bounded(quota: &Quota, config: &StreamConfig) -> bool {
 
 /// The nodes with capacity to reserve the stream's `max_bytes` or, without that, those that allow its storage
 /// type. Runs on the meta leader, which assumes that all nodes have its own limits.
-fn nodes_with_capacity(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<NodeId> {
+pub(super) fn nodes_with_capacity(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<NodeId> {
     let wanted = config.reserved_local_bytes();
     let quota = cx.jetstream.quota();
     if !is_bounded(quota, config) {
@@ -174,7 +174,8 @@ fn nodes_with_capacity(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]
     })
 }
 
-/// Proposes a new stream to the meta group once there are enough nodes, placing it on those with capacity.
+/// Proposes a new stream to the meta group once there are enough nodes, placing it on those with capacity. If
+/// too few of those are online, a minority of its replicas goes to offline ones.
 pub(super) async fn propose(
     cx: &Context<'_>,
     config: StreamConfig,
@@ -183,11 +184,15 @@ pub(super) async fn propose(
     membership::wait_for_nodes(cx.jetstream, config.replica_count()).await;
     let _turn = lock_reservations(&cx.jetstream.permits().reservations, cx.jetstream.quota(), &config).await;
     let nodes = cx.jetstream.nodes().alive();
-    let alive = nodes_with_capacity(cx, &config, &nodes);
+    let mut alive = nodes_with_capacity(cx, &config, &nodes);
     let is_full = alive.len() < nodes.len();
     if is_full && !cx.jetstream.identity().has_cluster_name() {
         return Err(config.storage.exceeded());
     }
+    let offline = nodes_with_capacity(cx, &config, &cx.jetstream.nodes().members_except(&nodes));
+    let offline = cx.jetstream.meta().read(|machine| machine.offline_for_create(&config, &alive, &offline));
+    // Proposed even if too few are online, because the stream may exist.
+    alive.extend(offline.iter().flatten());
     let limits = super::tiers::meta_limits(cx, &config)?;
     let command = MetaCommand::CreateStream {
         now: cx.jetstream.clock().now(),
@@ -198,13 +203,24 @@ pub(super) async fn propose(
         restoring,
     };
     match cx.jetstream.meta().propose(&command).await {
-        Ok(MetaReply::Rejected(error)) if is_full && error.err_code == NO_SUITABLE_PEERS => {
-            Err(ApiError::no_suitable_peers(format!("{}, insufficient storage", error.description)))
+        Ok(MetaReply::Rejected(error)) => {
+            let mut error = name_offline_peers(error, offline.err());
+            if is_full && error.err_code == NO_SUITABLE_PEERS {
+                error.description.push_str(", insufficient storage");
+            }
+            Err(error)
         }
-        Ok(MetaReply::Rejected(error)) => Err(error),
         Ok(decided) => Ok(decided),
         Err(_) => Err(ApiError::not_available()),
     }
+}
+
+/// Adds to a failed placement that offline nodes are the cause, which the meta state does not know.
+pub(super) fn name_offline_peers(mut error: ApiError, cause: Option<TooFewOnline>) -> ApiError {
+    if cause.is_some() && error.err_code == NO_SUITABLE_PEERS {
+        error.description.push_str(", peer offline");
+    }
+    error
 }
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {

@@ -1,6 +1,6 @@
 //! `$JS.API.STREAM.UPDATE.*`: the meta group commits the change, then the stream's own log adopts it.
 
-use levee_broker_core::meta::MetaReply;
+use levee_broker_core::meta::{MetaReply, TooFewOnline};
 use levee_broker_core::stream::check_consumer_limits;
 use levee_protocol::api::advisory::{Action, Advisory};
 use levee_protocol::api::site::IMPORT_SITE;
@@ -8,7 +8,7 @@ use levee_protocol::api::stream_config::ConsumerLimits;
 use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::ids::StreamName;
+use levee_protocol::ids::{NodeId, StreamName};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -31,12 +31,15 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         if reserves_more(cx, &config) { stream_create::check_reservation(cx, &config).await? } else { None };
     let leader = current(cx, &config, |current| current.group)
         .and_then(|group| cx.jetstream.directory().ready_leader(group));
+    let mut alive = cx.jetstream.nodes().reachable();
+    let offline = offline_nodes(cx, &config, &alive);
+    alive.extend(offline.iter().flatten());
     let limits = super::tiers::meta_limits(cx, &config)?;
     let command = MetaCommand::UpdateStream {
         now: cx.jetstream.clock().now(),
         account: cx.account.clone(),
         config: Box::new(config),
-        alive: cx.jetstream.nodes().reachable(),
+        alive,
         limits,
         leader,
     };
@@ -51,11 +54,25 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
             assignment
         }
         Ok(MetaReply::Exists(assignment)) => assignment,
-        Ok(MetaReply::Rejected(error)) => return Err(error),
+        Ok(MetaReply::Rejected(error)) => {
+            return Err(stream_create::name_offline_peers(error, offline.err()));
+        }
         Ok(_) | Err(_) => return Err(ApiError::not_available()),
     };
     let info = remote_info::decided(cx.jetstream, &assignment).await?;
     Ok(cx.request.endpoint.success(&info))
+}
+
+/// The offline nodes that the stream needs for its added replicas.
+fn offline_nodes(
+    cx: &Context<'_>,
+    config: &StreamConfig,
+    online: &[NodeId],
+) -> Result<Vec<NodeId>, TooFewOnline> {
+    let Some(existing) = current(cx, config, StreamAssignment::clone) else { return Ok(Vec::new()) };
+    let offline =
+        stream_create::nodes_with_capacity(cx, config, &cx.jetstream.nodes().members_except(online));
+    cx.jetstream.meta().read(|machine| machine.offline_for_update((&existing, config), online, &offline))
 }
 
 /// The site of a standby's origin, if the update ends that role. An application's create-or-update does so by accident.

@@ -40,6 +40,8 @@ const RETRY_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of streams that are opened concurrently.
 const OPENING_MAX: usize = 8;
 const IS_REMOVED_TIMEOUT: Duration = Duration::from_secs(2);
+/// The age of a stream from which a founder that opens it expects a leader, even if none has announced itself yet.
+const FOUNDER_LATE_AFTER: Duration = Duration::from_secs(1);
 
 /// The reconciler's state across groups and passes.
 struct ReconcileState {
@@ -483,7 +485,12 @@ async fn open(jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> Resul
         StorageType::File => levee_storage::Sync::Always,
         StorageType::Memory => levee_storage::Sync::Never,
     };
-    let birth = join_mode(jetstream.node(), &assignment);
+    let birth = match join_mode(jetstream.node(), &assignment) {
+        JoinMode::Bootstrap(founders) if founders.len() > 1 && may_have_leader(jetstream, &assignment) => {
+            JoinMode::BootstrapLate(founders)
+        }
+        birth => birth,
+    };
     let storage = Arc::clone(jetstream.storage());
     let replica = tokio::task::spawn_blocking(move || Replica::load(&storage, assignment))
         .await
@@ -512,6 +519,12 @@ fn join_mode(node: NodeId, assignment: &StreamAssignment) -> JoinMode {
     } else {
         JoinMode::Joining
     }
+}
+
+/// Whether the other founders may have elected a leader without this node, for example while it was offline.
+fn may_have_leader(jetstream: &JetStream, assignment: &StreamAssignment) -> bool {
+    jetstream.directory().leader(assignment.group).is_some()
+        || jetstream.clock().now().since(assignment.created).to_std() > FOUNDER_LATE_AFTER
 }
 
 async fn reset_replica(

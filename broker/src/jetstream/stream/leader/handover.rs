@@ -56,6 +56,7 @@ impl Replica {
     ) -> Result<(), levee_raft::Error> {
         let group = self.group();
         let Some(leader) = self.leader().filter(|_| !members.contains(&jetstream.node())) else {
+            add_connected_voters(jetstream, group, &members).await?;
             return group.set_members(members).await;
         };
         let voters = group.status().voters;
@@ -69,6 +70,20 @@ impl Replica {
         let _ = tokio::time::timeout(STEP_DOWN_TIMEOUT, leadership.wait_for(|now| !now.leading)).await;
         Ok(())
     }
+}
+
+/// If the group only grows and an added node is offline, makes voters of the others first, so that publishes reach a quorum
+/// of the new replica count meanwhile. That takes enough of them for a quorum of the same size.
+async fn add_connected_voters(
+    jetstream: &JetStream,
+    group: &Group,
+    members: &BTreeSet<NodeId>,
+) -> Result<(), levee_raft::Error> {
+    let voters = group.status().voters;
+    let may_vote = |node: &NodeId| voters.contains(node) || jetstream.peers().is_connected(*node);
+    let next: BTreeSet<NodeId> = members.iter().copied().filter(may_vote).collect();
+    let is_step = voters.is_subset(&next) && (voters.len() + 1..members.len()).contains(&next.len());
+    if is_step && next.len() / 2 == members.len() / 2 { group.change_voters(next).await } else { Ok(()) }
 }
 
 /// Adds a learner and waits until it has caught up. A group takes one membership change at a time, so this retries while
