@@ -1,6 +1,7 @@
 //! Operating system settings applied before a node starts, and the share of open files left for clients.
 
 use levee_broker::config::{Config, JetStream, disk_free};
+use levee_broker::net::descriptors;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::serve::END_WITH_PARENT;
@@ -34,10 +35,12 @@ pub(crate) fn apply(config: &Config) -> Files {
             tracing::warn!("the limit of open files stays at {:?}: {error}", limit.current);
         }
     }
-    Files {
+    let files = Files {
         max: getrlimit(Resource::Nofile).current,
         reserved: FILES_RESERVED + config.jetstream.as_ref().map_or(0, store_files),
-    }
+    };
+    descriptors::set_budget(files.for_connections().unwrap_or(u64::MAX));
+    files
 }
 
 /// The number of file descriptors that message files may eventually need.
@@ -49,6 +52,11 @@ fn store_files(jetstream: &JetStream) -> u64 {
 }
 
 impl Files {
+    /// Connections get a share even if the store may eventually need nearly all descriptors.
+    fn for_connections(self) -> Option<u64> {
+        self.max.map(|max| max.saturating_sub(self.reserved).max(max / 4))
+    }
+
     /// Lowers `max_connections`, with a warning, if clients could exhaust the file descriptors: a store that
     /// can't open its next file stops the node.
     pub(crate) fn limit(self, max_connections: &mut Option<u64>) {
@@ -63,9 +71,7 @@ impl Files {
 
     /// Like [`Self::limit`], but returns the warning.
     pub(crate) fn clamp_connections(self, max_connections: &mut Option<u64>) -> Option<String> {
-        let Self { max: Some(max), reserved: kept } = self else { return None };
-        // Clients get a share even if the store may eventually need nearly all descriptors.
-        let most = max.saturating_sub(kept).max(max / 4);
+        let (max, kept, most) = (self.max?, self.reserved, self.for_connections()?);
         let wanted = max_connections.replace(max_connections.map_or(most, |wanted| wanted.min(most)));
         if wanted.is_some_and(|wanted| wanted <= most) {
             return None;

@@ -32,6 +32,7 @@ pub struct CappedListener {
     listener: TcpListener,
     slots: Arc<Slots>,
     slots_max: usize,
+    eviction_grace: Duration,
     next_id: u64,
 }
 
@@ -65,8 +66,13 @@ impl CappedListener {
     /// Uses as many slots as the limit of open files allows.
     #[must_use]
     pub fn new(listener: TcpListener) -> Self {
-        let slots_max = tcp::handshakes_max();
-        Self { listener: listener.with_priority(), slots: Arc::default(), slots_max, next_id: 0 }
+        Self::with_slots(listener.with_priority(), tcp::handshakes_max(), EVICTION_GRACE)
+    }
+
+    /// For a port that gets none of the reserved descriptors. A connection is not evicted before `eviction_grace`.
+    #[must_use]
+    pub fn with_slots(listener: TcpListener, slots_max: usize, eviction_grace: Duration) -> Self {
+        Self { listener, slots: Arc::default(), slots_max, eviction_grace, next_id: 0 }
     }
 
     /// The next connection, which has `deadline` for its handshake. Later ones wait in the kernel until there
@@ -93,7 +99,7 @@ impl CappedListener {
         }
         let idle = taken.values().filter(|one| one.requests == 0 && *one.phase.borrow() != Phase::Evicted);
         if let Some(oldest) = idle.min_by_key(|one| one.idle_since)
-            && clock::monotonic() >= oldest.idle_since + EVICTION_GRACE
+            && clock::monotonic() >= oldest.idle_since + self.eviction_grace
         {
             oldest.phase.send_replace(Phase::Evicted);
         }

@@ -5,6 +5,7 @@
 pub mod admission;
 pub mod authorities;
 pub mod certificate;
+pub mod descriptors;
 pub mod tcp;
 #[cfg(test)]
 pub(crate) mod testing;

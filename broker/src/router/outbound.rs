@@ -326,6 +326,13 @@ impl Outbound {
         self.state.lock().tally
     }
 
+    /// Counts messages that reach the client by another way than this queue.
+    pub(crate) fn count_sent(&self, tally: TrafficCount) {
+        let mut state = self.state.lock();
+        state.tally += tally;
+        state.delivered_at = COARSE_TICKS.load(Ordering::Relaxed);
+    }
+
     /// The approximate time of the last delivery, in [`clock::ticks`]; 0 if there was none.
     pub(crate) fn delivered_at(&self) -> u64 {
         self.state.lock().delivered_at

@@ -44,7 +44,8 @@ pub struct SessionHandle {
     pub(crate) refused_user: OnceLock<String>,
     encryption: OnceLock<Arc<Encryption>>,
     websocket: OnceLock<WebSocketInfo>,
-    is_mqtt: bool,
+    /// Without the distinction of WebSocket.
+    protocol: ConnectionKind,
     received: [AtomicU64; 2],
     stalls: AtomicU64,
 }
@@ -95,7 +96,7 @@ impl SessionHandle {
             refused_user: OnceLock::new(),
             encryption: OnceLock::new(),
             websocket: OnceLock::new(),
-            is_mqtt: false,
+            protocol: ConnectionKind::Nats,
             received: [AtomicU64::new(0), AtomicU64::new(0)],
             stalls: AtomicU64::new(0),
         })
@@ -108,7 +109,13 @@ impl SessionHandle {
         let client = ClientInfo::unnamed(handle.cid, handle.remote);
         let subscriber = Subscriber::new(client, inbox, Encoding::Structured);
         subscriber.headers.store(true, Ordering::Relaxed);
-        Arc::new(Self { subscriber, is_mqtt: true, ..handle })
+        Arc::new(Self { subscriber, protocol: ConnectionKind::Mqtt, ..handle })
+    }
+
+    /// Turns a new handle into that of an event stream of the gateway.
+    pub(crate) fn into_http(self: Arc<Self>) -> Arc<Self> {
+        let handle = Arc::into_inner(self).expect("a new handle is not shared");
+        Arc::new(Self { protocol: ConnectionKind::Http, ..handle })
     }
 
     /// The prefix of log lines about this connection.
@@ -139,10 +146,10 @@ impl SessionHandle {
     }
 
     pub(crate) fn kind(&self) -> ConnectionKind {
-        if self.is_mqtt {
-            return ConnectionKind::Mqtt;
+        match self.protocol {
+            ConnectionKind::Nats if self.websocket().is_some() => ConnectionKind::WebSocket,
+            other => other,
         }
-        if self.websocket().is_some() { ConnectionKind::WebSocket } else { ConnectionKind::Nats }
     }
 
     /// The WebSocket details, if it is a WebSocket connection.

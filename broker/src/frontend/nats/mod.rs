@@ -9,6 +9,7 @@
 //! | [`message_trace`] | message tracing |
 //! | [`user_info`] | `$SYS.REQ.USER.INFO` |
 //! | [`handle`] | the shared part of a session |
+//! | [`http_reader`] | an open event stream of the gateway as a session |
 //! | [`quota`] | connection quotas of accounts |
 //! | [`registry`] | all sessions of the node: admission, keep-alive, lame duck, listings |
 //! | [`observer`] | connection events, and system requests about one client |
@@ -20,6 +21,7 @@
 
 mod authenticate;
 pub mod handle;
+mod http_reader;
 pub mod listener_config;
 mod message_trace;
 mod observer;
@@ -46,6 +48,7 @@ use levee_protocol::wire::{ClientOp, ConnectOptions, Parser, ProtocolError, enco
 use tokio::time::Sleep;
 
 pub use handle::{ConnectionView, Encryption, SessionHandle, SubscriptionView};
+pub use http_reader::HttpReader;
 pub use listener_config::{ListenerConfig, WebSocketPort};
 pub use observer::{ClientControlError, ConnectionObserver};
 pub(crate) use ops::{tail, without_domain};

@@ -23,12 +23,13 @@ use crate::cluster::Peers;
 use crate::config::connection_limits::SessionLimits;
 use crate::frontend::nats::listener_config::ListenerConfig;
 use crate::frontend::nats::observer::ConnectionObserver;
-use crate::frontend::nats::quota::ConnectionQuota;
+use crate::frontend::nats::quota::{ConnectionPermit, ConnectionQuota};
 use crate::frontend::nats::{ConnectionView, Session, SessionHandle, SubscriptionView, user_info};
+use crate::net::descriptors::{self, Descriptor};
 use crate::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
-use crate::router::Router;
 use crate::router::closing::CloseReason;
 use crate::router::outbound::{COARSE_TICKS, Delivery, Outbound, TrafficCount};
+use crate::router::{ConnectionKind, Router};
 use crate::runtime::clock::{self, Clock};
 use crate::runtime::rng::Rng;
 use crate::runtime::tasks;
@@ -49,6 +50,9 @@ pub struct Sessions {
     other_urls: RwLock<Vec<String>>,
     other_websocket_urls: RwLock<Vec<String>>,
     alive: RwLock<HashMap<u64, Arc<SessionHandle>>>,
+    /// Those of `alive` that are event streams of the gateway, with their places in their accounts' quotas. The gateway
+    /// counts their sockets.
+    readers: Mutex<HashMap<u64, Option<ConnectionPermit>>>,
     closed: Mutex<Closed>,
     next_cid: AtomicU64,
     slow_consumers: AtomicU64,
@@ -123,6 +127,7 @@ impl Sessions {
             other_urls: RwLock::new(Vec::new()),
             other_websocket_urls: RwLock::new(Vec::new()),
             alive: RwLock::new(HashMap::default()),
+            readers: Mutex::default(),
             closed: Mutex::new(Closed::default()),
             next_cid: AtomicU64::new(1),
             slow_consumers: AtomicU64::new(0),
@@ -172,6 +177,15 @@ impl Sessions {
         handle
     }
 
+    /// Creates the handle of an event stream of the gateway. Nothing is written to it.
+    pub(super) fn new_http_handle(&self, remote: SocketAddr) -> Arc<SessionHandle> {
+        let (cid, outbound) = (self.next_cid.fetch_add(1, Ordering::Relaxed), Outbound::without_socket(0));
+        outbound.open(None);
+        let handle = SessionHandle::new(cid, Arc::new(outbound), remote, self.clock.now()).into_http();
+        handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);
+        handle
+    }
+
     /// The initial INFO line for a client.
     pub(crate) fn hello(&self, handle: &SessionHandle) -> Vec<u8> {
         let mut hello = Vec::with_capacity(512);
@@ -185,8 +199,7 @@ impl Sessions {
 
     /// Registers a client. Over `max_connections`, closes it with an error instead.
     pub(crate) fn admit(&self, handle: &Arc<SessionHandle>) -> bool {
-        let max = self.limits.load().max_connections;
-        if max > 0 && self.alive.read().len() >= max {
+        if !self.has_capacity_beside(0) {
             tracing::warn!("{} - {TOO_MANY}", handle.label());
             close_with(handle, CloseReason::MaximumConnectionsExceeded, TOO_MANY);
             return false;
@@ -196,10 +209,28 @@ impl Sessions {
         true
     }
 
+    /// Registers an event stream of the gateway.
+    pub(super) fn admit_reader(&self, handle: &Arc<SessionHandle>, permit: Option<ConnectionPermit>) {
+        self.readers.lock().insert(handle.cid, permit);
+        self.alive.write().insert(handle.cid, Arc::clone(handle));
+    }
+
     /// Whether another client could be admitted in addition to `others` unregistered ones.
     pub(crate) fn has_capacity_beside(&self, others: usize) -> bool {
-        let max = self.limits.load().max_connections;
-        max == 0 || self.alive.read().len() + others < max
+        let (max, sockets) = (self.limits.load().max_connections, self.sockets() + others);
+        (max == 0 || sockets < max) && descriptors::has_room(sockets)
+    }
+
+    /// Counts a socket that is no session against the file descriptors for connections. `None` if all are in use.
+    #[must_use]
+    pub fn descriptor(&self) -> Option<Descriptor> {
+        Descriptor::take(self.sockets())
+    }
+
+    /// How many sessions have a socket of their own.
+    fn sockets(&self) -> usize {
+        let readers = self.readers.lock().len();
+        self.alive.read().len().saturating_sub(readers)
     }
 
     /// Serves an admitted client until it disconnects.
@@ -413,6 +444,11 @@ impl Sessions {
         }
         let mut handles = self.handles();
         self.close_over_quota(&handles);
+        for reader in handles.extract_if(.., |handle| handle.kind() == ConnectionKind::Http) {
+            if let Some(permit) = self.readers.lock().get_mut(&reader.cid) {
+                *permit = self.quota.renew(&reader.client().account);
+            }
+        }
         for handle in &handles {
             handle.reload_signal.signal();
         }
@@ -517,6 +553,7 @@ impl Sessions {
         if self.alive.write().remove(&handle.cid).is_none() {
             return;
         }
+        self.readers.lock().remove(&handle.cid);
         let mut view = handle.view();
         view.stopped = Some(self.clock.now());
         view.reason = Some(reason.text());
@@ -632,7 +669,7 @@ pub(super) fn until_first_ping(listener: &ListenerConfig) -> u64 {
 
 fn close_with(handle: &SessionHandle, reason: CloseReason, error: &str) {
     let mut final_error = Vec::new();
-    if handle.kind() != crate::router::ConnectionKind::Mqtt {
+    if handle.kind() != ConnectionKind::Mqtt {
         encode::err(&mut final_error, error);
     }
     handle.outbound.end(reason, &final_error);
