@@ -92,13 +92,7 @@ const NAMES: &[(&str, &[&str])] = &[
     ("quinn", &["broker/src/site/"]),
     (
         "tokio::net",
-        &[
-            "broker/src/net/",
-            "cli/connect/src/http.rs",
-            "cli/src/connection/raw.rs",
-            "cli/src/dev",
-            "broker/gateway/src/trigger/connector.rs",
-        ],
+        &["broker/src/net/", "cli/connect/src/http.rs", "cli/src/connection/raw.rs", "cli/src/dev"],
     ),
     // Only answers and advisories differ.
     (

@@ -28,6 +28,7 @@ use serde_json::Value;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::server::Connection;
+use crate::shares;
 
 /// How long a request waits for JetStream, which itself gives up after 4 s without a leader.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -265,6 +266,8 @@ impl FromRequestParts<Arc<Gateway>> for Caller {
         if let Some(caller) = request.extensions.remove::<Self>() {
             return Ok(caller);
         }
-        gateway.settings().access.authenticate(request).await.map(Self)
+        let client = gateway.settings().access.authenticate(request).await?;
+        shares::request::authenticated(&gateway.shares, &request.extensions, client.account())?;
+        Ok(Self(client))
     }
 }

@@ -1,4 +1,4 @@
-//! Reads request bodies within limits on size, time and total memory.
+//! Reads request bodies within limits on size, time and memory.
 
 use std::io::Read as _;
 use std::time::Duration;
@@ -8,68 +8,100 @@ use bytes::Bytes;
 use http::{HeaderMap, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use levee_protocol::ids::AccountName;
 
 use crate::problem::Problem;
+use crate::shares::Shares;
+use crate::shares::anonymous::Ticket;
+use crate::shares::budget::Permit;
 
-/// The limit on the bodies of all requests in flight.
-const BUDGET_BYTES: usize = 256 << 20;
+/// What a request takes besides its body. It bounds the uploads that stall before their first byte.
+pub(crate) const REQUEST_OVERHEAD_BYTES: usize = 8 << 10;
 /// The time for sending a whole body.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The memory for request bodies, in bytes.
-pub(crate) struct BodyBudget(Semaphore);
-
-impl Default for BodyBudget {
-    fn default() -> Self {
-        Self(Semaphore::new(BUDGET_BYTES))
-    }
-}
-
-/// A body, which counts against the budget until it is dropped.
-pub(crate) struct Received<'a> {
+/// A body, which counts against its account's share until it is dropped.
+pub(crate) struct Received {
     pub(crate) bytes: Bytes,
-    budget: &'a BodyBudget,
-    permit: SemaphorePermit<'a>,
+    permit: Permit,
 }
 
-impl BodyBudget {
-    /// Reads a body as it was sent.
-    pub(crate) async fn read(&self, mut body: Body, limit: usize) -> Result<Received<'_>, Problem> {
-        if body.size_hint().lower() > limit as u64 {
-            return Err(too_large(limit, ""));
-        }
-        let read = async {
-            let (mut chunks, mut permit) = (Vec::new(), self.take(0)?);
-            while let Some(frame) = body.frame().await {
-                let frame = frame.map_err(|error| {
-                    Problem::bad_request(format_args!("the body can not be read: {error}"))
-                })?;
-                let Ok(chunk) = frame.into_data() else { continue };
-                if permit.num_permits() + chunk.len() > limit {
-                    return Err(too_large(limit, ""));
-                }
-                permit.merge(self.take(chunk.len())?);
-                if chunks.is_empty() && body.is_end_stream() {
-                    return Ok(Received { bytes: chunk, budget: self, permit });
-                }
-                chunks.extend_from_slice(&chunk);
+/// A body whose account is not known yet.
+pub(crate) struct Unverified {
+    pub(crate) bytes: Bytes,
+    _ticket: Ticket,
+}
+
+/// Reads a body as it was sent.
+pub(crate) async fn read(
+    shares: &Shares,
+    account: &AccountName,
+    body: Body,
+    limit: usize,
+) -> Result<Received, Problem> {
+    let mut permit = shares.bodies.of(account).try_take(REQUEST_OVERHEAD_BYTES)?;
+    let bytes = collect(body, limit, |bytes| permit.try_grow(bytes)).await?;
+    Ok(Received { bytes, permit })
+}
+
+/// Reads a body that carries its own proof of origin.
+pub(crate) async fn read_unverified(
+    shares: &Shares,
+    body: Body,
+    limit: usize,
+) -> Result<Unverified, Problem> {
+    let ticket = shares.anonymous.admit(REQUEST_OVERHEAD_BYTES);
+    let count = |bytes| {
+        ticket.grow(bytes);
+        Ok(())
+    };
+    let bytes = tokio::select! {
+        biased;
+        bytes = collect(body, limit, count) => bytes?,
+        problem = ticket.evicted() => return Err(problem),
+    };
+    Ok(Unverified { bytes, _ticket: ticket })
+}
+
+async fn collect(
+    mut body: Body,
+    limit: usize,
+    mut count: impl FnMut(usize) -> Result<(), Problem>,
+) -> Result<Bytes, Problem> {
+    if body.size_hint().lower() > limit as u64 {
+        return Err(too_large(limit, ""));
+    }
+    let read = async {
+        let mut chunks = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame = frame
+                .map_err(|error| Problem::bad_request(format_args!("the body can not be read: {error}")))?;
+            let Ok(chunk) = frame.into_data() else { continue };
+            if chunks.len() + chunk.len() > limit {
+                return Err(too_large(limit, ""));
             }
-            Ok(Received { bytes: chunks.into(), budget: self, permit })
-        };
-        let timed_out = |_| {
-            Problem::new(StatusCode::REQUEST_TIMEOUT, format_args!("the body took longer than {TIMEOUT:?}"))
-        };
-        tokio::time::timeout(TIMEOUT, read).await.map_err(timed_out)?
-    }
+            count(chunk.len())?;
+            if chunks.is_empty() && body.is_end_stream() {
+                return Ok(chunk);
+            }
+            chunks.extend_from_slice(&chunk);
+        }
+        Ok(Bytes::from(chunks))
+    };
+    let timed_out =
+        |_| Problem::new(StatusCode::REQUEST_TIMEOUT, format_args!("the body took longer than {TIMEOUT:?}"));
+    tokio::time::timeout(TIMEOUT, read).await.map_err(timed_out)?
+}
 
-    fn take(&self, bytes: usize) -> Result<SemaphorePermit<'_>, Problem> {
-        let permit = u32::try_from(bytes).ok().and_then(|bytes| self.0.try_acquire_many(bytes).ok());
-        permit.ok_or_else(|| Problem::unavailable("too many large requests are in flight"))
+impl Unverified {
+    /// Moves the body to the share of the account that it has turned out to be for.
+    pub(crate) fn verified(self, shares: &Shares, account: &AccountName) -> Result<Received, Problem> {
+        let permit = shares.bodies.of(account).try_take(REQUEST_OVERHEAD_BYTES + self.bytes.len())?;
+        Ok(Received { bytes: self.bytes, permit })
     }
 }
 
-impl Received<'_> {
+impl Received {
     /// Undoes the `Content-Encoding`. `limit` applies to the result.
     pub(crate) fn decoded(mut self, headers: &HeaderMap, limit: usize) -> Result<Self, Problem> {
         let encoding =
@@ -91,7 +123,7 @@ impl Received<'_> {
         if plain.len() > limit {
             return Err(too_large(limit, " after decompression"));
         }
-        self.permit = self.budget.take(plain.len())?;
+        self.permit.try_grow(plain.len().saturating_sub(self.bytes.len()))?;
         self.bytes = plain.into();
         Ok(self)
     }

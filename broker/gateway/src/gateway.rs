@@ -11,13 +11,12 @@ use levee_broker::frontend::nats::Sessions;
 use levee_broker::jetstream::JetStream;
 use levee_broker::runtime::tasks::Stop;
 use levee_events::sink::AddressPolicy;
-use tokio::sync::Semaphore;
 
 use crate::access::Access;
-use crate::body::BodyBudget;
 use crate::catalog::Catalog;
 use crate::filters::FilterThreads;
 use crate::read::Tails;
+use crate::shares::Shares;
 use crate::trigger::Triggers;
 
 pub(crate) struct Gateway {
@@ -27,8 +26,7 @@ pub(crate) struct Gateway {
     /// Ends connections and open streams.
     pub(crate) closing: Stop,
     pub(crate) catalog: Catalog,
-    pub(crate) bodies: BodyBudget,
-    pub(crate) open_streams: Arc<Semaphore>,
+    pub(crate) shares: Shares,
     pub(crate) filters: FilterThreads,
     pub(crate) tails: Tails,
     pub(crate) triggers: Triggers,
@@ -55,16 +53,16 @@ impl Gateway {
     ) -> Arc<Self> {
         let settings = Settings::new(config, own_addresses, &sessions, Stop::new());
         let catalog = Catalog::new(sessions.limits().max_payload);
+        let shares = Shares::new(config, &settings.options);
         Arc::new(Self {
             sessions,
             jetstream,
             gate,
             closing: Stop::new(),
             catalog,
-            bodies: BodyBudget::default(),
-            open_streams: Arc::new(Semaphore::new(settings.options.max_open_streams)),
+            shares,
             filters: FilterThreads::default(),
- tails: Tails::default(),
+            tails: Tails::default(),
             triggers: Triggers::default(),
             settings: ArcSwap::from_pointee(settings),
         })
@@ -88,6 +86,7 @@ impl Gateway {
             &self.sessions,
             revoked,
         )));
+        self.shares.configure(config, &self.settings().options);
         if !keeps_users {
             before.revoked.stop();
         }
@@ -105,11 +104,5 @@ impl Settings {
             options,
             revoked,
         }
-    }
-
-    /// The limit on HTTP connections, which take file descriptors like those of NATS clients.
-    pub(crate) fn connections_max(&self) -> usize {
-        let of_server = self.config.max_connections.and_then(|max| usize::try_from(max).ok());
-        self.options.max_connections.min(of_server.unwrap_or(usize::MAX))
     }
 }

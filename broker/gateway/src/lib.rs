@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `server`, `routes` | connections; the routes, their OpenAPI document, and cross-origin rules |
 //! | `access` | authentication, and each user's client inside the broker |
+//! | `shares` | each account's share of connections and memory |
 //! | `catalog` | this server's compiled copy of the resources in the meta state |
 //! | `manage` | creating, reading and deleting resources, over HTTP and over NATS |
 //! | `ingest` | from a request to a stored event |
@@ -28,6 +29,7 @@ mod programs;
 mod read;
 mod routes;
 mod server;
+mod shares;
 mod trigger;
 mod turns;
 
@@ -81,6 +83,7 @@ impl Frontend for GatewayFrontend {
         tasks.spawn("gateway catalog", catalog::follow(Arc::clone(&self.gateway)));
         tasks.spawn("idle workers", Arc::clone(&self.gateway.catalog.workers).sweep());
         tasks.spawn("triggers", trigger::supervise(Arc::clone(&self.gateway)));
+        tasks.spawn("idle sink connections", trigger::pool::sweep(Arc::clone(&self.gateway)));
         tasks.spawn("gateway port", Arc::clone(&self.server).accept(port));
     }
 

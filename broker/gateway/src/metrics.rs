@@ -13,8 +13,13 @@ const IN_FLIGHT: &str = "levee_trigger_in_flight";
 const LAG: &str = "levee_trigger_lag";
 const WORKER_FAILURES: &str = "levee_gateway_worker_failures_total";
 const OPEN_STREAMS: &str = "levee_gateway_open_streams";
+const SHARE_EXHAUSTED: &str = "levee_gateway_share_exhausted_total";
 
 pub(crate) fn describe() {
+    describe_counter!(
+        SHARE_EXHAUSTED,
+        "Times that an account had to wait for a shared resource, or was refused it"
+    );
     describe_counter!(EVENTS, "Events that a bus accepted: stored, duplicate, or dropped by its transform");
     describe_counter!(BYTES, Unit::Bytes, "Data of the events that a bus accepted");
     describe_counter!(REFUSED, "Requests that a bus refused, by HTTP status");
@@ -23,7 +28,10 @@ pub(crate) fn describe() {
     describe_counter!(DELIVERIES, "Outcomes of a trigger's attempts: delivered, retried or dead_lettered");
     describe_gauge!(IN_FLIGHT, "Deliveries of a trigger that are in progress on this server");
     describe_gauge!(LAG, "Messages that a trigger on this server has not finished");
-    describe_counter!(WORKER_FAILURES, "Events and requests that failed because a worker process was lost, by cause");
+    describe_counter!(
+        WORKER_FAILURES,
+        "Events and requests that failed because a worker process was lost, by cause"
+    );
     describe_gauge!(OPEN_STREAMS, "Open event streams and WebSockets");
 }
 
@@ -33,6 +41,10 @@ pub(crate) fn count_worker_failure(account: &AccountName, cause: &'static str) {
 
 pub(crate) fn open_streams() -> Gauge {
     gauge!(OPEN_STREAMS)
+}
+
+pub(crate) fn share_exhausted(account: &str, resource: &'static str) -> Counter {
+    counter!(SHARE_EXHAUSTED, "account" => account.to_owned(), "resource" => resource)
 }
 
 pub(crate) struct BusMetrics {

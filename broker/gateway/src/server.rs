@@ -1,8 +1,9 @@
 //! The gateway's port: TLS, HTTP/1.1 and HTTP/2, and the limits on connections.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
@@ -10,16 +11,19 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use levee_broker::auth::keyring::Keyring;
+use levee_broker::net::admission::{CappedListener, CappedStream, Slot};
 use levee_broker::net::certificate::Certificate;
-use levee_broker::net::tcp::TcpStream;
+use levee_broker::net::descriptors::Descriptor;
 use levee_broker::node::GatewayPort;
+use levee_broker::runtime::clock;
 use levee_broker::runtime::tasks::{self, Stop};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::Semaphore;
+use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
-use tower_service::Service as _;
 
 use crate::gateway::Gateway;
+use crate::shares::budget::Permit;
+use crate::shares::{self, Shares};
 
 /// The limit on the request line and headers. Beyond it the status is 431.
 const HEAD_BYTES_MAX: usize = 64 << 10;
@@ -29,6 +33,9 @@ const HTTP2_STREAMS_MAX: u32 = 256;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a connection may be idle between requests. HTTP/2 connections are pinged instead.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+/// How long a connection has to authenticate before it makes room for a new one, if all slots are taken.
+const EVICTION_GRACE: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// One client connection, as its requests see it.
 pub(crate) struct Connection {
@@ -39,9 +46,28 @@ pub(crate) struct Connection {
     pub(crate) abort: Stop,
     has_requested: AtomicBool,
     has_failed: AtomicBool,
+    socket: Socket,
+    /// Its place in the share of an account, once a request has authenticated.
+    permit: OnceLock<Permit>,
+}
+
+/// What a socket counts against. A reader keeps it beyond an upgrade to WebSocket.
+struct Socket {
+    /// Its place among the connections that have not authenticated.
+    slot: Slot,
+    _descriptor: Descriptor,
 }
 
 impl Connection {
+    pub(crate) fn has_account(&self) -> bool {
+        self.permit.get().is_some()
+    }
+
+    pub(crate) fn join_account(&self, permit: Permit) {
+        self.permit.get_or_init(|| permit);
+        self.socket.slot.release();
+    }
+
     /// Whether this is its first failed authentication. Only that one is logged.
     pub(crate) fn is_first_failure(&self) -> bool {
         !self.has_failed.swap(true, Ordering::Relaxed)
@@ -52,8 +78,8 @@ pub(crate) struct Server {
     gateway: Arc<Gateway>,
     router: Router,
     http: Builder<TokioExecutor>,
-    connections: Arc<Semaphore>,
-    connections_max: usize,
+    /// Each open connection has a receiver.
+    open: watch::Sender<()>,
 }
 
 impl Server {
@@ -68,10 +94,9 @@ impl Server {
             .timer(TokioTimer::new())
             .keep_alive_interval(IDLE_TIMEOUT)
             .max_concurrent_streams(HTTP2_STREAMS_MAX)
+            .max_send_buf_size(HEAD_BYTES_MAX)
             .max_header_list_size(HEAD_BYTES_MAX as u32);
-        let connections_max = gateway.settings().connections_max();
-        let connections = Arc::new(Semaphore::new(connections_max));
-        Arc::new(Self { gateway: Arc::clone(gateway), router, http, connections, connections_max })
+        Arc::new(Self { gateway: Arc::clone(gateway), router, http, open: watch::Sender::new(()) })
     }
 
     pub(crate) fn router(&self) -> Router {
@@ -80,42 +105,51 @@ impl Server {
 
     /// Resolves when no connection is open.
     pub(crate) async fn idle(&self) {
-        let _ = self.connections.acquire_many(u32::try_from(self.connections_max).unwrap_or(u32::MAX)).await;
+        self.open.closed().await;
     }
 
     /// Accepts connections until the node stops accepting clients.
     pub(crate) async fn accept(self: Arc<Self>, port: GatewayPort) {
-        let mut was_full = false;
+        let GatewayPort { listener, keyring } = port;
+        let mut listener =
+            CappedListener::with_slots(listener, Shares::anonymous_connections_max(), EVICTION_GRACE);
+        let mut logged_at = None;
         loop {
-            // Cancel safe: both only wait.
+            // The connection's own task has the deadlines. Cancelling drops at most a connection that came too late.
             let (stream, remote) = tokio::select! {
-                accepted = port.listener.accept() => accepted,
+                accepted = listener.accept(Duration::MAX) => accepted,
                 () = self.gateway.gate.closed() => return,
             };
-            let Ok(permit) = Arc::clone(&self.connections).try_acquire_owned() else {
-                if !std::mem::replace(&mut was_full, true) {
+            let Some(descriptor) = self.gateway.sessions.descriptor() else {
+                if logged_at.is_none_or(|at| clock::since(at) >= LOG_INTERVAL) {
+                    logged_at = Some(clock::ticks());
                     tracing::warn!(
-                        "the event gateway has {} connections and closes new ones",
-                        self.connections_max
+                        "the event gateway closes new connections: all file descriptors for connections are in use"
                     );
                 }
                 continue;
             };
-            was_full &= self.connections.available_permits() < self.connections_max / 10;
-            let (server, keyring) = (Arc::clone(&self), port.keyring.clone());
+            let socket = Socket { slot: stream.slot().clone(), _descriptor: descriptor };
+            let (server, keyring, open) = (Arc::clone(&self), keyring.clone(), self.open.subscribe());
             tasks::spawn("gateway connection", async move {
                 // It fails only if the client is gone, which the first read shows too.
-                let _ = stream.set_nodelay(true);
+                let _ = stream.socket().set_nodelay(true);
                 match keyring {
-                    Some(keyring) => Box::pin(server.serve_encrypted(stream, remote, &keyring)).await,
-                    None => server.serve(stream, remote, None).await,
+                    Some(keyring) => Box::pin(server.serve_encrypted(stream, socket, remote, &keyring)).await,
+                    None => server.serve(stream, socket, remote, None).await,
                 }
-                drop(permit);
+                drop(open);
             });
         }
     }
 
-    async fn serve_encrypted(&self, stream: TcpStream, remote: SocketAddr, keyring: &Keyring) {
+    async fn serve_encrypted(
+        &self,
+        stream: CappedStream,
+        socket: Socket,
+        remote: SocketAddr,
+        keyring: &Keyring,
+    ) {
         let mut tls = rustls::ServerConfig::clone(&keyring.current().clients);
         tls.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
         let stream =
@@ -139,21 +173,26 @@ impl Server {
             return tracing::warn!("{remote} - event gateway - TLS handshake error: certificate not pinned");
         }
         drop(settings);
-        self.serve(stream, remote, certificate).await;
+        self.serve(stream, socket, remote, certificate).await;
     }
 
-    async fn serve<S>(&self, stream: S, remote: SocketAddr, certificate: Option<Certificate>)
+    async fn serve<S>(&self, stream: S, socket: Socket, remote: SocketAddr, certificate: Option<Certificate>)
     where
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
         let (has_requested, has_failed) = (AtomicBool::new(false), AtomicBool::new(false));
+        let (abort, permit) = (Stop::new(), OnceLock::new());
         let connection =
-            Arc::new(Connection { remote, certificate, abort: Stop::new(), has_requested, has_failed });
-        let (router, shared) = (self.router(), Arc::clone(&connection));
-        let service = hyper::service::service_fn(move |mut request: http::Request<Incoming>| {
+            Arc::new(Connection { remote, certificate, abort, has_requested, has_failed, socket, permit });
+        let (gateway, router, shared) = (Arc::clone(&self.gateway), self.router(), Arc::clone(&connection));
+        let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
             shared.has_requested.store(true, Ordering::Relaxed);
-            request.extensions_mut().insert(Arc::clone(&shared));
-            router.clone().call(request)
+            let (gateway, router, connection) = (Arc::clone(&gateway), router.clone(), Arc::clone(&shared));
+            async move {
+                Ok::<_, Infallible>(
+                    shares::request::serve(&gateway.shares, router, connection, request).await,
+                )
+            }
         });
         let mut served =
             std::pin::pin!(self.http.serve_connection_with_upgrades(TokioIo::new(stream), service));

@@ -14,6 +14,7 @@ use super::{fresh_id, publish_one};
 use crate::catalog::{self, Entry, Snapshot};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
+use crate::{body, shares};
 
 /// Receive a provider's webhook.
 ///
@@ -41,7 +42,7 @@ pub(crate) async fn receive(
     }
     let (head, body) = request.into_parts();
     let (limit, now) = (gateway.sessions.limits().max_payload, gateway.sessions.now());
-    let body = gateway.bodies.read(body, limit).await?;
+    let body = body::read_unverified(&gateway.shares, body, limit).await?;
     let (account, hook, _body, event) = {
         let header = |name: &str| head.headers.get(name)?.to_str().ok();
         let is_signed = |hook: &HookSpec| {
@@ -53,7 +54,8 @@ pub(crate) async fn receive(
             hooks.into_iter().find(|(_, hook)| is_signed(&hook.value)).ok_or_else(|| {
                 Problem::new(StatusCode::UNAUTHORIZED, "the signature is missing, wrong or expired")
             })?;
-        let body = body.decoded(&head.headers, limit)?;
+        shares::request::authenticated(&gateway.shares, &head.extensions, &account)?;
+        let body = body.verified(&gateway.shares, &account)?.decoded(&head.headers, limit)?;
         let event = hook.value.dialect.event(
             &name,
             &Delivery { header: &header, body: &body.bytes, now },

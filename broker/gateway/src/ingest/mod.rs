@@ -79,7 +79,8 @@ async fn receive(
     let is_batch =
         content_type.is_some_and(|found| codec::media_type(found).eq_ignore_ascii_case(codec::BATCH));
     let limit = if is_batch { client.max_payload.max(BATCH_BYTES_MAX) } else { client.max_payload };
-    let body = gateway.bodies.read(body, limit).await?.decoded(headers, limit)?;
+    let body =
+        crate::body::read(&gateway.shares, client.account(), body, limit).await?.decoded(headers, limit)?;
     let carried = Carried::of_request(headers)?;
     let event = match decode(headers, &body.bytes)? {
         Decoded::One(event) => event,
@@ -166,7 +167,8 @@ pub(crate) async fn to_subject(
     }
     let (head, body) = request.into_parts();
     let (headers, limit) = (&head.headers, client.max_payload);
-    let body = gateway.bodies.read(body, limit).await?.decoded(headers, limit)?;
+    let body =
+        crate::body::read(&gateway.shares, client.account(), body, limit).await?.decoded(headers, limit)?;
     let (mut header, carried) = (HeaderBuilder::new(), Carried::of_request(headers)?);
     if let Some(content_type) = text(headers, "content-type")? {
         header.push("Content-Type", content_type);

@@ -12,7 +12,7 @@ use levee_events::resource::{Bus, BusSpec, check_name};
 use levee_protocol::subject::is_subset;
 use serde_json::{Value, json};
 
-use super::{Change, listed, read_spec, shown_with_failure, stream_api, check_transform};
+use super::{Change, check_transform, listed, read_spec, shown_with_failure, stream_api};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode};
 use crate::gateway::Gateway;
@@ -68,7 +68,7 @@ pub(crate) async fn put(
     body: Body,
 ) -> Result<Response, Problem> {
     check_name(&name)?;
-    let spec = read_spec(&gateway, &headers, body).await?;
+    let spec = read_spec(&gateway, &client, &headers, body).await?;
     let bus = Bus::deferred(&name, convert(&spec)?)?;
     let catalog = catalog::current(&gateway).await?;
     let existing = catalog.find_bus(client.account(), &name);

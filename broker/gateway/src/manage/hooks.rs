@@ -61,7 +61,7 @@ pub(crate) async fn put(
     body: Body,
 ) -> Result<Response, Problem> {
     check_name(&name)?;
-    let mut spec = read_spec(&gateway, &headers, body).await?;
+    let mut spec = read_spec(&gateway, &client, &headers, body).await?;
     let catalog = catalog::current(&gateway).await?;
     let (path, existing) = ([HOOKS, &name], find(&catalog, &client, &name));
     existing.iter().try_for_each(|existing| require(&client, &catalog, "UPDATE", &existing.value))?;

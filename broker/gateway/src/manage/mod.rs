@@ -14,8 +14,8 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, StatusCode, header};
 use levee_broker::jetstream::resources;
-use levee_events::resource::{SPEC_BYTES_MAX, secrets};
 use levee_events::json;
+use levee_events::resource::{SPEC_BYTES_MAX, secrets};
 use levee_protocol::command::meta::ResourceChange;
 use serde_json::{Map, Value};
 
@@ -102,8 +102,15 @@ impl<'a, T> Change<'a, T> {
 }
 
 /// Reads the JSON of a resource. An empty body is `{}`. The `status` that `GET` adds is ignored.
-async fn read_spec(gateway: &Gateway, headers: &HeaderMap, body: Body) -> Result<Value, Problem> {
-    let body = gateway.bodies.read(body, SPEC_BYTES_MAX).await?.decoded(headers, SPEC_BYTES_MAX)?;
+async fn read_spec(
+    gateway: &Gateway,
+    client: &Client,
+    headers: &HeaderMap,
+    body: Body,
+) -> Result<Value, Problem> {
+    let body = crate::body::read(&gateway.shares, client.account(), body, SPEC_BYTES_MAX)
+        .await?
+        .decoded(headers, SPEC_BYTES_MAX)?;
     let mut spec = if body.bytes.is_empty() { Value::Object(Map::new()) } else { json::parse(&body.bytes)? };
     let members = spec.as_object_mut().ok_or_else(|| Problem::bad_request("a resource is a JSON object"))?;
     members.shift_remove("status");

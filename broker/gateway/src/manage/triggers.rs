@@ -12,7 +12,7 @@ use levee_events::resource::{Trigger, TriggerSpec, check_name, secrets};
 use levee_events::sink::Sink;
 use serde_json::json;
 
-use super::{Change, listed, read_spec, check_transform, with_etag};
+use super::{Change, check_transform, listed, read_spec, with_etag};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode, Snapshot, TRIGGERS};
 use crate::gateway::Gateway;
@@ -79,7 +79,7 @@ pub(crate) async fn put(
     body: Body,
 ) -> Result<Response, Problem> {
     check_name(&name)?;
-    let mut spec = read_spec(&gateway, &headers, body).await?;
+    let mut spec = read_spec(&gateway, &client, &headers, body).await?;
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &bus)?;
     require(&client, node, &name)?;

@@ -59,7 +59,7 @@ pub(crate) async fn get(
     let node = catalog.bus(client.account(), &bus)?;
     require(&client, "INFO", node)?;
     let kind = node.types.get(&name).ok_or_else(|| Problem::not_found("event type", &name))?;
-Ok(shown_with_failure(kind).await)
+    Ok(shown_with_failure(kind).await)
 }
 
 /// Register or replace an event type.
@@ -78,7 +78,7 @@ pub(crate) async fn put(
     body: Body,
 ) -> Result<Response, Problem> {
     EventType::check_name(&name)?;
-    let spec = read_spec(&gateway, &headers, body).await?;
+    let spec = read_spec(&gateway, &client, &headers, body).await?;
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &bus)?;
     require(&client, "UPDATE", node)?;

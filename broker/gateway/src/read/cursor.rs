@@ -19,6 +19,8 @@ use crate::access::Client;
 use crate::catalog::BusNode;
 use crate::filters::Evaluation;
 use crate::gateway::Gateway;
+use crate::shares::UNCOUNTED_BYTES_MAX;
+use crate::shares::budget::{Permit, Share};
 use crate::trigger::REDRIVEN_TO;
 
 /// What a reader is sent.
@@ -32,6 +34,23 @@ pub(super) enum Item {
         requested: u64,
         first: u64,
     },
+}
+
+impl Item {
+    /// The size of its JSON.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Event { json, .. } => json.len(),
+            Self::Gap { .. } => 0,
+        }
+    }
+}
+
+/// Items, and the memory for a copy of them on its way to the reader.
+#[derive(Default)]
+pub(super) struct Batch {
+    pub(super) items: Vec<Item>,
+    pub(super) permit: Option<Permit>,
 }
 
 /// Which messages a reader gets.
@@ -54,11 +73,23 @@ pub(super) struct Cursor {
     identity: Option<String>,
     tail: Option<broadcast::Receiver<Arc<Page>>>,
     is_behind: bool,
+    pages: Share,
 }
 
 impl Cursor {
     pub(super) fn new(gateway: Arc<Gateway>, source: Source, selection: Selection, next: u64) -> Self {
-        Self { gateway, source, selection: Arc::new(selection), selecting: None, next, identity: None, tail: None, is_behind: true }
+        let pages = gateway.shares.pages.of(&source.account);
+        Self {
+            pages,
+            gateway,
+            source,
+            selection: Arc::new(selection),
+            selecting: None,
+            next,
+            identity: None,
+            tail: None,
+            is_behind: true,
+        }
     }
 
     pub(super) fn stream(&self) -> &str {
@@ -66,7 +97,7 @@ impl Cursor {
     }
 
     /// Waits for the next items. The error says why there will be none. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Vec<Item>, String> {
+    pub(super) async fn next(&mut self) -> Result<Batch, String> {
         loop {
             let Some(selecting) = &mut self.selecting else {
                 let Some(page) = self.page().await? else { continue };
@@ -76,7 +107,7 @@ impl Cursor {
                 self.select(page);
                 continue;
             };
-            let (Selected { page, next, items, .. }, outcome) = selecting.await;
+            let (Selected { page, next, items, permit, .. }, outcome) = selecting.await;
             self.selecting = None;
             let is_stuck = std::mem::replace(&mut self.next, next) == next;
             match outcome {
@@ -85,20 +116,36 @@ impl Cursor {
                 Err(_) => self.select(page),
             }
             if !items.is_empty() {
-                return Ok(items);
+                return Ok(Batch { items, permit });
             }
             // A filter may pass over a long stream without ever waiting.
             tokio::task::yield_now().await;
         }
     }
 
-    /// Begins to filter a page from the position on.
+    /// Begins to filter a page from the position on, and to wait for the memory to send the result.
     fn select(&mut self, page: Arc<Page>) {
         let (gateway, account) = (Arc::clone(&self.gateway), self.source.account.clone());
         let (selection, stream) = (Arc::clone(&self.selection), self.source.stream.clone());
-        let gap = (self.next < page.first_seq).then_some(Item::Gap { requested: self.next, first: page.first_seq });
-        let selected = Selected { next: self.next.max(page.first_seq), items: Vec::from_iter(gap), selection, stream, page };
-        self.selecting = Some(async move { gateway.filters.run(&account, selected).await }.boxed());
+        let gap =
+            (self.next < page.first_seq).then_some(Item::Gap { requested: self.next, first: page.first_seq });
+        let selected = Selected {
+            next: self.next.max(page.first_seq),
+            items: Vec::from_iter(gap),
+            permit: None,
+            selection,
+            stream,
+            page,
+        };
+        let selecting = async move {
+            let (mut selected, outcome) = gateway.filters.run(&account, selected).await;
+            let bytes: usize = selected.items.iter().map(Item::bytes).sum();
+            if bytes > UNCOUNTED_BYTES_MAX {
+                selected.permit = Some(gateway.shares.responses.of(&account).take(bytes).await);
+            }
+            (selected, outcome)
+        };
+        self.selecting = Some(selecting.boxed());
     }
 
     /// A page that starts at or before the position; `None` to try again.
@@ -111,15 +158,17 @@ impl Cursor {
             }
             self.is_behind = true;
         }
+        let reserved = self.reserve_page().await;
         match self.source.page(self.next, Duration::ZERO).await {
             Ok(page) => {
                 let is_last = page.through >= page.last_seq;
                 // One more fetch after subscribing covers what the tail sent just before.
                 self.is_behind = !is_last || self.tail.is_none();
                 if is_last && self.tail.is_none() {
-                    self.tail = Some(self.gateway.tails.subscribe(&self.source, page.through + 1));
+                    self.tail =
+                        Some(self.gateway.tails.subscribe(&self.source, page.through + 1, &self.pages));
                 }
-                Ok(Some(Arc::new(page)))
+                Ok(Some(Arc::new(page.counted(reserved))))
             }
             Err(problem) if problem.is(StatusCode::SERVICE_UNAVAILABLE) && problem.err_code.is_none() => {
                 tokio::time::sleep(RETRY_INTERVAL).await;
@@ -127,6 +176,17 @@ impl Cursor {
             }
             Err(problem) => Err(problem.detail),
         }
+    }
+
+    /// Cancel safe.
+    async fn reserve_page(&mut self) -> Permit {
+        let cost = Page::cost_max(self.gateway.sessions.limits().max_payload);
+        if let Ok(permit) = self.pages.try_take(cost) {
+            return permit;
+        }
+        // The pages that the tail keeps for this reader may be what it waits for.
+        self.tail = None;
+        self.pages.take(cost).await
     }
 }
 
@@ -137,6 +197,7 @@ struct Selected {
     page: Arc<Page>,
     next: u64,
     items: Vec<Item>,
+    permit: Option<Permit>,
 }
 
 impl Evaluation for Selected {
@@ -170,7 +231,9 @@ impl Selection {
         let rewrapped =
             wrap_as.filter(|_| is_wrapped()).map(|wrap_as| entry.message(stream).to_event(Some(wrap_as)));
         let event = rewrapped.as_ref().unwrap_or_else(|| entry.event(stream));
-        if let Some(cesql) = &self.cesql && !cesql.matches_within(event, budget)? {
+        if let Some(cesql) = &self.cesql
+            && !cesql.matches_within(event, budget)?
+        {
             return Ok(None);
         }
         Ok(Some(Item::Event {

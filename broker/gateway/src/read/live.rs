@@ -3,7 +3,6 @@
 
 use std::convert::Infallible;
 use std::io::Write as _;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
@@ -14,13 +13,15 @@ use futures::SinkExt as _;
 use futures::future::BoxFuture;
 use http::header;
 use levee_broker::auth::Rejection;
+use levee_broker::router::closing::CloseReason;
+use levee_broker::router::outbound::TrafficCount;
 use levee_broker::runtime::tasks::{self, Stop};
 use serde_json::json;
-use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 
-use super::cursor::{Cursor, Item};
-use crate::metrics;
-use crate::server::Connection;
+use super::admission::Admission;
+use super::cursor::{Batch, Cursor, Item};
+use crate::shares::budget::Permit;
 
 pub(crate) const MEDIA_TYPE: &str = "text/event-stream";
 /// Proxies close connections that are silent for longer.
@@ -41,13 +42,7 @@ pub(super) struct Reader {
     stops: [Stop; 2],
     /// Resolves when the JWT of its user is no longer valid.
     revoked: BoxFuture<'static, Rejection>,
-    _permit: OwnedSemaphorePermit,
-}
-
-impl Drop for Reader {
-    fn drop(&mut self) {
-        metrics::open_streams().decrement(1.0);
-    }
+    admission: Admission,
 }
 
 impl Reader {
@@ -56,47 +51,62 @@ impl Reader {
         reset_from: Option<u64>,
         stops: [Stop; 2],
         revoked: BoxFuture<'static, Rejection>,
-        permit: OwnedSemaphorePermit,
+        admission: Admission,
     ) -> Self {
-        metrics::open_streams().increment(1.0);
-        Self { cursor, reset_from, stops, revoked, _permit: permit }
+        Self { cursor, reset_from, stops, revoked, admission }
     }
 
     /// The next items, or none when it is time for a keep-alive. The error says why the reader ends. Cancel safe.
-    async fn next(&mut self) -> Result<Vec<Item>, String> {
+    async fn next(&mut self) -> Result<Batch, String> {
         if let Some(requested) = self.reset_from.take() {
-            return Ok(vec![Item::Gap { requested, first: self.cursor.next }]);
+            return Ok(Batch { items: vec![Item::Gap { requested, first: self.cursor.next }], permit: None });
         }
-        tokio::select! {
+        let (reason, text) = tokio::select! {
             biased;
-            () = self.stops[0].stopped() => Err("the server is stopping".to_owned()),
-            () = self.stops[1].stopped() => Err("users or permissions have changed".to_owned()),
-            rejection = &mut self.revoked => Err(rejection.to_string()),
-            items = tokio::time::timeout(KEEP_ALIVE, self.cursor.next()) => items.unwrap_or_else(|_| Ok(Vec::new())),
-        }
+            () = self.stops[0].stopped() => (CloseReason::ServerShutdown, "the server is stopping".to_owned()),
+            () = self.stops[1].stopped() => (CloseReason::Revocation, "users or permissions have changed".to_owned()),
+            rejection = &mut self.revoked => (CloseReason::from(&rejection), rejection.to_string()),
+            reason = self.admission.session.closed() => (reason, reason.text().to_owned()),
+            batch = tokio::time::timeout(KEEP_ALIVE, self.cursor.next()) => {
+                let batch = batch.unwrap_or_else(|_| Ok(Batch::default()))?;
+                if !batch.items.is_empty() {
+                    let bytes = batch.items.iter().map(Item::bytes).sum::<usize>() as u64;
+                    self.admission.session.count_sent(TrafficCount { msgs: batch.items.len() as u64, bytes });
+                }
+                return Ok(batch);
+            }
+        };
+        self.admission.session.close(reason);
+        Err(text)
     }
 
-    pub(super) fn into_event_stream(mut self, connection: Option<Arc<Connection>>) -> Response {
+    pub(super) fn into_event_stream(mut self) -> Response {
         let (chunks, mut receiver) = mpsc::channel::<Bytes>(1);
         // An id without data is no event, but a browser resumes after it.
-        let mut chunk = format!("{RETRY}id: {}\n\n", self.cursor.next - 1).into_bytes();
+        let mut chunk = Bytes::from(format!("{RETRY}id: {}\n\n", self.cursor.next - 1));
         tasks::spawn("event stream", async move {
             let mut has_ended = false;
             loop {
-                match chunks.send_timeout(std::mem::take(&mut chunk).into(), WRITE_TIMEOUT).await {
+                match chunks.send_timeout(chunk, WRITE_TIMEOUT).await {
                     Ok(()) if !has_ended => {}
                     Err(mpsc::error::SendTimeoutError::Timeout(_)) => {
-                        return connection.iter().for_each(|connection| connection.abort.stop());
+                        self.admission.session.close(CloseReason::SlowConsumerWriteDeadline);
+                        return self.admission.connection.abort.stop();
                     }
                     Ok(()) | Err(_) => return,
                 }
-                let items = tokio::select! {
-                    items = self.next() => items,
+                let (items, permit) = split(tokio::select! {
+                    batch = self.next() => batch,
                     () = chunks.closed() => return,
-                };
+                });
                 has_ended = items.is_err();
-                put_events(&items, self.cursor.next - 1, &mut chunk)
+                let mut text = Vec::new();
+                put_events(&items, self.cursor.next - 1, &mut text)
                     .expect("writing to a vector does not fail");
+                chunk = match permit {
+                    Some(permit) => permit.attach(text.into()),
+                    None => text.into(),
+                };
             }
         });
         let chunks = futures::stream::poll_fn(move |context| {
@@ -116,18 +126,19 @@ impl Reader {
     async fn serve_websocket(mut self, mut socket: WebSocket) {
         loop {
             // Cancel safe: both only wait. Receiving also answers pings.
-            let items = tokio::select! {
-                items = self.next() => items,
+            let batch = tokio::select! {
+                batch = self.next() => batch,
                 inbound = socket.recv() => match inbound {
                     Some(Ok(Message::Text(_) | Message::Binary(_))) => Err("this socket is read-only; POST events to a bus".to_owned()),
                     Some(Ok(_)) => continue,
                     Some(Err(_)) | None => return,
                 },
             };
+            let (items, _permit) = split(batch);
             let has_ended = items.is_err();
             let messages = match items {
                 Ok(items) if items.is_empty() => vec![Message::Ping(Bytes::new())],
-                Ok(items) => items.iter().map(|item| message(item, self.cursor.stream())).collect(),
+                Ok(items) => items.into_iter().map(|item| message(&item, self.cursor.stream())).collect(),
                 Err(reason) => {
                     // A close frame has room for 123 bytes.
                     let reason: String = reason.chars().filter(char::is_ascii).take(120).collect();
@@ -135,14 +146,19 @@ impl Reader {
                 }
             };
             let mut messages = futures::stream::iter(messages.into_iter().map(Ok));
-            if !matches!(
-                tokio::time::timeout(WRITE_TIMEOUT, socket.send_all(&mut messages)).await,
-                Ok(Ok(()))
-            ) || has_ended
-            {
-                return;
+            match tokio::time::timeout(WRITE_TIMEOUT, socket.send_all(&mut messages)).await {
+                Ok(Ok(())) if !has_ended => {}
+                Ok(_) => return,
+                Err(_) => return self.admission.session.close(CloseReason::SlowConsumerWriteDeadline),
             }
         }
+    }
+}
+
+fn split(batch: Result<Batch, String>) -> (Result<Vec<Item>, String>, Option<Permit>) {
+    match batch {
+        Ok(Batch { items, permit }) => (Ok(items), permit),
+        Err(reason) => (Err(reason), None),
     }
 }
 

@@ -15,10 +15,12 @@ use levee_protocol::wire::headers::HeaderBlock;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::page::Page;
 use super::{parameter, source};
-use crate::access::Caller;
+use crate::access::{Caller, Client, TIMEOUT};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
+use crate::shares::budget::Permit;
 
 const LIMIT_MAX: usize = 1000;
 /// A page ends after this many fetches, which bounds its size and the scan behind it.
@@ -80,6 +82,7 @@ pub(crate) async fn list(
     let limit = parameter("limit", limit.ok_or_else(|| format!("expected 1 to {LIMIT_MAX}")))?;
     parameter("subject", options.subject.as_deref().map(Filter::parse).transpose())?;
     let source = source(&gateway, &client, stream).await?;
+    let mut permit = reserve_page(&gateway, &client).await?;
     let mut found = Messages { messages: Vec::new(), next: source.resolve(start).await?, last_seq: 0 };
     for _ in 0..FETCHES_MAX {
         let filters = options.subject.iter().cloned().collect();
@@ -95,7 +98,8 @@ pub(crate) async fn list(
         let last_of_full_page = found.messages.get(limit - 1).map(|last| last.seq);
         (found.next, found.last_seq) =
             (found.next.max(last_of_full_page.unwrap_or(page.through) + 1), page.last_seq);
-        if last_of_full_page.is_some() || found.next > found.last_seq {
+        if last_of_full_page.is_some() || found.next > found.last_seq || permit.try_grow(page.cost()).is_err()
+        {
             break;
         }
     }
@@ -115,6 +119,7 @@ pub(crate) async fn get(
 ) -> Result<Json<Message>, Problem> {
     client.require(&format!("$JS.API.STREAM.MSG.GET.{stream}"))?;
     let source = source(&gateway, &client, stream).await?;
+    let _permit = reserve_page(&gateway, &client).await?;
     let page =
         source.fetch_patiently(FetchRequest { from: seq, until: seq, ..FetchRequest::default() }).await?;
     let record = page.entries.first().map(|entry| &entry.record);
@@ -122,6 +127,16 @@ pub(crate) async fn get(
     record
         .map(|record| Json(Message::of(record)))
         .ok_or_else(|| Problem::not_found("message", &seq.to_string()))
+}
+
+/// Waits for the memory of one fetch.
+async fn reserve_page(gateway: &Gateway, client: &Client) -> Result<Permit, Problem> {
+    let (pages, cost) =
+        (gateway.shares.pages.of(client.account()), Page::cost_max(gateway.sessions.limits().max_payload));
+    let reserved = tokio::time::timeout(TIMEOUT, pages.take(cost)).await;
+    reserved.map_err(|_| {
+        Problem::unavailable("the account's other readers hold its share of this server's memory")
+    })
 }
 
 impl Message {

@@ -1,6 +1,7 @@
 //! The routes that read streams. They fetch as mirrors do, without a consumer, so a reader costs no log entry. They need the
 //! permission that a NATS client would need to create one.
 
+mod admission;
 mod cursor;
 mod live;
 pub(crate) mod messages;
@@ -19,6 +20,7 @@ use levee_events::resource::Start;
 use levee_protocol::subject::Filter;
 use serde::Deserialize;
 
+use self::admission::Admission;
 use self::cursor::{Cursor, Selection};
 use self::live::Reader;
 pub(crate) use self::live::{MEDIA_TYPE, retry_later};
@@ -28,7 +30,6 @@ use crate::access::{Caller, Client};
 use crate::catalog::{self, BusNode};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
-use crate::server::Connection;
 
 /// The consumer name in the permission that reading needs.
 const CONSUMER: &str = "http";
@@ -101,8 +102,7 @@ async fn follow(
     let start = parameter("from", Start::parse(options.from.as_deref().unwrap_or("new")))?;
     let last_id = head.headers.get("last-event-id").map(|id| id.to_str().unwrap_or_default().parse::<u64>());
     let last_id = parameter("Last-Event-ID", last_id.transpose())?;
-    let permit = Arc::clone(&gateway.open_streams).try_acquire_owned();
-    let permit = permit.map_err(|_| Problem::unavailable("this server has max_open_streams readers"))?;
+    let admission = Admission::take(&gateway, &client, &head.extensions, &stream)?;
 
     let source = source(&gateway, &client, stream).await?;
     let (next, reset_from) = match last_id {
@@ -116,12 +116,11 @@ async fn follow(
     let user = Arc::clone(&client);
     let revoked = Box::pin(async move { settings.access.revoked(&user).await });
     let cursor = Cursor::new(Arc::clone(&gateway), source, Selection { client, bus, subjects, cesql }, next);
-    let connection = head.extensions.get::<Arc<Connection>>().cloned();
-    let reader = Reader::new(cursor, reset_from, stops, revoked, permit);
+    let reader = Reader::new(cursor, reset_from, stops, revoked, admission);
     if !head.headers.contains_key(header::UPGRADE)
         || head.headers.get(header::UPGRADE).is_some_and(|to| to == "h2c")
     {
-        return Ok(reader.into_event_stream(connection));
+        return Ok(reader.into_event_stream());
     }
     Ok(match WebSocketUpgrade::from_request_parts(&mut head, &()).await {
         Ok(upgrade) => reader.into_websocket(upgrade),

@@ -15,6 +15,7 @@ use levee_protocol::mirror::FetchRequest;
 use levee_protocol::record::Record;
 
 use crate::problem::Problem;
+use crate::shares::budget::Permit;
 
 /// The size at which a page is closed.
 const PAGE_BYTES: u64 = 256 << 10;
@@ -46,6 +47,38 @@ pub struct Page {
     pub last_seq: u64,
     /// The messages, in order.
     pub entries: Vec<Entry>,
+    /// Its memory, if it is kept for readers.
+    _permit: Option<Permit>,
+}
+
+impl Page {
+    /// The most that [`Self::cost`] can be for messages of at most this size.
+    pub(super) fn cost_max(max_payload: usize) -> usize {
+        2 * (PAGE_BYTES as usize + max_payload)
+    }
+
+    /// The memory of its messages, and about as much again for their JSON.
+    pub(super) fn cost(&self) -> usize {
+        let size =
+            |Entry { record, .. }: &Entry| record.subject.len() + record.header.len() + record.payload.len();
+        self.entries.iter().map(|entry| 2 * size(entry) + size_of::<Entry>()).sum()
+    }
+
+    /// Counts it against a share for as long as it exists.
+    pub(super) fn counted(self, mut permit: Permit) -> Self {
+        permit.shrink_to(self.cost());
+        Self { _permit: Some(permit), ..self }
+    }
+
+    /// An empty page after this one. A reader that gets it instead fetches the messages for itself.
+    pub(super) fn skipped(self) -> Self {
+        Self { from: self.through + 1, entries: Vec::new(), ..self }
+    }
+
+    /// The size of the largest payload.
+    pub(crate) fn data_bytes_max(&self) -> usize {
+        self.entries.iter().map(|entry| entry.record.payload.len()).max().unwrap_or(0)
+    }
 }
 
 /// A message. Readers share its event and JSON, which are computed once.
@@ -54,13 +87,6 @@ pub struct Entry {
     pub record: Record,
     event: OnceLock<Event>,
     json: OnceLock<Bytes>,
-}
-
-impl Page {
-    /// The size of the largest payload.
-    pub(crate) fn data_bytes_max(&self) -> usize {
-        self.entries.iter().map(|entry| entry.record.payload.len()).max().unwrap_or(0)
-    }
 }
 
 impl Entry {
@@ -148,7 +174,7 @@ impl Source {
             records.map(|record| Entry { record, event: OnceLock::new(), json: OnceLock::new() }).collect();
         let (from, through, first_seq, last_seq) =
             (answer.from, answer.through, answer.first_seq, answer.last_seq);
-        Ok(Page { identity: answer.identity, from, through, first_seq, last_seq, entries })
+        Ok(Page { identity: answer.identity, from, through, first_seq, last_seq, entries, _permit: None })
     }
 
     /// Whether this server's meta state has the stream.

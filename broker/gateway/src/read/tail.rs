@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::sync::broadcast;
 
 use super::page::{Page, RETRY_INTERVAL, Source};
+use crate::shares::budget::Share;
 
 /// The pages that a reader may be behind. Beyond them it fetches for itself.
 const PAGES_KEPT: usize = 32;
@@ -25,7 +26,12 @@ pub(crate) struct Tails(Arc<Mutex<Senders>>);
 
 impl Tails {
     /// Follows a stream. A new tail starts at `from`. The channel closes when the stream is deleted.
-    pub(super) fn subscribe(&self, source: &Source, from: u64) -> broadcast::Receiver<Arc<Page>> {
+    pub(super) fn subscribe(
+        &self,
+        source: &Source,
+        from: u64,
+        pages: &Share,
+    ) -> broadcast::Receiver<Arc<Page>> {
         let mut senders = self.0.lock();
         let key = (source.account.clone(), source.stream.clone());
         if let Some(sender) = senders.get(&key) {
@@ -33,12 +39,12 @@ impl Tails {
         }
         let (sender, receiver) = broadcast::channel(PAGES_KEPT);
         senders.insert(key, sender);
-        tasks::spawn("stream tail", follow(Arc::clone(&self.0), source.clone(), from));
+        tasks::spawn("stream tail", follow(Arc::clone(&self.0), source.clone(), from, pages.clone()));
         receiver
     }
 }
 
-async fn follow(senders: Arc<Mutex<Senders>>, source: Source, mut from: u64) {
+async fn follow(senders: Arc<Mutex<Senders>>, source: Source, mut from: u64, pages: Share) {
     let key = (source.account.clone(), source.stream.clone());
     loop {
         let page = source.page(from, WAIT).await;
@@ -51,6 +57,10 @@ async fn follow(senders: Arc<Mutex<Senders>>, source: Source, mut from: u64) {
                 Ok(page) => {
                     // The stream may have been created again, with lower sequences.
                     from = page.through + 1;
+                    let page = match pages.try_take(page.cost()) {
+                        Ok(permit) => page.counted(permit),
+                        Err(_) => page.skipped(),
+                    };
                     sender.send(Arc::new(page)).is_ok()
                 }
                 Err(problem) => !problem.is(StatusCode::NOT_FOUND) && sender.receiver_count() > 0,

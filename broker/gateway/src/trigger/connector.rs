@@ -1,7 +1,7 @@
 //! Dials sinks. It resolves the name itself and checks each address, so DNS can not lead it anywhere forbidden.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -12,11 +12,16 @@ use hyper_util::rt::TokioIo;
 use levee_broker::net::tcp::{self, TcpStream};
 use levee_events::sink::{AddressPolicy, Forbidden};
 
+use crate::shares::budget::Share;
+
 /// The time for one address, when the name has more.
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Clone)]
-pub(super) struct Connector(pub(super) Arc<AddressPolicy>);
+pub(super) struct Connector {
+    pub(super) policy: Arc<AddressPolicy>,
+    pub(super) lookups: Share,
+}
 
 impl tower_service::Service<Uri> for Connector {
     type Response = TokioIo<TcpStream>;
@@ -28,9 +33,9 @@ impl tower_service::Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let policy = Arc::clone(&self.0);
+        let Self { policy, lookups } = self.clone();
         Box::pin(async move {
-            let mut addresses = tokio::net::lookup_host(host_and_port(&uri)).await?.peekable();
+            let mut addresses = resolve(&lookups, &uri).await?.into_iter().peekable();
             let mut failure = io::Error::other("the name has no address");
             while let Some(address) = addresses.next() {
                 let timeout = if addresses.peek().is_some() { ADDRESS_TIMEOUT } else { Duration::MAX };
@@ -43,6 +48,20 @@ impl tower_service::Service<Uri> for Connector {
             Err(failure)
         })
     }
+}
+
+/// A lookup can not be cancelled, so it counts until its thread returns.
+async fn resolve(lookups: &Share, uri: &Uri) -> io::Result<Vec<SocketAddr>> {
+    let (host, port) = host_and_port(uri);
+    if let Ok(ip) = host.parse::<IpAddr>() {
+        return Ok(vec![(ip, port).into()]);
+    }
+    let (permit, name) = (lookups.take(1).await, (host.to_owned(), port));
+    let lookup = move || {
+        let _permit = permit;
+        name.to_socket_addrs().map(Iterator::collect)
+    };
+    tokio::task::spawn_blocking(lookup).await?
 }
 
 async fn connect(policy: &AddressPolicy, address: SocketAddr) -> io::Result<TcpStream> {
@@ -59,6 +78,12 @@ pub(super) fn check(policy: &AddressPolicy, address: SocketAddr) -> Result<(), F
 }
 
 pub(super) fn host_and_port(uri: &Uri) -> (&str, u16) {
-    let default_port = if uri.scheme_str() == Some("https") { 443 } else { 80 };
-    (uri.host().unwrap_or_default().trim_matches(['[', ']']), uri.port_u16().unwrap_or(default_port))
+    (
+        uri.host().unwrap_or_default().trim_matches(['[', ']']),
+        uri.port_u16().unwrap_or_else(|| default_port(uri)),
+    )
+}
+
+pub(super) fn default_port(uri: &Uri) -> u16 {
+    if uri.scheme_str() == Some("https") { 443 } else { 80 }
 }

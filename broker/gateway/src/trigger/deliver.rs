@@ -22,7 +22,7 @@ use crate::gateway::Gateway;
 use crate::ingest::store::{self, Carried, Draft};
 use crate::ingest::{admit, standby_capturing};
 use crate::problem::Problem;
-use crate::{catalog, programs};
+use crate::{catalog, programs, shares};
 
 /// How often an event and its causes may be published by triggers. It ends loops.
 const HOPS_MAX: u32 = 16;
@@ -105,7 +105,11 @@ impl Delivery {
         route: &Arc<Route>,
         progress: &Progress,
     ) -> Verdict {
-        let is_match = if self.needs_filter { selection::matches(gateway, route, &self.event, &self.subject).await } else { Ok(true) };
+        let is_match = if self.needs_filter {
+            selection::matches(gateway, route, &self.event, &self.subject).await
+        } else {
+            Ok(true)
+        };
         if is_match == Ok(false) {
             return Verdict::Done;
         }
@@ -168,11 +172,16 @@ impl Attempt<'_> {
         let (trigger, original) = (&self.route.trigger, &self.delivery.event);
         let mut transformed = None;
         if let Some(transform) = &trigger.program {
-            let failed = |failure: programs::Failure| failure.of_event(format_args!("the transform of the trigger {}", self.route.name()));
-            let Some(event) = transform.apply(original).await.map_err(failed)? else { return Ok(()) };
-            transformed = Some(event);
+            let failed = |failure: programs::Failure| {
+                failure.of_event(format_args!("the transform of the trigger {}", self.route.name()))
+            };
+            let size = |output: &Option<Event>| output.as_ref().map_or(0, shares::counted_bytes);
+            let output =
+                self.route.transformed.fit(|| transform.apply(original), size).await.map_err(failed)?;
+            let (Some(event), permit) = output else { return Ok(()) };
+            transformed = Some((event, permit));
         }
-        let event = transformed.as_ref().unwrap_or(original);
+        let event = transformed.as_ref().map_or(original, |(event, _)| event);
         let Some(reply) =
             self.send(&trigger.value.sink, self.route.webhook.as_ref(), event, HOPS_MAX).await?
         else {

@@ -1,6 +1,6 @@
 //! The task of one trigger. It alternates between two states.
 //!
-//! *Active*, it keeps a pull open, acknowledges what does not match, and delivers the rest. After a whole pull without a
+//! *Active*, it keeps a pull open, acknowledges what does not match, and delivers the rest. After a second without a
 //! match and with nothing unacknowledged, it *parks*: the stream's [`super::scanner`] then reads on its behalf, and the
 //! consumer is moved to the next match in one step. So a trigger costs next to nothing for events that it does not want.
 
@@ -24,36 +24,34 @@ use levee_protocol::wire::headers::HeaderBlock;
 use tokio::sync::watch;
 
 use super::deliver::{Delivery, Verdict};
+use super::pulls::{self, Pulls};
 use super::status::Progress;
 use super::{REDRIVEN_TO, Route, consumer, scanner, selection};
 use crate::access::local_user;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
+use crate::shares::budget::Permit;
 
-/// `max_ack_pending` bounds what a pull delivers, so its batch need not.
-const PULL: &[u8] = br#"{"batch":1000000,"expires":1000000000}"#;
-/// A pull that has not ended by then was lost with a leader.
-const PULL_TIMEOUT: Duration = Duration::from_secs(3);
-/// The pause after a pull that ended early or a request that failed.
-const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The pause after a request that failed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A parked trigger records its position this often, and notices if an operator moved its consumer.
 const PARKED_MAX: Duration = Duration::from_secs(30);
-/// The consumer's `max_ack_pending` and the router's backpressure keep the inbox far below this.
+/// The `max_bytes` of pulls keeps the inbox far below this.
 const INBOX_BYTES_MAX: usize = 1 << 30;
 
 pub(super) async fn run(gateway: Arc<Gateway>, routes: watch::Receiver<Arc<Route>>, progress: Arc<Progress>) {
     let route = Arc::clone(&routes.borrow());
     let user = local_user(&gateway.sessions, &Identity::unrestricted(route.account.clone(), ""), 1024);
-    let mut client = LocalClient::connect(gateway.sessions.router(), user, INBOX_BYTES_MAX);
-    let inbox = format!("_INBOX.{}", nuid::generate(22));
-    client.listen(inbox.as_bytes());
+    let client = LocalClient::connect(gateway.sessions.router(), user, INBOX_BYTES_MAX);
+    let (inbox, pulls) = (String::new(), Pulls::new(gateway.shares.events.of_trigger(&route.account)));
     let (held, waiting, in_flight) = (HashMap::new(), VecDeque::new(), FuturesUnordered::new());
     let mut dispatcher =
-        Dispatcher { gateway, routes, route, progress, client, inbox, held, waiting, in_flight };
+        Dispatcher { gateway, routes, route, progress, client, inbox, pulls, held, waiting, in_flight };
     loop {
+        dispatcher.renew_inbox();
         if let Err(problem) = dispatcher.park_if_idle().await {
             dispatcher.report(&problem);
-            tokio::time::sleep(RETRY_INTERVAL * 4).await;
+            tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         }
         dispatcher.work().await;
@@ -67,6 +65,7 @@ struct Dispatcher {
     progress: Arc<Progress>,
     client: LocalClient,
     inbox: String,
+    pulls: Pulls,
     /// The ack subjects of the events that wait or are in flight, by sequence.
     held: HashMap<u64, Bytes>,
     waiting: VecDeque<Delivery>,
@@ -74,24 +73,26 @@ struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Pulls and delivers, until a pull has ended without a match and nothing is held.
+    /// Pulls and delivers, until a second has passed without a match and nothing is held.
     async fn work(&mut self) {
         let mut progress_due = tokio::time::interval(consumer::ACK_WAIT / 3);
         progress_due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut pull_due = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
-        let mut has_matched = true;
+        let (mut has_matched, mut round_ends) = (true, clock::monotonic());
         loop {
             // Cancel safe: all only wait.
             tokio::select! {
                 () = self.client.arrival() => {}
                 Some((seq, verdict)) = self.in_flight.next() => self.settle(seq, verdict),
                 _ = progress_due.tick() => self.report_progress(),
-                () = &mut pull_due => {
-                    if !std::mem::take(&mut has_matched) && self.held.is_empty() {
-                        return;
+                reserved = self.pulls.due() => {
+                    if clock::monotonic() >= round_ends {
+                        if !std::mem::take(&mut has_matched) && self.held.is_empty() {
+                            return self.pulls.release();
+                        }
+                        // A little early, so that a pull which expires ends the round.
+                        round_ends = clock::monotonic() + pulls::EXPIRES * 9 / 10;
                     }
-                    self.pull();
-                    pull_due.as_mut().reset(clock::monotonic() + PULL_TIMEOUT);
+                    self.pull(reserved);
                 }
             }
             self.update_route();
@@ -99,14 +100,13 @@ impl Dispatcher {
                 self.settle(seq, verdict);
             }
             while let Some(message) = self.client.next() {
-                match HeaderBlock(&message.header).status().filter(|_| message.reply.is_empty()) {
-                    Some((408, _)) => pull_due.as_mut().reset(clock::monotonic()),
-                    Some(_) => pull_due.as_mut().reset(clock::monotonic() + RETRY_INTERVAL),
-                    None => has_matched |= self.receive(message),
+                if let Some(message) = self.pulls.receive(message) {
+                    has_matched |= self.receive(message);
                 }
                 tokio::task::coop::consume_budget().await;
             }
             self.start_deliveries();
+            self.pulls.release();
             // Acks and pulls are bounded by what the consumer delivered, so they need no backpressure.
             drop(self.client.flush());
         }
@@ -118,13 +118,20 @@ impl Dispatcher {
         }
     }
 
-    fn pull(&mut self) {
+    /// Nobody reads the inbox of a parked trigger, so it gets a subject that no pull has revealed.
+    fn renew_inbox(&mut self) {
+        self.inbox = format!("_INBOX.{}", nuid::generate(22));
+        self.client.listen(self.inbox.as_bytes());
+    }
+
+    fn pull(&mut self, reserved: Permit) {
+        let payload = self.pulls.open(reserved);
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{}", self.route.stream(), self.route.consumer);
         let request = MessageRef {
             subject: subject.as_bytes(),
             reply: self.inbox.as_bytes(),
             header: b"",
-            payload: PULL,
+            payload: payload.as_bytes(),
         };
         // The client is unrestricted, and a lost pull is repeated.
         let _ = self.client.publish(request);

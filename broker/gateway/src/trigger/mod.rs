@@ -6,16 +6,19 @@
 //! | this one | starts and stops dispatchers as triggers and leaders change |
 //! | [`consumer`] | the consumer and the dead-letter stream |
 //! | [`dispatcher`] | pulls, filters and acknowledges |
+//! | [`pulls`] | the size of pulls, and the memory of the events that they bring |
 //! | [`scanner`] | watches a stream for the triggers that have nothing to do |
 //! | [`selection`] | applies the filter to an event |
 //! | [`deliver`] | one attempt, with its reply or its dead letter |
-//! | [`webhook`], [`connector`] | HTTP requests to sinks, and the addresses that they may have |
+//! | [`webhook`], [`pool`], [`connector`] | HTTP requests to sinks, their connections, and the addresses that they may have |
 //! | [`status`] | what `GET` shows |
 
 mod connector;
 pub(crate) mod consumer;
 mod deliver;
 mod dispatcher;
+pub(crate) mod pool;
+mod pulls;
 mod scanner;
 mod selection;
 pub(crate) mod status;
@@ -32,11 +35,13 @@ use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::pool::Pools;
 use self::scanner::Scanners;
 use self::status::Progress;
 use self::webhook::Webhook;
 use crate::catalog::{Entry, LiveBus, Snapshot};
 use crate::gateway::{Gateway, Settings};
+use crate::shares::budget::Share;
 
 /// The header of a dead letter that names its trigger's consumer. After a redrive, other triggers skip the message.
 pub(crate) const REDRIVEN_TO: &str = "Levee-Trigger";
@@ -51,6 +56,7 @@ type Key = (AccountName, String, String);
 pub(crate) struct Triggers {
     running: Mutex<HashMap<Key, Running>>,
     scanners: Scanners,
+    pools: Pools,
 }
 
 struct Running {
@@ -69,10 +75,13 @@ struct Route {
     /// For the sink and the dead-letter sink, if they are URLs. Each has its own connections.
     webhook: Option<Webhook>,
     dead_letter_webhook: Option<Webhook>,
+    /// The memory for the outputs of its transform.
+    transformed: Share,
 }
 
 impl Route {
     fn new(
+        gateway: &Gateway,
         key: &Key,
         bus: &Arc<Entry<LiveBus>>,
         trigger: &Arc<Entry<Trigger>>,
@@ -80,7 +89,7 @@ impl Route {
     ) -> Arc<Self> {
         let rules = &trigger.value;
         let webhook = |sink: &Sink, auth| match sink {
-            Sink::Url(url) => Some(Webhook::new(url, auth, &settings.sinks)),
+            Sink::Url(url) => Some(Webhook::new(gateway, &key.0, url, auth, &settings.sinks)),
             Sink::Bus(_) | Sink::Subject(_) => None,
         };
         Arc::new(Self {
@@ -88,6 +97,7 @@ impl Route {
             consumer: consumer::name(&bus.value, &key.2),
             webhook: webhook(&rules.sink, rules.spec.auth.as_ref()),
             dead_letter_webhook: rules.dead_letter_sink.as_ref().and_then(|sink| webhook(sink, None)),
+            transformed: gateway.shares.transformed.of_trigger(&key.0),
             bus: Arc::clone(bus),
             trigger: Arc::clone(trigger),
             settings: Arc::clone(settings),
@@ -146,7 +156,7 @@ fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings
     for ((account, node), _) in buses(catalog).zip(leads).filter(|(_, leads)| **leads) {
         for (name, trigger) in node.triggers.iter().filter(|(_, trigger)| trigger.excess.is_none()) {
             let key = (account.clone(), node.bus.value.name.clone(), name.clone());
-            let route = || Route::new(&key, &node.bus, trigger, settings);
+            let route = || Route::new(gateway, &key, &node.bus, trigger, settings);
             let dispatcher = before.remove(&key).unwrap_or_else(|| start(gateway, &key, route()));
             let known = Arc::clone(&dispatcher.route.borrow());
             if !(Arc::ptr_eq(&known.bus, &node.bus)

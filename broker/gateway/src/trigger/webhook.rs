@@ -1,5 +1,6 @@
 //! HTTP requests to one sink: encoding, credentials, the signature, and reading the response. Redirects are not followed.
 
+use std::convert::Infallible;
 use std::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,16 +12,16 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
-use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_rustls::HttpsConnectorBuilder;
 use levee_broker::config::LEVEE_VERSION;
 use levee_broker::net::authorities;
+use levee_broker::runtime::clock;
 use levee_events::codec::{self, Decoded, binary};
 use levee_events::event::CONTENT_TYPE;
 use levee_events::resource::{Auth, Format, Trigger};
 use levee_events::sink::AddressPolicy;
 use levee_events::{Event, Invalid, delivery, signature};
+use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -28,12 +29,16 @@ use rustls::{ClientConfig, RootCertStore};
 
 use super::connector::{self, Connector};
 use super::deliver::Failure;
+use super::pool::Pool;
+use crate::gateway::Gateway;
 use crate::ingest::{self, store::Carried};
+use crate::problem::Problem;
 use crate::read::page::json_of;
+use crate::shares::UNCOUNTED_BYTES_MAX;
+use crate::shares::budget::Share;
 
 /// How much is read of a response that is no event.
 const RESPONSE_BYTES_MAX: usize = 16 << 10;
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Headers that frame the request or carry the event, which `auth.headers` can not set.
 const RESERVED: [&str; 8] =
     ["host", "connection", "content-length", "content-type", "transfer-encoding", "upgrade", "te", "expect"];
@@ -42,9 +47,11 @@ const RESERVED: [&str; 8] =
 pub(super) struct Webhook(Result<Target, Invalid>);
 
 struct Target {
-    uri: Uri,
     headers: HeaderMap,
-    client: Client<HttpsConnector<Connector>, Full<Bytes>>,
+    pool: Arc<Pool>,
+    /// The memory for events in structured mode, and for replies.
+    encoded: Share,
+    replies: Share,
 }
 
 /// Checks a sink's URL, and its address if it is given as one.
@@ -140,25 +147,32 @@ fn tls(auth: &Auth, needs_authorities: bool) -> Result<ClientConfig, Invalid> {
 }
 
 impl Webhook {
-    pub(super) fn new(url: &str, auth: Option<&Auth>, policy: &Arc<AddressPolicy>) -> Self {
-        let auth = auth.cloned().unwrap_or_default();
+    pub(super) fn new(
+        gateway: &Gateway,
+        account: &AccountName,
+        url: &str,
+        auth: Option<&Auth>,
+        policy: &Arc<AddressPolicy>,
+    ) -> Self {
+        let (auth, shares) = (auth.cloned().unwrap_or_default(), &gateway.shares);
         Self(parse_url(url).and_then(|uri| {
             let connector =
                 HttpsConnectorBuilder::new().with_tls_config(tls(&auth, uri.scheme_str() == Some("https"))?);
-            let connector = connector
-                .https_or_http()
-                .enable_http1()
-                .enable_http2()
-                .wrap_connector(Connector(Arc::clone(policy)));
-            let client = Client::builder(TokioExecutor::new())
-                .pool_timer(TokioTimer::new())
-                .pool_idle_timeout(IDLE_TIMEOUT)
-                .build(connector);
-            Ok(Target { uri, headers: fixed_headers(&auth)?, client })
+            let connector =
+                connector.https_or_http().enable_http1().enable_http2().wrap_connector(Connector {
+                    policy: Arc::clone(policy),
+                    lookups: shares.lookups.of_trigger(account),
+                });
+            Ok(Target {
+                headers: fixed_headers(&auth)?,
+                pool: Pool::new(gateway, uri, connector, shares.sink_connections.of_trigger(account)),
+                encoded: shares.encoded.of_trigger(account),
+                replies: shares.bodies.of_trigger(account),
+            })
         }))
     }
 
-    /// Sends an event, and returns the reply if there is one.
+    /// Sends an event, and returns the reply if there is one. Waiting for memory or a connection is no part of the timeout.
     pub(super) async fn send(
         &self,
         event: &Event,
@@ -168,36 +182,54 @@ impl Webhook {
         reply_bytes_max: usize,
     ) -> Result<Option<Event>, Failure> {
         let target = self.0.as_ref().map_err(|error| Failure::without_response(error.to_string()))?;
-        let request = target
-            .request(event, trigger, carried, now)
-            .map_err(|error| Failure::without_response(error.to_string()))?;
-        let exchange = async {
-            let response = target
-                .client
-                .request(request)
+        let (began, timeout) = (clock::monotonic(), trigger.policy.timeout);
+        let body = target.body(event, trigger.spec.format).await;
+        loop {
+            let mut lease = target.pool.lease().await;
+            let waited = clock::monotonic() - began;
+            let now = Timestamp(now.0.saturating_add_unsigned(waited.as_nanos() as u64));
+            let request = target
+                .request(event, body.clone(), trigger, carried, now)
+                .map_err(|error| Failure::without_response(error.to_string()))?;
+            let exchange = async {
+                match lease.send(request).await {
+                    Ok(response) => Some(read(response?, now, &target.replies, reply_bytes_max).await),
+                    Err(error) => Some(Err(Failure::without_response(root_cause(&*error)))),
+                }
+            };
+            let outcome = tokio::time::timeout(timeout, exchange)
                 .await
-                .map_err(|error| Failure::without_response(root_cause(&error)))?;
-            read(response, now, reply_bytes_max).await
-        };
-        let timeout = trigger.policy.timeout;
-        tokio::time::timeout(timeout, exchange)
-            .await
-            .unwrap_or_else(|_| Err(Failure::without_response(format!("no response within {timeout:?}"))))
+                .map_err(|_| Failure::without_response(format!("no response within {timeout:?}")))?;
+            if let Some(outcome) = outcome {
+                lease.finish().await;
+                return outcome;
+            }
+        }
     }
 }
 
 impl Target {
+    async fn body(&self, event: &Event, format: Format) -> Bytes {
+        if format != Format::Json {
+            return event.data.clone();
+        }
+        let size = |json: &Bytes| json.len().saturating_sub(UNCOUNTED_BYTES_MAX);
+        let Ok((json, permit)) =
+            self.encoded.fit(|| async { Ok::<_, Infallible>(json_of(event)) }, size).await;
+        permit.attach(json)
+    }
+
     fn request(
         &self,
         event: &Event,
+        body: Bytes,
         trigger: &Trigger,
         carried: &Carried,
         now: Timestamp,
     ) -> Result<Request<Full<Bytes>>, http::Error> {
-        let mut request = Request::builder().method(Method::POST).uri(self.uri.clone());
-        let body = if trigger.spec.format == Format::Json {
+        let mut request = Request::builder().method(Method::POST);
+        if trigger.spec.format == Format::Json {
             request = request.header(header::CONTENT_TYPE, codec::STRUCTURED);
-            json_of(event)
         } else {
             for (name, value) in event.attributes() {
                 request = match name {
@@ -205,8 +237,7 @@ impl Target {
                     _ => request.header([binary::PREFIX, name].concat(), &*binary::encode_value(value)),
                 };
             }
-            event.data.clone()
-        };
+        }
         for (name, value) in &carried.trace {
             request = request.header(*name, value);
         }
@@ -226,6 +257,7 @@ impl Target {
 async fn read(
     response: http::Response<Incoming>,
     now: Timestamp,
+    replies: &Share,
     reply_bytes_max: usize,
 ) -> Result<Option<Event>, Failure> {
     let (head, body) = response.into_parts();
@@ -237,7 +269,9 @@ async fn read(
             status: Some(502),
             ..Failure::without_response(format!("the reply is invalid: {reason}"))
         };
-        let (body, is_whole) = read_up_to(body, reply_bytes_max).await;
+        let mut permit = replies.nothing();
+        let (body, is_whole) = read_up_to(body, reply_bytes_max, |bytes| permit.try_grow(bytes)).await?;
+        let body = permit.attach(body);
         if !is_whole {
             return Err(invalid(format!("it is cut short, or larger than {reply_bytes_max} bytes")));
         }
@@ -247,7 +281,7 @@ async fn read(
         };
     }
     // Reading it to the end keeps the connection.
-    let (body, _) = read_up_to(body, RESPONSE_BYTES_MAX).await;
+    let (body, _) = read_up_to(body, RESPONSE_BYTES_MAX, |_| Ok(())).await?;
     if head.status.is_success() {
         return Ok(None);
     }
@@ -263,18 +297,26 @@ async fn read(
 }
 
 /// The start of a body, and whether that is all of it.
-async fn read_up_to(mut body: Incoming, limit: usize) -> (Bytes, bool) {
+async fn read_up_to(
+    mut body: Incoming,
+    limit: usize,
+    mut count: impl FnMut(usize) -> Result<(), Problem>,
+) -> Result<(Bytes, bool), Problem> {
     let mut bytes = Vec::new();
     let is_whole = loop {
         match body.frame().await {
-            Some(Ok(frame)) => bytes.extend_from_slice(frame.data_ref().map_or(&[][..], |data| data)),
+            Some(Ok(frame)) => {
+                let data = frame.data_ref().map_or(&[][..], |data| data);
+                count(data.len())?;
+                bytes.extend_from_slice(data);
+            }
             end => break end.is_none(),
         }
         if bytes.len() > limit {
             break false;
         }
     };
-    (bytes.into(), is_whole)
+    Ok((bytes.into(), is_whole))
 }
 
 /// hyper's own errors only say in which phase the request failed.
