@@ -23,6 +23,21 @@ pub struct Event {
     attributes: Vec<(usize, Range<usize>)>,
     /// The payload; empty if there is none.
     pub data: Bytes,
+    pub(crate) data_form: DataForm,
+}
+
+/// How the JSON format writes an event's data. The bytes do not say how their sender wrote them.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(crate) enum DataForm {
+    /// As the media type and the bytes suggest.
+    #[default]
+    Inferred,
+    /// In `data_base64`.
+    Base64,
+    /// As a string in `data`, although it is empty or its media type is not known to be text.
+    Text,
+    /// As `null`, although its media type is not JSON. The payload is empty.
+    Null,
 }
 
 impl PartialEq for Event {
@@ -36,7 +51,7 @@ impl PartialEq for Event {
 impl Event {
     /// An event without attributes, which is not valid yet.
     pub(crate) fn empty() -> Self {
-        Self { text: String::with_capacity(256), attributes: Vec::with_capacity(8), data: Bytes::new() }
+        Self { text: String::with_capacity(256), attributes: Vec::with_capacity(8), ..Self::default() }
     }
 
     /// An event with the required attributes.

@@ -5,7 +5,7 @@ use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
 use crate::codec::binary::{self, PREFIX};
-use crate::event::CONTENT_TYPE;
+use crate::event::{CONTENT_TYPE, DataForm};
 use crate::{Event, codec};
 
 /// The type of the event that stands for a message that is no CloudEvent.
@@ -14,8 +14,12 @@ pub const WRAPPED_TYPE: &str = "io.nats.message";
 pub const ANNOTATIONS: [&str; 4] = ["knativeerrordest", "knativeerrorcode", "knativeerrordata", HOPS];
 /// The attribute that counts how often an event and its causes were published by triggers.
 pub const HOPS: &str = "leveehops";
+/// The header that says how the JSON format had the data, and its values. They are stored.
+const DATA_FORM: &str = "Levee-Data-Form";
+const DATA_FORMS: [(DataForm, &str); 3] =
+    [(DataForm::Base64, "base64"), (DataForm::Text, "text"), (DataForm::Null, "null")];
 
-/// The headers that carry an event's attributes.
+/// The headers that carry an event's attributes, and the form of its data.
 #[must_use]
 pub fn headers(event: &Event) -> HeaderBuilder {
     let (mut headers, mut header) = (HeaderBuilder::new(), String::with_capacity(32));
@@ -23,6 +27,9 @@ pub fn headers(event: &Event) -> HeaderBuilder {
         header.clear();
         header.extend([PREFIX, name]);
         headers.push(&header, &*binary::encode_value(value));
+    }
+    if let Some((_, name)) = DATA_FORMS.iter().find(|(form, _)| *form == event.data_form) {
+        headers.push(DATA_FORM, *name);
     }
     headers
 }
@@ -55,6 +62,10 @@ pub fn decode(header: &[u8], payload: &Bytes) -> Option<Event> {
         binary::decode_with(content_type, HeaderBlock(header).iter(), payload.clone(), add).ok()?;
     for (name, value) in annotations {
         event.annotate(name, &value);
+    }
+    let stored = HeaderBlock(header).get_str(DATA_FORM);
+    if let Some((form, _)) = DATA_FORMS.iter().find(|(_, name)| Some(*name) == stored) {
+        event.data_form = *form;
     }
     Some(event)
 }

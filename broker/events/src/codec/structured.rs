@@ -11,7 +11,7 @@ use serde::de::{Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
 use crate::codec::{DecodeError, decode_base64, is_text};
-use crate::event::CONTENT_TYPE;
+use crate::event::{CONTENT_TYPE, DataForm};
 use crate::json::{check_depth, not_json, without_bom};
 use crate::{Event, Invalid};
 
@@ -86,8 +86,8 @@ impl<'a> Visitor<'a> for OneEvent<'a> {
         let (mut event, mut data, mut base64) = (Ok(Event::empty()), None, None);
         while let Some((Text(name), value)) = members.next_entry::<Text<'a>, &'a RawValue>()? {
             match (&*name, value.get()) {
-                (_, "null") => {}
                 ("data", value) => data = Some(value),
+                (_, "null") => {}
                 ("data_base64", value) => base64 = Some(value),
                 (name, value) => event = event.and_then(|event| with_attribute(event, name, value)),
             }
@@ -119,13 +119,19 @@ fn with_data(
     base64: Option<&str>,
 ) -> Result<Event, Invalid> {
     event.data = match (data, base64) {
+        (None, None) => Bytes::new(),
+        // Some senders write every member that they know, and `null` for the one that they do not use.
+        (None | Some("null"), Some(json)) => {
+            event.data_form = DataForm::Base64;
+            let decoded = string(json).and_then(|text| decode_base64(&text));
+            decoded.ok_or_else(|| Invalid::at("data_base64", "not a Base64 string"))?.into()
+        }
         (Some(_), Some(_)) => {
             return Err(Invalid::at("data_base64", "an event has either data or data_base64"));
         }
-        (None, None) => Bytes::new(),
-        (None, Some(json)) => {
-            let decoded = string(json).and_then(|text| decode_base64(&text));
-            decoded.ok_or_else(|| Invalid::at("data_base64", "not a Base64 string"))?.into()
+        (Some("null"), None) if !event.may_have_json() => {
+            event.data_form = DataForm::Null;
+            Bytes::new()
         }
         (Some(json), None) => {
             if event.get(CONTENT_TYPE).is_none() {
@@ -135,6 +141,9 @@ fn with_data(
             if !event.may_have_json()
                 && let Some(text) = string(json)
             {
+                if text.is_empty() || !event.get(CONTENT_TYPE).is_some_and(is_text) {
+                    event.data_form = DataForm::Text;
+                }
                 text.into_owned().into()
             } else {
                 check_depth(json.as_bytes()).map_err(|error| error.within("data"))?;
@@ -145,8 +154,19 @@ fn with_data(
     Ok(event)
 }
 
-/// Appends an event as one line of JSON.
+/// Appends an event as one line of JSON, with its data in the member that it was sent in.
 pub fn encode(event: &Event, out: &mut Vec<u8>) {
+    encode_as(event, event.data_form, out);
+}
+
+/// Like [`encode`], but data that is declared to be JSON or text is in `data` even if it was sent in `data_base64`. Otherwise a
+/// transform that removes a field would let it through.
+pub fn encode_for_transform(event: &Event, out: &mut Vec<u8>) {
+    let is_readable = event.data_form == DataForm::Base64 && event.get(CONTENT_TYPE).is_some();
+    encode_as(event, if is_readable { DataForm::Inferred } else { event.data_form }, out);
+}
+
+fn encode_as(event: &Event, form: DataForm, out: &mut Vec<u8>) {
     out.reserve(event.data.len() + 256);
     let mut separator = b'{';
     for (name, value) in event.attributes() {
@@ -156,8 +176,13 @@ pub fn encode(event: &Event, out: &mut Vec<u8>) {
         put_string(value, out);
         separator = b',';
     }
-    if !event.data.is_empty() {
-        put_data(event, out);
+    match form {
+        DataForm::Base64 => put_base64(event, out),
+        DataForm::Null if event.data.is_empty() => out.extend_from_slice(b",\"data\":null"),
+        DataForm::Text if !event.may_have_json() => put_text(event, out),
+        _ if event.data.is_empty() => {}
+        // Any NATS client can store a form that contradicts the data.
+        DataForm::Inferred | DataForm::Null | DataForm::Text => put_data(event, out),
     }
     out.push(b'}');
 }
@@ -179,9 +204,19 @@ fn put_data(event: &Event, out: &mut Vec<u8>) {
         out.extend_from_slice(b",\"data\":");
         put_string(text, out);
     } else {
-        out.extend_from_slice(b",\"data_base64\":");
-        put_string(&STANDARD.encode(&event.data), out);
+        put_base64(event, out);
     }
+}
+
+fn put_text(event: &Event, out: &mut Vec<u8>) {
+    let Ok(text) = std::str::from_utf8(&event.data) else { return put_base64(event, out) };
+    out.extend_from_slice(b",\"data\":");
+    put_string(text, out);
+}
+
+fn put_base64(event: &Event, out: &mut Vec<u8>) {
+    out.extend_from_slice(b",\"data_base64\":");
+    put_string(&STANDARD.encode(&event.data), out);
 }
 
 fn put_string(text: &str, out: &mut Vec<u8>) {

@@ -97,6 +97,28 @@ fn data_keeps_its_bytes() {
 }
 
 #[test]
+fn data_is_read_back_in_the_member_that_it_was_sent_in() {
+    for sent in [
+        json!({}),
+        json!({"data_base64": "MTIz"}),
+        json!({"data_base64": ""}),
+        json!({"data_base64": "MTIz", "datacontenttype": "application/json"}),
+        json!({"data": null, "datacontenttype": "application/json"}),
+        json!({"data": null, "datacontenttype": "text/plain"}),
+        json!({"data": "", "datacontenttype": "text/plain"}),
+        json!({"data": "a: 1", "datacontenttype": "application/yaml"}),
+    ] {
+        let event = structured_with(&sent).unwrap();
+
+        let stored = stored::decode(&stored::headers(&event).finish(), &event.data).unwrap();
+
+        let mut read: Value = serde_json::from_slice(&json_of(&stored)).unwrap();
+        read.as_object_mut().unwrap().retain(|name, _| name.starts_with("data"));
+        assert_eq!(read, sent);
+    }
+}
+
+#[test]
 fn a_message_that_is_no_event_is_wrapped() {
     let time = levee_protocol::time::Timestamp(0);
     let message =

@@ -89,7 +89,7 @@ impl Transform {
     /// The event that the program makes of another; `None` if it outputs nothing or `null`, which drops the event.
     pub fn apply(&self, event: &Event) -> Result<Option<Event>, Invalid> {
         let mut json = Vec::new();
-        structured::encode(event, &mut json);
+        structured::encode_for_transform(event, &mut json);
         self.apply_to_json(&json)?.map(|output| decode_output(&output.into())).transpose()
     }
 

@@ -33,7 +33,6 @@ use self::sandbox::CPU_TIME;
 use self::wire::{Input, Kind, RESPONSE_BYTES_MAX, Request};
 pub use self::worker::run_if_worker;
 use crate::problem::Problem;
-use crate::read::page::json_of;
 
 /// A transform or a schema of an account.
 pub(crate) struct Program {
@@ -102,7 +101,9 @@ impl Program {
 
     /// The event that a transform makes of another; `None` if it drops it. The work is queued at the call.
     pub(crate) fn apply(self: &Arc<Self>, event: &Event) -> impl Future<Output = Result<Option<Event>, Failure>> + use<> {
-        let outcome = queue::submit(self, Input { bytes: json_of(event), may_be_json: true });
+        let mut json = Vec::new();
+        levee_events::codec::structured::encode_for_transform(event, &mut json);
+        let outcome = queue::submit(self, Input { bytes: json.into(), may_be_json: true });
         async move {
             let mut outcome = outcome.await?;
             match outcome.errors.pop() {
