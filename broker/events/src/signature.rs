@@ -44,12 +44,28 @@ impl Key {
     pub fn verifies(&self, parts: &[&[u8]], signature: &[u8]) -> bool {
         self.over(parts).verify_slice(signature).is_ok()
     }
+
+    /// Like [`Self::verifies`] for several signatures, with one pass over the parts.
+    pub(crate) fn verifies_any(
+        &self,
+        parts: &[&[u8]],
+        mut signatures: impl Iterator<Item = Vec<u8>>,
+    ) -> bool {
+        let mac = self.over(parts);
+        signatures.any(|signature| mac.clone().verify_slice(&signature).is_ok())
+    }
 }
 
 /// The `webhook-id` of an event: the same for every attempt, and without dots, as the scheme asks.
 #[must_use]
 pub fn webhook_id(event: &Event) -> String {
-    format!("msg_{}", URL_SAFE_NO_PAD.encode(&Sha256::digest(message_id(event))[..18]))
+    webhook_id_of(&message_id(event))
+}
+
+/// The `webhook-id` of the event with this message id.
+#[must_use]
+pub fn webhook_id_of(message_id: &str) -> String {
+    format!("msg_{}", URL_SAFE_NO_PAD.encode(&Sha256::digest(message_id)[..18]))
 }
 
 /// What Standard Webhooks signs.
