@@ -32,9 +32,15 @@ struct Description(Bytes);
 
 pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
     let (router, mut document) = OpenApiRouter::with_openapi(Document::openapi())
-        .routes(routes!(ingest::to_bus, buses::get, buses::put, buses::delete))
+        .routes(routes!(ingest::to_bus, ingest::handshake::of_bus, buses::get, buses::put, buses::delete))
         .routes(routes!(ingest::to_subject))
-        .routes(routes!(ingest::hook::receive, hooks::get, hooks::put, hooks::delete))
+        .routes(routes!(
+            ingest::hook::receive,
+            ingest::handshake::of_hook,
+            hooks::get,
+            hooks::put,
+            hooks::delete
+        ))
         .routes(routes!(triggers::get, triggers::put, triggers::delete))
         .routes(routes!(types::get, types::put, types::delete))
         .routes(routes!(buses::list))
@@ -66,7 +72,7 @@ async fn describe(axum::Extension(Description(json)): axum::Extension<Descriptio
 
 async fn surround(State(gateway): State<Arc<Gateway>>, request: Request, next: Next) -> Response {
     let headers = request.headers();
-    let origin = headers.get(header::ORIGIN).cloned();
+    let origin = headers.get(header::ORIGIN).filter(|origin| !ingest::handshake::is_sender(origin)).cloned();
     // A browser sends some cross-origin requests without asking first, so they are refused rather than left to CORS.
     if origin.as_ref().is_some_and(|origin| !is_allowed(&gateway, origin, &request)) {
         return Problem::new(StatusCode::FORBIDDEN, "allowed_origins does not list the origin of this page")

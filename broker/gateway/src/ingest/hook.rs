@@ -33,13 +33,7 @@ pub(crate) async fn receive(
     Path(name): Path<String>,
     request: Request,
 ) -> Result<Response, Problem> {
-    let mut hooks = named(&gateway.catalog.snapshot(), &name);
-    if hooks.is_empty() {
-        hooks = named(&*catalog::current(&gateway).await?, &name);
-    }
-    if hooks.is_empty() {
-        return Err(Problem::not_found("hook", &name));
-    }
+    let hooks = find(&gateway, &name).await?;
     let (head, body) = request.into_parts();
     let (limit, now) = (gateway.sessions.limits().max_payload, gateway.sessions.now());
     let body = body::read_unverified(&gateway.shares, body, limit).await?;
@@ -69,7 +63,21 @@ pub(crate) async fn receive(
     response.inspect_err(|problem| bus.bus.value.metrics.count_refusal(problem.status))
 }
 
-/// The hooks of this name, in any account.
+/// The hooks of this name, in any account; at least one.
+pub(super) async fn find(
+    gateway: &Arc<Gateway>,
+    name: &str,
+) -> Result<Vec<(AccountName, Arc<Entry<HookSpec>>)>, Problem> {
+    let mut hooks = named(&gateway.catalog.snapshot(), name);
+    if hooks.is_empty() {
+        hooks = named(&*catalog::current(gateway).await?, name);
+    }
+    if hooks.is_empty() {
+        return Err(Problem::not_found("hook", name));
+    }
+    Ok(hooks)
+}
+
 fn named(snapshot: &Snapshot, name: &str) -> Vec<(AccountName, Arc<Entry<HookSpec>>)> {
     snapshot
         .0
