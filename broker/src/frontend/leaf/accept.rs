@@ -26,6 +26,7 @@ use crate::net::certificate::Certificate;
 use crate::net::tcp::{self, HANDSHAKE_TIMEOUT, TcpListener, TcpStream};
 use crate::router::closing::CloseReason;
 use crate::router::leaf::Role;
+use crate::router::leaf::rules::allow_stored_mqtt;
 use crate::runtime::{clock, tasks};
 
 /// Accepts leaves until the node stops accepting clients.
@@ -180,14 +181,13 @@ impl Applicant {
             Err(ending) => return self.refuse(connection, ending).await,
         };
         drop(handshake_permit);
+        let mut import = identity.permissions.as_ref().map(|own| own.grant().subscribe.clone());
+        import.iter_mut().for_each(allow_stored_mqtt);
         let welcome = Info {
             connect_info: true,
             remote_account: identity.account.to_string(),
             permissions: LinkPermissions {
-                import: identity
-                    .permissions
-                    .as_ref()
-                    .and_then(|own| SubjectLists::of(&own.grant().subscribe)),
+                import: import.as_ref().and_then(SubjectLists::of),
                 export: SubjectLists::of(&terms.inbound),
             },
             ..info(&self.links, &self.settings, self.id)
@@ -296,6 +296,8 @@ impl Applicant {
             // The leaf can't know which responses are allowed, so it sends all, and this node filters them.
             inbound.allow.clear();
         }
+        allow_stored_mqtt(&mut inbound);
+        allow_stored_mqtt(&mut outbound);
         Ok(Terms {
             id: self.id,
             identity: identity.clone(),

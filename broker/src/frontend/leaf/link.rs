@@ -24,7 +24,7 @@ use crate::config::connection_limits::ConnectionLimits;
 use crate::frontend::nats::{tail, without_domain};
 use crate::net::tcp::ReadHalf;
 use crate::router::closing::CloseReason;
-use crate::router::leaf::rules::SubjectRules;
+use crate::router::leaf::rules::{SubjectRules, published_mqtt_topic};
 use crate::router::leaf::subscriptions::LeafSubscriptions;
 use crate::router::leaf::{self, LOOP_PREFIX, LeafEnd, LinkRules, Origin, Role};
 use crate::router::outbound::{Outbound, TrafficCount};
@@ -370,13 +370,15 @@ impl Link {
     #[inline]
     fn admits(&self, subject: &[u8]) -> Result<bool, Ending> {
         let LeafEnd { rules, responses, .. } = &*self.end;
-        if rules.is_local_jetstream(subject) {
+        // The other server may not know that a topic counts, so such a message does not close the link.
+        if rules.is_local_jetstream(subject) || !rules.inbound.permits_mqtt_topic(subject) {
             return Ok(false);
         }
         // Both are answers to something that this side has sent.
         let is_exempt = || subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"_R_.");
         if let Some(user) = responses {
-            return Ok(user.authorize_publish(subject) == Verdict::Allowed
+            let topic = published_mqtt_topic(subject).filter(|_| rules.inbound.permits(subject, b""));
+            return Ok(user.authorize_publish(topic.unwrap_or(subject)) == Verdict::Allowed
                 || is_exempt()
                 || user.take_response(subject));
         }

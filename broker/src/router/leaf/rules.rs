@@ -1,21 +1,50 @@
 //! Which subjects may cross a link, in each direction.
 
-use levee_broker_core::permission::{Grant, Permissions, SubscribeGrant};
-use levee_protocol::subject::{collides, has_wildcard, is_subset};
+use levee_broker_core::permission::{Grant, GroupFilter, Permissions, SubscribeGrant};
+use levee_protocol::subject::{Filter, collides, has_wildcard, is_subset};
 
 use super::LOOP_PREFIX;
 
 /// Each side has a JetStream of its own, which the other side reaches only by its domain. So it has MQTT sessions of
 /// its own too. Stored and retained MQTT messages cross, but only the publisher's side acknowledges them.
-const JETSTREAM_PREFIXES: [&[u8]; 7] = [
+const JETSTREAM_PREFIXES: [&[u8]; 8] = [
     b"$JS.API.",
     b"$KV.",
     b"$OBJ.",
     b"$MQTT.session.",
     b"$MQTT.inbox.",
     b"$MQTT.deliver.",
+    b"$MQTT.evict.",
     b"$JS.ACK.$MQTT_messages.",
 ];
+
+/// The subjects under which MQTT stores messages with QoS 1 and 2, and retained ones. The topic follows.
+const MQTT_STORED_PREFIXES: [&str; 2] = ["$MQTT.message.", "$MQTT.retained."];
+/// The topic of a retained copy of a Sparkplug birth message. The original topic follows.
+const SPARKPLUG_COPY_PREFIX: &[u8] = b"$sparkplug.certificates.";
+
+/// The topic of a stored MQTT message, as a subject.
+#[inline]
+fn stored_mqtt_topic(subject: &[u8]) -> Option<&[u8]> {
+    MQTT_STORED_PREFIXES.iter().find_map(|prefix| subject.strip_prefix(prefix.as_bytes()))
+}
+
+/// The topic on which a stored MQTT message was published.
+#[inline]
+pub(crate) fn published_mqtt_topic(subject: &[u8]) -> Option<&[u8]> {
+    stored_mqtt_topic(subject).map(|topic| topic.strip_prefix(SPARKPLUG_COPY_PREFIX).unwrap_or(topic))
+}
+
+/// Adds stored MQTT messages to a list of allowed subjects, so that an allowed topic crosses with any QoS. Each message
+/// is checked by its topic.
+pub(crate) fn allow_stored_mqtt(grant: &mut SubscribeGrant) {
+    if !grant.allow.is_empty() {
+        grant.allow.extend(MQTT_STORED_PREFIXES.map(|prefix| GroupFilter {
+            filter: Filter::parse(&format!("{prefix}>")).expect("the prefixes are subjects"),
+            queue: None,
+        }));
+    }
+}
 
 /// The restrictions of one link.
 #[derive(Debug, Default)]
@@ -34,7 +63,10 @@ impl LinkRules {
     /// Whether a message may be sent to the other server's plain subscribers, or to those in `queue`.
     pub(crate) fn sends(&self, subject: &[u8], queue: &[u8]) -> bool {
         let is_own_domain = self.domain_prefix.as_ref().is_some_and(|prefix| subject.starts_with(prefix));
-        !is_own_domain && !self.is_local_jetstream(subject) && self.outbound.permits(subject, queue)
+        !is_own_domain
+            && !self.is_local_jetstream(subject)
+            && self.outbound.permits(subject, queue)
+            && self.outbound.permits_mqtt_topic(subject)
     }
 
     /// Whether interest is announced: whether any message that matches it would be accepted.
@@ -65,6 +97,14 @@ impl SubjectRules {
     #[inline]
     pub(crate) fn permits(&self, subject: &[u8], queue: &[u8]) -> bool {
         self.0.as_ref().is_none_or(|rules| rules.may_subscribe(subject, queue))
+    }
+
+    /// Whether the topic of a stored MQTT message passes. Other subjects do.
+    #[inline]
+    pub(crate) fn permits_mqtt_topic(&self, subject: &[u8]) -> bool {
+        let Some(rules) = &self.0 else { return true };
+        published_mqtt_topic(subject).is_none_or(|topic| rules.may_subscribe(topic, b""))
+            && stored_mqtt_topic(subject).is_none_or(|topic| !rules.denies_delivery(topic, b""))
     }
 
     /// Whether a subject that plain subscribers may not get passes for some queue group.
