@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use levee_tests::ports::Port;
 use levee_tests::sites::{Certificate, Certificates};
+use levee_tests::wait::{PATIENCE, wait_until};
 
 use crate::side::Kind::{Levee, Nats};
 use crate::side::{Options, Side, next};
@@ -100,6 +101,31 @@ async fn a_leaf_sends_no_credentials_to_a_hub_that_it_cannot_verify() -> Result<
     }
     for hub in [&misnamed, &plain] {
         ensure!(!hub.cluster.node(0).log().contains("Leafnode connection created"));
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_leaf_without_credentials_is_the_guest_of_the_websocket_port() -> Result<()> {
+    for kind in [Levee(1), Nats(1)] {
+        let port = Port::take()?;
+        let extra = format!(
+            "accounts {{ APP {{ jetstream: enabled, users: [{{ user: app, password: pw }}] }}
+                         EDGE {{ users: [{{ user: edge, password: pw }}] }} }}
+             no_auth_user: app
+             websocket {{ listen: \"127.0.0.1:{}\", no_tls: true, no_auth_user: edge }}",
+            port.number()
+        );
+        let hub = Side::start("hub", kind, Options::extra(&extra)).await?;
+
+        let remote = Options::remote(&[format!("ws://127.0.0.1:{}", port.number())], "");
+        let _leaf = Side::start("edge", Levee(1), remote).await?;
+
+        let account = wait_until("the link", PATIENCE, async || {
+            let report = hub.cluster.node(0).monitoring("/leafz").await?;
+            Ok(report["leafs"][0]["account"].as_str().filter(|name| *name != "$G").map(str::to_owned))
+        });
+        assert_eq!(account.await?, "EDGE", "{kind:?}");
     }
     Ok(())
 }

@@ -63,6 +63,10 @@ impl Settings {
         let port = listen.map(|listen| {
             let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
             let by_tcp = auth(config, leaf.tls.as_ref(), |types| types.leafnode);
+            let guest = config.websocket.as_ref().and_then(|websocket| websocket.no_auth_user.clone());
+            let with_guest = guest.map(|guest| Config { no_auth_user: Some(guest), ..config.clone() });
+            let by_websocket =
+                auth(with_guest.as_ref().unwrap_or(config), of_websocket, |types| types.leafnode_ws);
             PortSettings {
                 urls: match &leaf.advertise {
                     _ if leaf.no_advertise => Vec::new(),
@@ -71,8 +75,7 @@ impl Settings {
                 },
                 is_open: !by_tcp.is_required(),
                 authenticator: sessions.authenticator(by_tcp),
-                websocket_authenticator: sessions
-                    .authenticator(auth(config, of_websocket, |types| types.leafnode_ws)),
+                websocket_authenticator: sessions.authenticator(by_websocket),
                 listen,
                 tls,
             }
