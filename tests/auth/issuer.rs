@@ -66,6 +66,15 @@ impl User {
         Self { jwt: sign("user", issuer, &key.public_key(), claims), key }
     }
 
+    /// The contents of its `.creds` file.
+    pub(crate) fn creds(&self) -> Result<String> {
+        let (jwt, seed) = (&self.jwt, self.key.seed()?);
+        Ok(format!(
+            "-----BEGIN NATS USER JWT-----\n{jwt}\n------END NATS USER JWT------\n\n\
+             -----BEGIN USER NKEY SEED-----\n{seed}\n------END USER NKEY SEED------\n"
+        ))
+    }
+
     pub(crate) async fn login(&self, node: &Node) -> Result<Raw> {
         login(node, json!({ "jwt": self.jwt }), Some(&self.key)).await
     }

@@ -27,12 +27,7 @@ async fn leaf(
     );
     let mut leaf = Cluster::with(Setup { program, extra, started: 0, ..Setup::default() }).await?;
     let path = leaf.dir().join("user.creds");
-    let (jwt, seed) = (&user.jwt, user.key.seed()?);
-    let file = format!(
-        "-----BEGIN NATS USER JWT-----\n{jwt}\n------END NATS USER JWT------\n\n\
-         -----BEGIN USER NKEY SEED-----\n{seed}\n------END USER NKEY SEED------\n"
-    );
-    std::fs::write(&path, file)?;
+    std::fs::write(&path, user.creds()?)?;
     leaf.reword(0, &[("credentials: CREDS", &format!("credentials: {path:?}"))])?;
     leaf.start(0)?;
     leaf.node(0).logs("the start", PATIENCE, "Server is ready").await?;
@@ -43,7 +38,7 @@ fn listener(port: &Port) -> String {
     format!("leafnodes {{ listen: \"127.0.0.1:{}\" }}", port.number())
 }
 
-fn nats_server() -> Result<Option<Program>> {
+pub(crate) fn nats_server() -> Result<Option<Program>> {
     tools::nats_server().context("nats-server is missing; deploy/test installs it").map(Some)
 }
 

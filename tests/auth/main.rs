@@ -6,6 +6,7 @@ mod cli;
 mod config;
 mod issuer;
 mod leaf;
+mod leaf_resolver;
 mod login;
 mod nkey;
 mod resolver;

@@ -208,6 +208,56 @@ async fn a_memory_resolver_follows_its_preloads_on_reload() -> Result<()> {
     refused(revoked.login(node).await).context("a reload does not undo a push")
 }
 
+#[tokio::test]
+async fn a_system_user_connects_to_push_the_system_accounts_first_jwt() -> Result<()> {
+    let operator = Operator::new();
+    let cluster = start_servers(1, format!("{}{FULL}", operator.config())).await?;
+    let (node, revoked) = (cluster.node(0), User::new(&operator.system, &json!({})));
+    node.logs("the warning", PATIENCE, "JWT of the system account .* is not known yet").await?;
+    let mut early = revoked.login(node).await?;
+    let posing = json!({ "nats": { "issuer_account": operator.system.public_key() } });
+    refused(User::new(&KeyPair::new_account(), &posing).login(node).await)?;
+
+    let claims = json!({ "nats": { "revocations": { revoked.key.public_key(): now() } } });
+    operator.push(node, &operator.system, &claims).await?;
+
+    assert_eq!(closing_errors(&mut early).await?, ["User Authentication Revoked"]);
+    refused(revoked.login(node).await)
+}
+
+#[tokio::test]
+async fn a_cache_asks_a_lookup_service_and_takes_only_the_right_jwt() -> Result<()> {
+    let (operator, account) = (Operator::new(), KeyPair::new_account());
+    let cluster =
+        operator.start(1, "resolver { type: cache, dir: \"RESOLVER_DIR\", timeout: \"20s\" }", &[]).await?;
+    let (node, user) = (cluster.node(0), User::new(&account, &json!({})));
+    refused(user.login(node).await).context("without a service")?;
+    let mut service = operator.admin(node).await?;
+    errors_of(&mut service, &format!("SUB $SYS.REQ.ACCOUNT.{}.CLAIMS.LOOKUP 1\r\n", account.public_key()))
+        .await?;
+    let responses = [
+        String::new(),
+        "garbage".to_owned(),
+        Operator::new().account(&account, &json!({})),
+        operator.account(&KeyPair::new_account(), &json!({})),
+        operator.account(&account, &json!({ "iat": now() + 6000 })),
+        operator.account(&account, &json!({})),
+    ];
+    let respond = async {
+        let request = service.next_message(PATIENCE).await?;
+        for response in &responses {
+            service.publish(&request.reply, "", "", response).await?;
+        }
+        Ok(())
+    };
+
+    tokio::try_join!(user.login(node), respond)?;
+
+    let stored = resolver_dir(&cluster, 0).join(format!("{}.jwt", account.public_key()));
+    assert_eq!(std::fs::read_to_string(stored)?, responses[5]);
+    Ok(())
+}
+
 /// Serves JWTs by their keys below `/accounts/`.
 async fn serve_accounts(listener: TcpListener, accounts: Arc<Mutex<BTreeMap<String, String>>>) -> Result<()> {
     loop {

@@ -61,9 +61,11 @@ impl ExternalAuth {
         let key = key.ok_or_else(|| Rejection::other("issuer_account is not the key of an account"))?;
         if let Some(fetcher) = self.fetcher.get()
             && self.account(&key).is_none_or(|account| account.token.has_expired(self.now()))
+            && let Err(error) = fetcher.fetch(&key).await
+            // An expired account is refused as such.
+            && self.account(&key).is_none()
         {
-            let fetched = fetcher.fetch(&key).await;
-            fetched.map_err(|error| Rejection::Other(format!("account {key} was not fetched: {error}")))?;
+            return Err(Rejection::Other(format!("account {key} is unknown, and was not fetched: {error}")));
         }
         self.account(&key).ok_or_else(|| Rejection::Other(format!("account {key} is unknown")))
     }

@@ -48,17 +48,21 @@ pub enum Resolver {
     Url(UrlResolver),
 }
 
-/// The settings of `resolver { type: full }`.
+/// The settings of `resolver { type: full }` and `resolver { type: cache }`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct FullResolver {
     /// The directory of `<key>.jwt` files.
     pub dir: PathBuf,
-    /// Whether an operator may delete accounts. Default: no.
+    /// Whether an operator may delete accounts. Default: only in a cache.
     pub allow_delete: bool,
     /// The time between comparisons with the other servers, besides those when a server connects. Default: 1 min.
     pub interval: Duration,
     /// The number of accounts beyond which new ones are refused. Default: 100,000.
     pub limit: usize,
+    /// Whether it takes from leaf links only the accounts that it uses, and looks those up again at the interval.
+    pub is_cache: bool,
+    /// How long a lookup waits for the JWT. Default: 1.9 s.
+    pub lookup_timeout: Duration,
 }
 
 /// The settings of `resolver: URL(..)` and `resolver_tls`.

@@ -138,6 +138,11 @@ impl Revocations {
             .filter_map(|key| self.0.get(*key))
             .any(|at| token.issued_at <= *at)
     }
+
+    /// The latest time and the number of entries. Each further revocation raises it.
+    pub(crate) fn extent(&self) -> (Option<i64>, usize) {
+        (self.0.values().max().copied(), self.0.len())
+    }
 }
 
 /// An export.

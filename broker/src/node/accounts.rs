@@ -15,12 +15,14 @@ use crate::config::{ActiveConfig, Config};
 use crate::frontend::Frontend;
 use crate::frontend::nats::Sessions;
 use crate::jetstream::JetStream;
+use crate::jwt::KeyKind;
 use crate::resolver::{ActiveAccounts, Resolver, RunningResolver, Store};
 use crate::runtime::tasks;
 
 /// Opens the resolver, if there is an operator, and puts its accounts into the configuration.
 pub(super) fn open_resolver(config: &mut Config, now: Timestamp) -> Result<Option<Resolver>, StartError> {
-    let resolver = config.operator.as_ref().map(Resolver::open).transpose().map_err(StartError::Resolver)?;
+    let open = |operator| Resolver::open(operator, config.system_account.as_ref());
+    let resolver = config.operator.as_ref().map(open).transpose().map_err(StartError::Resolver)?;
     if let Some(resolver) = &resolver {
         config.accounts = resolver.store.active(&config.system_account(), now).accounts;
     }
@@ -66,11 +68,14 @@ impl AccountUpdates {
 
     /// Takes the updates that the node has missed. Call before accepting clients.
     pub(super) async fn catch_up(&self, tasks: &tasks::Scope) {
-        let (system, jetstream) =
-            (self.active_config.load().config.system_account.clone(), self.jetstream.clone());
-        // Streams work without clients, so their accounts are needed before any login.
+        let (active_config, jetstream) = (Arc::clone(&self.active_config), self.jetstream.clone());
+        // Streams and leaf links work without clients, so their accounts are needed before any login.
         let wanted = move || {
-            let mut accounts: Vec<AccountName> = system.iter().cloned().collect();
+            let config = Arc::clone(&active_config.load().config);
+            let linked = config.leafnodes.remotes.iter().map(|remote| &remote.account);
+            let mut accounts: Vec<AccountName> =
+                config.system_account.iter().chain(linked).cloned().collect();
+            accounts.retain(|account| KeyKind::Account.is_key(account.as_str()));
             if let Some(jetstream) = &jetstream {
                 jetstream
                     .meta()

@@ -1,5 +1,5 @@
 //! The files of a full resolver, in nats-server's layout: `<key>.jwt`, or `<key>.jwt.deleted`. A file's modification time
-//! is the time at which its change was accepted.
+//! is the time at which its change was accepted. `<key>.deletion` has the request that deleted the account.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -16,6 +16,7 @@ use crate::runtime::nuid;
 
 const LIVE: &str = ".jwt";
 const DELETED: &str = ".jwt.deleted";
+const DELETION: &str = ".deletion";
 
 pub(super) struct Directory(PathBuf);
 
@@ -40,10 +41,9 @@ impl Directory {
                         .get(&entry.token().key)
                         .is_some_and(|known| known.accepted_at > entry.accepted_at) => {}
                 Ok(entry) => {
-                    entries.insert(
-                        entry.token().key.clone(),
-                        Entry { is_deleted: name.ends_with(DELETED), ..entry },
-                    );
+                    let is_deleted = name.ends_with(DELETED);
+                    let deletion = if is_deleted { self.deletion(key).map_err(unreadable)? } else { None };
+                    entries.insert(entry.token().key.clone(), Entry { is_deleted, deletion, ..entry });
                 }
                 Err(error) => tracing::warn!("ignoring {}: {error}", path.display()),
             }
@@ -51,10 +51,24 @@ impl Directory {
         Ok(entries)
     }
 
+    /// The request is verified when it is used.
+    fn deletion(&self, key: &str) -> io::Result<Option<Arc<str>>> {
+        match fs::read(self.0.join(format!("{key}{DELETION}"))) {
+            Ok(request) => Ok(Some(String::from_utf8_lossy(&request).as_ref().into())),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Replaces an account's file atomically and durably.
     pub(super) fn write(&self, entry: &Entry) -> io::Result<()> {
         let path = |suffix: &str| self.0.join(format!("{}{suffix}", entry.token().key));
         let (own, other) = if entry.is_deleted { (DELETED, LIVE) } else { (LIVE, DELETED) };
+        if let Some(request) = &entry.deletion {
+            let mut file = File::create(path(DELETION))?;
+            file.write_all(request.as_bytes())?;
+            file.sync_all()?;
+        }
         let temporary = path(&format!(".{}.tmp", nuid::generate(8)));
         let written = File::create(&temporary).and_then(|mut file| {
             file.write_all(entry.token().encoded.as_bytes())?;
@@ -66,10 +80,13 @@ impl Directory {
             let _ = fs::remove_file(&temporary);
         }
         written?;
-        match fs::remove_file(path(other)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            Ok(()) | Err(_) => File::open(&self.0)?.sync_all(),
+        for obsolete in entry.deletion.is_none().then_some(DELETION).into_iter().chain([other]) {
+            match fs::remove_file(path(obsolete)) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
         }
+        File::open(&self.0)?.sync_all()
     }
 }
 

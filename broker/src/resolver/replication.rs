@@ -24,7 +24,7 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a failed pull is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A response to a pull has this many bytes of JWTs, and one JWT more.
-const PAGE_BYTES: usize = 4 << 20;
+pub(super) const PAGE_BYTES: usize = 4 << 20;
 
 /// One server's part in the exchange.
 pub(super) struct Replication {
@@ -59,6 +59,11 @@ impl Replication {
     /// This server, as responses describe it.
     pub(super) fn server(&self) -> Value {
         self.sessions().map(|sessions| sessions.server_summary()).unwrap_or_default()
+    }
+
+    /// The largest message that the other end of a leaf link is expected to take.
+    pub(super) fn max_payload(&self) -> usize {
+        self.sessions().map_or(0, |sessions| sessions.limits().max_payload)
     }
 
     /// The wall-clock time in Unix nanoseconds.
@@ -135,7 +140,7 @@ impl Replication {
                 page.has_more = true;
                 break;
             }
-            bytes += entry.token().encoded.len();
+            bytes += entry.token().encoded.len() + entry.deletion.as_deref().map_or(0, str::len);
             page.accounts.push(AccountState::of(&entry));
         }
         page
@@ -145,10 +150,14 @@ impl Replication {
     async fn merge(&self, accounts: Vec<AccountState>) -> Result<(), String> {
         let merge_all = move |store: &Store| {
             let mut outcome = Ok(());
-            for AccountState { key, jwt, accepted_at, is_deleted } in accounts {
+            for AccountState { key, jwt, accepted_at, is_deleted, deletion } in accounts {
                 let token = store.trust.verify(&jwt).map_err(|error| format!("account {key}: {error}"));
-                let entry =
-                    token.map(|token| Entry { is_deleted, ..Entry::new(Arc::new(token), accepted_at) });
+                let deletion = deletion.map(Arc::from);
+                let entry = token.map(|token| Entry {
+                    is_deleted,
+                    deletion,
+                    ..Entry::new(Arc::new(token), accepted_at)
+                });
                 // One bad token does not keep the others out.
                 let merged = entry.and_then(|entry| store.merge(entry));
                 outcome = outcome.and(merged);
@@ -199,12 +208,15 @@ struct AccountState {
     accepted_at: i64,
     #[prost(bool, tag = "4")]
     is_deleted: bool,
+    #[prost(string, optional, tag = "5")]
+    deletion: Option<String>,
 }
 
 impl AccountState {
     fn of(entry: &Entry) -> Self {
         let (key, jwt) = (entry.token().key.to_string(), entry.token().encoded.clone());
-        Self { key, jwt, accepted_at: entry.accepted_at, is_deleted: entry.is_deleted }
+        let deletion = entry.deletion.as_deref().map(str::to_owned);
+        Self { key, jwt, accepted_at: entry.accepted_at, is_deleted: entry.is_deleted, deletion }
     }
 }
 

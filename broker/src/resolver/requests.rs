@@ -1,28 +1,34 @@
 //! The resolver's requests in the system account. The client's server handles them, and for a change it relays the
-//! response of each server.
+//! response of each server. Across a leaf link, one server of the other cluster does the same.
 
 use std::sync::{Arc, Weak};
 
 use futures::future::{BoxFuture, FutureExt};
 use levee_protocol::ids::AccountName;
 use serde_json::json;
-use sha2::{Digest, Sha256};
 
+use super::pack;
 use super::replication::{Outcome, Replication};
-use super::store::{Entry, Store};
-use crate::config::operator::Resolver;
-use crate::jwt::{self, DeletionClaims, KeyKind, Token};
-use crate::router::{ClientInfo, Inbound, Resolved, Services, Sink};
+use super::store::{Entry, Store, check_issue_time};
+use crate::config::operator::{InvalidAccount, Resolver};
+use crate::jwt::{DeletionClaims, KeyKind, Token};
+use crate::router::leaf::Served;
+use crate::router::{ClientInfo, Inbound, Resolved, Router, Services, Sink};
 use crate::runtime::tasks;
 
-/// How far a pushed JWT's `iat` may be ahead, in seconds. One from the far future would block all later updates.
-const ISSUED_AHEAD_MAX: i64 = 300;
+pub(super) const DELETE_SUBJECT: &str = "$SYS.REQ.CLAIMS.DELETE";
+/// The subjects that are announced on leaf links: by every resolver, by one with a directory, and by a full one.
+const OF_ANY: &[&str] = &["$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE", "$SYS.ACCOUNT.*.CLAIMS.UPDATE"];
+const OF_DIRECTORY: &[&str] = &["$SYS.REQ.CLAIMS.UPDATE", "$SYS.REQ.CLAIMS.LIST", DELETE_SUBJECT];
+const OF_FULL: &[&str] = &["$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP"];
 
 pub(super) fn register(system: AccountName, replication: &Arc<Replication>) {
     let Some(sessions) = replication.sessions() else { return };
-    let is_full = matches!(replication.store.kind, Resolver::Full(_));
+    let store = &replication.store;
+    let (has_directory, has_all) = (matches!(store.kind, Resolver::Full(_)), store.has_all_accounts());
     let sink = Arc::new(Handler { system: system.clone(), replication: Arc::downgrade(replication) });
-    sessions.router().register_services(Some(system), b"$SYS.", Arc::new(Requests { is_full, sink }));
+    let requests = Requests { has_directory, has_all, router: Arc::downgrade(sessions.router()), sink };
+    sessions.router().register_services(Some(system), b"$SYS.", Arc::new(requests));
 }
 
 enum Request<'a> {
@@ -48,22 +54,54 @@ impl<'a> Request<'a> {
             _ => return None,
         })
     }
+
+    /// Whether a request from a leaf link is meant for this resolver. The others get no response, because an error would
+    /// fail a push that has succeeded where it was sent.
+    fn concerns(&self, store: &Store, system: &AccountName, body: &[u8]) -> bool {
+        let text = String::from_utf8_lossy(body);
+        match self {
+            Self::Update(_) => match store.trust.verify(text.trim()) {
+                Ok(token) => {
+                    store.has_all_accounts() || token.key == *system || store.get(&token.key).is_some()
+                }
+                Err(error) => matches!(error, InvalidAccount::OverLimit(_)),
+            },
+            Self::Delete => Token::<DeletionClaims>::decode(text.trim())
+                .is_ok_and(|request| store.trust.contains(&request.issuer)),
+            // A cache's copy may be outdated, and could arrive before the current one.
+            Self::Lookup(_) | Self::Pack => store.has_all_accounts(),
+            Self::List => true,
+        }
+    }
 }
 
 struct Requests {
     /// As in nats-server, other resolvers take only the update of a named account.
-    is_full: bool,
+    has_directory: bool,
+    /// Whether it is a full resolver and no cache.
+    has_all: bool,
+    router: Weak<Router>,
     sink: Arc<dyn Sink>,
 }
 
 impl Services for Requests {
     fn resolve(&self, _: &AccountName, subject: &[u8]) -> Resolved {
-        match Request::parse(subject) {
-            Some(request) if self.is_full || matches!(request, Request::Update(Some(_))) => {
-                Resolved { sinks: vec![Arc::clone(&self.sink)], responders: true }
-            }
-            Some(_) | None => Resolved::default(),
-        }
+        let is_served = match Request::parse(subject) {
+            None => false,
+            Some(Request::Update(Some(_))) => true,
+            // A full resolver subscribes to it, in a queue group.
+            Some(Request::Pack) => self.has_directory && !self.has_all,
+            Some(_) => self.has_directory,
+        };
+        Resolved { sinks: Vec::from_iter(is_served.then(|| Arc::clone(&self.sink))), responders: is_served }
+    }
+
+    fn announce(&self, account: &AccountName) {
+        let Some(router) = self.router.upgrade() else { return };
+        let sets = [(OF_ANY, true), (OF_DIRECTORY, self.has_directory), (OF_FULL, self.has_all)];
+        let filters = sets.into_iter().filter(|(_, is_served)| *is_served).flat_map(|(filters, _)| filters);
+        let served = filters.map(|filter| Served { filter: (*filter).to_owned(), is_preferred_here: true });
+        router.leaves().serve(account, ("resolver", 0), || served.collect());
     }
 }
 
@@ -74,12 +112,16 @@ struct Handler {
 
 impl Sink for Handler {
     /// The client's socket is not read until its requests are answered, which bounds them.
-    fn accept(&self, _: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
+    fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         let (replication, system) = (self.replication.upgrade()?, self.system.clone());
         let router = Arc::clone(replication.sessions()?.router());
+        let is_from_link = router.leaves().is_link(&system, from.cid);
         let task = tasks::spawn("resolver request", async move {
             for item in &batch.items {
                 let Some(request) = Request::parse(batch.subject(item)) else { continue };
+                if is_from_link && !request.concerns(&replication.store, &system, batch.payload(item)) {
+                    continue;
+                }
                 let responses = respond(&replication, &system, request, batch.payload(item)).await;
                 if batch.reply(item).is_empty() {
                     continue;
@@ -124,7 +166,7 @@ async fn respond(
             let keys: Vec<_> = store.live().iter().map(|account| account.token.key.to_string()).collect();
             vec![json!({ "server": replication.server(), "data": keys }).to_string()]
         }
-        Request::Pack => pack(store, body),
+        Request::Pack => pack::responses(replication, body),
     }
 }
 
@@ -141,8 +183,8 @@ async fn update(
     let (key, now) = (token.key.clone(), replication.now());
     let stored = if named.is_some_and(|named| named != key.as_str()) {
         Err("the subject names another account than the JWT".to_owned())
-    } else if jwt::timestamp(token.token.issued_at.saturating_sub(ISSUED_AHEAD_MAX)).0 > now {
-        Err("the JWT was issued in the future; check the clocks".to_owned())
+    } else if let Err(error) = check_issue_time(&token, now) {
+        Err(error)
     } else {
         replication.store.change(move |store| store.accept(token, now)).await
     };
@@ -166,9 +208,9 @@ async fn delete(
     };
     let keys: Option<Vec<_>> = request.claims.accounts.iter().map(key).collect();
     let keys = keys.ok_or("only public keys of accounts other than the system account can be deleted")?;
-    let now = replication.now();
+    let (now, signed) = (replication.now(), Arc::<str>::from(encoded));
     let delete_all = move |store: &Store| {
-        keys.iter().filter_map(|key| store.delete(key, request.issued_at, now).transpose()).collect()
+        keys.iter().filter_map(|key| store.delete(key, &signed, request.issued_at, now).transpose()).collect()
     };
     replication.store.change(delete_all).await
 }
@@ -199,17 +241,4 @@ async fn spread(
         json!({ "server": server, field: status }).to_string()
     };
     std::iter::once(own).chain(others).map(response).collect()
-}
-
-/// One message for each account and an empty one, or only that if the requester's hash says that it has the same.
-fn pack(store: &Store, their_hash: &[u8]) -> Vec<String> {
-    let (accounts, mut hash) = (store.live(), [0_u8; 32]);
-    for account in &accounts {
-        hash.iter_mut().zip(Sha256::digest(&account.token.encoded)).for_each(|(sum, byte)| *sum ^= byte);
-    }
-    let missing = accounts.iter().filter(|_| their_hash != hash);
-    missing
-        .map(|account| format!("{}|{}", account.token.key, account.token.encoded))
-        .chain([String::new()])
-        .collect()
 }

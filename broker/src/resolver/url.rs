@@ -1,12 +1,9 @@
-//! The URL resolver: fetches an account's JWT on first use, and again at an interval. A fetched JWT goes to the other
-//! servers like a pushed one, because they route the account's messages and hold its streams.
+//! The source of a URL resolver: an HTTP server that has a JWT under each account's key.
 
-use std::collections::BTreeSet;
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -23,9 +20,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::sync::Semaphore;
 
-use super::replication::Replication;
-use super::store::Entry;
-use crate::auth::AccountFetcher;
+use super::fetcher::FETCHES_MAX;
 use crate::config::operator::UrlResolver;
 use crate::jwt::TOKEN_BYTES_MAX;
 use crate::net::authorities;
@@ -34,9 +29,7 @@ type Failure = Box<dyn Error + Send + Sync>;
 
 /// As in nats-server. It includes the wait for a permit.
 const FETCH_TIMEOUT: Duration = Duration::from_millis(1900);
-/// Any client can cause a fetch, by naming an unknown account.
-const FETCHES_MAX: usize = 32;
-const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The HTTP server that has the JWTs.
 pub(super) struct HttpSource {
@@ -60,7 +53,12 @@ impl HttpSource {
         Ok(Self { base: settings.base.clone(), authorization, client, permits: Semaphore::new(FETCHES_MAX) })
     }
 
-    async fn get(&self, key: &AccountName) -> Result<Bytes, Failure> {
+    pub(super) async fn get(&self, key: &AccountName) -> Result<Bytes, String> {
+        let body = tokio::time::timeout(FETCH_TIMEOUT, self.request(key)).await;
+        body.map_err(|_| "the resolver did not respond in time")?.map_err(|error| with_causes(&*error))
+    }
+
+    async fn request(&self, key: &AccountName) -> Result<Bytes, Failure> {
         let _permit = self.permits.acquire().await?;
         let mut request = Request::get(format!("{}{key}", self.base));
         if let Some(authorization) = &self.authorization {
@@ -98,77 +96,6 @@ fn tls(settings: &UrlResolver) -> Result<ClientConfig, Failure> {
         _ => return Err("cert_file and key_file go together".into()),
     }
     Ok(config)
-}
-
-/// Fetches accounts into the store.
-pub(super) struct UrlFetcher {
-    source: HttpSource,
-    replication: Arc<Replication>,
-}
-
-impl UrlFetcher {
-    pub(super) fn new(source: HttpSource, replication: Arc<Replication>) -> Self {
-        Self { source, replication }
-    }
-
-    /// Fetches the known and the `wanted` accounts at an interval. One that fails keeps its JWT. Runs until dropped.
-    pub(super) async fn refresh(self: Arc<Self>, wanted: impl Fn() -> Vec<AccountName>) {
-        loop {
-            let known = self.replication.store.live();
-            let known = known.iter().map(|account| account.token.key.clone());
-            let keys: BTreeSet<_> = known.chain(wanted()).collect();
-            let mut failures = Vec::new();
-            for key in keys {
-                failures.extend(self.fetch(&key).await.err().map(|error| format!("{key}: {error}")));
-            }
-            if let Some(first) = failures.first() {
-                tracing::warn!(
-                    "{} accounts were not fetched from the resolver, such as {first}",
-                    failures.len()
-                );
-            }
-            tokio::time::sleep(REFRESH_INTERVAL).await;
-        }
-    }
-
-    async fn fetch_one(&self, key: &AccountName) -> Result<Entry, String> {
-        let body = tokio::time::timeout(FETCH_TIMEOUT, self.source.get(key)).await;
-        let body = body
-            .map_err(|_| "the resolver did not respond in time")?
-            .map_err(|error| with_causes(&*error))?;
-        let (store, now) = (&self.replication.store, self.replication.now());
-        let token =
-            store.trust.verify(String::from_utf8_lossy(&body).trim()).map_err(|error| error.to_string())?;
-        if token.key != *key {
-            return Err(format!("the resolver responded with the JWT of {}", token.key));
-        }
-        if let Some(known) = store.get(key).filter(|known| known.token().encoded == token.encoded) {
-            // A concurrent login may have stored it, and it may not be in effect yet.
-            return store.change(|_| Ok(known)).await;
-        }
-        let entry = store.change(move |store| store.accept(token, now)).await?;
-        self.replication.push(std::slice::from_ref(&entry)).await;
-        Ok(entry)
-    }
-}
-
-#[async_trait]
-impl AccountFetcher for UrlFetcher {
-    /// Also fetches the unknown accounts that it imports from, directly or through others.
-    async fn fetch(&self, account: &AccountName) -> Result<(), String> {
-        let mut fetched = vec![self.fetch_one(account).await?];
-        let mut tried = BTreeSet::new();
-        while let Some(importer) = fetched.pop() {
-            let exporters: Vec<_> = importer.account.exporters().cloned().collect();
-            for exporter in exporters {
-                if self.replication.store.get(&exporter).is_none() && tried.insert(exporter.clone()) {
-                    // An import without its exporter is inactive, which the router logs.
-                    fetched.extend(self.fetch_one(&exporter).await.ok());
-                }
-            }
-        }
-        Ok(())
-    }
 }
 
 /// The HTTP client's own message does not say what failed.

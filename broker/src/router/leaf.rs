@@ -16,9 +16,11 @@
 //! | [`subscriptions`] | the interest that a link has announced |
 //! | [`rules`] | which subjects may cross a link |
 //! | [`route`] | the links among a subject's destinations |
+//! | [`direct`] | the node's own messages over a chosen link |
 //! | [`encode`] | `LS+`, `LS-`, `LMSG` and `HMSG` |
 
 pub(crate) mod announcer;
+pub(crate) mod direct;
 pub(crate) mod encode;
 pub(crate) mod route;
 pub(crate) mod rules;

@@ -35,8 +35,7 @@ pub(in crate::config) const KEYS: &[&str] = &[
 ];
 
 const RESOLVER_NO_EFFECT: &[(&str, &str)] = &[
-    ("timeout", "every server has every account, so no lookup waits for another server"),
-    ("ttl", "accounts are kept until they are deleted"),
+    ("ttl", "accounts are kept until they are deleted, and a cache looks them up again at `interval`"),
     (
         "hard_delete",
         "a deleted account's file is kept, so that a server that was down does not bring it back",
@@ -206,30 +205,35 @@ fn resolver(config: &mut Config, entry: &Entry) -> Result<Resolver, Vec<Problem>
         return short_resolver(entry).map_err(|problem| vec![problem]);
     };
     let (mut kind, mut dir) = (String::new(), None);
-    let (mut allow_delete, mut interval, mut limit) = (false, Duration::from_secs(60), None);
+    let (mut allow_delete, mut interval, mut limit) = (None, Duration::from_secs(60), None);
+    let mut lookup_timeout = Duration::from_millis(1900);
     all_or_problems(each(block, |entry, key| {
         let done = match key {
             "type" => text(entry).map(|text| kind = text.to_ascii_lowercase()),
             "dir" => optional(entry).map(|path| dir = path),
-            "allow_delete" => boolean(entry).map(|allow| allow_delete = allow),
+            "allow_delete" => boolean(entry).map(|allow| allow_delete = Some(allow)),
             "interval" => {
                 options::duration_or(interval, &mut config.warnings, entry, key).map(|time| interval = time)
             }
+            "timeout" => options::duration_or(lookup_timeout, &mut config.warnings, entry, key)
+                .map(|time| lookup_timeout = time),
             "limit" => integer(entry).map(|max| limit = usize::try_from(max).ok().filter(|max| *max > 0)),
             _ => options::other(config, entry, key, RESOLVER_NO_EFFECT, &[], "resolver."),
         };
         done.map_err(|problem| vec![problem])
     }))?;
-    if kind == "cache" {
+    let is_cache = kind == "cache";
+    if is_cache && limit.take().is_some() {
         config
             .notes
-            .push(format!("{}: a cache resolver keeps every account here, as a full one does", entry.at));
-        limit = None;
+            .push(format!("{}: resolver.limit changes nothing here: a cache evicts no account", entry.at));
     }
     match (kind.as_str(), dir) {
         ("mem" | "memory", _) => Ok(Resolver::Memory),
         ("full" | "cache", Some(dir)) => {
-            Ok(Resolver::Full(FullResolver { dir, allow_delete, interval, limit: limit.unwrap_or(100_000) }))
+            // A cache of nats-server always follows deletions, and has no `allow_delete`.
+            let (allow_delete, limit) = (allow_delete.unwrap_or(is_cache), limit.unwrap_or(100_000));
+            Ok(Resolver::Full(FullResolver { dir, allow_delete, interval, limit, is_cache, lookup_timeout }))
         }
         ("full" | "cache", None) => refuse("the resolver needs a directory in `dir`"),
         _ => refuse("the type of a resolver must be full, cache or memory"),

@@ -37,7 +37,9 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
         detail["is_system"] = json!(true);
     }
     let configured = server.config.accounts.iter().find(|known| known.name == *account);
-    if let Some(jwt) = configured.and_then(|account| account.jwt.as_ref()) {
+    if let Some(jwt) =
+        configured.and_then(|account| account.jwt.as_ref()).filter(|jwt| !jwt.encoded.is_empty())
+    {
         detail["jwt"] = json!(jwt.encoded);
         detail["issuer_key"] = json!(jwt.token.issuer);
         detail["name_tag"] = json!(jwt.token.name);

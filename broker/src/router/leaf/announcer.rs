@@ -113,6 +113,12 @@ impl Announcer {
         accounts.iter().filter(|(_, known)| !known.links.is_empty()).map(|(name, _)| name.clone()).collect()
     }
 
+    /// Whether the publisher with this number is one of the account's links.
+    pub(crate) fn is_link(&self, account: &AccountName, cid: u64) -> bool {
+        let accounts = self.accounts.lock();
+        accounts.get(account).is_some_and(|known| known.links.iter().any(|(link, _)| link.cid == cid))
+    }
+
     /// Sets the weight of one source; 0 removes it.
     pub(in crate::router) fn set(
         &self,
