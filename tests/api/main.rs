@@ -6,6 +6,7 @@
 
 mod acks;
 mod clients;
+mod config_keys;
 mod consumers;
 mod core;
 mod dead_letters;

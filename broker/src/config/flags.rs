@@ -30,6 +30,7 @@ pub struct Flags {
     log: Option<String>,
     log_format: Option<super::LogFormat>,
     log_size_limit: Option<i64>,
+    syslog: bool,
     logtime: Option<bool>,
     logtime_utc: Option<bool>,
     debug: Option<bool>,
@@ -93,8 +94,8 @@ impl Signal {
     }
 }
 
-const UNSUPPORTED_VALUES: &[&str] = &["r", "remote_syslog", "profile"];
-const UNSUPPORTED_SWITCHES: &[&str] = &["s", "syslog", "help_tls"];
+const UNSUPPORTED_VALUES: &[&str] = &["profile"];
+const UNSUPPORTED_SWITCHES: &[&str] = &["help_tls"];
 /// Flags that take a value and have no effect, like the options of the same name.
 const NO_EFFECT_VALUES: &[&str] = &["connect_retries"];
 
@@ -158,6 +159,8 @@ impl Flags {
             "l" | "log" => self.log = Some(value.text()?),
             "log_format" => self.log_format = Some(value.text()?.parse().map_err(ConfigError::Flag)?),
             "log_size_limit" => self.log_size_limit = Some(value.number()?),
+            "s" | "syslog" => self.syslog |= value.switch()?,
+            "r" | "remote_syslog" => self.syslog |= !value.text()?.is_empty(),
             "T" | "logtime" => self.logtime = Some(value.switch()?),
             "logtime_utc" => self.logtime_utc = Some(value.switch()?),
             "D" | "debug" => self.debug = Some(value.switch()?),
@@ -260,6 +263,11 @@ pub(super) fn apply(draft: &mut Draft, flags: &Flags) -> Result<(), ConfigError>
     replace(&mut config.log.file, flags.log.as_ref());
     if let Some(limit) = flags.log_size_limit {
         config.log.file_bytes_max = u64::try_from(limit).ok().filter(|limit| *limit > 0);
+    }
+    if flags.syslog {
+        config
+            .notes
+            .push(format!("-syslog and -remote_syslog change nothing here: {}", super::options::NO_SYSLOG));
     }
     config.log.format = flags.log_format.unwrap_or(config.log.format);
     config.log.time = flags.logtime.unwrap_or(config.log.time);

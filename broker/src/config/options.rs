@@ -31,8 +31,10 @@ const NO_EFFECT: &[(&str, &str)] = &[
 ];
 
 /// Known to nats-server at the top level, refused here.
-const UNSUPPORTED: &[&str] =
-    &["gateway", "ocsp", "ocsp_cache", "proxies", "proxy_protocol", "remote_syslog", "syslog"];
+const UNSUPPORTED: &[&str] = &["gateway", "ocsp", "ocsp_cache", "proxies", "proxy_protocol"];
+
+/// Why `syslog` and `remote_syslog` have no effect.
+pub(super) const NO_SYSLOG: &str = "the log goes to standard error or to `logfile`, not to syslog";
 
 /// Accepted inside `cluster` without effect.
 const CLUSTER_NO_EFFECT: &[(&str, &str)] = &[
@@ -63,8 +65,6 @@ const JETSTREAM_NO_EFFECT: &[(&str, &str)] = &[
 ];
 
 const JETSTREAM_UNSUPPORTED: &[&str] = &["tpm"];
-
-const LIMITS_UNSUPPORTED: &[&str] = &["max_ha_assets"];
 
 const AUTHORIZATION_UNSUPPORTED: &[&str] = &["proxy_required"];
 
@@ -104,7 +104,7 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
         "mqtt" => return super::mqtt::read(draft, entry),
         "websocket" | "ws" => return websocket::read(draft, entry),
         "tls" => {
-            draft.config.tls = Some(tls::read(&mut draft.config, entry)?);
+            draft.config.tls = Some(tls::read_of_client_port(&mut draft.config, entry)?);
             draft.tls_at = Some(entry.at.clone());
             return Ok(());
         }
@@ -170,7 +170,15 @@ fn top_value(draft: &mut Draft, entry: &Entry, key: &str) -> Read<()> {
         }
         "allow_non_tls" => config.allow_non_tls = boolean(entry)?,
         "http_base_path" => config.http_base_path = text(entry)?.trim_end_matches('/').to_owned(),
-        "max_connections" | "max_conn" => config.max_connections = limit(entry)?,
+        "max_connections" | "max_conn" => {
+            config.max_connections = limit(entry)?;
+            if config.max_connections.is_none() {
+                config.notes.push(format!(
+                    "{}: {key} below 1 sets no limit here; nats-server would accept no clients",
+                    entry.at
+                ));
+            }
+        }
         "max_subscriptions" | "max_subs" => config.max_subscriptions = limit(entry)?,
         "max_sub_tokens" | "max_subscription_tokens" => config.max_subscription_tokens = limit(entry)?,
         "max_control_line" | "max_payload" | "max_pending" | "ping_max" if is_zero(entry) => {
@@ -240,7 +248,12 @@ fn top_value(draft: &mut Draft, entry: &Entry, key: &str) -> Read<()> {
         "store_dir" | "storedir" => draft.store_in(&text(entry)?),
         "no_header_support" => {
             if boolean(entry)? {
-                return Err(not_supported(key, entry));
+                note_no_effect(config, entry, key, "clients may always use headers");
+            }
+        }
+        "syslog" | "remote_syslog" => {
+            if !is_disabled(key, &entry.value) {
+                note_no_effect(config, entry, key, NO_SYSLOG);
             }
         }
         _ => return other(&mut draft.config, entry, key, NO_EFFECT, UNSUPPORTED, ""),
@@ -362,7 +375,13 @@ fn limits(draft: &mut Draft, limits: &mut ServerLimits, entry: &Entry) -> Result
                 "duplicate_window" => duration(&mut draft.config.warnings, entry, key).map(|window| {
                     limits.duplicate_window_max = Nanos(i64::try_from(window.as_nanos()).unwrap_or(i64::MAX));
                 }),
-                _ => other(&mut draft.config, entry, key, &[], LIMITS_UNSUPPORTED, "jetstream.limits."),
+                "max_ha_assets" if is_disabled(key, &entry.value) => Ok(()),
+                "max_ha_assets" => integer(entry).map(|_| {
+                    let reason =
+                        "replicated streams are not limited per server; set `max_streams` for each account";
+                    note_no_effect(&mut draft.config, entry, "jetstream.limits.max_ha_assets", reason);
+                }),
+                _ => other(&mut draft.config, entry, key, &[], &[], "jetstream.limits."),
             };
             done.map_err(|problem| vec![problem])
         }

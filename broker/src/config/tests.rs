@@ -132,7 +132,6 @@ fn known_options_that_are_missing_here_are_refused_with_a_sentence() {
         "c.conf:1:10: cluster.tls needs `cert_file` and `key_file`; `levee certs` writes these files",
     );
     refuses("jetstream { tpm: {} }", "c.conf:1:12: \"jetstream.tpm\" is not supported yet");
-    refuses("syslog: true", "c.conf:1:0: \"syslog\" is not supported yet");
     refuses(
         "authorization { users: [{ user: a, allowed_connection_types: [IN_PROCESS] }] }",
         "c.conf:1:35: \"users.allowed_connection_types\" is not supported yet",
@@ -655,10 +654,6 @@ fn batches_have_bounds_of_their_own() {
     for (text, expected) in [
         ("jetstream { limits: 5 }", "expected a block to define jetstream.limits"),
         ("jetstream { limits { batch { nope: 1 } } }", "unknown field \"nope\""),
-        (
-            "jetstream { limits { max_ha_assets: 1 } }",
-            "\"jetstream.limits.max_ha_assets\" is not supported yet",
-        ),
     ] {
         let refused = load(text, &[]).unwrap_err();
         assert!(refused.contains(expected), "{refused}");

@@ -151,9 +151,19 @@ fn curve(name: &str) -> Option<&'static dyn SupportedKxGroup> {
     }
 }
 
-/// Parses the block without reading its files.
-pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Tls, Vec<Problem>> {
+/// Parses the block of the client port without reading its files.
+pub(super) fn read_of_client_port(config: &mut Config, entry: &Entry) -> Result<Tls, Vec<Problem>> {
     read_with(config, entry, |_, _| None)
+}
+
+/// The same for any other port.
+pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Tls, Vec<Problem>> {
+    let tls = read_of_client_port(config, entry)?;
+    if tls.connection_rate_limit.is_some() {
+        let reason = "only the top-level `tls` block limits handshakes";
+        config.notes.push(format!("{}: tls.connection_rate_limit changes nothing here: {reason}", entry.at));
+    }
+    Ok(tls)
 }
 
 /// Like `read`, for a block with extra keys. `special` parses those and returns `None` for all others.

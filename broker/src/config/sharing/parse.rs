@@ -239,6 +239,13 @@ fn import(config: &mut Config, element: &Element, block: &Block) -> Result<Impor
     };
     let subjects = subjects
         .map_err(|error| refuse(format!("Error adding {} import {subject:?}: {error}", kind.name())))?;
+    if kind == Kind::Stream && subjects.exported().is_literal() && !subjects.local().is_literal() {
+        config.notes.push(format!(
+            "{}: the import of {subject:?} has no token for the wildcard of {to:?}, so its messages have exactly \
+             that subject",
+            element.at
+        ));
+    }
     Ok(Import { share, ..Import::new(kind, account, subjects) })
 }
 

@@ -42,6 +42,10 @@ impl Renaming {
             let wildcards = stars(&filter).map(|at| (at, at)).collect();
             return Ok(Self { exported: filter.clone(), local: filter, wildcards });
         }
+        // There is no wildcard to refer to, so nats-server takes `local` as it is.
+        if filter.is_literal() {
+            return Ok(Self { exported: filter, local: Filter::parse(local)?, wildcards: Vec::new() });
+        }
         let mismatch =
             || InvalidRenaming::Wildcards { exported: exported.to_owned(), local: local.to_owned() };
         let available: Vec<usize> = stars(&filter).collect();
@@ -68,10 +72,6 @@ impl Renaming {
 
     /// Like [`Self::new`] for a service, where any number of local subjects may lead to one literal subject.
     pub fn service(exported: &str, local: &str) -> Result<Self, InvalidRenaming> {
-        let filter = Filter::parse(exported)?;
-        if filter.is_literal() && !local.is_empty() {
-            return Ok(Self { exported: filter, local: Filter::parse(local)?, wildcards: Vec::new() });
-        }
         Self::new(exported, local)
     }
 
@@ -146,6 +146,9 @@ fn reference(token: &str) -> Result<Option<usize>, InvalidRenaming> {
 fn rename(subject: &[u8], from: &Filter, to: &Filter, source: impl Fn(usize) -> Option<usize>) -> Vec<u8> {
     if from == to {
         return subject.to_vec();
+    }
+    if from.is_literal() {
+        return to.as_bytes().to_vec();
     }
     let mut out = Vec::with_capacity(subject.len() + to.as_bytes().len());
     for (at, token) in tokens(to.as_bytes()).enumerate() {
