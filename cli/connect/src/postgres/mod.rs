@@ -5,17 +5,19 @@ pub(crate) mod outbox;
 
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow, ensure};
+use rand::seq::SliceRandom as _;
 use serde_saphyr::Spanned;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio_postgres::config::SslMode;
+use tokio_postgres::config::{Host, LoadBalanceHosts, SslMode};
 use tokio_postgres::{AsyncMessage, Client, Config, Notification};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::config::{Secret, Tls, check, check_optional};
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// For the TCP connection to one address, unless the URL has `connect_timeout`. A host may take twice as long in all.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Long enough for the first scan of a large table.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// When this many notifications wait for the writer, further ones wait in Postgres.
@@ -35,7 +37,12 @@ impl Database<'_> {
             let url = url.reveal()?.replace("sslmode=verify-full", "sslmode=require");
             let url = url.replace("sslmode=verify-ca", "sslmode=require");
             // The cause may quote a part of the password.
-            let config = url.parse::<Config>().ok().filter(|config| !config.get_hosts().is_empty());
+            let config = url.parse::<Config>().ok().filter(|config| {
+                let hosts = config.get_hosts().len();
+                hosts > 0
+                    && [0, 1, hosts].contains(&config.get_ports().len())
+                    && [0, hosts].contains(&config.get_hostaddrs().len())
+            });
             config.context(
                 "expected a URL such as postgres://user@host:5432/database; TLS files belong under tls",
             )
@@ -53,11 +60,73 @@ impl Database<'_> {
         Ok((config, MakeRustlsConnect::new(tls.map_or_else(|| Tls::default().client_config(), Ok)?)))
     }
 
+    /// Connects to the first host that responds in time and is a primary.
     async fn connect(&self) -> anyhow::Result<Session> {
         let (config, tls) = self.config()?;
-        let connected = tokio::time::timeout(CONNECT_TIMEOUT, config.connect(tls)).await;
-        let (client, mut connection) =
-            connected.ok().context("Postgres does not respond")?.context("connect to Postgres")?;
+        let connect_timeout = config.get_connect_timeout().copied().unwrap_or(CONNECT_TIMEOUT);
+        let mut hosts: Vec<usize> = (0..config.get_hosts().len()).collect();
+        if config.get_load_balance_hosts() == LoadBalanceHosts::Random {
+            hosts.shuffle(&mut rand::rng());
+        }
+        let mut failures = Vec::new();
+        for index in hosts {
+            let mut host = with_one_host(&config, index);
+            host.connect_timeout(connect_timeout);
+            match tokio::time::timeout(connect_timeout.saturating_mul(2), Session::open(&host, tls.clone()))
+                .await
+            {
+                Ok(Ok(session)) => return Ok(session),
+                Ok(Err(error)) => failures.push((index, format!("{error:#}"))),
+                Err(_) => failures.push((index, "Postgres does not respond".to_owned())),
+            }
+        }
+        failures.sort();
+        let describe = |(index, failure): &(usize, String)| match failures.len() {
+            1 => failure.clone(),
+            _ => format!("host {}: {failure}", index + 1),
+        };
+        Err(anyhow!("connect to Postgres: {}", failures.iter().map(describe).collect::<Vec<_>>().join("; ")))
+    }
+}
+
+/// The settings with only one of their hosts. tokio-postgres would wait for ever for a host that accepts the connection and
+/// then says nothing, and it has no way to remove a host.
+fn with_one_host(all: &Config, index: usize) -> Config {
+    let mut one = Config::new();
+    match &all.get_hosts()[index] {
+        Host::Tcp(name) => one.host(name),
+        Host::Unix(path) => one.host_path(path),
+    };
+    all.get_hostaddrs().get(index).map(|address| one.hostaddr(*address));
+    all.get_ports().get(index).or_else(|| all.get_ports().first()).map(|port| one.port(*port));
+    all.get_user().map(|user| one.user(user));
+    all.get_password().map(|password| one.password(password));
+    all.get_dbname().map(|name| one.dbname(name));
+    all.get_options().map(|options| one.options(options));
+    all.get_application_name().map(|name| one.application_name(name));
+    all.get_tcp_user_timeout().map(|timeout| one.tcp_user_timeout(*timeout));
+    all.get_keepalives_interval().map(|interval| one.keepalives_interval(interval));
+    all.get_keepalives_retries().map(|retries| one.keepalives_retries(retries));
+    one.keepalives(all.get_keepalives())
+        .keepalives_idle(all.get_keepalives_idle())
+        .ssl_mode(all.get_ssl_mode())
+        .ssl_negotiation(all.get_ssl_negotiation())
+        .channel_binding(all.get_channel_binding())
+        .target_session_attrs(all.get_target_session_attrs())
+        .load_balance_hosts(all.get_load_balance_hosts());
+    one
+}
+
+/// A connection, which closes when this is dropped.
+struct Session {
+    client: Client,
+    notifications: mpsc::Receiver<Notification>,
+    _driver: JoinSet<()>,
+}
+
+impl Session {
+    async fn open(config: &Config, tls: MakeRustlsConnect) -> anyhow::Result<Self> {
+        let (client, mut connection) = config.connect(tls).await?;
         let (sender, notifications) = mpsc::channel(NOTIFICATIONS_MAX);
         let mut driver = JoinSet::new();
         driver.spawn(async move {
@@ -67,15 +136,11 @@ impl Database<'_> {
                 }
             }
         });
-        Ok(Session { client, notifications, _driver: driver })
+        // A standby has no notifications, and its snapshots do not list the open transactions.
+        let is_standby: bool = client.query_one("SELECT pg_is_in_recovery()", &[]).await?.try_get(0)?;
+        ensure!(!is_standby, "the server is a standby; connect to the primary");
+        Ok(Self { client, notifications, _driver: driver })
     }
-}
-
-/// A connection, which closes when this is dropped.
-struct Session {
-    client: Client,
-    notifications: mpsc::Receiver<Notification>,
-    _driver: JoinSet<()>,
 }
 
 async fn within_timeout<T>(
