@@ -38,6 +38,11 @@ impl Key {
         Self { store, name, revision: 0 }
     }
 
+    /// The key of a connector's position.
+    pub(crate) fn position(store: kv::Store, connector: &str) -> Self {
+        Self::new(store, format!("position.{connector}"))
+    }
+
     pub(crate) fn revision(&self) -> u64 {
         self.revision
     }

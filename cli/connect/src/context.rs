@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::config::{Connector, Settings};
+use crate::raw::OpenInbox;
 use crate::status::Status;
 
 /// The surroundings of one run of a connector, from connecting until a failure, a stop, or the loss of the lease.
@@ -18,6 +19,8 @@ pub(crate) struct Context<'a> {
     /// A connection of this run alone. A server stops reading from a client whose stream is overloaded, which must not
     /// delay the lease or other connectors.
     pub(crate) jetstream: jetstream::Context,
+    pub(crate) api_prefix: &'a str,
+    pub(crate) open_inbox: Option<&'a OpenInbox>,
     pub(crate) stopping: watch::Receiver<bool>,
     pub(crate) lease_expiry: watch::Receiver<Instant>,
 }

@@ -2,15 +2,16 @@
 
 use anyhow::{Context as _, anyhow};
 use async_nats::jetstream::stream;
-use async_nats::{HeaderMap, Request, RequestErrorKind, header};
+use async_nats::{Request, RequestErrorKind};
 use bytes::Bytes;
 use tokio::time::sleep;
 
 use crate::backoff::Backoff;
 use crate::context::Context;
+use crate::headers::{self, Headers};
 use crate::mapping::Message;
+use crate::nats;
 use crate::writer::{ACK_TIMEOUT, Outcome};
-use crate::{headers, nats};
 
 /// The stream of the connectors that have no `dead_letter` subject, and the first token of its subjects.
 const DEFAULT_STREAM: &str = "CONNECT_DEAD";
@@ -27,15 +28,22 @@ enum Extent {
     IdOnly,
 }
 
-pub(crate) async fn store(cx: &Context<'_>, message: &Message, reason: &str) -> anyhow::Result<()> {
+/// No other record, of any history, may have the same `unique_id`.
+pub(crate) async fn store(
+    cx: &Context<'_>,
+    message: &Message,
+    unique_id: &str,
+    reason: &str,
+) -> anyhow::Result<()> {
     let name = &cx.connector.name;
     let subject = cx.connector.dead_letter.clone().unwrap_or_else(|| format!("{DEFAULT_PREFIX}.{name}"));
     let reason: String = reason.replace(char::is_control, " ").chars().take(REASON_CHARS_MAX).collect();
+    let id = format!("dead:{unique_id}");
     let (mut extent, mut backoff) = (Extent::Whole, Backoff::default());
     let mut may_create_stream = cx.connector.dead_letter.is_none();
     loop {
         cx.ensure_lease()?;
-        match (publish(cx, &subject, letter(name, message, &reason, extent)).await, extent) {
+        match (publish(cx, &subject, &id, letter(name, message, &reason, extent)).await, extent) {
             (Outcome::Stored, _) => {
                 cx.status.dead_letters.increment(1);
                 tracing::warn!(
@@ -60,17 +68,18 @@ pub(crate) async fn store(cx: &Context<'_>, message: &Message, reason: &str) -> 
     }
 }
 
-fn letter(connector: &str, message: &Message, reason: &str, extent: Extent) -> (HeaderMap, Bytes) {
-    let mut letter = HeaderMap::new();
-    for (name, value) in headers::pairs(&message.headers) {
-        if extent != Extent::IdOnly && headers::strip_prefix(name, "nats-").is_none() {
+fn letter(connector: &str, message: &Message, reason: &str, extent: Extent) -> (Headers, Bytes) {
+    let mut letter = Headers::default();
+    for (name, value) in message.headers.pairs() {
+        let is_replaced =
+            ["nats-", "levee-dead-"].iter().any(|prefix| headers::strip_prefix(name, prefix).is_some());
+        if extent != Extent::IdOnly && !is_replaced {
             letter.append(name, value);
         }
     }
-    letter.insert(header::NATS_MESSAGE_ID, format!("dead:{}", message.id));
-    letter.insert("Levee-Dead-Connector", connector);
-    letter.insert("Levee-Dead-Record", message.id.as_str());
-    letter.insert("Levee-Dead-Reason", reason);
+    letter.append("Levee-Dead-Connector", connector);
+    letter.append("Levee-Dead-Record", message.id.as_str());
+    letter.append("Levee-Dead-Reason", reason);
     let payload_len = match extent {
         Extent::Whole => message.payload.len(),
         Extent::HeadersAndExcerpt => message.payload.len().min(EXCERPT_BYTES),
@@ -78,16 +87,17 @@ fn letter(connector: &str, message: &Message, reason: &str, extent: Extent) -> (
     };
     // `levee redrive` publishes to this subject, so a truncated record does not name it.
     if extent != Extent::Whole {
-        letter.insert("Levee-Dead-Truncated", message.payload.len().to_string());
+        letter.append("Levee-Dead-Truncated", &message.payload.len().to_string());
     } else if let Some(subject) = &message.subject {
-        letter.insert("Levee-Dead-Subject", subject.as_str());
+        letter.append("Levee-Dead-Subject", subject.as_str());
     }
     (letter, message.payload.slice(..payload_len))
 }
 
-async fn publish(cx: &Context<'_>, subject: &str, (headers, payload): (HeaderMap, Bytes)) -> Outcome {
+async fn publish(cx: &Context<'_>, subject: &str, id: &str, (headers, payload): (Headers, Bytes)) -> Outcome {
     let client = cx.jetstream.client();
-    if headers::block_bytes(&headers) + payload.len() > client.max_payload() {
+    let (headers, header_bytes) = headers.for_publish(id, None);
+    if header_bytes + payload.len() > client.max_payload() {
         return Outcome::TooLarge("it exceeds max_payload".to_owned());
     }
     let request = Request::new().headers(headers).payload(payload).timeout(Some(ACK_TIMEOUT));

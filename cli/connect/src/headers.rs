@@ -2,40 +2,92 @@
 
 use std::borrow::Cow;
 
-use async_nats::HeaderMap;
+use async_nats::{HeaderMap, HeaderValue, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
+use serde::Deserialize as _;
+use serde::de::value::{Error, StringDeserializer};
 
 /// Marks a value that is not a line of text.
 const BINARY: &str = "base64:";
+/// Kafka's null, which differs from an empty value. It is not valid Base64, so no other value is encoded like it.
+pub(crate) const NULL: &str = "base64:-";
 const NOT_IN_NAMES: &AsciiSet = &CONTROLS.add(b' ').add(b':');
 /// A record must not instruct the server, as with `Nats-Rollup`, or forge what connectors add.
 const RESERVED: [&str; 3] = ["nats-", "levee-", "kafka-"];
 const RENAMED: &str = "Source-";
 
-/// Adds a header of a source's record.
-pub(crate) fn append_foreign(headers: &mut HeaderMap, name: &[u8], value: &[u8]) {
-    let mut name: Cow<'_, str> = percent_encode(name, NOT_IN_NAMES).into();
-    if name.is_empty() || RESERVED.iter().any(|prefix| strip_prefix(&name, prefix).is_some()) {
-        name = format!("{RENAMED}{name}").into();
+/// Headers in their order, which a [`HeaderMap`] does not keep. Each is a line break, a name, a colon, a space and a value.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Headers(String);
+
+impl Headers {
+    pub(crate) fn append(&mut self, name: &str, value: &str) {
+        let has_line_break = |text: &str| text.bytes().any(|byte| matches!(byte, b'\r' | b'\n'));
+        assert!(!has_line_break(name) && !has_line_break(value), "header {name:?} is not encoded");
+        self.0.extend(["\r\n", name, ": ", value]);
     }
-    headers.append(&*name, encode_value(value));
+
+    /// Adds a header of a source's record. `None` is a null value.
+    pub(crate) fn append_foreign(&mut self, name: &[u8], value: Option<&[u8]>) {
+        let mut name = encode_name(name);
+        if name.is_empty() || RESERVED.iter().any(|prefix| strip_prefix(&name, prefix).is_some()) {
+            name = format!("{RENAMED}{name}").into();
+        }
+        self.append(&name, &value.map_or(Cow::Borrowed(NULL), encode_value));
+    }
+
+    /// All names and values.
+    pub(crate) fn pairs(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
+        self.0.split("\r\n").filter_map(|line| line.split_once(": "))
+    }
+
+    /// The first value of a header whose name may have any case.
+    pub(crate) fn find(&self, wanted: &str) -> Option<&str> {
+        let mut pairs = self.pairs();
+        pairs.find_map(|(name, value)| (name.eq_ignore_ascii_case(wanted) && value != NULL).then_some(value))
+    }
+
+    pub(crate) fn bytes(&self) -> usize {
+        self.0.len()
+    }
+
+    /// The headers of a publish, and the size of their block, which counts toward `max_payload`.
+    pub(crate) fn for_publish(&self, id: &str, previous_id: Option<&str>) -> (HeaderMap, usize) {
+        let mut lines = Self(String::with_capacity(self.0.len() + 2 * id.len() + 64));
+        lines.0.extend([id, &self.0]);
+        if let Some(previous_id) = previous_id {
+            lines.append("Nats-Expected-Last-Msg-Id", previous_id);
+        }
+        let bytes = "NATS/1.0\r\nNats-Msg-Id: \r\n\r\n".len() + lines.bytes();
+        // async-nats writes a map in random order, so all lines go into its only value. Deserializing is the one way to make
+        // a value with line breaks; `append` has checked each line.
+        let value = HeaderValue::deserialize(StringDeserializer::<Error>::new(lines.0));
+        let value = value.expect("any string deserializes as a header value");
+        (HeaderMap::from_iter([(header::NATS_MESSAGE_ID, value)]), bytes)
+    }
+}
+
+/// Any bytes as a header name.
+pub(crate) fn encode_name(name: &[u8]) -> Cow<'_, str> {
+    percent_encode(name, NOT_IN_NAMES).into()
 }
 
 /// Any bytes as a header value, which [`decode_value`] restores.
-pub(crate) fn encode_value(value: &[u8]) -> String {
+pub(crate) fn encode_value(value: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(value) {
         Ok(text) if text.trim() == text && !text.contains(char::is_control) && !text.starts_with(BINARY) => {
-            text.to_owned()
+            text.into()
         }
-        _ => format!("{BINARY}{}", STANDARD.encode(value)),
+        _ => format!("{BINARY}{}", STANDARD.encode(value)).into(),
     }
 }
 
-pub(crate) fn decode_value(value: &str) -> Cow<'_, [u8]> {
-    let decoded = value.strip_prefix(BINARY).and_then(|encoded| STANDARD.decode(encoded).ok());
-    decoded.map_or(Cow::Borrowed(value.as_bytes()), Cow::Owned)
+/// `None` is a null value.
+pub(crate) fn decode_value(value: &[u8]) -> Option<Cow<'_, [u8]>> {
+    let decoded = value.strip_prefix(BINARY.as_bytes()).and_then(|encoded| STANDARD.decode(encoded).ok());
+    (value != NULL.as_bytes()).then(|| decoded.map_or(Cow::Borrowed(value), Cow::Owned))
 }
 
 /// The rest of a name that starts with the prefix, in any case.
@@ -44,38 +96,27 @@ pub(crate) fn strip_prefix<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
     start.eq_ignore_ascii_case(prefix).then_some(rest)
 }
 
-/// All names and values.
-pub(crate) fn pairs(headers: &HeaderMap) -> impl Iterator<Item = (&str, &str)> + Clone {
-    headers.iter().flat_map(|(name, values)| {
-        let name: &str = name.as_ref();
-        values.iter().map(move |value| (name, value.as_str()))
-    })
-}
-
-/// The first value of a header whose name may have any case.
-pub(crate) fn find<'a>(headers: &'a HeaderMap, wanted: &str) -> Option<&'a str> {
-    pairs(headers).find_map(|(name, value)| name.eq_ignore_ascii_case(wanted).then_some(value))
-}
-
-/// The size of the header block, which counts toward `max_payload`.
-pub(crate) fn block_bytes(headers: &HeaderMap) -> usize {
-    let lines: usize = pairs(headers).map(|(name, value)| name.len() + value.len() + ": \r\n".len()).sum();
-    "NATS/1.0\r\n\r\n".len() + lines
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn any_value_becomes_one_line_and_is_restored() {
-        let values: [&[u8]; 7] =
-            [b"", b"plain text", b" padded ", b"a\r\nb: c", b"\xff\0", b"base64:AA==", b"\xc3\xa9"];
+        let values: [&[u8]; 8] = [
+            b"",
+            b"plain text",
+            b" padded ",
+            b"a\r\nb: c",
+            b"\xff\0",
+            b"base64:AA==",
+            b"base64:-",
+            b"\xc3\xa9",
+        ];
         for value in values {
             let encoded = encode_value(value);
 
             assert!(!encoded.contains(char::is_control) && encoded.trim() == encoded, "{encoded:?}");
-            assert_eq!(decode_value(&encoded), value);
+            assert_eq!(decode_value(encoded.as_bytes()).unwrap(), value);
         }
     }
 
@@ -87,11 +128,11 @@ mod tests {
             ("a b:\n", "a%20b%3A%0A"),
             ("", "Source-"),
         ] {
-            let mut headers = HeaderMap::new();
+            let mut headers = Headers::default();
 
-            append_foreign(&mut headers, name.as_bytes(), b"v");
+            headers.append_foreign(name.as_bytes(), Some(b"v"));
 
-            assert_eq!(pairs(&headers).collect::<Vec<_>>(), [(expected, "v")]);
+            assert_eq!(headers.pairs().collect::<Vec<_>>(), [(expected, "v")]);
         }
     }
 }

@@ -4,9 +4,11 @@
 //! |---|---|
 //! | `config` | the YAML file, its secrets and TLS files |
 //! | `supervisor`, `lease`, `bucket` | runs a connector while this instance holds its lease, and restarts it |
+//! | `gap`, `history` | what happens when the history that a position refers to has changed |
 //! | `kafka`, `postgres`, `redis_stream` | the connectors |
 //! | `mapping`, `template`, `headers` | a source's record as a NATS message or a CloudEvent |
 //! | `writer`, `dead_letters` | stores messages once and in order, or as dead letters |
+//! | `nats`, `raw` | connections to NATS |
 //! | `status`, `http` | `/healthz` and `/metrics` |
 //!
 //! Every source repeats three steps: read a batch, store it through the writer, save its position. A restart at any point
@@ -18,13 +20,16 @@ mod bucket;
 mod config;
 mod context;
 mod dead_letters;
+mod gap;
 mod headers;
+mod history;
 mod http;
 mod kafka;
 mod lease;
 mod mapping;
 mod nats;
 mod postgres;
+mod raw;
 mod redis_stream;
 mod status;
 mod supervisor;
@@ -33,17 +38,31 @@ mod writer;
 
 use std::sync::Arc;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::bucket::Key;
 pub use crate::config::Config;
+use crate::gap::Gap;
 pub use crate::nats::Nats;
+pub use crate::raw::{Inbox, OpenInbox, Received};
 use crate::status::Statuses;
 use crate::supervisor::Supervisor;
 
 /// Runs the connectors until `stop` completes, and then lets each finish its batch and release its lease.
 pub async fn run(config: Config, nats: Nats, stop: impl Future<Output = ()>) -> anyhow::Result<()> {
+    run_with_inbox(config, nats, None, stop).await
+}
+
+/// Like [`run`]. Sinks receive their messages through `open_inbox`, and so keep the order of headers.
+pub async fn run_with_inbox(
+    config: Config,
+    nats: Nats,
+    open_inbox: Option<OpenInbox>,
+    stop: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
+    let open_inbox = open_inbox.map(Arc::new);
     let statuses = Arc::new(Statuses::new(config.connectors.iter().map(|connector| &*connector.name)));
     let mut server = JoinSet::new();
     if let Some(address) = &config.http {
@@ -58,6 +77,7 @@ pub async fn run(config: Config, nats: Nats, stop: impl Future<Output = ()>) -> 
             connector,
             settings: config.settings.clone(),
             nats: Arc::clone(&nats),
+            open_inbox: open_inbox.clone(),
             instance: instance.clone(),
             status: Arc::clone(status),
             stopping: stopping.clone(),
@@ -74,4 +94,17 @@ pub async fn run(config: Config, nats: Nats, stop: impl Future<Output = ()>) -> 
         outcome = outcome.and(joined);
     }
     outcome.context("a connector stopped unexpectedly")
+}
+
+/// Lets a connector that has stopped at a gap continue, in whichever instance holds its lease. Returns what was accepted.
+pub async fn accept_gap(config: &Config, nats: &Nats, connector: &str) -> anyhow::Result<String> {
+    ensure!(config.names().any(|name| name == connector), "the file has no connector {connector:?}");
+    let (jetstream, bucket) = (nats.connect(connector, "accept").await?, &config.settings.bucket);
+    let store =
+        jetstream.get_key_value(bucket.clone()).await.with_context(|| format!("open bucket {bucket}"))?;
+    let mut position = Key::position(store, connector);
+    let gap = Gap::read(&mut position).await?;
+    gap.with_context(|| format!("connector {connector} has not stopped at a gap"))?
+        .accept(&mut position)
+        .await
 }

@@ -1,14 +1,14 @@
 //! Makes the NATS message of a source's record: its subject, its id, and its CloudEvent attributes.
 
 use anyhow::bail;
-use async_nats::{HeaderMap, Subject, header};
+use async_nats::Subject;
 use bytes::Bytes;
 use levee_events::Event;
 use levee_events::codec::{self, Decoded, binary};
 use levee_events::event::CONTENT_TYPE;
 use levee_protocol::time::Timestamp;
 
-use crate::headers;
+use crate::headers::{self, Headers};
 use crate::template::{Fields, Template};
 
 /// Well within the server's limit on a protocol line, beyond which it closes the connection.
@@ -24,7 +24,7 @@ pub(crate) struct Record {
     /// Its place in the partition, in the source's own terms.
     pub(crate) offset: i64,
     pub(crate) time: Option<Timestamp>,
-    pub(crate) headers: HeaderMap,
+    pub(crate) headers: Headers,
     pub(crate) payload: Bytes,
     /// Why it can not be stored, if the source knows already.
     pub(crate) defect: Option<String>,
@@ -32,12 +32,12 @@ pub(crate) struct Record {
 
 /// A record as it is published.
 pub(crate) struct Message {
-    /// Its `Nats-Msg-Id`, which is also among the headers.
+    /// Its `Nats-Msg-Id`.
     pub(crate) id: String,
     pub(crate) partition: u64,
     pub(crate) offset: i64,
     pub(crate) subject: Option<Subject>,
-    pub(crate) headers: HeaderMap,
+    pub(crate) headers: Headers,
     pub(crate) payload: Bytes,
     /// Why it is a dead letter. Without a defect it has a subject.
     pub(crate) defect: Option<String>,
@@ -87,8 +87,7 @@ impl Mapping {
             Err(defect) => (None, Some(defect)),
         };
         let id = [self.connector.as_str(), &record.id].join(":");
-        let Record { partition, offset, mut headers, payload, .. } = record;
-        headers.insert(header::NATS_MESSAGE_ID, id.as_str());
+        let Record { partition, offset, headers, payload, .. } = record;
         Message { id, partition, offset, subject, headers, payload, defect }
     }
 
@@ -99,8 +98,8 @@ impl Mapping {
         attributes: &[(String, Template)],
         fields: &Fields<'_>,
     ) -> anyhow::Result<Event> {
-        let content_type = headers::find(&record.headers, "content-type");
-        let pairs = headers::pairs(&record.headers).map(|(name, value)| (name.as_bytes(), value.as_bytes()));
+        let content_type = record.headers.find("content-type");
+        let pairs = record.headers.pairs().map(|(name, value)| (name.as_bytes(), value.as_bytes()));
         match codec::decode(content_type, pairs, &record.payload)? {
             Decoded::One(event) => return Ok(event),
             Decoded::Batch(_) => bail!("it is a batch"),
@@ -128,12 +127,12 @@ impl Mapping {
 }
 
 /// The event's attributes, and the record's headers that do not contradict them.
-fn event_headers(event: &Event, original: &HeaderMap) -> HeaderMap {
-    let mut all = HeaderMap::new();
+fn event_headers(event: &Event, original: &Headers) -> Headers {
+    let mut all = Headers::default();
     for (name, value) in event.attributes() {
-        all.insert([binary::PREFIX, name].concat(), &*binary::encode_value(value));
+        all.append(&[binary::PREFIX, name].concat(), &binary::encode_value(value));
     }
-    for (name, value) in headers::pairs(original) {
+    for (name, value) in original.pairs() {
         let attribute = headers::strip_prefix(name, binary::PREFIX).map(str::to_ascii_lowercase);
         let is_replaced = name.eq_ignore_ascii_case("content-type")
             || attribute.is_some_and(|attribute| event.get(&attribute).is_some());

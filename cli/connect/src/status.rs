@@ -19,6 +19,10 @@ impl Statuses {
         let connectors = metrics::with_local_recorder(&recorder, || {
             describe_gauge!("levee_connect_healthy", "Whether the connector is running or standing by");
             describe_gauge!("levee_connect_active", "Whether this instance holds the connector's lease");
+            describe_gauge!(
+                "levee_connect_gap",
+                "Whether the connector waits for the operator to accept a gap"
+            );
             describe_counter!("levee_connect_records_total", "Records stored in a stream or in Kafka");
             describe_counter!("levee_connect_duplicates_total", "Resent records that the stream already had");
             describe_counter!("levee_connect_dead_letters_total", "Records stored as dead letters");
@@ -71,6 +75,7 @@ pub(crate) struct Status {
     state: Mutex<State>,
     healthy: Gauge,
     active: Gauge,
+    gap: Gauge,
     errors: Counter,
     pub(crate) records: Counter,
     pub(crate) duplicates: Counter,
@@ -85,6 +90,7 @@ impl Status {
             state: Mutex::new(State::Starting),
             healthy: gauge!("levee_connect_healthy", &labels),
             active: gauge!("levee_connect_active", &labels),
+            gap: gauge!("levee_connect_gap", &labels),
             errors: counter!("levee_connect_errors_total", &labels),
             records: counter!("levee_connect_records_total", &labels),
             duplicates: counter!("levee_connect_duplicates_total", &labels),
@@ -106,6 +112,20 @@ impl Status {
 
     pub(crate) fn lease_ended(&self) {
         self.active.set(0);
+        self.gap.set(0);
+    }
+
+    /// The connector does nothing until the operator acts.
+    pub(crate) fn stopped_at_gap(&self, advice: &str) {
+        let line = advice.replace(char::is_control, " ");
+        self.gap.set(1);
+        if self.change(State::Failing { error: line.clone() }) {
+            tracing::error!("connector {}: stopped: {line}", self.name);
+        }
+    }
+
+    pub(crate) fn has_no_gap(&self) {
+        self.gap.set(0);
     }
 
     /// The connector has completed a batch, or found that there is none.

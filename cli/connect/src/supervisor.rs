@@ -1,4 +1,4 @@
-//! Runs one connector while this instance holds its lease, and restarts it with backoff after any failure.
+//! Runs one connector while this instance holds its lease, and restarts it with backoff after any failure but a gap.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,8 +11,10 @@ use crate::backoff::Backoff;
 use crate::bucket::{self, Key};
 use crate::config::{Connector, Kind, Settings};
 use crate::context::{Context, stopped};
+use crate::gap::Gap;
 use crate::lease::Lease;
 use crate::nats::Nats;
+use crate::raw::OpenInbox;
 use crate::status::Status;
 use crate::{kafka, postgres, redis_stream};
 
@@ -20,11 +22,13 @@ use crate::{kafka, postgres, redis_stream};
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// A failure after this long starts the backoff anew.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
+const GAP_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) struct Supervisor {
     pub(crate) connector: Connector,
     pub(crate) settings: Settings,
     pub(crate) nats: Arc<Nats>,
+    pub(crate) open_inbox: Option<Arc<OpenInbox>>,
     pub(crate) instance: String,
     pub(crate) status: Arc<Status>,
     pub(crate) stopping: watch::Receiver<bool>,
@@ -90,21 +94,46 @@ impl Supervisor {
         store: &kv::Store,
         expiry: &watch::Receiver<Instant>,
     ) -> anyhow::Result<()> {
+        let name = &self.connector.name;
+        let mut position = Key::position(store.clone(), name);
+        while !*self.stopping.borrow() {
+            match Gap::read(&mut position).await? {
+                Some(gap) if gap.is_expiry && self.connector.kind.accepts_expiry() => {
+                    let accepted = gap.accept(&mut position).await?;
+                    tracing::warn!("connector {name}: {accepted}");
+                }
+                Some(gap) => {
+                    self.status.stopped_at_gap(&gap.advice(name));
+                    let _ = timeout(GAP_POLL_INTERVAL, stopped(&self.stopping)).await;
+                }
+                None => {
+                    self.status.has_no_gap();
+                    if let Err(error) = self.run_from(&mut position, expiry).await {
+                        error.downcast::<Gap>()?.save(&mut position).await?;
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn run_from(&self, position: &mut Key, expiry: &watch::Receiver<Instant>) -> anyhow::Result<()> {
         let cx = Context {
             connector: &self.connector,
             settings: &self.settings,
             status: &self.status,
             jetstream: self.nats.connect(&self.connector.name, "data").await?,
+            api_prefix: &self.nats.api_prefix,
+            open_inbox: self.open_inbox.as_deref(),
             stopping: self.stopping.clone(),
             lease_expiry: expiry.clone(),
         };
-        let position = Key::new(store.clone(), format!("position.{}", self.connector.name));
         match &self.connector.kind {
             Kind::KafkaSource(spec, mapping) => kafka::source::run(&cx, spec, mapping, position).await,
-            Kind::KafkaSink(spec) => kafka::sink::run(&cx, spec).await,
+            Kind::KafkaSink(spec) => kafka::sink::run(&cx, spec, position).await,
             Kind::PostgresOutbox(spec, mapping) => postgres::outbox::run(&cx, spec, mapping, position).await,
             Kind::PostgresNotify(spec, mapping) => postgres::notify::run(&cx, spec, mapping).await,
-            Kind::RedisStream(spec, mapping) => redis_stream::run(&cx, spec, mapping).await,
+            Kind::RedisStream(spec, mapping) => redis_stream::run(&cx, spec, mapping, position).await,
         }
     }
 }

@@ -12,15 +12,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use async_nats::{Client, StatusCode, Subscriber, header};
+use async_nats::{Client, StatusCode, Subscriber};
 use futures::StreamExt as _;
 use serde::Deserialize;
 use tokio::time::{sleep, timeout};
 
 use crate::backoff::Backoff;
 use crate::context::Context;
+use crate::dead_letters;
 use crate::mapping::Message;
-use crate::{dead_letters, headers};
 
 /// A batch is full at either limit.
 pub(crate) const BATCH_MESSAGES_MAX: usize = 4096;
@@ -108,7 +108,7 @@ impl<'a> Writer<'a> {
             while let Some(message) = partition.front()
                 && let Some(defect) = &message.defect
             {
-                dead_letters::store(self.cx, message, defect).await?;
+                dead_letters::store(self.cx, message, &message.id, defect).await?;
                 partition.pop_front();
             }
         }
@@ -150,11 +150,8 @@ impl<'a> Writer<'a> {
         let mut previous: Option<&str> = None;
         for message in partition.iter_mut().take(self.chain_len_max) {
             let (Some(subject), None) = (&message.subject, &message.defect) else { break };
-            let mut headers = message.headers.clone();
-            if let Some(previous) = previous {
-                headers.insert(header::NATS_EXPECTED_LAST_MESSAGE_ID, previous);
-            }
-            let bytes = headers::block_bytes(&headers) + message.payload.len();
+            let (headers, header_bytes) = message.headers.for_publish(&message.id, previous);
+            let bytes = header_bytes + message.payload.len();
             if bytes > max_payload {
                 if previous.is_none() {
                     message.defect =

@@ -29,9 +29,9 @@ const LINE_BYTES_MAX: usize = 1 << 20;
 /// nats-server's highest `max_payload`, and room for the headers that a server adds.
 const MESSAGE_BYTES_MAX: usize = 65 << 20;
 
-trait Socket: AsyncRead + AsyncWrite + Unpin {}
+trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin> Socket for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// An authenticated connection.
 pub(crate) struct RawClient {

@@ -56,6 +56,17 @@ pub(crate) enum Kind {
     RedisStream(Box<redis_stream::Spec>, Mapping),
 }
 
+impl Kind {
+    /// Whether the file accepts in advance that the source deletes records before they are read.
+    pub(crate) fn accepts_expiry(&self) -> bool {
+        match self {
+            Self::KafkaSource(spec, _) => spec.accepts_expiry(),
+            Self::RedisStream(spec, _) => spec.skip_trimmed,
+            Self::KafkaSink(_) | Self::PostgresOutbox(..) | Self::PostgresNotify(..) => false,
+        }
+    }
+}
+
 /// Where a source begins that has no position yet.
 #[derive(Clone, Copy, Default, Deserialize, Eq, PartialEq)]
 #[serde(rename_all = "lowercase")]

@@ -2,6 +2,7 @@
 
 pub(crate) mod sink;
 pub(crate) mod source;
+mod topic_ids;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,6 +20,8 @@ use serde_saphyr::Spanned;
 use crate::config::{Secret, Tls, check, check_optional};
 
 const KEY: &str = "Kafka-Key";
+/// In milliseconds.
+const TIMESTAMP: &str = "Kafka-Timestamp";
 /// Tells a null value from an empty one.
 const TOMBSTONE: &str = "Kafka-Tombstone";
 /// The prefix of CloudEvents attributes in the Kafka binding.

@@ -1,38 +1,31 @@
 //! A durable consumer to a Kafka topic: at least once, and in order for each key.
 //!
-//! A message is acknowledged after Kafka has it. A consumer redelivers unacknowledged messages behind newer ones, so every run
-//! begins by resetting it to its ack floor, and a missing or repeated delivery ends the run.
+//! A message is acknowledged after Kafka has it.
 
-use std::borrow::Cow;
+mod consumer;
+mod record;
+
 use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
-use async_nats::HeaderMap;
-use async_nats::jetstream::Message;
-use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
-use futures::StreamExt as _;
-use levee_events::codec::binary;
-use levee_events::event::CONTENT_TYPE;
+use anyhow::{anyhow, bail, ensure};
 use levee_protocol::ids::StreamName;
 use levee_protocol::subject::is_valid_filter;
-use percent_encoding::percent_decode_str;
+use levee_protocol::wire::headers::HeaderBlock;
 use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{DeliveryFuture, FutureProducer, FutureRecord, Producer as _};
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 use tokio::time::{Instant, timeout};
 
-use super::{ATTRIBUTE_PREFIX, Cluster, KEY, LastError, PROBE_INTERVAL, REQUEST_TIMEOUT, Sasl, TOMBSTONE};
+use self::consumer::{Consumer, Delivery};
+use self::record::{Record, Time};
+use super::{Cluster, LastError, PROBE_INTERVAL, REQUEST_TIMEOUT, Sasl};
+use crate::bucket::Key;
 use crate::config::{Tls, check, check_name, check_optional};
 use crate::context::Context;
-use crate::writer::{ACK_TIMEOUT, BATCH_BYTES_MAX};
-use crate::{dead_letters, headers, mapping};
-
-const BATCH_MESSAGES_MAX: usize = 1000;
-const PULL_TIMEOUT: Duration = Duration::from_secs(1);
+use crate::headers::{self, Headers};
+use crate::{dead_letters, mapping};
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -74,40 +67,27 @@ impl Spec {
             ("max.in.flight", "1"),
             // This producer's retries are deduplicated by Kafka, and those of its successor are not.
             ("message.timeout.ms", "0"),
+            // The highest value, so that the topic decides what is too large. `batch.size` still limits batches.
+            ("message.max.bytes", "1000000000"),
             // The Java client's partition for each key.
             ("partitioner", "murmur2_random"),
         ])
     }
 }
 
-pub(crate) async fn run(cx: &Context<'_>, spec: &Spec) -> anyhow::Result<()> {
+pub(crate) async fn run(cx: &Context<'_>, spec: &Spec, key: &mut Key) -> anyhow::Result<()> {
     let mut producer = Producer::new(spec)?;
     producer.probe().await?;
     let mut next_probe = Instant::now() + PROBE_INTERVAL;
-    let consumer = open_consumer(cx, spec).await?;
-    let bytes_max = BATCH_BYTES_MAX + cx.jetstream.client().max_payload();
-    let mut delivered = 0;
+    let mut consumer = Consumer::open(cx, spec, key).await?;
     while !cx.is_stopping() {
-        let batch = timeout(ACK_TIMEOUT, pull(&consumer, bytes_max)).await;
-        let batch = batch
-            .ok()
-            .context("the consumer does not respond, or a message has headers that are not UTF-8")??;
-        for message in &batch {
-            let info = message.info().map_err(anyhow::Error::from_boxed)?;
-            delivered += 1;
-            ensure!(
-                info.consumer_sequence == delivered && info.delivered == 1,
-                "the consumer delivered out of order, so it is reset to its ack floor"
-            );
-        }
-        produce(cx, &mut producer, &batch).await?;
-        if let Some((last, others)) = batch.split_last() {
-            for message in others {
-                message.ack().await.map_err(anyhow::Error::from_boxed).context("acknowledge")?;
-            }
-            let confirmed = timeout(ACK_TIMEOUT, last.double_ack()).await.context("acknowledge")?;
-            confirmed.map_err(anyhow::Error::from_boxed).context("acknowledge")?;
-        } else if Instant::now() >= next_probe {
+        let batch = consumer.pull().await?;
+        // A failed save must not cancel the batch, which would then be written twice.
+        let (saved, produced) = tokio::join!(consumer.save(), produce(cx, &mut producer, &batch));
+        produced?;
+        consumer.acknowledge(&batch).await?;
+        saved?;
+        if batch.is_empty() && Instant::now() >= next_probe {
             producer.probe().await?;
             next_probe = Instant::now() + PROBE_INTERVAL;
         }
@@ -116,47 +96,26 @@ pub(crate) async fn run(cx: &Context<'_>, spec: &Spec) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn open_consumer(cx: &Context<'_>, spec: &Spec) -> anyhow::Result<PullConsumer> {
-    let name = spec.consumer.as_ref().map_or(&cx.connector.name, |name| &name.value);
-    let what = || format!("consumer {name} of stream {}", spec.stream.value);
-    let config = pull::Config {
-        durable_name: Some(name.clone()),
-        ack_policy: AckPolicy::Explicit,
-        filter_subjects: spec.filter_subjects.iter().map(|filter| filter.value.clone()).collect(),
-        max_ack_pending: BATCH_MESSAGES_MAX as i64,
-        ..pull::Config::default()
-    };
-    let mut consumer =
-        cx.jetstream.create_consumer_on_stream(config, &spec.stream.value).await.with_context(what)?;
-    cx.ensure_lease()?;
-    consumer.reset(None).await.with_context(what)?;
-    Ok(consumer)
-}
-
-/// The messages that are available, or else the next one.
-async fn pull(consumer: &PullConsumer, bytes_max: usize) -> anyhow::Result<Vec<Message>> {
-    let mut batch = Vec::new();
-    let mut available =
-        consumer.fetch().max_messages(BATCH_MESSAGES_MAX).max_bytes(bytes_max).messages().await?;
-    // Reaching `max_bytes` is an error too. Any other recurs in the next request.
-    while let Some(Ok(message)) = available.next().await {
-        batch.push(message);
-    }
-    if batch.is_empty() {
-        let mut next = consumer.batch().max_messages(1).expires(PULL_TIMEOUT).messages().await?;
-        batch.extend(next.next().await.transpose().map_err(anyhow::Error::from_boxed)?);
-    }
-    Ok(batch)
-}
-
 /// Returns once every message is in Kafka or is a dead letter. Kafka rejects a request as a whole, so the record that is at
 /// fault is found by bisection.
-async fn produce(cx: &Context<'_>, producer: &mut Producer<'_>, batch: &[Message]) -> anyhow::Result<()> {
-    let mut waiting: VecDeque<&Message> = batch.iter().collect();
+async fn produce(cx: &Context<'_>, producer: &mut Producer<'_>, batch: &[Delivery]) -> anyhow::Result<()> {
+    let mut waiting: VecDeque<&Delivery> = batch.iter().collect();
     let mut attempt_len_max = batch.len();
     while !waiting.is_empty() {
-        let attempt: Vec<&Message> = waiting.drain(..attempt_len_max.min(waiting.len())).collect();
-        let failed = producer.send(cx, &attempt).await?;
+        let attempt: Vec<&Delivery> = waiting.drain(..attempt_len_max.min(waiting.len())).collect();
+        let mut failed = producer.send(cx, &attempt, Time::Original).await?;
+        if failed
+            .iter()
+            .any(|(_, error)| error.rdkafka_error_code() == Some(RDKafkaErrorCode::InvalidTimestamp))
+        {
+            let again: Vec<&Delivery> = failed.iter().map(|(message, _)| *message).collect();
+            let (name, count) = (&cx.connector.name, again.len());
+            tracing::warn!(
+                "connector {name}: the topic refuses a timestamp, so {count} records get the current time"
+            );
+            *producer = Producer::new(producer.spec)?;
+            failed = producer.send(cx, &again, Time::Now).await?;
+        }
         let Some((_, first_error)) = failed.first() else {
             attempt_len_max = (attempt_len_max * 2).min(batch.len());
             continue;
@@ -167,7 +126,7 @@ async fn produce(cx: &Context<'_>, producer: &mut Producer<'_>, batch: &[Message
         // After a gap, a producer accepts no more records.
         *producer = Producer::new(producer.spec)?;
         if attempt.len() == 1 {
-            dead_letter(cx, message, error).await?;
+            dead_letter(cx, producer.spec, message, error).await?;
         } else {
             attempt_len_max = attempt.len() / 2;
             for (message, _) in failed.into_iter().rev() {
@@ -183,18 +142,34 @@ fn is_about_record(error: &KafkaError) -> bool {
     matches!(error.rdkafka_error_code(), Some(InvalidRecord | MessageBatchTooLarge | MessageSizeTooLarge))
 }
 
-async fn dead_letter(cx: &Context<'_>, message: &Message, error: &KafkaError) -> anyhow::Result<()> {
-    let info = message.info().map_err(anyhow::Error::from_boxed)?;
+async fn dead_letter(
+    cx: &Context<'_>,
+    spec: &Spec,
+    message: &Delivery,
+    error: &KafkaError,
+) -> anyhow::Result<()> {
+    let mut all = Headers::default();
+    for (name, value) in HeaderBlock(&message.header).iter() {
+        let line = std::str::from_utf8(value).ok().filter(|text| !text.contains(['\r', '\n']));
+        all.append(
+            &headers::encode_name(name),
+            &line.map_or_else(|| headers::encode_value(value), Into::into),
+        );
+    }
+    let subject =
+        std::str::from_utf8(&message.subject).ok().filter(|subject| !subject.contains(['\r', '\n']));
     let letter = mapping::Message {
-        id: format!("{}:{}:{}", cx.connector.name, info.stream, info.stream_sequence),
+        id: format!("{}:{}:{}", cx.connector.name, spec.stream.value, message.sequence),
         partition: 0,
         offset: 0,
-        subject: Some(message.subject.clone()),
-        headers: message.headers.clone().unwrap_or_default(),
+        subject: subject.map(|subject| subject.to_owned().into()),
+        headers: all,
         payload: message.payload.clone(),
         defect: None,
     };
-    dead_letters::store(cx, &letter, &error.to_string()).await
+    // Another history of the stream has the same sequences.
+    let unique_id = format!("{}@{}", letter.id, message.time.0);
+    dead_letters::store(cx, &letter, &unique_id, &error.to_string()).await
 }
 
 struct Producer<'a> {
@@ -223,14 +198,15 @@ impl<'a> Producer<'a> {
     async fn send<'m>(
         &self,
         cx: &Context<'_>,
-        messages: &[&'m Message],
-    ) -> anyhow::Result<Vec<(&'m Message, KafkaError)>> {
+        messages: &[&'m Delivery],
+        time: Time,
+    ) -> anyhow::Result<Vec<(&'m Delivery, KafkaError)>> {
         cx.ensure_lease()?;
         let (mut deliveries, mut refused) = (Vec::with_capacity(messages.len()), Vec::new());
         for (index, message) in messages.iter().enumerate() {
-            match self.enqueue(message)? {
+            match self.enqueue(message, time) {
                 Ok(delivery) => deliveries.push((*message, delivery)),
-                Err(error) if is_about_record(&error) => dead_letter(cx, message, &error).await?,
+                Err(error) if is_about_record(&error) => dead_letter(cx, self.spec, message, &error).await?,
                 Err(error) => {
                     refused.extend(messages[index..].iter().map(|message| (*message, error.clone())));
                     break;
@@ -252,52 +228,10 @@ impl<'a> Producer<'a> {
         Ok(failed)
     }
 
-    fn enqueue(&self, message: &Message) -> anyhow::Result<Result<DeliveryFuture, KafkaError>> {
-        let none = HeaderMap::new();
-        let all = message.headers.as_ref().unwrap_or(&none);
-        let key = self.key(all).unwrap_or_else(|| message.subject.as_bytes().into());
-        let info = message.info().map_err(anyhow::Error::from_boxed)?;
-        let sequence = info.stream_sequence.to_string();
-        let origin =
-            [("Nats-Stream", info.stream), ("Nats-Sequence", &sequence), ("Nats-Subject", &message.subject)];
-        let own =
-            origin.into_iter().map(|(name, value)| (Cow::Borrowed(name), Cow::Borrowed(value.as_bytes())));
-        let mut kafka_headers = OwnedHeaders::new();
-        for (name, value) in headers::pairs(all).filter_map(kafka_header).chain(own) {
-            kafka_headers = kafka_headers.insert(Header { key: &name, value: Some(&*value) });
-        }
-        let mut record =
-            FutureRecord::<[u8], [u8]>::to(&self.spec.topic.value).key(&key).headers(kafka_headers);
-        if !message.payload.is_empty() || all.get(TOMBSTONE).is_none() {
-            record = record.payload(&message.payload);
-        }
-        Ok(self.client.send_result(record).map_err(|(error, _)| error))
-    }
-
-    fn key<'h>(&self, all: &'h HeaderMap) -> Option<Cow<'h, [u8]>> {
-        let names = [self.spec.key_header.as_deref(), Some(KEY), Some("ce-partitionkey")];
-        names.into_iter().flatten().find_map(|name| Some(kafka_value(name, headers::find(all, name)?)))
-    }
-}
-
-/// A NATS header in Kafka. A CloudEvents attribute is translated to the Kafka binding.
-fn kafka_header<'h>((name, value): (&'h str, &'h str)) -> Option<(Cow<'h, str>, Cow<'h, [u8]>)> {
-    let is_for_server = headers::strip_prefix(name, "nats-").is_some_and(|rest| rest != "Msg-Id");
-    if is_for_server || name == KEY || name == TOMBSTONE {
-        return None;
-    }
-    let kafka_name = match headers::strip_prefix(name, binary::PREFIX) {
-        Some(CONTENT_TYPE) => "content-type".into(),
-        Some(attribute) => [ATTRIBUTE_PREFIX, attribute].concat().to_ascii_lowercase().into(),
-        None if name.eq_ignore_ascii_case("content-type") => "content-type".into(),
-        None => name.into(),
-    };
-    Some((kafka_name, kafka_value(name, value)))
-}
-
-fn kafka_value<'h>(name: &str, value: &'h str) -> Cow<'h, [u8]> {
-    match headers::strip_prefix(name, binary::PREFIX) {
-        Some(_) => percent_decode_str(value).into(),
-        None => headers::decode_value(value),
+    fn enqueue(&self, message: &Delivery, time: Time) -> Result<DeliveryFuture, KafkaError> {
+        let Record { key, value, timestamp_ms, headers } = Record::new(message, self.spec, time);
+        let mut record = FutureRecord::<[u8], [u8]>::to(&self.spec.topic.value).key(&key).headers(headers);
+        (record.payload, record.timestamp) = (value, timestamp_ms);
+        self.client.send_result(record).map_err(|(error, _)| error)
     }
 }

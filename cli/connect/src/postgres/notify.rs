@@ -89,7 +89,7 @@ pub(crate) async fn run(cx: &Context<'_>, spec: &Spec, mapping: &Mapping) -> any
             };
             record
                 .headers
-                .insert("Postgres-Channel", headers::encode_value(notification.channel().as_bytes()));
+                .append("Postgres-Channel", &headers::encode_value(notification.channel().as_bytes()));
             messages.push(mapping.message(record, &|_| Some(Cow::Borrowed(notification.channel()))));
         }
         let mut batch = Batch::new(messages);

@@ -1,0 +1,210 @@
+//! The sink's durable consumer, and its position in the bucket, which says what history the consumer refers to.
+//!
+//! A consumer redelivers unacknowledged messages behind newer ones, so every run begins by resetting it to its ack floor, and a
+//! missing or repeated delivery ends the run.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use async_nats::jetstream::consumer::{AckPolicy, pull};
+use async_nats::{Client, Subject};
+use bytes::Bytes;
+use levee_protocol::api::AckReply;
+use levee_protocol::time::Timestamp;
+use levee_protocol::wire::headers::HeaderBlock;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::Spec;
+use crate::bucket::Key;
+use crate::context::Context;
+use crate::gap::Gap;
+use crate::raw::{Inbox, ParsingInbox, Received};
+use crate::writer::{ACK_TIMEOUT, BATCH_BYTES_MAX};
+
+const BATCH_MESSAGES_MAX: usize = 1000;
+const PULL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A message of the stream.
+pub(super) struct Delivery {
+    pub(super) sequence: u64,
+    pub(super) time: Timestamp,
+    pub(super) subject: Bytes,
+    pub(super) header: Bytes,
+    pub(super) payload: Bytes,
+    reply: Subject,
+}
+
+#[derive(Clone, Deserialize, Eq, PartialEq, Serialize)]
+struct Position {
+    stream: String,
+    consumer: String,
+    /// When the consumer was created. A promotion keeps that.
+    created: Timestamp,
+    /// The highest sequence and the latest time of the messages that Kafka may have.
+    sent: Option<(u64, Timestamp)>,
+}
+
+pub(super) struct Consumer<'a> {
+    client: Client,
+    inbox: Box<dyn Inbox>,
+    inbox_prefix: String,
+    next_subject: String,
+    /// Each pull request has its own reply subject, so that a late status can not end the next one.
+    requests: u64,
+    delivered: u64,
+    key: &'a mut Key,
+    saved: Option<Position>,
+    position: Position,
+}
+
+impl<'a> Consumer<'a> {
+    pub(super) async fn open(cx: &Context<'_>, spec: &Spec, key: &'a mut Key) -> anyhow::Result<Self> {
+        let stream = &spec.stream.value;
+        let name = spec.consumer.as_ref().map_or(&cx.connector.name, |name| &name.value);
+        let what = || format!("consumer {name} of stream {stream}");
+        let config = pull::Config {
+            durable_name: Some(name.clone()),
+            ack_policy: AckPolicy::Explicit,
+            filter_subjects: spec.filter_subjects.iter().map(|filter| filter.value.clone()).collect(),
+            max_ack_pending: BATCH_MESSAGES_MAX as i64,
+            ..pull::Config::default()
+        };
+        let mut consumer = cx.jetstream.create_consumer_on_stream(config, stream).await.with_context(what)?;
+        cx.ensure_lease()?;
+        consumer.reset(None).await.with_context(what)?;
+        let created = Timestamp(consumer.cached_info().created.unix_timestamp_nanos().try_into()?);
+        let saved =
+            key.read::<Position>().await?.filter(|saved| saved.stream == *stream && saved.consumer == *name);
+        let sent = saved.as_ref().and_then(|saved| saved.sent);
+
+        let client = cx.jetstream.client();
+        let inbox_prefix = client.new_inbox();
+        let subject = format!("{inbox_prefix}.*");
+        let inbox = match cx.open_inbox {
+            Some(open) => {
+                let name = format!("levee connect {} (deliveries)", cx.connector.name);
+                open(name, subject).await.context("connect to NATS")?
+            }
+            None => Box::new(ParsingInbox::open(client.clone(), subject).await?),
+        };
+        Ok(Self {
+            client,
+            inbox,
+            inbox_prefix,
+            next_subject: format!("{}.CONSUMER.MSG.NEXT.{stream}.{name}", cx.api_prefix),
+            requests: 0,
+            delivered: 0,
+            key,
+            saved,
+            position: Position { stream: stream.clone(), consumer: name.clone(), created, sent },
+        })
+    }
+
+    /// The messages that are available, or else the next one.
+    pub(super) async fn pull(&mut self) -> anyhow::Result<Vec<Delivery>> {
+        let (mut batch, bytes_max) = (Vec::new(), BATCH_BYTES_MAX + self.client.max_payload());
+        // Reaching `max_bytes` has a status too. Any other recurs in the next request.
+        self.request(json!({ "no_wait": true, "max_bytes": bytes_max }), BATCH_MESSAGES_MAX, &mut batch)
+            .await?;
+        if batch.is_empty()
+            && let Some(status) =
+                self.request(json!({ "expires": PULL_TIMEOUT.as_nanos() as u64 }), 1, &mut batch).await?
+            && !matches!(HeaderBlock(&status).status(), Some((404 | 408, _)))
+        {
+            bail!("the pull request ended with {}", status.trim_ascii().escape_ascii());
+        }
+        self.check_history(&batch)?;
+        for delivery in &batch {
+            let (sequence, time) = self.position.sent.unwrap_or_default();
+            self.position.sent = Some((sequence.max(delivery.sequence), time.max(delivery.time)));
+        }
+        Ok(batch)
+    }
+
+    /// Adds the messages of one pull request to an empty batch. Returns the status that ended it, if any.
+    async fn request(
+        &mut self,
+        mut body: Value,
+        count: usize,
+        batch: &mut Vec<Delivery>,
+    ) -> anyhow::Result<Option<Bytes>> {
+        self.requests += 1;
+        body["batch"] = count.into();
+        let (own, bytes_max) =
+            (format!("{}.{}", self.inbox_prefix, self.requests), body["max_bytes"].as_u64());
+        self.inbox
+            .request(self.next_subject.clone(), own.clone(), body.to_string())
+            .await
+            .context("pull from NATS")?;
+        let mut bytes = 0;
+        while batch.len() < count && bytes_max.is_none_or(|max| bytes < max) {
+            let received = timeout(ACK_TIMEOUT, self.inbox.receive())
+                .await
+                .ok()
+                .context("the consumer does not respond")?;
+            let Received { subject, reply, header, payload } = received.context("pull from NATS")?;
+            let Some(info) = AckReply::parse(&reply) else {
+                if subject == own {
+                    return Ok(Some(header));
+                }
+                continue;
+            };
+            self.delivered += 1;
+            ensure!(
+                info.consumer_seq == self.delivered && info.attempt == 1,
+                "the consumer delivered out of order, so it is reset to its ack floor"
+            );
+            bytes += (subject.len() + reply.len() + header.len() + payload.len()) as u64;
+            let (sequence, time) = (info.stream_seq.0, info.timestamp);
+            let reply = String::from_utf8_lossy(&reply).into_owned().into();
+            batch.push(Delivery { sequence, time, subject, header, payload, reply });
+        }
+        Ok(None)
+    }
+
+    /// A message of another history is newer than all that were sent.
+    fn check_history(&self, batch: &[Delivery]) -> Result<(), Gap> {
+        let Position { stream, consumer, created, sent } = &self.position;
+        let is_old = |delivery: &Delivery| sent.is_some_and(|(_, time)| delivery.time <= time);
+        let reuses_sequence = |delivery: &Delivery| {
+            !is_old(delivery) && sent.is_some_and(|(sequence, _)| delivery.sequence <= sequence)
+        };
+        // A new consumer that begins with a message that was sent before skips nothing.
+        let reason = if self.saved.as_ref().is_some_and(|saved| saved.created != *created)
+            && !batch.first().is_some_and(is_old)
+        {
+            format!(
+                "stream {stream} or its consumer {consumer} was created again, and unsent messages, if any, are lost"
+            )
+        } else if batch.iter().any(reuses_sequence) {
+            format!(
+                "stream {stream} uses sequences again that Kafka already has, as after a restore or a promotion"
+            )
+        } else {
+            return Ok(());
+        };
+        let remedy = "send what the stream has now, whose Nats-Sequence may go back";
+        Err(Gap::new(reason, remedy, &Position { sent: None, ..self.position.clone() }))
+    }
+
+    /// Notes in the bucket what has been pulled.
+    pub(super) async fn save(&mut self) -> anyhow::Result<()> {
+        if self.saved.as_ref() != Some(&self.position) {
+            self.key.write(&self.position).await?;
+            self.saved = Some(self.position.clone());
+        }
+        Ok(())
+    }
+
+    /// Returns when the server has confirmed the last ack.
+    pub(super) async fn acknowledge(&mut self, batch: &[Delivery]) -> anyhow::Result<()> {
+        let Some((last, others)) = batch.split_last() else { return Ok(()) };
+        for delivery in others {
+            self.client.publish(delivery.reply.clone(), Bytes::new()).await.context("acknowledge")?;
+        }
+        let confirmed = timeout(ACK_TIMEOUT, self.client.request(last.reply.clone(), Bytes::new())).await;
+        confirmed.context("acknowledge")?.map(drop).context("acknowledge")
+    }
+}

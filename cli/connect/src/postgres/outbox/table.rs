@@ -1,0 +1,329 @@
+//! The queries of an outbox table, and its rows as messages.
+
+use std::borrow::Cow;
+
+use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use serde_json::Value;
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{Client, Row, RowStream, Statement};
+
+use super::position::{Cursor, IdRanges, Poll, Position, Transactions, Witness};
+use super::{Columns, Spec};
+use crate::history::History;
+use crate::mapping::{Mapping, Message, Record};
+use crate::postgres::{quoted, within_timeout};
+use crate::writer::BATCH_MESSAGES_MAX;
+
+/// A page has the two parts of the cursor, the payload and the headers, and then the fields of the templates.
+const FIRST_FIELD: usize = 4;
+/// A longer id is replaced by its SHA-256, in the position and in the message id.
+const ID_BYTES_MAX: usize = 256;
+const NOT_IN_IDS: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
+/// The rows whose ids are looked up for a position that does not list the used ones.
+const SAMPLE_ROWS: usize = 4096;
+
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum IdType {
+    Integer,
+    Uuid,
+    Text,
+}
+
+/// What a poll has found.
+pub(super) struct NewRows {
+    pub(super) newest_txid: i64,
+    /// The numbers in the first and the last cursor.
+    pub(super) first: i64,
+    pub(super) last: i64,
+    pub(super) reuses_ids: bool,
+}
+
+pub(super) struct Table<'a> {
+    client: &'a Client,
+    mapping: &'a Mapping,
+    fields: Vec<&'a str>,
+    pub(super) id_type: IdType,
+    has_json: bool,
+    sql: Sql,
+    /// The value of [`Sql::identity`] when the statements were prepared.
+    identity: String,
+    poll: Statement,
+    page: Statement,
+    newest: Statement,
+}
+
+/// The parts of the queries, in which the table is `t`.
+struct Sql {
+    table: String,
+    id: String,
+    txid: String,
+    /// Tells a row from one of another history with the same transaction id.
+    digest: String,
+}
+
+impl Sql {
+    /// Whether a row belongs to the [`Transactions`] in this parameter and the next.
+    fn is_in(&self, parameter: usize) -> String {
+        let (txid, open) = (&self.txid, parameter + 1);
+        format!("{txid} < ${parameter}::int8::text::xid8 AND {txid} <> ALL(${open}::int8[]::text[]::xid8[])")
+    }
+
+    /// The opposite of [`Self::is_in`] for the first two parameters, in a form that uses the index.
+    fn is_new(&self) -> String {
+        format!("({0} >= $1::int8::text::xid8 OR {0} = ANY($2::int8[]::text[]::xid8[]))", self.txid)
+    }
+
+    /// Changes when the server restarts, or the table named by the parameter is created again.
+    fn identity(parameter: usize) -> String {
+        format!(
+            "concat_ws(' ', extract(epoch FROM pg_postmaster_start_time()), current_database(), \
+                       ${parameter}::text::regclass::oid)"
+        )
+    }
+
+    fn poll(&self, id_type: IdType) -> String {
+        let Self { table, id, txid, .. } = self;
+        // Adding 0 keeps the planner from walking the primary key for min and max.
+        let number = if id_type == IdType::Integer {
+            format!("({id} + 0)::int8")
+        } else {
+            format!("{txid}::text::int8")
+        };
+        format!(
+            "SELECT {}, pg_snapshot_xmax(pg_current_snapshot())::text::int8, \
+                    ARRAY(SELECT pg_snapshot_xip(pg_current_snapshot())::text::int8), \
+                    max({txid}::text::int8), min({number}), max({number}), \
+                    bool_or(width_bucket({number}, $3::int8[]) % 2 = 1) \
+             FROM {table} t WHERE {}",
+            Self::identity(4),
+            self.is_new(),
+        )
+    }
+
+    /// It has one row more than a batch, where the next page begins.
+    fn page(&self, id_type: IdType, selected: &str) -> String {
+        let Self { table, id, txid, .. } = self;
+        let (cursor, remains, order) = if id_type == IdType::Integer {
+            (format!("{id}::int8, $7::text"), format!("{id} BETWEEN $5::int8 AND $6::int8"), id.clone())
+        } else {
+            let key = format!(
+                "(CASE WHEN octet_length({id}::text) <= {ID_BYTES_MAX} THEN {id}::text \
+                       ELSE encode(sha256(convert_to({id}::text, 'UTF8')), 'hex') END) COLLATE \"C\""
+            );
+            let remains = format!(
+                "{txid} BETWEEN $5::int8::text::xid8 AND $6::int8::text::xid8 \
+                 AND ({txid} > $5::int8::text::xid8 OR {key} >= $7::text)"
+            );
+            (format!("{txid}::text::int8, {key}"), remains, format!("{txid}, 2"))
+        };
+        format!(
+            "SELECT {cursor}, {selected} FROM {table} t WHERE {} AND {} AND {remains} ORDER BY {order} LIMIT {}",
+            self.is_new(),
+            self.is_in(3),
+            BATCH_MESSAGES_MAX + 1,
+        )
+    }
+
+    fn newest(&self) -> String {
+        let Self { table, txid, digest, .. } = self;
+        format!(
+            "SELECT {txid}::text::int8, {digest} FROM {table} t WHERE {} ORDER BY {txid} DESC LIMIT 1",
+            self.is_in(1)
+        )
+    }
+}
+
+impl<'a> Table<'a> {
+    pub(super) async fn prepare(
+        client: &'a Client,
+        spec: &Spec,
+        mapping: &'a Mapping,
+    ) -> anyhow::Result<Self> {
+        let table = spec.table.split('.').map(quoted).collect::<Vec<_>>().join(".");
+        let (id_type, payload_type) = check_table(client, &table, &spec.columns).await?;
+        // A generic plan does not know that few rows are new, and may scan the whole table.
+        within_timeout(client.batch_execute("SET plan_cache_mode = force_custom_plan")).await?;
+        let query = format!("SELECT {}, has_table_privilege($1::text, 'SELECT')", Sql::identity(1));
+        let about = within_timeout(client.query_one(&query, &[&table])).await?;
+        let column = |name: &str| format!("t.{}", quoted(name));
+        let (id, txid) = (column(&spec.columns.id), column(&spec.columns.txid));
+        let payload = match (column(&spec.columns.payload), payload_type.as_str()) {
+            (payload, "bytea") => payload,
+            (payload, _) => format!("convert_to({payload}::text, 'UTF8')"),
+        };
+        // A dump and restore keeps the columns, but not xmin. A user with privileges on some columns can not read it.
+        let xmin = if about.try_get(1)? { "t.xmin::text" } else { "''" };
+        let digest = format!(
+            "left(encode(sha256(convert_to({xmin} || ' ' || {id}::text, 'UTF8') || coalesce({payload}, '')), 'hex'), 16)"
+        );
+        let headers = spec.columns.headers.as_deref().map_or_else(|| "NULL".to_owned(), column);
+        let fields = mapping.fields();
+        // As JSON, a time has the format of RFC 3339.
+        let selected: String =
+            fields.iter().map(|name| format!(", to_json({}) #>> '{{}}'", column(name))).collect();
+        let sql = Sql { table, id, txid, digest };
+        let page = sql.page(id_type, &format!("{payload}, {headers}::text{selected}"));
+        Ok(Self {
+            client,
+            mapping,
+            fields,
+            id_type,
+            has_json: matches!(payload_type.as_str(), "json" | "jsonb"),
+            identity: about.try_get(0)?,
+            poll: within_timeout(client.prepare(&sql.poll(id_type))).await?,
+            page: within_timeout(client.prepare(&page)).await?,
+            newest: within_timeout(client.prepare(&sql.newest())).await?,
+            sql,
+        })
+    }
+
+    /// A name for this table in this run of the server, and the transaction id after the last finished one.
+    pub(super) async fn server(&self) -> anyhow::Result<(String, i64)> {
+        // The server recovers from the crash of a backend without a restart, but it resets its statistics.
+        let query = "SELECT concat(extract(epoch FROM pg_stat_get_bgwriter_stat_reset_time())), \
+                            pg_snapshot_xmax(pg_current_snapshot())::text::int8";
+        let row = within_timeout(self.client.query_one(query, &[])).await?;
+        Ok((format!("{} {}", self.identity, row.try_get::<_, &str>(0)?), row.try_get(1)?))
+    }
+
+    /// The transactions that have finished, and the rows that the position has not stored, if there are any.
+    pub(super) async fn poll(&self, position: &Position) -> anyhow::Result<(Transactions, Option<NewRows>)> {
+        let Position { stored, used_ids, .. } = position;
+        let used_ids = if self.id_type == IdType::Integer { &used_ids.0[..] } else { &[] };
+        let parameters: [&(dyn ToSql + Sync); 4] = [&stored.end, &stored.open, &used_ids, &self.sql.table];
+        let row = within_timeout(self.client.query_one(&self.poll, &parameters)).await?;
+        ensure!(row.try_get::<_, &str>(0)? == self.identity, "the table or the Postgres server was replaced");
+        let snapshot = Transactions { end: row.try_get(1)?, open: row.try_get(2)? };
+        let Some(newest_txid) = row.try_get(3)? else { return Ok((snapshot, None)) };
+        let new = NewRows {
+            newest_txid,
+            first: row.try_get(4)?,
+            last: row.try_get(5)?,
+            reuses_ids: row.try_get(6)?,
+        };
+        Ok((snapshot, Some(new)))
+    }
+
+    /// The next rows of a poll.
+    pub(super) async fn page(&self, stored: &Transactions, poll: &Poll) -> anyhow::Result<RowStream> {
+        let Poll { finished, first_id, first_key, last_id } = poll;
+        let parameters: Vec<&(dyn ToSql + Sync)> =
+            vec![&stored.end, &stored.open, &finished.end, &finished.open, first_id, last_id, first_key];
+        within_timeout(self.client.query_raw(&self.page, parameters)).await
+    }
+
+    /// A row of the newest of these transactions that has any.
+    pub(super) async fn newest(&self, among: &Transactions) -> anyhow::Result<Option<Witness>> {
+        let row = within_timeout(self.client.query_opt(&self.newest, &[&among.end, &among.open])).await?;
+        row.map(|row| Ok(Witness { txid: row.try_get(0)?, digest: row.try_get(1)? })).transpose()
+    }
+
+    pub(super) async fn has(&self, witness: &Witness) -> anyhow::Result<bool> {
+        let Sql { table, txid, digest, .. } = &self.sql;
+        let query =
+            format!("SELECT FROM {table} t WHERE {txid} = $1::int8::text::xid8 AND {digest} = $2 LIMIT 1");
+        Ok(within_timeout(self.client.query_opt(&query, &[&witness.txid, &witness.digest])).await?.is_some())
+    }
+
+    /// The number of rows of these transactions, from a transaction id on.
+    pub(super) async fn count(&self, from: i64, among: &Transactions) -> anyhow::Result<i64> {
+        let Sql { table, txid, .. } = &self.sql;
+        let query = format!(
+            "SELECT count(*) FROM {table} t WHERE {} AND {txid} >= $3::int8::text::xid8",
+            self.sql.is_in(1)
+        );
+        Ok(within_timeout(self.client.query_one(&query, &[&among.end, &among.open, &from]))
+            .await?
+            .try_get(0)?)
+    }
+
+    /// The integer ids that these transactions have used, as far as the table still shows it.
+    pub(super) async fn used_ids(&self, among: &Transactions) -> anyhow::Result<IdRanges> {
+        let mut used = IdRanges::default();
+        if among.end == 0 {
+            return Ok(used);
+        }
+        let Sql { table, id, .. } = &self.sql;
+        let query = format!(
+            "SELECT {id}::int8 FROM {table} t WHERE {} ORDER BY {id} DESC LIMIT {SAMPLE_ROWS}",
+            self.sql.is_in(1)
+        );
+        let mut lowest = 1;
+        for row in within_timeout(self.client.query(&query, &[&among.end, &among.open])).await? {
+            lowest = row.try_get(0)?;
+            used.insert(lowest, lowest);
+        }
+        // Lower ids belong to rows that were deleted.
+        used.insert(i64::MIN, lowest);
+        Ok(used)
+    }
+
+    pub(super) fn cursor(row: &Row) -> anyhow::Result<Cursor> {
+        Ok(Cursor { number: row.try_get(0)?, key: row.try_get(1)? })
+    }
+
+    pub(super) fn message(
+        &self,
+        row: &Row,
+        cursor: &Cursor,
+        index: usize,
+        history: &History,
+    ) -> anyhow::Result<Message> {
+        let id = match (&cursor.key, self.id_type) {
+            (None, _) => format!("{}{history}", cursor.number),
+            (Some(uuid), IdType::Uuid) => format!("{uuid}{history}"),
+            // An application may use a text again once its row is deleted.
+            (Some(text), _) => {
+                format!("{}:{}{history}", utf8_percent_encode(text, NOT_IN_IDS), cursor.number)
+            }
+        };
+        let payload = Bytes::copy_from_slice(row.try_get::<_, Option<&[u8]>>(2)?.unwrap_or_default());
+        let mut record = Record { id, offset: index as i64, payload, ..Record::default() };
+        match row.try_get::<_, Option<&str>>(3)?.map(serde_json::from_str::<Value>) {
+            None | Some(Ok(Value::Null)) => {}
+            Some(Ok(Value::Object(members))) => {
+                for (name, value) in members {
+                    let value = if let Value::String(text) = value { text } else { value.to_string() };
+                    record.headers.append_foreign(name.as_bytes(), Some(value.as_bytes()));
+                }
+            }
+            Some(_) => record.defect = Some("the headers are not a JSON object".to_owned()),
+        }
+        if self.has_json && record.headers.find("content-type").is_none() {
+            record.headers.append("Content-Type", "application/json");
+        }
+        Ok(self.mapping.message(record, &|field| {
+            let index = FIRST_FIELD + self.fields.iter().position(|name| *name == field)?;
+            row.try_get::<_, Option<&str>>(index).ok()?.map(Cow::Borrowed)
+        }))
+    }
+}
+
+/// Refuses a table whose rows could be skipped. Returns the types of its id and its payload.
+async fn check_table(client: &Client, table: &str, columns: &Columns) -> anyhow::Result<(IdType, String)> {
+    let query = "SELECT attname::text, atttypid::regtype::text, attnotnull FROM pg_attribute \
+                 WHERE attrelid = $1::text::regclass AND attnum > 0 AND NOT attisdropped";
+    let rows = within_timeout(client.query(query, &[&table])).await?;
+    let find = |name: &str| {
+        let row = rows.iter().find(|row| row.get::<_, &str>(0) == name)?;
+        Some((row.get::<_, &str>(1), row.get::<_, bool>(2)))
+    };
+    let Columns { id, txid, payload, .. } = columns;
+    let id_type = match find(id) {
+        Some(("bigint" | "integer", true)) => IdType::Integer,
+        Some(("uuid", true)) => IdType::Uuid,
+        Some(("text" | "character varying", true)) => IdType::Text,
+        _ => bail!(
+            "table {table} needs the column {id} bigint GENERATED ALWAYS AS IDENTITY, or a uuid or text that is NOT NULL"
+        ),
+    };
+    if find(txid) != Some(("xid8", true)) {
+        bail!(
+            "table {table} needs the column {txid} xid8 NOT NULL DEFAULT pg_current_xact_id(), with an index"
+        );
+    }
+    let payload_type = find(payload).with_context(|| format!("table {table} has no column {payload}"))?.0;
+    Ok((id_type, payload_type.to_owned()))
+}
