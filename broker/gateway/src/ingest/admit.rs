@@ -16,11 +16,14 @@ use super::store::{self, Carried, Draft, Stored};
 use crate::access::Client;
 use crate::catalog::{BusNode, LiveBus};
 use crate::problem::Problem;
+use crate::shares::budget::Permit;
+use crate::shares::{Shares, counted_bytes};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Stores events and returns one outcome for each. Errors in a batch have the event's index in their pointer.
 pub(crate) async fn publish(
+    shares: &Shares,
     client: &Client,
     node: &Arc<BusNode>,
     events: Vec<Event>,
@@ -37,7 +40,8 @@ pub(crate) async fn publish(
     let (count, bytes) = (events.len() as u64, events.iter().map(|event| event.data.len() as u64).sum());
     client.throttle.try_take(count, bytes)?;
     bus.buckets.try_take(count, bytes)?;
-    let drafts = drafts(node, events, is_batch, client.max_payload).await?;
+    let mut transformed = shares.bodies.of(client.account()).nothing();
+    let drafts = drafts(node, events, is_batch, client.max_payload, &mut transformed).await?;
     let is_kept: Vec<bool> = drafts.iter().map(Option::is_some).collect();
     let mut stored = store::all(client, drafts.into_iter().flatten().collect(), carried).await?.into_iter();
     bus.metrics.bytes.increment(bytes);
@@ -59,22 +63,34 @@ pub(crate) async fn publish(
     Ok(is_kept.into_iter().map(outcome).collect())
 }
 
-/// The message for each event; `None` where the transform drops it.
-async fn drafts(node: &BusNode, events: Vec<Event>, is_batch: bool, max_payload: usize) -> Result<Vec<Option<Draft>>, Problem> {
+/// The message for each event; `None` where the transform drops it. The permit grows by what the transform makes.
+async fn drafts(
+    node: &BusNode,
+    events: Vec<Event>,
+    is_batch: bool,
+    max_payload: usize,
+    transformed: &mut Permit,
+) -> Result<Vec<Option<Draft>>, Problem> {
     let bus = &node.bus.value;
     let refuse = |at: usize, errors: Vec<Invalid>| {
         let located = |error: Invalid| if is_batch { error.within(at) } else { error };
         Problem::of_fields(StatusCode::UNPROCESSABLE_ENTITY, errors.into_iter().map(located).collect())
     };
     let failed = |at: usize, problem: Problem| {
-        if problem.is(StatusCode::UNPROCESSABLE_ENTITY) { refuse(at, vec![Invalid::new(problem.detail)]) } else { problem }
+        if problem.is(StatusCode::UNPROCESSABLE_ENTITY) {
+            refuse(at, vec![Invalid::new(problem.detail)])
+        } else {
+            problem
+        }
     };
     check_schemas(node, &events).await.map_err(|(at, refusal)| match refusal {
         Refusal::Violations(violations) => refuse(at, violations),
         Refusal::Failed(problem) => failed(at, problem),
     })?;
     // The id is of the event as it was sent, so that a resend is recognized whatever the transform does.
-    let draft = |sent: &Event, event: &Event| Draft::of_event(bus.rules.template.subject(event), event, &stored::message_id(sent));
+    let draft = |sent: &Event, event: &Event| {
+        Draft::of_event(bus.rules.template.subject(event), event, &stored::message_id(sent))
+    };
     let Some(transform) = &node.bus.program else {
         return Ok(events.iter().map(|event| Some(draft(event, event))).collect());
     };
@@ -82,12 +98,18 @@ async fn drafts(node: &BusNode, events: Vec<Event>, is_batch: bool, max_payload:
     let (mut drafts, mut bytes) = (Vec::new(), 0);
     let bytes_max = max_payload.max(BATCH_BYTES_MAX);
     for (at, (sent, output)) in events.iter().zip(outputs).enumerate() {
-        let output = output.await.map_err(|failure| failed(at, failure.of_event(format_args!("the transform of the bus {}", bus.name))))?;
+        let output = output.await.map_err(|failure| {
+            failed(at, failure.of_event(format_args!("the transform of the bus {}", bus.name)))
+        })?;
         bytes += output.as_ref().map_or(0, |event| event.data.len());
         if bytes > bytes_max {
-            let detail = format_args!("the transform of the bus {} made more than {bytes_max} bytes of data", bus.name);
+            let detail = format_args!(
+                "the transform of the bus {} made more than {bytes_max} bytes of data",
+                bus.name
+            );
             return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
         }
+        transformed.try_grow(output.as_ref().map_or(0, counted_bytes))?;
         drafts.push(output.map(|event| draft(sent, &event)));
     }
     Ok(drafts)
@@ -112,7 +134,9 @@ async fn check_schemas(node: &BusNode, events: &[Event]) -> Result<(), (usize, R
         match (mode, kind) {
             (SchemaMode::Strict, None) => checks.push((at, None)),
             (SchemaMode::Off, _) | (_, None) => {}
-            (_, Some(kind)) => checks.extend(kind.program.as_ref().map(|schema| (at, Some(schema.violations(event))))),
+            (_, Some(kind)) => {
+                checks.extend(kind.program.as_ref().map(|schema| (at, Some(schema.violations(event)))))
+            }
         }
     }
     for (at, check) in checks {
@@ -126,7 +150,9 @@ async fn check_schemas(node: &BusNode, events: &[Event]) -> Result<(), (usize, R
                 bus.metrics.violations.increment(1);
                 Refusal::Violations(violations)
             }
-            Err(failure) => Refusal::Failed(failure.of_event(format_args!("the schema of the type {:?}", events[at].kind()))),
+            Err(failure) => Refusal::Failed(
+                failure.of_event(format_args!("the schema of the type {:?}", events[at].kind())),
+            ),
         };
         if mode != SchemaMode::Warn {
             return Err((at, refusal));
@@ -144,6 +170,11 @@ fn warn(bus: &LiveBus, event: &Event, refusal: &Refusal) {
             Refusal::Violations(violations) => ("violates its schema", violations[0].to_string()),
             Refusal::Failed(problem) => ("was not validated", problem.detail.clone()),
         };
-        tracing::warn!("bus '{}': event {:?} of type {:?} {verdict}: {reason:?}", bus.name, event.id(), event.kind());
+        tracing::warn!(
+            "bus '{}': event {:?} of type {:?} {verdict}: {reason:?}",
+            bus.name,
+            event.id(),
+            event.kind()
+        );
     }
 }

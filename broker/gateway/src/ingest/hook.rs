@@ -59,7 +59,7 @@ pub(crate) async fn receive(
     };
     let client = gateway.settings().access.on_behalf_of(&account, &hook.document.user)?;
     let bus = catalog::bus(&gateway, &account, &hook.value.bus).await?;
-    let response = publish_one(&client, &bus, event, &Carried::of_request(&head.headers)?).await;
+    let response = publish_one(&gateway, &client, &bus, event, &Carried::of_request(&head.headers)?).await;
     response.inspect_err(|problem| bus.bus.value.metrics.count_refusal(problem.status))
 }
 

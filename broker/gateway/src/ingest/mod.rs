@@ -87,11 +87,11 @@ async fn receive(
         Decoded::One(event) => event,
         Decoded::Raw => wrap(bus, headers, &body.bytes)?,
         Decoded::Batch(events) => {
-            let events = admit::publish(client, bus, events, &carried, true).await?;
+            let events = admit::publish(&gateway.shares, client, bus, events, &carried, true).await?;
             return Ok(accepted(events.first().and_then(Stored::location), &StoredBatch { events }));
         }
     };
-    publish_one(client, bus, event, &carried).await
+    publish_one(gateway, client, bus, event, &carried).await
 }
 
 /// The events of an HTTP request or response.
@@ -102,12 +102,13 @@ pub(crate) fn decode(headers: &HeaderMap, body: &Bytes) -> Result<Decoded, Probl
 }
 
 async fn publish_one(
+    gateway: &Gateway,
     client: &Client,
     bus: &Arc<BusNode>,
     event: Event,
     carried: &Carried,
 ) -> Result<Response, Problem> {
-    let stored = admit::publish(client, bus, vec![event], carried, false).await?.pop();
+    let stored = admit::publish(&gateway.shares, client, bus, vec![event], carried, false).await?.pop();
     Ok(accepted(stored.as_ref().and_then(Stored::location), &stored))
 }
 

@@ -45,7 +45,7 @@ pub(crate) struct Shares {
     pub(crate) sink_connections: Arc<Budget>,
     /// Lookups of the names of sinks.
     pub(crate) lookups: Arc<Budget>,
-    /// Bytes of request bodies and of the replies of sinks.
+    /// Bytes of request bodies, of the replies of sinks, and of what the transforms of buses make of them.
     pub(crate) bodies: Arc<Budget>,
 }
 

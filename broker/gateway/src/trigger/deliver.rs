@@ -250,7 +250,9 @@ impl Attempt<'_> {
             .on_behalf_of(&self.route.account, &self.route.trigger.document.user)?;
         let publish = || async {
             let bus = catalog::bus(self.gateway, &self.route.account, bus).await?;
-            admit::publish(&client, &bus, vec![event.clone()], &self.carried, false).await.map(drop)
+            admit::publish(&self.gateway.shares, &client, &bus, vec![event.clone()], &self.carried, false)
+                .await
+                .map(drop)
         };
         Ok(across_switchover(publish).await?)
     }
