@@ -1,6 +1,6 @@
 //! The file descriptors that connections may use. The rest are the store's, which stops the node if it can not open a file.
 //!
-//! NATS and MQTT clients, HTTP clients and connections to webhooks all count against this one budget. Like the limit of
+//! NATS, MQTT and HTTP clients, accepted leaf links and connections to webhooks all count against this one budget. Like the limit of
 //! open files, it belongs to the process.
 
 use std::sync::atomic::{AtomicUsize, Ordering};

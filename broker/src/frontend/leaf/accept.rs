@@ -174,7 +174,11 @@ impl Applicant {
                 Ending::error(CloseReason::MaximumAccountConnectionsExceeded, error)
                     .because(format!("account {} has its max_leafnodes", identity.account))
             })?;
-            Ok((identity, terms, permit))
+            let descriptor = self.links.sessions.descriptor().ok_or_else(|| {
+                Ending::error(CloseReason::MaximumConnectionsExceeded, "maximum connections exceeded")
+                    .because("all file descriptors for connections are in use".to_owned())
+            })?;
+            Ok((identity, terms, (permit, descriptor)))
         });
         let (identity, terms, _permit) = match admitted {
             Ok(admitted) => admitted,

@@ -18,13 +18,14 @@ use crate::config::{Config, Listen};
 use crate::frontend::listener::AcceptGate;
 use crate::frontend::nats::Sessions;
 use crate::frontend::nats::quota::ConnectionQuota;
+use crate::net::descriptors;
 use crate::router::Subscriber;
 use crate::router::closing::CloseReason;
 use crate::router::leaf::{LOOP_PREFIX, Origin, Role};
 use crate::router::outbound::{Delivery, TrafficCount};
 use crate::runtime::nuid;
 
-/// Leaves in their handshake at one time. Further ones wait in the listen backlog.
+/// Leaves in their handshake at one time; fewer under a small limit of open files. Further ones wait in the listen backlog.
 const HANDSHAKES_MAX: usize = 1024;
 
 /// The leaf links of a node, and what their handshakes share.
@@ -136,7 +137,7 @@ impl LeafLinks {
             urls: Mutex::new(settings.port.iter().flat_map(|port| port.urls.clone()).collect()),
             settings: watch::Sender::new(Arc::new(settings)),
             quota: ConnectionQuota::new(quotas(config)),
-            handshakes: Arc::new(Semaphore::new(HANDSHAKES_MAX)),
+            handshakes: Arc::new(Semaphore::new((descriptors::budget() / 8).clamp(8, HANDSHAKES_MAX))),
             state: Mutex::default(),
             next_id: AtomicU64::new(1),
             loop_id: nuid::generate(12),
