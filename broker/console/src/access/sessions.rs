@@ -18,7 +18,7 @@ use super::unauthorized;
 
 const IDLE_MAX: Duration = Duration::from_secs(3600);
 const LIFETIME_MAX: Duration = Duration::from_secs(12 * 3600);
-/// Beyond either limit, a login ends the session that was idle longest: the user's own, or any.
+/// Beyond either limit, a login ends the session that was idle longest: the user's own, or one of the account that has most.
 const PER_USER_MAX: usize = 32;
 const SESSIONS_MAX: usize = 4096;
 
@@ -58,7 +58,12 @@ impl Sessions {
         };
         let has_too_many = sessions.values().filter(|session| is_own(session)).count() >= PER_USER_MAX;
         if has_too_many || sessions.len() >= SESSIONS_MAX {
-            let candidates = sessions.iter().filter(|(_, session)| !has_too_many || is_own(session));
+            let mut counts = HashMap::<_, usize>::new();
+            sessions.values().for_each(|session| *counts.entry(session.client.account()).or_default() += 1);
+            let largest = counts.into_iter().max_by_key(|(_, count)| *count).map(|(account, _)| account);
+            let candidates = sessions.iter().filter(|(_, session)| {
+                if has_too_many { is_own(session) } else { Some(session.client.account()) == largest }
+            });
             if let Some((&oldest, _)) = candidates.min_by_key(|(_, session)| session.used) {
                 sessions.remove(&oldest);
             }
