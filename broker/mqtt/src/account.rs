@@ -11,7 +11,7 @@ use levee_broker::router::local_client::{LocalClient, Request};
 use levee_broker::runtime::{nuid, tasks};
 use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 use crate::ending::Ending;
 use crate::store::{Store, StoreError};
@@ -63,6 +63,7 @@ impl Accounts {
             connections: Mutex::default(),
             displaced: Mutex::default(),
             is_swept: AtomicBool::new(false),
+            timers: Arc::new(Semaphore::new(sweep::TIMERS_MAX)),
         });
         let subject = eviction_subject(&self.server);
         // Its task only spawns others, so it keeps up.
@@ -95,6 +96,8 @@ pub(crate) struct Account {
     /// Connections that a fence ended, and whose records still have their wills. They matter if the fence is lifted.
     pub(crate) displaced: Mutex<HashSet<u64>>,
     is_swept: AtomicBool,
+    /// One permit for each disconnected session that has a timer.
+    pub(crate) timers: Arc<Semaphore>,
 }
 
 struct Member {

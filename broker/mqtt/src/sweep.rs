@@ -20,6 +20,8 @@ const IDLE_FACTOR: u32 = 50;
 const INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// What is due sooner than this gets a timer of its own, which is more punctual.
 const TIMER_MAX: Duration = Duration::from_secs(60);
+/// A timer keeps its session, with the will and the filters, in memory. An account's further sessions are left to the sweep.
+pub(crate) const TIMERS_MAX: usize = 256;
 const CONCURRENCY: usize = 64;
 
 /// Advances a session that was just disconnected, if something is due soon.
@@ -31,7 +33,9 @@ pub(crate) fn schedule(account: &Arc<Account>, mut session: Session) {
     if wait(&account, &session).is_none() {
         return;
     }
+    let Ok(permit) = Arc::clone(&account.timers).try_acquire_owned() else { return };
     tasks::spawn("MQTT session timer", async move {
+        let _permit = permit;
         while let Some(wait) = wait(&account, &session) {
             tokio::time::sleep(wait).await;
             // The client has returned, or else a sweep retries.
