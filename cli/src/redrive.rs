@@ -29,6 +29,8 @@ const ORIGIN: &str = "Levee-Dead-Subject";
 const ORIGIN_STREAM: &str = "Levee-Dead-Stream";
 /// The header with the consumer that dead-lettered the message.
 const CONSUMER: &str = "Levee-Dead-Consumer";
+/// The header of a trigger's dead letter. No other trigger takes such a message.
+const TRIGGER: &str = "Levee-Trigger";
 /// Prefixes of the headers that the dead letter adds to the original message.
 const NOT_KEPT: [&str; 2] = ["levee-dead-", "nats-"];
 /// How often progress is printed.
@@ -150,7 +152,12 @@ impl Redrive {
         if let Some(home) = home
             && let Some(consumer) = missing_consumer(home, &letter.headers).await?
         {
-            return Ok(Some(format!("its stream would not keep it without consumer '{consumer}'")));
+            return Ok(Some(match letter.headers.get(TRIGGER) {
+                Some(_) => {
+                    format!("only its trigger would take it, and consumer '{consumer}' does not exist")
+                }
+                None => format!("its stream would not keep it without consumer '{consumer}'"),
+            }));
         }
         let Some(subject) = letter.headers.get(ORIGIN).map(|subject| subject.as_str().to_owned()) else {
             return Ok(Some(format!("it has no {ORIGIN}")));
@@ -225,11 +232,12 @@ async fn existing(js: &Context, name: &str) -> anyhow::Result<Option<Stream>> {
     }
 }
 
-/// The consumer that dead-lettered a message, if it was deleted and the stream has interest retention: the
-/// stream would ack the message without keeping it.
+/// The consumer that dead-lettered a message, if it was deleted and the message needs it: a stream with
+/// interest retention would ack the message without keeping it, and other triggers skip it.
 async fn missing_consumer(home: &Stream, letter: &HeaderMap) -> anyhow::Result<Option<String>> {
     let keeps_for_consumers = home.cached_info().config.retention == RetentionPolicy::Interest;
-    let Some(consumer) = letter.get(CONSUMER).filter(|_| keeps_for_consumers) else { return Ok(None) };
+    let is_needed = keeps_for_consumers || letter.get(TRIGGER).is_some();
+    let Some(consumer) = letter.get(CONSUMER).filter(|_| is_needed) else { return Ok(None) };
     let consumer = consumer.as_str();
     match home.consumer_info(consumer).await {
         Ok(_) => Ok(None),
