@@ -167,4 +167,4 @@ async def test_the_openapi_document_is_valid(node):
     document = await node.get("/v1/openapi.json")
 
     validate(document)
-    assert set(document["paths"]["/v1/buses/{bus}"]) == {"get", "put", "post", "delete"}
+    assert set(document["paths"]["/v1/buses/{bus}"]) == {"get", "put", "post", "delete", "options"}
