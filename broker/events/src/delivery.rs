@@ -57,13 +57,18 @@ impl Policy {
         match status {
             Some(200..=299) => Next::Acknowledge,
             Some(410) => Next::Pause,
-            None | Some(404 | 408 | 409 | 429 | 500..) if attempt <= u64::from(self.retry) => {
-                let requested =
-                    retry_after.unwrap_or_default().min(self.retry_after_max.unwrap_or(RETRY_AFTER_MAX));
-                Next::Retry(self.backoff(attempt).max(requested))
+            _ if is_temporary(status) && attempt <= u64::from(self.retry) => {
+                Next::Retry(self.backoff(attempt).max(self.pause(status, retry_after).unwrap_or_default()))
             }
             _ => Next::DeadLetter,
         }
+    }
+
+    /// How long the sink gets no request after this response, for any event.
+    #[must_use]
+    pub fn pause(&self, status: Option<u16>, retry_after: Option<Duration>) -> Option<Duration> {
+        let wait = retry_after?.min(self.retry_after_max.unwrap_or(RETRY_AFTER_MAX));
+        (is_temporary(status) && !wait.is_zero()).then_some(wait)
     }
 
     /// The delay before retry `n`, counted from 1.
@@ -76,6 +81,10 @@ impl Policy {
         };
         self.delay.saturating_mul(factor).min(BACKOFF_MAX)
     }
+}
+
+fn is_temporary(status: Option<u16>) -> bool {
+    matches!(status, None | Some(404 | 408 | 409 | 429 | 500..))
 }
 
 /// The delay that a `Retry-After` header requests, in seconds or as an HTTP date.
@@ -142,6 +151,10 @@ mod tests {
             Next::Retry(5 * SECOND)
         );
         assert_eq!(POLICY.next(1, Some(429), retry_after("soon", now)), Next::Retry(SECOND));
+        assert_eq!(
+            [429, 400].map(|status| capped.pause(Some(status), Some(9 * SECOND))),
+            [Some(5 * SECOND), None]
+        );
     }
 
     #[test]

@@ -25,7 +25,10 @@ pub(crate) fn describe() {
     describe_counter!(REFUSED, "Requests that a bus refused, by HTTP status");
     describe_counter!(VIOLATIONS, "Events that violated the schema of their type");
     describe_counter!(DEPRECATED, "Events of a deprecated type");
-    describe_counter!(DELIVERIES, "Outcomes of a trigger's attempts: delivered, retried or dead_lettered");
+    describe_counter!(
+        DELIVERIES,
+        "Outcomes of a trigger's attempts: delivered, duplicate, dropped, retried or dead_lettered"
+    );
     describe_gauge!(IN_FLIGHT, "Deliveries of a trigger that are in progress on this server");
     describe_gauge!(LAG, "Messages that a trigger on this server has not finished");
     describe_counter!(
@@ -82,6 +85,8 @@ impl BusMetrics {
 
 pub(crate) struct TriggerMetrics {
     pub(crate) delivered: Counter,
+    pub(crate) duplicate: Counter,
+    pub(crate) dropped: Counter,
     pub(crate) retried: Counter,
     pub(crate) dead_lettered: Counter,
     pub(crate) in_flight: Gauge,
@@ -98,6 +103,8 @@ impl TriggerMetrics {
         };
         Self {
             delivered: events("delivered"),
+            duplicate: events("duplicate"),
+            dropped: events("dropped"),
             retried: events("retried"),
             dead_lettered: events("dead_lettered"),
             in_flight: gauge!(IN_FLIGHT, &labels),

@@ -41,7 +41,7 @@ pub(crate) async fn publish(
     client.throttle.try_take(count, bytes)?;
     bus.buckets.try_take(count, bytes)?;
     let mut transformed = shares.bodies.of(client.account()).nothing();
-    let drafts = drafts(node, events, is_batch, client.max_payload, &mut transformed).await?;
+    let drafts = drafts(node, events, carried, is_batch, client.max_payload, &mut transformed).await?;
     let is_kept: Vec<bool> = drafts.iter().map(Option::is_some).collect();
     let mut stored = store::all(client, drafts.into_iter().flatten().collect(), carried).await?.into_iter();
     bus.metrics.bytes.increment(bytes);
@@ -67,6 +67,7 @@ pub(crate) async fn publish(
 async fn drafts(
     node: &BusNode,
     events: Vec<Event>,
+    carried: &Carried,
     is_batch: bool,
     max_payload: usize,
     transformed: &mut Permit,
@@ -89,7 +90,7 @@ async fn drafts(
     })?;
     // The id is of the event as it was sent, so that a resend is recognized whatever the transform does.
     let draft = |sent: &Event, event: &Event| {
-        Draft::of_event(bus.rules.template.subject(event), event, &stored::message_id(sent))
+        Draft::of_event(bus.rules.template.subject(event), event, &carried.id_or(|| stored::message_id(sent)))
     };
     let Some(transform) = &node.bus.program else {
         return Ok(events.iter().map(|event| Some(draft(event, event))).collect());

@@ -40,6 +40,8 @@ pub(crate) struct Stored {
 pub(crate) struct Carried {
     pub(crate) trace: Vec<(&'static str, String)>,
     expectations: Vec<(&'static str, u64)>,
+    /// What the destination deduplicates a trigger's event by, in place of its source and id.
+    id: Option<String>,
 }
 
 impl Carried {
@@ -65,7 +67,16 @@ impl Carried {
             value.len() <= TRACE_BYTES_MAX && value.bytes().all(|byte| (b' '..=b'~').contains(&byte))
         };
         let trace = TRACE.into_iter().map_while(|name| Some((name, find(name).filter(is_valid)?.to_owned())));
-        Self { trace: trace.collect(), expectations: Vec::new() }
+        Self { trace: trace.collect(), ..Self::default() }
+    }
+
+    /// The same headers, for one event with this id.
+    pub(crate) fn with_id(&self, id: Option<String>) -> Self {
+        Self { id, ..self.clone() }
+    }
+
+    pub(crate) fn id_or(&self, default: impl FnOnce() -> String) -> String {
+        self.id.clone().unwrap_or_else(default)
     }
 
     /// Expectations are about the stream before a batch, so only its first message has them.

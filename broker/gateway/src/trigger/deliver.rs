@@ -1,6 +1,7 @@
 //! One attempt to deliver an event, and what follows from it: a reply to the bus, a retry, a pause or a dead letter.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -15,11 +16,13 @@ use levee_events::sink::Sink;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
 
+use super::derivation::{self, Derivation};
+use super::journal::{Journal, Mark};
 use super::status::Progress;
 use super::webhook::Webhook;
 use super::{REDRIVEN_TO, Route, consumer, selection};
 use crate::gateway::Gateway;
-use crate::ingest::store::{self, Carried, Draft};
+use crate::ingest::store::{self, Carried, Draft, Stored};
 use crate::ingest::{admit, standby_capturing};
 use crate::problem::Problem;
 use crate::{catalog, programs, shares};
@@ -29,15 +32,22 @@ const HOPS_MAX: u32 = 16;
 /// The least delay before a dead letter is tried again.
 const DEAD_LETTER_RETRY_MIN: Duration = Duration::from_secs(1);
 /// How long an attempt waits for a stream that is fenced or a standby. The streams of a switchover change their roles one
-/// after the other, and that must not use up retries.
+/// after the other, and that is no failure to report.
 const SWITCHOVER_WAIT: Duration = Duration::from_secs(10);
 const SWITCHOVER_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A last attempt that takes this long is recorded. Recording each before it starts would cost a trigger without retries a log
+/// entry for every few events, and make dead letters of those that were recorded and never sent.
+const RECORDED_AFTER: Duration = Duration::from_millis(100);
+/// How much of a response is kept for the dead letter.
+const KEPT_BODY_BYTES_MAX: usize = 4096;
 
 /// An event that matched.
 pub(super) struct Delivery {
     pub(super) seq: u64,
     /// Counted from 1.
     pub(super) attempt: u64,
+    /// How the attempt before failed, if this dispatcher made it.
+    pub(super) last_failure: Option<Arc<Failure>>,
     pub(super) time: Timestamp,
     pub(super) subject: String,
     pub(super) header: Bytes,
@@ -47,13 +57,39 @@ pub(super) struct Delivery {
 }
 
 /// What the consumer is told.
-#[derive(Clone, Copy)]
 pub(super) enum Verdict {
     /// The sink or the dead-letter sink has the event.
     Done,
+    /// The attempt counts, and the event comes again after this delay.
+    Failed(Duration, Arc<Failure>),
+    /// The event comes again after this delay, and has used up no attempt.
     Retry(Duration),
+    /// The dispatcher keeps the event until the sink takes requests again. It has used up no attempt.
+    Postponed(Box<Delivery>),
     /// The consumer is paused, and keeps the event.
     Paused,
+}
+
+/// What has become of an event that was not refused.
+pub(super) enum Outcome {
+    Delivered,
+    Replied(Event),
+    /// The bus or stream had it already.
+    Duplicate,
+    /// A transform dropped it: the trigger's, or that of the bus that it was for.
+    Dropped,
+    /// The sink asked for a pause before the event was sent.
+    Postponed,
+}
+
+impl Outcome {
+    fn of(stored: Option<&Stored>) -> Self {
+        match stored {
+            Some(Stored { dropped: true, .. }) => Self::Dropped,
+            Some(Stored { duplicate: true, .. }) => Self::Duplicate,
+            _ => Self::Delivered,
+        }
+    }
 }
 
 /// A sink's refusal, or the failure to reach it.
@@ -94,8 +130,12 @@ fn unprocessable(reason: impl std::fmt::Display) -> Failure {
 struct Attempt<'a> {
     gateway: &'a Arc<Gateway>,
     route: &'a Arc<Route>,
+    progress: &'a Progress,
+    journal: &'a Journal,
     delivery: &'a Delivery,
     carried: Carried,
+    /// Whether a request to the sink has begun.
+    is_sent: AtomicBool,
 }
 
 impl Delivery {
@@ -104,71 +144,171 @@ impl Delivery {
         gateway: &Arc<Gateway>,
         route: &Arc<Route>,
         progress: &Progress,
+        journal: &Journal,
     ) -> Verdict {
-        let is_match = if self.needs_filter {
+        let mut is_match = if self.needs_filter {
             selection::matches(gateway, route, &self.event, &self.subject).await
         } else {
             Ok(true)
         };
+        if HeaderBlock(&self.header).get(REDRIVEN_TO).is_some() {
+            ANNOTATIONS.into_iter().filter(|name| *name != HOPS).for_each(|name| self.event.remove(name));
+            // The filter may have matched with attributes of these names, or without them.
+            if is_match == Ok(false) {
+                is_match = selection::matches(gateway, route, &self.event, &self.subject).await;
+                progress.metrics.dropped.increment(u64::from(is_match == Ok(false)));
+            }
+        }
         if is_match == Ok(false) {
             return Verdict::Done;
         }
-        if HeaderBlock(&self.header).get(REDRIVEN_TO).is_some() {
-            ANNOTATIONS.into_iter().filter(|name| *name != HOPS).for_each(|name| self.event.remove(name));
-        }
+        self.needs_filter = is_match.is_err();
         let attempt = Attempt {
             gateway,
             route,
+            progress,
+            journal,
             delivery: &self,
             carried: Carried::of_message(&self.header, &self.event),
+            is_sent: AtomicBool::new(false),
         };
+        let dead_letter_failure = match attempt.spent() {
+            Some(spent) => match Box::pin(attempt.dead_letter(&spent)).await {
+                Ok(()) => return Verdict::Done,
+                // The event may be what stopped the server, so it is not tried again.
+                Err(second) if self.last_failure.is_none() => {
+                    return Verdict::Retry(attempt.keep(&spent, &second));
+                }
+                Err(second) => Some(second),
+            },
+            None => None,
+        };
+        let pauses = journal.sink.requests();
         let outcome = match is_match {
-            Ok(_) => attempt.deliver().await,
+            Ok(_) => attempt.deliver_recorded().await,
             Err(exhausted) => Err(unprocessable(format_args!("trigger {}: {exhausted}", route.name()))),
         };
-        let Err(failure) = outcome else {
-            progress.metrics.delivered.increment(1);
-            return Verdict::Done;
-        };
-        let policy = &route.trigger.value.policy;
-        let report = |error: String| progress.fail(gateway.sessions.now(), Some(self.seq), error);
-        report(format!("attempt {} failed: {}", self.attempt, failure.reason));
-        if failure.is_elsewhere {
-            // Nothing is wrong with the event, so it never becomes a dead letter for this.
-            progress.metrics.retried.increment(1);
-            return Verdict::Retry(SWITCHOVER_POLL_INTERVAL);
-        }
-        let done = match policy.next(self.attempt, failure.status, failure.retry_after) {
-            Next::Acknowledge => Ok(Verdict::Done),
-            Next::Retry(delay) => {
+        let counter = match outcome {
+            Ok(Outcome::Delivered | Outcome::Replied(_)) => &progress.metrics.delivered,
+            Ok(Outcome::Duplicate) => &progress.metrics.duplicate,
+            Ok(Outcome::Dropped) => &progress.metrics.dropped,
+            Ok(Outcome::Postponed) => return Verdict::Postponed(Box::new(self)),
+            Err(failure) if attempt.counts(&failure, pauses) => {
+                return attempt.fail(failure, dead_letter_failure).await;
+            }
+            Err(_) => {
                 progress.metrics.retried.increment(1);
-                Ok(Verdict::Retry(delay))
+                return Verdict::Postponed(Box::new(self));
             }
-            Next::Pause => {
-                let client = route.settings.access.own_client(&route.account);
-                consumer::pause(&client, route.stream(), &route.consumer)
-                    .await
-                    .map(|()| Verdict::Paused)
-                    .map_err(Failure::from)
-            }
-            Next::DeadLetter => Box::pin(attempt.dead_letter(&failure)).await.map(|()| {
-                progress.metrics.dead_lettered.increment(1);
-                Verdict::Done
-            }),
         };
-        // The event is never dropped: it stays in the consumer, and the sink gets another chance.
-        done.unwrap_or_else(|second| {
-            report(format!(
-                "{}, and then the dead letter or the pause failed: {}",
-                failure.reason, second.reason
-            ));
-            Verdict::Retry(policy.backoff(self.attempt).max(DEAD_LETTER_RETRY_MIN))
-        })
+        counter.increment(1);
+        Verdict::Done
     }
 }
 
 impl Attempt<'_> {
-    async fn deliver(&self) -> Result<(), Failure> {
+    /// Why the event has used up its attempts, if that is certain.
+    fn spent(&self) -> Option<Arc<Failure>> {
+        let Delivery { seq, attempt, last_failure, .. } = self.delivery;
+        if *attempt <= u64::from(self.route.trigger.value.policy.retry) + 1 {
+            return None;
+        }
+        last_failure.clone().or_else(|| {
+            let reason = "the last attempt did not end: its server stopped, or gave up the stream";
+            (self.journal.mark_of(*seq) == Some(Mark::Begun))
+                .then(|| Arc::new(Failure::without_response(reason.to_owned())))
+        })
+    }
+
+    /// Delivers. An attempt without retries left is recorded, so that it counts even if it never ends.
+    async fn deliver_recorded(&self) -> Result<Outcome, Failure> {
+        let (Delivery { seq, attempt, last_failure, .. }, trigger) =
+            (self.delivery, &self.route.trigger.value);
+        let (mut work, last) = (std::pin::pin!(self.deliver()), u64::from(trigger.policy.retry) + 1);
+        if *attempt < last {
+            return work.await;
+        }
+        if *attempt > last && last_failure.is_none() {
+            // Nothing says whether the event was tried. It may stop the server sooner than an attempt is recorded.
+            let mark = self.journal.mark_of(*seq).map_or(Mark::Announced, |_| Mark::Begun);
+            self.journal.set_mark(*seq, Some(mark));
+            self.journal.flush().await;
+        }
+        loop {
+            if let Ok(outcome) = tokio::time::timeout(RECORDED_AFTER, &mut work).await {
+                return outcome;
+            }
+            // Otherwise it waits for a connection, or for a stream as in a switchover, and repeating that is harmless.
+            let is_sent = self.is_sent.load(Ordering::Relaxed);
+            self.journal.set_mark(*seq, is_sent.then_some(Mark::Begun));
+            if is_sent {
+                return work.await;
+            }
+        }
+    }
+
+    /// Reports a failure, and pauses the sink if it asks for that. Returns whether the event has used up an attempt.
+    /// `pauses` is how often the sink had asked when the attempt began.
+    fn counts(&self, failure: &Failure, pauses: u64) -> bool {
+        let (trigger, attempt) = (&self.route.trigger.value, self.delivery.attempt);
+        let is_webhook = matches!(trigger.sink, Sink::Url(_));
+        // Every 503 of the gateway has a `Retry-After`, even if only this event is affected.
+        let pause = trigger.policy.pause(failure.status, failure.retry_after);
+        let Some(wait) = pause.filter(|_| is_webhook || failure.status == Some(429)) else {
+            self.report(format!("attempt {attempt} failed: {}", failure.reason));
+            return !failure.is_elsewhere;
+        };
+        // The other requests that were under way fail for the same reason. A bus's rate limit says nothing about any event.
+        let counts = is_webhook && self.journal.sink.requests() == pauses;
+        self.journal.pause_sink(self.gateway.sessions.now(), wait);
+        self.report(format!("attempt {attempt} failed: {}; the sink is paused for {wait:?}", failure.reason));
+        counts
+    }
+
+    /// `dead_letter_failure` is why the event did not become a dead letter before this attempt.
+    async fn fail(&self, mut failure: Failure, dead_letter_failure: Option<Failure>) -> Verdict {
+        let (route, policy) = (self.route, &self.route.trigger.value.policy);
+        let delay = match (
+            policy.next(self.delivery.attempt, failure.status, failure.retry_after),
+            dead_letter_failure,
+        ) {
+            (Next::Acknowledge, _) => return Verdict::Done,
+            (Next::Retry(delay), _) => {
+                self.progress.metrics.retried.increment(1);
+                delay
+            }
+            (Next::Pause, _) => {
+                let client = route.settings.access.own_client(&route.account);
+                match consumer::pause(&client, route.stream(), &route.consumer).await {
+                    Ok(()) => return Verdict::Paused,
+                    Err(problem) => self.keep(&failure, &problem.into()),
+                }
+            }
+            (Next::DeadLetter, Some(second)) => self.keep(&failure, &second),
+            (Next::DeadLetter, None) => match Box::pin(self.dead_letter(&failure)).await {
+                Ok(()) => return Verdict::Done,
+                Err(second) => self.keep(&failure, &second),
+            },
+        };
+        failure.body = Bytes::copy_from_slice(&failure.body[..failure.body.len().min(KEPT_BODY_BYTES_MAX)]);
+        Verdict::Failed(delay, Arc::new(failure))
+    }
+
+    /// The event is never dropped: it stays in the consumer. Returns when it should come again.
+    fn keep(&self, failure: &Failure, second: &Failure) -> Duration {
+        self.report(format!(
+            "{}, and then the dead letter or the pause failed: {}",
+            failure.reason, second.reason
+        ));
+        let backoff = self.route.trigger.value.policy.backoff(self.delivery.attempt);
+        backoff.max(DEAD_LETTER_RETRY_MIN)
+    }
+
+    fn report(&self, error: String) {
+        self.progress.fail(self.gateway.sessions.now(), Some(self.delivery.seq), error);
+    }
+
+    async fn deliver(&self) -> Result<Outcome, Failure> {
         let (trigger, original) = (&self.route.trigger, &self.delivery.event);
         let mut transformed = None;
         if let Some(transform) = &trigger.program {
@@ -178,49 +318,65 @@ impl Attempt<'_> {
             let size = |output: &Option<Event>| output.as_ref().map_or(0, shares::counted_bytes);
             let output =
                 self.route.transformed.fit(|| transform.apply(original), size).await.map_err(failed)?;
-            let (Some(event), permit) = output else { return Ok(()) };
+            let (Some(event), permit) = output else { return Ok(Outcome::Dropped) };
             transformed = Some((event, permit));
         }
         let event = transformed.as_ref().map_or(original, |(event, _)| event);
-        let Some(reply) =
-            self.send(&trigger.value.sink, self.route.webhook.as_ref(), event, HOPS_MAX).await?
-        else {
-            return Ok(());
+        if self.journal.sink.remaining(self.gateway).is_some() {
+            return Ok(Outcome::Postponed);
+        }
+        let is_changed = transformed.is_some() && !derivation::is_same(event, original);
+        let how = if is_changed { Derivation::Transformed } else { Derivation::Unchanged };
+        let reply = match self.send(&trigger.value.sink, self.route.webhook.as_ref(), event, how).await? {
+            Outcome::Replied(reply) => reply,
+            outcome => return Ok(outcome),
         };
-        let published = Box::pin(self.to_bus(&self.route.bus.value.name, reply, HOPS_MAX)).await;
-        published.map_err(|failure| Failure {
+        // The bus counts a reply that is a duplicate, or that its transform drops.
+        let published = Box::pin(self.to_bus(&self.route.bus.value.name, reply, Derivation::Reply)).await;
+        published.map(|_| Outcome::Delivered).map_err(|failure| Failure {
             reason: format!("the reply was not stored: {}", failure.reason),
             ..failure
         })
     }
 
-    /// Returns a webhook's reply.
     async fn send(
         &self,
         sink: &Sink,
         webhook: Option<&Webhook>,
         event: &Event,
-        hops_max: u32,
-    ) -> Result<Option<Event>, Failure> {
+        how: Derivation,
+    ) -> Result<Outcome, Failure> {
         match (sink, webhook) {
-            (Sink::Bus(bus), _) => Box::pin(self.to_bus(bus, event.clone(), hops_max)).await.map(|()| None),
-            (Sink::Subject(subject), _) => {
-                Box::pin(self.to_subject(subject, event.clone(), hops_max)).await.map(|()| None)
-            }
+            (Sink::Bus(bus), _) => Box::pin(self.to_bus(bus, event.clone(), how)).await,
+            (Sink::Subject(subject), _) => Box::pin(self.to_subject(subject, event.clone(), how)).await,
             (Sink::Url(_), Some(webhook)) => {
                 let reply_bytes_max = self.gateway.sessions.limits().max_payload;
+                let is_signed = !self.route.trigger.value.keys.is_empty();
+                let carried =
+                    self.carried.with_id(is_signed.then(|| how.webhook_id(self.route, self.delivery)));
                 webhook
                     .send(
                         event,
                         &self.route.trigger.value,
-                        &self.carried,
+                        &carried,
                         self.gateway.sessions.now(),
                         reply_bytes_max,
+                        || self.may_send(how),
                     )
                     .await
             }
             (Sink::Url(url), None) => Err(Failure::without_response(format!("{url} has no client"))),
         }
+    }
+
+    /// Called when a request has a connection, for which it may have waited.
+    fn may_send(&self, how: Derivation) -> bool {
+        if how == Derivation::DeadLetter {
+            return self.journal.dead_letter_sink.remaining(self.gateway).is_none();
+        }
+        let may_send = self.journal.sink.remaining(self.gateway).is_none();
+        self.is_sent.store(may_send, Ordering::Relaxed);
+        may_send
     }
 
     /// Counts a hop on an event that this delivery causes.
@@ -241,8 +397,13 @@ impl Attempt<'_> {
         Ok(())
     }
 
-    async fn to_bus(&self, bus: &str, mut event: Event, hops_max: u32) -> Result<(), Failure> {
-        self.hop(&mut event, hops_max)?;
+    async fn to_bus(&self, bus: &str, mut event: Event, how: Derivation) -> Result<Outcome, Failure> {
+        let Some(id) = how.id_on_bus(self.route, self.delivery, bus, &event) else {
+            self.route.bus.value.metrics.duplicate.increment(1);
+            return Ok(Outcome::Duplicate);
+        };
+        let carried = self.carried.with_id(Some(id));
+        self.hop(&mut event, hops_max(how))?;
         let client = self
             .route
             .settings
@@ -250,20 +411,18 @@ impl Attempt<'_> {
             .on_behalf_of(&self.route.account, &self.route.trigger.document.user)?;
         let publish = || async {
             let bus = catalog::bus(self.gateway, &self.route.account, bus).await?;
-            admit::publish(&self.gateway.shares, &client, &bus, vec![event.clone()], &self.carried, false)
-                .await
-                .map(drop)
+            admit::publish(&self.gateway.shares, &client, &bus, vec![event.clone()], &carried, false).await
         };
-        Ok(across_switchover(publish).await?)
+        Ok(Outcome::of(across_switchover(publish).await?.first()))
     }
 
     /// A stream that captures the subject has to store the event. Otherwise a subscriber has to exist.
-    async fn to_subject(&self, subject: &str, mut event: Event, hops_max: u32) -> Result<(), Failure> {
-        self.hop(&mut event, hops_max)?;
+    async fn to_subject(&self, subject: &str, mut event: Event, how: Derivation) -> Result<Outcome, Failure> {
+        self.hop(&mut event, hops_max(how))?;
         let account = &self.route.account;
         let client = self.route.settings.access.on_behalf_of(account, &self.route.trigger.document.user)?;
         client.require(subject)?;
-        let mut draft = Draft::of_event(subject.to_owned(), &event, &self.message_id());
+        let mut draft = Draft::of_event(subject.to_owned(), &event, &how.id(self.route, self.delivery));
         self.carried.add_to(&mut draft.header, false);
         let message = draft.finish();
         let publish = || async {
@@ -272,23 +431,18 @@ impl Attempt<'_> {
             let standby = standby_capturing(self.gateway, account, subject)
                 .filter(|_| self.route.trigger.document.copy);
             if directory.capturing(account, subject.as_bytes()).is_some() {
-                store::one(&client, message.clone()).await.map(drop)
+                store::one(&client, message.clone()).await.map(|stored| Outcome::of(Some(&stored)))
             } else if let Some(problem) = standby {
                 Err(problem)
             } else if self.gateway.sessions.router().has_interest(account, subject.as_bytes()) {
                 store::check_size(&client, &message)?;
                 client.requester.publish(message.clone()).await;
-                Ok(())
+                Ok(Outcome::Delivered)
             } else {
                 Err(Problem::unavailable("the subject has no stream and no subscriber"))
             }
         };
         Ok(across_switchover(publish).await?)
-    }
-
-    /// The same for each attempt of this trigger on this message, and different for any other.
-    fn message_id(&self) -> String {
-        format!("{} {} {}", self.route.consumer, self.delivery.seq, self.delivery.time.0)
     }
 
     /// Sends the event as it was stored, with Knative's error attributes.
@@ -300,13 +454,35 @@ impl Attempt<'_> {
         event.annotate("knativeerrordata", &STANDARD.encode(&data[..data.len().min(768)]));
         // Past twice the limit, dead letters are in a loop themselves.
         let is_looping = self.hop(&mut event.clone(), 2 * HOPS_MAX).is_err();
-        match &trigger.dead_letter_sink {
-            // Its bus would drop it as a duplicate of the original.
-            Some(Sink::Bus(bus)) if *bus == self.route.bus.value.name => self.store_dead_letter(&event).await,
+        let is_taken = match &trigger.dead_letter_sink {
+            // On its own bus, every trigger would take the event again.
+            Some(Sink::Bus(bus)) if *bus == self.route.bus.value.name => false,
             Some(sink) if !is_looping => {
-                self.send(sink, self.route.dead_letter_webhook.as_ref(), &event, u32::MAX).await.map(drop)
+                !matches!(self.send_dead_letter(sink, &event).await?, Outcome::Dropped)
             }
-            _ => self.store_dead_letter(&event).await,
+            _ => false,
+        };
+        if !is_taken {
+            self.store_dead_letter(&event).await?;
+        }
+        self.progress.metrics.dead_lettered.increment(1);
+        Ok(())
+    }
+
+    /// A response that is an event is no reply here.
+    async fn send_dead_letter(&self, sink: &Sink, event: &Event) -> Result<Outcome, Failure> {
+        match self.send(sink, self.route.dead_letter_webhook.as_ref(), event, Derivation::DeadLetter).await {
+            Ok(Outcome::Postponed) => {
+                Err(Failure::without_response("the dead-letter sink has asked for a pause".to_owned()))
+            }
+            Ok(outcome) => Ok(outcome),
+            Err(failure) => {
+                if let Some(wait) = self.route.trigger.value.policy.pause(failure.status, failure.retry_after)
+                {
+                    self.journal.dead_letter_sink.extend(self.gateway.sessions.now(), wait);
+                }
+                Err(failure)
+            }
         }
     }
 
@@ -318,7 +494,8 @@ impl Attempt<'_> {
         if self.gateway.jetstream.directory().capturing(&route.account, subject.as_bytes()).is_none() {
             consumer::provide_dead_letters(&client, bus).await?;
         }
-        let mut draft = Draft::of_event(subject.clone(), event, &self.message_id());
+        let mut draft =
+            Draft::of_event(subject.clone(), event, &Derivation::DeadLetter.id(route, self.delivery));
         self.carried.add_to(&mut draft.header, false);
         draft.header.push(REDRIVEN_TO, &route.consumer).push("Levee-Dead-Consumer", &route.consumer);
         draft
@@ -338,10 +515,15 @@ impl Attempt<'_> {
     }
 }
 
+/// A dead letter must get through, even that of a loop.
+fn hops_max(how: Derivation) -> u32 {
+    if how == Derivation::DeadLetter { u32::MAX } else { HOPS_MAX }
+}
+
 /// Repeats a publish for a while if its stream is fenced or a standby.
-async fn across_switchover<F: Future<Output = Result<(), Problem>>>(
+async fn across_switchover<T, F: Future<Output = Result<T, Problem>>>(
     publish: impl Fn() -> F,
-) -> Result<(), Problem> {
+) -> Result<T, Problem> {
     let until = clock::monotonic() + SWITCHOVER_WAIT;
     loop {
         match publish().await {

@@ -18,11 +18,13 @@ use levee_broker::auth::users::Identity;
 use levee_broker::router::MessageRef;
 use levee_broker::router::local_client::{LocalClient, Received};
 use levee_broker::runtime::{clock, nuid};
+use levee_events::budget::Exhausted;
 use levee_events::codec::stored;
 use levee_protocol::api::{AckReply, ConsumerInfo};
 use levee_protocol::wire::headers::HeaderBlock;
 use tokio::sync::watch;
 
+use super::attempts::Attempts;
 use super::deliver::{Delivery, Verdict};
 use super::pulls::{self, Pulls};
 use super::status::Progress;
@@ -34,6 +36,8 @@ use crate::shares::budget::Permit;
 
 /// The pause after a request that failed.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// Events that go back during a pause outwait the open pull, which would bring them again at once.
+const RETURN_DELAY: Duration = Duration::from_secs(2);
 /// A parked trigger records its position this often, and notices if an operator moved its consumer.
 const PARKED_MAX: Duration = Duration::from_secs(30);
 /// The `max_bytes` of pulls keeps the inbox far below this.
@@ -45,8 +49,20 @@ pub(super) async fn run(gateway: Arc<Gateway>, routes: watch::Receiver<Arc<Route
     let client = LocalClient::connect(gateway.sessions.router(), user, INBOX_BYTES_MAX);
     let (inbox, pulls) = (String::new(), Pulls::new(gateway.shares.events.of_trigger(&route.account)));
     let (held, waiting, in_flight) = (HashMap::new(), VecDeque::new(), FuturesUnordered::new());
-    let mut dispatcher =
-        Dispatcher { gateway, routes, route, progress, client, inbox, pulls, held, waiting, in_flight };
+    let attempts = Attempts::new(&gateway, &routes, &progress);
+    let mut dispatcher = Dispatcher {
+        gateway,
+        routes,
+        route,
+        progress,
+        client,
+        inbox,
+        pulls,
+        held,
+        waiting,
+        in_flight,
+        attempts,
+    };
     loop {
         dispatcher.renew_inbox();
         if let Err(problem) = dispatcher.park_if_idle().await {
@@ -70,6 +86,7 @@ struct Dispatcher {
     held: HashMap<u64, Bytes>,
     waiting: VecDeque<Delivery>,
     in_flight: FuturesUnordered<BoxFuture<'static, (u64, Verdict)>>,
+    attempts: Attempts,
 }
 
 impl Dispatcher {
@@ -84,8 +101,9 @@ impl Dispatcher {
                 () = self.client.arrival() => {}
                 Some((seq, verdict)) = self.in_flight.next() => self.settle(seq, verdict),
                 _ = progress_due.tick() => self.report_progress(),
+                () = self.attempts.pause_end() => {}
                 reserved = self.pulls.due() => {
-                    if clock::monotonic() >= round_ends {
+                    if clock::monotonic() >= round_ends && self.attempts.pause().is_none() {
                         if !std::mem::take(&mut has_matched) && self.held.is_empty() {
                             return self.pulls.release();
                         }
@@ -125,6 +143,9 @@ impl Dispatcher {
     }
 
     fn pull(&mut self, reserved: Permit) {
+        if let Some(wait) = self.attempts.pause() {
+            return self.pulls.pause(wait.min(RETRY_INTERVAL));
+        }
         let payload = self.pulls.open(reserved);
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{}", self.route.stream(), self.route.consumer);
         let request = MessageRef {
@@ -140,7 +161,7 @@ impl Dispatcher {
     /// Queues a message or acknowledges it. Returns whether it matched.
     fn receive(&mut self, message: Received) -> bool {
         let Some(ack) = AckReply::parse(&message.reply) else { return false };
-        let (seq, attempt, time) = (ack.stream_seq.0, ack.attempt, ack.timestamp);
+        let (seq, deliveries, time) = (ack.stream_seq.0, ack.attempt, ack.timestamp);
         self.progress.metrics.lag.set((ack.pending + self.held.len() as u64) as f64);
         if let Some(reply) = self.held.get_mut(&seq) {
             // A redelivery of an event that is still being worked on.
@@ -159,13 +180,17 @@ impl Dispatcher {
         let event = stored.to_event(route.bus.value.rules.wrap_as());
         let is_match = match HeaderBlock(&message.header).get(REDRIVEN_TO) {
             Some(consumer) if consumer != route.consumer.as_bytes() => Ok(false),
-            _ => selection::matches_quickly(route, &event, &subject),
+            // The attempt decides, because it removes the attributes of the dead letter.
+            Some(_) => Err(Exhausted),
+            None => selection::matches_quickly(route, &event, &subject),
         };
         let is_wanted = is_match != Ok(false);
         if is_wanted {
+            let (attempt, last_failure) = self.attempts.next(seq, deliveries);
             self.waiting.push_back(Delivery {
                 seq,
                 attempt,
+                last_failure,
                 time,
                 subject: subject.into_owned(),
                 header: message.header,
@@ -180,35 +205,51 @@ impl Dispatcher {
     }
 
     fn start_deliveries(&mut self) {
-        while self.in_flight.len() < self.route.trigger.value.max_in_flight as usize
+        let limit = self.attempts.limit(&self.gateway, &self.route);
+        if self.attempts.is_paused_for_long() {
+            self.return_waiting(RETURN_DELAY);
+        }
+        while self.in_flight.len() < limit
             && let Some(delivery) = self.waiting.pop_front()
         {
             let (gateway, route, progress) =
                 (Arc::clone(&self.gateway), Arc::clone(&self.route), Arc::clone(&self.progress));
+            let journal = Arc::clone(&self.attempts.journal);
             self.in_flight.push(
-                async move { (delivery.seq, delivery.attempt(&gateway, &route, &progress).await) }.boxed(),
+                async move { (delivery.seq, delivery.attempt(&gateway, &route, &progress, &journal).await) }
+                    .boxed(),
             );
         }
         self.progress.set_in_flight(self.in_flight.len());
     }
 
     fn settle(&mut self, seq: u64, verdict: Verdict) {
+        self.attempts.settle(seq, &verdict);
         let Some(reply) = self.held.remove(&seq) else { return };
         match verdict {
             Verdict::Done => acknowledge(&mut self.client, &reply, b"+ACK"),
-            Verdict::Retry(delay) => {
+            Verdict::Failed(delay, _) | Verdict::Retry(delay) => {
                 acknowledge(
                     &mut self.client,
                     &reply,
                     format!(r#"-NAK {{"delay":{}}}"#, delay.as_nanos()).as_bytes(),
                 );
             }
-            Verdict::Paused => {
-                let waiting = self.waiting.drain(..).filter_map(|delivery| self.held.remove(&delivery.seq));
-                for reply in waiting.chain([reply]) {
-                    acknowledge(&mut self.client, &reply, b"-NAK");
-                }
+            Verdict::Postponed(delivery) => {
+                self.held.insert(seq, reply);
+                self.waiting.push_front(*delivery);
             }
+            Verdict::Paused => {
+                acknowledge(&mut self.client, &reply, b"-NAK");
+                self.return_waiting(Duration::ZERO);
+            }
+        }
+    }
+
+    /// Gives the events that wait back to the consumer, untried.
+    fn return_waiting(&mut self, delay: Duration) {
+        while let Some(delivery) = self.waiting.pop_front() {
+            self.settle(delivery.seq, Verdict::Retry(delay));
         }
     }
 
@@ -228,6 +269,7 @@ impl Dispatcher {
             let route = Arc::clone(&self.route);
             let client = route.settings.access.own_client(&route.account);
             let info = consumer::info(&client, route.stream(), &route.consumer).await?;
+            self.attempts.take_over(&self.gateway, &self.progress, &info);
             self.progress.metrics.lag.set((info.num_pending + info.num_ack_pending) as f64);
             let (mut next, may_skip) = (next_seq(&info), scanner::may_skip(&self.gateway, &route));
             if info.num_ack_pending > 0 || (!may_skip && info.num_pending > 0) {

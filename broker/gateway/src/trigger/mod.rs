@@ -10,13 +10,18 @@
 //! | [`scanner`] | watches a stream for the triggers that have nothing to do |
 //! | [`selection`] | applies the filter to an event |
 //! | [`deliver`] | one attempt, with its reply or its dead letter |
+//! | [`derivation`] | the ids of the events that an attempt publishes |
+//! | [`attempts`], [`journal`] | which deliveries count as attempts, the sink's pause, and what of both outlives a dispatcher |
 //! | [`webhook`], [`pool`], [`connector`] | HTTP requests to sinks, their connections, and the addresses that they may have |
 //! | [`status`] | what `GET` shows |
 
+mod attempts;
 mod connector;
 pub(crate) mod consumer;
 mod deliver;
+mod derivation;
 mod dispatcher;
+mod journal;
 pub(crate) mod pool;
 mod pulls;
 mod scanner;

@@ -157,7 +157,8 @@ impl Pulls {
         self.release();
     }
 
-    fn pause(&mut self, interval: Duration) {
+    /// Makes the next pull due after this time.
+    pub(super) fn pause(&mut self, interval: Duration) {
         self.state = State::Paused;
         self.timer.as_mut().reset(clock::monotonic() + interval);
     }

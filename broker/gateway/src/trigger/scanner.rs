@@ -11,11 +11,12 @@ use levee_events::filter::Candidate;
 use levee_events::resource::Order;
 use levee_protocol::api::RetentionPolicy;
 use levee_protocol::ids::{AccountName, StreamName};
+use levee_protocol::wire::headers::HeaderBlock;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
-use super::Route;
+use super::{REDRIVEN_TO, Route};
 use crate::filters::Evaluation;
 use crate::gateway::Gateway;
 use crate::read::page::{Page, RETRY_INTERVAL, Source};
@@ -103,7 +104,7 @@ pub(super) async fn wait(
 }
 
 async fn scan(gateway: Arc<Gateway>, source: Source, inbox: Arc<Inbox>) {
-let Scanners(streams) = &gateway.triggers.scanners;
+    let Scanners(streams) = &gateway.triggers.scanners;
     let mut parked: Vec<Parked> = Vec::new();
     loop {
         let now = clock::monotonic();
@@ -130,7 +131,8 @@ let Scanners(streams) = &gateway.triggers.scanners;
             tokio::time::sleep(RETRY_INTERVAL).await;
             continue;
         };
-        let mut pass = Pass { page, stream: source.stream.clone(), waiting: parked, done: Vec::new(), has_woken: false };
+        let mut pass =
+            Pass { page, stream: source.stream.clone(), waiting: parked, done: Vec::new(), has_woken: false };
         loop {
             let outcome;
             (pass, outcome) = gateway.filters.run(&source.account, pass).await;
@@ -172,20 +174,37 @@ impl Evaluation for Pass {
         let kinds: BTreeSet<&str> = entries.iter().map(|entry| entry.event(stream).kind()).collect();
         let candidates: Vec<Candidate<'_>> =
             entries.iter().map(|entry| Candidate::new(entry.event(stream), entry.subject())).collect();
+        let redriven: Vec<(u64, &[u8])> = entries
+            .iter()
+            .filter_map(|entry| {
+                Some((entry.record.seq.0, HeaderBlock(&entry.record.header).get(REDRIVEN_TO)?))
+            })
+            .collect();
         // Moves a trigger to its first match, or else to the end.
         let advance = |trigger: &mut Parked| {
             let filter = &trigger.route.trigger.value.filter;
             // The bus gives such a message another type, so the dispatcher has to decide.
             let rewraps = trigger.route.bus.value.rules.wrap_as().is_some();
             let is_certain = |kind: &str| !trigger.applies_filter || (rewraps && kind == WRAPPED_TYPE);
-            let mut may_match = false;
+            // The dispatcher also decides about its own dead letters, and counts those that no longer match.
+            let is_own =
+                |(seq, to): &&(u64, &[u8])| *seq >= trigger.next && *to == trigger.route.consumer.as_bytes();
+            let own = redriven.iter().find(is_own).map(|(seq, _)| *seq);
+            let mut may_match = own.is_some();
             for kind in &kinds {
                 may_match = may_match || is_certain(kind) || filter.evaluate_type(kind, budget)?;
             }
-            let first = if may_match { entries.partition_point(|entry| entry.record.seq.0 < trigger.next) } else { entries.len() };
+            let first = if may_match {
+                entries.partition_point(|entry| entry.record.seq.0 < trigger.next)
+            } else {
+                entries.len()
+            };
             for (entry, candidate) in entries[first..].iter().zip(&candidates[first..]) {
                 trigger.next = entry.record.seq.0;
-                if is_certain(entry.event(stream).kind()) || filter.evaluate(candidate, budget)? {
+                if own == Some(trigger.next)
+                    || is_certain(entry.event(stream).kind())
+                    || filter.evaluate(candidate, budget)?
+                {
                     return Ok(true);
                 }
             }

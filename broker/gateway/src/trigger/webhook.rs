@@ -28,7 +28,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 
 use super::connector::{self, Connector};
-use super::deliver::Failure;
+use super::deliver::{Failure, Outcome};
 use super::pool::Pool;
 use crate::gateway::Gateway;
 use crate::ingest::{self, store::Carried};
@@ -173,6 +173,7 @@ impl Webhook {
     }
 
     /// Sends an event, and returns the reply if there is one. Waiting for memory or a connection is no part of the timeout.
+    /// `may_send` has the last word after that wait.
     pub(super) async fn send(
         &self,
         event: &Event,
@@ -180,12 +181,17 @@ impl Webhook {
         carried: &Carried,
         now: Timestamp,
         reply_bytes_max: usize,
-    ) -> Result<Option<Event>, Failure> {
+        may_send: impl Fn() -> bool,
+    ) -> Result<Outcome, Failure> {
         let target = self.0.as_ref().map_err(|error| Failure::without_response(error.to_string()))?;
         let (began, timeout) = (clock::monotonic(), trigger.policy.timeout);
         let body = target.body(event, trigger.spec.format).await;
         loop {
             let mut lease = target.pool.lease().await;
+            if !may_send() {
+                lease.finish().await;
+                return Ok(Outcome::Postponed);
+            }
             let waited = clock::monotonic() - began;
             let now = Timestamp(now.0.saturating_add_unsigned(waited.as_nanos() as u64));
             let request = target
@@ -202,7 +208,7 @@ impl Webhook {
                 .map_err(|_| Failure::without_response(format!("no response within {timeout:?}")))?;
             if let Some(outcome) = outcome {
                 lease.finish().await;
-                return outcome;
+                return outcome.map(|reply| reply.map_or(Outcome::Delivered, Outcome::Replied));
             }
         }
     }
@@ -242,7 +248,8 @@ impl Target {
             request = request.header(*name, value);
         }
         if !trigger.keys.is_empty() {
-            let (id, timestamp) = (signature::webhook_id(event), (now.0 / 1_000_000_000).to_string());
+            let (id, timestamp) =
+                (carried.id_or(|| signature::webhook_id(event)), (now.0 / 1_000_000_000).to_string());
             request =
                 request.header("webhook-signature", signature::sign(&trigger.keys, &id, &timestamp, &body));
             request = request.header("webhook-id", id).header("webhook-timestamp", timestamp);

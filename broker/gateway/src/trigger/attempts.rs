@@ -1,0 +1,147 @@
+//! A dispatcher's count of attempts, and how many it may have in progress.
+//!
+//! A consumer counts deliveries, and not each is an attempt: an event may go back untried, or wait in a dispatcher that stops.
+//! So the delivery count is only where a new dispatcher starts from. It may be too high, and never by itself makes a dead letter.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use levee_broker::runtime::tasks;
+use levee_protocol::api::ConsumerInfo;
+use tokio::sync::watch;
+
+use super::Route;
+use super::deliver::{Failure, Verdict};
+use super::journal::Journal;
+use super::status::Progress;
+use crate::gateway::Gateway;
+
+/// More than a trigger holds. Only the counts of events that were deleted from the stream accumulate.
+const COUNTS_MAX: usize = 4096;
+/// During a longer pause, events wait in the stream instead of in memory.
+const HELD_PAUSE_MAX: Duration = Duration::from_secs(30);
+
+pub(super) struct Attempts {
+    pub(super) journal: Arc<Journal>,
+    is_loaded: bool,
+    /// For the events that the consumer has delivered more than once, or will.
+    counts: BTreeMap<u64, Count>,
+    /// What was left of the sink's pause at the last [`Self::limit`].
+    pause: Option<Duration>,
+    /// The limit after a pause. It starts at one, and grows with each attempt that ends without another pause.
+    window: usize,
+    pauses_seen: u64,
+    revision: u64,
+    _writer: tasks::Scope,
+}
+
+#[derive(Default)]
+struct Count {
+    made: u64,
+    /// Absent if another dispatcher made the last attempt.
+    failure: Option<Arc<Failure>>,
+}
+
+impl Attempts {
+    pub(super) fn new(
+        gateway: &Arc<Gateway>,
+        routes: &watch::Receiver<Arc<Route>>,
+        progress: &Arc<Progress>,
+    ) -> Self {
+        let (journal, writer) = (Arc::<Journal>::default(), tasks::Scope::default());
+        let writes =
+            Arc::clone(&journal).write_changes(Arc::clone(gateway), routes.clone(), Arc::clone(progress));
+        writer.spawn("trigger journal", writes);
+        Self {
+            journal,
+            is_loaded: false,
+            counts: BTreeMap::new(),
+            pause: None,
+            window: usize::MAX,
+            pauses_seen: 0,
+            revision: routes.borrow().trigger.revision,
+            _writer: writer,
+        }
+    }
+
+    /// Takes over from the last dispatcher, at the first call.
+    pub(super) fn take_over(&mut self, gateway: &Gateway, progress: &Progress, info: &ConsumerInfo) {
+        if std::mem::replace(&mut self.is_loaded, true) {
+            return;
+        }
+        let loaded = self.journal.load(info);
+        self.pause = self.journal.sink.remaining(gateway);
+        let notice = match (loaded, self.pause) {
+            (Err(error), _) => format!("the record of its attempts in its consumer is ignored: {error}"),
+            (Ok(()), Some(wait)) => {
+                format!("the sink has asked for a pause, which lasts {} s more", wait.as_secs())
+            }
+            (Ok(()), None) => return,
+        };
+        progress.fail(gateway.sessions.now(), None, notice);
+    }
+
+    /// The number of the next attempt on an event that the consumer has delivered, and how the last one failed.
+    pub(super) fn next(&mut self, seq: u64, deliveries: u64) -> (u64, Option<Arc<Failure>>) {
+        if deliveries <= 1 {
+            // The consumer may have been reset.
+            self.counts.remove(&seq);
+            self.journal.set_mark(seq, None);
+            return (1, None);
+        }
+        let count = self.counts.entry(seq).or_insert(Count { made: deliveries - 1, failure: None });
+        (count.made + 1, count.failure.clone())
+    }
+
+    pub(super) fn settle(&mut self, seq: u64, verdict: &Verdict) {
+        match verdict {
+            Verdict::Done => drop(self.counts.remove(&seq)),
+            Verdict::Failed(_, failure) => {
+                let count = self.counts.entry(seq).or_default();
+                *count = Count { made: count.made + 1, failure: Some(Arc::clone(failure)) };
+            }
+            Verdict::Retry(_) | Verdict::Postponed(_) | Verdict::Paused => {
+                self.counts.entry(seq).or_default();
+            }
+        }
+        if matches!(verdict, Verdict::Done | Verdict::Postponed(_) | Verdict::Paused) {
+            self.journal.set_mark(seq, None);
+        }
+        while self.counts.len() > COUNTS_MAX {
+            self.counts.pop_first();
+        }
+        if self.pause.is_none() {
+            self.window = self.window.saturating_add(1);
+        }
+    }
+
+    /// How many attempts may be in progress now. A change of the trigger ends a pause.
+    pub(super) fn limit(&mut self, gateway: &Gateway, route: &Route) -> usize {
+        if std::mem::replace(&mut self.revision, route.trigger.revision) != route.trigger.revision {
+            self.journal.resume_sinks();
+        }
+        let pauses = self.journal.sink.requests();
+        if std::mem::replace(&mut self.pauses_seen, pauses) != pauses {
+            self.window = 1;
+        }
+        self.pause = self.journal.sink.remaining(gateway);
+        if self.pause.is_some() { 0 } else { self.window.min(route.trigger.value.max_in_flight as usize) }
+    }
+
+    pub(super) fn pause(&self) -> Option<Duration> {
+        self.pause
+    }
+
+    pub(super) fn is_paused_for_long(&self) -> bool {
+        self.pause.is_some_and(|wait| wait > HELD_PAUSE_MAX)
+    }
+
+    /// Resolves when the sink's pause is over, and never without one. Cancel safe.
+    pub(super) async fn pause_end(&self) {
+        match self.pause {
+            Some(wait) => tokio::time::sleep(wait).await,
+            None => std::future::pending().await,
+        }
+    }
+}
