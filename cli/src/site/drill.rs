@@ -328,8 +328,13 @@ fn edge_warnings(graph: &Graph, promoted: &BTreeSet<&str>, here: &Snapshot, from
             && promoted.contains(edge.to.as_str())
             && is_zero_loss(&edge.from) != is_zero_loss(&edge.to)
     });
-    cuts.chain(
-        mixed.map(|edge| warning(&edge.to, format!("{edge}, and only one of them is in zero-loss mode"))),
-    )
-    .collect()
+    let mixed =
+        mixed.map(|edge| warning(&edge.to, format!("{edge}, and only one of them is in zero-loss mode")));
+    let unawaited =
+        graph.unawaited_copies().filter(|edge| promoted.contains(edge.to.as_str()) && is_zero_loss(&edge.to));
+    let unawaited = unawaited.map(|edge| {
+        let reason = "zero-loss mode does not cover copies of messages that no client published there; use a source instead";
+        warning(&edge.to, format!("{edge}, but {reason}"))
+    });
+    cuts.chain(mixed).chain(unawaited).collect()
 }

@@ -106,6 +106,22 @@ impl Graph {
         own.filter(|edge| edge.kind == EdgeKind::Republish).map(|edge| edge.to.as_str())
     }
 
+    /// The edges that republish messages for which no publisher waits: copies, dead letters, and sourced or scheduled
+    /// messages. Zero-loss mode does not cover these copies.
+    pub(super) fn unawaited_copies(&self) -> impl Iterator<Item = &Edge> {
+        let fed: BTreeSet<&str> = self.edges.iter().map(|edge| edge.to.as_str()).collect();
+        let stores_by_itself = |name: &str| {
+            let config = self.streams.get(name).and_then(|stream| stream.origin_config.as_deref());
+            config.is_some_and(|config| {
+                config.allow_msg_schedules || config.mirror.is_some() || !config.sources.is_empty()
+            })
+        };
+        self.edges.iter().filter(move |edge| {
+            edge.kind == EdgeKind::Republish
+                && (fed.contains(edge.from.as_str()) || stores_by_itself(&edge.from))
+        })
+    }
+
     /// A number for each stream that is greater than the numbers of those that republish into it. The streams of a cycle get
     /// different numbers. Only republishing needs an order: sources and dead letters wait for their other end.
     pub(super) fn depths<'a>(&self, streams: &BTreeSet<&'a str>) -> BTreeMap<&'a str, usize> {
@@ -277,6 +293,18 @@ mod tests {
         let depths = graph.depths(&["A", "B", "C", "X", "Y"].into());
 
         assert_eq!(depths, [("C", 0), ("B", 1), ("A", 2), ("X", 3), ("Y", 4)].into());
+    }
+
+    #[test]
+    fn only_the_first_copy_of_a_published_message_is_awaited() {
+        let mut scheduling = republishing("S", "C");
+        scheduling["allow_msg_schedules"] = true.into();
+        let graph =
+            graph(&[republishing("A", "B"), republishing("B", "C"), republishing("C", "none"), scheduling]);
+
+        let unawaited: Vec<String> = graph.unawaited_copies().map(Edge::to_string).collect();
+
+        assert_eq!(unawaited, ["B republishes into C", "S republishes into C"]);
     }
 
     #[test]
