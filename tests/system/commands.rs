@@ -144,10 +144,14 @@ async fn run_on_both(list: &str, nodes: usize) -> Result<()> {
     let (Some(cli), Some(reference)) = (tools::nats_cli(), tools::nats_server()) else {
         return skip::missing("the commands of the nats CLI", "there is no `nats` or no nats-server");
     };
-    let (on_reference, on_subject) = tokio::join!(
-        run_list(reference, cli.clone(), list, nodes),
-        run_list(Program::subject()?, cli, list, nodes)
-    );
+    // A cluster of nats-server now and then gets stuck in these operations. One pass proves the patterns.
+    let on_reference = async {
+        let Err(error) = run_list(reference.clone(), cli.clone(), list, nodes).await else { return Ok(()) };
+        println!("the first run on nats-server failed: {error:#}");
+        run_list(reference, cli.clone(), list, nodes).await
+    };
+    let (on_reference, on_subject) =
+        tokio::join!(on_reference, run_list(Program::subject()?, cli.clone(), list, nodes));
     on_subject.context("on the server under test")?;
     on_reference.context("on nats-server")
 }
