@@ -6,6 +6,7 @@
 //! | [`baseline`] | an HTTP handler that publishes to nats-server |
 //! | [`ingest`] | senders in a closed loop |
 //! | [`triggers`] | delivery of a backlog, and ingest beside many triggers |
+//! | [`programs`] | a transform and a schema |
 //! | [`sse`] | many clients follow one stream |
 //! | `events`, `http`, `sink` | generated requests, a minimal HTTP/1.1 connection, and a webhook receiver |
 
@@ -17,6 +18,7 @@ pub mod baseline;
 mod events;
 mod http;
 pub mod ingest;
+pub mod programs;
 mod sink;
 pub mod sse;
 pub mod testbed;

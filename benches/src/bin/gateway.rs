@@ -6,7 +6,7 @@ use anyhow::ensure;
 use clap::{Parser, ValueEnum, value_parser};
 use levee_benches::gateway::ingest::{self, BATCH_EVENTS, CONNECTIONS};
 use levee_benches::gateway::testbed::Testbed;
-use levee_benches::gateway::{baseline, block_on, sse, triggers};
+use levee_benches::gateway::{baseline, block_on, programs, sse, triggers};
 use levee_benches::options::ServerOptions;
 use levee_benches::pace::Lasting;
 use levee_benches::process;
@@ -49,6 +49,8 @@ enum Measurement {
     Batches,
     /// One trigger delivers a backlog.
     Trigger,
+    /// A trigger with a transform, and ingest with a schema.
+    Programs,
     /// What triggers that do not match cost ingest.
     ManyTriggers,
     /// Latency and memory with many SSE clients.
@@ -72,7 +74,8 @@ fn main() -> anyhow::Result<()> {
         match measurement {
             Measurement::Ingest => [1, 3].into_iter().for_each(|nodes| bench.ingest(nodes)),
             Measurement::Batches => bench.batches(),
-            Measurement::Trigger => bench.trigger(),
+            Measurement::Trigger => bench.trigger("one trigger with a backlog", None),
+            Measurement::Programs => bench.programs(),
             Measurement::ManyTriggers => bench.many_triggers(),
             Measurement::Sse => bench.sse(),
         }
@@ -138,10 +141,31 @@ impl Bench<'_> {
         }
     }
 
-    fn trigger(&mut self) {
-        let (name, backlog) = ("one trigger with a backlog", self.options.seconds * BACKLOG_PER_SECOND);
+    fn programs(&mut self) {
+        self.trigger("one trigger with a transform", Some(programs::TRANSFORM));
+        let lasting = self.options.lasting();
+        for batch in [1, BATCH_EVENTS] {
+            let name = format!("R1 ingest of {batch} per request");
+            let plain =
+                self.run(&name, Side::Levee, 1, async |testbed| ingest::run(testbed, batch, lasting).await);
+            let measure =
+                async |testbed: &Testbed| programs::ingest_with_schema(testbed, batch, lasting).await;
+            let checked = self.run(&format!("{name} with a schema"), Side::Levee, 1, measure);
+            let Some((plain, checked)) = plain.zip(checked) else { continue };
+            self.set(format!("{name}: events/s"), plain.events_per_second, Aim::None);
+            self.set(format!("{name} with a schema: events/s"), checked, Aim::None);
+            self.set(
+                format!("{name} with a schema: % of the rate kept"),
+                100.0 * checked / plain.events_per_second,
+                Aim::AtLeast(50.0),
+            );
+        }
+    }
+
+    fn trigger(&mut self, name: &str, transform: Option<&str>) {
+        let backlog = self.options.seconds * BACKLOG_PER_SECOND;
         if let Some(rate) =
-            self.run(name, Side::Levee, 1, async |testbed| triggers::drain(testbed, backlog).await)
+            self.run(name, Side::Levee, 1, async |testbed| triggers::drain(testbed, backlog, transform).await)
         {
             self.set(format!("{name}: events/s"), rate, Aim::AtLeast(10_000.0));
         }

@@ -53,12 +53,21 @@ impl Connection {
 
     /// Creates a resource.
     pub(super) async fn put(&mut self, path: &str, spec: &Value) -> anyhow::Result<()> {
+        self.put_expecting(path, spec, 201).await
+    }
+
+    /// Replaces a resource.
+    pub(super) async fn replace(&mut self, path: &str, spec: &Value) -> anyhow::Result<()> {
+        self.put_expecting(path, spec, 200).await
+    }
+
+    async fn put_expecting(&mut self, path: &str, spec: &Value, status: u16) -> anyhow::Result<()> {
         let body = spec.to_string();
         let request = format!(
             "PUT {path} HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n{body}",
             body.len()
         );
-        let response = super::within(super::PATIENCE, self.exchange(request.as_bytes(), 201)).await;
+        let response = super::within(super::PATIENCE, self.exchange(request.as_bytes(), status)).await;
         response.map(drop).with_context(|| format!("PUT {path}"))
     }
 

@@ -21,11 +21,13 @@ pub struct Rates {
 }
 
 /// The events per second at which a new trigger delivers a backlog.
-pub async fn drain(testbed: &Testbed, backlog: u64) -> anyhow::Result<f64> {
+pub async fn drain(testbed: &Testbed, backlog: u64, transform: Option<&str>) -> anyhow::Result<f64> {
     let events = ingest::fill(testbed, backlog).await?;
     let (sink, mut connection) = (Sink::start().await?, Connection::open(&testbed.address).await?);
+    let mut spec = spec(0, &sink);
+    spec["transform"] = json!(transform);
     let start = Instant::now();
-    connection.put(&path(0), &spec(0, &sink)).await?;
+    connection.put(&path(0), &spec).await?;
     Ok(events as f64 / (sink.wait_for(events).await? - start).as_secs_f64())
 }
 
