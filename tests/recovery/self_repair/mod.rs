@@ -147,7 +147,8 @@ async fn every_damage_to_the_manifest_is_repaired() -> Result<()> {
 #[tokio::test]
 async fn different_damage_on_two_servers_is_repaired_from_the_third() -> Result<()> {
     let Some(mut rig) = Rig::start("damage on two servers").await? else { return Ok(()) };
-    for other in [FileKind::ValueLog, FileKind::Table, FileKind::WriteAheadLog] {
+    // The write-ahead log comes first, because a server flushes it within seconds of a rebuild.
+    for other in [FileKind::WriteAheadLog, FileKind::ValueLog, FileKind::Table] {
         let both: &[usize] = if other == FileKind::Table { &[0, 1] } else { &[0] };
         let in_table = rig.publish_into(FileKind::Table, both).await?;
         let in_other =
