@@ -2,6 +2,6 @@
 
 pub(crate) mod branches;
 pub(crate) mod deleted;
-pub(crate) mod prefixes;
 pub(crate) mod subject_rows;
 pub(crate) mod subjects;
+pub(crate) mod token_index;

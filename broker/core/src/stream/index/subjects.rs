@@ -15,8 +15,8 @@ use levee_protocol::subject::{Filter, Trie};
 
 use crate::stream::StreamMachine;
 use crate::stream::index::branches::Branches;
-use crate::stream::index::prefixes::Prefixes;
 use crate::stream::index::subject_rows::{BULK_DELETE_THRESHOLD, Pages};
+use crate::stream::index::token_index::{SlowLookup, TokenIndexes};
 
 /// With a per-subject limit up to this, the index tracks the sequence of every message of a subject, so that
 /// eviction needs no read. With a higher limit, the store is searched.
@@ -99,10 +99,10 @@ const GAP_MIN: u64 = if cfg!(test) { 1 } else { 64 };
 /// The most subjects with a cached empty range.
 const GAPS_MAX: usize = 4096;
 
-/// Fewer candidates than this are scanned without a prefix index.
+/// Fewer candidates than this are scanned without a token index.
 const LISTED_MIN: usize = 1024;
-/// The most prefix indexes, each for a different depth.
-const PREFIXES_MAX: usize = 4;
+/// A lookup is slow if it examines this many candidates for each match.
+const SLOW_RATIO: usize = 16;
 /// An oversized index is not shrunk while it has more subjects than this: moving this many takes some
 /// milliseconds.
 const MOVED_MAX: usize = 1 << 15;
@@ -125,8 +125,8 @@ pub(crate) struct SubjectIndex {
     /// The position of the newest message's subject.
     newest: u32,
     pub(crate) branches: Branches,
-    /// Built on demand for wildcard expectations.
-    pub(crate) prefixes: Vec<Prefixes>,
+    /// Built on demand for wildcard filters that the branches do not narrow.
+    pub(crate) by_tokens: TokenIndexes,
     /// The seed may and should differ between nodes: a client that knew it could choose subjects that
     /// collide.
     pub(crate) hasher: RandomState,
@@ -198,7 +198,7 @@ impl SubjectIndex {
         if filter.is_literal() {
             return self.get(filter.as_bytes()).into_iter().collect();
         }
-        let candidates = self.branches.candidates(filter).map(|position| self.at(position));
+        let candidates = self.narrowed(filter).1.map(|position| self.at(position));
         candidates.filter(|entry| entry.first < below && filter.matches(entry.subject())).collect()
     }
 
@@ -207,7 +207,13 @@ impl SubjectIndex {
         if filters.is_empty() {
             return self.len();
         }
-        filters.iter().filter(|filter| filter.is_literal()).count() + self.wildcard_candidates(filters)
+        let in_branches = self.wildcard_candidates(filters);
+        let listed = match filters {
+            [filter] if in_branches >= LISTED_MIN => self.by_tokens.count(filter, |at| self.at(at).subject()),
+            _ => None,
+        };
+        let literals = filters.iter().filter(|filter| filter.is_literal()).count();
+        literals + listed.map_or(in_branches, |listed| listed.min(in_branches))
     }
 
     /// How many subjects the wildcard filters are compared with. Filters often reach the same branches, so
@@ -224,49 +230,44 @@ impl SubjectIndex {
         candidates
     }
 
-    fn positions<'a>(&'a self, filter: &'a Filter) -> impl Iterator<Item = u32> + 'a {
+    fn positions(&self, filter: &Filter) -> impl Iterator<Item = u32> + use<> {
         let (literal, wild) = if filter.is_literal() {
-            (self.position(filter.as_bytes()), None)
+            (self.position(filter.as_bytes()), Vec::new())
         } else {
-            (None, Some(self.branches.candidates(filter)))
+            (
+                None,
+                self.wildcard_matches(filter, |examined| SlowLookup::Read { examined, subjects: self.len() }),
+            )
         };
-        let wild = wild.into_iter().flatten();
-        literal.into_iter().chain(wild.filter(|position| filter.matches(self.at(*position).subject())))
+        literal.into_iter().chain(wild)
     }
 
-    /// The newest message that matches a wildcard filter, for an expectation. The next publish probably has a
-    /// similar one, so this builds a prefix index if the branches hold far more subjects than share the
-    /// filter's prefix.
-    pub(crate) fn last_expected(&mut self, filter: &Filter) -> Option<u64> {
-        let start = filter.literal_prefix().as_bytes();
-        let depth = start.iter().filter(|byte| **byte == b'.').count();
-        let candidates = self.branches.candidates_len(filter);
-        let entries = &self.entries;
-        let text = |position: u32| &*entries[position as usize].text;
-        let mut listed = None;
-        if depth > 0 && candidates >= LISTED_MIN {
-            let is_known = self.prefixes.iter().any(|prefixes| prefixes.depth() == depth);
-            if !is_known && self.prefixes.len() < PREFIXES_MAX {
-                let mut alike =
-                    self.branches.candidates(filter).filter(|position| text(*position).starts_with(start));
-                if alike.nth(candidates / 16).is_none() {
-                    let mut prefixes = Prefixes::new(depth);
-                    let live = (0..).zip(entries).filter(|(_, entry)| entry.count > 0);
-                    live.for_each(|(position, _)| prefixes.insert(position, text));
-                    self.prefixes.push(prefixes);
-                }
-            }
-            let prefixes = self.prefixes.iter_mut().find(|prefixes| prefixes.depth() == depth);
-            listed = prefixes.and_then(|prefixes| prefixes.find(start, candidates, text));
+    /// The newest message that matches a wildcard filter, for an expectation.
+    pub(crate) fn last_expected(&self, filter: &Filter) -> Option<u64> {
+        let matches = self.wildcard_matches(filter, |_| SlowLookup::Expectation);
+        matches.into_iter().map(|position| self.at(position).last).max()
+    }
+
+    /// The positions of the subjects that match. If they are few among many candidates, the token indexes learn of it.
+    fn wildcard_matches(&self, filter: &Filter, slow: impl FnOnce(usize) -> SlowLookup) -> Vec<u32> {
+        let text = |position: u32| self.at(position).subject();
+        let (examined, candidates) = self.narrowed(filter);
+        let matches: Vec<u32> = candidates.filter(|position| filter.matches(text(*position))).collect();
+        if examined >= LISTED_MIN && matches.len() <= examined / SLOW_RATIO {
+            let live = (0..).zip(&self.entries).filter(|(_, entry)| entry.count > 0);
+            self.by_tokens.learn(filter, slow(examined), live.map(|(position, _)| position), text);
         }
-        let last = |position: u32| {
-            let entry = &entries[position as usize];
-            filter.matches(&entry.text).then_some(entry.last)
-        };
-        match listed {
-            Some(listed) => listed.into_iter().filter_map(last).max(),
-            None => self.branches.candidates(filter).filter_map(last).max(),
-        }
+        matches
+    }
+
+    /// The number and the positions of the candidates for a wildcard filter, from the index that has the fewest.
+    fn narrowed(&self, filter: &Filter) -> (usize, impl Iterator<Item = u32>) {
+        let in_branches = self.branches.candidates_len(filter);
+        let find = || self.by_tokens.find(filter, in_branches, |position| self.at(position).subject());
+        let listed = (in_branches >= LISTED_MIN).then(find).flatten();
+        let count = listed.as_ref().map_or(in_branches, Vec::len);
+        let branches = listed.is_none().then(|| self.branches.candidates(filter));
+        (count, listed.into_iter().flatten().chain(branches.into_iter().flatten()))
     }
 
     /// Indexes the stream's newest message. Returns the position of the subject's entry, the subject's
@@ -321,10 +322,7 @@ impl SubjectIndex {
                 };
                 slot.insert(position);
                 self.branches.insert(position, |position| &self.entries[position as usize].text);
-                self.prefixes.retain(|prefixes| !prefixes.is_idle());
-                for prefixes in &mut self.prefixes {
-                    prefixes.insert(position, |position| &self.entries[position as usize].text);
-                }
+                self.by_tokens.insert(position, |position| &self.entries[position as usize].text);
                 position
             }
         }
@@ -424,7 +422,7 @@ impl SubjectIndex {
         self.dirty.clear();
         self.gaps.clear();
         self.branches = Branches::default();
-        self.prefixes.clear();
+        self.by_tokens = TokenIndexes::default();
         self.removed_on_disk.retain(|_, flags| *flags & HAS_ROW != 0);
         let with_rows =
             std::mem::take(&mut self.entries).into_iter().filter(|entry| entry.flags & HAS_ROW != 0);
@@ -479,9 +477,7 @@ impl SubjectIndex {
     }
 
     pub(crate) fn take_entry(&mut self, position: u32) -> SubjectEntry {
-        for prefixes in &mut self.prefixes {
-            prefixes.remove(position, |position| &self.entries[position as usize].text);
-        }
+        self.by_tokens.remove(position, |position| &self.entries[position as usize].text);
         let entry = std::mem::take(&mut self.entries[position as usize]);
         let hash = self.hasher.hash_one(&*entry.text);
         if let Ok(slot) = self.table.find_entry(hash, |other| *other == position) {

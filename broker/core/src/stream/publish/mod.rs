@@ -331,7 +331,7 @@ impl StreamMachine {
 
     /// The newest live message that matches. Optimized for publishers that send such an expectation with
     /// every message.
-    fn last_expected(&mut self, filter: &Filter) -> Option<u64> {
+    fn last_expected(&self, filter: &Filter) -> Option<u64> {
         if filter.is_literal() || self.covers(filter) {
             return self.last_for(filter).map(|seq| seq.0);
         }

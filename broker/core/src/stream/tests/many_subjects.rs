@@ -102,7 +102,7 @@ fn expectations_about_few_subjects_among_many_avoid_a_full_scan() {
     let mut bench = Bench::default();
     let now = Timestamp(1);
     bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config: Box::new(started()) });
-    let lists = |bench: &Bench| bench.machine.messages.subjects.prefixes.len();
+    let lists = |bench: &Bench| bench.machine.messages.subjects.by_tokens.built();
     publish(&mut bench, (0..6000).map(|n| format!("s.{}.{n}", n / 3)));
     assert_eq!(lists(&bench), 0, "no expectation was sent");
 
@@ -130,5 +130,26 @@ fn expectations_about_few_subjects_among_many_avoid_a_full_scan() {
     }
 
     publish(&mut bench, (0..6000).map(|n| format!("s.later.{n}")));
-    assert_eq!(lists(&bench), 0, "the unused prefix index is dropped");
+    assert_eq!(lists(&bench), 0, "the unused token index is dropped");
+}
+
+#[test]
+fn repeated_reads_of_few_subjects_among_many_examine_only_their_matches() {
+    let mut bench = Bench::default();
+    let now = Timestamp(1);
+    bench.apply(&StreamCommand::Configure { now, created: now, revision: 1, config: Box::new(started()) });
+    publish(&mut bench, (0..4000).map(|n| format!("s.{n}.{n}")));
+
+    for pattern in ["s.N.>", "s.*.N"] {
+        let filter = |n: u64| Filter::parse(&pattern.replace('N', &n.to_string())).unwrap();
+        assert_eq!(bench.machine.subject_candidates(&filter(0)), 4000, "{pattern}");
+        for n in 0..20 {
+            assert_eq!(bench.machine.last_per_subject(&[filter(n)]), [Seq(n + 1)]);
+        }
+        assert_eq!(bench.machine.subject_candidates(&filter(3000)), 1, "{pattern}");
+    }
+
+    assert_eq!(purge(&mut bench, "s.7.>"), 1);
+    publish(&mut bench, std::iter::once("s.new.7".to_owned()));
+    assert_eq!(bench.machine.last_per_subject(&[Filter::parse("s.*.7").unwrap()]), [Seq(4001)]);
 }
