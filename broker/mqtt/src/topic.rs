@@ -1,7 +1,11 @@
 //! Hot path: nats-server's mapping between topics and subjects. Levels are tokens, an empty level is the token `/`, and a
-//! dot is `//`.
+//! dot is `//`. A space, which nats-server refuses, is [`SPACE`]. A level has no slash of its own, so no two topics have the
+//! same subject.
 
 use crate::packet::is_text;
+
+/// A space in a subject.
+pub(crate) const SPACE: &str = "/%20";
 
 /// Why a topic or a filter has no subject.
 pub(crate) type Invalid = &'static str;
@@ -56,7 +60,7 @@ fn put_level(out: &mut Vec<u8>, level: &[u8]) -> Result<(), Invalid> {
     for byte in level {
         match byte {
             b'+' | b'#' => return Err("it has a misplaced wildcard"),
-            b' ' => return Err("it has white space"),
+            b' ' => out.extend_from_slice(SPACE.as_bytes()),
             b'.' => out.extend_from_slice(b"//"),
             _ => out.push(*byte),
         }
@@ -77,6 +81,10 @@ pub(crate) fn set_topic(topic: &mut Vec<u8>, subject: &[u8]) -> bool {
                     (b'+' | b'#', _) => return false,
                     (b'/', [b'/', rest @ ..]) => {
                         topic.push(b'.');
+                        token = rest;
+                    }
+                    (b'/', [b'%', b'2', b'0', rest @ ..]) => {
+                        topic.push(b' ');
                         token = rest;
                     }
                     _ => topic.push(byte),
@@ -120,9 +128,28 @@ mod tests {
     }
 
     #[test]
+    fn every_topic_with_spaces_has_a_subject_of_its_own() {
+        let mut topics = vec![String::new()];
+        for _ in 0..5 {
+            let parts = [" ", ".", "/", "%20", "a"];
+            topics = topics.iter().flat_map(|topic| parts.map(|part| format!("{topic}{part}"))).collect();
+            for topic in &topics {
+                let (mut subject, mut back) = (Vec::new(), Vec::new());
+
+                put_subject(&mut subject, topic.as_bytes()).unwrap();
+
+                assert!(levee_protocol::subject::is_valid_literal(&subject), "{topic}");
+                assert!(set_topic(&mut back, &subject));
+                assert_eq!(back, topic.as_bytes());
+            }
+        }
+        assert_eq!(filter_subject("a b/%20").as_deref(), Ok("a/%20b.%20"));
+    }
+
+    #[test]
     fn wildcards_are_whole_levels_of_filters() {
         assert_eq!(filter_subject("+/a.b/#").as_deref(), Ok("*.a//b.>"));
-        for filter in ["", "a+", "a#", "a/#/b", "#/", "a/*", ">", "a b", "a\0"] {
+        for filter in ["", "a+", "a#", "a/#/b", "#/", "a/*", ">", "a\tb", "a\0"] {
             assert!(filter_subject(filter).is_err(), "{filter}");
         }
         assert!(put_subject(&mut Vec::new(), b"a/+").is_err());
