@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use levee_protocol::api::ConsumerInfo;
+use levee_protocol::api::{ApiError, ConsumerInfo};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -17,6 +17,10 @@ pub(crate) const DELIVER_GROUP: &str = "mqtt";
 /// within these bounds.
 const SHARED_IDLE_MIN: Duration = Duration::from_secs(5);
 const SHARED_IDLE_MAX: Duration = Duration::from_secs(24 * 3600);
+/// The metadata of a shared subscription's consumer with [`Group::rules`].
+const RULES: &str = "mqtt.rules";
+/// Messages that wait for a member with the permission for them must not hold up the others.
+const NAK_FREES_SLOT: &str = "levee.nak_delay_frees_slot";
 
 pub(crate) fn own_name(session: &str) -> String {
     format!("session-{session}")
@@ -38,7 +42,9 @@ pub(crate) async fn provide_own(
 ) -> Result<ConsumerInfo, StoreError> {
     let idle_max = store.parts.settings.load().consumer_inactive_threshold.filter(|_| record.expiry_secs > 0);
     let subjects = subjects.iter().map(String::as_str);
-    create(store, &own_name(&record.id), &record.client_id, subjects, idle_max.unwrap_or_default()).await
+    let name = own_name(&record.id);
+    create(store, &name, request(store, &name, &record.client_id, subjects, idle_max.unwrap_or_default()))
+        .await
 }
 
 /// Makes a session's consumer repeat all that is unacknowledged, with delivery numbers from 1.
@@ -50,19 +56,58 @@ pub(crate) async fn delete_own(store: &Store, session: &str) -> Result<(), Store
     store.api_if_exists(&endpoint("DELETE", &own_name(session)), &Value::Null).await.map(drop)
 }
 
-/// Creates the consumer of a shared subscription, or extends its life for this member.
+/// What the consumer of a shared subscription knows of its members.
+pub(crate) struct Group {
+    /// How long it keeps messages for absent members.
+    pub(crate) idle_max: Duration,
+    /// The digest of the subscribe permissions that all of them have had. Only the creator sets it, and every update removes
+    /// it, so concurrent members can not restore it.
+    pub(crate) rules: Option<String>,
+    frees_slots: bool,
+}
+
+/// `None` if there is no consumer of this name.
+pub(crate) async fn group(store: &Store, name: &str) -> Result<Option<Group>, StoreError> {
+    let info = store.api_if_exists(&endpoint("INFO", name), &Value::Null).await?;
+    Ok(info.as_ref().map(|info| &info["config"]).map(|config| Group {
+        idle_max: Duration::from_nanos(config["inactive_threshold"].as_u64().unwrap_or(0)),
+        rules: config["metadata"][RULES].as_str().map(str::to_owned),
+        frees_slots: config["metadata"][NAK_FREES_SLOT] == "true",
+    }))
+}
+
+/// Creates the consumer of a shared subscription, or adapts it to a member with these [`Group::rules`].
 pub(crate) async fn provide_shared(
     store: &Store,
     record: &Record,
     subscription: &Subscription,
+    rules: &str,
 ) -> Result<(), StoreError> {
     let name = shared_name(subscription);
     let bound = store.parts.settings.load().consumer_inactive_threshold.unwrap_or(SHARED_IDLE_MAX);
     let idle_max = Duration::from_secs(record.expiry_secs.into()).min(bound).max(SHARED_IDLE_MIN);
-    let existing = store.api_if_exists(&endpoint("INFO", &name), &Value::Null).await?;
-    let current = existing.and_then(|info| info["config"]["inactive_threshold"].as_u64());
-    if current.is_none_or(|current| Duration::from_nanos(current) < idle_max) {
-        create(store, &name, &subscription.filter, subscription.subjects(), idle_max).await?;
+    let shared_request = |idle_max| {
+        let mut request = request(store, &name, &subscription.filter, subscription.subjects(), idle_max);
+        request["config"]["metadata"] = json!({ NAK_FREES_SLOT: "true" });
+        request
+    };
+    let mut existing = group(store, &name).await?;
+    if existing.is_none() {
+        let mut first = shared_request(idle_max);
+        first["action"] = "create".into();
+        first["config"]["metadata"][RULES] = rules.into();
+        match create(store, &name, first).await {
+            Err(StoreError::Refused(error)) if error == ApiError::consumer_already_exists() => {}
+            created => return created.map(drop),
+        }
+        existing = group(store, &name).await?;
+    }
+    let fits = |group: &Group| {
+        group.idle_max >= idle_max && group.frees_slots && group.rules.as_ref().is_none_or(|all| all == rules)
+    };
+    if !existing.as_ref().is_some_and(fits) {
+        let longest = existing.map_or(idle_max, |group| group.idle_max.max(idle_max));
+        create(store, &name, shared_request(longest)).await?;
     }
     Ok(())
 }
@@ -73,13 +118,14 @@ pub(crate) async fn last_seq(store: &Store) -> Result<u64, StoreError> {
     Ok(info["state"]["last_seq"].as_u64().unwrap_or(0))
 }
 
-async fn create(
+/// The request that creates or updates a consumer.
+fn request<'a>(
     store: &Store,
     name: &str,
     description: &str,
-    subjects: impl Iterator<Item = &str>,
+    subjects: impl Iterator<Item = &'a str>,
     idle_max: Duration,
-) -> Result<ConsumerInfo, StoreError> {
+) -> Value {
     let settings = store.parts.settings.load_full();
     let nanos = |span: Duration| i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
     let config = json!({
@@ -94,9 +140,11 @@ async fn create(
         "inactive_threshold": nanos(idle_max),
         "filter_subjects": subjects.map(|subject| format!("{}{subject}", MESSAGES.prefix)).collect::<Vec<_>>(),
     });
-    let info = store
-        .api(&endpoint("CREATE", name), &json!({ "stream_name": MESSAGES.name, "config": config }))
-        .await?;
+    json!({ "stream_name": MESSAGES.name, "config": config })
+}
+
+async fn create(store: &Store, name: &str, request: Value) -> Result<ConsumerInfo, StoreError> {
+    let info = store.api(&endpoint("CREATE", name), &request).await?;
     ConsumerInfo::deserialize(info).map_err(StoreError::unavailable)
 }
 

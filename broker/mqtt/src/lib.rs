@@ -8,8 +8,9 @@
 //! | `connection` | one client's task: handshake, publishes, subscriptions, deliveries |
 //! | `subscriptions`, `window` | a session's filters; its unacknowledged deliveries |
 //! | `store`, `message`, `writes` | the streams of an account; what a publish stores; writes in flight |
-//! | `consumer` | the consumers that queue QoS 1 and 2 messages |
-//! | `session` | the stored session: ownership, expiry and the will |
+//! | `consumer`, `cover` | the consumers that queue QoS 1 and 2 messages; their filters |
+//! | `handover` | a shared subscription's message for a member that may not receive it |
+//! | `session` | the stored session: ownership, expiry, the will and changes of its filters |
 //! | `account`, `sweep` | this server's connections of an account; sessions that have lost their server |
 //! | `site`, `history` | which of two linked sites serves an account; what a promotion does to a session's sequences |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -17,7 +18,9 @@
 mod account;
 mod connection;
 mod consumer;
+mod cover;
 mod ending;
+mod handover;
 mod headers;
 mod history;
 mod message;

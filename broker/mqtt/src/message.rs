@@ -48,36 +48,40 @@ impl Message {
 /// Whether [`writes`] has any for a message. The subject is empty if a mapping has dropped it.
 #[inline]
 pub(crate) fn is_stored(subject: &[u8], flags: &Flags<'_>) -> bool {
-    !subject.is_empty() && (flags.qos > 0 || flags.retain || is_sparkplug_birth(subject))
+    !subject.is_empty() && (flags.qos > 0 || is_sparkplug_birth(subject))
 }
 
-/// The writes that a publish needs: to the queue of QoS 1 and 2 messages, and to the retained ones.
+/// The write of a message with the retain flag, which precedes its delivery.
+pub(crate) fn retained_write(message: MessageRef<'_>, id: &str, now: Timestamp) -> Request {
+    write(message, (&RETAINED, ""), id, now)
+}
+
+/// The other writes that a publish needs: to the queue of QoS 1 and 2 messages, and of a Sparkplug certificate.
 pub(crate) fn writes(
     message: MessageRef<'_>,
     id: &str,
     now: Timestamp,
 ) -> impl Iterator<Item = Request> + use<> {
-    let flags = Flags::parse(message.header);
-    let payload = Bytes::copy_from_slice(message.payload);
-    let write = |stream: &Stream, prefix: &str, id: &str| {
-        let mut header = headers::for_storage(message.header, message.reply);
-        header.push(MSG_ID, id);
-        // An empty retained message only replaces its predecessor.
-        let is_removal = stream.name == RETAINED.name && payload.is_empty();
-        if let Some(secs) = if is_removal { Some(0) } else { flags.remaining_secs(now) } {
-            header.push(TTL, format!("{}s", secs.max(1)));
-        }
-        let subject = [stream.prefix.as_bytes(), prefix.as_bytes(), message.subject].concat();
-        Request { subject: subject.into(), header: header.finish().into(), payload: payload.clone() }
-    };
-    let certificate = || write(&RETAINED, "$sparkplug.certificates.", &format!("{id}.birth"));
+    let certificate = || write(message, (&RETAINED, "$sparkplug.certificates."), &format!("{id}.birth"), now);
     [
-        (flags.qos > 0).then(|| write(&MESSAGES, "", id)),
-        flags.retain.then(|| write(&RETAINED, "", id)),
+        (Flags::parse(message.header).qos > 0).then(|| write(message, (&MESSAGES, ""), id, now)),
         is_sparkplug_birth(message.subject).then(certificate),
     ]
     .into_iter()
     .flatten()
+}
+
+fn write(message: MessageRef<'_>, (stream, prefix): (&Stream, &str), id: &str, now: Timestamp) -> Request {
+    let mut header = headers::for_storage(message.header, message.reply);
+    header.push(MSG_ID, id);
+    // An empty retained message only replaces its predecessor.
+    let is_removal = stream.name == RETAINED.name && message.payload.is_empty();
+    if let Some(secs) = if is_removal { Some(0) } else { Flags::parse(message.header).remaining_secs(now) } {
+        header.push(TTL, format!("{}s", secs.max(1)));
+    }
+    let subject = [stream.prefix.as_bytes(), prefix.as_bytes(), message.subject].concat();
+    let payload = Bytes::copy_from_slice(message.payload);
+    Request { subject: subject.into(), header: header.finish().into(), payload }
 }
 
 /// Whether the topic is `spBv1.0/<group>/NBIRTH/...` or `spBv1.0/<group>/DBIRTH/...`.

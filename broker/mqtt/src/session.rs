@@ -7,8 +7,11 @@
 //! | `client.<digest of the client id>` | the [`Record`] |
 //! | `state.<session id>.out` | the unacknowledged deliveries |
 //! | `state.<session id>.<packet id>` | a QoS 2 message that awaits its PUBREL |
+//! | `state.<session id>.<journal id>.<number>` | a change of the subscriptions that the record lacks; see [`journal`] |
 //!
 //! An empty message deletes its predecessor, and then expires.
+
+pub(crate) mod journal;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -73,6 +76,9 @@ pub(crate) struct Record {
     /// The epoch of the stream in which the subscriptions' start sequences hold; see [`History`].
     #[prost(uint64, tag = "11")]
     pub(crate) epoch: u64,
+    /// The id of the journal with later changes of the subscriptions. Empty if there is none.
+    #[prost(string, tag = "12")]
+    pub(crate) journal: String,
 }
 
 /// Persisted: never renumber.
@@ -152,11 +158,20 @@ impl Will {
             header: &header,
             payload: &self.payload,
         };
+        let id = nuid::generate(22);
+        // As for any retained message, the write comes first. The subscribers get the will even if it fails.
+        if self.retain {
+            self.store(store, message::retained_write(will, &id, now)).await;
+        }
         store.router().publish_one(&store.account, will);
-        for write in message::writes(will, &nuid::generate(22), now) {
-            if let Err(error) = store.write(write).await {
-                tracing::warn!("failed to store an MQTT will on {}: {error}", self.subject.escape_ascii());
-            }
+        for write in message::writes(will, &id, now) {
+            self.store(store, write).await;
+        }
+    }
+
+    async fn store(&self, store: &Store, write: Request) {
+        if let Err(error) = store.write(write).await {
+            tracing::warn!("failed to store an MQTT will on {}: {error}", self.subject.escape_ascii());
         }
     }
 }
@@ -166,6 +181,8 @@ pub(crate) struct Session {
     subject: String,
     seq: u64,
     pub(crate) record: Record,
+    /// The number of entries in the record's journal, once that was opened or read.
+    journal_len: u64,
 }
 
 impl Session {
@@ -176,12 +193,15 @@ impl Session {
 
     pub(crate) fn decode(Stored { seq, message }: Stored) -> Result<Self, StoreError> {
         let subject = String::from_utf8_lossy(&message.subject).into_owned();
-        Ok(Self { record: decode(&message.payload, &subject)?, subject, seq })
+        Ok(Self { record: decode(&message.payload, &subject)?, subject, seq, journal_len: 0 })
     }
 
     async fn load(store: &Store, subject: String) -> Result<Self, StoreError> {
         let stored = store.last(&SESSIONS, &subject).await?;
-        stored.map_or_else(|| Ok(Self { subject, seq: 0, record: Record::default() }), Self::decode)
+        stored.map_or_else(
+            || Ok(Self { subject, seq: 0, record: Record::default(), journal_len: 0 }),
+            Self::decode,
+        )
     }
 
     /// Makes the connection in `wanted` the owner of its client's session, and disconnects the previous owner. The session
@@ -232,6 +252,7 @@ impl Session {
             self.record.subscriptions = before.subscriptions;
             self.record.consumer_created = before.consumer_created;
             self.record.epoch = before.epoch;
+            self.record.journal = before.journal;
             self.record.has_state = true;
         }
         self.save(store).await
@@ -263,8 +284,7 @@ impl Session {
         }
         if has_expired && self.record.has_state {
             consumer::delete_own(store, &self.record.id).await?;
-            let filter = json!({ "filter": self.state_subject("*") });
-            store.api(&format!("STREAM.PURGE.{}", SESSIONS.name), &filter).await?;
+            self.purge_state(store, ">").await?;
             self.replace(store, Record::default()).await?;
         }
         Ok(())
@@ -316,6 +336,11 @@ impl Session {
             }
         }
         Ok((window, unreleased))
+    }
+
+    async fn purge_state(&self, store: &Store, parts: &str) -> Result<(), StoreError> {
+        let filter = json!({ "filter": self.state_subject(parts) });
+        store.api(&format!("STREAM.PURGE.{}", SESSIONS.name), &filter).await.map(drop)
     }
 
     fn state_subject(&self, part: &str) -> String {

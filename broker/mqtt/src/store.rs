@@ -33,6 +33,11 @@ const INBOX: &str = "$MQTT.inbox";
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const PAGE_MESSAGES_MAX: usize = 256;
 const PAGE_BYTES_MAX: usize = 1 << 20;
+/// A connection reads several pages of retained messages at once, and each page of many matches costs a count of them all.
+const LATEST_MESSAGES_MAX: usize = 4096;
+const LATEST_BYTES_MAX: usize = 256 << 10;
+/// The status of a get of the last messages of too many subjects.
+const TOO_MANY_RESULTS: u16 = 413;
 const REPLICAS_DEFAULT: usize = 3;
 const CONSUMERS_DEFAULT: u64 = 1_000_000;
 
@@ -266,11 +271,30 @@ impl Store {
     /// The first messages from a sequence on that match a filter.
     pub(crate) async fn page(&self, stream: &Stream, filter: &str, from: u64) -> Result<Page, StoreError> {
         let body = json!({ "seq": from, "next_by_subj": filter, "batch": PAGE_MESSAGES_MAX, "max_bytes": PAGE_BYTES_MAX });
-        let request = api_request(&format!("DIRECT.GET.{}", stream.name), &body);
-        self.retrying(|| self.read_page(&request)).await
+        self.batch(stream, &body).await?.ok_or_else(|| StoreError::unavailable("too many results"))
     }
 
-    async fn read_page(&self, Request { subject, payload, .. }: &Request) -> Result<Page, StoreError> {
+    /// Like [`Self::page`], for a stream with one message per subject. Up to a number of matches, the stream finds them in its
+    /// index, and reads none of the messages between them.
+    pub(crate) async fn latest(&self, stream: &Stream, filter: &str, from: u64) -> Result<Page, StoreError> {
+        let few = json!({ "seq": from, "multi_last": [filter], "max_bytes": LATEST_BYTES_MAX });
+        if let Some(page) = self.batch(stream, &few).await? {
+            return Ok(page);
+        }
+        let many = json!({ "seq": from, "next_by_subj": filter, "batch": LATEST_MESSAGES_MAX, "max_bytes": LATEST_BYTES_MAX });
+        self.batch(stream, &many).await?.ok_or_else(|| StoreError::unavailable("too many results"))
+    }
+
+    /// `None` if the request matches too many subjects.
+    async fn batch(&self, stream: &Stream, body: &Value) -> Result<Option<Page>, StoreError> {
+        let request = api_request(&format!("DIRECT.GET.{}", stream.name), body);
+        self.retrying(|| self.read_batch(&request)).await
+    }
+
+    async fn read_batch(
+        &self,
+        Request { subject, payload, .. }: &Request,
+    ) -> Result<Option<Page>, StoreError> {
         // The request bounds the responses.
         let mut client = LocalClient::connect(self.router(), own_user(&self.account), usize::MAX);
         let inbox = format!("{INBOX}.{}", nuid::generate(22));
@@ -284,10 +308,13 @@ impl Store {
                 client.arrival().await;
                 continue;
             };
+            if matches!(HeaderBlock(&response.header).status(), Some((TOO_MANY_RESULTS, _))) {
+                return Ok(None);
+            }
             let pending = number(&response.header, "Nats-Num-Pending").unwrap_or(0);
             let Some(stored) = read_response(response)? else {
                 let next = messages.last().filter(|_| pending > 0).map(|last| last.seq + 1);
-                return Ok(Page { messages, next });
+                return Ok(Some(Page { messages, next }));
             };
             messages.push(stored);
         }

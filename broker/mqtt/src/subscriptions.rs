@@ -1,14 +1,16 @@
 //! The subscriptions of a session.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use levee_protocol::subject::{self, Trie};
+use levee_protocol::subject::Trie;
 
+use crate::cover;
 use crate::topic::{self, Invalid};
 
-/// The limits of a session, whose record holds all of its filters.
-const COUNT_MAX: usize = 1000;
-const FILTER_BYTES_MAX: usize = 256 << 10;
+/// The limit on a session's filters and their subjects together, because its record holds them all.
+const BYTES_MAX: usize = 8 << 20;
+/// Each shared subscription has a consumer, which its members check periodically.
+const SHARED_MAX: usize = 1000;
 
 /// Persisted: never renumber.
 #[derive(Clone, PartialEq, prost::Message)]
@@ -18,7 +20,7 @@ pub(crate) struct Subscription {
     pub(crate) filter: String,
     #[prost(string, tag = "2")]
     pub(crate) subject: String,
-    /// The share name; empty unless the subscription is shared.
+    /// The share name as a queue group; empty unless the subscription is shared.
     #[prost(string, tag = "3")]
     pub(crate) group: String,
     #[prost(uint32, tag = "4")]
@@ -36,18 +38,25 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    /// A subscription with QoS 0 to an ordinary filter.
-    pub(crate) fn plain(filter: &str) -> Result<Self, Invalid> {
-        Ok(Self { filter: filter.to_owned(), subject: topic::filter_subject(filter)?, ..Self::default() })
-    }
-
-    /// Like [`Self::plain`], but `$share/<name>/<filter>` is a shared subscription.
-    pub(crate) fn plain_or_shared(filter: &str) -> Result<Self, Invalid> {
-        let whole = Self::plain(filter)?;
+    /// A subscription with QoS 0, which is shared if the filter is `$share/<name>/<filter>`.
+    pub(crate) fn parse(filter: &str) -> Result<Self, Invalid> {
+        let whole =
+            Self { filter: filter.to_owned(), subject: topic::filter_subject(filter)?, ..Self::default() };
         let Some(rest) = filter.strip_prefix("$share/") else { return Ok(whole) };
         let parts = rest.split_once('/').filter(|(group, _)| !matches!(*group, "" | "+"));
         let (group, inner) = parts.ok_or("a shared subscription needs a name and a filter")?;
-        Ok(Self { group: group.to_owned(), subject: topic::filter_subject(inner)?, ..whole })
+        Ok(Self { group: group.replace(' ', topic::SPACE), subject: topic::filter_subject(inner)?, ..whole })
+    }
+
+    /// Release 0.2 stored the shared subscription of an MQTT 3.1.1 client as an ordinary one.
+    pub(crate) fn upgraded(self) -> Self {
+        if self.is_shared() || !self.filter.starts_with("$share/") {
+            return self;
+        }
+        match Self::parse(&self.filter) {
+            Ok(shared) => Self { qos: self.qos.min(1), ..shared },
+            Err(_) => self,
+        }
     }
 
     pub(crate) fn is_shared(&self) -> bool {
@@ -74,16 +83,23 @@ impl Subscription {
     pub(crate) fn granted(&self) -> u8 {
         self.qos.min(2) as u8
     }
+
+    fn bytes(&self) -> usize {
+        self.filter.len() + self.subject.len()
+    }
 }
 
 /// Subscriptions, by a number that is never 0 and never reused on a connection.
 #[derive(Default)]
 pub(crate) struct Subscriptions {
     by_number: BTreeMap<u64, Subscription>,
+    by_filter: BTreeMap<String, u64>,
+    shared: BTreeSet<u64>,
     /// Those that the session's own consumer serves.
     queued: Trie<u64>,
     last_number: u64,
     no_local_count: usize,
+    bytes: usize,
 }
 
 impl Subscriptions {
@@ -93,20 +109,33 @@ impl Subscriptions {
     }
 
     pub(crate) fn find(&self, filter: &str) -> Option<(u64, &Subscription)> {
-        self.iter().find(|(_, known)| known.filter == filter)
+        let number = *self.by_filter.get(filter)?;
+        Some((number, self.get(number)?))
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &Subscription)> {
         self.by_number.iter().map(|(number, subscription)| (*number, subscription))
     }
 
-    /// Whether another filter fits, with the limit on subscriptions that the configuration has for the client.
-    pub(crate) fn has_capacity(&self, filter: &str, count_max: Option<u64>) -> bool {
-        let bytes: usize = self.by_number.values().map(|known| known.filter.len()).sum();
-        let count = self.by_number.len();
-        count < COUNT_MAX
-            && count_max.is_none_or(|max| (count as u64) < max)
-            && bytes + filter.len() <= FILTER_BYTES_MAX
+    pub(crate) fn count(&self) -> usize {
+        self.by_number.len()
+    }
+
+    /// The numbers of the shared subscriptions.
+    pub(crate) fn shared(&self) -> Vec<u64> {
+        self.shared.iter().copied().collect()
+    }
+
+    /// The limit that another subscription would exceed. `count_max` is that of the configuration.
+    pub(crate) fn exceeded_limit(&self, new: &Subscription, count_max: usize) -> Option<String> {
+        if self.count() >= count_max {
+            Some(format!("{count_max} filters (mqtt.max_filters or max_subscriptions)"))
+        } else if self.bytes + new.bytes() > BYTES_MAX {
+            Some(format!("{BYTES_MAX} bytes of filters and their subjects"))
+        } else {
+            (new.is_shared() && self.shared.len() >= SHARED_MAX)
+                .then(|| format!("{SHARED_MAX} shared subscriptions"))
+        }
     }
 
     /// Adds a subscription, or replaces the one with its filter. Returns its number and the replaced one.
@@ -118,7 +147,12 @@ impl Subscriptions {
         if subscription.is_queued() {
             subscription.subjects().for_each(|subject| self.queued.insert(subject.as_bytes(), number));
         }
+        if subscription.is_shared() {
+            self.shared.insert(number);
+        }
         self.no_local_count += usize::from(subscription.no_local);
+        self.bytes += subscription.bytes();
+        self.by_filter.insert(subscription.filter.clone(), number);
         self.by_number.insert(number, subscription);
         (number, replaced)
     }
@@ -128,7 +162,10 @@ impl Subscriptions {
         for subject in subscription.subjects() {
             self.queued.remove(subject.as_bytes(), |known| *known == number);
         }
+        self.shared.remove(&number);
         self.no_local_count -= usize::from(subscription.no_local);
+        self.bytes -= subscription.bytes();
+        self.by_filter.remove(&subscription.filter);
         Some(subscription)
     }
 
@@ -154,35 +191,16 @@ impl Subscriptions {
         });
     }
 
-    /// The filters of the session's own consumer. A consumer's filters must not overlap, so overlapping ones are replaced
-    /// by one that covers both.
-    pub(crate) fn queued_subjects(&self) -> Vec<String> {
-        let mut disjoint: Vec<String> = Vec::new();
-        for subject in self.by_number.values().filter(|one| one.is_queued()).flat_map(Subscription::subjects)
-        {
-            let mut subject = subject.to_owned();
-            while let Some(at) =
-                disjoint.iter().position(|known| subject::collides(known.as_bytes(), subject.as_bytes()))
-            {
-                subject = covering(&disjoint.swap_remove(at), &subject);
-            }
-            disjoint.push(subject);
-        }
-        disjoint
+    /// Whether the session needs a consumer of its own.
+    pub(crate) fn has_queued(&self) -> bool {
+        !self.queued.is_empty()
     }
-}
 
-/// A filter that matches all that two overlapping filters match.
-fn covering(one: &str, other: &str) -> String {
-    let mut tokens = Vec::new();
-    for (left, right) in one.split('.').zip(other.split('.')) {
-        tokens.push(match (left, right) {
-            (">", _) | (_, ">") => ">",
-            _ if left == right => left,
-            _ => "*",
-        });
+    /// The filters of that consumer.
+    pub(crate) fn queued_subjects(&self) -> Vec<String> {
+        let queued = self.by_number.values().filter(|one| one.is_queued());
+        cover::of(queued.flat_map(Subscription::subjects), cover::FILTERS_MAX)
     }
-    tokens.join(".")
 }
 
 #[cfg(test)]
@@ -190,30 +208,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn overlapping_filters_are_merged_for_the_consumer() {
-        let merged = |filters: &[&str]| {
-            let mut subscriptions = Subscriptions::default();
-            for filter in filters {
-                subscriptions.insert(Subscription { qos: 1, ..Subscription::plain(filter).unwrap() });
-            }
-            let mut subjects = subscriptions.queued_subjects();
-            subjects.sort();
-            subjects
-        };
+    fn a_shared_filter_has_a_name_and_a_filter() {
+        let shared = Subscription::parse("$share/g h/a/+").unwrap();
 
-        assert_eq!(merged(&["a/b", "a/c"]), ["a.b", "a.c"]);
-        assert_eq!(merged(&["a/b/c", "a/#"]), ["a", "a.>"]);
-        assert_eq!(merged(&["a/x/y", "a/+/c", "a/b/+"]), ["a.*.*"]);
-        assert_eq!(merged(&["a/#", "#"]), [">"]);
+        assert_eq!((shared.group.as_str(), shared.subject.as_str()), ("g/%20h", "a.*"));
+        for filter in ["$share/g", "$share/g/", "$share//a", "$share/+/a"] {
+            assert!(Subscription::parse(filter).is_err(), "{filter}");
+        }
     }
 
     #[test]
-    fn a_shared_filter_has_a_name_and_a_filter() {
-        let shared = Subscription::plain_or_shared("$share/g/a/+").unwrap();
+    fn a_shared_filter_that_was_stored_as_an_ordinary_one_becomes_shared() {
+        let (filter, subject) = ("$share/g/a".to_owned(), "$share.g.a".to_owned());
 
-        assert_eq!((shared.group.as_str(), shared.subject.as_str()), ("g", "a.*"));
-        for filter in ["$share/g", "$share/g/", "$share//a", "$share/+/a"] {
-            assert!(Subscription::plain_or_shared(filter).is_err(), "{filter}");
-        }
+        let upgraded = Subscription { filter, subject, qos: 2, ..Subscription::default() }.upgraded();
+
+        assert_eq!((upgraded.group.as_str(), upgraded.subject.as_str(), upgraded.qos), ("g", "a", 1));
     }
 }

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use futures::FutureExt;
 use levee_broker::router::local_client::{Received, Request, RequestError, Requester, Response};
@@ -19,7 +20,7 @@ pub(crate) type Outcome = Option<Result<Received, RequestError>>;
 
 /// Requests, each with what to do after its response.
 pub(crate) struct Writes<T> {
-    staged: Vec<(Option<Request>, T)>,
+    staged: Vec<(Option<Request>, usize, T)>,
     sent: VecDeque<Sent<T>>,
     bytes: usize,
 }
@@ -39,14 +40,19 @@ impl<T> Writes<T> {
 
     /// Adds a request, or an entry that only waits for the earlier ones.
     pub(crate) fn stage(&mut self, request: Option<Request>, then: T) {
-        self.bytes += request.as_ref().map_or(0, size);
-        self.staged.push((request, then));
+        self.stage_sized(request, then, 0);
+    }
+
+    /// Like [`Self::stage`], if `then` holds this many bytes.
+    pub(crate) fn stage_sized(&mut self, request: Option<Request>, then: T, held_bytes: usize) {
+        let bytes = held_bytes + request.as_ref().map_or(0, size);
+        self.bytes += bytes;
+        self.staged.push((request, bytes, then));
     }
 
     /// Sends what is staged. Waits while the streams exert backpressure.
     pub(crate) async fn send(&mut self, requester: &Requester) {
-        for (request, then) in self.staged.drain(..) {
-            let bytes = request.as_ref().map_or(0, size);
+        for (request, bytes, then) in self.staged.drain(..) {
             let response = match request {
                 Some(request) => Some(requester.send(Vec::new(), request).await),
                 None => None,
@@ -82,6 +88,17 @@ impl<T> Writes<T> {
     /// When the oldest entry was sent.
     pub(crate) fn oldest(&self) -> Option<Instant> {
         self.sent.front().map(|first| first.at)
+    }
+
+    /// Whether the oldest entry has waited for its response for this long.
+    pub(crate) fn is_overdue(&mut self, timeout: Duration) -> bool {
+        self.oldest().is_some_and(|sent| sent + timeout <= clock::monotonic())
+            && self.done().now_or_never().is_none()
+    }
+
+    #[inline]
+    pub(crate) fn is_empty(&self) -> bool {
+        self.staged.is_empty() && self.sent.is_empty()
     }
 
     pub(crate) fn is_full(&self) -> bool {

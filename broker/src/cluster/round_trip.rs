@@ -44,6 +44,16 @@ impl Peers {
         }
     }
 
+    /// Waits until every peer has processed what this node has sent so far, which includes its interest. A peer that is
+    /// gone, or does not answer in time, is left out.
+    pub async fn flush(&self, timeout: Duration) {
+        let nodes: Vec<NodeId> = self.state.lock().peers.keys().copied().collect();
+        let reachable = nodes
+            .into_iter()
+            .filter(|node| self.is_connected(*node) && self.supports(*node, FeatureLevel::V2));
+        join_all(reachable.map(|node| self.call(node, Echo, (), timeout))).await;
+    }
+
     async fn measure_round_trip(&self, node: NodeId) {
         let started = clock::ticks();
         if self.supports(node, FeatureLevel::V2)

@@ -24,6 +24,8 @@ pub struct Mqtt {
     pub ack_wait: Duration,
     /// Unacknowledged messages per session, and per shared subscription. Default: 1024.
     pub max_ack_pending: u16,
+    /// Filters per session. Default: 20,000.
+    pub max_filters: usize,
     /// Replicas of the streams when they are created. Default: up to 3, by the size of the cluster.
     pub stream_replicas: Option<usize>,
     /// Time after which the queue of an absent client is dropped. Default: never.
@@ -48,6 +50,7 @@ impl Default for Mqtt {
             no_auth_user: None,
             ack_wait: Duration::from_secs(30),
             max_ack_pending: 1024,
+            max_filters: 20_000,
             stream_replicas: None,
             consumer_inactive_threshold: None,
             js_domain: None,
@@ -64,6 +67,7 @@ const NO_EFFECT: &[(&str, &str)] = &[
 ];
 
 const REPLICAS_MAX: usize = 5;
+const FILTERS_MAX: usize = 100_000;
 
 /// Reads the block. As on nats-server, there is no port if none is named.
 pub(super) fn read(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
@@ -89,6 +93,9 @@ pub(super) fn read(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>>
             }
             "max_ack_pending" | "max_pending" | "max_inflight" => up_to(entry, u16::MAX.into())
                 .map(|max| mqtt.max_ack_pending = max.map_or(default.max_ack_pending, |max| max as u16)),
+            "max_filters" => {
+                up_to(entry, FILTERS_MAX).map(|max| mqtt.max_filters = max.unwrap_or(default.max_filters))
+            }
             "stream_replicas" => up_to(entry, REPLICAS_MAX).map(|replicas| mqtt.stream_replicas = replicas),
             "consumer_inactive_threshold" | "consumer_auto_cleanup" => {
                 options::duration(&mut config.warnings, entry, key)

@@ -106,6 +106,12 @@ impl Publisher {
         Ok(RouteId(at))
     }
 
+    /// Looks up the route of a publish that [`Self::authorize`] has accepted earlier.
+    pub(crate) fn route_again(&mut self, subject: &[u8]) -> Option<RouteId> {
+        let account = self.account.as_ref()?;
+        Some(RouteId(self.routes.find(&self.router, account, subject, self.scope, &mut self.stage)))
+    }
+
     /// Checks the subject that a mapping chooses, or uses up a permission to respond to a request that the
     /// client received.
     fn is_permitted(&mut self, at: u32, subject: &[u8]) -> bool {

@@ -26,6 +26,8 @@ const ENTRY_BYTES: usize = 256;
 pub(super) struct Queue {
     entries: VecDeque<Queued>,
     bytes: usize,
+    /// Whether some of the entries may be retained messages.
+    has_retained: bool,
 }
 
 pub(super) struct Queued {
@@ -49,6 +51,8 @@ pub(super) enum Origin {
 impl Queue {
     pub(super) fn push(&mut self, origin: Origin, message: Received) {
         self.bytes += size(&message);
+        self.has_retained =
+            matches!(origin, Origin::Retained(_)) || (self.has_retained && !self.entries.is_empty());
         self.entries.push_back(Queued { origin, message });
     }
 
@@ -68,6 +72,21 @@ impl Queue {
         self.entries = kept;
         self.bytes -= removed.iter().map(|one| size(&one.message)).sum::<usize>();
         removed
+    }
+
+    /// Removes the retained messages of a subject, which must not follow a newer one that overtakes the queue.
+    fn remove_retained(&mut self, subject: &[u8]) {
+        if !self.has_retained {
+            return;
+        }
+        self.has_retained = false;
+        self.entries.retain(|Queued { origin, message }| {
+            let is_retained = matches!(origin, Origin::Retained(_));
+            let is_outdated = is_retained && message.subject == subject;
+            self.has_retained |= is_retained;
+            self.bytes -= if is_outdated { size(message) } else { 0 };
+            !is_outdated
+        });
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -124,7 +143,7 @@ impl Connection {
     }
 
     fn send_live(&mut self, now: Timestamp) {
-        let Self { client, subscriptions, output, session, .. } = self;
+        let Self { client, subscriptions, output, session, queue, .. } = self;
         client.receive(|number, message| {
             let Some(subscription) = subscriptions.get(number) else { return };
             let flags = Flags::parse(message.header);
@@ -132,6 +151,9 @@ impl Connection {
             let comes_from_consumer = flags.qos > 0 && (subscription.qos > 0 || subscription.is_shared());
             if comes_from_consumer || subscription.excludes(message.subject, is_own) {
                 return;
+            }
+            if flags.retain {
+                queue.remove_retained(message.subject);
             }
             let delivery = Delivery {
                 message,
@@ -173,6 +195,7 @@ impl Connection {
                 self.drop_unsent_before(seq);
                 (seq, self.window.classify(seq))
             }
+            Origin::Shared(number) if self.pass_on(number, message) => return true,
             Origin::Shared(_) | Origin::Retained(_) => (0, Arrival::New),
         };
         let flags = Flags::parse(&message.header);
@@ -247,8 +270,8 @@ impl Connection {
 
     /// The router checks live messages. Stored ones reach the connection in the broker's own name.
     fn may_receive(&self, origin: Origin, subject: &[u8]) -> bool {
-        let shared = if let Origin::Shared(number) = origin { self.subscriptions.get(number) } else { None };
-        self.client.may_subscribe(subject, shared.map_or(&[][..], |shared| shared.group.as_bytes()))
+        // That of a shared subscription was checked with its queue group.
+        matches!(origin, Origin::Shared(_)) || self.client.may_subscribe(subject, &[])
     }
 
     fn drop_unsent_before(&mut self, seq: u64) {

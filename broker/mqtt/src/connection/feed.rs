@@ -4,7 +4,6 @@
 //! a gap, a repetition or a lost ack, all of which a leader change can cause, it is reset and repeats what is
 //! unacknowledged.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,11 +13,15 @@ use levee_protocol::api::AckReply;
 use tokio::time::Instant;
 
 use super::Connection;
+use super::burst::SMALL_MAX;
 use super::deliver::Origin;
+use super::shared::{self, Memberships};
 use crate::consumer::{self, DELIVER_GROUP};
+use crate::cover;
 use crate::history::History;
 use crate::site;
 use crate::store::{MESSAGES, Store, StoreError};
+use crate::subscriptions::Subscription;
 use crate::writes::Writes;
 
 /// The subscription number of the session's own consumer.
@@ -27,13 +30,12 @@ const OWN: u64 = 0;
 const ACK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay of a reset. Deliveries from before an earlier reset look like a gap, until its first delivery arrives.
 const RESET_DELAY: Duration = Duration::from_millis(200);
-/// How often the consumers of shared subscriptions are checked. They expire if their members are unreachable.
-const SHARED_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 pub(super) struct Feed {
-    inbox: LocalClient,
-    /// By subscription number.
-    consumers: BTreeMap<u64, LocalSubscription>,
+    /// Its messages carry the number of their subscription.
+    pub(super) inbox: LocalClient,
+    pub(super) shared: Memberships,
+    own: Option<LocalSubscription>,
     /// The filters of the session's own consumer.
     subjects: Vec<String>,
     /// The next delivery number of that consumer. 1 is always accepted, because it follows a reset.
@@ -41,33 +43,25 @@ pub(super) struct Feed {
     /// The highest sequence that was queued.
     last_queued: u64,
     reset_at: Option<Instant>,
-    check_shared_at: Option<Instant>,
     acks: Vec<Request>,
     /// The last ack of each flush.
     confirmations: Writes<()>,
 }
 
 impl Feed {
-    fn new(store: &Store) -> Self {
+    pub(super) fn new(store: &Store) -> Self {
         Self {
             // The consumers' limits on unacknowledged messages bound it.
             inbox: LocalClient::without_subscription(store.router(), usize::MAX),
-            consumers: BTreeMap::new(),
+            shared: Memberships::default(),
+            own: None,
             subjects: Vec::new(),
             expected: 1,
             last_queued: 0,
             reset_at: None,
-            check_shared_at: None,
             acks: Vec::new(),
             confirmations: Writes::new(),
         }
-    }
-
-    fn listen(&mut self, store: &Store, number: u64, consumer: &str) {
-        let (subject, group) = (consumer::deliver_subject(consumer), DELIVER_GROUP.as_bytes());
-        let subscribe =
-            || self.inbox.subscriber().subscribe(&store.account, subject.as_bytes(), group, number);
-        self.consumers.entry(number).or_insert_with(subscribe);
     }
 
     /// Resolves when a delivery or a confirmation may have arrived. Cancel safe.
@@ -80,15 +74,20 @@ impl Feed {
 
     pub(super) fn next_due(&self) -> Option<Instant> {
         let ack_due = self.confirmations.oldest().map(|sent| sent + ACK_TIMEOUT);
-        [ack_due, self.reset_at, self.check_shared_at].into_iter().flatten().min()
+        [ack_due, self.reset_at, self.shared.check_at].into_iter().flatten().min()
     }
 
     pub(super) fn needs_repair(&self) -> bool {
-        is_past(self.reset_at) || is_past(self.check_shared_at)
+        is_past(self.reset_at) || is_past(self.shared.check_at)
     }
 
     pub(super) fn acknowledge(&mut self, subject: Bytes) {
         self.acks.push(Request { subject, ..Request::default() });
+    }
+
+    /// Makes a consumer deliver a message again at once.
+    pub(super) fn refuse(&mut self, subject: Bytes) {
+        self.acks.push(Request { subject, header: Bytes::new(), payload: Bytes::from_static(b"-NAK") });
     }
 
     pub(super) async fn send_acks(&mut self, requester: &Requester) {
@@ -113,7 +112,7 @@ impl Feed {
     }
 
     fn request_reset(&mut self) {
-        if self.consumers.contains_key(&OWN) {
+        if self.own.is_some() {
             self.expected = 1;
             self.reset_at.get_or_insert_with(|| clock::monotonic() + RESET_DELAY);
         }
@@ -131,7 +130,13 @@ impl Connection {
         feed.check_confirmations();
         while let Some(mut message) = feed.inbox.next() {
             let number = std::str::from_utf8(&message.sid).ok().and_then(|sid| sid.parse().ok());
-            let (Some(number), Some(ack)) = (number, AckReply::parse(&message.reply)) else { continue };
+            let Some(number) = number else { continue };
+            let Some(ack) = AckReply::parse(&message.reply) else {
+                if let Some(subscription) = self.subscriptions.get(number) {
+                    shared::answer_offer(&self.account, &self.client, subscription, &message);
+                }
+                continue;
+            };
             let (seq, delivery, attempt, pending) =
                 (ack.stream_seq.0, ack.consumer_seq, ack.attempt, ack.pending);
             if !message.subject.starts_with(MESSAGES.prefix.as_bytes()) {
@@ -170,8 +175,8 @@ impl Connection {
         let has_capacity = self.queue.bytes() <= self.client.limits().max_pending / 2;
         let Some(feed) = &mut self.feed else { return };
         let mut repaired = Ok(());
-        if is_past(feed.check_shared_at) {
-            repaired = self.update_shared(Check::All).await;
+        if is_past(feed.shared.check_at) {
+            repaired = self.check_shared().await;
         } else if has_capacity {
             feed.reset_at = None;
             repaired = self.reset_own().await;
@@ -198,18 +203,37 @@ impl Connection {
 
     /// Whether the session's own consumer exists and is in use.
     pub(super) fn has_own_consumer(&self) -> bool {
-        self.feed.as_ref().is_some_and(|feed| feed.consumers.contains_key(&OWN))
+        self.feed.as_ref().is_some_and(|feed| feed.own.is_some())
     }
 
-    /// Makes the consumers match the subscriptions.
-    pub(super) async fn update_consumers(&mut self) -> Result<(), StoreError> {
-        let subjects = self.subscriptions.queued_subjects();
-        if subjects.is_empty() {
+    /// Makes the consumers match the subscriptions, of which those with the numbers `added` are new or changed.
+    pub(super) async fn update_consumers(&mut self, added: &[u64]) -> Result<(), StoreError> {
+        if !self.subscriptions.has_queued() {
             self.remove_own().await?;
-        } else if self.feed.as_ref().is_none_or(|feed| feed.subjects != subjects) {
+        } else if let Some(subjects) = self.next_subjects(added) {
             self.provide_own(subjects).await?;
         }
-        self.update_shared(Check::New).await
+        self.update_shared(added).await
+    }
+
+    /// The filters for the session's own consumer, if they have to change. During a burst they only get wider.
+    fn next_subjects(&self, added: &[u64]) -> Option<Vec<String>> {
+        let current = self.feed.as_ref().map_or(&[][..], |feed| &feed.subjects);
+        let next = if self.burst.is_active() && !current.is_empty() {
+            let queued = added
+                .iter()
+                .filter_map(|number| self.subscriptions.get(*number))
+                .filter(|one| one.is_queued());
+            let new: Vec<&str> = queued.flat_map(Subscription::subjects).collect();
+            let is_covered = |subject: &&str| current.len() <= SMALL_MAX && cover::includes(current, subject);
+            if new.iter().all(is_covered) {
+                return None;
+            }
+            cover::of(current.iter().map(String::as_str).chain(new), SMALL_MAX)
+        } else {
+            self.subscriptions.queued_subjects()
+        };
+        (next != current).then_some(next)
     }
 
     async fn remove_own(&mut self) -> Result<(), StoreError> {
@@ -217,8 +241,7 @@ impl Connection {
             self.queue.push(Origin::CaughtUp, Received::default());
         }
         if let Some(feed) = &mut self.feed {
-            feed.consumers.remove(&OWN);
-            (feed.subjects, feed.reset_at) = (Vec::new(), None);
+            (feed.own, feed.subjects, feed.reset_at) = (None, Vec::new(), None);
         }
         if self.session.record.consumer_created != 0 {
             consumer::delete_own(&self.account.store, &self.session.record.id).await?;
@@ -239,7 +262,7 @@ impl Connection {
             feed.last_queued = 0;
             self.queue.remove(|origin| matches!(origin, Origin::Own { .. }));
         }
-        if !feed.consumers.contains_key(&OWN) {
+        if feed.own.is_none() {
             feed.expected = info.delivered.consumer_seq + 1;
             // Just after a leader change, a young consumer reports its unacknowledged messages as pending.
             if info.num_ack_pending > 0 || info.num_pending > 0 {
@@ -248,7 +271,10 @@ impl Connection {
             } else if self.window.has_unsent() {
                 self.queue.push(Origin::CaughtUp, Received::default());
             }
-            feed.listen(store, OWN, &consumer::own_name(&self.session.record.id));
+            let subject = consumer::deliver_subject(&consumer::own_name(&self.session.record.id));
+            let subscriber = feed.inbox.subscriber();
+            feed.own =
+                Some(subscriber.subscribe(&store.account, subject.as_bytes(), DELIVER_GROUP.as_bytes(), OWN));
         }
         feed.subjects = subjects;
         Ok(())
@@ -277,49 +303,16 @@ impl Connection {
         Ok(self.window.rewind(common_seq(saved)))
     }
 
-    async fn update_shared(&mut self, check: Check) -> Result<(), StoreError> {
-        let (store, subscriptions) = (&self.account.store, &self.subscriptions);
-        if let Some(feed) = &mut self.feed {
-            feed.consumers.retain(|number, _| *number == OWN || subscriptions.get(*number).is_some());
-            feed.check_shared_at = None;
-            let left = self
-                .queue
-                .remove(|origin| matches!(origin, Origin::Shared(n) if subscriptions.get(n).is_none()));
-            feed.acks.extend(left.into_iter().map(|queued| nak(queued.message.reply)));
-        }
-        let shared: Vec<_> = subscriptions.iter().filter(|(_, one)| one.is_shared()).collect();
-        for (number, subscription) in shared {
-            let feed = self.feed.get_or_insert_with(|| Box::new(Feed::new(store)));
-            feed.check_shared_at = Some(clock::monotonic() + SHARED_CHECK_INTERVAL);
-            if check == Check::All || !feed.consumers.contains_key(&number) {
-                consumer::provide_shared(store, &self.session.record, subscription).await?;
-                feed.listen(store, number, &consumer::shared_name(subscription));
-            }
-        }
-        Ok(())
-    }
-
     /// Stops all deliveries, and returns the unacknowledged messages of shared subscriptions for other members.
     pub(super) fn return_shared(&mut self) {
         let Some(feed) = &mut self.feed else { return };
-        feed.consumers.clear();
+        (feed.own, feed.shared) = (None, Memberships::default());
         self.take_deliveries();
         let queued = self.queue.remove(|origin| matches!(origin, Origin::Shared(_)));
         let subjects =
             self.window.shared_acks().cloned().chain(queued.into_iter().map(|one| one.message.reply));
         if let Some(feed) = &mut self.feed {
-            feed.acks.extend(subjects.map(nak));
+            subjects.for_each(|subject| feed.refuse(subject));
         }
     }
-}
-
-/// Which shared subscriptions have their consumers checked.
-#[derive(Clone, Copy, Eq, PartialEq)]
-enum Check {
-    New,
-    All,
-}
-
-fn nak(subject: Bytes) -> Request {
-    Request { subject, header: Bytes::new(), payload: Bytes::from_static(b"-NAK") }
 }

@@ -1,6 +1,6 @@
 //! From the first byte to CONNACK.
 
-use std::collections::VecDeque;
+use std::borrow::Cow;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,20 +10,24 @@ use levee_broker::frontend::mqtt::Client;
 use levee_broker::net::tcp::ReadHalf;
 use levee_broker::router::closing::CloseReason;
 use levee_broker::runtime::nuid;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use rmqtt_codec::v5;
 
+use super::burst::Burst;
 use super::deliver::Queue;
 use super::output::Output;
 use super::receive::{self, Inbound, RECEIVE_MAX, TOPIC_ALIAS_MAX};
+use super::retained::RetainedReads;
 use super::{Connection, READ_MIN, close};
 use crate::account::Accounts;
 use crate::ending::Ending;
 use crate::headers::{self, Flags};
 use crate::packet::publish::Property;
 use crate::packet::{Frame, Version, control, is_text, kind, reason};
+use crate::session::journal::Journal;
 use crate::session::{Record, Session, Start, Will};
 use crate::store::StoreError;
-use crate::subscriptions::Subscriptions;
+use crate::subscriptions::{Subscription, Subscriptions};
 use crate::window::{SavedWindow, Window};
 use crate::writes::Writes;
 
@@ -45,7 +49,8 @@ pub(super) async fn accept(
     };
     let admitted = async {
         let read = tokio::time::timeout(client.connect_timeout(), read_connect(reader, input, &mut version));
-        let mut connect = read.await.map_err(|_| Ending::silent(CloseReason::AuthenticationTimeout))??;
+        let (mut connect, is_bridge) =
+            read.await.map_err(|_| Ending::silent(CloseReason::AuthenticationTimeout))??;
         let assigned_id = connect.client_id.is_empty().then(|| nuid::generate(22));
         if let Some(id) = &assigned_id {
             connect.client_id = id.as_str().into();
@@ -72,9 +77,9 @@ pub(super) async fn accept(
             assigned_client_id: assigned_id.map(Into::into),
             ..capabilities(&client)
         };
-        Ok::<_, Ending>((connect, connack, membership, session))
+        Ok::<_, Ending>((connect, is_bridge, connack, membership, session))
     };
-    let (connect, connack, membership, session) = match admitted.await {
+    let (connect, is_bridge, connack, membership, session) = match admitted.await {
         Ok(admitted) => admitted,
         Err(ending) => {
             refuse(&mut client, version, ending);
@@ -89,9 +94,11 @@ pub(super) async fn accept(
             .then(|| Duration::from_millis(1500) * u32::from(connect.keep_alive)),
         subscriptions: Subscriptions::default(),
         inbound: Inbound::default(),
+        burst: Burst::default(),
+        held: Writes::new(),
         writes: Writes::new(),
         feed: None,
-        retained: VecDeque::new(),
+        retained: RetainedReads::default(),
         queue: Queue::default(),
         window: Window::new(&SavedWindow::default(), capacity),
         output: Output::new(version, connect.max_packet_size.map_or(usize::MAX, |max| max.get() as usize)),
@@ -99,6 +106,7 @@ pub(super) async fn accept(
         membership,
         session,
         version,
+        is_bridge,
     });
     let is_resumed = connack.session_present;
     control::put_connack(connection.output.ready(), version, connack);
@@ -111,23 +119,20 @@ pub(super) async fn accept(
     Some(connection)
 }
 
-/// Reads the first packet. `version` is set as soon as it is known, for the form of a refusal.
+/// Reads the first packet, and whether it is from a bridge. `version` is set as soon as it is known, for the form of a refusal.
 async fn read_connect(
     reader: &mut ReadHalf,
     input: &mut BytesMut,
     version: &mut Version,
-) -> Result<Box<v5::Connect>, Ending> {
+) -> Result<(Box<v5::Connect>, bool), Ending> {
     loop {
         if input.first().is_some_and(|first| *first != kind::CONNECT) {
             return Err(Ending::protocol_error("the first packet is not CONNECT"));
         }
         if let Some(frame) = Frame::first(input, CONNECT_BYTES_MAX)? {
             *version = control::version(frame)?;
-            let (packet, len) = (control::decode(frame, *version)?, frame.bytes.len());
+            let (connect, len) = (control::decode_connect(frame, *version)?, frame.bytes.len());
             input.advance(len);
-            let v5::Packet::Connect(connect) = packet else {
-                return Err(Ending::malformed("invalid CONNECT"));
-            };
             return Ok(connect);
         }
         input.reserve(READ_MIN);
@@ -150,11 +155,12 @@ async fn authenticate(client: &mut Client, connect: &v5::Connect) -> Result<(), 
     if connect.username.as_ref().is_some_and(|user| user.is_empty()) {
         return Err(Ending::violation(reason::BAD_USER_NAME_OR_PASSWORD, "the user name is empty"));
     }
-    let password = std::str::from_utf8(connect.password.as_deref().unwrap_or_default());
-    let password = password
-        .map_err(|_| Ending::violation(reason::BAD_USER_NAME_OR_PASSWORD, "the password is not UTF-8"))?;
+    // Configurations and auth callouts have passwords as text. Replacing invalid bytes would make different passwords equal.
+    let password = connect.password.as_deref().unwrap_or_default();
+    let password = std::str::from_utf8(password)
+        .map_or_else(|_| Cow::from(percent_encode(password, NON_ALPHANUMERIC)), Cow::from);
     Ok(client
-        .authenticate(&connect.client_id, connect.username.as_deref().unwrap_or_default(), password)
+        .authenticate(&connect.client_id, connect.username.as_deref().unwrap_or_default(), &password)
         .await?)
 }
 
@@ -212,13 +218,18 @@ impl Connection {
         self.window = Window::new(&window, capacity);
         self.inbound = Inbound::with_unreleased(unreleased);
         self.send_pubrels(self.window.released());
+        self.session.replay_journal(&self.account.store).await?;
         let stored = self.session.record.subscriptions.clone();
-        for subscription in stored {
+        for subscription in stored.into_iter().map(Subscription::upgraded) {
             // The client id may have another user now, or the user other permissions.
             if self.may_subscribe(&subscription) {
                 self.add_subscription(subscription);
             }
         }
-        self.update_consumers().await
+        self.update_consumers(&self.subscriptions.shared()).await?;
+        if self.session.has_journal() {
+            self.rewrite_record(Journal::None).await?;
+        }
+        Ok(())
     }
 }

@@ -6,18 +6,22 @@
 //! | this one | the loop, its timers, and the end of the connection |
 //! | [`handshake`] | CONNECT |
 //! | [`receive`] | the client's publishes |
-//! | [`subscribe`] | SUBSCRIBE, UNSUBSCRIBE and retained messages |
-//! | [`feed`] | the deliveries of consumers |
+//! | [`subscribe`] | SUBSCRIBE and UNSUBSCRIBE |
+//! | [`burst`] | many of them in a row |
+//! | [`retained`] | the retained messages that a subscription brings |
+//! | [`feed`], [`shared`] | the deliveries of consumers; membership in shared subscriptions |
 //! | [`deliver`], [`output`] | the messages to the client, and their acknowledgments |
 
+mod burst;
 mod deliver;
 mod feed;
 mod handshake;
 mod output;
 mod receive;
+mod retained;
+mod shared;
 mod subscribe;
 
-use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
@@ -34,11 +38,12 @@ use prost::Message as _;
 use rmqtt_codec::v5;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
+use self::burst::Burst;
 use self::deliver::Queue;
 use self::feed::Feed;
 use self::output::Output;
-use self::receive::Inbound;
-use self::subscribe::RetainedRead;
+use self::receive::{Held, Inbound};
+use self::retained::RetainedReads;
 use crate::account::{Account, Accounts, Membership};
 use crate::ending::Ending;
 use crate::packet::{Ack, Frame, Version, control, kind, reason};
@@ -74,14 +79,19 @@ struct Connection {
     membership: Membership,
     session: Session,
     version: Version,
+    /// Whether the client is an MQTT 3.1.1 bridge, whose subscriptions have No Local and Retain As Published.
+    is_bridge: bool,
     /// How long the client may be silent, if there is a limit.
     silence_max: Option<Duration>,
     subscriptions: Subscriptions,
+    burst: Burst,
     inbound: Inbound,
+    /// The writes of retained messages, and what waits for them.
+    held: Writes<Held>,
     writes: Writes<Then>,
     /// Only if the session has had a subscription with a consumer.
     feed: Option<Box<Feed>>,
-    retained: VecDeque<RetainedRead>,
+    retained: RetainedReads,
     queue: Queue,
     window: Window,
     output: Output,
@@ -115,11 +125,14 @@ impl Connection {
             if self.client.needs_reauthorization() {
                 Box::pin(self.reauthorize()).await?;
             }
+            if self.burst.is_over() {
+                Box::pin(self.end_burst()).await.map_err(|error| self.account.failed(error))?;
+            }
             let has_input = match self.handle_input(&mut input)? {
                 Step::NeedsInput => false,
                 Step::Pause => true,
                 Step::Control(packet) => {
-                    Box::pin(self.handle_control(*packet)).await?;
+                    Box::pin(self.handle_control(*packet, &mut input)).await?;
                     !input.is_empty()
                 }
             };
@@ -127,8 +140,8 @@ impl Connection {
             let has_output = self.deliver().await?;
             self.flush().await;
 
-            let is_reading = !has_input && !self.writes.is_full();
-            let has_work = has_output || (has_input && !self.writes.is_full());
+            let is_reading = !has_input && !self.is_write_bound();
+            let has_work = has_output || (has_input && !self.is_write_bound());
             if !is_reading {
                 heard = clock::monotonic();
             } else if input.is_empty() && (read_size == READ_MIN && input.capacity() > 2 * READ_MIN) {
@@ -136,10 +149,14 @@ impl Connection {
             }
             input.reserve(read_size);
             let silence_ends = self.silence_max.map(|silence| heard + silence);
-            let write_due = self.writes.oldest().map(|sent| sent + self.account.store.timeout());
+            let write_due = self.write_due();
             let feed_due = self.feed.as_ref().and_then(|feed| feed.next_due());
             // A later deadline does not move the timer: it fires early, once.
-            let due = [silence_ends, write_due, feed_due].into_iter().flatten().min().unwrap_or(heard + IDLE);
+            let due = [silence_ends, write_due, feed_due, self.burst.ends()]
+                .into_iter()
+                .flatten()
+                .min()
+                .unwrap_or(heard + IDLE);
             if due < timer.deadline() || timer.is_elapsed() {
                 timer.as_mut().reset(due.max(clock::monotonic()));
             }
@@ -152,13 +169,15 @@ impl Connection {
                     Event::Closed(CloseReason::ServerShutdown) => return Err(Ending::shutting_down()),
                     Event::Closed(close) => return Err(Ending::silent(close)),
                 },
+                () = self.held.done() => continue,
                 () = self.writes.done() => continue,
                 Some(()) = OptionFuture::from(self.feed.as_mut().map(|feed| feed.ready())) => continue,
                 () = tokio::task::yield_now(), if has_work => continue,
                 ending = self.membership.evicted() => return Err(ending),
                 () = &mut timer => {
                     let is_past = |due: Option<Instant>| due.is_some_and(|due| due <= clock::monotonic());
-                    if is_past(write_due) && self.writes.done().now_or_never().is_none() {
+                    let timeout = self.account.store.timeout();
+                    if self.held.is_overdue(timeout) || self.writes.is_overdue(timeout) {
                         return Err(self.account.failed(StoreError::timed_out()));
                     }
                     if !is_past(silence_ends) {
@@ -184,7 +203,7 @@ impl Connection {
         let (mut rest, bytes_max) = (&input[..], self.packet_bytes_max());
         let step = loop {
             let Some(frame) = Frame::first(rest, bytes_max)? else { break Step::NeedsInput };
-            if self.writes.is_full() || self.client.should_flush() {
+            if self.is_write_bound() || self.client.should_flush() {
                 break Step::Pause;
             }
             rest = &rest[frame.bytes.len()..];
@@ -201,6 +220,18 @@ impl Connection {
         Ok(step)
     }
 
+    /// Whether so many writes are in flight that the client has to wait.
+    #[inline]
+    fn is_write_bound(&self) -> bool {
+        self.writes.is_full() || self.held.is_full()
+    }
+
+    /// When the oldest write times out.
+    fn write_due(&self) -> Option<Instant> {
+        let oldest = self.writes.oldest().into_iter().chain(self.held.oldest()).min()?;
+        Some(oldest + self.account.store.timeout())
+    }
+
     /// The limit on the part of a packet after its fixed header: a topic, a packet id and a message.
     fn packet_bytes_max(&self) -> usize {
         let limits = self.client.limits();
@@ -210,16 +241,17 @@ impl Connection {
     /// A client pings when it is idle, so its buffers are freed.
     fn on_ping(&mut self) {
         self.client.release_buffers();
+        self.held.shrink();
         self.writes.shrink();
         self.queue.shrink();
         self.output.shrink();
         self.output.ready().extend_from_slice(&[kind::PINGRESP, 0]);
     }
 
-    async fn handle_control(&mut self, packet: v5::Packet) -> Result<(), Ending> {
+    async fn handle_control(&mut self, packet: v5::Packet, input: &mut BytesMut) -> Result<(), Ending> {
         match packet {
-            v5::Packet::Subscribe(subscribe) => self.on_subscribe(subscribe).await,
-            v5::Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe).await,
+            v5::Packet::Subscribe(subscribe) => self.on_subscribe(subscribe, input).await,
+            v5::Packet::Unsubscribe(unsubscribe) => self.on_unsubscribe(unsubscribe, input).await,
             v5::Packet::Disconnect(disconnect) => {
                 let record = &mut self.session.record;
                 match disconnect.session_expiry_interval_secs {
@@ -246,10 +278,11 @@ impl Connection {
     }
 
     fn complete_writes(&mut self) -> Result<(), StoreError> {
+        self.release_held()?;
         while let Some((outcome, then)) = self.writes.take_done() {
             if let Some(Err(error)) = outcome.map(store::stored_seq) {
                 // Nothing may follow a failed write. The client repeats what is not acknowledged.
-                self.writes = Writes::new();
+                (self.held, self.writes) = (Writes::new(), Writes::new());
                 return Err(error);
             }
             match then {
@@ -278,6 +311,7 @@ impl Connection {
             self.stage_window(Then::SendHeld);
         }
         self.output.send(&self.client);
+        self.held.send(&self.account.store.requester).await;
         self.writes.send(&self.account.store.requester).await;
         if let Some(feed) = &mut self.feed {
             feed.send_acks(&self.account.store.requester).await;
@@ -289,9 +323,15 @@ impl Connection {
     async fn settle(&mut self) -> Result<(), StoreError> {
         loop {
             self.flush().await;
-            let Some(sent) = self.writes.oldest() else { return Ok(()) };
-            let done = timeout_at(sent + self.account.store.timeout(), self.writes.done()).await;
-            done.map_err(|_| StoreError::timed_out())?;
+            let Some(due) = self.write_due() else { return Ok(()) };
+            let done = async {
+                // Cancel safe: both only wait.
+                tokio::select! {
+                    () = self.held.done() => {}
+                    () = self.writes.done() => {}
+                }
+            };
+            timeout_at(due, done).await.map_err(|_| StoreError::timed_out())?;
             self.complete_writes()?;
         }
     }
@@ -307,6 +347,14 @@ impl Connection {
             self.session.record.will = None;
         }
 
+        // Otherwise the session would queue more than it has asked for while the client is away.
+        if self.burst.is_active()
+            && self.is_persistent()
+            && ending.close != CloseReason::StorageFailure
+            && let Err(error) = self.end_burst().await
+        {
+            tracing::debug!("{} - failed to narrow an MQTT consumer: {error}", self.client.label());
+        }
         self.return_shared();
         if self.is_persistent() {
             self.stage_window(Then::Nothing);

@@ -1,6 +1,9 @@
 //! Hot path: the client's publishes. Each goes to the router at once, and is acknowledged when all of its writes are
 //! committed.
 //!
+//! A retained message is the exception: it is held until it is stored, and so is whatever follows it. A new subscription
+//! therefore either finds it in the stream or is in time for its delivery.
+//!
 //! With QoS 2, a session that outlives its connection stores the message under its packet id before PUBREC, publishes it at
 //! PUBREL, and deletes it before PUBCOMP. If a server dies between the last two, the next one publishes it again with the
 //! same message id, and the stream drops the duplicate. Any other session publishes at once, and only remembers the
@@ -9,8 +12,9 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
-use levee_broker::frontend::mqtt::Client;
+use levee_broker::frontend::mqtt::{Client, Reservation};
 use levee_broker::router::MessageRef;
+use levee_broker::router::local_client::Request;
 use levee_protocol::time::Nanos;
 use prost::Message as _;
 
@@ -20,7 +24,9 @@ use crate::headers::{self, Flags};
 use crate::message::{self, Message};
 use crate::packet::publish::{Property, Publish};
 use crate::packet::{Ack, Frame, Version, kind, reason};
+use crate::store::{self, StoreError};
 use crate::topic;
+use crate::writes::Writes;
 
 /// Unacknowledged publishes that an MQTT 5 client may have.
 pub(super) const RECEIVE_MAX: NonZeroU16 = NonZeroU16::new(1024).expect("it is not zero");
@@ -46,6 +52,14 @@ enum Exchange {
     Releasing,
     /// Published on arrival.
     Published,
+}
+
+/// What waits until a retained message is stored.
+pub(super) enum Held {
+    /// That message, or a later one.
+    Publish(Box<Message>, Reservation),
+    /// A write or an acknowledgment, which keeps its order with those of the messages.
+    Write(Option<Request>, Then),
 }
 
 /// The parts of the current message.
@@ -85,7 +99,7 @@ impl Connection {
         } else {
             let code = self.route(message, &flags, None);
             if publish.qos == 1 {
-                self.writes.stage(None, Then::Send(Ack { kind: kind::PUBACK, id: publish.id, code }));
+                self.stage(None, Then::Send(Ack { kind: kind::PUBACK, id: publish.id, code }));
             }
         }
         self.inbound.buffers = buffers;
@@ -124,18 +138,65 @@ impl Connection {
                 self.inbound.aliases.entry(alias).or_default().clone_from(&buffers.subject);
             }
         }
-        let origin = if self.subscriptions.has_no_local() { self.session.record.id.as_bytes() } else { &[] };
+        // A bridge publishes before it subscribes, and would get those retained messages back.
+        let needs_origin = self.is_bridge || self.subscriptions.has_no_local();
+        let origin = if needs_origin { self.session.record.id.as_bytes() } else { &[] };
         let flags = Flags { qos: publish.qos, retain: publish.retain, origin, expires, reply: &[] };
         headers::set_header(&mut buffers.header, &flags, publish.properties);
         Ok(())
     }
 
-    /// Publishes a message, and stages its writes. Returns the reason code of its acknowledgment.
+    /// Publishes or holds a message. Returns the reason code of its acknowledgment.
     #[inline]
     fn route(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, id: Option<&str>) -> u8 {
-        if is_internal(message.subject, message.reply) || !self.client.publish(message) {
+        if is_internal(message.subject, message.reply) {
             return reason::NOT_AUTHORIZED;
         }
+        if flags.retain || !self.held.is_empty() {
+            return self.hold(message, flags, id);
+        }
+        if !self.client.publish(message) {
+            return reason::NOT_AUTHORIZED;
+        }
+        self.stage_writes(message, flags, id);
+        reason::SUCCESS
+    }
+
+    fn hold(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, id: Option<&str>) -> u8 {
+        let Some(reservation) = self.client.reserve(message) else { return reason::NOT_AUTHORIZED };
+        let id = id.map_or_else(|| self.next_message_id(), str::to_owned);
+        let mapped = MessageRef { subject: self.client.destination(), ..message };
+        let write = (flags.retain && !mapped.subject.is_empty())
+            .then(|| message::retained_write(mapped, &id, self.account.store.now()));
+        let message = Box::new(Message::new(id, message));
+        let bytes = message.encoded_len();
+        self.held.stage_sized(write, Held::Publish(message, reservation), bytes);
+        reason::SUCCESS
+    }
+
+    /// Publishes the retained messages that are stored by now, and what has waited for them.
+    pub(super) fn release_held(&mut self) -> Result<(), StoreError> {
+        // All are taken before the first is published, which refreshes the routes: these must be newer than the commits.
+        let done: Vec<_> = std::iter::from_fn(|| self.held.take_done()).collect();
+        for (outcome, held) in done {
+            if let Some(Err(error)) = outcome.map(store::stored_seq) {
+                self.held = Writes::new();
+                return Err(error);
+            }
+            match held {
+                Held::Publish(message, reservation) => {
+                    self.client.publish_reserved(message.borrowed(), reservation);
+                    self.stage_writes(message.borrowed(), &Flags::parse(&message.header), Some(&message.id));
+                }
+                Held::Write(request, then) => self.writes.stage(request, then),
+            }
+        }
+        Ok(())
+    }
+
+    /// Stages the writes of the message that was just published.
+    #[inline]
+    fn stage_writes(&mut self, message: MessageRef<'_>, flags: &Flags<'_>, id: Option<&str>) {
         if message::is_stored(self.client.destination(), flags) {
             let id = id.map_or_else(|| self.next_message_id(), str::to_owned);
             let message = MessageRef { subject: self.client.destination(), ..message };
@@ -143,7 +204,17 @@ impl Connection {
                 self.writes.stage(Some(write), Then::Nothing);
             }
         }
-        reason::SUCCESS
+    }
+
+    /// Stages a write or an acknowledgment behind those of all earlier publishes.
+    #[inline]
+    fn stage(&mut self, request: Option<Request>, then: Then) {
+        if self.held.is_empty() {
+            self.writes.stage(request, then);
+        } else {
+            let bytes = request.as_ref().map_or(0, |request| request.payload.len());
+            self.held.stage_sized(None, Held::Write(request, then), bytes);
+        }
     }
 
     /// With an id, a write that is in flight when its stream's leader dies is sent again, and stored once.
@@ -155,7 +226,7 @@ impl Connection {
     fn on_qos2(&mut self, id: u16, message: MessageRef<'_>, flags: &Flags<'_>) -> Result<(), Ending> {
         let pubrec = |code| Then::Send(Ack { kind: kind::PUBREC, id, code });
         if self.inbound.exchanges.contains_key(&id) {
-            self.writes.stage(None, pubrec(reason::SUCCESS));
+            self.stage(None, pubrec(reason::SUCCESS));
             return Ok(());
         }
         if self.version == Version::V5 && self.inbound.exchanges.len() >= usize::from(RECEIVE_MAX.get()) {
@@ -167,11 +238,11 @@ impl Connection {
             if code == reason::SUCCESS {
                 self.inbound.exchanges.insert(id, Exchange::Published);
             }
-            self.writes.stage(None, pubrec(code));
+            self.stage(None, pubrec(code));
             return Ok(());
         }
         if !may_publish(&mut self.client, message.subject, message.reply) {
-            self.writes.stage(None, pubrec(reason::NOT_AUTHORIZED));
+            self.stage(None, pubrec(reason::NOT_AUTHORIZED));
             return Ok(());
         }
         if self.inbound.unreleased_bytes > self.client.limits().max_pending {
@@ -184,21 +255,21 @@ impl Connection {
         let write = self.session.state_write(&id.to_string(), message.encode_to_vec());
         self.inbound.unreleased_bytes += write.payload.len();
         self.inbound.exchanges.insert(id, Exchange::Unreleased(message));
-        self.writes.stage(Some(write), pubrec(reason::SUCCESS));
+        self.stage(Some(write), pubrec(reason::SUCCESS));
         Ok(())
     }
 
     pub(super) fn on_pubrel(&mut self, id: u16) {
         let pubcomp = |code| Then::Send(Ack { kind: kind::PUBCOMP, id, code });
         match self.inbound.exchanges.remove(&id) {
-            None => self.writes.stage(None, pubcomp(reason::PACKET_ID_NOT_FOUND)),
-            Some(Exchange::Published) => self.writes.stage(None, pubcomp(reason::SUCCESS)),
+            None => self.stage(None, pubcomp(reason::PACKET_ID_NOT_FOUND)),
+            Some(Exchange::Published) => self.stage(None, pubcomp(reason::SUCCESS)),
             Some(Exchange::Releasing) => drop(self.inbound.exchanges.insert(id, Exchange::Releasing)),
             Some(Exchange::Unreleased(message)) => {
                 self.inbound.unreleased_bytes -= message.encoded_len();
                 self.inbound.exchanges.insert(id, Exchange::Releasing);
                 self.route(message.borrowed(), &Flags::parse(&message.header), Some(&message.id));
-                self.writes.stage(None, Then::Complete(id));
+                self.stage(None, Then::Complete(id));
             }
         }
     }

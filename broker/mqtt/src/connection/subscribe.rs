@@ -1,62 +1,107 @@
-//! SUBSCRIBE and UNSUBSCRIBE, and the retained messages that a subscription brings.
+//! SUBSCRIBE and UNSUBSCRIBE. Consecutive packets of one kind are handled together, and share their commits.
 
-use bytes::Bytes;
+use bytes::{Buf, BytesMut};
 use levee_protocol::subject;
 use rmqtt_codec::v5;
 
 use super::Connection;
-use super::deliver::Origin;
 use crate::consumer;
 use crate::ending::Ending;
-use crate::packet::{Version, control, reason};
-use crate::store::{RETAINED, StoreError};
+use crate::packet::{Frame, control, kind, reason};
+use crate::session::journal::{Changes, Journal};
+use crate::store::StoreError;
 use crate::subscriptions::Subscription;
 use crate::topic;
 
-/// The next page of retained messages is read when less than this is queued.
-const RETAINED_QUEUED_BYTES: usize = 256 << 10;
+/// Packets that are handled together.
+const BATCH_MAX: usize = 256;
 
-/// The retained messages of a subscription that are still to be read.
-pub(super) struct RetainedRead {
-    number: u64,
-    /// In the stream.
-    filter: String,
-    from: u64,
-}
-
-/// A filter of a SUBSCRIBE packet that was added.
-struct Added {
-    position: usize,
+/// A filter of a SUBSCRIBE packet that was granted.
+struct Granted {
     number: u64,
     replaced: Option<Subscription>,
+    is_changed: bool,
     wants_retained: bool,
 }
 
 impl Connection {
-    pub(super) async fn on_subscribe(&mut self, packet: v5::Subscribe) -> Result<(), Ending> {
-        if packet.topic_filters.is_empty() {
-            return Err(Ending::protocol_error("SUBSCRIBE has no filter"));
-        }
-        if packet
-            .topic_filters
-            .iter()
-            .any(|(filter, options)| options.no_local && filter.starts_with("$share/"))
+    pub(super) async fn on_subscribe(
+        &mut self,
+        first: v5::Subscribe,
+        input: &mut BytesMut,
+    ) -> Result<(), Ending> {
+        check_subscribe(&first)?;
+        let packets = self.batch(first, input, kind::SUBSCRIBE, |next| match next {
+            v5::Packet::Subscribe(next) if check_subscribe(&next).is_ok() => Some(next),
+            _ => None,
+        });
+        self.subscribe_all(&packets).await.map_err(|error| self.account.failed(error))
+    }
+
+    /// Takes the packets of this kind that follow `first` in the input. An invalid one is left to close the connection.
+    fn batch<P>(
+        &self,
+        first: P,
+        input: &mut BytesMut,
+        kind: u8,
+        accept: fn(v5::Packet) -> Option<P>,
+    ) -> Vec<P> {
+        let mut packets = vec![first];
+        while packets.len() < BATCH_MAX
+            && let Ok(Some(frame)) = Frame::first(input, self.packet_bytes_max())
+            && frame.kind() == kind
+            && let Some(packet) = control::decode(frame, self.version).ok().and_then(accept)
         {
-            return Err(Ending::protocol_error("a shared subscription has No Local"));
+            let len = frame.bytes.len();
+            input.advance(len);
+            packets.push(packet);
         }
-        let codes = self.subscribe(&packet).await.map_err(|error| self.account.failed(error))?;
-        control::put_suback(self.output.ready(), self.version, packet.packet_id, &codes);
+        packets
+    }
+
+    /// JetStream may refuse the consumer for one packet, which is no reason to refuse the others.
+    async fn subscribe_all(&mut self, packets: &[v5::Subscribe]) -> Result<(), StoreError> {
+        if packets.len() > 1 && self.subscribe(packets).await? {
+            return Ok(());
+        }
+        for packet in packets {
+            if !self.subscribe(std::slice::from_ref(packet)).await? {
+                let codes = vec![reason::QUOTA_EXCEEDED; packet.topic_filters.len()];
+                control::put_suback(self.output.ready(), self.version, packet.packet_id, &codes);
+            }
+        }
         Ok(())
     }
 
-    async fn subscribe(&mut self, packet: &v5::Subscribe) -> Result<Vec<u8>, StoreError> {
+    /// Subscribes and acknowledges. Returns false, having done neither, if JetStream refuses a consumer.
+    async fn subscribe(&mut self, packets: &[v5::Subscribe]) -> Result<bool, StoreError> {
         // The client's earlier publishes precede the subscription, and are among its retained messages.
         self.settle().await?;
-        let widens =
-            self.has_own_consumer() && packet.topic_filters.iter().any(|(_, asked)| asked.qos.value() > 0);
+        let mut filters = packets.iter().flat_map(|packet| &packet.topic_filters);
+        let is_queued =
+            |filter: &str| self.subscriptions.find(filter).is_some_and(|(_, known)| known.is_queued());
+        let widens = self.has_own_consumer()
+            && filters.any(|(filter, asked)| asked.qos.value() > 0 && !is_queued(filter));
         let after_seq = if widens { consumer::last_seq(&self.account.store).await? } else { 0 };
-        let (mut codes, mut added) = (Vec::new(), Vec::new());
-        for (position, (filter, options)) in packet.topic_filters.iter().enumerate() {
+        let mut granted = Vec::new();
+        let codes: Vec<_> =
+            packets.iter().map(|packet| self.add_filters(packet, after_seq, &mut granted)).collect();
+        let changed: Vec<u64> = granted.iter().filter(|one| one.is_changed).map(|one| one.number).collect();
+        if !changed.is_empty() && !self.apply_additions(&changed, &mut granted).await? {
+            return Ok(false);
+        }
+        let wanted = granted.iter().filter(|one| one.wants_retained);
+        self.request_retained(wanted.map(|one| (one.number, one.replaced.is_some())).collect());
+        for (packet, codes) in packets.iter().zip(codes) {
+            control::put_suback(self.output.ready(), self.version, packet.packet_id, &codes);
+        }
+        Ok(true)
+    }
+
+    /// Adds the filters of a packet that the client may have. Returns the codes for its SUBACK.
+    fn add_filters(&mut self, packet: &v5::Subscribe, after_seq: u64, granted: &mut Vec<Granted>) -> Vec<u8> {
+        let (mut codes, mut exceeded) = (Vec::new(), None);
+        for (filter, options) in &packet.topic_filters {
             let mut subscription = match self.admit(filter, options) {
                 Ok(subscription) => subscription,
                 Err(code) => {
@@ -65,8 +110,17 @@ impl Connection {
                 }
             };
             let known = self.subscriptions.find(filter).map(|(_, known)| known);
-            subscription.after_seq =
-                known.filter(|known| known.is_queued()).map_or(after_seq, |one| one.after_seq);
+            if known.is_none()
+                && let Some(limit) = self.subscriptions.exceeded_limit(&subscription, self.filters_max())
+            {
+                codes.push(reason::QUOTA_EXCEEDED);
+                exceeded = Some(limit);
+                continue;
+            }
+            if subscription.is_queued() {
+                subscription.after_seq =
+                    known.filter(|known| known.is_queued()).map_or(after_seq, |one| one.after_seq);
+            }
             subscription.identifier = packet.id.map_or(0, Into::into);
             let wants_retained = !subscription.is_shared()
                 && match options.retain_handling {
@@ -74,60 +128,75 @@ impl Connection {
                     v5::RetainHandling::AtSubscribeNew => known.is_none(),
                     v5::RetainHandling::NoAtSubscribe => false,
                 };
+            let is_changed = known != Some(&subscription);
             codes.push(subscription.granted());
             let (number, replaced) = self.add_subscription(subscription);
-            added.push(Added { position, number, replaced, wants_retained });
+            granted.push(Granted { number, replaced, is_changed, wants_retained });
         }
-        match self.update_consumers().await {
+        if let Some(limit) = exceeded {
+            tracing::warn!(
+                "{} - MQTT subscription refused: a session has at most {limit}",
+                self.client.label()
+            );
+        }
+        codes
+    }
+
+    fn filters_max(&self) -> usize {
+        let of_user = self.client.limits().max_subscriptions.and_then(|max| usize::try_from(max).ok());
+        self.client.settings().max_filters.min(of_user.unwrap_or(usize::MAX))
+    }
+
+    /// The consumers change first, so that they queue the messages of every stored subscription. Returns false, having taken
+    /// the subscriptions back, if JetStream refuses one.
+    async fn apply_additions(
+        &mut self,
+        changed: &[u64],
+        granted: &mut Vec<Granted>,
+    ) -> Result<bool, StoreError> {
+        self.burst.before_change(self.subscriptions.count());
+        let history = self.session.record.history();
+        match self.update_consumers(changed).await {
             Err(StoreError::Refused(error)) => {
                 tracing::warn!("{} - MQTT subscription refused: {error}", self.client.label());
-                for Added { position, number, replaced, .. } in added.drain(..).rev() {
-                    codes[position] = reason::QUOTA_EXCEEDED;
+                for Granted { number, replaced, .. } in granted.drain(..).rev() {
                     match replaced {
                         Some(replaced) => drop(self.add_subscription(replaced)),
-                        None => self.remove_subscription(number),
+                        None => drop(self.remove_subscription(number)),
                     }
                 }
-                self.update_consumers().await?;
+                self.update_consumers(&[]).await?;
+                return Ok(false);
             }
             updated => updated?,
         }
-        self.save_subscriptions().await?;
-        for Added { number, .. } in added.into_iter().filter(|added| added.wants_retained) {
-            // The rest of an earlier read would repeat what this one brings.
-            self.retained.retain(|read| read.number != number);
-            let subjects = self.subscriptions.get(number).into_iter().flat_map(Subscription::subjects);
-            let read =
-                |subject| RetainedRead { number, filter: format!("{}{subject}", RETAINED.prefix), from: 1 };
-            self.retained.extend(subjects.map(read));
+        if history == self.session.record.history() {
+            let added =
+                changed.iter().filter_map(|number| self.subscriptions.get(*number)).cloned().collect();
+            self.save_changes(&Changes { added, ..Changes::default() }).await?;
+        } else {
+            self.rewrite_record(Journal::None).await?;
         }
-        Ok(codes)
+        self.burst.after_change();
+        Ok(true)
     }
 
     /// The subscription that a client gets for a filter, or the reason code of the refusal.
     fn admit(&self, filter: &str, options: &v5::SubscriptionOptions) -> Result<Subscription, u8> {
-        let parsed = match self.version {
-            Version::V3 => Subscription::plain(filter),
-            Version::V5 => Subscription::plain_or_shared(filter),
+        let fits = |parsed: &Subscription| {
+            parsed.subject.len().max(parsed.group.len()) <= self.client.limits().max_subject
         };
-        let limits = self.client.limits();
-        let parsed = parsed.ok().filter(|parsed| parsed.subject.len() <= limits.max_subject);
-        let parsed = parsed.ok_or(reason::FILTER_INVALID)?;
+        let parsed = Subscription::parse(filter).ok().filter(fits).ok_or(reason::FILTER_INVALID)?;
         if !self.may_subscribe(&parsed) {
             return Err(reason::NOT_AUTHORIZED);
-        }
-        if self.subscriptions.find(filter).is_none()
-            && !self.subscriptions.has_capacity(filter, limits.max_subscriptions)
-        {
-            return Err(reason::QUOTA_EXCEEDED);
         }
         // A member that leaves returns its messages to the group, which QoS 2 forbids.
         let qos_max =
             if parsed.is_shared() || self.client.settings().downgrade_qos2_subscribe { 1 } else { 2 };
         Ok(Subscription {
             qos: options.qos.value().min(qos_max).into(),
-            no_local: options.no_local,
-            retain_as_published: options.retain_as_published,
+            no_local: options.no_local || (self.is_bridge && !parsed.is_shared()),
+            retain_as_published: options.retain_as_published || self.is_bridge,
             ..parsed
         })
     }
@@ -148,49 +217,52 @@ impl Connection {
         (number, replaced)
     }
 
-    fn remove_subscription(&mut self, number: u64) {
-        self.subscriptions.remove(number);
+    /// Returns its filter.
+    fn remove_subscription(&mut self, number: u64) -> Option<String> {
         self.client.unsubscribe(number);
-        self.retained.retain(|read| read.number != number);
+        self.subscriptions.remove(number).map(|removed| removed.filter)
     }
 
-    async fn save_subscriptions(&mut self) -> Result<(), StoreError> {
-        if !self.is_persistent() {
-            return Ok(());
-        }
-        let current: Vec<_> = self.subscriptions.iter().map(|(_, one)| one.clone()).collect();
-        if current == self.session.record.subscriptions {
-            return Ok(());
-        }
-        self.settle().await?;
-        self.session.record.subscriptions = current;
-        self.session.save(&self.account.store).await
-    }
-
-    pub(super) async fn on_unsubscribe(&mut self, packet: v5::Unsubscribe) -> Result<(), Ending> {
-        if packet.topic_filters.is_empty() {
+    pub(super) async fn on_unsubscribe(
+        &mut self,
+        first: v5::Unsubscribe,
+        input: &mut BytesMut,
+    ) -> Result<(), Ending> {
+        if first.topic_filters.is_empty() {
             return Err(Ending::protocol_error("UNSUBSCRIBE has no filter"));
         }
+        let packets = self.batch(first, input, kind::UNSUBSCRIBE, |next| match next {
+            v5::Packet::Unsubscribe(next) if !next.topic_filters.is_empty() => Some(next),
+            _ => None,
+        });
         // Messages that the client published before may be for these subscriptions.
         self.settle().await.map_err(|error| self.account.failed(error))?;
         self.deliver().await?;
-        let mut codes = Vec::new();
-        for filter in &packet.topic_filters {
-            let number = self.subscriptions.find(filter).map(|(number, _)| number);
-            codes.push(if number.is_some() { reason::SUCCESS } else { reason::NO_SUBSCRIPTION_EXISTED });
-            number.into_iter().for_each(|number| self.remove_subscription(number));
+        let (mut removed, mut unsubacks) = (Vec::new(), Vec::new());
+        for packet in &packets {
+            let mut codes = Vec::new();
+            for filter in &packet.topic_filters {
+                let number = self.subscriptions.find(filter).map(|(number, _)| number);
+                codes.push(if number.is_some() { reason::SUCCESS } else { reason::NO_SUBSCRIPTION_EXISTED });
+                removed.extend(number.and_then(|number| self.remove_subscription(number)));
+            }
+            control::put_unsuback(&mut unsubacks, self.version, packet.packet_id, &codes);
         }
-        self.apply_removals().await?;
-        control::put_unsuback(self.output.ready(), self.version, packet.packet_id, &codes);
+        self.apply_removals(removed).await?;
+        self.output.ready().append(&mut unsubacks);
         Ok(())
     }
 
     /// Applies a reloaded configuration. The client loses the subscriptions and the will that it may no longer have.
     pub(super) async fn reauthorize(&mut self) -> Result<(), Ending> {
+        let permissions = self.client.info().permissions.clone();
         self.client.reauthenticate().await?;
+        if let Some(feed) = self.feed.as_mut().filter(|_| permissions != self.client.info().permissions) {
+            feed.shared.check_now();
+        }
         let denied = self.subscriptions.iter().filter(|(_, one)| !self.may_subscribe(one));
         let denied: Vec<u64> = denied.map(|(number, _)| number).collect();
-        denied.iter().for_each(|number| self.remove_subscription(*number));
+        let removed = denied.into_iter().filter_map(|number| self.remove_subscription(number)).collect();
         let client = &mut self.client;
         if self.session.record.will.take_if(|will| !client.may_publish(&will.subject, &will.reply)).is_some()
         {
@@ -200,42 +272,32 @@ impl Connection {
             };
             saved.await.map_err(|error| self.account.failed(error))?;
         }
-        if denied.is_empty() { Ok(()) } else { self.apply_removals().await }
+        self.apply_removals(removed).await
     }
 
     /// The record changes first: a consumer with too many filters delivers nothing wrong.
-    async fn apply_removals(&mut self) -> Result<(), Ending> {
+    async fn apply_removals(&mut self, removed: Vec<String>) -> Result<(), Ending> {
+        if removed.is_empty() {
+            return Ok(());
+        }
+        self.burst.before_change(self.subscriptions.count());
         let applied = async {
-            self.save_subscriptions().await?;
-            self.update_consumers().await
+            self.save_changes(&Changes { removed, ..Changes::default() }).await?;
+            self.update_consumers(&[]).await
         };
-        applied.await.map_err(|error| self.account.failed(error))
-    }
-
-    pub(super) fn wants_retained(&self) -> bool {
-        !self.retained.is_empty() && self.queue.bytes() < RETAINED_QUEUED_BYTES
-    }
-
-    /// Queues the next page of retained messages.
-    pub(super) async fn read_retained(&mut self) -> Result<(), StoreError> {
-        let Some(read) = self.retained.pop_front() else { return Ok(()) };
-        let store = &self.account.store;
-        let (messages, next) = if subject::has_wildcard(read.filter.as_bytes()) {
-            let page = store.page(&RETAINED, &read.filter, read.from).await?;
-            (page.messages, page.next)
-        } else {
-            (Vec::from_iter(store.last(&RETAINED, &read.filter).await?), None)
-        };
-        for mut message in messages.into_iter().map(|stored| stored.message) {
-            if !message.payload.is_empty() && message.subject.starts_with(RETAINED.prefix.as_bytes()) {
-                (message.subject, message.reply) =
-                    (message.subject.slice(RETAINED.prefix.len()..), Bytes::new());
-                self.queue.push(Origin::Retained(read.number), message);
-            }
-        }
-        if let Some(from) = next {
-            self.retained.push_front(RetainedRead { from, ..read });
-        }
+        applied.await.map_err(|error| self.account.failed(error))?;
+        self.burst.after_change();
         Ok(())
     }
+}
+
+fn check_subscribe(packet: &v5::Subscribe) -> Result<(), Ending> {
+    if packet.topic_filters.is_empty() {
+        return Err(Ending::protocol_error("SUBSCRIBE has no filter"));
+    }
+    if packet.topic_filters.iter().any(|(filter, options)| options.no_local && filter.starts_with("$share/"))
+    {
+        return Err(Ending::protocol_error("a shared subscription has No Local"));
+    }
+    Ok(())
 }

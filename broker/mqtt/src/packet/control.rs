@@ -15,13 +15,22 @@ pub(crate) const NEVER_EXPIRES: u32 = u32::MAX;
 /// nats-server's return code for a will with QoS 2 under `reject_qos2_publish`.
 const QOS2_WILL_REJECTED: u8 = 0x10;
 
+/// The positions of the protocol level and of the flags in the body of CONNECT.
+const LEVEL_AT: usize = 6;
+const FLAGS_AT: usize = 7;
+/// The bit of the protocol level by which a mosquitto bridge makes itself known.
+const BRIDGE: u8 = 0x80;
+const CLEAN_START: u8 = 0x02;
+const WILL: u8 = 0x04;
+const WILL_QOS_AND_RETAIN: u8 = 0x38;
+
 /// The version that a CONNECT packet asks for.
 pub(crate) fn version(frame: Frame<'_>) -> Result<Version, Ending> {
     if frame.kind() != kind::CONNECT {
         return Err(Ending::protocol_error("the first packet is not CONNECT"));
     }
     let mut reader = Reader(frame.body);
-    match (reader.binary(), reader.u8()) {
+    match (reader.binary(), reader.u8().map(|level| level & !BRIDGE)) {
         (Some(b"MQTT"), Some(4)) => Ok(Version::V3),
         (Some(b"MQTT"), Some(5)) => Ok(Version::V5),
         (Some(b"MQTT"), Some(level)) => {
@@ -32,8 +41,34 @@ pub(crate) fn version(frame: Frame<'_>) -> Result<Version, Ending> {
     }
 }
 
+/// Decodes a CONNECT packet of this [`version`]. Also returns whether it is from a bridge that has no subscription options
+/// to say so.
+pub(crate) fn decode_connect(frame: Frame<'_>, version: Version) -> Result<(Box<v5::Connect>, bool), Ending> {
+    let Some(&[level, flags]) = frame.body.get(LEVEL_AT..=FLAGS_AT) else {
+        return Err(Ending::malformed("CONNECT is truncated"));
+    };
+    if flags & WILL == 0 && flags & WILL_QOS_AND_RETAIN != 0 {
+        return Err(Ending::malformed("CONNECT has a will QoS or Will Retain, but no will"));
+    }
+    // The codec knows no bridges, and applies to MQTT 5 the rule of 3.1.1 that an empty client id needs a clean session.
+    let (mut bytes, body_at) = (frame.bytes.to_vec(), frame.bytes.len() - frame.body.len());
+    bytes[body_at + LEVEL_AT] &= !BRIDGE;
+    if version == Version::V5 {
+        bytes[body_at + FLAGS_AT] |= CLEAN_START;
+    }
+    let v5::Packet::Connect(mut connect) = decode(Frame { bytes: &bytes, body: &bytes[body_at..] }, version)?
+    else {
+        return Err(Ending::malformed("invalid CONNECT"));
+    };
+    connect.clean_start = flags & CLEAN_START != 0;
+    Ok((connect, level & BRIDGE != 0 && version == Version::V3))
+}
+
 /// Decodes a client's packet.
 pub(crate) fn decode(frame: Frame<'_>, version: Version) -> Result<v5::Packet, Ending> {
+    if frame.kind() == kind::SUBSCRIBE && has_reserved_options(frame.body, version) == Some(true) {
+        return Err(Ending::malformed("SUBSCRIBE has reserved bits in the options of a filter"));
+    }
     let refusal = |error| match error {
         DecodeError::InvalidClientId => {
             Ending::violation(reason::CLIENT_ID_INVALID, "an empty client id needs a clean session")
@@ -48,6 +83,20 @@ pub(crate) fn decode(frame: Frame<'_>, version: Version) -> Result<v5::Packet, E
         Version::V5 => v5::Codec::default().decode(&mut bytes).map_err(refusal)?.map(|(packet, _)| packet),
     };
     packet.ok_or_else(|| Ending::protocol_error("a packet that a client must not send"))
+}
+
+/// The codec ignores these bits of a SUBSCRIBE packet. `None` if the packet is truncated.
+fn has_reserved_options(body: &[u8], version: Version) -> Option<bool> {
+    let mut reader = Reader(body);
+    reader.u16()?;
+    let (properties, reserved) = if version == Version::V5 { (reader.variable()?, 0xC0) } else { (0, 0xFC) };
+    reader.take(properties)?;
+    let mut options = 0;
+    while !reader.0.is_empty() {
+        reader.binary()?;
+        options |= reader.u8()?;
+    }
+    Some(options & reserved != 0)
 }
 
 fn upgrade(packet: v3::Packet) -> Option<v5::Packet> {

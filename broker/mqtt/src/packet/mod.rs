@@ -15,6 +15,8 @@ pub(crate) mod kind {
     pub(crate) const PUBREC: u8 = 0x50;
     pub(crate) const PUBREL: u8 = 0x62;
     pub(crate) const PUBCOMP: u8 = 0x70;
+    pub(crate) const SUBSCRIBE: u8 = 0x82;
+    pub(crate) const UNSUBSCRIBE: u8 = 0xA2;
     pub(crate) const PINGREQ: u8 = 0xC0;
     pub(crate) const PINGRESP: u8 = 0xD0;
 }

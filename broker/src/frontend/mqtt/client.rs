@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_protocol::ids::AccountName;
+use levee_protocol::subject;
 use levee_protocol::wire::quoted;
 
 use super::{MqttAcceptor, MqttAuth};
@@ -75,6 +76,13 @@ pub struct ClientLimits {
     pub max_subscriptions: Option<u64>,
     /// Tokens of a subscription's subject.
     pub max_subscription_tokens: Option<usize>,
+}
+
+/// The permission to publish one message later.
+#[derive(Debug)]
+pub struct Reservation {
+    /// What a weighted mapping has chosen.
+    roll: Option<u8>,
 }
 
 /// Why a client may not connect or stay.
@@ -279,11 +287,49 @@ impl Client {
     /// Stages a message until [`Self::flush`]. Its subjects must be valid. Returns false if the user may not publish it.
     #[inline]
     pub fn publish(&mut self, message: MessageRef<'_>) -> bool {
+        self.refresh_routes();
+        self.count(message);
+        let Some(route) = self.authorize(message.subject, message.reply) else { return false };
+        self.stage(route, message);
+        true
+    }
+
+    /// Checks a message like [`Self::publish`], and leaves the rest to [`Self::publish_reserved`].
+    pub fn reserve(&mut self, message: MessageRef<'_>) -> Option<Reservation> {
+        self.refresh_routes();
+        if self.authorize(message.subject, message.reply).is_none() {
+            self.count(message);
+            return None;
+        }
+        Some(Reservation { roll: self.publisher.stage.replace_roll(None) })
+    }
+
+    /// Stages a message for those who subscribe now.
+    pub fn publish_reserved(&mut self, message: MessageRef<'_>, Reservation { roll }: Reservation) {
+        self.refresh_routes();
+        self.count(message);
+        self.publisher.stage.replace_roll(roll);
+        if let Some(route) = self.publisher.route_again(message.subject) {
+            self.set_destination(route, message.subject);
+            self.stage(route, message);
+        }
+    }
+
+    /// Staged messages refer to their routes, so these change only between flushes.
+    #[inline]
+    fn refresh_routes(&mut self) {
         if self.received.msgs == 0 {
             self.publisher.refresh_routes();
         }
+    }
+
+    #[inline]
+    fn count(&mut self, message: MessageRef<'_>) {
         self.received += TrafficCount { msgs: 1, bytes: message.payload.len() as u64 };
-        let Some(route) = self.authorize(message.subject, message.reply) else { return false };
+    }
+
+    #[inline]
+    fn stage(&mut self, route: RouteId, message: MessageRef<'_>) {
         let item = InboundItem::append(&mut self.chunk, message);
         let staged = Staged { message, to: message.subject, tail: &[] };
         let work =
@@ -293,7 +339,6 @@ impl Client {
             || self
                 .throttle_slice
                 .is_some_and(|(msgs, bytes)| self.received.msgs >= msgs || self.received.bytes >= bytes);
-        true
     }
 
     /// The subject of the last message that was published or checked, after the account's mappings. Empty if one drops it.
@@ -318,9 +363,14 @@ impl Client {
             self.log_violation(subject);
             return None;
         };
+        self.set_destination(route, subject);
+        Some(route)
+    }
+
+    #[inline]
+    fn set_destination(&mut self, route: RouteId, subject: &[u8]) {
         self.destination.clear();
         self.destination.extend_from_slice(self.publisher.destination(route, subject).unwrap_or_default());
-        Some(route)
     }
 
     #[cold]
@@ -373,6 +423,20 @@ impl Client {
     #[must_use]
     pub fn may_subscribe(&self, filter: &[u8], queue: &[u8]) -> bool {
         self.info.permissions.as_ref().is_none_or(|permissions| permissions.may_subscribe(filter, queue))
+    }
+
+    /// The user's subscribe permissions that concern these filters. Users with the same text may receive the same subjects.
+    pub fn subscribe_rules<'a>(&self, filters: impl Iterator<Item = &'a [u8]>) -> String {
+        let Some(permissions) = &self.info.permissions else { return String::new() };
+        let (grant, filters) = (&permissions.grant().subscribe, Vec::from_iter(filters));
+        let rules =
+            grant.allow.iter().map(|rule| ('+', rule)).chain(grant.deny.iter().map(|rule| ('-', rule)));
+        rules
+            .filter(|(_, rule)| {
+                filters.iter().any(|filter| subject::collides(filter, rule.filter.as_bytes()))
+            })
+            .map(|(sign, rule)| format!("{sign}{rule}\n"))
+            .collect()
     }
 
     /// Subscribes to those of at most two valid filters that the user may have. Their messages carry `number`. Requires that

@@ -9,10 +9,12 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use async_trait::async_trait;
+use levee_protocol::feature_level::FeatureLevel;
 
-pub use self::client::{Client, ClientLimits, Denial, Event};
+pub use self::client::{Client, ClientLimits, Denial, Event, Reservation};
 use crate::auth::Authenticator;
 use crate::auth::keyring::{self, Keyring};
+use crate::cluster::Peers;
 use crate::config::{Authorization, Config, Mqtt};
 use crate::frontend::encrypted::ClientTlsAcceptor;
 use crate::frontend::listener::AcceptGate;
@@ -36,6 +38,10 @@ pub struct MqttParts {
     pub jetstream_servers: Box<dyn Fn() -> usize + Send + Sync>,
     /// False if this site has no link to another, so that its streams are neither standbys nor fenced.
     pub may_be_linked: Box<dyn Fn() -> bool + Send + Sync>,
+    /// The cluster's feature level. A server without JetStream does not know it.
+    pub level: Box<dyn Fn() -> Option<FeatureLevel> + Send + Sync>,
+    /// The other servers of the cluster.
+    pub peers: Arc<Peers>,
 }
 
 /// The MQTT protocol of a node.

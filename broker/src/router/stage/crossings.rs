@@ -77,6 +77,11 @@ impl Stage {
         self.crossing.roll.unwrap_or_else(|| self.draw_roll())
     }
 
+    /// Exchanges that roll, for a message that is published some time after its permission check.
+    pub(crate) fn replace_roll(&mut self, roll: Option<u8>) -> Option<u8> {
+        std::mem::replace(&mut self.crossing.roll, roll)
+    }
+
     /// Returns the number of copies. A service that will respond counts as one.
     pub(super) fn deliver_crossings(
         &mut self,
