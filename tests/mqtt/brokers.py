@@ -25,6 +25,11 @@ def until(condition):
     return result
 
 
+def leader(nodes, stream):
+    name = until(lambda: nodes[0].stream(stream)["cluster"].get("leader"))
+    return next(node for node in nodes if node.name == name)
+
+
 class Process:
     def __init__(self, directory, name):
         self.name, self.mqtt, self.process = name, free_port(), None
@@ -52,9 +57,9 @@ class Process:
 class Mosquitto(Process):
     program = MOSQUITTO
 
-    def configure(self, _nodes):
+    def configure(self, _nodes, more=""):
         self.config.write_text(
-            f"listener {self.mqtt} 127.0.0.1\nallow_anonymous true\nset_tcp_nodelay true\n"
+            f"listener {self.mqtt} 127.0.0.1\nallow_anonymous true\nset_tcp_nodelay true\n{more}"
         )
 
     def probe(self):
@@ -95,6 +100,15 @@ class Levee(Process):
     def stream(self, name):
         streams = self.get("/jsz?streams=true")["account_details"][0]["stream_detail"]
         return next(stream for stream in streams if stream["name"] == name)
+
+    def consumer_filters(self):
+        """Those of each consumer, without the prefix of their stream."""
+        streams = self.get("/jsz?consumers=true&config=true")["account_details"][0]["stream_detail"]
+        consumers = [consumer for stream in streams for consumer in stream.get("consumer_detail", [])]
+        return [
+            {subject.removeprefix("$MQTT.message.") for subject in consumer["config"]["filter_subjects"]}
+            for consumer in consumers
+        ]
 
     def reload(self, **settings):
         def reloads():

@@ -23,6 +23,10 @@ def properties(kind, **values):
     return result
 
 
+def login(user, password="pw"):
+    return lambda client: client.username_pw_set(user, password)
+
+
 class Paho:
     """`expiry` makes the session persistent; with MQTT 3.1.1 its value does not matter."""
 
@@ -64,6 +68,13 @@ class Paho:
         else:
             self.client.subscribe(filter, qos)
         return self.acks.get(timeout=TIMEOUT)[0]
+
+    def subscribe_all(self, filters, qos, per_packet=500):
+        """Sends all packets before it waits for the first SUBACK."""
+        starts = range(0, len(filters), per_packet)
+        for start in starts:
+            self.client.subscribe([(filter, qos) for filter in filters[start : start + per_packet]])
+        return [code for _ in starts for code in self.acks.get(timeout=TIMEOUT)]
 
     def unsubscribe(self, filter):
         self.client.unsubscribe(filter)
@@ -198,6 +209,14 @@ class Nats:
         _, subject, _, *reply, header, total = line.split()
         message = self.file.read(int(total) + 2).decode()
         return subject, "".join(reply), message[: int(header)], message[int(header) : -2]
+
+    def sizes_before(self, last):
+        """The sizes of the messages that precede one on this subject."""
+        sizes = []
+        while (line := self.file.readline().decode().split())[1:2] != [last]:
+            if line[0].endswith("MSG"):
+                sizes.append(len(self.file.read(int(line[-1]) + 2)))
+        return sizes
 
     def probe(self, publisher, subject):
         """Has another client publish until a message arrives here."""

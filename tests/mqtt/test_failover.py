@@ -5,17 +5,12 @@ import threading
 
 import paho.mqtt.client as mqtt
 import pytest
-from brokers import until
+from brokers import leader, until
 from clients import V3, V5, Raw, properties
 from harness import TIMEOUT
 from paho.mqtt.packettypes import PacketTypes
 
 MESSAGES = 800
-
-
-def leader(nodes, stream):
-    name = until(lambda: nodes[0].stream(stream)["cluster"].get("leader"))
-    return next(node for node in nodes if node.name == name)
 
 
 class Roaming:
@@ -103,6 +98,25 @@ def test_a_lost_server_has_its_wills_published_and_no_puback_comes_without_a_quo
     nodes[2].kill()
     publisher.publish("will", b"not committed", 1)
     assert publisher.read() is None
+
+
+def test_a_session_keeps_20000_filters_when_its_server_dies_while_it_subscribes(start, paho):
+    nodes = start(3)
+    hub = paho(nodes[0].mqtt, V5, "hub", expiry=600)
+    filters = [f"home/device {number}/#" for number in range(20_000)]
+    assert hub.subscribe_all(filters[:-10], 1) == [1] * 19_990
+    assert [hub.subscribe(filter, 1) for filter in [*filters[-10:], "one/more"]] == [1] * 10 + [0x97]
+    hub.unsubscribe(filters[7])
+    assert hub.subscribe("last", 1) == 1
+
+    nodes[0].kill()
+
+    publisher = until(lambda: (client := paho(nodes[1].mqtt, V5)).code == 0 and client)
+    wanted = ["home/device 0", "home/device 19999/state", "last"]
+    for topic in ["home/device 7/state", "home/other", *wanted]:
+        publisher.publish(topic, topic)
+    resumed = until(lambda: (client := paho(nodes[2].mqtt, V5, "hub", expiry=600)).code == 0 and client)
+    assert (resumed.session_present, resumed.payloads(3)) == (True, wanted)
 
 
 def test_a_connection_on_a_frozen_server_loses_its_session(start, paho):

@@ -5,13 +5,9 @@ import ssl
 import subprocess
 
 import pytest
-from brokers import NatsServer, until
-from clients import CONNACK, DISCONNECT, DUP, PUBACK, V3, V5, Nats, Raw, connect, packet, text
+from brokers import Mosquitto, NatsServer, leader, until
+from clients import CONNACK, DISCONNECT, DUP, PUBACK, V3, V5, Nats, Raw, connect, login, packet, text
 from harness import LEVEE, TIMEOUT, free_port
-
-
-def login(user, password="pw"):
-    return lambda client: client.username_pw_set(user, password)
 
 
 def test_subjects_headers_and_refusals_are_those_of_nats_server(start, paho):
@@ -27,7 +23,7 @@ def test_subjects_headers_and_refusals_are_those_of_nats_server(start, paho):
         message = client.next()
         seen.append((message.topic, message.qos, message.payload))
         raw = Raw.connected(node.mqtt, "raw")
-        seen += [raw.subscribe(filter, 1) for filter in ["a/#/b", "a b", "$MQTT/x", "$share/g/t"]]
+        seen += [raw.subscribe(filter, 1) for filter in ["a/#/b", "a\tb", "$MQTT/x", "$share/g/t"]]
         client.publish("spBv1.0/group/NBIRTH/edge", "born")
         client.subscribe("$sparkplug/#")
         seen.append(client.next().topic)
@@ -77,6 +73,76 @@ def test_mappings_apply_to_publishes_and_wills(start, paho, qos):
     publisher.drop()
 
     assert subscriber.next().topic == "new/will"
+
+
+def test_a_weighted_mapping_retains_a_message_under_the_topic_that_it_delivers(start, paho):
+    (node,) = start(top="mappings { 'in.*': [{dest: 'a.$1', weight: 50%}, {dest: 'b.$1', weight: 50%}] }")
+    live, late = paho(node.mqtt, V3), paho(node.mqtt, V3)
+    live.subscribe("#")
+
+    for number in range(30):
+        late.client.publish(f"in/{number}", "x", retain=True)
+    late.subscribe("#")
+
+    assert [live.next().topic for _ in range(30)] == [late.next().topic for _ in range(30)]
+
+
+def test_a_space_has_an_encoding_in_subjects_and_permissions(start, paho):
+    denied = "{ deny: 'home.Safe/%20Room' }"
+    bob = f"{{user: bob, password: pw, permissions {{ publish: {denied}, subscribe: {denied} }} }}"
+    (node,) = start(top=f"authorization {{ users: [{{user: ann, password: pw}}, {bob}] }}, no_auth_user: ann")
+    nats, ann, bob = Nats(node.port, "home.>"), paho(node.mqtt, V5), paho(node.mqtt, V5, prepare=login("bob"))
+    assert [bob.subscribe(filter, 1) for filter in ["home/Safe Room", "home/#"]] == [0x87, 1]
+    ann.subscribe("home/Safe Room", 1)
+    lookalikes = {"home/Safe%20Room": "home.Safe%20Room", "home/Safe/%20Room": "home.Safe.%20Room"}
+
+    for topic in ["home/Safe Room", *lookalikes]:
+        bob.publish(topic, "bob")
+    ann.publish("home/Safe Room", "ann")
+
+    assert [nats.next()[0] for _ in range(3)] == [*lookalikes.values(), "home.Safe/%20Room"]
+    assert ann.payloads(1) == ["ann"]
+    assert [bob.next().topic for _ in lookalikes] == list(lookalikes)
+    nats.publish("home.Living/%20Room", "nats")
+    assert bob.next().topic == "home/Living Room"
+
+
+def test_a_binary_password_is_compared_in_its_percent_encoding(node, start, paho):
+    (guarded,) = start(top="authorization { user: device, password: '%FFa%00' }")
+
+    def code(node, password):
+        return paho(node.mqtt, V5, prepare=login("device", password)).code
+
+    assert [code(node, b"\xff\xfe"), code(guarded, b"\xffa\0"), code(guarded, b"\xfea\0")] == [0, 0, 0x87]
+
+
+def test_malformed_flags_close_the_connection(node, name):
+    for flags in [0x03, 0x0A, 0x12, 0x22]:
+        assert Raw(node.mqtt, connect(name, V3, flags)).read() is None
+        kind, body = Raw(node.mqtt, connect(name, V5, flags)).read()
+        assert (kind, body[1]) == (CONNACK, 0x81)
+    for options in [0x03, 0x05, 0x11, 0x81]:
+        client = Raw.connected(node.mqtt, name)
+        client.send(0x82, b"\0\1" + text("a") + b"\0" + text("b") + bytes([options]))
+        assert client.read() is None
+
+
+def test_a_mosquitto_bridge_connects_at_once_and_gets_no_echo(node, start, paho, name):
+    central = paho(node.mqtt, V5)
+    central.publish(f"{name}/down", "retained", retain=True)
+    central.subscribe(f"{name}/up", 1)
+    bridge = f"connection {name}\naddress 127.0.0.1:{node.mqtt}\ntopic {name}/# both 1\nrestart_timeout 600\n"
+    (mosquitto,) = start(kind=Mosquitto, more=bridge)
+    local = paho(mosquitto.mqtt, V5)
+    local.subscribe(f"{name}/#", 1, retainAsPublished=True)
+    assert local.payloads(1) == ["retained"]
+
+    local.publish(f"{name}/up", "own")
+    assert central.payloads(1) == ["own"]
+    central.publish(f"{name}/down", "update", retain=True)
+
+    received = [(message.payload, message.retain) for message in (local.next(), local.next())]
+    assert received == [(b"own", False), (b"update", True)]
 
 
 def test_both_sides_of_a_leaf_link_have_their_own_sessions_and_share_messages(start, paho):
@@ -145,6 +211,65 @@ def test_thousands_of_retained_messages_and_a_large_backlog_arrive(node, paho, n
     assert [resumed.next().payload[0] for _ in range(80)] == list(range(80))
 
 
+def test_a_wildcard_finds_its_few_retained_messages_among_many(node, paho, name):
+    client = paho(node.mqtt, V3)
+    for number in range(1500):
+        client.client.publish(f"{name}/{number}/s{number}", str(number), retain=True)
+
+    # Enough lookups of each form for the stream to index its subjects for them.
+    for number in range(0, 1500, 30):
+        client.subscribe(f"{name}/{number}/#")
+        client.subscribe(f"{name}/+/s{number + 1}")
+
+        assert client.payloads(2) == [str(number), str(number + 1)]
+
+
+def test_a_retained_message_that_waits_for_a_slot_does_not_follow_its_update(node, paho, name):
+    publisher = paho(node.mqtt, V5)
+    for topic in "abc":
+        publisher.publish(f"{name}/{topic}", f"old {topic}", retain=True)
+    subscriber = Raw.connected(node.mqtt, name, V5, properties=b"\x21\0\1")
+    subscriber.subscribe(f"{name}/+", 1)
+    _, id, _ = subscriber.message()
+
+    publisher.publish(f"{name}/b", "new b", 0, retain=True)
+
+    assert subscriber.read()[1].endswith(b"new b")
+    subscriber.ack(PUBACK, id)
+    assert subscriber.message()[2] == b"old c"
+
+
+def test_single_subscribes_do_not_rewrite_the_session_and_its_consumer_each_time(start, paho):
+    (node,) = start(mqtt="max_filters: 1200")
+    hub, publisher = paho(node.mqtt, V5, "hub", expiry=600), paho(node.mqtt, V5)
+    creates, writes = Nats(node.port, "$JS.API.CONSUMER.CREATE.>"), Nats(node.port, "$MQTT.session.>")
+    topics = [f"home/{number}/state" for number in range(1200)]
+
+    assert [hub.subscribe(topic, 1) for topic in [*topics, "one/more"]] == [1] * 1200 + [0x97]
+
+    for topic in ["home/other/state", topics[0], topics[-1]]:
+        publisher.publish(topic, topic)
+    assert hub.payloads(2) == [topics[0], topics[-1]]
+    until(lambda: node.consumer_filters() == [{topic.replace("/", ".") for topic in topics}])
+    for nats, end in [(creates, "$JS.API.CONSUMER.CREATE.end"), (writes, "$MQTT.session.end")]:
+        nats.publish(end, "")
+        # All filters in each of 1200 requests would be 20 MB.
+        assert 0 < sum(nats.sizes_before(end)) < 4_000_000
+    assert "at most 1200 filters (mqtt.max_filters" in node.log.read_text()
+
+
+def test_a_client_that_leaves_while_it_subscribes_queues_only_what_it_asked_for(start, paho):
+    (node,) = start()
+    hub, topics = paho(node.mqtt, V3, "hub", expiry=1), [f"home/{number}" for number in range(300)]
+    hub.subscribe(topics[0], 1)
+    assert hub.subscribe_all(topics[1:], 1, per_packet=1) == [1] * 299
+
+    hub.disconnect()
+
+    until(lambda: node.consumer_filters() == [{topic.replace("/", ".") for topic in topics}])
+    until(lambda: node.stream("$MQTT_sessions")["state"]["messages"] == 2)
+
+
 @pytest.mark.parametrize(("limit", "granted"), [("", [1, 1, 1]), ("max_consumers: 2", [1, 1, 0x97])])
 def test_only_the_account_limits_the_sessions_with_queues(start, paho, limit, granted):
     accounts = f"accounts {{ A {{ jetstream {{ {limit} }}, users: [{{user: a}}] }} }}, no_auth_user: a"
@@ -166,6 +291,42 @@ def test_a_member_that_leaves_returns_its_shared_messages(node, paho, name):
     assert staying.messages.get(timeout=20).payload == b"job"
 
 
+def test_a_shared_message_goes_to_a_member_that_may_receive_it(start, paho):
+    limited = "{user: limited, password: pw, permissions { subscribe { deny: 'm.secret' } } }"
+    nodes = start(3, top=f"authorization {{ users: [{{user: full}}, {limited}] }}, no_auth_user: full")
+    publisher = paho(nodes[0].mqtt, V5)
+    # A consumer prefers the members on its leader.
+    near = leader(nodes, "$MQTT_messages")
+    far = next(node for node in nodes if node is not near)
+    denied = paho(near.mqtt, V5, prepare=login("limited"))
+    denied.subscribe("$share/g/m/#", 1)
+
+    def send(*payloads):
+        for payload in payloads:
+            publisher.publish("m/secret", payload)
+
+    def stored():
+        return near.stream("$MQTT_messages")["state"]["messages"]
+
+    send("no member may have it")
+    until(lambda: stored() == 0)
+
+    permitted = paho(far.mqtt, V3, "permitted", expiry=1)
+    permitted.subscribe("$share/g/m/#", 1)
+    sent = [f"{number:02}" for number in range(20)]
+    send(*sent)
+    assert sorted(permitted.payloads(20)) == sent
+    until(lambda: stored() == 0)
+
+    naks = Nats(near.port, "$JS.EVENT.ADVISORY.CONSUMER.MSG_NAKED.>")
+    permitted.disconnect()
+    until(lambda: far.get("/connz?mqtt_client=permitted")["num_connections"] == 0)
+    send("while it is away")
+    until(lambda: naks.file.readline().startswith(b"MSG"))
+    assert paho(far.mqtt, V3, "permitted", expiry=1).payloads(1) == ["while it is away"]
+    assert denied.messages.empty()
+
+
 BAD = {
     "QoS 3": (b"\x36\x06\0\1a\0\1\0", 0x81),
     "length of five bytes": (b"\x30\xff\xff\xff\xff\x7f", 0x81),
@@ -173,7 +334,7 @@ BAD = {
     "over max_payload with its header": (packet(0x30, text("a") + b"\0" + bytes((1 << 20) - 24)), 0x95),
     "truncated topic": (packet(0x30, b"\0\x09a"), 0x81),
     "wildcard in a topic": (packet(0x30, text("a/#") + b"\0"), 0x90),
-    "space in a topic": (packet(0x30, text("a b") + b"\0"), 0x90),
+    "tab in a topic": (packet(0x30, text("a\tb") + b"\0"), 0x90),
     "line break in a topic": (packet(0x30, text("a\r\nPUB") + b"\0"), 0x90),
     "invalid UTF-8": (packet(0x30, text(b"\xff") + b"\0"), 0x90),
     "long topic": (packet(0x30, text("a" * 5000) + b"\0"), 0x90),
@@ -181,6 +342,7 @@ BAD = {
     "unknown alias": (packet(0x30, text("") + b"\3\x23\0\1"), 0x82),
     "SUBSCRIBE without filters": (packet(0x82, b"\0\1\0"), 0x82),
     "reserved flags": (packet(0x80, b"\0\1\0" + text("a") + b"\0"), 0x81),
+    "reserved options": (packet(0x82, b"\0\1\0" + text("a") + b"\x41"), 0x81),
     "second CONNECT": (connect("again", V5), 0x82),
 }
 

@@ -136,6 +136,23 @@ def test_exchanges_in_flight_continue_after_a_switchover_and_back(two_sites):
     meter.ping()
 
 
+def test_a_session_with_thousands_of_filters_continues_in_the_other_site(two_sites, paho):
+    east, west = two_sites
+    hub = paho(east.mqtt, V3, "hub", expiry=1)
+    site(west, "protect", *FROM_EAST)
+    filters = [f"home/device {number}/+" for number in range(20_000)]
+    assert hub.subscribe_all(filters, 1) == [1] * 20_000
+    hub.unsubscribe(filters[7])
+
+    site(west, "switchover", *FROM_EAST)
+
+    wanted = ["home/device 0/state", "home/device 19999/state"]
+    for topic in ["home/device 7/state", *wanted]:
+        publish(west, topic, topic.encode())
+    resumed = paho(west.mqtt, V3, "hub", expiry=1)
+    assert (resumed.session_present, resumed.payloads(2)) == (True, wanted)
+
+
 def test_a_sequence_that_a_promotion_gives_to_another_message_is_delivered(two_sites):
     east, west = two_sites
     meter = Raw.connected(east.mqtt, "meter", **PERSISTENT)

@@ -1,10 +1,13 @@
 """The standard's behavior. Each test runs against one server, three servers and mosquitto."""
 
+import queue
+import socket
 import struct
 import subprocess
 import time
 from pathlib import Path
 
+import paho.mqtt.client as mqtt
 import pytest
 from brokers import MOSQUITTO, until
 from clients import DISCONNECT, DUP, PUBACK, PUBCOMP, PUBREC, PUBREL, V3, V5, properties
@@ -97,6 +100,50 @@ def test_each_subscribe_brings_the_last_retained_messages(broker, version, name)
 
     live = subscriber.next()
     assert (live.payload, live.retain) == (b"live", False)
+
+
+@pytest.mark.parametrize("qos", [0, 1])
+def test_a_subscriber_gets_a_retained_update_that_is_published_as_it_subscribes(broker, name, qos):
+    device, dashboard = broker.client(V3), broker.client(V3)
+    for client in (device, dashboard):
+        client.client.socket().setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    for number in range(20):
+        topic = f"{name}/{number}"
+        device.publish(topic, "open", retain=True)
+        device.client.publish(topic, "closed", number % 2, retain=True)
+        dashboard.subscribe(topic, qos)
+
+        while ((message := dashboard.next()).topic, message.payload) != (topic, b"closed"):
+            pass
+
+
+@pytest.mark.parametrize("qos", [0, 1, 2])
+def test_retained_and_other_messages_keep_their_order(broker, name, qos):
+    subscriber, publisher = broker.client(V3), broker.client(V3, name, expiry=60)
+    subscriber.subscribe(name, qos)
+    broker.propagate()
+    sent = [str(number) for number in range(30)]
+
+    for number, payload in enumerate(sent):
+        publisher.client.publish(name, payload, qos, retain=number % 3 == 0)
+
+    assert subscriber.payloads(30) == sent
+
+
+def test_a_topic_may_have_spaces(broker, name):
+    publisher, subscriber = broker.client(V5), broker.client(V5)
+    topic = f"{name}/Living Room/ /. "
+    publisher.publish(topic, "retained", retain=True, ResponseTopic="to me")
+
+    subscriber.subscribe(f"{name}/Living Room/#", 1)
+    retained = subscriber.next()
+    subscriber.unsubscribe(f"{name}/Living Room/#")
+    subscriber.subscribe(f"$share/all lamps/{topic}", 1)
+    publisher.publish(topic, "shared")
+
+    assert (retained.topic, retained.properties.ResponseTopic) == (topic, "to me")
+    assert subscriber.next().topic == topic
 
 
 @versions
@@ -310,7 +357,7 @@ def test_a_client_limits_its_messages_in_flight_and_their_size(broker, name):
 
 @pytest.mark.parametrize("qos", [0, 1])
 def test_a_shared_subscription_gives_each_message_to_one_member(broker, name, qos):
-    members, alone, publisher = [broker.client(V5), broker.client(V5)], broker.client(V5), broker.client(V5)
+    members, alone, publisher = [broker.client(V3), broker.client(V5)], broker.client(V5), broker.client(V5)
     for member in members:
         assert member.subscribe(f"$share/workers/{name}/#", qos) == qos
     alone.subscribe(f"$share/audit/{name}/#", 1)
@@ -328,5 +375,20 @@ def test_a_shared_subscription_gives_each_message_to_one_member(broker, name, qo
     assert all(shares) or len(broker.nodes) > 1
 
 
-def test_a_client_without_an_id_is_assigned_one(broker):
-    assert broker.client(V5).announced.AssignedClientIdentifier
+def test_a_client_without_an_id_is_assigned_one_when_it_reconnects_too(broker):
+    client, connacks = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2, protocol=V5), queue.Queue()
+    client.on_connect = lambda _c, _u, _flags, code, given: connacks.put((code.value, given))
+    client.reconnect_delay_set(0.05, 0.05)
+    # paho sets Clean Start only for its first connection.
+    client.connect("127.0.0.1", next(broker.ports))
+    client.loop_start()
+    try:
+        first = connacks.get(timeout=TIMEOUT)
+        client.socket().shutdown(socket.SHUT_RDWR)
+        second = connacks.get(timeout=TIMEOUT)
+    finally:
+        client.disconnect()
+        client.loop_stop()
+
+    assert (first[0], second[0]) == (0, 0)
+    assert first[1].AssignedClientIdentifier != second[1].AssignedClientIdentifier
