@@ -363,7 +363,7 @@ impl ConsumerConfig {
         if self.filter_subjects.iter().any(String::is_empty) {
             return Err(ApiError::filter_subject_empty());
         }
-        if subject::find_collision(&self.filter_subjects).is_some() {
+        if subject::has_subset(&self.filter_subjects) {
             return Err(ApiError::filter_subjects_overlap());
         }
         if self.filters().any(|filter| !subject::is_valid_filter(filter.as_bytes())) {

@@ -70,7 +70,7 @@ pub struct StreamConfig {
     /// Republishes stored messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub republish: Option<Republish>,
-    /// Any replica answers direct gets.
+    /// The stream answers direct gets.
     pub allow_direct: bool,
     /// A mirror answers direct gets for its origin.
     pub mirror_direct: bool,

@@ -236,6 +236,18 @@ pub fn find_collision(filters: &[String]) -> Option<(usize, usize)> {
     None
 }
 
+/// Whether one of the filters is a subset of another, or is repeated. Filters that only overlap partly do not count.
+#[must_use]
+pub fn has_subset(filters: &[String]) -> bool {
+    let mut known = Trie::new();
+    filters.iter().enumerate().for_each(|(position, filter)| known.insert(filter.as_bytes(), position));
+    filters.iter().enumerate().any(|(position, inner)| {
+        // Every superset matches the filter's text as a subject, but `*` matches a `>` there too.
+        let is_outer = |at: &usize| *at != position && is_subset(inner.as_bytes(), filters[*at].as_bytes());
+        known.find_match(inner.as_bytes(), is_outer).is_some()
+    })
+}
+
 /// Whether every subject that matches `inner` matches `outer` too.
 #[must_use]
 pub fn is_subset(inner: &[u8], outer: &[u8]) -> bool {

@@ -37,6 +37,23 @@ fn a_subject_is_no_longer_than_two_bytes_can_say() {
 }
 
 #[test]
+fn a_subset_is_found_and_a_partial_overlap_is_none() {
+    let check = |one: &str, other: &str, expected: bool| {
+        for filters in [[one, other], [other, one]] {
+            assert_eq!(has_subset(&filters.map(str::to_owned)), expected, "{filters:?}");
+        }
+    };
+
+    check("a", "a", true);
+    check("a.b", "a.*", true);
+    check("a.*", "a.>", true);
+    check("a.*", "*.>", true);
+    check("a.*.x", "a.y.*", false);
+    check("a.>", "*.*", false);
+    check("a", "a.>", false);
+}
+
+#[test]
 fn the_filters_that_collide_are_found_among_many() {
     let check = |filters: &[&str], expected: Option<(usize, usize)>| {
         let filters: Vec<String> = filters.iter().map(|filter| (*filter).to_owned()).collect();

@@ -10,7 +10,7 @@ use levee_protocol::api::stream_check::{Adjust, ServerLimits, consumers_max};
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, RetentionPolicy, StreamConfig};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::ConsumerName;
-use levee_protocol::subject::{Filter, Trie};
+use levee_protocol::subject::{Filter, Trie, find_collision};
 use levee_protocol::time::Timestamp;
 
 use crate::consumer::ledger::{Ledger, parse_filters};
@@ -98,6 +98,9 @@ pub(crate) fn check(
     // The leader checked its server limits before proposing. The checks here give the same result on every
     // replica.
     config.apply_defaults_and_validate(stream_config, &ServerLimits::default(), Adjust::Silently)?;
+    if level < FeatureLevel::V3 && find_collision(&config.filter_subjects).is_some() {
+        return Err(ApiError::filter_subjects_overlap());
+    }
     // This stream's leader creates sourcing consumers for its own bookkeeping; nothing is delivered to them.
     if !config.sourcing
         && let Some(feature) = config.unsupported_yet()

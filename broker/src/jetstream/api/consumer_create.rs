@@ -47,6 +47,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let tier = consumer_tiers::tier_of(&cx.jetstream.accounts(), cx.account, &config, &stream);
     let limits = cx.limits(tier);
     config.apply_defaults_and_validate(&stream, &limits, adjust)?;
+    stream_create::check_partial_overlap(cx, &config.filter_subjects)?;
     led.replica.read(|machine, _| {
         let existing = machine.consumer(&name).map(|ledger| ledger.config());
         config.inherit_max_ack_pending(existing, &stream, &limits, adjust)

@@ -9,6 +9,7 @@ use levee_protocol::api::{
     Adjust, ApiError, Endpoint, StreamConfig, StreamConfigRequest, StreamSource, stream_check,
 };
 use levee_protocol::command::MetaCommand;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{NodeId, StreamName};
 use levee_protocol::subject;
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -49,6 +50,15 @@ pub(super) fn checked_config(
         // A sealed stream is never created as such, but it may have been when it was archived.
         Endpoint::StreamRestore => stream_check::validate_restored(&mut config, &limits)?,
         _ => stream_check::validate_create(&mut config, &limits, adjust)?,
+    }
+    for source in &config.sources {
+        let filters: Vec<_> = source
+            .subject_transforms
+            .iter()
+            .map(|one| one.src.clone())
+            .filter(|src| !src.is_empty())
+            .collect();
+        check_partial_overlap(cx, &filters)?;
     }
     // An archive can not be corrected before it is restored.
     if cx.request.endpoint != Endpoint::StreamRestore {
@@ -97,6 +107,13 @@ pub(super) fn check_wildcards<'a>(filters: impl Iterator<Item = &'a String>) -> 
     Err(ApiError::stream_invalid_config(format_args!(
         "{wild} subjects have wildcards, and at most {WILDCARDS_MAX} may"
     )))
+}
+
+/// Servers below feature level 3 refuse valid filters that overlap partly, so no replica may be one of them.
+pub(super) fn check_partial_overlap(cx: &Context<'_>, filters: &[String]) -> Result<(), ApiError> {
+    let level =
+        cx.jetstream.meta().read(|meta| meta.require_level("a partial overlap of filters", FeatureLevel::V3));
+    level.or_else(|error| subject::find_collision(filters).map_or(Ok(()), |_| Err(error)))
 }
 
 /// More than one replica needs other nodes, which a node without a cluster's name never has.

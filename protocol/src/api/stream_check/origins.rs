@@ -39,10 +39,14 @@ pub(super) fn check_mirror(config: &StreamConfig) -> Result<(), ApiError> {
     if !mirror.filter_subject.is_empty() && !mirror.subject_transforms.is_empty() {
         return Err(ApiError::mirror_filter_and_transforms());
     }
-    check_transforms(mirror).map_err(|wrong| match wrong {
-        TransformFault::Source(error) => ApiError::mirror_transform_source(error),
-        TransformFault::Destination(error) => ApiError::mirror_transform(describe_transform_error(&error)),
-        TransformFault::Overlap => ApiError::mirror_filters_overlap(),
+    check_transforms(mirror, |sources| subject::find_collision(sources).is_some()).map_err(|wrong| {
+        match wrong {
+            TransformFault::Source(error) => ApiError::mirror_transform_source(error),
+            TransformFault::Destination(error) => {
+                ApiError::mirror_transform(describe_transform_error(&error))
+            }
+            TransformFault::Overlap => ApiError::mirror_filters_overlap(),
+        }
     })?;
     if mirror.external.is_none() && StreamName::parse(&mirror.name).is_err() {
         return Err(ApiError::mirror_name_invalid());
@@ -67,7 +71,7 @@ pub(super) fn check_sources(config: &StreamConfig) -> Result<(), ApiError> {
         if !source.filter_subject.is_empty() && !source.subject_transforms.is_empty() {
             return Err(ApiError::source_filter_and_transforms());
         }
-        check_transforms(source).map_err(|wrong| match wrong {
+        check_transforms(source, subject::has_subset).map_err(|wrong| match wrong {
             TransformFault::Source(error) => ApiError::source_transform_source(error),
             TransformFault::Destination(error) => {
                 ApiError::source_transform(describe_transform_error(&error))
@@ -107,7 +111,8 @@ enum TransformFault {
     Overlap,
 }
 
-fn check_transforms(origin: &StreamSource) -> Result<(), TransformFault> {
+/// As on nats-server, the filters of a source may overlap partly, and those of a mirror not at all.
+fn check_transforms(origin: &StreamSource, overlap: fn(&[String]) -> bool) -> Result<(), TransformFault> {
     for one in &origin.subject_transforms {
         if !one.src.is_empty() && !subject::is_valid_filter(one.src.as_bytes()) {
             return Err(TransformFault::Source(InvalidTransform::Source(one.src.clone())));
@@ -118,7 +123,7 @@ fn check_transforms(origin: &StreamSource) -> Result<(), TransformFault> {
     }
     let sources = origin.subject_transforms.iter().map(|one| one.src.clone());
     let sources: Vec<String> = sources.filter(|source| !source.is_empty()).collect();
-    if subject::find_collision(&sources).is_some() { Err(TransformFault::Overlap) } else { Ok(()) }
+    if overlap(&sources) { Err(TransformFault::Overlap) } else { Ok(()) }
 }
 
 fn check_cycle(config: &StreamConfig, origin: &StreamSource) -> Result<(), ApiError> {
