@@ -7,6 +7,8 @@ use crate::consumer::backoff::wait_after;
 
 /// Interval between requests to delete an inactive consumer.
 const INACTIVE_RETRY: Nanos = Nanos::from_secs(1);
+/// The shortest interval between checks of a consumer that only its unacked messages keep in use.
+const RECHECK_MIN: Nanos = Nanos::from_secs(1);
 /// The wall clock has jumped if it gains more than this on the monotonic clock between two checks.
 const CLOCK_JUMP_MIN: Nanos = Nanos::from_secs(1);
 
@@ -40,7 +42,8 @@ impl Dispatch {
         }
         let at = self.used_until().plus(self.config.inactive_threshold);
         if at > now {
-            self.inactive_at = Some(at);
+            // An ack, a removal or an update can end the wait for an ack long before its deadline.
+            self.inactive_at = Some(at.min(now.plus(self.config.inactive_threshold.max(RECHECK_MIN))));
         } else {
             self.outbox.push_back(Step::Inactive);
             self.inactive_at = Some(now.plus(INACTIVE_RETRY));
@@ -60,12 +63,31 @@ impl Dispatch {
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::api::ConsumerConfig;
+    use levee_protocol::api::{AckKind, ConsumerConfig};
 
     use super::*;
     use crate::consumer::tests::{World, explicit};
 
     const HOUR: Nanos = Nanos::from_secs(3600);
+
+    #[test]
+    fn a_consumer_expires_after_its_last_message_is_acked_or_removed() {
+        let ends: [fn(&mut World); 2] = [|world| drop(world.ack(1, AckKind::Ack)), |world| world.delete(1)];
+        for end in ends {
+            let mut world = World::with_six_messages();
+            world.consumer(ConsumerConfig {
+                inactive_threshold: Nanos::from_secs(5),
+                ack_wait: HOUR,
+                ..explicit()
+            });
+            assert_eq!(world.next(1).len(), 1);
+            assert_eq!(world.pass(Nanos::from_secs(12)), [""; 0]);
+
+            end(&mut world);
+
+            assert!(world.pass(Nanos::from_secs(5)).contains(&"inactive".to_owned()));
+        }
+    }
 
     #[test]
     fn a_wall_clock_jump_does_not_count_as_inactivity() {
