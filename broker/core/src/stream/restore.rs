@@ -245,9 +245,13 @@ impl StreamMachine {
             Some(Scheduling::Ends(scheduler)) => {
                 self.schedules.remove(&scheduler);
             }
-            Some(Scheduling::None) | None => {}
+            Some(Scheduling::None | Scheduling::Fired) | None => {}
         }
-        self.schedules.remove(record.subject);
+        if rare.is_some_and(|rare| rare.scheduler.is_some()) {
+            self.note_message_of_scheduler(record.subject);
+        } else {
+            self.schedules.remove(record.subject);
+        }
     }
 
     /// Adds a stored message's id to the duplicate window if it is recent enough.

@@ -434,7 +434,8 @@ impl<'a> Admitted<'a> {
 
     /// A message produced by a schedule.
     pub(crate) fn of_schedule(bytes: u64, ttl: Option<Ttl>, rolls_up: bool) -> Self {
-        Self { ttl, rollup: rolls_up.then_some(Scope::Subject), ..Self::sized(bytes) }
+        let rollup = rolls_up.then_some(Scope::Subject);
+        Self { ttl, rollup, scheduling: Scheduling::Fired, ..Self::sized(bytes) }
     }
 
     /// A message copied from another stream. `id` is the hash of `msg_id` if it is to enter the duplicate

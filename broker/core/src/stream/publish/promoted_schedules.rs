@@ -45,7 +45,7 @@ impl StreamMachine {
         // The origin has fired the occurrences of a schedule that come before this time.
         let fired_before =
             |seq: u64| if seq > mark.as_of_seq { Some(Timestamp::ZERO) } else { mark.due.map(Timestamp) };
-        let (subject, seq, next) = if self.schedules.recurring(record.subject).is_some() {
+        let (subject, seq, next) = if self.schedules.recurring(record.subject) == Some(seq) {
             let schedule = Schedule::parse(rare.schedule.unwrap_or_default(), rare.schedule_time_zone).ok();
             let next = |schedule: Schedule| {
                 schedule.first_from(schedule.first(record.timestamp)?, fired_before(seq)?)

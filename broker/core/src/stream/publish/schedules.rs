@@ -1,6 +1,7 @@
 //! Message schedules: a stored message that specifies when another message is published.
 //!
-//! A schedule is active while it is the newest message of its subject. When it is due, the leader proposes
+//! A schedule is active until it is removed, or a client stores another message on its subject. Messages that
+//! name a scheduler leave it active, from feature level 3 on. When it is due, the leader proposes
 //! the scheduled message, preceded by a claim that names the schedule, its due time and its next due time.
 //! Replicas store the message if the claim refers to the active schedule and that time was not claimed
 //! before. The claim alone determines the next state, so nodes need not agree on time zone rules.
@@ -11,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use levee_protocol::api::schedule::{Schedule, ScheduleMark};
 use levee_protocol::api::{ApiError, PublishIntent, RareIntent, Rollup, Ttl};
 use levee_protocol::command::Undecodable;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::subject::Subject;
 use levee_protocol::time::Timestamp;
@@ -259,6 +261,8 @@ pub(crate) enum Scheduling {
     Next(Timestamp),
     /// A schedule that is due at this absolute wall-clock time.
     At(Timestamp),
+    /// Produced by a schedule.
+    Fired,
     /// Ends the schedule on the given subject.
     Ends(Box<[u8]>),
 }
@@ -345,12 +349,20 @@ impl StreamMachine {
             Scheduling::None => drop(self.schedules.remove(subject)),
             Scheduling::Next(next) => self.schedules.set(subject, seq, next),
             Scheduling::At(next) => self.schedules.set_absolute(subject, seq, next),
+            Scheduling::Fired => self.note_message_of_scheduler(subject),
             Scheduling::Ends(scheduler) => {
-                self.schedules.remove(subject);
+                self.note_message_of_scheduler(subject);
                 self.end_schedule(&scheduler, reads, removals)?;
             }
         }
         Ok(())
+    }
+
+    /// A message that another subject's schedule produced, or that ends one, was stored on `subject`.
+    pub(in crate::stream) fn note_message_of_scheduler(&mut self, subject: &[u8]) {
+        if self.level < FeatureLevel::V3 {
+            self.schedules.remove(subject);
+        }
     }
 
     pub(crate) fn end_schedule(
@@ -382,7 +394,15 @@ impl StreamMachine {
         let scheduler = ending.and_then(|rare| rare.scheduler);
         let subject = scheduler.and_then(|subject| self.messages.subjects.position(subject.as_bytes()));
         let Some(subject) = subject else { return Ok(()) };
-        self.messages.remove_older(subject, self.messages.last, reads, removals)?;
+        if self.level < FeatureLevel::V3 {
+            self.messages.remove_older(subject, self.messages.last, reads, removals)?;
+        } else {
+            // A schedule replaces all earlier messages of its subject. Later ones came from other schedules.
+            let schedule = self.messages.oldest_of(subject, reads)?;
+            if schedule.seq < self.messages.last {
+                self.messages.remove_indexed(subject, schedule, removals);
+            }
+        }
         self.messages.resolve_bounds(reads)
     }
 
@@ -683,6 +703,26 @@ mod tests {
         publish(&mut bench, "@at 2300-01-01T00:00:00Z", 1, b"future");
         assert_eq!(bench.machine.next_tick(), Some(Timestamp(i64::MAX)));
         assert_eq!(due(&bench, Timestamp(i64::MAX - 1)), None);
+    }
+
+    #[test]
+    fn a_scheduled_message_leaves_the_schedule_of_its_target_active_from_level_3_on() {
+        for (level, is_active) in [(FeatureLevel::V2, false), (FeatureLevel::V3, true)] {
+            let mut bench = bench();
+            bench.apply(&StreamCommand::RaiseLevel { level });
+            publish(&mut bench, "@at 1970-01-01T00:00:05Z", 1, b"later");
+            let mut block = BlockBuilder::default();
+            let header =
+                "NATS/1.0\r\nNats-Schedule: @at 1970-01-01T00:00:01Z\r\nNats-Schedule-Target: s.0\r\n\r\n";
+            block.push(b"s.first", header.as_bytes(), b"first");
+            bench.apply(&StreamCommand::Publish(block.finish(Timestamp(0))));
+
+            let block = due(&bench, Timestamp(1_000_000_000)).unwrap();
+            bench.apply(&StreamCommand::Publish(block));
+            restart(&mut bench);
+
+            assert_eq!(due(&bench, Timestamp(5_000_000_000)).is_some(), is_active, "level {level}");
+        }
     }
 
     #[test]
