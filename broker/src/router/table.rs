@@ -17,6 +17,7 @@ use parking_lot::RwLock;
 use crate::auth::permissions::PermissionChecker;
 use crate::router::crossing::rules::AccountRules;
 use crate::router::leaf::Origin;
+use crate::router::outbound::Pressure;
 use crate::router::peer_queue::Link;
 use crate::router::{Router, Subscriber};
 
@@ -236,6 +237,40 @@ impl AccountTable {
     pub fn has_literal_interest(&self, subject: &[u8]) -> bool {
         let has = |table: &Self, subject: &[u8]| table.has_any(subject, |filter, _| filter == subject);
         has(self, subject) || self.any_crossing(subject, &has)
+    }
+
+    /// Whether a subscription names exactly this subject, so that a push consumer may deliver to it. If `group` is
+    /// not empty, only its members count.
+    pub(crate) fn has_push_interest(&self, subject: &[u8], group: &[u8]) -> bool {
+        let has = |table: &Self, subject: &[u8]| {
+            table.has_any(subject, |filter, queue| filter == subject && (group.is_empty() || queue == group))
+        };
+        has(self, subject) || self.any_crossing(subject, &has) || self.names_service(subject, &has)
+    }
+
+    /// Whether the subscribers of `subject`, also in other accounts, can take more without being disconnected.
+    pub(crate) fn has_capacity(&self, subject: &[u8]) -> bool {
+        !self.is_congested(subject) && !self.any_crossing(subject, &Self::is_congested)
+    }
+
+    /// Whether the subject has subscribers and none has capacity. Subscriptions that start with a wildcard, which
+    /// monitor a whole account, are ignored.
+    fn is_congested(&self, subject: &[u8]) -> bool {
+        let (mut some_have, mut some_lack) = (false, false);
+        self.for_each_match(subject, |interest| {
+            let (filter, is_there, has_room) = match interest {
+                Interest::Local(one) => {
+                    let pressure = one.owner.outbound.pressure();
+                    (&one.filter, one.is_open() && pressure != Pressure::Gone, pressure != Pressure::Hard)
+                }
+                Interest::Remote(one) => (&one.filter, one.link.is_connected(), one.link.has_capacity()),
+            };
+            if is_there && !matches!(filter.first(), Some(b'>' | b'*')) {
+                some_have |= has_room;
+                some_lack |= !has_room;
+            }
+        });
+        some_lack && !some_have
     }
 
     /// Whether `subject` has a live subscriber whose filter and queue group `is_meant` accepts.

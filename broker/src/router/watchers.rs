@@ -14,7 +14,7 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::subject::{has_wildcard, literal_prefix, matches};
 use parking_lot::Mutex;
 
-use crate::router::crossing::registry::StreamImports;
+use crate::router::crossing::registry::{ServiceImporters, StreamImports};
 
 /// Observes the interest in a subject.
 pub trait InterestWatcher: Send + Sync {
@@ -33,6 +33,7 @@ pub(crate) struct Watchers {
     /// How many subjects are watched, so that nothing is locked while there is none.
     count: AtomicUsize,
     stream_imports: ArcSwap<StreamImports>,
+    service_importers: ArcSwap<ServiceImporters>,
 }
 
 impl Watchers {
@@ -68,12 +69,13 @@ impl Watchers {
         }
     }
 
-    pub(super) fn set_stream_imports(&self, imports: Arc<StreamImports>) {
-        self.stream_imports.store(imports);
+    pub(super) fn set_imports(&self, streams: Arc<StreamImports>, services: ServiceImporters) {
+        self.stream_imports.store(streams);
+        self.service_importers.store(Arc::new(services));
     }
 
-    /// Notifies watchers that interest in `filter` changed, also in the accounts that it imports from. Call it
-    /// after updating the table.
+    /// Notifies watchers that interest in `filter` changed, also in the accounts whose messages reach it through
+    /// an import. Call it after updating the table.
     pub(crate) fn notify(&self, account: &AccountName, filter: &[u8]) {
         if self.count.load(Ordering::SeqCst) == 0 {
             return;
@@ -83,6 +85,13 @@ impl Watchers {
             if let Some(exported) = subjects.filter_to_exported(filter) {
                 self.notify_in(exporter, &exported);
             }
+        }
+        // Behind a service import, only a subscription without wildcards changes what watchers see.
+        if let Some(importers) = self.service_importers.load().get(account).filter(|_| !has_wildcard(filter))
+        {
+            importers.for_each_match(filter, |(importer, subjects)| {
+                self.notify_in(importer, &subjects.to_local(filter));
+            });
         }
     }
 

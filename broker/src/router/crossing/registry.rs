@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_protocol::ids::AccountName;
+use levee_protocol::subject::Trie;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -24,6 +25,9 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The stream imports of each account: the exporter, and the subjects.
 pub(crate) type StreamImports = BTreeMap<AccountName, Vec<(AccountName, Renaming)>>;
+
+/// The service imports from each account, by exported subject: the importer, and the subjects.
+pub(crate) type ServiceImporters = BTreeMap<AccountName, Trie<(AccountName, Renaming)>>;
 
 /// The state of imports that outlives a reload.
 pub(crate) struct Registry {
@@ -74,6 +78,7 @@ struct Draft<'a> {
     rules: BTreeMap<AccountName, AccountRules>,
     replies: BTreeMap<AccountName, Arc<ReplyTable>>,
     stream_imports: StreamImports,
+    service_importers: ServiceImporters,
 }
 
 impl Router {
@@ -92,6 +97,7 @@ impl Router {
             rules: BTreeMap::new(),
             replies: BTreeMap::new(),
             stream_imports: StreamImports::new(),
+            service_importers: ServiceImporters::new(),
         };
         let global = AccountName::global();
         let mappings = config.accounts.iter().map(|account| (&account.name, &account.sharing.mappings));
@@ -203,6 +209,8 @@ impl Draft<'_> {
             self.rules_of(exporter).stream_importers.insert(import.subjects.exported().as_bytes(), active);
             return;
         }
+        let importers = self.service_importers.entry(exporter.clone()).or_default();
+        importers.insert(subjects.exported().as_bytes(), (importer.clone(), subjects.clone()));
         // A response may have a reply subject too, so each account may respond to the other.
         for (requester, responder) in [(importer, exporter), (exporter, importer)] {
             let replies = self.replies_of(requester);
@@ -222,7 +230,7 @@ impl Draft<'_> {
     }
 
     fn install(self) {
-        let Self { router, state, rules, replies, stream_imports, .. } = self;
+        let Self { router, state, rules, replies, stream_imports, service_importers, .. } = self;
         if state.tables.is_empty() && rules.is_empty() {
             return;
         }
@@ -244,7 +252,7 @@ impl Draft<'_> {
             state.tables.push(table);
         }
         state.stream_imports = Arc::new(stream_imports);
-        router.watchers().set_stream_imports(Arc::clone(&state.stream_imports));
+        router.watchers().set_imports(Arc::clone(&state.stream_imports), service_importers);
         router.invalidate_routes();
         router.announce_to_leaves(state);
         router.watchers().notify_all();

@@ -135,6 +135,19 @@ impl AccountTable {
         })
     }
 
+    /// Whether the account imports exactly this subject as a service, or `is_it` accepts the subject that a wider
+    /// import leads to.
+    pub(crate) fn names_service(&self, subject: &[u8], is_it: &dyn Fn(&Self, &[u8]) -> bool) -> bool {
+        let names = |import: &Arc<ServiceImport>| {
+            import.subjects.local().is_literal()
+                || is_it(&import.exporter, &import.subjects.to_exported(subject))
+        };
+        self.rules
+            .load()
+            .as_ref()
+            .is_some_and(|rules| rules.service_imports.find_match(subject, names).is_some())
+    }
+
     /// Whether the account imports a service under this subject.
     pub(crate) fn imports_service(&self, subject: &[u8]) -> bool {
         self.rules.load().as_ref().is_some_and(|rules| rules.service_imports.has_match(subject))
