@@ -30,7 +30,7 @@ use crate::jetstream::leaf_interest::LeafInterest;
 use crate::jetstream::proxy::catalog::Catalog;
 use crate::jetstream::services::addressee;
 use crate::jetstream::stream::forward;
-use crate::jetstream::stream::no_responders::{no_responders, reject_acks};
+use crate::jetstream::stream::no_responders::{no_responders, reject_acks, reject_pull};
 use crate::jetstream::stream::remote_info::ReachableRpc;
 use crate::router::{ClientInfo, Inbound, InboundItem, Resolved, Router, Services, Sink};
 use crate::runtime::{clock, tasks};
@@ -219,7 +219,11 @@ impl Proxy {
         let Some(group) = group else {
             match kind {
                 Forward::Ack => reject_acks(&self.router, account, batch, &batch.items),
-                _ => self.refuse(account, batch),
+                _ => {
+                    for item in &batch.items {
+                        reject_pull(&self.router, account, batch.reply(item), batch.subject(item));
+                    }
+                }
             }
             return None;
         };

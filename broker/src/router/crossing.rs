@@ -16,11 +16,13 @@
 //! |---|---|
 //! | [`rules`] | one account's mappings and active imports, indexed by subject |
 //! | [`registry`] | builds the rules of all accounts from the configuration |
+//! | [`imported_api`] | imports of the JetStream API under its own subjects |
 //! | [`replies`] | the reply subjects of imported requests |
 //! | [`caller`] | the `Nats-Request-Info` header |
 //! | [`latency`] | latency samples |
 
 pub(crate) mod caller;
+mod imported_api;
 pub(crate) mod latency;
 pub(crate) mod registry;
 pub(crate) mod replies;
@@ -132,8 +134,9 @@ impl<'a> RouteBuilder<'a> {
             return self.map(route, (&rules.table, subject), mapping, entry, guard);
         }
         self.looked_up += route.fill(self.router, table, subject, self.scope, self.keep, self.stage);
-        if matches!(entry, Entry::Stream | Entry::Response) {
-            // No user of this account chose to call one of its services, such as the JetStream API.
+        // No user of this account chose to call one of its services, such as the JetStream API.
+        let is_unchosen = matches!(entry, Entry::Stream | Entry::Response);
+        if is_unchosen || rules.as_ref().is_some_and(|rules| rules.replaces_api(subject)) {
             route.sinks.retain(|sink| self.stage.is_stream(*sink));
             route.responders &= !route.sinks.is_empty();
         }
@@ -189,6 +192,8 @@ impl<'a> RouteBuilder<'a> {
             });
         }
         if is_published || matches!(entry, Entry::Request | Entry::MappedRequest) {
+            let plain = rules.without_domain(subject);
+            let subject = plain.as_deref().unwrap_or(subject);
             rules
                 .service_imports
                 .for_each_match(subject, |import| route.crossings.extend(self.request(import, subject)));

@@ -8,6 +8,7 @@ use levee_protocol::ids::AccountName;
 use crate::jetstream::JetStream;
 use crate::jetstream::consumer::driver::{self, RequestKind};
 use crate::jetstream::stream::Leader;
+use crate::jetstream::stream::no_responders::reject_pull;
 use crate::router::{Inbound, InboundItem};
 
 pub(super) fn take(
@@ -23,6 +24,6 @@ pub(super) fn take(
     }
     let pull = driver::Request { kind: RequestKind::Pull, batch: batch.only(item) };
     if !leader.take(request.consumer, pull) {
-        super::no_responders(jetstream.router(), account, batch.reply(item), batch.subject(item));
+        reject_pull(jetstream.router(), account, batch.reply(item), batch.subject(item));
     }
 }

@@ -558,11 +558,12 @@ fn stream_request(
         (Endpoint::DirectGet, None) => direct_get::read_from(jetstream, account, request.stream),
         _ => jetstream.directory().group(account, request.stream),
     };
+    let is_pull = request.endpoint == Endpoint::ConsumerNext;
     let Some(group) = found else {
-        no_responders(jetstream.router(), account, batch.reply(item), batch.subject(item));
+        let reject = if is_pull { no_responders::reject_pull } else { no_responders };
+        reject(jetstream.router(), account, batch.reply(item), batch.subject(item));
         return Routed::Done;
     };
-    let is_pull = request.endpoint == Endpoint::ConsumerNext;
     if is_pull && is_from_client {
         jetstream.pulls().track(account, group, batch.reply(item));
     }

@@ -28,6 +28,14 @@ pub fn reject_acks(router: &Arc<Router>, account: &AccountName, batch: &Inbound,
     }
 }
 
+/// Rejects a pull request for an unknown stream or consumer, unless the account also imports its subject. The exporter
+/// then responds.
+pub(crate) fn reject_pull(router: &Arc<Router>, account: &AccountName, to: &[u8], subject: &[u8]) {
+    if !to.is_empty() && !router.account(account).imports_service(subject) {
+        no_responders(&mut router.batch(), account, to, subject);
+    }
+}
+
 /// Sends the 503 status for a request on `subject` to the reply subject `to`.
 pub fn no_responders(route: &mut RouteBatch, account: &AccountName, to: &[u8], subject: &[u8]) {
     let mut header = HeaderBuilder::status(503, "");

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::caller::ServerNames;
+use super::imported_api::ImportedApi;
 use super::latency::{self, Measurement};
 use super::replies::{REPLY_PREFIX, ReplyTable};
 use super::rules::{AccountRules, ServiceImport, StreamImport};
@@ -123,6 +124,7 @@ impl Router {
                 }
             }
         }
+        draft.add_api(config);
         for fault in faults.difference(&draft.state.faults) {
             tracing::warn!("{fault}");
         }
@@ -227,6 +229,20 @@ impl Draft<'_> {
             server: Arc::clone(&self.server),
         };
         self.rules_of(importer).service_imports.insert(import.subjects.local().as_bytes(), Arc::new(active));
+    }
+
+    /// Tells the accounts that import services about the server's own JetStream API.
+    fn add_api(&mut self, config: &Config) {
+        let domain = config.jetstream.as_ref().and_then(|jetstream| jetstream.domain.as_ref());
+        let system = config.system_account();
+        for account in &config.accounts {
+            let rules = self.rules.get_mut(&account.name).filter(|rules| !rules.service_imports.is_empty());
+            let Some(rules) = rules else { continue };
+            rules.api = ImportedApi {
+                domain_prefix: domain.map(|domain| format!("$JS.{domain}.API.").into_bytes().into()),
+                replaces_own: account.jetstream.is_none() && account.name != system,
+            };
+        }
     }
 
     fn install(self) {

@@ -9,6 +9,7 @@ use levee_protocol::subject::{Transform, Trie};
 
 use super::DEPTH_MAX;
 use super::caller::ServerNames;
+use super::imported_api::ImportedApi;
 use super::replies::{PendingReply, REPLY_PREFIX, ReplyTable};
 use crate::config::sharing::{Latency, Mapping, Renaming};
 use crate::router::AccountTable;
@@ -23,6 +24,7 @@ pub(crate) struct AccountRules {
     pub(super) stream_importers: Trie<StreamImport>,
     /// This account's service imports, by local subject.
     pub(super) service_imports: Trie<Arc<ServiceImport>>,
+    pub(super) api: ImportedApi,
     /// The reply subjects of this account's requests. `None` unless it imports or exports a service.
     pub(super) own_replies: Option<Arc<ReplyTable>>,
     /// The reply tables of the accounts that this one may respond to, by their prefix.
@@ -61,6 +63,7 @@ impl AccountRules {
             mappings: Trie::new(),
             stream_importers: Trie::new(),
             service_imports: Trie::new(),
+            api: ImportedApi::default(),
             own_replies: None,
             requesters: BTreeMap::new(),
         }
@@ -90,7 +93,12 @@ impl AccountRules {
             });
         };
         self.mappings.for_each(|filter, _| add(filter));
-        self.service_imports.for_each(|filter, _| add(filter));
+        self.service_imports.for_each(|filter, _| {
+            add(filter);
+            if let Some(in_domain) = self.with_domain(filter) {
+                add(&in_domain);
+            }
+        });
         served
     }
 
@@ -150,6 +158,6 @@ impl AccountTable {
 
     /// Whether the account imports a service under this subject.
     pub(crate) fn imports_service(&self, subject: &[u8]) -> bool {
-        self.rules.load().as_ref().is_some_and(|rules| rules.service_imports.has_match(subject))
+        self.rules.load().as_ref().is_some_and(|rules| rules.imports_service(subject))
     }
 }
