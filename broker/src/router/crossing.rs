@@ -28,6 +28,7 @@ pub(crate) mod registry;
 pub(crate) mod replies;
 pub(crate) mod rules;
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use self::replies::{PendingReply, ReplyTable};
@@ -175,11 +176,12 @@ impl<'a> RouteBuilder<'a> {
         if (is_published || matches!(entry, Entry::Peer | Entry::Response))
             && let Some((replies, pending)) = rules.pending_reply(subject)
             && let Some(reverse) = &rules.own_replies
+            && let Some(to) = pending.destination(subject).map(Cow::into_owned)
         {
             // A response starts a new way through the cluster, wherever it came from.
             let fresh = RouteScope { without: self.scope.without, ..RouteScope::default() };
             let scope = std::mem::replace(&mut self.scope, fresh);
-            let (to, reverse) = (pending.subject.to_vec(), Arc::clone(reverse));
+            let reverse = Arc::clone(reverse);
             let kind = CrossingKind::Response { pending, replies: Arc::clone(replies), reverse };
             route.crossings.extend(self.cross(kind, &replies.table, to, Entry::Response, None));
             self.scope = scope;

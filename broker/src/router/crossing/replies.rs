@@ -4,18 +4,23 @@
 //! The responder sees `_R_.<node>.<table>.<number>.<secret>` in place of the requester's reply subject. The
 //! subject is valid only in the account that received the request, and only until the last response or the
 //! export's threshold.
+//!
+//! The reply subject of a fast batch tells the stream what to do, so the responder sees its last tokens after the
+//! secret. All messages of a batch share one entry, because most of them get no response.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use levee_protocol::api::fast_batch::{self, FastReply, Op};
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::encode::decimal;
 use parking_lot::Mutex;
 
 use super::latency::{self, Outcome, Sample};
-use crate::router::AccountTable;
+use crate::router::{AccountTable, MessageRef};
 use crate::runtime::clock;
 
 /// The start of the reply subjects that servers generate. Clients may not use it for their own.
@@ -26,6 +31,10 @@ const TABLE_BYTES_MAX: usize = if cfg!(test) { 4096 } else { 64 << 20 };
 const ENTRY_BYTES: usize = 160;
 /// The deadline of a reply subject that has ended.
 const ENDED: u64 = 0;
+/// The tokens of a fast batch's reply subject after the inbox.
+const BATCH_TOKENS: usize = 6;
+/// The last of those, which differ between the messages of a batch.
+const POSITION_TOKENS: usize = 3;
 
 /// The pending replies of one requesting account.
 pub(crate) struct ReplyTable {
@@ -40,11 +49,20 @@ pub(crate) struct ReplyTable {
 struct State {
     /// By number, which is the order of creation.
     pending: BTreeMap<u64, Arc<PendingReply>>,
+    /// The entries of fast batches, by responder and subject.
+    batches: BTreeMap<AccountName, BTreeMap<Box<[u8]>, Arc<PendingReply>>>,
     created: u64,
     bytes: usize,
     /// The shortest threshold of any entry so far. No younger entry can have expired.
     threshold_min: Option<u64>,
     evicted: u64,
+}
+
+/// The subject of a new entry.
+#[derive(Clone, Copy)]
+enum Requester<'a> {
+    Single(&'a [u8]),
+    Batch(&'a [u8]),
 }
 
 /// The terms on which an account may respond to a request.
@@ -56,8 +74,9 @@ pub(crate) struct ReplyTerms<'a> {
 
 /// A request that waits for responses. Times are in [`clock::ticks`].
 pub(crate) struct PendingReply {
-    /// The requester's reply subject.
-    pub(super) subject: Box<[u8]>,
+    /// The requester's reply subject; of a fast batch, without the position.
+    subject: Box<[u8]>,
+    is_batch: bool,
     responder: AccountName,
     number: u64,
     secret: u64,
@@ -85,9 +104,10 @@ impl ReplyTable {
 
     /// Splits a generated reply subject into its table's prefix, and its number and secret.
     pub(super) fn split(subject: &[u8]) -> Option<(&[u8], (u64, u64))> {
-        let mut parts = std::str::from_utf8(subject).ok()?.rsplitn(3, '.');
-        let (secret, number, prefix) = (parts.next()?, parts.next()?, parts.next()?);
-        Some((&subject[..=prefix.len()], (number.parse().ok()?, secret.parse().ok()?)))
+        let mut tokens = std::str::from_utf8(subject.strip_prefix(REPLY_PREFIX)?).ok()?.split('.');
+        let prefix_len = REPLY_PREFIX.len() + tokens.next()?.len() + tokens.next()?.len() + 2;
+        let key = (tokens.next()?.parse().ok()?, tokens.next()?.parse().ok()?);
+        Some((&subject[..prefix_len], key))
     }
 
     /// Registers a request whose responses go to `reply`, and appends the responder's reply subject to `out`.
@@ -98,13 +118,46 @@ impl ReplyTable {
         sample: Option<Box<Sample>>,
         out: &mut Vec<u8>,
     ) -> Arc<PendingReply> {
+        let (pending, passed_tokens) = if FastReply::parse(reply).is_some() {
+            let subject = split_last(reply, POSITION_TOKENS).0;
+            let open = self.renew_batch(subject, terms.responder);
+            (open.unwrap_or_else(|| self.create(Requester::Batch(subject), terms, sample)), BATCH_TOKENS)
+        } else {
+            // A malformed batch message keeps its last token, so that the stream refuses it.
+            (self.create(Requester::Single(reply), terms, sample), usize::from(fast_batch::is_fast(reply)))
+        };
+        out.extend_from_slice(self.prefix());
+        decimal(out, pending.number);
+        out.push(b'.');
+        decimal(out, pending.secret);
+        out.extend_from_slice(split_last(reply, passed_tokens).1);
+        pending
+    }
+
+    /// The entry of a batch, with a new deadline. `None` if it has none, or that has ended.
+    fn renew_batch(&self, subject: &[u8], responder: &AccountName) -> Option<Arc<PendingReply>> {
+        let pending = Arc::clone(self.state.lock().batches.get(responder)?.get(subject)?);
+        let now = clock::ticks();
+        pending.set_deadline(now, now.saturating_add(pending.threshold)).then_some(pending)
+    }
+
+    fn create(
+        &self,
+        requester: Requester<'_>,
+        terms: &ReplyTerms<'_>,
+        sample: Option<Box<Sample>>,
+    ) -> Arc<PendingReply> {
         let (created, secret) = (clock::ticks(), rand::random::<u64>() >> 16);
         let threshold = u64::try_from(terms.threshold.as_nanos()).unwrap_or(u64::MAX).max(1);
-        let subject = reply.into();
+        let (subject, is_batch) = match requester {
+            Requester::Single(subject) => (subject.into(), false),
+            Requester::Batch(subject) => (subject.into(), true),
+        };
         let mut state = self.state.lock();
         state.created += 1;
         let pending = Arc::new(PendingReply {
             subject,
+            is_batch,
             responder: terms.responder.clone(),
             number: state.created,
             secret,
@@ -117,17 +170,16 @@ impl ReplyTable {
         state.threshold_min = Some(state.threshold_min.map_or(threshold, |least| least.min(threshold)));
         state.bytes += pending.bytes();
         state.pending.insert(pending.number, Arc::clone(&pending));
+        if is_batch {
+            let batches = state.batches.entry(terms.responder.clone()).or_default();
+            batches.insert(pending.subject.clone(), Arc::clone(&pending));
+        }
         while state.bytes > TABLE_BYTES_MAX
             && let Some(oldest) = state.pending.keys().next().copied()
         {
             state.remove(oldest);
             state.evicted += 1;
         }
-        drop(state);
-        out.extend_from_slice(self.prefix());
-        decimal(out, pending.number);
-        out.push(b'.');
-        decimal(out, secret);
         pending
     }
 
@@ -141,13 +193,12 @@ impl ReplyTable {
         (pending.secret == secret && pending.responder == *responder).then_some(pending)
     }
 
-    /// Whether a response may pass. The first response of a singleton service and an empty one end the request.
-    pub(crate) fn admit(&self, pending: &PendingReply, is_empty: bool) -> bool {
+    /// Whether a response may pass. The last one ends the request.
+    pub(crate) fn admit(&self, pending: &PendingReply, response: MessageRef<'_>) -> bool {
         let now = clock::ticks();
-        let is_last = pending.is_singleton || is_empty;
-        let next = if is_last { ENDED } else { now.saturating_add(pending.threshold) };
-        let renew = |deadline: u64| (now < deadline).then_some(next);
-        let is_open = pending.deadline.fetch_update(Ordering::Relaxed, Ordering::Relaxed, renew).is_ok();
+        let is_last = pending.ends_with(response);
+        let is_open =
+            pending.set_deadline(now, if is_last { ENDED } else { now.saturating_add(pending.threshold) });
         if is_open && is_last {
             self.remove(pending);
         }
@@ -190,6 +241,12 @@ impl State {
             // Cached routes may still hold it.
             pending.deadline.store(ENDED, Ordering::Relaxed);
             self.bytes -= pending.bytes();
+            // An expired entry may have a successor already.
+            if let Some(batches) = self.batches.get_mut(&pending.responder)
+                && batches.get(&pending.subject).is_some_and(|known| known.number == number)
+            {
+                batches.remove(&pending.subject);
+            }
         }
     }
 }
@@ -200,9 +257,41 @@ impl PendingReply {
         self.sample.lock().take()
     }
 
-    fn bytes(&self) -> usize {
-        ENTRY_BYTES + self.subject.len()
+    /// The requester's subject for a response on the generated `subject`.
+    pub(super) fn destination(&self, subject: &[u8]) -> Option<Cow<'_, [u8]>> {
+        if !self.is_batch {
+            return Some(Cow::Borrowed(&self.subject));
+        }
+        // The responder chooses the position, and nothing else.
+        FastReply::parse(subject)?;
+        Some(Cow::Owned([&self.subject[..], split_last(subject, POSITION_TOKENS).1].concat()))
     }
+
+    /// Whether this response is the last: a batch's final ack, the first of a singleton service, or an empty one.
+    fn ends_with(&self, response: MessageRef<'_>) -> bool {
+        if !self.is_batch {
+            return self.is_singleton || (response.header.is_empty() && response.payload.is_empty());
+        }
+        let commits = |reply: FastReply<'_>| matches!(reply.op, Op::Commit | Op::CommitExclusive);
+        // Flow control messages start with their type, and may precede the final ack on the same subject.
+        FastReply::parse(response.subject).is_some_and(commits) && !response.payload.starts_with(b"{\"type\"")
+    }
+
+    /// False if the request had ended by `now`.
+    fn set_deadline(&self, now: u64, next: u64) -> bool {
+        let renew = |deadline: u64| (now < deadline).then_some(next);
+        self.deadline.fetch_update(Ordering::Relaxed, Ordering::Relaxed, renew).is_ok()
+    }
+
+    fn bytes(&self) -> usize {
+        (ENTRY_BYTES + self.subject.len()) * (1 + usize::from(self.is_batch))
+    }
+}
+
+/// Splits a subject at the dot in front of its last `tokens` tokens.
+fn split_last(subject: &[u8], tokens: usize) -> (&[u8], &[u8]) {
+    let len: usize = subject.rsplit(|byte| *byte == b'.').take(tokens).map(|token| token.len() + 1).sum();
+    subject.split_at(subject.len().saturating_sub(len))
 }
 
 #[cfg(test)]
@@ -214,6 +303,10 @@ mod tests {
 
     fn table() -> Arc<ReplyTable> {
         ReplyTable::new(Router::new().account(&AccountName::global()), "_R_.n.1.".to_owned(), Arc::default())
+    }
+
+    fn response(is_empty: bool) -> MessageRef<'static> {
+        MessageRef { payload: if is_empty { b"" } else { b"x" }, ..MessageRef::default() }
     }
 
     fn insert(table: &ReplyTable, is_singleton: bool) -> (Arc<PendingReply>, (u64, u64)) {
@@ -240,9 +333,41 @@ mod tests {
         let table = table();
         let ((singleton, _), (stream, _)) = (insert(&table, true), insert(&table, false));
 
-        assert_eq!([false, false].map(|is_empty| table.admit(&singleton, is_empty)), [true, false]);
-        assert_eq!([false, true, false].map(|is_empty| table.admit(&stream, is_empty)), [true, true, false]);
+        assert_eq!([false, false].map(|is_empty| table.admit(&singleton, response(is_empty))), [true, false]);
+        assert_eq!(
+            [false, true, false].map(|is_empty| table.admit(&stream, response(is_empty))),
+            [true, true, false]
+        );
         assert_eq!(table.state.lock().bytes, 0);
+    }
+
+    #[test]
+    fn a_fast_batch_has_one_entry_until_its_final_ack() {
+        let table = table();
+        let terms =
+            ReplyTerms { responder: &AccountName::system(), is_singleton: true, threshold: THRESHOLD };
+        let send = |position: &str| {
+            let (reply, mut subject) = (format!("in.box.id.9.fail.{position}.$FI"), Vec::new());
+            let pending = table.insert(reply.as_bytes(), &terms, None, &mut subject);
+            assert_eq!(FastReply::parse(&subject), FastReply::parse(reply.as_bytes()));
+            assert_eq!(pending.destination(&subject).as_deref(), Some(reply.as_bytes()));
+            (pending, subject)
+        };
+
+        let (pending, start) = send("1.0");
+        (2..100).for_each(|seq| drop(send(&format!("{seq}.1"))));
+        let (_, commit) = send("100.2");
+
+        assert_eq!(table.state.lock().pending.len(), 1);
+        assert_eq!(pending.destination(&[split_last(&start, 3).0, b".other.subject.$FI"].concat()), None);
+        let (flow, last) = (fast_batch::flow_ack(100, 9), br#"{"stream":"S"}"#);
+        let responses: [(&[u8], &[u8]); 4] =
+            [(&start, &flow), (&commit, &flow), (&commit, last), (&commit, last)];
+        let admit = |(subject, payload)| {
+            table.admit(&pending, MessageRef { subject, payload, ..MessageRef::default() })
+        };
+        assert_eq!(responses.map(admit), [true, true, true, false]);
+        assert!(table.state.lock().batches.values().all(BTreeMap::is_empty));
     }
 
     #[test]
@@ -252,11 +377,11 @@ mod tests {
 
         let kept = table.state.lock().pending.len();
         assert_eq!(kept, TABLE_BYTES_MAX / all[0].bytes());
-        assert!(!table.admit(&all[0], false));
+        assert!(!table.admit(&all[0], response(false)));
         table.sweep(clock::ticks());
         assert_eq!(table.state.lock().pending.len(), kept);
         table.sweep(clock::ticks() + THRESHOLD.as_nanos() as u64);
         assert_eq!(table.state.lock().pending.len(), 0);
-        assert!(!table.admit(&all[99], false));
+        assert!(!table.admit(&all[99], response(false)));
     }
 }

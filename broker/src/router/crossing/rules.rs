@@ -138,8 +138,9 @@ impl AccountTable {
         let rules = self.rules.load();
         let found = rules.as_ref().filter(|_| depth > 0).and_then(|rules| rules.pending_reply(subject));
         found.is_some_and(|(replies, pending)| {
-            is_it(&replies.table, &pending.subject)
-                || replies.table.any_requester(&pending.subject, depth - 1, is_it)
+            pending.destination(subject).is_some_and(|to| {
+                is_it(&replies.table, &to) || replies.table.any_requester(&to, depth - 1, is_it)
+            })
         })
     }
 

@@ -193,7 +193,7 @@ impl Stage {
     ) -> usize {
         let (mut staged, mut reply) = (passage.staged, Vec::new());
         let message = staged.message;
-        if !replies.admit(pending, message.header.is_empty() && message.payload.is_empty()) {
+        if !replies.admit(pending, message) {
             return 0;
         }
         if needs_mapping(message.reply) {
