@@ -16,7 +16,7 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, Seq, StreamName};
 use levee_protocol::record::Record;
 use levee_protocol::subject::{Filter, Filters, InvalidSubject};
-use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBuilder;
 use tokio::sync::Semaphore;
 
@@ -374,7 +374,7 @@ impl GetResponder<'_> {
             let up_to = match up_to {
                 UpTo::Now => machine.last_seq(),
                 UpTo::Seq(seq) => machine.last_seq().min(seq),
-                UpTo::Time(at) => machine.first_since(at.plus(Nanos(1)), view)?.previous(),
+                UpTo::Time(at) => machine.first_since(at, view)?.previous(),
             };
             let search = machine.last_up_to(filters, up_to, MULTI_LAST_MAX);
             Ok((up_to, search.ok_or(DirectStatus::TooManyResults)?))
