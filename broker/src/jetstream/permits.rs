@@ -26,6 +26,8 @@ pub(crate) struct Permits {
     pub(crate) tiered_gets: Arc<Semaphore>,
     /// Direct gets waiting for the object store. The excess fails at once.
     pub(crate) tiered_direct_gets: Arc<Semaphore>,
+    /// Batched direct gets waiting for their client to read. Each may hold a batch's messages. The excess ends early.
+    pub(crate) paced_gets: Arc<Semaphore>,
     /// Serializes reservations against node storage limits, so that each sees the previous one.
     pub(crate) reservations: Semaphore,
     /// Removals of deleted streams.
@@ -52,6 +54,7 @@ impl Default for Permits {
             long_reads: Arc::new(Semaphore::new(8)),
             tiered_gets: Arc::new(Semaphore::new(256)),
             tiered_direct_gets: Arc::new(Semaphore::new(2048)),
+            paced_gets: Arc::new(Semaphore::new(16)),
             reservations: Semaphore::new(1),
             removals: Semaphore::new(4),
             tier_uploads: Semaphore::new(6),

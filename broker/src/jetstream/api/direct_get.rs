@@ -4,6 +4,7 @@
 //! any replica answer. Mirrors that may answer for a stream do so only when it has no quorum, or is deleted.
 
 use std::cell::Cell;
+use std::collections::VecDeque;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::Arc;
 
@@ -21,9 +22,11 @@ use levee_protocol::wire::headers::HeaderBuilder;
 use tokio::sync::Semaphore;
 
 use crate::jetstream::JetStream;
+use crate::jetstream::api::get_pacing::{Pace, Pacing, Reader};
 use crate::jetstream::api::read_queue::{self, Full, Load};
 use crate::jetstream::api::tiered_get::{Collected, TierWait, WaitFailed};
 use crate::jetstream::api::{no_responders, parse, waiting_get};
+use crate::jetstream::permits::Permits;
 use crate::jetstream::stream::members::has_quorum;
 use crate::jetstream::stream::reads::{
     Lookup, LookupFailed, check_not_fenced, filters, find, replace_expired,
@@ -35,7 +38,7 @@ use crate::runtime::{clock, tasks};
 /// The most subjects a multi-last request may match.
 const MULTI_LAST_MAX: usize = 1024;
 /// Most bytes that a batch sends, because they are buffered in memory for the client.
-const SENT_BYTES_MAX: usize = 32 * 1024 * 1024;
+const SENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Messages of a batch that are read before the stream's lock is released.
 const READ_MAX: usize = 512;
 /// Approximate bytes of a batch that are read before the stream's lock is released.
@@ -152,7 +155,7 @@ fn may_take_long(wanted: &GetRequest) -> bool {
     looks_back || usize::try_from(wanted.batch).is_ok_and(|batch| batch > READ_MAX)
 }
 
-/// Answers a get, on a task of its own from the first message that has to be fetched from the object store. Returns false,
+/// Answers a get, on a task of its own once it has to wait for the object store or for its client. Returns false,
 /// having sent nothing, if a get of a single message must wait for a repair.
 fn answer_or_wait(
     jetstream: &Arc<JetStream>,
@@ -162,20 +165,27 @@ fn answer_or_wait(
     to: &[u8],
 ) -> bool {
     let mut progress = Progress::default();
-    let mut missed = match answer(jetstream, replica, route, (&wanted, &mut progress), to) {
+    let mut wait = match answer(jetstream, replica, route, (&wanted, &mut progress), to) {
         Ok(()) => return true,
-        Err(ReadFailed::Tiered(seq)) => seq,
-        Err(_) => return false,
+        Err(Wait::Repair(_)) => return false,
+        Err(wait) => wait,
     };
-    let wait = TierWait::begin(&jetstream.permits().tiered_direct_gets);
     let (jetstream, replica, to) = (Arc::clone(jetstream), Arc::clone(replica), to.to_vec());
     // The task's messages must follow those of this attempt.
     route.flush();
-    tasks::spawn("direct get of tiered messages", async move {
+    tasks::spawn("direct get that waits", async move {
         let failure: Result<_, WaitFailed> = async {
-            let mut wait = wait?;
+            let (assignment, mut tier) = (replica.assignment(), None);
             loop {
-                wait.fetch(&replica, missed).await?;
+                match wait {
+                    Wait::Tier(missed) => {
+                        let begin = || TierWait::begin(&jetstream.permits().tiered_direct_gets);
+                        let begun = tier.take().map_or_else(begin, Ok)?;
+                        tier.insert(begun).fetch(&replica, missed).await?;
+                    }
+                    Wait::Client => progress.pacing.wait(reader(&jetstream, &assignment.account, &to)).await,
+                    Wait::Repair(error) => return Ok(Some(error.to_string())),
+                }
                 let mut attempt = || {
                     answer(
                         &jetstream,
@@ -187,8 +197,8 @@ fn answer_or_wait(
                 };
                 match if wanted.as_ref().is_ok_and(may_take_long) { run_blocking(attempt) } else { attempt() }
                 {
-                    Err(ReadFailed::Tiered(seq)) => missed = seq,
-                    answered => return Ok(answered.err().map(|error| error.to_string())),
+                    Ok(()) => return Ok(None),
+                    Err(next) => wait = next,
                 }
             }
         }
@@ -202,28 +212,46 @@ fn answer_or_wait(
     true
 }
 
-/// What a get has done before it had to wait for the object store.
+/// What a get has done before it had to wait.
 #[derive(Default)]
 struct Progress {
     batch: Option<Batch>,
     collected: Collected,
+    pacing: Pacing,
 }
 
-/// One attempt. Fails without a final response if the get must wait: for the object store, or a single message for a repair.
+/// What a get waits for.
+enum Wait {
+    /// This message, from the object store.
+    Tier(Seq),
+    /// Capacity in its client's outbound buffer.
+    Client,
+    /// A repair. Only gets of a single message wait for one.
+    Repair(ReadFailed),
+}
+
+fn reader<'a>(jetstream: &'a JetStream, account: &'a AccountName, inbox: &'a [u8]) -> Reader<'a> {
+    Reader {
+        router: jetstream.router(),
+        account,
+        inbox,
+        pending_bytes_max: jetstream.limits().pending_bytes_max(),
+    }
+}
+
+/// One attempt. Fails without a final response if the get must wait.
 fn answer(
     jetstream: &JetStream,
     replica: &Replica,
     route: &mut RouteBatch,
     (wanted, progress): (&Result<GetRequest, DirectStatus>, &mut Progress),
     to: &[u8],
-) -> Result<(), ReadFailed> {
+) -> Result<(), Wait> {
     let assignment = replica.assignment();
     let (account, stream) = (&assignment.account, &assignment.config.name);
-    // Other output may be pending for the client, too.
-    let sent_bytes_max = SENT_BYTES_MAX.min(jetstream.limits().pending_bytes_max() / 2);
     let now = replica.now(jetstream.clock());
-    let permits = &jetstream.permits().long_reads;
-    let mut answer = GetResponder { permits, route, account, to, stream, now, sent_bytes_max };
+    let (permits, reader) = (jetstream.permits(), reader(jetstream, account, to));
+    let mut answer = GetResponder { permits, route, reader, stream, now };
     if let Err(error) = check_not_fenced(replica) {
         answer.header(HeaderBuilder::status(error.code, &error.description));
         return Ok(());
@@ -237,9 +265,10 @@ fn answer(
     match outcome {
         Ok(()) => {}
         Err(Refused::Status(status)) => answer.status(status),
-        Err(Refused::Read(error @ ReadFailed::Tiered(_))) => return Err(error),
+        Err(Refused::Congested) => return Err(Wait::Client),
+        Err(Refused::Read(ReadFailed::Tiered(seq))) => return Err(Wait::Tier(seq)),
         Err(Refused::Read(error @ (ReadFailed::Repairing(..) | ReadFailed::Rebuilding))) if is_single => {
-            return Err(error);
+            return Err(Wait::Repair(error));
         }
         Err(Refused::Read(error)) => {
             if let ReadFailed::Other(_) = error {
@@ -255,6 +284,8 @@ fn answer(
 enum Refused {
     Status(DirectStatus),
     Read(ReadFailed),
+    /// The client has no capacity for it yet.
+    Congested,
 }
 
 impl From<DirectStatus> for Refused {
@@ -285,16 +316,12 @@ impl From<LookupFailed> for Refused {
 }
 
 struct GetResponder<'a> {
-    /// The node's permits for long reads.
-    permits: &'a Semaphore,
+    permits: &'a Permits,
     route: &'a mut RouteBatch,
-    account: &'a AccountName,
-    to: &'a [u8],
+    reader: Reader<'a>,
     stream: &'a str,
     /// Messages that have expired at this time are not sent.
     now: Timestamp,
-    /// A batch ends after this many bytes, because a client that exceeds `max_pending` is disconnected.
-    sent_bytes_max: usize,
 }
 
 impl GetResponder<'_> {
@@ -305,56 +332,69 @@ impl GetResponder<'_> {
         progress: &mut Progress,
         no_header: bool,
     ) -> Result<(), Refused> {
-        match wanted {
-            DirectGet::One(selector) => {
+        let Progress { batch: begun, collected, pacing } = progress;
+        let long_reads = &*self.permits.long_reads;
+        let sent_bytes_max = SENT_BYTES_MAX.min(self.reader.pending_bytes_max);
+        let batch = match (wanted, begun.take()) {
+            (_, Some(batch)) => batch,
+            (DirectGet::One(selector), None) => {
                 let record =
-                    look_up(self.permits, replica, selector, self.now)?.ok_or(DirectStatus::NotFound)?;
+                    look_up(long_reads, replica, selector, self.now)?.ok_or(DirectStatus::NotFound)?;
                 if no_header {
                     self.deliver(&[], &record.payload);
                 } else {
                     self.message(&record, None);
                 }
-                Ok(())
+                return Ok(());
             }
-            DirectGet::Batch { from, batch, max_bytes } => {
-                if let Some(begun) = &mut progress.batch {
-                    return self.run(replica, begun, no_header);
-                }
+            (DirectGet::Batch { from, batch, max_bytes }, None) => {
                 let filters = Filters::from_iter(filters(from)?);
-                let bounds = Bounds::new(*batch, *max_bytes, self.sent_bytes_max);
-                let first =
-                    look_up(self.permits, replica, from, self.now)?.ok_or(DirectStatus::NotFound)?.seq;
-                let (pending, last) = count(self.permits, replica, &filters, first)?;
-                let batch = Batch { pending, ..Batch::new(filters, bounds, first..=last, self.now) };
-                self.run(replica, progress.batch.insert(batch), no_header)
+                let bounds = Bounds::new(*batch, *max_bytes, sent_bytes_max);
+                let first = look_up(long_reads, replica, from, self.now)?.ok_or(DirectStatus::NotFound)?.seq;
+                let (pending, last) = count(long_reads, replica, &filters, first)?;
+                Batch { pending, ..Batch::new(filters, bounds, first..=last, self.now) }
             }
-            DirectGet::MultiLast { filters, from, up_to, batch, max_bytes } => {
+            (DirectGet::MultiLast { filters, from, up_to, batch, max_bytes }, None) => {
                 let filters: Vec<Filter> = filters.iter().map(Filter::parse).collect::<Result<_, _>>()?;
-                let bounds = Bounds::new(*batch, *max_bytes, self.sent_bytes_max);
-                self.multi_last(replica, &filters, (*from, *up_to), bounds, &progress.collected)
+                let bounds = Bounds::new(*batch, *max_bytes, sent_bytes_max);
+                self.multi_last(replica, &filters, (*from, *up_to), bounds, collected)?
             }
-        }
+        };
+        let no_header = no_header && batch.up_to.is_none();
+        self.run(replica, (begun.insert(batch), pacing), no_header)
     }
 
-    fn run(&mut self, replica: &Replica, batch: &mut Batch, no_header: bool) -> Result<(), Refused> {
-        while batch.next.is_some() {
-            let records = batch.read(self.permits, replica)?;
-            batch.pending = batch.pending.saturating_sub(std::mem::take(&mut batch.expired));
-            for record in records {
-                let is_heard = if no_header {
-                    // As in nats-server, a message without a pending header does not decrement the count.
-                    self.deliver(&[], &record.payload)
-                } else {
-                    batch.pending = batch.pending.saturating_sub(1);
-                    self.message(&record, Some((batch.pending, batch.last_sent)))
-                };
-                if !is_heard {
-                    return Ok(());
-                }
-                batch.last_sent = record.seq;
+    fn run(
+        &mut self,
+        replica: &Replica,
+        (batch, pacing): (&mut Batch, &mut Pacing),
+        no_header: bool,
+    ) -> Result<(), Refused> {
+        while batch.next.is_some() || !batch.unsent.is_empty() {
+            match pacing.next(self.reader, self.route, &self.permits.paced_gets) {
+                Pace::Send => {}
+                Pace::Wait => return Err(Refused::Congested),
+                Pace::End => break,
             }
+            let Some(record) = batch.unsent.pop_front() else {
+                batch.unsent = batch.read(&self.permits.long_reads, replica)?.into();
+                batch.pending = batch.pending.saturating_sub(std::mem::take(&mut batch.expired));
+                continue;
+            };
+            let is_heard = if no_header {
+                // As in nats-server, a message without a pending header does not decrement the count.
+                self.deliver(&[], &record.payload)
+            } else {
+                batch.pending = batch.pending.saturating_sub(1);
+                self.message(&record, Some((batch.pending, batch.last_sent)))
+            };
+            if !is_heard {
+                return Ok(());
+            }
+            batch.last_sent = record.seq;
+            pacing.sent(size(&record) + ENVELOPE_BYTES);
         }
-        self.end(batch.pending, batch.last_sent, None);
+        self.end(batch.pending, batch.last_sent, batch.up_to);
         Ok(())
     }
 
@@ -362,13 +402,13 @@ impl GetResponder<'_> {
     /// newer one, and all are read again under one lock: a key that is being written must not appear absent.
     /// An expired message also causes a second read, because an older one may replace it.
     fn multi_last(
-        &mut self,
+        &self,
         replica: &Replica,
         filters: &[Filter],
         (from, up_to): (Seq, UpTo),
         bounds: Bounds,
         collected: &Collected,
-    ) -> Result<(), Refused> {
+    ) -> Result<Batch, Refused> {
         let is_now = up_to == UpTo::Now;
         let (mut up_to, mut search) = replica.read(|machine, view| -> Result<_, Refused> {
             let up_to = match up_to {
@@ -415,17 +455,11 @@ impl GetResponder<'_> {
                 Ok(bounds.read(&seqs, |seq| find(machine, view, &MessageSelector::Seq(seq)))?)
             })?;
         }
-        let mut pending = seqs.len() as u64;
-        let mut last = Seq::NONE;
-        for record in records {
-            pending -= 1;
-            if let Some(record) = record {
-                self.message(&record, Some((pending, last)));
-                last = record.seq;
-            }
-        }
-        self.end(pending, last, Some(up_to));
-        Ok(())
+        let unread = seqs.len() - records.len();
+        let unsent: VecDeque<Record> = records.into_iter().flatten().collect();
+        let (pending, cursor) =
+            ((unread + unsent.len()) as u64, Batch::new(Filters::default(), bounds, from..=up_to, now));
+        Ok(Batch { next: None, pending, unsent, up_to: Some(up_to), ..cursor })
     }
 
     /// Sends one message. False if the reply subject has no subscriber.
@@ -461,8 +495,8 @@ impl GetResponder<'_> {
     }
 
     fn deliver(&mut self, header: &[u8], payload: &[u8]) -> bool {
-        let message = MessageRef { subject: self.to, header, payload, ..MessageRef::default() };
-        self.route.send(self.account, self.to, message) > 0
+        let message = MessageRef { subject: self.reader.inbox, header, payload, ..MessageRef::default() };
+        self.route.send(self.reader.account, self.reader.inbox, message) > 0
     }
 }
 
@@ -544,6 +578,10 @@ struct Batch {
     /// The matching messages that were not sent yet.
     pending: u64,
     last_sent: Seq,
+    /// Messages that were read and wait for the client.
+    unsent: VecDeque<Record>,
+    /// The point in the stream's history that a multi-last get has read.
+    up_to: Option<Seq>,
 }
 
 impl Batch {
@@ -560,6 +598,8 @@ impl Batch {
             expired: 0,
             pending: 0,
             last_sent: Seq::NONE,
+            unsent: VecDeque::new(),
+            up_to: None,
         }
     }
 

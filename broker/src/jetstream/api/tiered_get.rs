@@ -27,7 +27,7 @@ const HELD_MAX: usize = 4;
 /// The fetches that a multi-last get runs at a time.
 const PREFETCH_MAX: usize = 16;
 /// More than a batch may send.
-const COLLECTED_BYTES_MAX: usize = 48 << 20;
+const COLLECTED_BYTES_MAX: usize = 80 << 20;
 
 /// Why a get gives up on tiered messages.
 #[derive(Debug, thiserror::Error)]
