@@ -76,6 +76,8 @@ pub enum Call {
     Catalog = 18,
     /// The number of consumers in each tier of an account, for streams that the peer leads. Feature level 3.
     ConsumerTiers = 23,
+    /// Before a leadership transfer: the peer stops tracking the pull requests that were served. Feature level 3.
+    ServedPulls = 25,
     /// What the peer's `/healthz` would report of its streams. Feature level 2.
     Health = 32,
     /// Answered when the peer has applied the feature level in the request. Feature level 2.

@@ -9,6 +9,7 @@ pub(crate) mod catalog;
 pub(crate) mod requests;
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use tokio::sync::broadcast::{self, error::RecvError};
 
 use crate::cluster::kinds::Forward;
 use crate::cluster::{PeerEvent, Peers};
-use crate::jetstream::consumer::pulls::Pulls;
+use crate::jetstream::consumer::pulls::{Pulls, ServedPullsRpc};
 use crate::jetstream::directory::Directory;
 use crate::jetstream::forwarder::Forwarder;
 use crate::jetstream::leaf_interest::LeafInterest;
@@ -102,6 +103,7 @@ impl Proxy {
         });
         router.attach_services(Arc::<Self>::clone(&proxy));
         proxy.listen_to_peers();
+        peers.serve(ServedPullsRpc, &proxy, |proxy, call| ready(proxy.pulls.on_call(&call.0)));
         tasks.spawn("follow peers", Arc::clone(&proxy).follow_peers(peers.events()));
         tasks.spawn("refresh the stream catalog", Arc::clone(&proxy).keep_refreshing(peers.events()));
         proxy
@@ -228,11 +230,12 @@ impl Proxy {
             return None;
         };
         // Without a leader these wait, and the next leader's announcement has their clients pull again.
-        for item in &batch.items {
-            if kind == Forward::Request || matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_)) {
-                self.pulls.track(account, group, batch.reply(item));
-            }
-        }
+        let asks = |item: &&InboundItem| {
+            kind == Forward::Request || matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_))
+        };
+        let pulls = batch.items.iter().filter(asks);
+        let _in_transit: Vec<_> =
+            pulls.map(|item| self.pulls.begin(account, group, batch.reply(item))).collect();
         let leader = self.directory.leader(group)?;
         self.peers.forward(leader, kind, forward::encode(account, group, batch)).ok().map(|()| leader)
     }

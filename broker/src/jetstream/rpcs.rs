@@ -1,8 +1,10 @@
 //! Registers the RPC handlers of a node with JetStream. Each module defines its RPCs next to their handlers.
 
+use std::future::ready;
 use std::sync::Arc;
 
 use crate::jetstream::backup::restore;
+use crate::jetstream::consumer::pulls::ServedPullsRpc;
 use crate::jetstream::meta::bootstrap::Bootstrap;
 use crate::jetstream::meta::{join, reconcile};
 use crate::jetstream::mirror::origin;
@@ -17,6 +19,9 @@ pub(crate) fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     join::register_rpcs(jetstream, bootstrap);
     api::register_rpcs(jetstream);
     api::consumer_tiers::register_rpcs(jetstream);
+    jetstream
+        .peers()
+        .serve(ServedPullsRpc, jetstream, |jetstream, call| ready(jetstream.pulls().on_call(&call.0)));
     catalog::register_rpcs(jetstream);
     origin::register_rpcs(jetstream);
     replication::register_rpcs(jetstream);

@@ -139,15 +139,13 @@ fn dispatch_acks(
             continue;
         };
         // An ack that requests more messages is tracked like any other pull request.
-        let remember = || {
-            let asks = |item: &&InboundItem| matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_));
-            for item in items.iter().filter(asks) {
-                jetstream.pulls().track(account, group, batch.reply(item));
-            }
+        let asks = |item: &&InboundItem| matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_));
+        let replies = || items.iter().filter(asks).map(|item| batch.reply(item));
+        let _in_transit: Vec<_> = if arrival == Arrival::Client {
+            replies().map(|reply| jetstream.pulls().begin(account, group, reply)).collect()
+        } else {
+            Vec::new()
         };
-        if arrival == Arrival::Client {
-            remember();
-        }
         let part = || Inbound { chunk: batch.chunk.clone(), items: items.to_vec() };
         let take = || {
             let Some(LeaderHandle { leader, .. }) = jetstream.local_leader(group) else { return false };
@@ -166,7 +164,7 @@ fn dispatch_acks(
             continue;
         }
         // The next leader makes these clients pull again. This node may have become the leader meanwhile.
-        remember();
+        replies().for_each(|reply| jetstream.pulls().track(account, group, reply));
         take();
     }
     passed_on

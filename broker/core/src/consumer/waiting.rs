@@ -89,6 +89,10 @@ impl Waiter {
         self.heartbeat > Nanos::ZERO
     }
 
+    pub(crate) fn inbox(&self) -> &Bytes {
+        &self.inbox
+    }
+
     pub(crate) fn into_inbox(self) -> Bytes {
         self.inbox
     }
@@ -142,6 +146,10 @@ impl Waiting {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.queue.is_empty()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Waiter> {
+        self.queue.iter()
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut Waiter> {

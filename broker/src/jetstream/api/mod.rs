@@ -565,9 +565,8 @@ fn stream_request(
         reject(jetstream.router(), account, batch.reply(item), batch.subject(item));
         return Routed::Done;
     };
-    if is_pull && is_from_client {
-        jetstream.pulls().track(account, group, batch.reply(item));
-    }
+    let _in_transit =
+        (is_pull && is_from_client).then(|| jetstream.pulls().begin(account, group, batch.reply(item)));
     let take = || take_here(jetstream, account, group, &request, batch, item);
     if let Some(routed) = take() {
         return routed;

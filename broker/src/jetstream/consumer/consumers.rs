@@ -3,9 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use bytes::Bytes;
 use levee_broker_core::consumer::PendingScan;
 use levee_broker_core::stream::{Event, ReadFailed};
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -38,6 +40,8 @@ pub struct Consumers<H: Host> {
     drivers: RwLock<BTreeMap<ConsumerName, Arc<Driver<H>>>>,
     /// Requests for drivers that are not built yet.
     startup_buffer: Mutex<StartupBuffer>,
+    /// Whether a pull request has arrived.
+    was_pulled: AtomicBool,
     /// Drivers with a running task.
     running: Mutex<BTreeMap<ConsumerName, Arc<Driver<H>>>>,
     /// Consumers whose task is paused for a leadership transfer.
@@ -59,6 +63,7 @@ impl<H: Host> Consumers<H> {
             progress: Arc::default(),
             drivers: RwLock::default(),
             startup_buffer: Mutex::default(),
+            was_pulled: AtomicBool::new(false),
             running: Mutex::default(),
             paused: watch::Sender::new(BTreeSet::new()),
             listeners: Listeners::default(),
@@ -118,6 +123,9 @@ impl<H: Host> Consumers<H> {
     /// handled.
     #[must_use]
     pub fn take(&self, name: &ConsumerName, request: Request) -> bool {
+        if request.kind == RequestKind::Pull && !self.was_pulled() {
+            self.was_pulled.store(true, Ordering::Relaxed);
+        }
         if let Some(driver) = self.driver(name) {
             return driver.take(request);
         }
@@ -128,6 +136,24 @@ impl<H: Host> Consumers<H> {
             return driver.take(request);
         }
         self.will_drive(name) && buffer.push(name, request)
+    }
+
+    /// Whether a pull request has arrived during this leadership.
+    pub(crate) fn was_pulled(&self) -> bool {
+        self.was_pulled.load(Ordering::Relaxed)
+    }
+
+    /// The reply subjects of all pull requests that are not served yet. `None` if drivers are starting or have ended.
+    pub(crate) fn waiting_inboxes(&self) -> Option<Vec<Bytes>> {
+        let is_idle = || lock(&self.startup_buffer).is_idle();
+        if !is_idle() {
+            return None;
+        }
+        run_blocking(|| {
+            let drivers: Vec<_> = self.drivers.read().values().cloned().collect();
+            let inboxes = drivers.iter().flat_map(|driver| driver.waiting_inboxes()).collect();
+            is_idle().then_some(inboxes)
+        })
     }
 
     /// Marks the drivers that wait for one of a block's records, except those at `holes`. Call it before the

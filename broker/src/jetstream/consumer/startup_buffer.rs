@@ -37,6 +37,11 @@ impl StartupBuffer {
         requests
     }
 
+    /// Whether the drivers have all requests, and have not ended.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.count == 0 && !self.is_closed
+    }
+
     /// Closes the buffer because no more drivers will be built. Returns the remaining requests.
     pub(crate) fn close(&mut self) -> Vec<Request> {
         let left = std::mem::replace(self, Self { is_closed: true, ..Self::default() });

@@ -1,9 +1,11 @@
 //! Inactivity tracking. A consumer that is unused for its `inactive_threshold` is deleted.
 
+use bytes::Bytes;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{Dispatch, Step};
 use crate::consumer::backoff::wait_after;
+use crate::consumer::waiting::Waiter;
 
 /// Interval between requests to delete an inactive consumer.
 const INACTIVE_RETRY: Nanos = Nanos::from_secs(1);
@@ -26,6 +28,17 @@ impl Dispatch {
             self.used_at = self.used_until().plus(leap);
             self.priority.on_clock_jump(leap);
         }
+    }
+
+    /// The subjects of the clients that wait for a message or a status. A subject may occur several times.
+    pub fn waiting_inboxes(&self) -> impl Iterator<Item = &Bytes> {
+        let requests = self.waiting.iter().chain(&self.arrived).map(Waiter::inbox);
+        let queued = self.outbox.iter().filter_map(|step| match step {
+            Step::Deliver(delivery) => Some(&delivery.to),
+            Step::Notify(notice) => Some(&notice.to),
+            Step::Advisory(_) | Step::Inactive | Step::Sleep(_) => None,
+        });
+        requests.chain(self.held.iter().map(|held| &held.delivery.to)).chain(queued)
     }
 
     pub(super) fn check_activity(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {

@@ -1,13 +1,27 @@
-//! Checks whether deliveries have subscribers, and whether those keep up.
+//! A consumer's clients: which of them wait, whether deliveries have subscribers, and whether those keep up.
 
+use bytes::Bytes;
 use levee_broker_core::consumer::Dispatch;
 
-use super::Driver;
+use super::{Driver, Request};
 use crate::jetstream::consumer::Context;
 use crate::jetstream::consumer::host::Host;
+use crate::jetstream::stream::lock;
 use crate::router::RouteBatch;
 
 impl<H: Host> Driver<H> {
+    /// The reply subjects of the requests that are not served yet.
+    pub(in crate::jetstream::consumer) fn waiting_inboxes(&self) -> Vec<Bytes> {
+        // A turn moves requests from the inbox to the dispatcher under this lock.
+        let dispatch = lock(&self.dispatch);
+        let mut inboxes: Vec<Bytes> = dispatch.waiting_inboxes().cloned().collect();
+        for Request { batch, .. } in &self.inbox.lock().requests {
+            let replies = batch.items.iter().map(|item| batch.reply(item)).filter(|reply| !reply.is_empty());
+            inboxes.extend(replies.map(Bytes::copy_from_slice));
+        }
+        inboxes
+    }
+
     /// Suspends delivery to clients whose outbound buffers are nearly full: more would disconnect them, or
     /// drop messages to their node. A client that reads nothing is disconnected anyway, which ends its
     /// interest.

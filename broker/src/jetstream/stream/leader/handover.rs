@@ -15,6 +15,7 @@ use levee_raft::{Group, Urgency};
 
 use crate::jetstream::JetStream;
 use crate::jetstream::consumer::pause::PausedConsumers;
+use crate::jetstream::consumer::pulls;
 use crate::jetstream::stream::Replica;
 use crate::jetstream::stream::leader::Leader;
 use crate::router::local_client::LocalClient;
@@ -37,6 +38,9 @@ impl Replica {
     /// reading without acks would restart if any were repeated.
     pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), levee_raft::Error> {
         let leader = self.leader();
+        if let Some(leader) = &leader {
+            leader.drop_served_pulls(self).await;
+        }
         let (_paused, still) = match &leader {
             Some(leader) => (Some(leader.ingest.pause().await), leader.pause_consumers(self).await),
             None => (None, None),
@@ -61,6 +65,7 @@ impl Replica {
         };
         let voters = group.status().voters;
         try_join_all(members.difference(&voters).map(|node| catch_up(group, *node))).await?;
+        leader.drop_served_pulls(self).await;
         // Without a quorum of the new members the change is refused, again and again, and must not stall publishers.
         let connected = members.iter().filter(|node| jetstream.peers().is_connected(**node)).count();
         let _paused = if 2 * connected > members.len() { Some(leader.ingest.pause().await) } else { None };
@@ -98,6 +103,14 @@ async fn catch_up(group: &Group, node: NodeId) -> Result<(), levee_raft::Error> 
 }
 
 impl Leader {
+    /// Spares the clients of served pull requests the status that announces the next leader.
+    async fn drop_served_pulls(&self, replica: &Replica) {
+        if let Some(jetstream) = self.jetstream.upgrade().filter(|_| self.consumers.was_pulled()) {
+            let waiting = || self.consumers.waiting_inboxes();
+            pulls::drop_served(jetstream.peers(), jetstream.node(), replica.group_id(), waiting).await;
+        }
+    }
+
     /// Pauses consumers without acks, and waits until their deliveries are committed or a timeout passes.
     /// Consumers with acks keep running, or they would lose some.
     async fn pause_consumers(&self, replica: &Replica) -> Option<PausedConsumers<'_>> {
