@@ -4,12 +4,14 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
+use async_nats::RequestErrorKind;
 use async_nats::jetstream::consumer::{DeliverPolicy, pull};
 use async_nats::jetstream::stream::Config;
-use futures::TryStreamExt as _;
-use levee_tests::client::{api, api_ok};
+use futures::{StreamExt as _, TryStreamExt as _};
+use levee_tests::client::{api, api_ok, interest_spread};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
+use tokio::time::timeout;
 
 use crate::features::Bare;
 use crate::fixture::{Ground, sequence, take};
@@ -185,6 +187,90 @@ pub(crate) async fn a_name_with_a_unicode_space_is_accepted_or_refused_as_invali
             let reason = response["error"]["description"].as_str();
             assert!(reason.is_none_or(|reason| reason.contains("space")), "{response}");
         }
+    }
+    Ok(())
+}
+
+pub(crate) async fn only_a_subscription_to_the_deliver_subject_starts_a_push_consumer(
+    ground: &Ground,
+) -> Result<()> {
+    let home = ground.stream(Config { name: "WATCHED".into(), ..Default::default() }).await?;
+    home.publish("a", "job").await?;
+    let (client, out) = (&home.client, ground.name("out"));
+    let _watcher = client.subscribe(format!("{out}.>")).await?;
+    let _member = client.queue_subscribe(format!("{out}.*"), "group".into()).await?;
+    interest_spread(&[vec![client.clone()], ground.cluster.clients().await?].concat()).await?;
+
+    for (name, group) in [("plain", ""), ("grouped", "group")] {
+        let (subject, consumer) = (format!("{out}.{name}"), format!("{}.{name}", home.name));
+        let config = json!({ "durable_name": name, "deliver_subject": subject, "deliver_group": group });
+        let request = json!({ "stream_name": home.name, "config": config });
+        api_ok(client, &format!("CONSUMER.CREATE.{consumer}"), &request).await?;
+
+        let info = api_ok(client, &format!("CONSUMER.INFO.{consumer}"), &Value::Null).await?;
+        assert_eq!((&info["push_bound"], &info["num_pending"]), (&Value::Null, &json!(1)), "{info}");
+        // A group's message may go to its wildcard member.
+        let _worker = match group {
+            "" => client.subscribe(subject).await?,
+            group => client.queue_subscribe(subject, group.into()).await?,
+        };
+        wait_until("the consumer delivers", PATIENCE, async || {
+            let info = api_ok(client, &format!("CONSUMER.INFO.{consumer}"), &Value::Null).await?;
+            Ok((info["push_bound"] == true && info["num_pending"] == 0).then_some(()))
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+pub(crate) async fn a_message_that_matches_two_filters_is_delivered_and_sourced_once(
+    ground: &Ground,
+) -> Result<()> {
+    let home = ground.stream(Config { name: "PARTLY".into(), ..Default::default() }).await?;
+    let filters = vec![home.subject("eu.*"), home.subject("*.paid")];
+    for last in ["eu.new", "eu.paid", "us.new", "us.paid"] {
+        home.publish(last, "").await?;
+    }
+
+    let config = pull::Config { filter_subjects: filters.clone(), ..Default::default() };
+    let consumer = home.pull(pull::Config { durable_name: Some("both".into()), ..config }).await?;
+    let transforms: Vec<Value> = filters.iter().map(|src| json!({ "src": src, "dest": "" })).collect();
+    let sources = json!({ "sources": [{ "name": home.name, "subject_transforms": transforms }] });
+    let sourcing = Bare::new(ground, "SOURCING", sources).await?;
+
+    assert_eq!(consumer.cached_info().num_pending, 3);
+    let mut messages = consumer.messages().await?;
+    for expected in [1, 2, 4] {
+        let message = timeout(PATIENCE, messages.next()).await?.context("a message")??;
+        assert_eq!(sequence(&message)?, expected);
+    }
+    let state = wait_until("the last message is sourced", PATIENCE, async || {
+        let state = sourcing.api("STREAM.INFO", &json!({ "subjects_filter": ">" })).await?["state"].take();
+        Ok((state["subjects"][home.subject("us.paid")] == 1).then_some(state))
+    })
+    .await?;
+    assert_eq!(state["messages"], 3);
+    let config =
+        json!({ "durable_name": "subset", "filter_subjects": [home.subject("eu.*"), home.subject("eu.>")] });
+    let request = json!({ "stream_name": home.name, "config": config });
+    let refused = api(&home.client, &format!("CONSUMER.CREATE.{}.subset", home.name), &request).await?;
+    assert_eq!(refused["error"]["err_code"], 10138);
+    Ok(())
+}
+
+pub(crate) async fn a_pull_after_the_response_to_a_delete_has_no_responders(ground: &Ground) -> Result<()> {
+    let home = ground.stream(Config { name: "GONE".into(), ..Default::default() }).await?;
+    if !home.prompt {
+        return Ok(());
+    }
+
+    for _ in 0..10 {
+        home.pull(pull::Config { durable_name: Some("C".into()), ..Default::default() }).await?;
+        api_ok(&home.client, &format!("CONSUMER.DELETE.{}.C", home.name), &Value::Null).await?;
+
+        let response =
+            home.client.request(format!("$JS.API.CONSUMER.MSG.NEXT.{}.C", home.name), "1".into()).await;
+        assert_eq!(response.map_err(|error| error.kind()).err(), Some(RequestErrorKind::NoResponders));
     }
     Ok(())
 }

@@ -460,3 +460,41 @@ pub(crate) async fn api_requests_are_audited(ground: &Ground) -> Result<()> {
     assert_eq!(audit["server"], ground.cluster.node(0).name());
     Ok(())
 }
+
+pub(crate) async fn a_scheduled_message_and_the_schedule_of_its_target_do_not_end_each_other(
+    ground: &Ground,
+) -> Result<()> {
+    if !ground.cluster.program().is_levee() {
+        // nats-server removes all messages of a subject with its schedule.
+        return Ok(());
+    }
+    let jobs = Bare::new(ground, "JOBS", json!({ "allow_msg_schedules": true })).await?;
+    let mirroring = json!({ "subjects": [], "mirror": { "name": jobs.name }, "allow_rollup_hdrs": true });
+    let mirror = Bare::new(ground, "JOBS_COPY", mirroring).await?;
+    let [b, c] = ["b", "c"].map(|last| format!("{}.{last}", jobs.name));
+    let both_hold = async |subjects: Value| {
+        for stream in [&jobs, &mirror] {
+            wait_until(&format!("{} holds {subjects}", stream.name), PATIENCE, async || {
+                let info = stream.api("STREAM.INFO", &json!({ "subjects_filter": ">" })).await?;
+                Ok((info["state"]["subjects"] == subjects).then_some(()))
+            })
+            .await?;
+        }
+        anyhow::Ok(())
+    };
+    jobs.publish(
+        "b",
+        "later",
+        &[("Nats-Schedule", "@at 2100-01-01T00:00:00Z"), ("Nats-Schedule-Target", &c)],
+    )
+    .await?;
+    jobs.publish("a", "now", &[("Nats-Schedule", "@at 2000-01-01T00:00:00Z"), ("Nats-Schedule-Target", &b)])
+        .await?;
+    both_hold(json!({ &b: 2 })).await?;
+
+    // Only an active schedule can be ended.
+    let ended = jobs.publish("c", "", &[("Nats-Schedule-Next", "purge"), ("Nats-Scheduler", &b)]).await?;
+
+    ensure!(ended.get("error").is_none(), "{ended}");
+    both_hold(json!({ &b: 1, &c: 1 })).await
+}

@@ -17,6 +17,7 @@ mod floods;
 mod help;
 mod keyed;
 mod kv;
+mod large_gets;
 mod mirrors;
 mod objects;
 mod ordered;
@@ -89,6 +90,7 @@ claims! {
     }
     features {
         a_counter_adds_up,
+        a_scheduled_message_and_the_schedule_of_its_target_do_not_end_each_other,
         many_clients_add_to_one_counter,
         an_invalid_increment_is_refused,
         a_batch_is_stored_when_it_is_committed,
@@ -141,11 +143,15 @@ claims! {
     }
     reads {
         messages_are_read_by_sequence_and_by_subject,
+        up_to_time_excludes_a_message_of_exactly_that_time,
         direct_get_gives_the_same_as_the_leader,
         the_last_of_each_subject_is_read_as_of_an_earlier_sequence,
     }
     consumers {
         consumers_are_created_listed_changed_and_deleted,
+        only_a_subscription_to_the_deliver_subject_starts_a_push_consumer,
+        a_message_that_matches_two_filters_is_delivered_and_sourced_once,
+        a_pull_after_the_response_to_a_delete_has_no_responders,
         a_consumer_of_another_kind_under_the_same_name_is_refused,
         an_unused_ephemeral_consumer_is_deleted,
         a_quiesced_ephemeral_consumer_is_deleted_only_when_unused,

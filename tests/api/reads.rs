@@ -3,6 +3,7 @@
 use anyhow::{Context as _, Result};
 use async_nats::jetstream::stream::Config;
 use futures::StreamExt as _;
+use levee_tests::client::api_ok;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::json;
 use tokio::time::timeout;
@@ -81,5 +82,22 @@ pub(crate) async fn the_last_of_each_subject_is_read_as_of_an_earlier_sequence(
     };
 
     assert_eq!((read, end), (vec!["2".to_owned(), "3".to_owned(), "4".to_owned()], 204));
+    Ok(())
+}
+
+pub(crate) async fn up_to_time_excludes_a_message_of_exactly_that_time(ground: &Ground) -> Result<()> {
+    let home =
+        ground.stream(Config { name: "UNTIL".into(), allow_direct: true, ..Default::default() }).await?;
+    home.publish_many("a", 2).await?;
+    let second = api_ok(&home.client, &format!("STREAM.MSG.GET.{}", home.name), &json!({ "seq": 2 })).await?;
+
+    let request = json!({ "multi_last": [home.subject("a")], "up_to_time": second["message"]["time"] });
+    let subject = format!("$JS.API.DIRECT.GET.{}", home.name);
+    let response = wait_until("direct gets are served", PATIENCE, async || {
+        Ok(home.client.request(subject.clone(), request.to_string().into()).await.ok())
+    })
+    .await?;
+
+    assert_eq!(text(&response.payload), "1");
     Ok(())
 }

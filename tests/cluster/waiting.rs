@@ -1,5 +1,7 @@
 //! Pull requests that are waiting when the consumer's leader goes down.
 
+use std::time::Duration;
+
 use anyhow::Result;
 use levee_tests::client::{api_ok, lead, leader};
 use levee_tests::cluster::Cluster;
@@ -112,5 +114,35 @@ async fn waiting_clients_are_notified_that_the_server_stops() -> Result<()> {
     cluster.stop(0).await?;
 
     assert_eq!(waiting.0.next_message(PATIENCE).await?.status(), "409 Server Shutdown");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_step_down_ends_waiting_requests_and_not_those_that_were_served() -> Result<()> {
+    let cluster = Cluster::three().await?;
+    work(&cluster, 3).await?;
+    let client = cluster.any_client().await?;
+    let mut waiting = Vec::new();
+    for node in 0..3 {
+        waiting.push((node, Waiting::on(&cluster, node).await?));
+    }
+    all_are_served(&cluster, &mut waiting).await?;
+    for (node, Waiting(raw)) in &mut waiting {
+        raw.send(format!("SUB second.{node} 2\r\n").as_bytes()).await?;
+        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.WORK.{}", worker(*node));
+        raw.publish(&subject, &format!("second.{node}"), "", "1").await?;
+        raw.until_pong().await?;
+    }
+
+    let leading = cluster.index_of(&leader(&client, "WORK").await?)?;
+    lead(&client, "WORK", cluster.node((leading + 1) % 3).name()).await?;
+
+    for (node, Waiting(raw)) in &mut waiting {
+        // A server sends all its statuses at once.
+        let statuses = raw.messages(1, Duration::from_millis(50)).await?;
+        let is_for_second =
+            |message: &Message| message.sid == "2" && message.status() == "409 Leadership Change";
+        assert!(statuses.iter().all(is_for_second), "on node {node}: {statuses:?}");
+    }
     Ok(())
 }

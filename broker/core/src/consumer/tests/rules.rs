@@ -1,6 +1,7 @@
 //! Create and update: rejected requests, with their error codes and descriptions.
 
 use levee_protocol::api::{ApiError, DeliverPolicy, RetentionPolicy};
+use levee_protocol::feature_level::FeatureLevel;
 
 use super::*;
 
@@ -12,6 +13,18 @@ fn refusal(reply: Reply) -> (u16, String) {
 }
 
 const ANY: ConsumerCreateAction = ConsumerCreateAction::CreateOrUpdate;
+
+#[test]
+fn filters_may_overlap_partly_from_level_3_on() {
+    let mut world = World::with_six_messages();
+    let config = ConsumerConfig { filter_subjects: vec!["c1.*".into(), "*.1".into()], ..explicit() };
+    assert_eq!(refusal(world.request(config.clone(), ANY)).0, 10138);
+
+    world.apply(StreamCommand::RaiseLevel { level: FeatureLevel::V3 });
+    world.consumer(config);
+
+    assert_eq!((world.info().num_pending, world.fetch(6).len()), (6, 6));
+}
 
 #[test]
 fn changes_to_immutable_fields_are_rejected_with_the_texts_of_nats() {
