@@ -51,9 +51,14 @@ async fn streams_are_created_on_a_quorum_and_the_third_server_catches_up() -> Re
     let js = jetstream::new(client.clone());
     let bucket =
         js.create_key_value(kv::Config { bucket: "K".into(), num_replicas: 3, ..Default::default() }).await?;
-    bucket.put("key", "value".into()).await?;
     let objects = object_store::Config { bucket: "O".into(), num_replicas: 3, ..Default::default() };
-    js.create_object_store(objects).await?.put("object", &mut &b"bytes"[..]).await?;
+    let objects = js.create_object_store(objects).await?;
+    // On nats-server another node may not know of a new stream yet.
+    wait_until("both stores take a value", PATIENCE, async || {
+        bucket.put("key", "value".into()).await?;
+        Ok(Some(objects.put("object", &mut &b"bytes"[..]).await?))
+    })
+    .await?;
     let saved = backup(&client, "C", &json!({})).await?;
     api_ok(&client, "STREAM.DELETE.C", &Value::Null).await?;
     let request = json!({ "config": saved.config, "state": saved.state });
