@@ -40,6 +40,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const RETURN_DELAY: Duration = Duration::from_secs(2);
 /// A parked trigger records its position this often, and notices if an operator moved its consumer.
 const PARKED_MAX: Duration = Duration::from_secs(30);
+/// A task yields after 128 units of its budget, which makes 2 MiB of events.
+const BYTES_PER_TASK_BUDGET: usize = 16 << 10;
 /// The `max_bytes` of pulls keeps the inbox far below this.
 const INBOX_BYTES_MAX: usize = 1 << 30;
 
@@ -215,10 +217,14 @@ impl Dispatcher {
             let (gateway, route, progress) =
                 (Arc::clone(&self.gateway), Arc::clone(&self.route), Arc::clone(&self.progress));
             let journal = Arc::clone(&self.attempts.journal);
-            self.in_flight.push(
-                async move { (delivery.seq, delivery.attempt(&gateway, &route, &progress, &journal).await) }
-                    .boxed(),
-            );
+            let attempt = async move {
+                // Encoding and signing take time in proportion to the data, so large events must let other tasks run.
+                for _ in 0..delivery.event.data.len() / BYTES_PER_TASK_BUDGET {
+                    tokio::task::coop::consume_budget().await;
+                }
+                (delivery.seq, delivery.attempt(&gateway, &route, &progress, &journal).await)
+            };
+            self.in_flight.push(attempt.boxed());
         }
         self.progress.set_in_flight(self.in_flight.len());
     }
