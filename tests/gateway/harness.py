@@ -67,6 +67,7 @@ class Reply:
 class Node:
     def __init__(self, directory, name, http):
         self.name, self.http, self.process = name, http, None
+        self.launcher = []
         self.port, self.route, self.monitoring, self.gateway = (free_port() for _ in range(4))
         self.config, self.log, self.store = (directory / f"{name}.{end}" for end in ("conf", "log", "store"))
         self.url, self.nats_url = f"http://127.0.0.1:{self.gateway}", f"nats://127.0.0.1:{self.port}"
@@ -90,7 +91,9 @@ class Node:
 
     def start(self):
         with self.log.open("a") as log:
-            self.process = subprocess.Popen([LEVEE, "-c", self.config], stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                [*self.launcher, LEVEE, "-c", self.config], stdout=log, stderr=log
+            )
 
     def kill(self, how=signal.SIGKILL):
         self.process.send_signal(how)
