@@ -57,7 +57,7 @@ impl Linked {
 
     /// A probe follows the resolvers' interest on each link.
     async fn wait_for_link(&self) -> Result<()> {
-        let mut at_hub = self.operator.admin(self.hub.node(0)).await?;
+        let mut at_hub = self.operator.admin(last(&self.hub)).await?;
         for (index, node) in self.leaf.nodes().iter().enumerate() {
             let mut at_leaf = self.operator.admin(node).await?;
             at_hub.send(format!("SUB up.{index} {index}\r\n").as_bytes()).await?;
@@ -80,7 +80,8 @@ impl Linked {
 
     async fn revoke_ann(&self, node: &Node, tenant: &Tenant) -> Result<()> {
         let revocations = json!({ tenant.ann.key.public_key(): self.issued_at });
-        let claims = json!({ "iat": self.issued_at, "nats": { "revocations": revocations } });
+        // nats-server takes a pulled JWT only if its id differs.
+        let claims = json!({ "jti": "2", "iat": self.issued_at, "nats": { "revocations": revocations } });
         self.operator.push(node, &tenant.key, &claims).await
     }
 
@@ -100,8 +101,12 @@ async fn start_side(
     creds: &str,
 ) -> Result<Cluster> {
     let (program, nodes, resolver) = side;
-    let extra = format!("{common}\nresolver {{ {resolver}, dir: \"JWTS\" }}\nleafnodes {{ {leafnodes} }}");
-    let single = (1..=nodes).map(|number| format!("server_name: {name}{number}")).collect();
+    let extra = format!("{common}\nresolver {{ {resolver}, dir: \"JWTS\" }}");
+    // Each server of a leaf dials, and only the first of a hub listens.
+    let leafnodes = |number| if number == 1 || !creds.is_empty() { leafnodes } else { "" };
+    let single = (1..=nodes)
+        .map(|number| format!("server_name: {name}{number}\nleafnodes {{ {} }}", leafnodes(number)))
+        .collect();
     let jetstream = "enabled: false".to_owned();
     let setup = Setup { name, program, nodes, extra, single, jetstream, started: 0, ..Setup::default() };
     let mut cluster = Cluster::with(setup).await?;
@@ -115,6 +120,10 @@ async fn start_side(
         cluster.start(index)?;
     }
     Ok(cluster)
+}
+
+fn last(cluster: &Cluster) -> &Node {
+    cluster.node(cluster.nodes().len() - 1)
 }
 
 async fn refused_eventually(user: &User, node: &Node) -> Result<()> {
@@ -144,11 +153,11 @@ async fn changes_cross(linked: &Linked, from: &Node, to: &Cluster) -> Result<()>
 async fn changes_cross_a_link_in_both_directions() -> Result<()> {
     let nats = || Ok::<Side, anyhow::Error>((nats_server()?, 1, FULL));
     for (hub, leaf) in
-        [((None, 1, FULL), (None, 2, FULL)), (nats()?, (None, 2, FULL)), ((None, 1, FULL), nats()?)]
+        [((None, 2, FULL), (None, 2, FULL)), (nats()?, (None, 2, FULL)), ((None, 1, FULL), nats()?)]
     {
         let linked = Linked::start(hub, leaf).await?;
 
-        changes_cross(&linked, linked.hub.node(0), &linked.leaf).await.context("from the hub")?;
+        changes_cross(&linked, last(&linked.hub), &linked.leaf).await.context("from the hub")?;
         changes_cross(&linked, linked.leaf.node(0), &linked.hub).await.context("from the leaf")?;
     }
     Ok(())

@@ -52,8 +52,8 @@ impl Fetcher {
             let known = known.iter().map(|account| account.token.key.clone());
             let mut keys: BTreeSet<_> = known.chain(wanted()).collect();
             keys.retain(|key| lookups.is_none_or(|lookups| lookups.can_ask_for(key)));
+            let pause = if keys.is_empty() { Duration::ZERO } else { interval.min(REFRESH_PAUSE_MIN) };
             Arc::clone(&self).refresh_all(keys).await;
-            let pause = interval.min(REFRESH_PAUSE_MIN);
             tokio::time::sleep(pause).await;
             match &responders {
                 Some(responders) => responders.wait(interval.saturating_sub(pause)).await,

@@ -47,7 +47,7 @@ impl LookupSource {
     /// link does not tell how many responders are behind it.
     pub(super) async fn get(&self, key: &AccountName, own: &Replication) -> Result<AccountToken, String> {
         if !self.can_ask_for(key) {
-            return Err("it is unknown, and nothing responds to lookups".to_owned());
+            return Err("nothing responds to lookups".to_owned());
         }
         let mut failure = "nothing responded to the lookup in time".to_owned();
         let (mut permit, mut inbox) = (None, None);
@@ -83,7 +83,7 @@ fn subject(key: &AccountName) -> String {
 
 fn check(own: &Replication, key: &AccountName, response: &[u8]) -> Result<AccountToken, String> {
     if response.is_empty() {
-        return Err("it is unknown to those who responded to the lookup".to_owned());
+        return Err("those who responded to the lookup do not have it".to_owned());
     }
     let token = own.store.verify_for(key, response)?;
     super::store::check_issue_time(&token, own.now())?;
