@@ -6,6 +6,7 @@ mod consumer;
 mod record;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
 use levee_protocol::ids::StreamName;
@@ -13,7 +14,7 @@ use levee_protocol::subject::is_valid_filter;
 use levee_protocol::wire::headers::HeaderBlock;
 use rdkafka::ClientConfig;
 use rdkafka::error::{KafkaError, RDKafkaErrorCode};
-use rdkafka::producer::{DeliveryFuture, FutureProducer, FutureRecord, Producer as _};
+use rdkafka::producer::{DeliveryFuture, FutureProducer, FutureRecord, Producer as _, PurgeConfig};
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 use tokio::time::{Instant, timeout};
@@ -26,6 +27,10 @@ use crate::config::{Tls, check, check_name, check_optional};
 use crate::context::Context;
 use crate::headers::{self, Headers};
 use crate::{dead_letters, mapping};
+
+const PURGE_INTERVAL: Duration = Duration::from_millis(100);
+/// A message above librdkafka's default batch size is sent alone, because many topics refuse it.
+const LARGE_BYTES: usize = 1_000_000;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -102,7 +107,9 @@ async fn produce(cx: &Context<'_>, producer: &mut Producer<'_>, batch: &[Deliver
     let mut waiting: VecDeque<&Delivery> = batch.iter().collect();
     let mut attempt_len_max = batch.len();
     while !waiting.is_empty() {
-        let attempt: Vec<&Delivery> = waiting.drain(..attempt_len_max.min(waiting.len())).collect();
+        let is_small = |message: &&&Delivery| message.header.len() + message.payload.len() <= LARGE_BYTES;
+        let attempt_len = waiting.iter().take(attempt_len_max).take_while(is_small).count().max(1);
+        let attempt: Vec<&Delivery> = waiting.drain(..attempt_len).collect();
         let mut failed = producer.send(cx, &attempt, Time::Original).await?;
         if failed
             .iter()
@@ -215,12 +222,22 @@ impl<'a> Producer<'a> {
         }
         let mut failed = Vec::new();
         for (message, mut delivery) in deliveries {
+            let mut next_report = Instant::now() + REQUEST_TIMEOUT;
             loop {
-                match timeout(REQUEST_TIMEOUT, &mut delivery).await {
+                match timeout(PURGE_INTERVAL, &mut delivery).await {
                     Ok(Ok(Ok(_))) => break cx.status.records.increment(1),
                     Ok(Ok(Err((error, _)))) => break failed.push((message, error)),
                     Ok(Err(_)) => bail!("the Kafka producer stopped"),
-                    Err(_) => cx.status.fail(&self.errors.explain(anyhow!("Kafka does not acknowledge"))),
+                    // librdkafka purges its queue once at a fatal error. A record that was in flight may return to the
+                    // queue after that, and would wait for ever.
+                    Err(_) if self.client.client().fatal_error().is_some() => {
+                        self.client.purge(PurgeConfig::default().queue().non_blocking());
+                    }
+                    Err(_) if Instant::now() < next_report => {}
+                    Err(_) => {
+                        cx.status.fail(&self.errors.explain(anyhow!("Kafka does not acknowledge")));
+                        next_report += REQUEST_TIMEOUT;
+                    }
                 }
             }
         }
