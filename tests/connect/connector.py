@@ -1,5 +1,6 @@
 """A `levee connect` process, and the streams that it fills."""
 
+import asyncio
 import json
 import os
 import re
@@ -60,6 +61,20 @@ class Instance:
 
         return await until(reached)
 
+    async def accept_gap(self, name="c", expect=0):
+        command = [LEVEE, "connect", "-c", self.file, "-s", self.servers, "--accept-gap", name]
+        process = await asyncio.create_subprocess_exec(
+            *command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=self.env
+        )
+        output = (await process.communicate())[0].decode()
+        assert process.returncode == expect, output
+        return output
+
+    async def stops_at_gap(self, reason):
+        """Waits until the gap is in the bucket, which is when the error names the command."""
+        error = (await self.reaches("failing", "--accept-gap c"))["error"]
+        assert reason in error
+
     async def metric(self, metric, name="c"):
         _, text = await self.get("/metrics")
         found = re.search(rf'^levee_connect_{metric}{{connector="{name}"}} (\S+)$', text, re.MULTILINE)
@@ -75,6 +90,13 @@ class Streams:
 
     async def update(self, name="IN", **changes):
         await self.js.update_stream((await self.js.stream_info(name)).config.evolve(**changes))
+
+    async def position(self):
+        return json.loads((await (await self.js.key_value("levee-connect")).get("position.c")).value)
+
+    async def put_position(self, position):
+        bucket = await self.js.key_value("levee-connect")
+        await bucket.put("position.c", json.dumps(position).encode())
 
     async def count(self, name="IN"):
         try:

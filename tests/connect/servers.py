@@ -140,6 +140,14 @@ class Kafka(Server):
         admin.create_topics([new], request_timeout=TIMEOUT)[name].result()
         return name
 
+    def recreate(self, name):
+        admin, deadline = self.admin(), time.monotonic() + TIMEOUT
+        admin.delete_topics([name], request_timeout=TIMEOUT)[name].result()
+        while name in admin.list_topics(timeout=TIMEOUT).topics:
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+        self.topic(name=name)
+
     def admin(self):
         return confluent_kafka.admin.AdminClient(self.client)
 
@@ -215,10 +223,27 @@ class Postgres(Server):
         with self.connect(autocommit=True) as connection:
             return connection.execute(query, parameters).statusmessage
 
-    def outbox(self, columns="payload text"):
+    def snapshot(self):
+        """Restarts the server, and copies its files meanwhile."""
+        self.kill()
+        subprocess.run(["cp", "-a", "data", "snapshot"], cwd=self.directory, check=True)
+        self.start()
+
+    def go_back(self, promote):
+        """Replaces the server with its snapshot, as a restored disk or as a standby that is promoted."""
+        self.kill()
+        shutil.rmtree(self.directory / "data")
+        (self.directory / "snapshot").rename(self.directory / "data")
+        if promote:
+            (self.directory / "data/standby.signal").touch()
+        self.start()
+        if promote:
+            self.execute("SELECT pg_promote()")
+
+    def outbox(self, columns="payload text", id="bigint GENERATED ALWAYS AS IDENTITY"):
         name = unique("outbox")
         self.execute(f"""
-            CREATE TABLE {name} (id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+            CREATE TABLE {name} (id {id} PRIMARY KEY,
                                  txid xid8 NOT NULL DEFAULT pg_current_xact_id(), {columns});
             CREATE INDEX ON {name} (txid)""")
         return name

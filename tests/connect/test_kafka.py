@@ -191,17 +191,20 @@ async def test_tls_and_sasl(kafka, certificates, streams, connect, tmp_path):
 
 async def test_a_record_passes_through_the_source_and_the_sink_unchanged(kafka, streams, connect):
     await streams.add()
-    topic, copy = kafka.topic(), kafka.topic()
-    headers = {"bin": b"\xff\n", "ce_subject": "é %".encode(), "content-type": b"text/plain"}
-    kafka.produce(topic, {"value": b"\x00v", "key": b"\xfe", "headers": headers}, {"value": None, "key": "k"})
+    topic, copy = kafka.topic(retention_ms=-1), kafka.topic(retention_ms=-1)
+    headers = [("z", b"1"), ("bin", b"\xff\n"), ("null", None), ("ce_subject", "é %".encode()), ("z", b"")]
+    headers += [("content-type", b"text/plain"), ("ce_none", None), ("a", b"base64:-")]
+    record = {"value": b"\x00v", "key": b"\xfe", "headers": headers, "timestamp": 1_700_000_000_000}
+    kafka.produce(topic, record, {"value": None, "key": "k"})
 
     into = {"subject": "in.a", "kafka_source": source(kafka, topic)}
     connect({"connectors": {"into": into, "out": {"kafka_sink": sink(kafka, copy)}}})
 
     first, tombstone = kafka.consume(copy, lambda records: len(records) == 2)
-    assert (first.key(), first.value()) == (b"\xfe", b"\x00v")
+    assert (first.key(), first.value(), first.timestamp()[1]) == (b"\xfe", b"\x00v", 1_700_000_000_000)
     origin = {"Nats-Stream": b"IN", "Nats-Sequence": b"1", "Nats-Subject": b"in.a"}
-    assert dict(first.headers()).items() >= {**headers, **origin}.items()
+    assert first.headers()[1:-1] == [*headers, *origin.items()]
+    assert (first.headers()[0][0], first.headers()[-1][0]) == ("Nats-Msg-Id", "Nats-Time-Stamp")
     assert (tombstone.key(), tombstone.value()) == (b"k", None)
 
 
@@ -270,25 +273,37 @@ async def test_both_report_an_outage_of_kafka_and_continue_after_it(kafka, strea
     assert await streams.payloads(2) == [b"before", b"during"]
 
 
-async def test_a_header_that_is_not_utf8_stops_the_sink_visibly(kafka, nodes, streams, connect):
+async def test_the_sink_sends_whatever_the_topic_accepts(kafka, nodes, streams, connect):
     await streams.add()
-    topic, header = kafka.topic(), b"NATS/1.0\r\nk: \xff\r\n\r\n"
-    await streams.js.publish("in.a", b"before")
+    topic = kafka.topic(max_message_bytes=2 << 20, message_timestamp_before_max_ms=3_600_000)
+    header = b"NATS/1.0\r\nk: \xff\r\n\r\n"
     _, socket = await asyncio.open_connection("127.0.0.1", nodes[0].port)
     socket.write(
         b'CONNECT {"headers":true}\r\nHPUB in.a %d %d\r\n%s\r\n' % (len(header), len(header), header)
     )
+    await until(streams.count)
+    await streams.js.publish("in.a", b"x" * (1 << 20))
+    await streams.js.publish("in.a", b"too old", headers={"Kafka-Timestamp": "1000"})
 
-    async def is_stored():
-        return await streams.count() == 2
+    connect(kafka_sink=sink(kafka, topic))
 
-    await until(is_stored)
-    await streams.js.publish("in.a", b"after")
+    binary, large, old = await asyncio.to_thread(kafka.consume, topic, lambda records: len(records) >= 3)
+    assert (binary.headers()[0], len(large.value())) == (("k", b"\xff"), 1 << 20)
+    assert old.headers()[0] == ("Kafka-Timestamp", b"1000") and old.timestamp()[1] > 1000
+    socket.close()
+
+
+async def test_the_sink_works_through_websocket(kafka, nodes, streams, connect):
+    await streams.add()
+    topic, node, port = kafka.topic(), nodes[0], free_port()
+    await streams.js.publish("in.a", b"hello", headers={"trace": "t1"})
+    node.kill()
+    node.configure(nodes, top=f"websocket {{ listen: '127.0.0.1:{port}', no_tls: true }}")
+    node.nats_url = f"ws://127.0.0.1:{port}"
+    node.start()
 
     instance = connect(kafka_sink=sink(kafka, topic))
-    await instance.reaches("failing", "not UTF-8")
-    await streams.js.delete_msg("IN", 2)
 
-    records = await asyncio.to_thread(kafka.consume, topic, lambda records: len(records) >= 2)
-    assert [record.value() for record in records] == [b"before", b"after"]
-    socket.close()
+    await instance.reaches("running")
+    [record] = kafka.consume(topic, len)
+    assert (record.value(), record.headers()[0]) == (b"hello", ("trace", b"t1"))

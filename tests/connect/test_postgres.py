@@ -1,7 +1,9 @@
 """The outbox source and the LISTEN/NOTIFY source."""
 
 import json
+import socket
 
+import pytest
 from servers import PASSWORD
 
 
@@ -40,6 +42,46 @@ async def test_a_backlog_of_several_pages_is_read_in_order(postgres, streams, co
     connect(postgres_outbox=outbox(postgres, table), subject="in.a")
 
     assert [int.from_bytes(payload[:4]) for payload in await streams.payloads(8192)] == list(range(8192))
+
+
+@pytest.mark.parametrize("id", ["uuid DEFAULT gen_random_uuid()", "text DEFAULT gen_random_uuid()"])
+async def test_other_ids_are_read_in_pages_in_the_order_of_their_transactions(postgres, streams, connect, id):
+    await streams.add()
+    table = postgres.outbox(id=id)
+    for first, last in ((0, 0), (1, 4200), (4201, 4201)):
+        postgres.execute(f"INSERT INTO {table} (payload) SELECT generate_series({first}, {last})")
+
+    instance = connect(postgres_outbox=outbox(postgres, table), subject="in.a")
+
+    numbers = [int(payload) for payload in await streams.payloads(4202)]
+    assert (numbers[0], sorted(numbers), numbers[-1]) == (0, list(range(4202)), 4201)
+    assert await instance.metric("duplicates_total") == 0
+
+
+async def test_any_text_is_an_id_and_may_be_used_again(postgres, streams, connect):
+    await streams.add()
+    table = postgres.outbox(id="varchar")
+    connect(postgres_outbox=outbox(postgres, table), subject="in.a")
+
+    for count in (3, 6):
+        ids = ["", "a b\r\nNats-Rollup: all", "x" * 2000]
+        postgres.execute(f"DELETE FROM {table}")
+        postgres.execute(f"INSERT INTO {table} (id) SELECT unnest(%s::text[])", [ids])
+        messages = await streams.read(count)
+
+    assert messages[2].headers["Nats-Msg-Id"].startswith("c:a%20b%0D%0ANats-Rollup:%20all:")
+
+
+async def test_a_silent_host_is_passed_over(postgres, streams, connect):
+    await streams.add()
+    table = postgres.outbox()
+    postgres.execute(f"INSERT INTO {table} (payload) VALUES ('row')")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = postgres.url.replace("@", f"@127.0.0.1:{silent.getsockname()[1]},") + "?connect_timeout=1"
+
+        connect(postgres_outbox=outbox(postgres, table, url=url), subject="in.a")
+
+        assert await streams.payloads(1) == [b"row"]
 
 
 async def test_columns_become_attributes_and_headers(postgres, streams, connect):

@@ -46,6 +46,21 @@ async def test_entries_of_a_crashed_consumer_are_claimed_before_newer_ones(redis
     assert {m.headers["Levee-Dead-Record"] for m in letters} == {f"c:{ids[n].decode()}" for n in (1, 3)}
 
 
+async def test_a_full_redis_is_drained(redis, streams, connect):
+    await streams.add()
+    key = unique("key")
+    redis.client.xadd(key, {"data": "waiting"})
+    redis.client.xgroup_create(key, "levee-connect-c", "0")
+    redis.client.config_set("maxmemory", 1)
+    try:
+        connect(redis_stream={"url": redis.url, "key": key, "payload_field": "data"}, subject="in.a")
+
+        assert await streams.payloads(1) == [b"waiting"]
+        await until(lambda: redis.client.xpending(key, "levee-connect-c")["pending"] == 0)
+    finally:
+        redis.client.config_set("maxmemory", 0)
+
+
 async def test_tls_and_an_outage(redis, certificates, streams, connect):
     await streams.add()
     key = unique("key")
