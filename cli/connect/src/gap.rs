@@ -19,12 +19,12 @@ pub(crate) struct Gap {
     remedy: String,
     /// The source only deleted records before they were read, which a setting may accept in advance.
     pub(crate) is_expiry: bool,
-    resume: Value,
+    resume: Box<Value>,
 }
 
 impl Gap {
     pub(crate) fn new(reason: String, remedy: &str, resume: &impl Serialize) -> Self {
-        Self { reason, remedy: remedy.to_owned(), is_expiry: false, resume: json!(resume) }
+        Self { reason, remedy: remedy.to_owned(), is_expiry: false, resume: Box::new(json!(resume)) }
     }
 
     pub(crate) fn expiry(reason: String, resume: &impl Serialize) -> Self {

@@ -30,7 +30,7 @@ pub(super) struct Record<'m> {
 
 impl<'m> Record<'m> {
     pub(super) fn new(message: &'m Delivery, spec: &Spec, time: Time) -> Self {
-        let block = HeaderBlock(&message.header);
+        let (block, subject) = (HeaderBlock(&message.header), &message.subject[..]);
         let find = |wanted: &str| {
             let mut all = block.iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted.as_bytes()));
             all.find_map(|(_, value)| kafka_value(wanted, value))
@@ -56,14 +56,14 @@ impl<'m> Record<'m> {
         for (key, value) in [
             ("Nats-Stream", spec.stream.value.as_bytes()),
             ("Nats-Sequence", sequence.as_bytes()),
-            ("Nats-Subject", &message.subject[..]),
+            ("Nats-Subject", subject),
             ("Nats-Time-Stamp", stored.as_bytes()),
         ] {
             all = all.insert(Header { key, value: Some(value) });
         }
         let is_tombstone = message.payload.is_empty() && block.get(TOMBSTONE).is_some();
         Self {
-            key: key.unwrap_or(Cow::Borrowed(&message.subject[..])),
+            key: key.unwrap_or(Cow::Borrowed(subject)),
             value: (!is_tombstone).then_some(&message.payload[..]),
             timestamp_ms: (time == Time::Original).then(|| own_ms.unwrap_or(message.time.0 / 1_000_000)),
             headers: all,
