@@ -7,6 +7,7 @@ mod credentials;
 mod external;
 pub(crate) mod hashing;
 mod identity;
+mod implied;
 mod issued;
 pub mod keyring;
 pub mod nkey;

@@ -11,6 +11,7 @@ use std::time::Duration;
 use levee_broker_core::permission::{Permissions, Replies};
 use parking_lot::Mutex;
 
+use crate::auth::implied::implied_subject;
 use crate::runtime::clock;
 
 /// Whether a client may publish on a subject.
@@ -70,8 +71,12 @@ impl PermissionChecker {
         let call = self.domain_prefix.as_ref().and_then(|prefix| subject.strip_prefix(&**prefix));
         let call = call.map(|call| [b"$JS.API.", call].concat());
         let subject = call.as_deref().unwrap_or(subject);
+        let may_publish = |subject: &[u8]| self.permissions.may_publish(subject);
         match &self.replies {
-            _ if self.permissions.may_publish(subject) => Verdict::Allowed,
+            _ if implied_subject(subject).is_some_and(|implied| !may_publish(implied.as_bytes())) => {
+                Verdict::Denied
+            }
+            _ if may_publish(subject) => Verdict::Allowed,
             Some(_) => Verdict::ResponsesOnly,
             None => Verdict::Denied,
         }
