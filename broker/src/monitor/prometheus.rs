@@ -7,6 +7,7 @@
 //! | module | families |
 //! |---|---|
 //! | `recorder` | counters and histograms of all crates |
+//! | `scoped` | counters and gauges of the event gateway's buses and triggers |
 //! | `varz`, `jsz` | `nats_*`, with the names and labels of prometheus-nats-exporter (decision 67) |
 //! | `cluster`, `streams`, `replication` | Levee's own gauges |
 
@@ -16,6 +17,7 @@ mod jsz;
 mod recorder;
 mod replication;
 mod samples;
+mod scoped;
 mod streams;
 mod text;
 mod tiering;
@@ -33,6 +35,7 @@ use serde_json::Value;
 use self::backlog_age::BacklogAges;
 pub use self::recorder::{install, render as render_recorded, run_upkeep};
 use self::samples::Samples;
+pub use self::scoped::{Family, MetricScope};
 use self::text::Exposition;
 use super::Monitor;
 
@@ -51,6 +54,7 @@ impl Scraper {
         let peers = &monitor.peers;
         recorder::observe(&monitor.sessions.totals(), peers.peers().len(), &peers.all_peers());
         let mut out = Exposition::after(recorder::render());
+        scoped::write(&mut out);
         cluster::write_server(monitor, varz, &mut out);
         varz::write(varz, &mut out);
         let Some(jetstream) = &monitor.jetstream else {

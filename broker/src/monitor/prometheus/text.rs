@@ -30,12 +30,22 @@ impl Exposition {
         help: &str,
         samples: impl IntoIterator<Item = (L, f64)>,
     ) {
+        let is_reserved = RESERVED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
+        self.family(name, help, if is_reserved { "untyped" } else { "gauge" }, samples);
+    }
+
+    /// Writes a family of this type, unless it has no samples.
+    pub(super) fn family<L: AsRef<Labels>>(
+        &mut self,
+        name: &str,
+        help: &str,
+        kind: &str,
+        samples: impl IntoIterator<Item = (L, f64)>,
+    ) {
         let mut samples = samples.into_iter().peekable();
         if samples.peek().is_none() {
             return;
         }
-        let is_reserved = RESERVED_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
-        let kind = if is_reserved { "untyped" } else { "gauge" };
         // Writing to a string cannot fail.
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
         for (labels, value) in samples {
