@@ -14,6 +14,7 @@ pub mod nkey;
 mod operator;
 pub(crate) mod permissions;
 pub mod rate_limits;
+mod recorded;
 pub mod users;
 
 pub use authenticator::Authenticator;
@@ -25,3 +26,4 @@ pub use external::ExternalAuth;
 pub use identity::{Expiry, Identity, Rejection};
 pub use issued::Issued;
 pub use operator::OperatorAuth;
+pub use recorded::{LoginRecord, RecordedUsers, Standing};

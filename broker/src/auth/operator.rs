@@ -97,7 +97,7 @@ impl OperatorAuth {
         external.resolve(user.account()).await
     }
 
-    fn check_pinned(&self, account: &str) -> Result<(), Rejection> {
+    pub(super) fn check_pinned(&self, account: &str) -> Result<(), Rejection> {
         if self.pinned_accounts.is_empty() || self.pinned_accounts.contains(account) {
             return Ok(());
         }
@@ -134,7 +134,11 @@ impl OperatorAuth {
     }
 }
 
-fn identity(issued: &Issued, account: &AccountToken, now: Timestamp) -> Result<Identity, Rejection> {
+pub(super) fn identity(
+    issued: &Issued,
+    account: &AccountToken,
+    now: Timestamp,
+) -> Result<Identity, Rejection> {
     let identity = issued.identity(account.key.clone(), now)?;
     let has_callout = !account.token.claims.authorization.auth_users.is_empty();
     Ok(if has_callout { callout::deny_requests(identity) } else { identity })

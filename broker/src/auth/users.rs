@@ -12,7 +12,7 @@ use crate::auth::{CalloutAuth, OperatorAuth, Rejection, nkey};
 pub use crate::auth::{Credentials, Identity};
 
 /// The user name that monitoring shows for token authentication.
-const TOKEN_USER: &str = "[REDACTED]";
+pub(super) const TOKEN_USER: &str = "[REDACTED]";
 
 /// Client authentication settings. The default accepts all clients.
 #[derive(Clone, Debug, Default)]

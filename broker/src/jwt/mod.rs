@@ -13,8 +13,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use levee_protocol::time::Timestamp;
 use nkeys::KeyPair;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 pub use self::account::{
@@ -30,7 +30,7 @@ const ALGORITHM: &str = "ed25519-nkey";
 const ALGORITHM_V1: &str = "ed25519";
 
 /// A token whose signature was verified. Times are Unix seconds, and 0 if absent.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct Token<T> {
     /// The public key that signed it.

@@ -1,4 +1,4 @@
-//! The claims of a user.
+//! The claims of a user. The event gateway stores them as they are serialized here.
 
 use std::net::IpAddr;
 
@@ -6,12 +6,12 @@ use ipnet::IpNet;
 use jiff::civil::Time;
 use jiff::tz::TimeZone;
 use levee_protocol::time::Timestamp;
-use serde::{Deserialize, Deserializer};
+use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::jwt::{Claims, KeyKind, Token, timestamp};
 
 /// The claims of a user.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct UserClaims {
     /// Its permissions and limits.
@@ -38,7 +38,7 @@ impl Token<UserClaims> {
 }
 
 /// The permissions and limits of a user, or of the template of a scoped signing key. A negative limit is none.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct Restrictions {
     /// The subjects that it may use.
@@ -64,7 +64,7 @@ pub struct Restrictions {
 }
 
 /// Publish, subscribe and response permissions. The default is "not set".
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct PermissionClaims {
     /// For publishes.
@@ -79,7 +79,7 @@ pub struct PermissionClaims {
 }
 
 /// Allowed and denied subjects.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct Rules {
     /// The only subjects allowed; all if empty.
@@ -89,7 +89,7 @@ pub struct Rules {
 }
 
 /// The responses allowed to one request. Zero selects the default.
-#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct ResponseRule {
     /// Their number.
@@ -99,7 +99,7 @@ pub struct ResponseRule {
 }
 
 /// A daily window, which may span midnight.
-#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct TimeRange {
     /// `HH:MM:SS`

@@ -488,6 +488,18 @@ impl Sessions {
         Authenticator::new(auth, Arc::clone(&self.hashing), Arc::clone(&self.external_auth))
     }
 
+    /// Checks users that logged in earlier against a configuration.
+    #[must_use]
+    pub fn recorded_users(&self, config: &crate::config::Config) -> crate::auth::RecordedUsers {
+        crate::auth::RecordedUsers::new(config, Arc::clone(&self.external_auth))
+    }
+
+    /// The identity of a connected client.
+    #[must_use]
+    pub fn identity(&self, cid: u64) -> Option<Arc<crate::auth::Identity>> {
+        self.handle(cid)?.identity.load_full()
+    }
+
     /// The account JWTs and the callout client, which all ports share.
     #[must_use]
     pub fn external_auth(&self) -> &ExternalAuth {
