@@ -8,8 +8,11 @@ use levee_protocol::subject::is_valid_literal;
 
 use crate::Invalid;
 use crate::resource::check_name;
+use crate::resource::secrets::PLACEHOLDER;
 
 const LENGTH_MAX: usize = 2048;
+/// A shorter value without its name is more likely a word of the response than a secret.
+const SECRET_BYTES_MIN: usize = 6;
 
 /// Where a trigger sends events.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -41,12 +44,39 @@ impl Sink {
             _ => Err(Invalid::new("a sink is an http:// or https:// URL, bus:<name> or subject:<subject>")),
         }
     }
+
+    /// Removes the parameters of a URL's query from a response. Error pages often repeat the URL, with other separators.
+    #[must_use]
+    pub fn redact(&self, response: &[u8]) -> Vec<u8> {
+        let Self::Url(url) = self else { return response.to_vec() };
+        let parameters = url.split_once('?').unwrap_or_default().1.split(['&', '#']);
+        let values = parameters.clone().filter_map(|pair| Some(pair.split_once('=')?.1));
+        let secrets: Vec<&str> = parameters
+            .filter(|pair| pair.contains('=') || pair.len() >= SECRET_BYTES_MIN)
+            .chain(values.filter(|value| value.len() >= SECRET_BYTES_MIN))
+            .collect();
+        let (mut redacted, mut rest) = (Vec::new(), response);
+        while let Some((&first, others)) = rest.split_first() {
+            match secrets.iter().find_map(|secret| rest.strip_prefix(secret.as_bytes())) {
+                Some(after) => {
+                    redacted.extend_from_slice(PLACEHOLDER.as_bytes());
+                    rest = after;
+                }
+                None => {
+                    redacted.push(first);
+                    rest = others;
+                }
+            }
+        }
+        redacted
+    }
 }
 
+/// Leaves out the query of a URL, which often holds a secret.
 impl fmt::Display for Sink {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Url(url) => out.write_str(url),
+            Self::Url(url) => out.write_str(url.split(['?', '#']).next().unwrap_or_default()),
             Self::Bus(name) => write!(out, "bus:{name}"),
             Self::Subject(subject) => write!(out, "subject:{subject}"),
         }
