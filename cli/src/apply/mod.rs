@@ -117,7 +117,11 @@ impl Apply {
             return jetstream::apply(api, target, spec, self.dry_run).await;
         };
         let mut before = api.get(&path).await?;
-        before.as_mut().and_then(|before| before.as_object_mut()?.shift_remove("status"));
+        let status = before.as_mut().and_then(|before| before.as_object_mut()?.shift_remove("status"));
+        if let Some(status) = status.filter(|status| status["state"] == "suspended") {
+            let (tense, reason) = (if self.dry_run { "is" } else { "was" }, status["reason"].as_str());
+            println!("{target}: {tense} suspended: {}", reason.unwrap_or_default());
+        }
         if !self.dry_run {
             let query = if self.force && matches!(target, Target::Type { .. }) { "?force=true" } else { "" };
             api.put(&format!("{path}{query}"), spec).await?;
