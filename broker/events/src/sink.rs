@@ -45,10 +45,10 @@ impl Sink {
         }
     }
 
-    /// Removes the parameters of a URL's query from a response. Error pages often repeat the URL, with other separators.
+    /// The start of a response, without the parameters of a URL's query. Error pages often repeat the URL, with other separators.
     #[must_use]
-    pub fn redact(&self, response: &[u8]) -> Vec<u8> {
-        let Self::Url(url) = self else { return response.to_vec() };
+    pub fn redact(&self, response: &[u8], bytes_max: usize) -> Vec<u8> {
+        let url = if let Self::Url(url) = self { url.as_str() } else { "" };
         let parameters = url.split_once('?').unwrap_or_default().1.split(['&', '#']);
         let values = parameters.clone().filter_map(|pair| Some(pair.split_once('=')?.1));
         let secrets: Vec<&str> = parameters
@@ -56,7 +56,7 @@ impl Sink {
             .chain(values.filter(|value| value.len() >= SECRET_BYTES_MIN))
             .collect();
         let (mut redacted, mut rest) = (Vec::new(), response);
-        while let Some((&first, others)) = rest.split_first() {
+        while let Some((&first, others)) = rest.split_first().filter(|_| redacted.len() < bytes_max) {
             match secrets.iter().find_map(|secret| rest.strip_prefix(secret.as_bytes())) {
                 Some(after) => {
                     redacted.extend_from_slice(PLACEHOLDER.as_bytes());
@@ -68,6 +68,7 @@ impl Sink {
                 }
             }
         }
+        redacted.truncate(bytes_max);
         redacted
     }
 }

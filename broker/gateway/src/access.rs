@@ -1,6 +1,9 @@
 //! Authenticates HTTP clients as NATS users. Each user has one client inside the broker, which all of its requests share,
 //! so that concurrent requests reach a stream as one batch.
 
+pub(crate) mod author;
+pub(crate) mod token;
+
 use std::collections::HashMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -13,19 +16,22 @@ use http::request::Parts;
 use http::{StatusCode, header};
 use levee_broker::auth::rate_limits::Throttle;
 use levee_broker::auth::users::{Credentials, Identity};
-use levee_broker::auth::{Authenticator, ClientDetails, Rejection};
+use levee_broker::auth::{Authenticator, ClientDetails, RecordedUsers, Rejection};
 use levee_broker::config::Config;
-use levee_broker::config::tls::Tls;
+use levee_broker::config::levee::EventGateway;
 use levee_broker::frontend::nats::Sessions;
 use levee_broker::frontend::settings;
 use levee_broker::router::local_client::{LocalUser, Request, Requester};
 use levee_broker::router::{ClientInfo, ConnectionKind};
 use levee_protocol::api::ApiError;
 use levee_protocol::ids::AccountName;
+use levee_protocol::time::Timestamp;
 use parking_lot::RwLock;
 use serde_json::Value;
 
+use self::author::Author;
 use crate::gateway::Gateway;
+use crate::policy;
 use crate::problem::Problem;
 use crate::server::Connection;
 use crate::shares;
@@ -47,13 +53,27 @@ type ClientKey = (AccountName, Option<String>);
 pub(crate) struct Access {
     sessions: Arc<Sessions>,
     authenticator: Authenticator,
+    options: EventGateway,
+    requires_certificates: bool,
+    pub(crate) users: RecordedUsers,
     clients: RwLock<HashMap<ClientKey, Arc<Client>>>,
+    /// By the revision of their resource.
+    authors: RwLock<HashMap<u64, Arc<Author>>>,
 }
 
 impl Access {
-    pub(crate) fn new(config: &Config, tls: Option<&Tls>, sessions: &Arc<Sessions>) -> Self {
+    pub(crate) fn new(config: &Config, options: &EventGateway, sessions: &Arc<Sessions>) -> Self {
+        let tls = options.tls.as_ref();
         let authenticator = sessions.authenticator(settings::auth(config, tls, |types| types.standard));
-        Self { sessions: Arc::clone(sessions), authenticator, clients: RwLock::default() }
+        Self {
+            sessions: Arc::clone(sessions),
+            authenticator,
+            options: options.clone(),
+            requires_certificates: policy::requires_certificates(config),
+            users: sessions.recorded_users(config),
+            clients: RwLock::default(),
+            authors: RwLock::default(),
+        }
     }
 
     async fn authenticate(&self, request: &Parts) -> Result<Arc<Client>, Problem> {
@@ -91,23 +111,38 @@ impl Access {
             }
             unauthorized("the credentials are missing or wrong")
         })?;
+        let secret = if given.user.is_empty() { given.token } else { given.password };
+        if secret.is_empty() || policy::is_default_sentinel(&identity, given.token) {
+            self.admit_anonymous(request, connection)?;
+        }
         Ok(self.client((identity.account.clone(), Some(identity.user.clone())), identity))
     }
 
-    /// Resolves when the JWT of a client's user expires or is revoked. Cancel safe.
-    pub(crate) async fn revoked(&self, client: &Client) -> Rejection {
-        self.authenticator.revoked(&client.identity).await
+    /// Applies the [`policy`] to a request that presented no secret.
+    fn admit_anonymous(&self, request: &Parts, connection: Option<&Arc<Connection>>) -> Result<(), Problem> {
+        if connection.is_some_and(|connection| connection.certificate.is_some()) {
+            return Ok(());
+        }
+        if self.requires_certificates {
+            return Err(unauthorized(
+                "this server requires client certificates, so a request needs a password, a token, or a certificate that \
+                 event_gateway.tls verifies",
+            ));
+        }
+        let peer = connection.map(|connection| connection.remote.ip().to_canonical());
+        policy::check_host(&self.options, peer, request).map_err(|name| {
+            let detail =
+                format!("a request without credentials is refused for {name:?}; add it to allowed_hosts");
+            Problem::new(StatusCode::FORBIDDEN, detail)
+        })
     }
 
-    /// The client of the user that wrote a trigger or hook, with that user's current permissions.
-    pub(crate) fn on_behalf_of(&self, account: &AccountName, user: &str) -> Result<Arc<Client>, Problem> {
-        let identity = self.authenticator.identity_of(user).filter(|identity| identity.account == *account);
-        let identity = identity.ok_or_else(|| {
-            Problem::unavailable(format_args!(
-                "this publishes as user {user:?}, which is no user of the gateway in its account"
-            ))
-        })?;
-        Ok(self.client((account.clone(), Some(user.to_owned())), identity))
+    /// Resolves when the JWT of a client's user expires or is revoked, or when its token expires. Cancel safe.
+    pub(crate) async fn revoked(&self, client: &Client) -> Rejection {
+        let validity =
+            client.token_expires.map_or(Duration::MAX, |at| at.since(self.sessions.now()).to_std());
+        let revoked = tokio::time::timeout(validity, self.authenticator.revoked(&client.identity)).await;
+        revoked.unwrap_or_else(|_| Rejection::Other("the token has expired".to_owned()))
     }
 
     /// An unrestricted client, for what the gateway does itself after it has checked a user's permissions.
@@ -145,6 +180,8 @@ pub struct Client {
     pub throttle: Throttle,
     /// The limit on the headers and payload of a message.
     pub max_payload: usize,
+    /// When the token expires with which it authenticated.
+    token_expires: Option<Timestamp>,
 }
 
 impl Client {
@@ -154,6 +191,19 @@ impl Client {
 
     /// Starts a client with this name in advisories.
     pub fn named(sessions: &Sessions, identity: Identity, name: &str) -> Arc<Self> {
+        Self::start(sessions, identity, name, None)
+    }
+
+    fn until(sessions: &Sessions, identity: Identity, token_expires: Timestamp) -> Arc<Self> {
+        Self::start(sessions, identity, CLIENT_NAME, Some(token_expires))
+    }
+
+    fn start(
+        sessions: &Sessions,
+        identity: Identity,
+        name: &str,
+        token_expires: Option<Timestamp>,
+    ) -> Arc<Self> {
         let limit = sessions.limits().of(&identity.account).within(identity.limits).max_payload;
         let max_payload = limit.and_then(|max| usize::try_from(max).ok()).unwrap_or(1 << 20);
         let mut user = local_user(sessions, &identity, max_payload + ANNOTATION_BYTES_MAX);
@@ -164,6 +214,7 @@ impl Client {
             identity,
             throttle,
             max_payload,
+            token_expires,
         })
     }
 
@@ -266,7 +317,11 @@ impl FromRequestParts<Arc<Gateway>> for Caller {
         if let Some(caller) = request.extensions.remove::<Self>() {
             return Ok(caller);
         }
-        let client = gateway.settings().access.authenticate(request).await?;
+        let client =
+            match token::presented(&request.method, &request.uri, &request.headers).map(str::to_owned) {
+                Some(token) => Box::pin(token::redeem(gateway, &token, request)).await?,
+                None => gateway.settings().access.authenticate(request).await?,
+            };
         shares::request::authenticated(&gateway.shares, &request.extensions, client.account())?;
         Ok(Self(client))
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use arc_swap::ArcSwap;
+use levee_broker::auth::LoginRecord;
 use levee_broker::auth::rate_limits::Buckets;
 use levee_broker::config::levee::Rate;
 use levee_broker::jetstream::meta::Meta;
@@ -28,14 +29,21 @@ pub(crate) const BUSES: &str = "buses";
 pub(crate) const TRIGGERS: &str = "triggers";
 pub(crate) const TYPES: &str = "types";
 pub(crate) const HOOKS: &str = "hooks";
+pub(crate) const KEYS: &str = "keys";
 
 /// What the meta state has of a resource. The field names are stored.
 #[derive(Deserialize, Serialize)]
 pub(crate) struct Document {
     /// As its user wrote it.
     pub(crate) spec: Value,
-    /// That user. Triggers and hooks publish with its permissions.
+    /// That user. Triggers and hooks work with its permissions.
     pub(crate) user: String,
+    /// How the user of a trigger or hook logged in. Release 0.2 ignores this field and the next.
+    #[serde(default, skip_serializing_if = "LoginRecord::is_unrecorded")]
+    pub(crate) login: LoginRecord,
+    /// It is a bus that has marked all streams that it created.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) marks_streams: bool,
     /// It was copied from another site, and has not been changed here since.
     #[serde(default, skip_serializing)]
     pub(crate) copy: bool,
@@ -217,27 +225,39 @@ impl AccountResources {
     }
 }
 
-fn compile(workers: &Arc<Pool>, account: &AccountName, path: &[String], revision: u64, body: &str) -> Result<Compiled, Invalid> {
+fn compile(
+    workers: &Arc<Pool>,
+    account: &AccountName,
+    path: &[String],
+    revision: u64,
+    body: &str,
+) -> Result<Compiled, Invalid> {
     fn entry<T>(revision: u64, value: T, document: Document) -> Entry<T> {
         Entry { revision, document, value, program: None, excess: None }
     }
-    if path.first().is_some_and(|collection| collection == resources::RECEIPTS) {
+    if path.first().is_some_and(|collection| collection == resources::RECEIPTS || collection == KEYS) {
         return Ok(Compiled::Unusable);
     }
     let document: Document = serde_json::from_str(body).map_err(Invalid::new)?;
     let spec = &document.spec;
-    let transform = |text: &Option<String>| text.as_ref().map(|text| Program::transform(workers, account, text));
+    let transform =
+        |text: &Option<String>| text.as_ref().map(|text| Program::transform(workers, account, text));
     Ok(match path.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [BUSES, name] => {
             let bus = Bus::deferred(name, convert(spec)?)?;
             let program = transform(&bus.spec.transform);
-            Compiled::Bus(Arc::new(Entry { program, ..entry(revision, live_bus(account, name, bus), document) }))
+            Compiled::Bus(Arc::new(Entry {
+                program,
+                ..entry(revision, live_bus(account, name, bus), document)
+            }))
         }
         [BUSES, bus, TRIGGERS, name] => {
             let trigger = Trigger::deferred(convert(spec)?)?;
             let (program, excess) = (transform(&trigger.spec.transform), trigger.check_filter_size().err());
             if let Some(excess) = &excess {
-                tracing::error!("trigger '{account} > {bus} > {name}' does not run until it is replaced: {excess}");
+                tracing::error!(
+                    "trigger '{account} > {bus} > {name}' does not run until it is replaced: {excess}"
+                );
             }
             Compiled::Trigger(Arc::new(Entry { program, excess, ..entry(revision, trigger, document) }))
         }
@@ -246,7 +266,9 @@ fn compile(workers: &Arc<Pool>, account: &AccountName, path: &[String], revision
             let program = kind.schema.as_ref().map(|schema| Program::schema(workers, account, schema));
             Compiled::Type(Arc::new(Entry { program, ..entry(revision, kind, document) }))
         }
-        [HOOKS, _] => Compiled::Hook(entry(revision, convert::<HookSpec>(spec)?.validated()?, document).into()),
+        [HOOKS, _] => {
+            Compiled::Hook(entry(revision, convert::<HookSpec>(spec)?.validated()?, document).into())
+        }
         _ => return Err(Invalid::new("unknown kind of resource")),
     })
 }

@@ -98,7 +98,7 @@ impl Settings {
         let options =
             config.levee.event_gateway.clone().expect("the node has checked that the gateway is configured");
         Self {
-            access: Access::new(config, options.tls.as_ref(), sessions),
+            access: Access::new(config, &options, sessions),
             sinks: Arc::new(AddressPolicy { allowed: options.allow_sinks.clone(), listeners }),
             config: config.clone(),
             options,

@@ -4,16 +4,18 @@
 //! | module | contents |
 //! |---|---|
 //! | `server`, `routes` | connections; the routes, their OpenAPI document, and cross-origin rules |
-//! | `access` | authentication, and each user's client inside the broker |
+//! | `access` | authentication, and each user's client inside the broker; authors, and tokens for browsers |
+//! | [`policy`] | what a request without credentials may do |
 //! | `shares` | each account's share of connections and memory |
 //! | `catalog` | this server's compiled copy of the resources in the meta state |
 //! | `manage` | creating, reading and deleting resources, over HTTP and over NATS |
+//! | `owned_streams` | which streams a bus created |
 //! | `ingest` | from a request to a stored event |
 //! | `read` | Server-Sent Events, WebSocket and pages |
 //! | `programs`, `filters`, `turns` | where users' transforms, schemas and filters run, and each account's share of that |
 //! | `trigger` | delivery to sinks, on the leader of a bus's stream |
 //!
-//! The web console shares [`Client`], [`Problem`] and [`Source`].
+//! The web console shares [`policy`], [`Client`], [`Problem`] and [`Source`].
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod access;
@@ -24,6 +26,8 @@ mod gateway;
 mod ingest;
 mod manage;
 mod metrics;
+mod owned_streams;
+pub mod policy;
 mod problem;
 mod programs;
 mod read;

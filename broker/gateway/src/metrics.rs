@@ -1,16 +1,24 @@
-//! The metrics of buses and triggers. Each server counts the requests that it serves and the deliveries that it makes.
+//! The metrics of buses and triggers. Each server counts the requests that it serves and the deliveries that it makes. The
+//! series of a bus end when it is deleted, and those of a trigger also when it moves to another server.
 
+use std::sync::Arc;
+
+use levee_broker::monitor::prometheus::{Family, MetricScope};
 use levee_protocol::ids::AccountName;
-use metrics::{Counter, Gauge, Unit, counter, describe_counter, describe_gauge, gauge};
+use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 
-const EVENTS: &str = "levee_bus_events_total";
-const BYTES: &str = "levee_bus_bytes_total";
-const REFUSED: &str = "levee_bus_refused_requests_total";
-const VIOLATIONS: &str = "levee_bus_schema_violations_total";
-const DEPRECATED: &str = "levee_bus_deprecated_events_total";
-const DELIVERIES: &str = "levee_trigger_events_total";
-const IN_FLIGHT: &str = "levee_trigger_in_flight";
-const LAG: &str = "levee_trigger_lag";
+const EVENTS: Family =
+    ("levee_bus_events_total", "Events that a bus accepted: stored, duplicate, or dropped by its transform");
+const BYTES: Family = ("levee_bus_bytes_total", "Data of the events that a bus accepted");
+const REFUSED: Family = ("levee_bus_refused_requests_total", "Requests that a bus refused, by HTTP status");
+const VIOLATIONS: Family =
+    ("levee_bus_schema_violations_total", "Events that violated the schema of their type");
+const DEPRECATED: Family = ("levee_bus_deprecated_events_total", "Events of a deprecated type");
+const DELIVERIES: Family = ("levee_trigger_events_total", "Outcomes of a trigger's events and attempts");
+const IN_FLIGHT: Family =
+    ("levee_trigger_in_flight", "Deliveries of a trigger that are in progress on this server");
+const LAG: Family = ("levee_trigger_lag", "Messages that a trigger on this server has not finished");
+const SUSPENDED: Family = ("levee_trigger_suspended", "1 while the author of a trigger has no access");
 const WORKER_FAILURES: &str = "levee_gateway_worker_failures_total";
 const OPEN_STREAMS: &str = "levee_gateway_open_streams";
 const SHARE_EXHAUSTED: &str = "levee_gateway_share_exhausted_total";
@@ -20,17 +28,6 @@ pub(crate) fn describe() {
         SHARE_EXHAUSTED,
         "Times that an account had to wait for a shared resource, or was refused it"
     );
-    describe_counter!(EVENTS, "Events that a bus accepted: stored, duplicate, or dropped by its transform");
-    describe_counter!(BYTES, Unit::Bytes, "Data of the events that a bus accepted");
-    describe_counter!(REFUSED, "Requests that a bus refused, by HTTP status");
-    describe_counter!(VIOLATIONS, "Events that violated the schema of their type");
-    describe_counter!(DEPRECATED, "Events of a deprecated type");
-    describe_counter!(
-        DELIVERIES,
-        "Outcomes of a trigger's attempts: delivered, duplicate, dropped, retried or dead_lettered"
-    );
-    describe_gauge!(IN_FLIGHT, "Deliveries of a trigger that are in progress on this server");
-    describe_gauge!(LAG, "Messages that a trigger on this server has not finished");
     describe_counter!(
         WORKER_FAILURES,
         "Events and requests that failed because a worker process was lost, by cause"
@@ -51,8 +48,7 @@ pub(crate) fn share_exhausted(account: &str, resource: &'static str) -> Counter 
 }
 
 pub(crate) struct BusMetrics {
-    account: String,
-    bus: String,
+    scope: Arc<MetricScope>,
     pub(crate) stored: Counter,
     pub(crate) duplicate: Counter,
     pub(crate) dropped: Counter,
@@ -63,9 +59,9 @@ pub(crate) struct BusMetrics {
 
 impl BusMetrics {
     pub(crate) fn new(account: &AccountName, bus: &str) -> Self {
-        let (account, bus) = (account.to_string(), bus.to_owned());
-        let plain = |name: &'static str| counter!(name, "account" => account.clone(), "bus" => bus.clone());
-        let events = |result: &'static str| counter!(EVENTS, "account" => account.clone(), "bus" => bus.clone(), "result" => result);
+        let scope = MetricScope::of(&[("account", account.as_str()), ("bus", bus)]);
+        let plain = |family: Family| scope.counter(family, &[]);
+        let events = |result: &str| scope.counter(EVENTS, &[("result", result)]);
         Self {
             stored: events("stored"),
             duplicate: events("duplicate"),
@@ -73,17 +69,17 @@ impl BusMetrics {
             bytes: plain(BYTES),
             violations: plain(VIOLATIONS),
             deprecated: plain(DEPRECATED),
-            account,
-            bus,
+            scope,
         }
     }
 
     pub(crate) fn count_refusal(&self, status: u16) {
-        counter!(REFUSED, "account" => self.account.clone(), "bus" => self.bus.clone(), "status" => status.to_string()).increment(1);
+        self.scope.counter(REFUSED, &[("status", &status.to_string())]).increment(1);
     }
 }
 
 pub(crate) struct TriggerMetrics {
+    _scope: Arc<MetricScope>,
     pub(crate) delivered: Counter,
     pub(crate) duplicate: Counter,
     pub(crate) dropped: Counter,
@@ -91,32 +87,26 @@ pub(crate) struct TriggerMetrics {
     pub(crate) dead_lettered: Counter,
     pub(crate) in_flight: Gauge,
     pub(crate) lag: Gauge,
+    /// Events whose subject the author may not read.
+    pub(crate) withheld: Counter,
+    pub(crate) suspended: Gauge,
 }
 
 impl TriggerMetrics {
     pub(crate) fn new(account: &AccountName, bus: &str, trigger: &str) -> Self {
-        let labels =
-            [("account", account.to_string()), ("bus", bus.to_owned()), ("trigger", trigger.to_owned())];
-        let events = |result: &str| {
-            let labels: Vec<_> = labels.iter().cloned().chain([("result", result.to_owned())]).collect();
-            counter!(DELIVERIES, &labels)
-        };
+        let scope = MetricScope::of(&[("account", account.as_str()), ("bus", bus), ("trigger", trigger)]);
+        let events = |result: &str| scope.counter(DELIVERIES, &[("result", result)]);
         Self {
             delivered: events("delivered"),
             duplicate: events("duplicate"),
             dropped: events("dropped"),
             retried: events("retried"),
             dead_lettered: events("dead_lettered"),
-            in_flight: gauge!(IN_FLIGHT, &labels),
-            lag: gauge!(LAG, &labels),
+            in_flight: scope.gauge(IN_FLIGHT),
+            lag: scope.gauge(LAG),
+            withheld: events("withheld"),
+            suspended: scope.gauge(SUSPENDED),
+            _scope: scope,
         }
-    }
-}
-
-/// The trigger runs on another server now, or is deleted.
-impl Drop for TriggerMetrics {
-    fn drop(&mut self) {
-        self.in_flight.set(0.0);
-        self.lag.set(0.0);
     }
 }

@@ -14,8 +14,9 @@ use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::access::token;
 use crate::gateway::Gateway;
-use crate::manage::{buses, hooks, triggers, types};
+use crate::manage::{buses, hooks, tokens, triggers, types};
 use crate::problem::{self, Problem};
 use crate::{ingest, read};
 
@@ -47,6 +48,7 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
         .routes(routes!(triggers::list))
         .routes(routes!(types::list))
         .routes(routes!(hooks::list))
+        .routes(routes!(tokens::issue))
         .routes(routes!(read::stream_events))
         .routes(routes!(read::bus_events))
         .routes(routes!(read::messages::list))
@@ -79,6 +81,7 @@ async fn surround(State(gateway): State<Arc<Gateway>>, request: Request, next: N
             .into_response();
     }
     let is_event_source = headers.get(header::ACCEPT).is_some_and(|accept| accept == read::MEDIA_TYPE);
+    let has_token = token::presented(request.method(), request.uri(), headers).is_some();
     let mut response = if request.method() == Method::OPTIONS && origin.is_some() {
         preflight(headers)
     } else if gateway.gate.is_open() {
@@ -89,6 +92,10 @@ async fn surround(State(gateway): State<Arc<Gateway>>, request: Request, next: N
     };
     if is_event_source && response.status() == StatusCode::SERVICE_UNAVAILABLE {
         response = read::retry_later();
+    }
+    if has_token && response.status() == StatusCode::UNAUTHORIZED {
+        // A browser would ask its user for a password if Basic were offered.
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     if let Some(origin) = origin {
         let headers = response.headers_mut();

@@ -220,8 +220,15 @@ fn check_mqtt_reload(old: Option<&super::Mqtt>, new: Option<&super::Mqtt>) -> Re
 fn check_gateway_reload(old: Option<&EventGateway>, new: Option<&EventGateway>) -> Result<(), ConfigError> {
     require_same_text("levee.event_gateway", old.is_some(), new.is_some())?;
     let Some((old, new)) = old.zip(new) else { return Ok(()) };
-    let EventGateway { listen, tls, allowed_origins: _, allow_sinks: _, max_connections, max_open_streams } =
-        old;
+    let EventGateway {
+        listen,
+        tls,
+        allowed_origins: _,
+        allowed_hosts: _,
+        allow_sinks: _,
+        max_connections,
+        max_open_streams,
+    } = old;
     require_same_text("levee.event_gateway.listen", listen, &new.listen)?;
     require_same_text("levee.event_gateway.max_connections", *max_connections, new.max_connections)?;
     require_same_text("levee.event_gateway.max_open_streams", *max_open_streams, new.max_open_streams)?;

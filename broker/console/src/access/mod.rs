@@ -2,7 +2,6 @@
 //! or is local and the server accepts clients without credentials.
 
 mod attempts;
-mod local;
 pub(crate) mod login;
 mod policy;
 mod sessions;
@@ -14,6 +13,7 @@ use axum::extract::{ConnectInfo, FromRequestParts};
 use http::StatusCode;
 use http::request::Parts;
 use levee_broker::net::admission::Slot;
+use levee_gateway::policy::check_local;
 use levee_gateway::{Client, Problem};
 
 pub(crate) use self::attempts::Attempts;
@@ -52,7 +52,7 @@ impl FromRequestParts<Arc<Console>> for Viewer {
         if !policy.has_guest() {
             return Ok(Self::Anonymous(None));
         }
-        Ok(match local::check(peer(request), request.version, &request.headers) {
+        Ok(match check_local(peer(request), request.version, &request.headers) {
             Ok(()) => policy.guest().map_or(Self::Anonymous(None), Self::Local),
             Err(reason) => Self::Anonymous(Some(reason)),
         })

@@ -11,7 +11,7 @@ use levee_broker::auth::{Authenticator, ClientDetails, Rejection};
 use levee_broker::config::Config;
 use levee_broker::frontend::nats::Sessions;
 use levee_broker::frontend::settings;
-use levee_gateway::{Client, Problem};
+use levee_gateway::{Client, Problem, policy};
 use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
 
@@ -54,7 +54,7 @@ impl Policy {
 
     /// The monitoring port verifies no client certificates, so the console would be a way around them.
     fn requires_certificates(&self) -> bool {
-        self.config.tls.as_ref().is_some_and(|tls| tls.verify || tls.verify_and_map)
+        policy::requires_certificates(&self.config)
     }
 
     pub(crate) fn has_users(&self) -> bool {
@@ -116,20 +116,12 @@ impl Policy {
         let outcome = tokio::time::timeout(LOGIN_TIMEOUT, outcome).await;
         let outcome = outcome.map_err(|_| Problem::unavailable("the login could not be checked in time"))?;
         Ok(outcome.and_then(|identity| {
-            if self.is_default_sentinel(&identity, given.token) {
+            if policy::is_default_sentinel(&identity, given.token) {
                 Err(Rejection::Credentials)
             } else {
                 Ok(identity)
             }
         }))
-    }
-
-    /// Whether the identity is the one that operator mode gives to any client without a JWT.
-    fn is_default_sentinel(&self, identity: &Identity, token: &str) -> bool {
-        let has_sentinel = self.config.operator.as_ref().is_some_and(|mode| mode.default_sentinel.is_some());
-        has_sentinel
-            && !levee_broker::jwt::has_nats_header(token)
-            && identity.issued.as_ref().is_some_and(|issued| !issued.is_from_callout)
     }
 
     /// Whether a user's JWT has expired or was revoked.

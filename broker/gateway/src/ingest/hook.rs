@@ -57,7 +57,7 @@ pub(crate) async fn receive(
         )?;
         (account, hook, body, event)
     };
-    let client = gateway.settings().access.on_behalf_of(&account, &hook.document.user)?;
+    let client = gateway.settings().access.on_behalf_of(&account, &hook).await?;
     let bus = catalog::bus(&gateway, &account, &hook.value.bus).await?;
     let response = publish_one(&gateway, &client, &bus, event, &Carried::of_request(&head.headers)?).await;
     response.inspect_err(|problem| bus.bus.value.metrics.count_refusal(problem.status))

@@ -16,6 +16,7 @@ use super::{Change, check_transform, listed, read_spec, shown_with_failure, stre
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode};
 use crate::gateway::Gateway;
+use crate::owned_streams;
 use crate::problem::Problem;
 use crate::trigger::consumer;
 
@@ -91,12 +92,17 @@ pub(crate) async fn put(
     match (&bus.spec.stream, config) {
         (Some(_), Some(config)) => check_stream(&bus, &config)?,
         (Some(_), None) => return Err(Invalid::at("stream", "there is no such stream").into()),
-        (None, config) => provide_stream(&gateway, &client, &bus, existing, config).await?,
+        (None, config) => {
+            if config.as_ref().is_some_and(|config| !owned_streams::is_marked(config, &name)) {
+                client.require(&stream_api("UPDATE", &bus.stream))?;
+            }
+            provide_stream(&gateway, &client, (&name, &bus), existing, config).await?;
+        }
     }
     change.write(spec).await
 }
 
-/// Delete a bus with its triggers, event types and dead letters, and with its stream if it created one.
+/// Delete a bus with its triggers and event types, and the streams that it created for its events and dead letters.
 #[utoipa::path(delete, path = "/v1/buses/{bus}", tag = "buses", operation_id = "delete_bus",
     params(("bus" = String, Path), ("If-Match" = Option<String>, Header)), responses(
     (status = 204, description = "Deleted"),
@@ -119,14 +125,15 @@ pub(crate) async fn delete(
     change.check_writable(&bus.stream).await?;
     // The resource goes last, so that the request can be repeated after a failure.
     let own = gateway.settings().access.own_client(client.account());
-    if bus.spec.stream.is_none() {
-        own.api_if_exists(&format!("STREAM.DELETE.{}", bus.stream)).await?;
-    } else {
+    let streams = owned_streams::created_by(&gateway, node, &client);
+    if !streams.contains(&bus.stream) {
         for trigger in node.triggers.keys() {
             consumer::delete(&own, &node.bus.value, trigger).await?;
         }
     }
-    consumer::delete_dead_letters(&own, bus).await?;
+    for stream in streams {
+        own.api_if_exists(&format!("STREAM.DELETE.{stream}")).await?;
+    }
     change.delete().await
 }
 
@@ -172,7 +179,7 @@ fn check_stream(bus: &Bus, config: &Value) -> Result<(), Invalid> {
 async fn provide_stream(
     gateway: &Gateway,
     client: &Client,
-    bus: &Bus,
+    (name, bus): (&str, &Bus),
     before: Option<&Arc<BusNode>>,
     existing: Option<Value>,
 ) -> Result<(), Problem> {
@@ -180,9 +187,10 @@ async fn provide_stream(
     let registered = gateway.jetstream.meta().read(|meta| meta.nodes().count());
     let servers = registered.max(gateway.jetstream.nodes().reachable().len());
     let replicas = if servers >= 3 { 3 } else { 1 };
-    let mut config = existing
-        .clone()
-        .unwrap_or_else(|| json!({"name": bus.stream, "num_replicas": replicas, "allow_direct": true}));
+    let mut config = existing.clone().unwrap_or_else(|| {
+        let metadata = owned_streams::mark(name);
+        json!({"name": bus.stream, "num_replicas": replicas, "allow_direct": true, "metadata": metadata})
+    });
     let max_age = bus.max_age.map_or(0, |age| i64::try_from(age.as_nanos()).unwrap_or(i64::MAX));
     let own = [Some(bus), before.map(|node| &node.bus.value.rules)]
         .map(|bus| json!(bus.map(|bus| bus.template.filter())));

@@ -9,8 +9,9 @@ use http::HeaderMap;
 use levee_events::Invalid;
 use levee_events::json::convert;
 use levee_events::resource::{HookSpec, check_name, secrets};
+use serde_json::json;
 
-use super::{Change, buses, listed, read_spec, shown, stream_api};
+use super::{Change, buses, listed, read_spec, stream_api, with_etag};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, Entry, HOOKS, Snapshot};
 use crate::gateway::Gateway;
@@ -30,7 +31,7 @@ pub(crate) async fn list(
     Ok(listed(hooks.filter(|(_, hook)| require(&client, &catalog, "INFO", &hook.value).is_ok())))
 }
 
-/// Read a hook. Its secrets are redacted.
+/// Read a hook. Its secrets are redacted, and its `status` has the `state`, the `author`, and the `reason` of a suspension.
 #[utoipa::path(get, path = "/v1/hooks/{name}", tag = "hooks", operation_id = "get_hook", params(("name" = String, Path)), responses(
     (status = 200, description = "The hook, with an ETag", body = HookSpec),
     (status = "default", description = "Refused", body = Problem, content_type = "application/problem+json"),
@@ -43,7 +44,13 @@ pub(crate) async fn get(
     let catalog = catalog::current(&gateway).await?;
     let hook = find(&catalog, &client, &name).ok_or_else(|| Problem::not_found("hook", &name))?;
     require(&client, &catalog, "INFO", &hook.value)?;
-    Ok(shown(hook))
+    let mut body = secrets::redacted(&hook.document.spec);
+    let author = &hook.document.user;
+    body["status"] = match gateway.settings().access.on_behalf_of(client.account(), hook).await {
+        Ok(_) => json!({"state": "running", "author": author}),
+        Err(problem) => json!({"state": "suspended", "author": author, "reason": problem.detail}),
+    };
+    Ok(with_etag(hook.revision, body))
 }
 
 /// Create or replace a hook.
@@ -65,7 +72,7 @@ pub(crate) async fn put(
     let catalog = catalog::current(&gateway).await?;
     let (path, existing) = ([HOOKS, &name], find(&catalog, &client, &name));
     existing.iter().try_for_each(|existing| require(&client, &catalog, "UPDATE", &existing.value))?;
-    let change = Change::begin(&gateway, &client, &path, existing, &headers)?;
+    let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
     secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
     let hook = convert::<HookSpec>(&spec)?.validated()?;
     gateway.jetstream.meta().read(|meta| meta.require_level("this dialect", hook.dialect.level()))?;

@@ -4,6 +4,7 @@
 pub(crate) mod buses;
 pub(crate) mod hooks;
 pub mod over_nats;
+pub(crate) mod tokens;
 pub(crate) mod triggers;
 pub(crate) mod types;
 
@@ -13,6 +14,7 @@ use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, StatusCode, header};
+use levee_broker::auth::LoginRecord;
 use levee_broker::jetstream::resources;
 use levee_events::json;
 use levee_events::resource::{SPEC_BYTES_MAX, secrets};
@@ -20,7 +22,7 @@ use levee_protocol::command::meta::ResourceChange;
 use serde_json::{Map, Value};
 
 use crate::access::Client;
-use crate::catalog::{self, Document, Entry};
+use crate::catalog::{self, BUSES, Document, Entry};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 use crate::programs::Program;
@@ -31,6 +33,7 @@ struct Change<'a, T> {
     client: &'a Client,
     path: &'a [&'a str],
     existing: Option<&'a Entry<T>>,
+    login: LoginRecord,
 }
 
 impl<'a, T> Change<'a, T> {
@@ -59,7 +62,18 @@ impl<'a, T> Change<'a, T> {
                 .map_or_else(|| "it does not exist".to_owned(), |current| format!("its ETag is {current}"));
             return Err(Problem::new(StatusCode::PRECONDITION_FAILED, detail));
         }
-        Ok(Self { gateway, client, path, existing: existing.map(|entry| &**entry) })
+        Ok(Self {
+            gateway,
+            client,
+            path,
+            existing: existing.map(|entry| &**entry),
+            login: LoginRecord::Unrecorded,
+        })
+    }
+
+    /// Makes the caller the author of a resource that works in a user's name.
+    fn with_author(self) -> Result<Self, Problem> {
+        Ok(Self { login: self.gateway.settings().access.record(self.client)?, ..self })
     }
 
     /// Fails if another site has the stream's resources. It precedes changes to the stream and its consumers.
@@ -69,9 +83,18 @@ impl<'a, T> Change<'a, T> {
 
     /// Stores the resource, and responds with it.
     async fn write(self, spec: Value) -> Result<Response, Problem> {
-        let document = Document { spec, user: self.client.identity.user.clone(), copy: false };
-        let is_unchanged =
-            |old: &&Entry<T>| old.document.spec == document.spec && old.document.user == document.user;
+        let is_bus = matches!(self.path, [BUSES, _]);
+        let document = Document {
+            spec,
+            user: self.client.identity.user.clone(),
+            login: self.login.clone(),
+            marks_streams: self.existing.map_or(is_bus, |old| old.document.marks_streams),
+            copy: false,
+        };
+        let is_unchanged = |old: &&Entry<T>| {
+            let old = &old.document;
+            (&old.spec, &old.user, &old.login) == (&document.spec, &document.user, &document.login)
+        };
         if let Some(unchanged) = self.existing.filter(is_unchanged) {
             return Ok(shown(unchanged));
         }

@@ -70,8 +70,13 @@ impl Sink for Bridge {
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         // The server's own publishes have subjects that a client chose without a permission check.
         from.remote?;
+        // Only the session knows the JWT that a trigger's author is checked by. A request through an import has the
+        // importer's connection, and another account.
+        let session = self.gateway.sessions.identity(from.cid);
+        let session = session.filter(|own| (&own.account, &own.user) == (&from.account, &from.user));
         let identity = Identity {
             permissions: from.permissions.clone(),
+            issued: session.and_then(|own| own.issued.clone()),
             ..Identity::unrestricted(from.account.clone(), from.user.clone())
         };
         let mut bridge = self.clone();

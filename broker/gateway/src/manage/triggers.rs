@@ -16,6 +16,7 @@ use super::{Change, check_transform, listed, read_spec, with_etag};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode, Snapshot, TRIGGERS};
 use crate::gateway::Gateway;
+use crate::owned_streams;
 use crate::problem::Problem;
 use crate::trigger::status::{self, Status};
 use crate::trigger::{consumer, webhook};
@@ -64,7 +65,7 @@ pub(crate) async fn get(
     Ok(with_etag(trigger.revision, body))
 }
 
-/// Create or replace a trigger. This also resumes a paused one.
+/// Create or replace a trigger. The user becomes its author, and a paused or suspended one resumes.
 #[utoipa::path(put, path = "/v1/buses/{bus}/triggers/{name}", tag = "triggers", operation_id = "put_trigger", request_body = TriggerSpec,
     params(("bus" = String, Path), ("name" = String, Path), ("If-Match" = Option<String>, Header)), responses(
     (status = 201, description = "Created", body = TriggerSpec),
@@ -84,7 +85,7 @@ pub(crate) async fn put(
     let node = catalog.bus(client.account(), &bus)?;
     require(&client, node, &name)?;
     let (path, existing) = ([BUSES, &bus, TRIGGERS, &name], node.triggers.get(&name));
-    let change = Change::begin(&gateway, &client, &path, existing, &headers)?;
+    let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
     change.check_writable(&node.bus.value.rules.stream).await?;
     secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
     let trigger = Trigger::deferred(convert(&spec)?)?;
@@ -97,6 +98,9 @@ pub(crate) async fn put(
             "without a transform, the bus would drop each event as a duplicate of itself",
         )
         .into());
+    }
+    if trigger.dead_letter_sink.is_none() {
+        owned_streams::check_dead_letters(&gateway, node, &name, &client)?;
     }
     let own = gateway.settings().access.own_client(client.account());
     let is_paused = consumer::provide(&gateway, &own, &node.bus.value, &name, &trigger).await?;

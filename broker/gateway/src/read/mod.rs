@@ -32,7 +32,7 @@ use crate::gateway::Gateway;
 use crate::problem::Problem;
 
 /// The consumer name in the permission that reading needs.
-const CONSUMER: &str = "http";
+pub(crate) const CONSUMER: &str = "http";
 /// Longer than a deposed leader goes on serving.
 const STALE_LEADER_MAX: Duration = Duration::from_secs(2);
 

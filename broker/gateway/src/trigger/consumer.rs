@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::access::Client;
 use crate::catalog::LiveBus;
 use crate::gateway::Gateway;
+use crate::owned_streams;
 use crate::problem::Problem;
 use crate::read::page::Source;
 
@@ -36,7 +37,7 @@ pub(crate) async fn provide(
 ) -> Result<bool, Problem> {
     let (stream, consumer) = (&bus.rules.stream, self::name(bus, name));
     if trigger.dead_letter_sink.is_none() {
-        provide_dead_letters(client, &bus.rules).await?;
+        provide_dead_letters(client, bus).await?;
     }
     let is_keyed = trigger.spec.order == Order::Key;
     let existing = client.api_if_exists(&format!("CONSUMER.INFO.{stream}.{consumer}")).await?;
@@ -113,13 +114,15 @@ pub(super) async fn skip_to(client: &Client, stream: &str, consumer: &str, seq: 
 }
 
 /// Creates the dead-letter stream unless it exists, with the replicas of the bus's stream. It has no limits.
-pub(super) async fn provide_dead_letters(client: &Client, bus: &Bus) -> Result<(), Problem> {
+pub(super) async fn provide_dead_letters(client: &Client, bus: &LiveBus) -> Result<(), Problem> {
+    let (metadata, bus) = (owned_streams::mark(&bus.name), &bus.rules);
     let name = &bus.dead_letter_stream;
     if client.api_if_exists(&format!("STREAM.INFO.{name}")).await?.is_some() {
         return Ok(());
     }
     let info = client.api(&format!("STREAM.INFO.{}", bus.stream), &Value::Null).await?;
-    let config = json!({"name": name, "subjects": [dead_letter_filter(bus)], "num_replicas": info["config"]["num_replicas"]});
+    let (subjects, replicas) = ([dead_letter_filter(bus)], &info["config"]["num_replicas"]);
+    let config = json!({"name": name, "subjects": subjects, "num_replicas": replicas, "metadata": metadata});
     let created = client.api(&format!("STREAM.CREATE.{name}"), &config).await;
     created.map(drop).map_err(|mut problem| {
         problem.detail = format!("the dead-letter stream {name} can not be created: {}", problem.detail);
@@ -127,16 +130,6 @@ pub(super) async fn provide_dead_letters(client: &Client, bus: &Bus) -> Result<(
     })
 }
 
-/// Deletes the dead-letter stream, unless a stream of that name is something else.
-pub(crate) async fn delete_dead_letters(client: &Client, bus: &Bus) -> Result<(), Problem> {
-    let name = &bus.dead_letter_stream;
-    let info = client.api_if_exists(&format!("STREAM.INFO.{name}")).await?;
-    if info.is_some_and(|info| info["config"]["subjects"] == json!([dead_letter_filter(bus)])) {
-        client.api_if_exists(&format!("STREAM.DELETE.{name}")).await?;
-    }
-    Ok(())
-}
-
-fn dead_letter_filter(bus: &Bus) -> String {
+pub(crate) fn dead_letter_filter(bus: &Bus) -> String {
     format!("{}.*", bus.dead_letter_prefix)
 }

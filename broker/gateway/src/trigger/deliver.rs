@@ -404,11 +404,8 @@ impl Attempt<'_> {
         };
         let carried = self.carried.with_id(Some(id));
         self.hop(&mut event, hops_max(how))?;
-        let client = self
-            .route
-            .settings
-            .access
-            .on_behalf_of(&self.route.account, &self.route.trigger.document.user)?;
+        let client =
+            self.route.settings.access.on_behalf_of(&self.route.account, &self.route.trigger).await?;
         let publish = || async {
             let bus = catalog::bus(self.gateway, &self.route.account, bus).await?;
             admit::publish(&self.gateway.shares, &client, &bus, vec![event.clone()], &carried, false).await
@@ -420,7 +417,7 @@ impl Attempt<'_> {
     async fn to_subject(&self, subject: &str, mut event: Event, how: Derivation) -> Result<Outcome, Failure> {
         self.hop(&mut event, hops_max(how))?;
         let account = &self.route.account;
-        let client = self.route.settings.access.on_behalf_of(account, &self.route.trigger.document.user)?;
+        let client = self.route.settings.access.on_behalf_of(account, &self.route.trigger).await?;
         client.require(subject)?;
         let mut draft = Draft::of_event(subject.to_owned(), &event, &how.id(self.route, self.delivery));
         self.carried.add_to(&mut draft.header, false);
@@ -451,7 +448,7 @@ impl Attempt<'_> {
         let data = if failure.body.is_empty() { failure.reason.as_bytes() } else { &failure.body };
         event.annotate("knativeerrordest", &trigger.sink.to_string());
         event.annotate("knativeerrorcode", &failure.status.unwrap_or(500).to_string());
-        event.annotate("knativeerrordata", &STANDARD.encode(&data[..data.len().min(768)]));
+        event.annotate("knativeerrordata", &STANDARD.encode(trigger.sink.redact(data, 768)));
         // Past twice the limit, dead letters are in a loop themselves.
         let is_looping = self.hop(&mut event.clone(), 2 * HOPS_MAX).is_err();
         let is_taken = match &trigger.dead_letter_sink {
@@ -492,7 +489,7 @@ impl Attempt<'_> {
         let subject = format!("{}.{}", bus.dead_letter_prefix, route.name());
         let client = route.settings.access.own_client(&route.account);
         if self.gateway.jetstream.directory().capturing(&route.account, subject.as_bytes()).is_none() {
-            consumer::provide_dead_letters(&client, bus).await?;
+            consumer::provide_dead_letters(&client, &route.bus.value).await?;
         }
         let mut draft =
             Draft::of_event(subject.clone(), event, &Derivation::DeadLetter.id(route, self.delivery));

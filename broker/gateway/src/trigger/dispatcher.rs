@@ -25,6 +25,7 @@ use levee_protocol::wire::headers::HeaderBlock;
 use tokio::sync::watch;
 
 use super::attempts::Attempts;
+use super::author::Mandate;
 use super::deliver::{Delivery, Verdict};
 use super::pulls::{self, Pulls};
 use super::status::Progress;
@@ -52,11 +53,13 @@ pub(super) async fn run(gateway: Arc<Gateway>, routes: watch::Receiver<Arc<Route
     let (inbox, pulls) = (String::new(), Pulls::new(gateway.shares.events.of_trigger(&route.account)));
     let (held, waiting, in_flight) = (HashMap::new(), VecDeque::new(), FuturesUnordered::new());
     let attempts = Attempts::new(&gateway, &routes, &progress);
+    let mandate = Mandate::new(&gateway, &progress);
     let mut dispatcher = Dispatcher {
         gateway,
         routes,
         route,
         progress,
+        mandate,
         client,
         inbox,
         pulls,
@@ -81,6 +84,7 @@ struct Dispatcher {
     routes: watch::Receiver<Arc<Route>>,
     route: Arc<Route>,
     progress: Arc<Progress>,
+    mandate: Mandate,
     client: LocalClient,
     inbox: String,
     pulls: Pulls,
@@ -104,7 +108,12 @@ impl Dispatcher {
                 Some((seq, verdict)) = self.in_flight.next() => self.settle(seq, verdict),
                 _ = progress_due.tick() => self.report_progress(),
                 () = self.attempts.pause_end() => {}
-                reserved = self.pulls.due() => {
+                () = self.mandate.changed() => {}
+                // A reservation that has begun is finished and returned, or it would hold the account's memory.
+                reserved = self.pulls.due(), if !self.pulls.is_paused() || self.mandate.covers(&self.route) => {
+                    if !self.mandate.covers(&self.route) {
+                        continue;
+                    }
                     if clock::monotonic() >= round_ends && self.attempts.pause().is_none() {
                         if !std::mem::take(&mut has_matched) && self.held.is_empty() {
                             return self.pulls.release();
@@ -211,9 +220,16 @@ impl Dispatcher {
         if self.attempts.is_paused_for_long() {
             self.return_waiting(RETURN_DELAY);
         }
-        while self.in_flight.len() < limit
+        let may_deliver = !self.waiting.is_empty() && self.mandate.covers(&self.route);
+        while may_deliver
+            && self.in_flight.len() < limit
             && let Some(delivery) = self.waiting.pop_front()
         {
+            if self.mandate.withholds(&delivery.subject) {
+                self.progress.metrics.withheld.increment(1);
+                self.settle(delivery.seq, Verdict::Done);
+                continue;
+            }
             let (gateway, route, progress) =
                 (Arc::clone(&self.gateway), Arc::clone(&self.route), Arc::clone(&self.progress));
             let journal = Arc::clone(&self.attempts.journal);

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | this one | starts and stops dispatchers as triggers and leaders change |
 //! | [`consumer`] | the consumer and the dead-letter stream |
+//! | [`author`] | suspends a trigger while its author has no access |
 //! | [`dispatcher`] | pulls, filters and acknowledges |
 //! | [`pulls`] | the size of pulls, and the memory of the events that they bring |
 //! | [`scanner`] | watches a stream for the triggers that have nothing to do |
@@ -16,6 +17,7 @@
 //! | [`status`] | what `GET` shows |
 
 mod attempts;
+mod author;
 mod connector;
 pub(crate) mod consumer;
 mod deliver;
@@ -178,6 +180,8 @@ fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings
 fn start(gateway: &Arc<Gateway>, key: &Key, route: Arc<Route>) -> Running {
     let ((route, routes), progress, task) =
         (watch::channel(route), Arc::new(Progress::new(key)), tasks::Scope::default());
+    let watcher = author::watch_author(Arc::clone(gateway), routes.clone(), Arc::clone(&progress));
+    task.spawn("trigger author", watcher);
     task.spawn("trigger", dispatcher::run(Arc::clone(gateway), routes, Arc::clone(&progress)));
     Running { route, progress, _task: task }
 }

@@ -80,6 +80,11 @@ impl Pulls {
         }
     }
 
+    /// Whether no pull is open or waits for memory.
+    pub(super) fn is_paused(&self) -> bool {
+        matches!(self.state, State::Paused)
+    }
+
     /// Returns the request of a pull that fits into a reservation.
     pub(super) fn open(&mut self, reserved: Permit) -> String {
         let mut window = self.window;

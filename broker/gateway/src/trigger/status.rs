@@ -13,7 +13,9 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use super::author::{self, Approvals};
 use super::{CHECK_INTERVAL, Key, consumer};
+use crate::access::author::UNKNOWN_RIGHTS;
 use crate::catalog::{BusNode, LiveBus};
 use crate::gateway::Gateway;
 use crate::metrics::TriggerMetrics;
@@ -24,11 +26,17 @@ const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// The state of a trigger.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(crate) struct Status {
-    /// `running`; `paused` after a 410 or `nats consumer pause`; `standby` while its stream is one; `failed` if it exceeds a limit; or `waiting` while no server dispatches it.
+    /// `running`; `paused` after a 410 or `nats consumer pause`; `suspended` while its author has no access; `standby` while
+    /// its stream is one; `failed` if it exceeds a limit; or `waiting` while no server dispatches it.
     state: String,
-    /// Why it has failed.
+    /// The user that last wrote it, and in whose name it works. Empty for a client without credentials.
+    author: String,
+    /// Why it is suspended or has failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
+    /// What needs attention, although it works or is a standby.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
     /// The messages that it has not finished, whether they match or not. Absent while the stream has no leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     lag: Option<u64>,
@@ -59,6 +67,8 @@ pub(super) struct Progress {
     /// Whether it waits for a matching event. Its consumer then lags only by messages that it will skip.
     pub(super) is_parked: AtomicBool,
     last_error: Mutex<Option<LastError>>,
+    pub(super) approval: Approvals,
+    suspension: Mutex<Option<String>>,
     /// In the clock's ticks.
     logged_at: AtomicU64,
 }
@@ -71,6 +81,8 @@ impl Progress {
             in_flight: AtomicU64::new(0),
             is_parked: AtomicBool::new(false),
             last_error: Mutex::default(),
+            approval: Approvals::default(),
+            suspension: Mutex::default(),
             logged_at: AtomicU64::new(0),
         }
     }
@@ -78,6 +90,22 @@ impl Progress {
     pub(super) fn set_in_flight(&self, count: usize) {
         self.in_flight.store(count as u64, Ordering::Relaxed);
         self.metrics.in_flight.set(count as f64);
+    }
+
+    /// Records why the trigger is suspended, if it is, and logs a change.
+    pub(super) fn set_suspension(&self, now: Timestamp, reason: Option<&String>) {
+        self.metrics.suspended.set(f64::from(u8::from(reason.is_some())));
+        let before = std::mem::replace(&mut *self.suspension.lock(), reason.cloned());
+        if before.as_ref() == reason {
+            return;
+        }
+        let mut last_error = self.last_error.lock();
+        let Some(reason) = reason else {
+            last_error.take_if(|last| before.as_ref() == Some(&last.error));
+            return tracing::info!("{} resumes", self.label);
+        };
+        tracing::warn!("{} is suspended: {}", self.label, reason.replace(char::is_control, " "));
+        *last_error = Some(LastError { time: now.to_string(), seq: None, error: reason.clone() });
     }
 
     /// Records a failure, and logs it unless another was logged recently.
@@ -98,6 +126,8 @@ struct Report {
     in_flight: u64,
     is_parked: bool,
     last_error: Option<LastError>,
+    #[serde(default)]
+    suspension: Option<String>,
 }
 
 /// Asks a server about a trigger. It responds with nothing if it does not run it.
@@ -120,7 +150,8 @@ async fn report(gateway: Arc<Gateway>, Json(key): Json<Key>) -> Option<Json<Repo
     let (in_flight, is_parked) =
         (progress.in_flight.load(Ordering::Relaxed), progress.is_parked.load(Ordering::Relaxed));
     let last_error = progress.last_error.lock().clone();
-    Some(Json(Report { revision, in_flight, is_parked, last_error }))
+    let suspension = progress.suspension.lock().clone();
+    Some(Json(Report { revision, in_flight, is_parked, last_error, suspension }))
 }
 
 async fn ask_leader(gateway: &Gateway, account: &AccountName, bus: &LiveBus, name: &str) -> Option<Report> {
@@ -148,8 +179,17 @@ pub(crate) async fn wait_for_revision(
 }
 
 pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode, name: &str) -> Status {
+    let (author, warning) = describe_author(gateway, account, node, name).await;
     if node.standby_of.is_some() {
-        return Status { state: "standby".to_owned(), reason: None, lag: None, in_flight: 0, last_error: None };
+        return Status {
+            state: "standby".to_owned(),
+            author,
+            warning,
+            reason: None,
+            lag: None,
+            in_flight: 0,
+            last_error: None,
+        };
     }
     let bus = &node.bus.value;
     let client = gateway.settings().access.own_client(account);
@@ -159,7 +199,9 @@ pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode,
         Some(trigger) => trigger.failure().await,
         None => None,
     };
+    let reason = report.as_ref().and_then(|report| report.suspension.clone());
     let state = match (&info, &report) {
+        _ if reason.is_some() => "suspended",
         _ if failure.is_some() => "failed",
         (Some(info), _) if info.paused => "paused",
         (Some(_), Some(_)) => "running",
@@ -168,9 +210,28 @@ pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode,
     let is_idle = state == "running" && report.as_ref().is_some_and(|report| report.is_parked);
     Status {
         state: state.to_owned(),
-reason: failure.map(|failure| failure.to_string()),
+        author,
+        warning: warning.filter(|_| reason.is_none()),
+        reason: reason.or_else(|| failure.map(|failure| failure.to_string())),
         lag: info.map(|info| if is_idle { 0 } else { info.num_pending + info.num_ack_pending }),
         in_flight: report.as_ref().map_or(0, |report| report.in_flight),
         last_error: report.and_then(|report| report.last_error),
     }
+}
+
+/// A trigger's author, and what this server finds wrong with it. On a standby, that would suspend it after a promotion.
+async fn describe_author(
+    gateway: &Gateway,
+    account: &AccountName,
+    node: &BusNode,
+    name: &str,
+) -> (String, Option<String>) {
+    let Some(trigger) = node.triggers.get(name) else { return Default::default() };
+    let (settings, bus) = (gateway.settings(), &node.bus.value);
+    let consumer = consumer::name(bus, name);
+    let warning = match author::check(gateway, &settings.access, account, bus, &consumer, trigger).await {
+        Ok(author) => author.client.is_none().then(|| format!("{UNKNOWN_RIGHTS}; PUT the trigger again")),
+        Err(reason) => Some(reason),
+    };
+    (trigger.document.user.clone(), warning)
 }

@@ -21,6 +21,8 @@ pub struct EventGateway {
     pub tls: Option<Tls>,
     /// The web pages of other origins that may use it. Default: none.
     pub allowed_origins: Vec<Origin>,
+    /// The names under which it serves requests without credentials, besides those that public DNS can not have. Default: none.
+    pub allowed_hosts: Vec<String>,
     /// The only networks that webhooks may be in. Default: any but loopback.
     pub allow_sinks: Option<Vec<IpNet>>,
     /// The limit on HTTP connections. Default: 8192.
@@ -29,15 +31,22 @@ pub struct EventGateway {
     pub max_open_streams: usize,
 }
 
+impl Default for EventGateway {
+    fn default() -> Self {
+        Self {
+            listen: Listen { host: "127.0.0.1".to_owned(), port: DEFAULT_PORT },
+            tls: None,
+            allowed_origins: Vec::new(),
+            allowed_hosts: Vec::new(),
+            allow_sinks: None,
+            max_connections: 8192,
+            max_open_streams: 4096,
+        }
+    }
+}
+
 pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<EventGateway, Vec<Problem>> {
-    let mut gateway = EventGateway {
-        listen: Listen { host: "127.0.0.1".to_owned(), port: DEFAULT_PORT },
-        tls: None,
-        allowed_origins: Vec::new(),
-        allow_sinks: None,
-        max_connections: 8192,
-        max_open_streams: 4096,
-    };
+    let mut gateway = EventGateway::default();
     let count = |entry: &Entry| positive(entry).map(|count| count.min(u64::from(u32::MAX)) as usize);
     all_or_problems(each(block_of(entry, "levee.event_gateway")?, |entry, key| {
         let done = match key {
@@ -47,6 +56,8 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<EventGateway, V
             "tls" => return tls::read(config, entry).map(|tls| gateway.tls = Some(tls)),
             "allowed_origins" => list(entry, "an origin such as https://app.example.com", Origin::parse)
                 .map(|origins| gateway.allowed_origins = origins),
+            "allowed_hosts" => list(entry, "a host name without a port, or *", host)
+                .map(|hosts| gateway.allowed_hosts = hosts),
             "allow_sinks" => list(entry, "an address or a network such as 10.0.0.0/8", network)
                 .map(|networks| gateway.allow_sinks = Some(networks)),
             "max_connections" => count(entry).map(|max| gateway.max_connections = max),
@@ -64,6 +75,11 @@ fn list<T>(entry: &Entry, wanted: &str, parse: fn(&str) -> Option<T>) -> Read<Ve
         list.push(parse(text).ok_or_else(|| element.problem(format!("expected {wanted}, found {text:?}")))?);
     }
     Ok(list)
+}
+
+fn host(text: &str) -> Option<String> {
+    let is_name = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+    (text == "*" || (is_name && !text.is_empty())).then(|| text.to_owned())
 }
 
 fn network(text: &str) -> Option<IpNet> {

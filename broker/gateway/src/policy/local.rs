@@ -12,7 +12,7 @@ const PROXY_HEADERS: [&str; 6] =
     ["forwarded", "via", "x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "x-real-ip"];
 
 /// Fails with the reason why the request is not local.
-pub(super) fn check(peer: Option<IpAddr>, version: Version, headers: &HeaderMap) -> Result<(), &'static str> {
+pub fn check_local(peer: Option<IpAddr>, version: Version, headers: &HeaderMap) -> Result<(), &'static str> {
     const PROXIED: &str = "access without a login is not available through a proxy";
     if !peer.is_some_and(|peer| peer.is_loopback()) {
         return Err("access without a login is available only from the server's own machine");
@@ -44,7 +44,7 @@ mod tests {
 
     fn is_local(peer: &str, headers: &[(&'static str, &'static str)]) -> bool {
         let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-        check(peer.parse().ok(), Version::HTTP_11, &headers.collect()).is_ok()
+        check_local(peer.parse().ok(), Version::HTTP_11, &headers.collect()).is_ok()
     }
 
     #[test]
@@ -68,7 +68,7 @@ mod tests {
         assert!(!with(("x-forwarded-for", "192.0.2.1")));
         assert!(!with(("origin", "null")));
         let host = HeaderMap::from_iter([(header::HOST, "localhost".parse().unwrap())]);
-        assert!(check("::1".parse().ok(), Version::HTTP_10, &host).is_err());
+        assert!(check_local("::1".parse().ok(), Version::HTTP_10, &host).is_err());
         assert!(!with(("origin", "http://localhost:3000")));
         assert!(!with(("referer", "https://ops.example.com/console/")));
     }

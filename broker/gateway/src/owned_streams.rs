@@ -1,0 +1,73 @@
+//! Which streams belong to a bus. A stream of the right name may be somebody else's, so a bus marks those that it creates.
+
+use levee_protocol::ids::{AccountName, StreamName};
+use levee_protocol::time::Timestamp;
+use serde_json::{Value, json};
+
+use crate::access::Client;
+use crate::catalog::BusNode;
+use crate::gateway::Gateway;
+use crate::problem::Problem;
+use crate::trigger::consumer::dead_letter_filter;
+
+/// The key in a stream's metadata whose value is the bus. It is stored.
+const MARK: &str = "io.levee.bus";
+
+/// The metadata of a stream that a bus creates.
+pub(crate) fn mark(bus: &str) -> Value {
+    json!({ MARK: bus })
+}
+
+pub(crate) fn is_marked(config: &Value, bus: &str) -> bool {
+    config["metadata"][MARK] == bus
+}
+
+/// The streams that a bus created, for `user` to delete.
+pub(crate) fn created_by(gateway: &Gateway, node: &BusNode, user: &Client) -> Vec<String> {
+    let (name, bus) = (&node.bus.value.name, &node.bus.value.rules);
+    let predates_marks = !node.bus.document.marks_streams;
+    let events = find(gateway, user.account(), &bus.stream);
+    let dead_letters = find(gateway, user.account(), &bus.dead_letter_stream);
+    // Release 0.2 marked nothing, so the circumstances decide, and the user must be able to delete the stream anyway.
+    let has_likely_created = |config: &Value, created: Timestamp| {
+        config["subjects"] == json!([dead_letter_filter(bus)])
+            && node.triggers.values().any(|trigger| trigger.value.dead_letter_sink.is_none())
+            && events.as_ref().is_none_or(|(_, first)| *first <= created)
+            && user.may_publish(&format!("$JS.API.STREAM.DELETE.{}", bus.dead_letter_stream))
+    };
+    let owns_dead_letters = dead_letters.is_some_and(|(config, created)| {
+        is_marked(&config, name) || (predates_marks && has_likely_created(&config, created))
+    });
+    let owns_events = bus.spec.stream.is_none()
+        && events.is_some_and(|(config, _)| predates_marks || is_marked(&config, name));
+    // The events go first, which stops the triggers, so that they do not create the other stream again.
+    let streams = [(owns_events, &bus.stream), (owns_dead_letters, &bus.dead_letter_stream)];
+    streams.into_iter().filter(|(is_own, _)| *is_own).map(|(_, stream)| stream.clone()).collect()
+}
+
+/// Fails if a trigger's dead letters would go to a stream that is not the bus's, and to which `user` may not publish.
+pub(crate) fn check_dead_letters(
+    gateway: &Gateway,
+    node: &BusNode,
+    trigger: &str,
+    user: &Client,
+) -> Result<(), Problem> {
+    let (name, bus) = (&node.bus.value.name, &node.bus.value.rules);
+    let existing = find(gateway, user.account(), &bus.dead_letter_stream);
+    if !node.bus.document.marks_streams || existing.is_none_or(|(config, _)| is_marked(&config, name)) {
+        return Ok(());
+    }
+    user.require(&format!("{}.{trigger}", bus.dead_letter_prefix)).map_err(|mut problem| {
+        problem.detail = format!("the bus did not create {}, so {}", bus.dead_letter_stream, problem.detail);
+        problem
+    })
+}
+
+/// The configuration of a stream, and when it was created. The meta state has them also while the stream has no leader.
+fn find(gateway: &Gateway, account: &AccountName, stream: &str) -> Option<(Value, Timestamp)> {
+    let name = StreamName::parse(stream).ok()?;
+    gateway
+        .jetstream
+        .meta()
+        .read(|meta| meta.stream(account, &name).map(|one| (json!(one.config), one.created)))
+}

@@ -1,0 +1,168 @@
+//! A trigger works only while its author could create it again.
+//!
+//! [`watch_author`] checks that whenever it may have changed. Meanwhile a suspended dispatcher neither pulls nor delivers, and
+//! keeps the events that it holds. Handing them back would count as an attempt.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use levee_events::resource::Trigger;
+use levee_events::sink::Sink;
+use levee_protocol::ids::AccountName;
+use levee_protocol::subject::{Filter, collides, is_subset};
+use tokio::sync::watch;
+
+use super::status::Progress;
+use super::{Route, consumer};
+use crate::access::author::{Author, UNKNOWN_RIGHTS, suspension};
+use crate::access::{Access, Client};
+use crate::catalog::{Entry, LiveBus};
+use crate::gateway::Gateway;
+
+/// How often a trigger is checked that is suspended or will expire. Time windows open, and the clock may jump.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+
+/// The route whose author has passed the check.
+type Approval = Option<(Arc<Route>, Arc<Author>)>;
+
+/// The dispatcher's side of [`watch_author`].
+pub(super) struct Mandate {
+    gateway: Arc<Gateway>,
+    approvals: watch::Receiver<Approval>,
+    approval: Approval,
+}
+
+impl Mandate {
+    pub(super) fn new(gateway: &Arc<Gateway>, progress: &Progress) -> Self {
+        let approvals = progress.approval.0.subscribe();
+        let approval = approvals.borrow().clone();
+        Self { gateway: Arc::clone(gateway), approvals, approval }
+    }
+
+    /// Whether the trigger may pull and deliver by this route. It is false from the moment of a reload or a revocation,
+    /// without waiting for the next check.
+    pub(super) fn covers(&self, route: &Arc<Route>) -> bool {
+        self.approval.as_ref().is_some_and(|(approved, author)| {
+            Arc::ptr_eq(approved, route)
+                && Arc::ptr_eq(&route.settings, &self.gateway.settings())
+                && route.settings.access.users.holds(&author.standing)
+        })
+    }
+
+    /// Whether the author's subscribe permissions deny a subject.
+    pub(super) fn withholds(&self, subject: &str) -> bool {
+        let client = self.approval.as_ref().and_then(|(_, author)| author.client.as_ref());
+        client.is_some_and(|client| client.is_denied(subject.as_bytes()))
+    }
+
+    /// Waits for the next check. Cancel safe.
+    pub(super) async fn changed(&mut self) {
+        // The dispatcher keeps the sender alive.
+        if self.approvals.changed().await.is_ok() {
+            self.approval = self.approvals.borrow_and_update().clone();
+        }
+    }
+}
+
+/// Carries the outcomes of [`watch_author`] to the [`Mandate`].
+pub(super) struct Approvals(watch::Sender<Approval>);
+
+impl Default for Approvals {
+    fn default() -> Self {
+        Self(watch::Sender::new(None))
+    }
+}
+
+/// Checks a trigger's author again after each change, and reports the outcome. Runs until dropped.
+pub(super) async fn watch_author(
+    gateway: Arc<Gateway>,
+    mut routes: watch::Receiver<Arc<Route>>,
+    progress: Arc<Progress>,
+) {
+    let mut accounts = gateway.settings().access.users.changes();
+    loop {
+        let route = Arc::clone(&routes.borrow_and_update());
+        let (access, account) = (&route.settings.access, &route.account);
+        let outcome =
+            check(&gateway, access, account, &route.bus.value, &route.consumer, &route.trigger).await;
+        progress.set_suspension(gateway.sessions.now(), outcome.as_ref().err());
+        let wait = match &outcome {
+            Ok(author) => author.standing.until.map_or(Duration::MAX, |until| {
+                until.since(gateway.sessions.now()).to_std().min(RECHECK_INTERVAL)
+            }),
+            Err(_) => RECHECK_INTERVAL,
+        };
+        let is_suspended = outcome.is_err();
+        progress.approval.0.send_replace(outcome.ok().map(|author| (Arc::clone(&route), author)));
+        let pause = async {
+            if is_suspended
+                && let Ok(info) =
+                    consumer::info(&access.own_client(account), route.stream(), &route.consumer).await
+            {
+                progress.metrics.lag.set((info.num_pending + info.num_ack_pending) as f64);
+            }
+            tokio::time::sleep(wait).await;
+        };
+        // Cancel safe: all only wait.
+        tokio::select! {
+            Ok(()) = routes.changed() => {}
+            Ok(()) = accounts.changed() => {}
+            () = pause => {}
+        }
+    }
+}
+
+/// The author of a trigger, or why the trigger is suspended.
+pub(super) async fn check(
+    gateway: &Gateway,
+    access: &Access,
+    account: &AccountName,
+    bus: &LiveBus,
+    consumer: &str,
+    trigger: &Entry<Trigger>,
+) -> Result<Arc<Author>, String> {
+    let explain = |cause: &str| suspension(&trigger.document, cause);
+    let author =
+        access.author(account, trigger).await.map_err(|rejection| explain(&rejection.to_string()))?;
+    let sink = &trigger.value.sink;
+    let permitted = match &author.client {
+        Some(client) => may_read(client, bus, consumer).and_then(|()| may_write(gateway, client, sink)),
+        None if matches!(sink, Sink::Url(_)) => Ok(()),
+        None => Err(UNKNOWN_RIGHTS.to_owned()),
+    };
+    permitted.map(|()| author).map_err(|cause| explain(&cause))
+}
+
+fn may_read(author: &Client, bus: &LiveBus, consumer: &str) -> Result<(), String> {
+    let filter = bus.rules.template.filter();
+    author.require_consumer(&bus.rules.stream, consumer, Some(&filter)).map_err(|problem| problem.detail)?;
+    let mut denied = author.identity.permissions.iter().flat_map(|all| &all.grant().subscribe.deny);
+    if denied.any(|entry| entry.queue.is_none() && is_subset(filter.as_bytes(), entry.filter.as_bytes())) {
+        return Err(format!("its subscribe permissions deny {filter:?}"));
+    }
+    Ok(())
+}
+
+/// Fails if the author may publish no event at all to the sink.
+fn may_write(gateway: &Gateway, author: &Client, sink: &Sink) -> Result<(), String> {
+    let name = match sink {
+        Sink::Url(_) => return Ok(()),
+        Sink::Subject(subject) => return author.require(subject).map_err(|problem| problem.detail),
+        Sink::Bus(name) => name,
+    };
+    let catalog = gateway.catalog.snapshot();
+    let Some((permissions, node)) =
+        author.identity.permissions.as_ref().zip(catalog.find_bus(author.account(), name))
+    else {
+        return Ok(());
+    };
+    let (grant, filter) = (permissions.grant(), node.bus.value.rules.template.filter());
+    let overlaps = |allowed: &Filter| collides(filter.as_bytes(), allowed.as_bytes());
+    let allows_all = grant.publish.allow.is_empty() && grant.responses.is_none();
+    if (allows_all || grant.publish.allow.iter().any(overlaps))
+        && !grant.publish.deny.iter().any(|denied| is_subset(filter.as_bytes(), denied.as_bytes()))
+    {
+        return Ok(());
+    }
+    Err(format!("this needs the permission to publish to {filter:?}"))
+}
