@@ -24,6 +24,8 @@ export interface Trigger {
   filter?: { attributes?: Record<string, string> };
   status?: {
     state: string;
+    author?: string;
+    warning?: string;
     lag?: Int;
     in_flight: Int;
     last_error?: { time: string; seq?: Int; error: string };

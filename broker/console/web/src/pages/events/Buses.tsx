@@ -19,10 +19,19 @@ const RECENT_MS = 60_000;
 const TRIGGER_COLUMNS: Column<Trigger>[] = [
   {
     title: "Trigger",
-    cell: ({ bus, name }) => (
-      <b>
-        <Clipped value={`${bus} / ${name}`} />
-      </b>
+    cell: ({ bus, name, status }) => (
+      <>
+        <b>
+          <Clipped value={`${bus} / ${name}`} />
+        </b>
+        {status?.author ? (
+          <div>
+            <small>
+              <Clipped value={`by ${status.author}`} />
+            </small>
+          </div>
+        ) : null}
+      </>
     ),
   },
   { title: "Status", cell: (trigger) => <TriggerStatus trigger={trigger} /> },
@@ -39,6 +48,10 @@ const TRIGGER_COLUMNS: Column<Trigger>[] = [
           <small>
             <Time relative value={status.last_error.time} />
           </small>
+        </div>
+      ) : status?.warning ? (
+        <div class="wrapped">
+          <Text value={status.warning} />
         </div>
       ) : (
         NONE
@@ -161,6 +174,12 @@ function TriggerStatus({ trigger }: { trigger: Trigger }) {
       );
     case "paused":
       return <Badge tone="warn">Paused</Badge>;
+    case "suspended":
+      return (
+        <Badge tone="bad" title="Its author has no access. Its events wait until a permitted user writes it.">
+          Suspended
+        </Badge>
+      );
     case "standby":
       return <Badge title="Its bus is a standby, so it runs in another site.">Standby</Badge>;
     case "waiting":
