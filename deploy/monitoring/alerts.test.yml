@@ -389,6 +389,19 @@ tests:
           - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="LATE"}', value: 1}
           - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="CUT"}', value: 1}
 
+  - name: a trigger that stays suspended alerts
+    interval: 1m
+    input_series:
+      - {series: 'levee_trigger_suspended{job="levee", instance="n1", trigger="billing"}', values: 0x2 1x7}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LeveeTriggerSuspended", job="levee", trigger="billing"}', value: 1}
+
   - name: dead letters of a trigger alert, and retries do not
     interval: 1m
     input_series:

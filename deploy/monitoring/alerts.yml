@@ -230,6 +230,14 @@ groups:
           summary: "Replication between stream {{ $labels.stream }} and {{ $labels.remote_stream }} of site {{ $labels.site }} is behind, or not connected."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveereplicationlagging
 
+      - alert: LeveeTriggerSuspended
+        expr: max by (job, account, bus, trigger) (levee_trigger_suspended) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} is suspended, because its author has no access."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggersuspended
+
       - alert: LeveeTriggerDeadLettering
         expr: |
           sum by (job, account, bus, trigger) (increase(levee_trigger_events_total{result="dead_lettered"}[15m])) > 0
