@@ -4,11 +4,13 @@ use anyhow::{Context as _, Result};
 use async_nats::{Client, ConnectOptions, Subscriber};
 use futures::StreamExt as _;
 use levee_tests::cluster::Node;
+use levee_tests::ports::Port;
 use levee_tests::raw::Raw;
 use levee_tests::wait::{PATIENCE, wait_until};
 use nkeys::{KeyPair, XKey};
 use serde_json::{Value, json};
 
+use crate::authors;
 use crate::issuer::{FULL, Operator, User, now, sign, start_servers, verified_claims};
 use crate::login::{closing_errors, errors_of, login, refused};
 
@@ -222,4 +224,30 @@ async fn an_account_delegates_its_sentinel_to_a_service() -> Result<()> {
         assert_eq!(closing_errors(&mut ann).await?, ["User Authentication Revoked"]);
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn a_trigger_works_until_the_jwt_that_was_issued_to_its_author_expires() -> Result<()> {
+    let (issuer, port) = (KeyPair::new_account(), Port::take()?);
+    let config = config(&issuer, "").replace("APP {}", "APP { jetstream: enabled }");
+    let cluster = start_servers(1, format!("{config}\n{}", authors::gateway_settings(&port))).await?;
+    let node = cluster.node(0);
+    let mut service = Service::connect(node, service_user(), None).await?;
+    let mut log_in = async |name: &str, expires: u64| {
+        let user = json!({ "aud": "APP", "name": name, "exp": expires });
+        service.login(node, json!({ "user": name }), |request| accept(request, &issuer, &issuer, &user)).await
+    };
+    let mut admin = log_in("admin", 0).await?;
+    authors::create_buses(&mut admin).await?;
+
+    // On a slow machine the user may expire before it has written the trigger.
+    wait_until("the trigger", PATIENCE, async || {
+        authors::write_trigger(&mut log_in("brief", now() + 3).await?).await.map(Some)
+    })
+    .await?;
+    assert_eq!(authors::suspended(&mut admin, "expired").await?, "brief");
+    admin.request_json("bus.b.x", "1").await?;
+    authors::write_trigger(&mut admin).await?;
+
+    authors::delivered(&mut admin, 1).await
 }

@@ -1,5 +1,6 @@
 //! Authentication by NKeys, JWTs and auth callout.
 
+mod authors;
 mod bearer;
 mod callout;
 mod cli;

@@ -201,3 +201,62 @@ impl RecordedUsers {
         identity.issued.as_ref().map_or(Ok(()), |issued| issued.admit(client))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::config::operator::{Operator, Resolver, Trust};
+    use crate::config::{AuthCallout, Login};
+    use crate::runtime::clock::Clock;
+
+    /// `Some(false)` for a user that passes with unknown permissions.
+    fn is_known(users: &RecordedUsers, user: &str, record: &LoginRecord) -> Option<bool> {
+        users.check(&AccountName::global(), user, record).ok().map(|standing| standing.identity.is_some())
+    }
+
+    #[test]
+    fn an_unrecorded_name_that_is_not_configured_passes_only_if_a_callout_may_have_admitted_it() {
+        let login = Login::unrestricted("auth".to_owned(), "pw".to_owned());
+        let mut config = Config { authorization: Authorization::User(login), ..Config::default() };
+        let plain = RecordedUsers::new(&config, ExternalAuth::new(Clock::system()));
+        config.auth_callout = Some(AuthCallout {
+            issuer: String::new(),
+            account: AccountName::global(),
+            auth_users: vec!["auth".to_owned()],
+            xkey: None,
+            allowed_accounts: Vec::new(),
+        });
+        let delegating = RecordedUsers::new(&config, ExternalAuth::new(Clock::system()));
+
+        assert_eq!(is_known(&plain, "auth", &LoginRecord::Unrecorded), Some(true));
+        assert_eq!(is_known(&plain, "ann", &LoginRecord::Unrecorded), None);
+        assert_eq!(is_known(&delegating, "ann", &LoginRecord::Unrecorded), Some(false));
+        assert_eq!(is_known(&delegating, "ann", &LoginRecord::Configured), None);
+    }
+
+    #[test]
+    fn an_unrecorded_user_of_an_operator_passes_until_it_is_revoked() {
+        let external = ExternalAuth::new(Clock::system());
+        let operator = Operator {
+            trust: Trust::default(),
+            resolver: Resolver::Memory,
+            preload: AccountTokens::new(),
+            pinned_accounts: [].into(),
+            default_sentinel: None,
+        };
+        let config = Config { operator: Some(operator), ..Config::default() };
+        let users = RecordedUsers::new(&config, Arc::clone(&external));
+        assert_eq!(is_known(&users, "UANN", &LoginRecord::Unrecorded), None);
+
+        let token = serde_json::from_value(json!({ "nats": { "revocations": { "UBOB": 5 } } })).unwrap();
+        let key = AccountName::global();
+        let account =
+            AccountToken { encoded: String::new(), key: key.clone(), token, requires_signing_key: false };
+        external.set_accounts([(key, Arc::new(account))].into());
+
+        assert_eq!(is_known(&users, "UANN", &LoginRecord::Unrecorded), Some(false));
+        assert_eq!(is_known(&users, "UBOB", &LoginRecord::Unrecorded), None);
+    }
+}
