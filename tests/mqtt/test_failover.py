@@ -111,6 +111,7 @@ def test_a_session_keeps_20000_filters_when_its_server_dies_while_it_subscribes(
 
     nodes[0].kill()
 
+    until(lambda: leader(nodes[::-1], "$MQTT_messages") is not nodes[0])
     publisher = until(lambda: (client := paho(nodes[1].mqtt, V5)).code == 0 and client)
     wanted = ["home/device 0", "home/device 19999/state", "last"]
     for topic in ["home/device 7/state", "home/other", *wanted]:
