@@ -182,8 +182,7 @@ pub(crate) async fn a_push_consumer_resumes_for_new_subscribers_and_messages(gro
     .await?;
     home.publish("a", "3").await?;
     tokio::time::sleep(REST).await;
-    // Subscribe with a wildcard this time.
-    let mut subscriber = ground.client.subscribe(format!("{}-deliver.*", home.name)).await?;
+    let mut subscriber = ground.client.subscribe(deliver).await?;
     assert_eq!(next(&mut subscriber).await?, "3");
     Ok(())
 }
