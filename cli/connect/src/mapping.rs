@@ -132,6 +132,9 @@ fn event_headers(event: &Event, original: &Headers) -> Headers {
     for (name, value) in event.attributes() {
         all.append(&[binary::PREFIX, name].concat(), &binary::encode_value(value));
     }
+    if let Some((name, value)) = codec::stored::data_form_header(event) {
+        all.append(name, value);
+    }
     for (name, value) in original.pairs() {
         let attribute = headers::strip_prefix(name, binary::PREFIX).map(str::to_ascii_lowercase);
         let is_replaced = name.eq_ignore_ascii_case("content-type")
@@ -141,4 +144,17 @@ fn event_headers(event: &Event, original: &Headers) -> Headers {
         }
     }
     all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_headers_of_an_event_keep_the_form_of_its_data() {
+        let sent = r#"{"specversion":"1.0","id":"1","source":"s","type":"t","data":null}"#;
+        let event = codec::structured::decode(&sent.into()).unwrap();
+
+        assert_eq!(event_headers(&event, &Headers::default()).find("levee-data-form"), Some("null"));
+    }
 }

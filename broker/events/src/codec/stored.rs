@@ -28,10 +28,16 @@ pub fn headers(event: &Event) -> HeaderBuilder {
         header.extend([PREFIX, name]);
         headers.push(&header, &*binary::encode_value(value));
     }
-    if let Some((_, name)) = DATA_FORMS.iter().find(|(form, _)| *form == event.data_form) {
-        headers.push(DATA_FORM, *name);
+    if let Some((name, value)) = data_form_header(event) {
+        headers.push(name, value);
     }
     headers
+}
+
+/// The header that records the form of an event's data, if the payload does not show it.
+#[must_use]
+pub fn data_form_header(event: &Event) -> Option<(&'static str, &'static str)> {
+    DATA_FORMS.iter().find(|(form, _)| *form == event.data_form).map(|(_, name)| (DATA_FORM, *name))
 }
 
 /// The message id that stores a resent event once: its source, a space, its id.
