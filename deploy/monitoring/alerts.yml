@@ -235,7 +235,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} is suspended, because its author has no access."
+          summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} is suspended: its author has no access, or it exceeds a limit."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggersuspended
 
       - alert: LeveeTriggerDeadLettering

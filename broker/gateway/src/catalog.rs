@@ -251,14 +251,10 @@ fn compile(
                 ..entry(revision, live_bus(account, name, bus), document)
             }))
         }
-        [BUSES, bus, TRIGGERS, name] => {
+        [BUSES, _, TRIGGERS, _] => {
             let trigger = Trigger::deferred(convert(spec)?)?;
             let (program, excess) = (transform(&trigger.spec.transform), trigger.check_filter_size().err());
-            if let Some(excess) = &excess {
-                tracing::error!(
-                    "trigger '{account} > {bus} > {name}' does not run until it is replaced: {excess}"
-                );
-            }
+
             Compiled::Trigger(Arc::new(Entry { program, excess, ..entry(revision, trigger, document) }))
         }
         [BUSES, _, TYPES, _] => {

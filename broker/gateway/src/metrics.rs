@@ -18,7 +18,10 @@ const DELIVERIES: Family = ("levee_trigger_events_total", "Outcomes of a trigger
 const IN_FLIGHT: Family =
     ("levee_trigger_in_flight", "Deliveries of a trigger that are in progress on this server");
 const LAG: Family = ("levee_trigger_lag", "Messages that a trigger on this server has not finished");
-const SUSPENDED: Family = ("levee_trigger_suspended", "1 while the author of a trigger has no access");
+const SUSPENDED: Family = (
+    "levee_trigger_suspended",
+    "1 while a trigger is suspended, because its author has no access or it exceeds a limit",
+);
 const WORKER_FAILURES: &str = "levee_gateway_worker_failures_total";
 const OPEN_STREAMS: &str = "levee_gateway_open_streams";
 const SHARE_EXHAUSTED: &str = "levee_gateway_share_exhausted_total";

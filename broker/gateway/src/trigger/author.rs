@@ -83,8 +83,10 @@ pub(super) async fn watch_author(
     loop {
         let route = Arc::clone(&routes.borrow_and_update());
         let (access, account) = (&route.settings.access, &route.account);
-        let outcome =
-            check(&gateway, access, account, &route.bus.value, &route.consumer, &route.trigger).await;
+        let outcome = match &route.trigger.excess {
+            Some(excess) => Err(excess.to_string()),
+            None => check(&gateway, access, account, &route.bus.value, &route.consumer, &route.trigger).await,
+        };
         progress.set_suspension(gateway.sessions.now(), outcome.as_ref().err());
         let wait = match &outcome {
             Ok(author) => author.standing.until.map_or(Duration::MAX, |until| {

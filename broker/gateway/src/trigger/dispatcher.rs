@@ -46,7 +46,15 @@ const BYTES_PER_TASK_BUDGET: usize = 16 << 10;
 /// The `max_bytes` of pulls keeps the inbox far below this.
 const INBOX_BYTES_MAX: usize = 1 << 30;
 
-pub(super) async fn run(gateway: Arc<Gateway>, routes: watch::Receiver<Arc<Route>>, progress: Arc<Progress>) {
+pub(super) async fn run(
+    gateway: Arc<Gateway>,
+    mut routes: watch::Receiver<Arc<Route>>,
+    progress: Arc<Progress>,
+) {
+    // Even a suspended trigger parks, which applies its filter.
+    if routes.wait_for(|route| route.trigger.excess.is_none()).await.is_err() {
+        return;
+    }
     let route = Arc::clone(&routes.borrow());
     let user = local_user(&gateway.sessions, &Identity::unrestricted(route.account.clone(), ""), 1024);
     let client = LocalClient::connect(gateway.sessions.router(), user, INBOX_BYTES_MAX);

@@ -161,7 +161,7 @@ fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings
     let mut running = gateway.triggers.running.lock();
     let mut before = std::mem::take(&mut *running);
     for ((account, node), _) in buses(catalog).zip(leads).filter(|(_, leads)| **leads) {
-        for (name, trigger) in node.triggers.iter().filter(|(_, trigger)| trigger.excess.is_none()) {
+        for (name, trigger) in &node.triggers {
             let key = (account.clone(), node.bus.value.name.clone(), name.clone());
             let route = || Route::new(gateway, &key, &node.bus, trigger, settings);
             let dispatcher = before.remove(&key).unwrap_or_else(|| start(gateway, &key, route()));

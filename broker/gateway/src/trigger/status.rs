@@ -201,8 +201,8 @@ pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode,
     };
     let reason = report.as_ref().and_then(|report| report.suspension.clone());
     let state = match (&info, &report) {
-        _ if reason.is_some() => "suspended",
         _ if failure.is_some() => "failed",
+        _ if reason.is_some() => "suspended",
         (Some(info), _) if info.paused => "paused",
         (Some(_), Some(_)) => "running",
         _ => "waiting",
@@ -212,7 +212,7 @@ pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode,
         state: state.to_owned(),
         author,
         warning: warning.filter(|_| reason.is_none()),
-        reason: reason.or_else(|| failure.map(|failure| failure.to_string())),
+        reason: failure.map(|failure| failure.to_string()).or(reason),
         lag: info.map(|info| if is_idle { 0 } else { info.num_pending + info.num_ack_pending }),
         in_flight: report.as_ref().map_or(0, |report| report.in_flight),
         last_error: report.and_then(|report| report.last_error),

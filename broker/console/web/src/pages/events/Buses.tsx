@@ -180,6 +180,12 @@ function TriggerStatus({ trigger }: { trigger: Trigger }) {
           Suspended
         </Badge>
       );
+    case "failed":
+      return (
+        <Badge tone="bad" title="It exceeds a limit of this release, and must be replaced.">
+          Failed
+        </Badge>
+      );
     case "standby":
       return <Badge title="Its bus is a standby, so it runs in another site.">Standby</Badge>;
     case "waiting":
