@@ -29,7 +29,11 @@ impl Default for FilterThreads {
 
 impl FilterThreads {
     /// Evaluates until the work is done or the budget for one event is spent.
-    pub(crate) async fn run<E: Evaluation>(&self, account: &AccountName, mut evaluation: E) -> (E, Result<(), Exhausted>) {
+    pub(crate) async fn run<E: Evaluation>(
+        &self,
+        account: &AccountName,
+        mut evaluation: E,
+    ) -> (E, Result<(), Exhausted>) {
         if evaluation.resume(&Budget::new(INLINE_UNITS)).is_ok() {
             tokio::task::coop::consume_budget().await;
             return (evaluation, Ok(()));

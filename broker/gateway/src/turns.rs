@@ -22,12 +22,17 @@ pub(crate) struct Turn {
 
 impl Turns {
     pub(crate) fn new(slots: usize) -> Self {
-        Self { slots: Arc::new(Semaphore::new(slots)), per_account: (slots / 2).max(1), accounts: Mutex::default() }
+        Self {
+            slots: Arc::new(Semaphore::new(slots)),
+            per_account: (slots / 2).max(1),
+            accounts: Mutex::default(),
+        }
     }
 
     /// Waits for a slot. Cancel safe.
     pub(crate) async fn take(&self, account: &AccountName) -> Turn {
-        let acquire = async |semaphore: Arc<Semaphore>| semaphore.acquire_owned().await.expect("it is never closed");
+        let acquire =
+            async |semaphore: Arc<Semaphore>| semaphore.acquire_owned().await.expect("it is never closed");
         let of_account = acquire(self.share(account)).await;
         Turn { _permits: [of_account, acquire(Arc::clone(&self.slots)).await] }
     }

@@ -10,7 +10,8 @@ use crate::budget::{Budget, STEP};
 pub(super) fn evaluate<'a>(
     node: &'a Node,
     lookup: &dyn Fn(&str) -> Option<Value<'a>>,
-budget: &Budget) -> (Value<'a>, Option<ErrorKind>) {
+    budget: &Budget,
+) -> (Value<'a>, Option<ErrorKind>) {
     let mut errors = Errors(None);
     let value = value_of(node, lookup, &mut errors, budget);
     (value, errors.0)
@@ -66,7 +67,12 @@ pub(super) fn text<'a>(value: &'a Value<'_>) -> Cow<'a, str> {
 }
 
 /// Charges for a node, and for the operator or function that will read its value.
-fn value_of<'a>(node: &'a Node, lookup: &dyn Fn(&str) -> Option<Value<'a>>, errors: &mut Errors, budget: &Budget) -> Value<'a> {
+fn value_of<'a>(
+    node: &'a Node,
+    lookup: &dyn Fn(&str) -> Option<Value<'a>>,
+    errors: &mut Errors,
+    budget: &Budget,
+) -> Value<'a> {
     if budget.spend(4 * STEP).is_err() {
         return Value::Bool(false);
     }
@@ -79,7 +85,8 @@ fn value_of<'a>(node: &'a Node, lookup: &dyn Fn(&str) -> Option<Value<'a>>, erro
 fn compute<'a>(
     node: &'a Node,
     lookup: &dyn Fn(&str) -> Option<Value<'a>>,
-    errors: &mut Errors, budget: &Budget,
+    errors: &mut Errors,
+    budget: &Budget,
 ) -> Value<'a> {
     match node {
         Node::Literal(Value::Text(text)) => Value::Text(Cow::Borrowed(text)),

@@ -70,7 +70,9 @@ impl Pattern {
         }
         let member = |name: &str| budget.spend(name.len()).map(|()| data.get(name));
         budget.all(&self.0, |condition| match condition {
-            Condition::Nested(name, pattern) => pattern.matches(member(name)?.unwrap_or(&Value::Null), budget),
+            Condition::Nested(name, pattern) => {
+                pattern.matches(member(name)?.unwrap_or(&Value::Null), budget)
+            }
             Condition::Field(name, matchers) => {
                 let field = member(name)?;
                 budget.any(matchers, |matcher| matcher.matches_field(field, budget))
@@ -89,7 +91,11 @@ fn each<T>(list: &Value, parse: impl Fn(&Value) -> Result<T, Invalid>) -> Result
 }
 
 /// Whether the value, or an element of it, is a scalar that passes.
-fn any_leaf(value: &Value, budget: &Budget, passes: &impl Fn(&Value) -> Result<bool, Exhausted>) -> Result<bool, Exhausted> {
+fn any_leaf(
+    value: &Value,
+    budget: &Budget,
+    passes: &impl Fn(&Value) -> Result<bool, Exhausted>,
+) -> Result<bool, Exhausted> {
     match value {
         Value::Array(elements) => budget.any(elements, |element| any_leaf(element, budget, passes)),
         Value::Object(_) => Ok(false),
@@ -202,10 +208,14 @@ impl Matcher {
             (Self::Prefix(prefix), Value::String(text)) => text.starts_with(prefix),
             (Self::Suffix(suffix), Value::String(text)) => text.ends_with(suffix),
             (Self::IgnoringCase(inner), Value::String(text)) => {
-// Outside ASCII, each character is looked up in a table.
-budget.spend(16 * text.len())?; inner.matches(&text.to_lowercase().into(), budget)? }
+                // Outside ASCII, each character is looked up in a table.
+                budget.spend(16 * text.len())?;
+                inner.matches(&text.to_lowercase().into(), budget)?
+            }
             (Self::Wildcard(pattern), Value::String(text)) => pattern.matches(text, budget)?,
-            (Self::AnythingBut(excluded), _) => !budget.any(excluded, |matcher| matcher.matches(leaf, budget))?,
+            (Self::AnythingBut(excluded), _) => {
+                !budget.any(excluded, |matcher| matcher.matches(leaf, budget))?
+            }
             (Self::Numeric(bounds), Value::Number(number)) => bounds.iter().all(|(accepted, bound)| {
                 number
                     .as_f64()
@@ -250,7 +260,11 @@ mod tests {
             (json!({"missing": {"deep": [{"exists": false}]}, "state": [{"exists": true}]}), true),
             (json!({"$or": [{"state": ["New"]}, {"customer": {"tier": ["gold"]}}]}), true),
         ] {
-            assert_eq!(Pattern::parse(&pattern).unwrap().matches(&data, &Budget::new(1000)), Ok(expected), "{pattern}");
+            assert_eq!(
+                Pattern::parse(&pattern).unwrap().matches(&data, &Budget::new(1000)),
+                Ok(expected),
+                "{pattern}"
+            );
         }
     }
 

@@ -61,7 +61,8 @@ impl<'a> Candidate<'a> {
         if self.data.get().is_none() {
             budget.spend(self.event.data.len().saturating_mul(PARSE_UNITS))?;
         }
-        Ok(self.data
+        Ok(self
+            .data
             .get_or_init(|| self.event.may_have_json().then(|| json::parse(&self.event.data).ok())?)
             .as_ref())
     }
@@ -301,7 +302,8 @@ mod tests {
             json!({"cesql": format!("source LIKE '{}'", slow_pattern("%"))}),
             json!({"cesql": "UPPER(source) = '' OR ".repeat(100) + "FALSE"}),
         ] {
-            let (parsed, candidate) = (Filter::parse(std::slice::from_ref(&filter)).unwrap(), Candidate::new(&event, "s"));
+            let (parsed, candidate) =
+                (Filter::parse(std::slice::from_ref(&filter)).unwrap(), Candidate::new(&event, "s"));
             assert_eq!(parsed.evaluate(&candidate, &Budget::new(1_000_000)), Err(Exhausted), "{filter}");
             assert_eq!(parsed.evaluate(&candidate, &Budget::for_event(0)), Ok(false), "{filter}");
         }

@@ -112,7 +112,8 @@ impl Transform {
 
 /// The event in a program's output.
 pub fn decode_output(json: &Bytes) -> Result<Event, Invalid> {
-    structured::decode(json).map_err(|error| Invalid::new(format_args!("the output is not an event: {error}")))
+    structured::decode(json)
+        .map_err(|error| Invalid::new(format_args!("the output is not an event: {error}")))
 }
 
 fn compile(program: &str) -> Result<Compiled, Invalid> {

@@ -59,14 +59,18 @@ impl Failure {
     pub(crate) fn in_field(self, field: &str) -> Problem {
         match self {
             Self::Program(invalid) => invalid.within(field).into(),
-            Self::Unavailable(reason) => Problem::unavailable(format_args!("the {field} was not checked: {reason}")),
+            Self::Unavailable(reason) => {
+                Problem::unavailable(format_args!("the {field} was not checked: {reason}"))
+            }
         }
     }
 
     /// The response for an event. `program` names the program and its resource.
     pub(crate) fn of_event(self, program: impl std::fmt::Display) -> Problem {
         match self {
-            Self::Program(invalid) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, format_args!("{program} failed: {invalid}")),
+            Self::Program(invalid) => {
+                Problem::new(StatusCode::UNPROCESSABLE_ENTITY, format_args!("{program} failed: {invalid}"))
+            }
             Self::Unavailable(reason) => Problem::unavailable(format_args!("{program} failed: {reason}")),
         }
     }
@@ -83,7 +87,14 @@ impl Program {
 
     fn new(pool: &Arc<Pool>, account: &AccountName, kind: Kind, text: String) -> Arc<Self> {
         let (pool, account) = (Arc::clone(pool), account.clone());
-        Arc::new(Self { pool, account, kind, text: text.into(), validity: OnceCell::new(), queue: Queue::default() })
+        Arc::new(Self {
+            pool,
+            account,
+            kind,
+            text: text.into(),
+            validity: OnceCell::new(),
+            queue: Queue::default(),
+        })
     }
 
     /// Whether the program compiles within a worker's limits.
@@ -100,7 +111,10 @@ impl Program {
     }
 
     /// The event that a transform makes of another; `None` if it drops it. The work is queued at the call.
-    pub(crate) fn apply(self: &Arc<Self>, event: &Event) -> impl Future<Output = Result<Option<Event>, Failure>> + use<> {
+    pub(crate) fn apply(
+        self: &Arc<Self>,
+        event: &Event,
+    ) -> impl Future<Output = Result<Option<Event>, Failure>> + use<> {
         let mut json = Vec::new();
         levee_events::codec::structured::encode_for_transform(event, &mut json);
         let outcome = queue::submit(self, Input { bytes: json.into(), may_be_json: true });
@@ -114,15 +128,20 @@ impl Program {
     }
 
     /// The ways in which an event violates a schema. The work is queued at the call.
-    pub(crate) fn violations(self: &Arc<Self>, event: &Event) -> impl Future<Output = Result<Vec<Invalid>, Failure>> + use<> {
-        let outcome = queue::submit(self, Input { bytes: event.data.clone(), may_be_json: event.may_have_json() });
+    pub(crate) fn violations(
+        self: &Arc<Self>,
+        event: &Event,
+    ) -> impl Future<Output = Result<Vec<Invalid>, Failure>> + use<> {
+        let outcome =
+            queue::submit(self, Input { bytes: event.data.clone(), may_be_json: event.may_have_json() });
         async move { Ok(outcome.await?.errors.into_iter().map(Into::into).collect()) }
     }
 
     /// Checks that this schema accepts all data that `old` accepted.
     pub(crate) async fn check_replaces(&self, old: &Value) -> Result<(), Failure> {
         let comparison = Self::new(&self.pool, &self.account, Kind::Comparison, old.to_string());
-        let mut outcome = queue::submit(&comparison, Input { bytes: self.text.clone(), may_be_json: true }).await?;
+        let mut outcome =
+            queue::submit(&comparison, Input { bytes: self.text.clone(), may_be_json: true }).await?;
         outcome.errors.pop().map_or(Ok(()), |error| Err(Failure::Program(error.into())))
     }
 
@@ -137,14 +156,23 @@ impl Program {
             Kind::Schema => "the schema",
             Kind::Comparison => "the comparison with the old schema",
         };
-        let exceeds = |limit: String| Failure::Program(Invalid::new(format_args!("{subject} exceeds its limit on {limit}")));
+        let exceeds = |limit: String| {
+            Failure::Program(Invalid::new(format_args!("{subject} exceeds its limit on {limit}")))
+        };
         let (cause, failure) = match lost {
             Lost::Outside(reason) => ("unavailable", Failure::Unavailable(reason)),
             Lost::Program(Cause::Cpu) => ("cpu", exceeds(format!("CPU time ({CPU_TIME:?})"))),
-            Lost::Program(Cause::Memory) => ("memory", exceeds(format!("memory ({} MiB)", self.pool.memory_bytes >> 20))),
+            Lost::Program(Cause::Memory) => {
+                ("memory", exceeds(format!("memory ({} MiB)", self.pool.memory_bytes >> 20)))
+            }
             Lost::Program(Cause::Stack) => ("stack", exceeds("recursion".to_owned())),
-            Lost::Program(Cause::Output) => ("output", exceeds(format!("output ({} MiB)", RESPONSE_BYTES_MAX >> 20))),
-            Lost::Program(Cause::Crash) => ("crash", Failure::Program(Invalid::new(format_args!("{subject} crashed its worker process")))),
+            Lost::Program(Cause::Output) => {
+                ("output", exceeds(format!("output ({} MiB)", RESPONSE_BYTES_MAX >> 20)))
+            }
+            Lost::Program(Cause::Crash) => (
+                "crash",
+                Failure::Program(Invalid::new(format_args!("{subject} crashed its worker process"))),
+            ),
         };
         crate::metrics::count_worker_failure(&self.account, cause);
         failure

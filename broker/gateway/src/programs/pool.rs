@@ -61,8 +61,15 @@ pub(super) struct Lease<'a> {
 
 impl Pool {
     pub(crate) fn new(max_payload: usize) -> Arc<Self> {
-        let (size, memory_bytes) = (cores().max(4), MEMORY_BYTES_MIN.max(max_payload * MEMORY_PER_PAYLOAD_BYTE));
-        Arc::new(Self { size, memory_bytes, turns: Turns::new(size), workers: Mutex::default(), warning: Once::new() })
+        let (size, memory_bytes) =
+            (cores().max(4), MEMORY_BYTES_MIN.max(max_payload * MEMORY_PER_PAYLOAD_BYTE));
+        Arc::new(Self {
+            size,
+            memory_bytes,
+            turns: Turns::new(size),
+            workers: Mutex::default(),
+            warning: Once::new(),
+        })
     }
 
     /// Half of an account's share, so that one runaway program does not hold up the account's others.
@@ -124,12 +131,15 @@ impl Lease<'_> {
             Backend::Process(process) => process.exchange(request).await?,
             Backend::Thread(runner) => {
                 let (runner, request) = (Arc::clone(runner), Arc::clone(request));
-                let response = tokio::task::spawn_blocking(move || runner.lock().respond(&request, || Ok(()))).await;
+                let response =
+                    tokio::task::spawn_blocking(move || runner.lock().respond(&request, || Ok(()))).await;
                 response.ok().and_then(Result::ok).ok_or(Lost::Program(Cause::Crash))?
             }
         };
         if let Some(error) = &response.seccomp_error {
-            self.pool.warn(&format!("worker processes have resource limits, but no system call filter: {error:?}"));
+            self.pool.warn(&format!(
+                "worker processes have resource limits, but no system call filter: {error:?}"
+            ));
         }
         self.worker = Some(Worker { account: self.account.clone(), ..worker });
         Ok(response)

@@ -47,7 +47,8 @@ pub(super) struct Process {
 impl Process {
     pub(super) fn start(memory_bytes: usize) -> io::Result<Self> {
         // The link stays valid when an upgrade replaces the file.
-        let binary = if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
+        let binary =
+            if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { std::env::current_exe()? };
         let mut child = Command::new(binary)
             .arg0(worker::NAME)
             .arg(memory_bytes.to_string())
@@ -77,7 +78,8 @@ impl Process {
                 Err(_) => Err(self.cause_of_exit().await),
             }
         };
-        let timed_out = |_| Lost::Outside(format!("its worker process did not respond within {RESPONSE_TIMEOUT:?}"));
+        let timed_out =
+            |_| Lost::Outside(format!("its worker process did not respond within {RESPONSE_TIMEOUT:?}"));
         tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.map_err(timed_out)?
     }
 
@@ -109,8 +111,13 @@ fn classify(status: ExitStatus, printed: &str) -> Lost {
         Some(libc::SIGXCPU) => Lost::Program(Cause::Cpu),
         Some(libc::SIGABRT) if printed.contains("memory allocation of") => Lost::Program(Cause::Memory),
         Some(libc::SIGABRT) if printed.contains("overflowed its stack") => Lost::Program(Cause::Stack),
-        Some(libc::SIGABRT | libc::SIGSEGV | libc::SIGBUS | libc::SIGILL | libc::SIGTRAP) => Lost::Program(Cause::Crash),
+        Some(libc::SIGABRT | libc::SIGSEGV | libc::SIGBUS | libc::SIGILL | libc::SIGTRAP) => {
+            Lost::Program(Cause::Crash)
+        }
         Some(_) => Lost::Outside(format!("its worker process was killed ({status})")),
-        None => Lost::Outside(format!("its worker process failed ({status}): {:?}", printed.lines().last().unwrap_or_default())),
+        None => Lost::Outside(format!(
+            "its worker process failed ({status}): {:?}",
+            printed.lines().last().unwrap_or_default()
+        )),
     }
 }

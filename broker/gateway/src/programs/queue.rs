@@ -35,11 +35,15 @@ struct Job {
 }
 
 /// Queues an input. Dropping the future withdraws it.
-pub(super) fn submit(program: &Arc<Program>, input: Input) -> impl Future<Output = Result<Outcome, Failure>> + use<> {
+pub(super) fn submit(
+    program: &Arc<Program>,
+    input: Input,
+) -> impl Future<Output = Result<Outcome, Failure>> + use<> {
     let (done, outcome) = oneshot::channel();
     let mut state = program.queue.0.lock();
     state.jobs.push_back(Job { input, is_suspect: false, done });
-    if state.tasks < program.pool.workers_per_program() && state.jobs.len() > state.tasks * BACKLOG_PER_WORKER {
+    if state.tasks < program.pool.workers_per_program() && state.jobs.len() > state.tasks * BACKLOG_PER_WORKER
+    {
         state.tasks += 1;
         drop(state);
         tasks::spawn("program", serve(Arc::clone(program)));
@@ -60,7 +64,8 @@ async fn serve(program: Arc<Program>) {
         if batch.is_empty() {
             continue;
         }
-        let response = lease.exchange(&program.request(batch.iter().map(|job| job.input.clone()).collect())).await;
+        let response =
+            lease.exchange(&program.request(batch.iter().map(|job| job.input.clone()).collect())).await;
         drop(lease);
         let unfinished = settle(&program, batch, response);
         let mut state = queue.0.lock();
@@ -78,7 +83,9 @@ fn settle(program: &Program, mut batch: Vec<Job>, response: Result<Response, Los
             return unfinished;
         }
         Ok(_) => program.failure(Lost::Program(Cause::Crash)),
-        Err(_) if batch.len() > 1 => return batch.into_iter().map(|job| Job { is_suspect: true, ..job }).collect(),
+        Err(_) if batch.len() > 1 => {
+            return batch.into_iter().map(|job| Job { is_suspect: true, ..job }).collect();
+        }
         Err(lost) => program.failure(lost),
     };
     batch.into_iter().for_each(|job| job.finish(Err(failure.clone())));

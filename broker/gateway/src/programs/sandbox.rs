@@ -46,20 +46,44 @@ pub(super) fn limit_resources(memory_bytes: u64) -> io::Result<()> {
 /// Leaves only the system calls for computing and for using the pipes. The others fail with `EPERM`.
 #[cfg(target_os = "linux")]
 pub(super) fn filter_system_calls() -> Result<(), Box<dyn std::error::Error>> {
-    use seccompiler::{BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter, SeccompRule};
+    use seccompiler::{
+        BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
+        SeccompRule,
+    };
 
     let allowed = [
-        libc::SYS_read, libc::SYS_write, libc::SYS_close, libc::SYS_brk, libc::SYS_mmap, libc::SYS_munmap, libc::SYS_mremap,
-        libc::SYS_mprotect, libc::SYS_madvise, libc::SYS_futex, libc::SYS_sched_yield, libc::SYS_clock_gettime,
-        libc::SYS_getrandom, libc::SYS_getpid, libc::SYS_gettid, libc::SYS_sigaltstack, libc::SYS_rt_sigaction,
-        libc::SYS_rt_sigprocmask, libc::SYS_rt_sigreturn, libc::SYS_restart_syscall, libc::SYS_exit, libc::SYS_exit_group,
+        libc::SYS_read,
+        libc::SYS_write,
+        libc::SYS_close,
+        libc::SYS_brk,
+        libc::SYS_mmap,
+        libc::SYS_munmap,
+        libc::SYS_mremap,
+        libc::SYS_mprotect,
+        libc::SYS_madvise,
+        libc::SYS_futex,
+        libc::SYS_sched_yield,
+        libc::SYS_clock_gettime,
+        libc::SYS_getrandom,
+        libc::SYS_getpid,
+        libc::SYS_gettid,
+        libc::SYS_sigaltstack,
+        libc::SYS_rt_sigaction,
+        libc::SYS_rt_sigprocmask,
+        libc::SYS_rt_sigreturn,
+        libc::SYS_restart_syscall,
+        libc::SYS_exit,
+        libc::SYS_exit_group,
     ];
     let with_first_argument = |value: u32| {
         let condition = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value.into())?;
         SeccompRule::new(vec![condition])
     };
     // It may renew its own CPU limit, and abort itself.
-    let on_itself = [(libc::SYS_prlimit64, vec![with_first_argument(0)?]), (libc::SYS_tgkill, vec![with_first_argument(std::process::id())?])];
+    let on_itself = [
+        (libc::SYS_prlimit64, vec![with_first_argument(0)?]),
+        (libc::SYS_tgkill, vec![with_first_argument(std::process::id())?]),
+    ];
     let rules = allowed.into_iter().map(|call| (call, Vec::new())).chain(on_itself).collect();
     let refuse = SeccompAction::Errno(libc::EPERM.unsigned_abs());
     let filter = SeccompFilter::new(rules, refuse, SeccompAction::Allow, std::env::consts::ARCH.try_into()?)?;
@@ -86,7 +110,11 @@ impl CpuLimit {
         }
         self.renewed_at = Some(now);
         let used = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).map_err(io::Error::other)?;
-        let (seconds, maximum) = ((used + RENEWAL_INTERVAL + CPU_TIME).as_secs() + 1, getrlimit(Resource::Cpu).maximum);
-        Ok(setrlimit(Resource::Cpu, Rlimit { current: Some(seconds.min(maximum.unwrap_or(u64::MAX))), maximum })?)
+        let (seconds, maximum) =
+            ((used + RENEWAL_INTERVAL + CPU_TIME).as_secs() + 1, getrlimit(Resource::Cpu).maximum);
+        Ok(setrlimit(
+            Resource::Cpu,
+            Rlimit { current: Some(seconds.min(maximum.unwrap_or(u64::MAX))), maximum },
+        )?)
     }
 }

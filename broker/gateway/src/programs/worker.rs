@@ -41,11 +41,14 @@ pub fn run_if_worker() -> Option<ExitCode> {
         return None;
     }
     let memory_bytes = arguments.next().and_then(|limit| limit.to_str()?.parse().ok());
-    let served = memory_bytes.ok_or_else(|| io::Error::other("only a server starts a worker")).and_then(|memory_bytes| {
-        let thread = std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || serve(memory_bytes))?;
-        // The panic hook has written the reason.
-        thread.join().unwrap_or_else(|_| std::process::abort())
-    });
+    let served = memory_bytes.ok_or_else(|| io::Error::other("only a server starts a worker")).and_then(
+        |memory_bytes| {
+            let thread =
+                std::thread::Builder::new().stack_size(STACK_BYTES).spawn(move || serve(memory_bytes))?;
+            // The panic hook has written the reason.
+            thread.join().unwrap_or_else(|_| std::process::abort())
+        },
+    );
     Some(served.map_or_else(
         |error| {
             eprintln!("{error}");
@@ -92,7 +95,11 @@ enum Compiled {
 
 impl Runner {
     /// Calls `before_step` before it compiles, and before each input.
-    pub(super) fn respond(&mut self, request: &Request, mut before_step: impl FnMut() -> io::Result<()>) -> io::Result<Response> {
+    pub(super) fn respond(
+        &mut self,
+        request: &Request,
+        mut before_step: impl FnMut() -> io::Result<()>,
+    ) -> io::Result<Response> {
         let (mut response, mut bytes) = (Response::default(), 0);
         let key = (request.kind(), request.text.clone());
         if !self.0.contains_key(&key) {
@@ -124,7 +131,9 @@ impl Runner {
 impl Compiled {
     fn new(kind: Kind, text: &[u8]) -> Result<Self, Invalid> {
         Ok(match kind {
-            Kind::Transform => Self::Transform(Transform::compile_on_this_thread(str::from_utf8(text).map_err(Invalid::new)?)?),
+            Kind::Transform => Self::Transform(Transform::compile_on_this_thread(
+                str::from_utf8(text).map_err(Invalid::new)?,
+            )?),
             Kind::Schema => Self::Schema(Schema::compile(&json::parse(text)?)?),
             Kind::Comparison => Self::Comparison(json::parse(text)?),
         })
@@ -137,9 +146,10 @@ impl Compiled {
                 Err(error) => (None, vec![error]),
             },
             Self::Schema(schema) => (None, schema.violations_of_data(&input.bytes, input.may_be_json)),
-            Self::Comparison(old) => {
-                (None, Vec::from_iter(json::parse(&input.bytes).and_then(|new| check_compatible(old, &new)).err()))
-            }
+            Self::Comparison(old) => (
+                None,
+                Vec::from_iter(json::parse(&input.bytes).and_then(|new| check_compatible(old, &new)).err()),
+            ),
         };
         Outcome { output, errors: errors.into_iter().map(Into::into).collect() }
     }

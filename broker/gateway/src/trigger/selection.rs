@@ -16,8 +16,14 @@ pub(super) fn matches_quickly(route: &Route, event: &Event, subject: &str) -> Re
 }
 
 /// Whether an event matches, within the full budget.
-pub(super) async fn matches(gateway: &Gateway, route: &Arc<Route>, event: &Event, subject: &str) -> Result<bool, Exhausted> {
-    let test = Test { route: Arc::clone(route), event: event.clone(), subject: subject.to_owned(), is_match: false };
+pub(super) async fn matches(
+    gateway: &Gateway,
+    route: &Arc<Route>,
+    event: &Event,
+    subject: &str,
+) -> Result<bool, Exhausted> {
+    let test =
+        Test { route: Arc::clone(route), event: event.clone(), subject: subject.to_owned(), is_match: false };
     let (test, outcome) = gateway.filters.run(&route.account, test).await;
     outcome.map(|()| test.is_match)
 }
@@ -31,7 +37,8 @@ struct Test {
 
 impl Evaluation for Test {
     fn resume(&mut self, budget: &Budget) -> Result<(), Exhausted> {
-        self.is_match = self.route.trigger.value.filter.evaluate(&Candidate::new(&self.event, &self.subject), budget)?;
+        self.is_match =
+            self.route.trigger.value.filter.evaluate(&Candidate::new(&self.event, &self.subject), budget)?;
         Ok(())
     }
 
