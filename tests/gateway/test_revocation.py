@@ -87,6 +87,12 @@ async def test_a_trigger_has_only_the_current_permissions_of_its_author(start, s
     assert [delivery.id for delivery in await sink.wait(1)] == ["2"]
     assert 'trigger="t",result="withheld"} 1' in await node.metrics()
 
+    async def has_audited(*ids):
+        messages = (await node.get("/v1/streams/BUS_audit/messages", ADMIN))["messages"]
+        return tuple(message["headers"]["ce-id"] for message in messages) == ids
+
+    await until(lambda: has_audited("2"))
+
     for permissions, path, cause in [
         ("{publish: {deny: '$JS.API.CONSUMER.>'}}", TRIGGER, "CONSUMER.CREATE"),
         ("{subscribe: {deny: 'bus.>'}}", TRIGGER, "subscribe permissions"),
@@ -101,11 +107,7 @@ async def test_a_trigger_has_only_the_current_permissions_of_its_author(start, s
     await node.send(event(3), headers=ADMIN)
     await node.reload(top=accounts())
 
-    async def audited():
-        messages = (await node.get("/v1/streams/BUS_audit/messages", ADMIN))["messages"]
-        return len(messages) == 2 and messages
-
-    assert [message["headers"]["ce-id"] for message in await until(audited)] == ["2", "3"]
+    await until(lambda: has_audited("2", "3"))
 
 
 async def test_a_bus_deletes_only_the_streams_that_it_created(start, sink):

@@ -9,7 +9,7 @@ import shutil
 
 import pytest
 import sites
-from harness import event, take, until
+from harness import basic, event, take, until
 
 ORDERS, TRIGGERS = "/v1/buses/orders", "/v1/buses/orders/triggers/"
 SECRET = "only-for-servers"
@@ -18,13 +18,13 @@ IS_FENCED, IS_STANDBY = 60032, 60033
 
 @pytest.fixture
 def start_sites(new_node, tmp_path):
-    async def start_sites(size=1):
+    async def start_sites(size=1, **top):
         names = {site: [f"{site}{number}" for number in range(size)] for site in ("east", "west")}
         blocks = sites.links(tmp_path, names)
         clusters = {site: [new_node(name) for name in names[site]] for site in names}
         for site, nodes in clusters.items():
             for node in nodes:
-                node.configure(nodes, levee=blocks[node.name], jetstream=f"domain: {site}")
+                node.configure(nodes, top.get(site, ""), levee=blocks[node.name], jetstream=f"domain: {site}")
                 node.start()
         for node in clusters["east"] + clusters["west"]:
             await node.ready()
@@ -238,3 +238,25 @@ async def test_resources_of_this_site_are_conflicts_and_are_never_overwritten(st
 
     assert (await states(east, "west"))["buses/orders/triggers/mail"] == "current"
     assert (await east.get(TRIGGERS + "mail"))["sink"].endswith("/first")
+
+
+async def test_a_copied_trigger_waits_in_a_site_that_lacks_its_author(start_sites, sink):
+    users = "no_auth_user: ops, authorization {{ users: [{{user: ops, password: pw}}, {}] }}"
+    east, west = await start_sites(east=users.format("{user: ann, password: pw}"), west=users.format(""))
+    await east.create(ORDERS)
+    await east.create(TRIGGERS + "mail", {"sink": sink.url}, basic("ann"))
+    await site(west, "protect", "east")
+    await until(lambda: has(west, TRIGGERS + "mail"))
+    assert "no such user" in (await west.status("mail"))["warning"]
+
+    await site(west, "switchover", "east")
+    await west.send(event(1))
+
+    async def is_suspended():
+        return (await west.status("mail"))["state"] == "suspended"
+
+    await until(is_suspended)
+    await west.request("PUT", TRIGGERS + "mail", {"sink": sink.url + "/new"}, expect=200)
+    assert (await sink.wait(1, "/new"))[0].id == "1" and not sink.at("/")
+    await west.request("DELETE", ORDERS, expect=204)
+    assert not (await api(west, "$JS.API.STREAM.NAMES"))["streams"]
