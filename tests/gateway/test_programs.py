@@ -166,3 +166,17 @@ async def test_a_reader_gets_what_its_costly_filter_selects_until_one_event_exce
 
     assert [block["id"] for block in received if "specversion" in block.get("data", "")] == ["1", "3"]
     assert "event 4: the filter exceeds its limit on work" in str(received[-1])
+
+
+async def test_a_transform_knows_time_zones_by_name_and_the_local_one(new_node):
+    node = new_node("n1")
+    node.launcher = ["env", "TZ=Asia/Tokyo"]
+    node.configure([node])
+    node.start()
+    await node.ready()
+    paris = '"10:00 2020-01-01 Europe/Paris" | strptime("%H:%M %F %Q") | .[3]'
+    await node.create("/v1/buses/orders", {"transform": f".data = [({paris}), (0 | localtime | .[3])]"})
+
+    await node.send(event(1))
+
+    assert [message["data"] for message in await node.messages("BUS_orders", 1)] == ["[10,9]"]

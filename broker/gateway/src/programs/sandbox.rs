@@ -19,8 +19,7 @@ const NICENESS: i32 = 5;
 
 /// Limits memory, and forbids new descriptors, processes, file contents and core dumps.
 pub(super) fn limit_resources(memory_bytes: u64) -> io::Result<()> {
-    // For jq's `localtime`. jiff keeps the zone for five minutes, which is longer than a worker lives.
-    drop(jiff::tz::TimeZone::system());
+    load_time_zones()?;
     // These only set priorities and a name, and a container may forbid them.
     let _ = rustix::process::nice(NICENESS);
     #[cfg(target_os = "linux")]
@@ -40,6 +39,19 @@ pub(super) fn limit_resources(memory_bytes: u64) -> io::Result<()> {
     // A core handler such as systemd's ignores the limit on core dumps.
     #[cfg(target_os = "linux")]
     rustix::process::set_dumpable_behavior(rustix::process::DumpableBehavior::NotDumpable)?;
+    Ok(())
+}
+
+/// Prepares jq's `localtime` and the zone names of `strptime` for a process that can not open files.
+fn load_time_zones() -> io::Result<()> {
+    // jiff chooses its database at the first use. It takes the one in the binary only if it can not read the system's, whose
+    // files it would open on demand.
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..files })?;
+    let _ = jiff::tz::db();
+    setrlimit(Resource::Nofile, files)?;
+    // jiff keeps the zone for five minutes, which is longer than a worker lives.
+    drop(jiff::tz::TimeZone::system());
     Ok(())
 }
 
