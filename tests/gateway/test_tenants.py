@@ -308,3 +308,29 @@ async def test_a_signed_hook_evicts_stalled_uploads(start, stalled):
     await node.send(event(1, data="x" * 900_000), headers=B)
     oldest = await asyncio.get_running_loop().sock_recv(stalled.sockets[0], 100)
     assert b" 503 " in oldest
+
+
+async def test_a_trigger_says_that_clients_hold_all_descriptors(new_node, sink):
+    node = new_node("n1")
+    node.launcher = ["prlimit", f"--nofile={FILES // 2}"]
+    node.configure([node])
+    node.start()
+    await node.ready()
+    await node.create("/v1/buses/orders")
+    await node.create("/v1/buses/orders/triggers/t", {"sink": sink.url, "delivery": {"retry": 0}})
+
+    async def last_error():
+        return (await node.status("t")).get("last_error")
+
+    with contextlib.ExitStack() as clients:
+        # The requests below reuse the HTTP connection of those above.
+        for _ in range(FILES // 8):
+            client = clients.enter_context(socket.create_connection(("127.0.0.1", node.port), TIMEOUT))
+            with contextlib.suppress(ConnectionError), client.makefile("rb") as lines:
+                lines.readline()
+                client.sendall(b'CONNECT {"verbose": false}\r\nPING\r\n')
+                lines.readline()
+        await node.send(event(1))
+        assert "all file descriptors for connections are in use" in (await until(last_error))["error"]
+
+    assert [delivery.id for delivery in await sink.wait(1)] == ["1"]

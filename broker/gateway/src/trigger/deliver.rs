@@ -350,7 +350,6 @@ impl Attempt<'_> {
             (Sink::Bus(bus), _) => Box::pin(self.to_bus(bus, event.clone(), how)).await,
             (Sink::Subject(subject), _) => Box::pin(self.to_subject(subject, event.clone(), how)).await,
             (Sink::Url(_), Some(webhook)) => {
-                let reply_bytes_max = self.gateway.sessions.limits().max_payload;
                 let is_signed = !self.route.trigger.value.keys.is_empty();
                 let carried =
                     self.carried.with_id(is_signed.then(|| how.webhook_id(self.route, self.delivery)));
@@ -359,9 +358,8 @@ impl Attempt<'_> {
                         event,
                         &self.route.trigger.value,
                         &carried,
-                        self.gateway.sessions.now(),
-                        reply_bytes_max,
                         || self.may_send(how),
+                        |error| self.report(error),
                     )
                     .await
             }

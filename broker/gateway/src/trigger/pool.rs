@@ -31,6 +31,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 const IDLE_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a delivery checks whether clients have left a file descriptor.
 const DESCRIPTOR_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Such a wait has no timeout, so it is reported each time it has lasted this many checks.
+const POLLS_PER_REPORT: u32 = 10;
 /// A sink may respond before it has read the request. Its connection is reused only if it catches up in this time.
 const READY_TIMEOUT: Duration = Duration::from_millis(250);
 /// The limit on the head of a response, and on the buffer of a connection.
@@ -105,8 +107,8 @@ impl Pool {
         pool
     }
 
-    /// Waits for an idle connection, or for the right to open one.
-    pub(super) async fn lease(&self) -> Lease<'_> {
+    /// Waits for an idle connection, or for the right to open one. Calls `report` if the server has no file descriptor for it.
+    pub(super) async fn lease(&self, report: &impl Fn(String)) -> Lease<'_> {
         let _turn = self.turn.lock().await;
         loop {
             if let Some(Connection { sender, socket }) = self.reuse() {
@@ -116,7 +118,7 @@ impl Pool {
             tokio::select! {
                 biased;
                 () = self.returned.notified() => {}
-                socket = self.new_socket() => return Lease { pool: self, sender: None, socket },
+                socket = self.new_socket(report) => return Lease { pool: self, sender: None, socket },
             }
         }
     }
@@ -137,8 +139,9 @@ impl Pool {
         }
     }
 
-    async fn new_socket(&self) -> Arc<Socket> {
+    async fn new_socket(&self, report: &impl Fn(String)) -> Arc<Socket> {
         let permit = self.share.take(1).await;
+        let mut polls = 0_u32;
         loop {
             if let Some(descriptor) = self.sessions.descriptor() {
                 return Arc::new(Socket {
@@ -146,6 +149,10 @@ impl Pool {
                     _permit: permit,
                     _descriptor: descriptor,
                 });
+            }
+            polls = polls.wrapping_add(1);
+            if polls.is_multiple_of(POLLS_PER_REPORT) {
+                report("deliveries wait: all file descriptors for connections are in use; raise the limit of open files".to_owned());
             }
             tokio::time::sleep(DESCRIPTOR_POLL_INTERVAL).await;
         }

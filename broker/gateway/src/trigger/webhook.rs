@@ -14,8 +14,8 @@ use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_rustls::HttpsConnectorBuilder;
 use levee_broker::config::LEVEE_VERSION;
+use levee_broker::frontend::nats::Sessions;
 use levee_broker::net::authorities;
-use levee_broker::runtime::clock;
 use levee_events::codec::{self, Decoded, binary};
 use levee_events::event::CONTENT_TYPE;
 use levee_events::resource::{Auth, Format, Trigger};
@@ -49,6 +49,7 @@ pub(super) struct Webhook(Result<Target, Invalid>);
 struct Target {
     headers: HeaderMap,
     pool: Arc<Pool>,
+    sessions: Arc<Sessions>,
     /// The memory for events in structured mode, and for replies.
     encoded: Share,
     replies: Share,
@@ -166,6 +167,7 @@ impl Webhook {
             Ok(Target {
                 headers: fixed_headers(&auth)?,
                 pool: Pool::new(gateway, uri, connector, shares.sink_connections.of_trigger(account)),
+                sessions: Arc::clone(&gateway.sessions),
                 encoded: shares.encoded.of_trigger(account),
                 replies: shares.bodies.of_trigger(account),
             })
@@ -173,27 +175,25 @@ impl Webhook {
     }
 
     /// Sends an event, and returns the reply if there is one. Waiting for memory or a connection is no part of the timeout.
-    /// `may_send` has the last word after that wait.
+    /// `may_send` has the last word after that wait, and `report` is told of one that an operator has to end.
     pub(super) async fn send(
         &self,
         event: &Event,
         trigger: &Trigger,
         carried: &Carried,
-        now: Timestamp,
-        reply_bytes_max: usize,
         may_send: impl Fn() -> bool,
+        report: impl Fn(String),
     ) -> Result<Outcome, Failure> {
         let target = self.0.as_ref().map_err(|error| Failure::without_response(error.to_string()))?;
-        let (began, timeout) = (clock::monotonic(), trigger.policy.timeout);
+        let (reply_bytes_max, timeout) = (target.sessions.limits().max_payload, trigger.policy.timeout);
         let body = target.body(event, trigger.spec.format).await;
         loop {
-            let mut lease = target.pool.lease().await;
+            let mut lease = target.pool.lease(&report).await;
             if !may_send() {
                 lease.finish().await;
                 return Ok(Outcome::Postponed);
             }
-            let waited = clock::monotonic() - began;
-            let now = Timestamp(now.0.saturating_add_unsigned(waited.as_nanos() as u64));
+            let now = target.sessions.now();
             let request = target
                 .request(event, body.clone(), trigger, carried, now)
                 .map_err(|error| Failure::without_response(error.to_string()))?;
