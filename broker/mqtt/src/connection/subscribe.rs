@@ -262,7 +262,7 @@ impl Connection {
         }
         let denied = self.subscriptions.iter().filter(|(_, one)| !self.may_subscribe(one));
         let denied: Vec<u64> = denied.map(|(number, _)| number).collect();
-        let removed = denied.into_iter().filter_map(|number| self.remove_subscription(number)).collect();
+        let removed = denied.iter().filter_map(|number| self.remove_subscription(*number)).collect();
         let client = &mut self.client;
         if self.session.record.will.take_if(|will| !client.may_publish(&will.subject, &will.reply)).is_some()
         {
