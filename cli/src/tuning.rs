@@ -7,7 +7,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use crate::serve::END_WITH_PARENT;
 
 /// Files besides clients and messages: up to 512 tables of the store and its logs, links to other nodes,
-/// monitoring, and connections that are being rejected.
+/// monitoring, worker processes, a few connections to webhooks, and connections that are being rejected.
 const FILES_RESERVED: u64 = 1024;
 /// Messages are stored in files of this size, each of which is open twice.
 const SEGMENT_BYTES: u64 = 128 << 20;

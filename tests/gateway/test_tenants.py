@@ -310,7 +310,7 @@ async def test_a_signed_hook_evicts_stalled_uploads(start, stalled):
     assert b" 503 " in oldest
 
 
-async def test_a_trigger_says_that_clients_hold_all_descriptors(new_node, sink):
+async def test_a_trigger_gets_a_reserve_and_says_so_when_clients_hold_all_descriptors(new_node, sink):
     node = new_node("n1")
     node.launcher = ["prlimit", f"--nofile={FILES // 2}"]
     node.configure([node])
@@ -330,7 +330,16 @@ async def test_a_trigger_says_that_clients_hold_all_descriptors(new_node, sink):
                 lines.readline()
                 client.sendall(b'CONNECT {"verbose": false}\r\nPING\r\n')
                 lines.readline()
-        await node.send(event(1))
+        is_released = asyncio.Event()
+
+        async def respond(delivery):
+            await is_released.wait()
+            return 204
+
+        sink.respond = respond
+        await node.send([event(number) for number in range(40)])
+        await sink.wait(16)
         assert "all file descriptors for connections are in use" in (await until(last_error))["error"]
 
-    assert [delivery.id for delivery in await sink.wait(1)] == ["1"]
+        is_released.set()
+        assert sorted(int(delivery.id) for delivery in await sink.wait(40)) == list(range(40))

@@ -5,6 +5,9 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+/// What connections to webhooks may use beyond the budget, so that clients alone can not stop all deliveries.
+const SINK_RESERVE: usize = 16;
+
 static BUDGET: AtomicUsize = AtomicUsize::new(usize::MAX);
 /// The sockets that are no client sessions. The registry of sessions counts those.
 static HELD: AtomicUsize = AtomicUsize::new(0);
@@ -32,7 +35,16 @@ pub struct Descriptor(());
 impl Descriptor {
     /// `None` if the budget has no room beside this many sessions.
     pub(crate) fn take(sessions: usize) -> Option<Self> {
-        let add = |held: usize| (sessions + held < budget()).then_some(held + 1);
+        Self::take_within(budget(), sessions)
+    }
+
+    /// Like [`Self::take`], with the reserve for webhooks.
+    pub(crate) fn take_for_sink(sessions: usize) -> Option<Self> {
+        Self::take_within(budget().saturating_add(SINK_RESERVE), sessions)
+    }
+
+    fn take_within(limit: usize, sessions: usize) -> Option<Self> {
+        let add = |held: usize| (sessions + held < limit).then_some(held + 1);
         HELD.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).ok().map(|_| Self(()))
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
+use levee_broker::net::descriptors;
 use levee_broker::runtime::clock;
 use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
@@ -13,6 +14,7 @@ use super::wire::{Request, Response};
 use super::worker::{self, Runner};
 use crate::turns::{Turn, Turns, cores};
 
+const WORKERS_MAX: usize = 32;
 /// The least memory of a worker.
 const MEMORY_BYTES_MIN: usize = 256 << 20;
 /// Parsed JSON can take this many times the memory of its text.
@@ -61,8 +63,9 @@ pub(super) struct Lease<'a> {
 
 impl Pool {
     pub(crate) fn new(max_payload: usize) -> Arc<Self> {
-        let (size, memory_bytes) =
-            (cores().max(4), MEMORY_BYTES_MIN.max(max_payload * MEMORY_PER_PAYLOAD_BYTE));
+        // Each takes four descriptors from those that are kept for the store.
+        let size = cores().min(descriptors::budget() / 64).clamp(4, WORKERS_MAX);
+        let memory_bytes = MEMORY_BYTES_MIN.max(max_payload * MEMORY_PER_PAYLOAD_BYTE);
         Arc::new(Self {
             size,
             memory_bytes,

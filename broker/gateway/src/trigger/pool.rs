@@ -143,7 +143,7 @@ impl Pool {
         let permit = self.share.take(1).await;
         let mut polls = 0_u32;
         loop {
-            if let Some(descriptor) = self.sessions.descriptor() {
+            if let Some(descriptor) = self.sessions.sink_descriptor() {
                 return Arc::new(Socket {
                     tasks: tasks::Scope::default(),
                     _permit: permit,

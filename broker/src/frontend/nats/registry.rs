@@ -227,6 +227,12 @@ impl Sessions {
         Descriptor::take(self.sockets())
     }
 
+    /// Like [`Self::descriptor`], for a connection to a webhook. Those have a small reserve.
+    #[must_use]
+    pub fn sink_descriptor(&self) -> Option<Descriptor> {
+        Descriptor::take_for_sink(self.sockets())
+    }
+
     /// How many sessions have a socket of their own.
     fn sockets(&self) -> usize {
         let readers = self.readers.lock().len();
