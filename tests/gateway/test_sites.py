@@ -248,6 +248,8 @@ async def test_a_copied_trigger_waits_in_a_site_that_lacks_its_author(start_site
     await site(west, "protect", "east")
     await until(lambda: has(west, TRIGGERS + "mail"))
     assert "no such user" in (await west.status("mail"))["warning"]
+    drill = await asyncio.to_thread(sites.site, west, "drill", "--from", "east", expect=None)
+    assert "Warning for buses/orders/triggers/mail" in drill and "no such user" in drill
 
     await site(west, "switchover", "east")
     await west.send(event(1))
@@ -260,3 +262,30 @@ async def test_a_copied_trigger_waits_in_a_site_that_lacks_its_author(start_site
     assert (await sink.wait(1, "/new"))[0].id == "1" and not sink.at("/")
     await west.request("DELETE", ORDERS, expect=204)
     assert not (await api(west, "$JS.API.STREAM.NAMES"))["streams"]
+
+
+async def test_a_user_who_may_not_promote_does_not_fence(start_sites):
+    users = """no_auth_user: ops, authorization { users: [
+        {user: ops, password: pw}, {user: ann, password: pw, permissions: {publish: {deny: "$JS.API.STREAM.UPDATE.>"}}}
+    ] }"""
+    east, west = await start_sites(east=users, west=users)
+    await east.create(ORDERS)
+    await site(west, "protect", "east")
+
+    arguments = [
+        "switchover",
+        "--from",
+        "east",
+        "--all",
+        "--yes",
+        "--user",
+        "ann",
+        "--password",
+        "pw",
+        "--timeout",
+        "2s",
+    ]
+    refusal = await asyncio.to_thread(sites.site, west, *arguments, expect=1)
+
+    assert "needs the permission to update its streams in both sites" in refusal
+    await east.send(event(1))

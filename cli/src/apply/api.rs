@@ -12,12 +12,16 @@ use serde_json::{Value, json};
 use crate::api::decode;
 use crate::connection::Connection;
 
-pub(super) struct Api {
+pub(crate) struct Api {
     client: Client,
     prefix: String,
 }
 
 impl Api {
+    pub(crate) fn new(client: Client, prefix: String) -> Self {
+        Self { client, prefix }
+    }
+
     pub(super) async fn connect(connection: &Connection, name: &str) -> anyhow::Result<Self> {
         Ok(Self { prefix: connection.api_prefix()?, client: connection.connect(name).await? })
     }
@@ -67,7 +71,7 @@ impl Api {
     }
 
     /// Reads a resource or a list of them. `None` if it does not exist.
-    pub(super) async fn get(&self, path: &str) -> anyhow::Result<Option<Value>> {
+    pub(crate) async fn get(&self, path: &str) -> anyhow::Result<Option<Value>> {
         match self.send("GET", path, &Value::Null).await? {
             Some(Response { status: 404, .. }) => Ok(None),
             response => accepted(response).map(Some),

@@ -14,7 +14,7 @@ use anyhow::Context as _;
 use levee_events::resource::secrets;
 use serde_json::Value;
 
-use self::api::Api;
+pub(crate) use self::api::Api;
 pub(crate) use self::export::Export;
 use self::schedule::Schedule;
 use crate::connection::Connection;

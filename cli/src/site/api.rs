@@ -11,10 +11,11 @@ use levee_protocol::api::site::{
     AccountRequest, InfoRequest, OriginLoss, Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest,
 };
 use serde::Serialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::time::Instant;
 
 use crate::api::{Unanswered, decode, send};
+use crate::apply;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -120,6 +121,23 @@ impl Api {
 
     pub(super) async fn info_with(&self, stream: &str, request: &InfoRequest) -> Result<Replication> {
         self.request(&format!("LEVEE.SITE.INFO.{stream}"), request).await.map(completed)
+    }
+
+    /// Fails unless the user may update the stream, which a change of its role needs. The server does not respond to a
+    /// request without permission, so this sends one that it responds to with an error.
+    pub(super) async fn check_may_update(&self, stream: &str) -> Result<()> {
+        if !self.account.is_empty() {
+            return Ok(());
+        }
+        match self.request::<IgnoredAny>(&format!("STREAM.UPDATE.{stream}"), &"not a configuration").await {
+            Err(error) if !error.is::<ApiError>() => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// The gateway's routes on the connected server. `None` for a system user, who can not reach those of an account.
+    pub(super) fn gateway(&self) -> Option<apply::Api> {
+        self.account.is_empty().then(|| apply::Api::new(self.client.clone(), self.prefix.clone()))
     }
 
     /// Like [`Self::request`], for an endpoint that an earlier release lacks.

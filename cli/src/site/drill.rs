@@ -110,7 +110,9 @@ impl Drill {
         report.notes.extend(
             warnings.chain(evidence.findings.notes.clone()).map(|note| accounts::note(account, &note)),
         );
-        report.add_resources(account, resources.of_streams(|stream| self.selects(stream)));
+        let resources = resources.of_streams(|stream| self.selects(stream));
+        report.notes.extend(resources.trigger_warnings(&here.api).await);
+        report.add_resources(account, resources);
         Ok(report)
     }
 

@@ -82,6 +82,26 @@ impl Resources {
         self.warning.is_none() && self.rows.iter().all(|row| row.state == ResourceState::Current)
     }
 
+    /// What this site's gateway finds wrong with the copied triggers, such as an author that it does not know.
+    pub(super) async fn trigger_warnings(&self, here: &Api) -> Vec<String> {
+        let Some(gateway) = here.gateway() else { return Vec::new() };
+        let mut warnings = Vec::new();
+        for row in self.rows.iter().filter(|row| row.resource.split('/').nth(2) == Some("triggers")) {
+            match gateway.get(&format!("/v1/{}", row.resource)).await {
+                Ok(trigger) => {
+                    let warning = trigger.as_ref().and_then(|trigger| trigger["status"]["warning"].as_str());
+                    warnings
+                        .extend(warning.map(|warning| format!("Warning for {}: {warning}.", row.resource)));
+                }
+                Err(error) => {
+                    warnings.push(format!("The authors of triggers could not be checked: {error:#}."));
+                    break;
+                }
+            }
+        }
+        warnings
+    }
+
     /// The result in sentences.
     pub(super) fn notes(&self) -> Vec<String> {
         let count = |state| self.rows.iter().filter(|row| row.state == state).count() as u64;

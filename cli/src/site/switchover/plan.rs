@@ -2,14 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
+use futures::TryStreamExt as _;
 use levee_protocol::api::site::{Conflict, ConflictKind, OriginLoss, Replication, Role};
 
 use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings, resource_blockers};
 use crate::site::graph::Graph;
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, has_moved, is_other_stream, is_same_stream, is_standby_of, outranks, resources};
+use crate::site::{
+    CONCURRENCY, Options, has_moved, is_other_stream, is_same_stream, is_standby_of, outranks, resources,
+};
 
 /// What is left to do for a stream.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -90,6 +93,11 @@ impl<'a> Plan<'a> {
             Findings::of_rejoins(&self.there, site, &names, Failover::Planned)
         )?;
         findings.merge(rejoins);
+        if stage != Stage::BeforeFence {
+            self.check_permissions()
+                .await
+                .context("a switchover needs the permission to update its streams in both sites")?;
+        }
         // The origin of each of these exists and is the same stream, whatever the standby remembers.
         findings.forget(ConflictKind::OriginLost);
         if stage != Stage::BeforeFence {
@@ -117,6 +125,15 @@ impl<'a> Plan<'a> {
         report.add_findings(here.account(), &findings);
         report.add_resources(here.account(), resources);
         Ok(report)
+    }
+
+    /// A user who may fence a stream and not promote its standby would leave no site that accepts writes.
+    async fn check_permissions(&self) -> Result<()> {
+        let streams =
+            self.standbys.keys().flat_map(|name| [Ok((&self.here.api, name)), Ok((&self.there.api, name))]);
+        futures::stream::iter(streams)
+            .try_for_each_concurrent(CONCURRENCY, |(api, name)| api.check_may_update(name))
+            .await
     }
 
     /// The standbys that would not catch up.
