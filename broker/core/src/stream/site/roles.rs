@@ -122,15 +122,12 @@ impl StreamMachine {
     }
 
     fn begin_epoch(&mut self, epoch: u64) {
-        let mut lineage = self.lineage();
-        let (after_seq, messages) = (self.messages.last, self.messages.count);
-        lineage.promotions.push(Promotion {
-            epoch,
-            after_seq,
-            messages,
-            at: self.clock.0,
-            is_rollback: false,
-        });
+        self.append_epoch(epoch, self.messages.last, false);
+    }
+
+    fn append_epoch(&mut self, epoch: u64, after_seq: u64, is_rollback: bool) {
+        let (mut lineage, messages) = (self.lineage(), self.messages.count);
+        lineage.promotions.push(Promotion { epoch, after_seq, messages, at: self.clock.0, is_rollback });
         self.site.edit().lineage = Some(lineage);
     }
 
@@ -146,16 +143,7 @@ impl StreamMachine {
         if self.level < FeatureLevel::V3 || self.is_frozen() {
             return;
         }
-        let mut lineage = self.lineage();
-        let (epoch, messages) = (lineage.epoch().saturating_add(1), self.messages.count);
-        lineage.promotions.push(Promotion {
-            epoch,
-            after_seq,
-            messages,
-            at: self.clock.0,
-            is_rollback: true,
-        });
-        self.site.edit().lineage = Some(lineage);
+        self.append_epoch(self.lineage().epoch().saturating_add(1), after_seq, true);
         self.site.journal.restart();
     }
 
