@@ -1,4 +1,4 @@
-//! Which streams belong to a bus. A stream of the right name may be somebody else's, so a bus marks those that it creates.
+//! Which streams belong to a bus. A stream of the right name may be another user's, so a bus marks those that it creates.
 
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;

@@ -29,7 +29,7 @@ pub enum LoginRecord {
     Unrecorded,
     /// As a user of the configuration, with its token, or without credentials.
     Configured,
-    /// With a JWT of these claims. Without their signature, nobody can log in with them.
+    /// With a JWT of these claims. Without their signature, no client can log in with them.
     Jwt(Box<Token<UserClaims>>),
     /// Through an auth callout service, which issued these claims.
     Callout(Box<Token<UserClaims>>),

@@ -17,7 +17,7 @@ use crate::router::{MessageRef, Router};
 /// Unread responses of one lookup.
 const PENDING_BYTES_MAX: usize = 4 * TOKEN_BYTES_MAX;
 
-/// Whoever subscribes to lookups. The resolvers of this cluster do not, because they all have the same accounts.
+/// The subscribers to lookups. The resolvers of this cluster do not, because they all have the same accounts.
 pub(super) struct LookupSource {
     router: Arc<Router>,
     system: AccountName,
@@ -33,7 +33,7 @@ impl LookupSource {
         Self { router: Arc::clone(router), system, timeout, permits, idle: Mutex::default() }
     }
 
-    /// Whether anybody would receive a lookup of this account.
+    /// Whether any subscriber would receive a lookup of this account.
     pub(super) fn can_ask_for(&self, key: &AccountName) -> bool {
         self.router.has_interest(&self.system, subject(key).as_bytes())
     }

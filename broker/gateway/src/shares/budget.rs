@@ -1,7 +1,7 @@
 //! An amount of one resource, of which each account gets a share.
 //!
 //! An account may hold three quarters of what the other accounts leave, and a trigger three quarters of what the other
-//! triggers leave of its account's share. So a share needs no configuration, is large while nobody else has a use for the
+//! triggers leave of its account's share. So a share needs no configuration, is large while no other account has a use for the
 //! resource, and always leaves room for a newcomer. The only account of a server may hold everything.
 
 use std::collections::{BTreeMap, HashMap};
@@ -45,7 +45,7 @@ struct Ledger {
 #[derive(Default)]
 struct Queue {
     waiters: BTreeMap<u64, Waiter>,
-    /// A waiter that holds nothing is first in line, so nobody in its account may pass it.
+    /// A waiter that holds nothing is first in line, so no other holder in its account may pass it.
     is_blocked: bool,
 }
 
@@ -247,7 +247,7 @@ impl Share {
         Ok((build().await?, permit))
     }
 
-    /// Whether somebody waits who holds less, so that this holder should return what it does not need.
+    /// Whether a holder with less is waiting, so that this holder should return what it does not need.
     pub(crate) fn is_wanted(&self) -> bool {
         if !self.budget.has_waiters() {
             return false;

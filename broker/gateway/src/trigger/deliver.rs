@@ -258,7 +258,7 @@ impl Attempt<'_> {
             self.report(format!("attempt {attempt} failed: {}", failure.reason));
             return !failure.is_elsewhere;
         };
-        // The other requests that were under way fail for the same reason. A bus's rate limit says nothing about any event.
+        // The other requests that were in flight fail for the same reason. A bus's rate limit says nothing about any event.
         let counts = is_webhook && self.journal.sink.requests() == pauses;
         self.journal.pause_sink(self.gateway.sessions.now(), wait);
         self.report(format!("attempt {attempt} failed: {}; the sink is paused for {wait:?}", failure.reason));

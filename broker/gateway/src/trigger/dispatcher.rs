@@ -155,7 +155,7 @@ impl Dispatcher {
         }
     }
 
-    /// Nobody reads the inbox of a parked trigger, so it gets a subject that no pull has revealed.
+    /// A parked trigger does not read its inbox, so it gets a subject that no pull has revealed.
     fn renew_inbox(&mut self) {
         self.inbox = format!("_INBOX.{}", nuid::generate(22));
         self.client.listen(self.inbox.as_bytes());

@@ -175,7 +175,7 @@ impl Webhook {
     }
 
     /// Sends an event, and returns the reply if there is one. Waiting for memory or a connection is no part of the timeout.
-    /// `may_send` has the last word after that wait, and `report` is told of one that an operator has to end.
+    /// `may_send` decides after that wait, and `report` gets a wait that an operator has to end.
     pub(super) async fn send(
         &self,
         event: &Event,
