@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn the_headers_of_an_event_keep_the_form_of_its_data() {
-        let sent = r#"{"specversion":"1.0","id":"1","source":"s","type":"t","data":null}"#;
+        let sent = r#"{"specversion":"1.0","id":"1","source":"s","type":"t","datacontenttype":"text/plain","data":null}"#;
         let event = codec::structured::decode(&sent.into()).unwrap();
 
         assert_eq!(event_headers(&event, &Headers::default()).find("levee-data-form"), Some("null"));
