@@ -1,8 +1,11 @@
 //! Mirrors and sources of another account's streams, and of work queues that have workers.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, Result, ensure};
 use async_nats::Client;
 use async_nats::jetstream::consumer::{AckPolicy, PullConsumer, pull};
+use futures::StreamExt as _;
 use levee_tests::client::{api_ok, lead, take_within};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
@@ -53,17 +56,26 @@ async fn a_mirror_and_a_source_copy_once_and_in_order_through_leader_changes_and
         }
     }
     holds(&b, "M", 498).await?;
+    holds(&b, "S", 498).await?;
     // Deliveries are lost while one server lacks the import, and the heartbeats reveal the gap.
     let import = r#"{ stream { account: A, subject: "to.b.>" } }"#;
     let other = r#"{ stream { account: A, subject: "to.b.>" }, prefix: elsewhere }"#;
-    let mut lost = b.subscribe("elsewhere.>").await?;
+    // A push consumer delivers only to a subscription of its own subject, which its heartbeats show.
+    let (mut heartbeats, mut subjects) = (a.subscribe("to.b.>").await?, BTreeSet::new());
+    let mut lost = futures::stream::SelectAll::new();
+    while subjects.len() < 2 {
+        let subject = tokio::time::timeout(PATIENCE, heartbeats.next()).await?.context("closed")?.subject;
+        if subjects.insert(subject.to_string()) {
+            lost.push(b.subscribe(format!("elsewhere.{subject}")).await?);
+        }
+    }
     for (from, to, numbers) in [(import, other, 500..550), (other, import, 550..600)] {
         for node in 0..3 {
             cluster.reload(node, &[(from, to)], "Reloaded server configuration").await?;
         }
         store(&a, "orders.eu.1", numbers, 1).await?;
     }
-    ensure!(tokio::time::timeout(PATIENCE, futures::StreamExt::next(&mut lost)).await?.is_some());
+    ensure!(tokio::time::timeout(PATIENCE, lost.next()).await?.is_some());
     store(&a, "orders.us.1", 600..601, 1).await?;
 
     let state = holds(&b, "M", 599).await?["state"].take();
