@@ -72,6 +72,10 @@ pub(crate) async fn requests_to_a_work_queue_see_earlier_acks(ground: &Ground) -
         assert_eq!(call("STREAM.PURGE", Value::Null).await?["purged"], 0);
 
         ack_new(&home, &consumer, 3).await?;
+        if ground.cluster.nodes().len() > 1 {
+            // A list reaches the stream's leader by way of the meta leader, and may pass the acks. This request can not.
+            api_ok(&home.client, &format!("CONSUMER.INFO.{}.C", home.name), &Value::Null).await?;
+        }
         let list = api_ok(&home.client, "STREAM.LIST", &json!({ "subject": home.subject("a") })).await?;
         assert_eq!(list["streams"][0]["state"]["messages"], 0, "{list}");
     }
