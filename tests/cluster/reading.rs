@@ -165,7 +165,7 @@ async fn pipelined_gets_are_all_answered_in_order() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_batch_ends_before_its_client_exceeds_max_pending() -> Result<()> {
+async fn a_batch_ends_at_max_pending_and_keeps_its_client_connected() -> Result<()> {
     const MESSAGE_BYTES: usize = 64 << 10;
     let extra = "max_pending: 4MB".to_owned();
     let cluster = Cluster::with(Setup { extra, ..Setup::default() }).await?;
@@ -186,7 +186,8 @@ async fn a_batch_ends_before_its_client_exceeds_max_pending() -> Result<()> {
         messages += 1;
     }
 
-    ensure!((1..=32).contains(&messages), "{messages} messages of {MESSAGE_BYTES} bytes");
+    ensure!((1..=64).contains(&messages), "{messages} messages of {MESSAGE_BYTES} bytes");
+    raw.until_pong().await.context("the client is still connected")?;
     Ok(())
 }
 
