@@ -1,20 +1,18 @@
-//! The Levee node: connections, routing, leaders, the JetStream API.
-#![cfg_attr(test, allow(clippy::unwrap_used))]
+//! The Levee server: [`node::Node`] assembles one from the crates below this one, and [`monitor`] reports on it.
+//!
+//! A program that embeds a server depends on this crate. The paths that a release exported from here keep working.
+//! The re-exported crates also have public items that only Levee's own crates need; those may change.
 
-pub mod account;
-pub mod auth;
-pub mod cluster;
-pub mod config;
-pub mod frontend;
-pub mod jetstream;
-pub mod jwt;
-pub mod monitor;
-pub mod net;
-pub mod node;
-pub mod offline;
-mod resolver;
-pub mod router;
-pub mod runtime;
-pub mod site;
-
+pub use levee_auth as auth;
+pub use levee_cluster as cluster;
+pub use levee_cluster::site;
+pub use levee_config as config;
+pub use levee_config::{account, jwt};
+pub use levee_frontend as frontend;
+pub use levee_jetstream as jetstream;
+pub use levee_node as node;
+pub use levee_node::{monitor, offline};
 pub use levee_raft::is_debug_only_target;
+pub use levee_router as router;
+pub use levee_runtime as runtime;
+pub use levee_runtime::net;

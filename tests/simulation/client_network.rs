@@ -10,10 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker::router::Router;
-use levee_broker::router::local_client::{LocalClient, Received};
 use levee_broker_core::stream::publish::fast::FastResponse;
 use levee_protocol::ids::AccountName;
+use levee_router::Router;
+use levee_router::local_client::{LocalClient, Received};
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

@@ -6,16 +6,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker::jetstream::consumer::host::{Host, Published, StreamReplica};
-use levee_broker::router::RouteBatch;
-use levee_broker::runtime::clock::Clock;
 use levee_broker_core::consumer::{Advisory, DeadLetter, Ledger};
 use levee_broker_core::stream::{MessageView, PublishReply, Reply, StreamMachine};
+use levee_jetstream::consumer::host::{Host, Published, StreamReplica};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, NodeId, Seq};
 use levee_protocol::record::BlockBuilder;
 use levee_protocol::time::Timestamp;
 use levee_raft::Group;
+use levee_router::RouteBatch;
+use levee_runtime::clock::Clock;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 

@@ -5,9 +5,9 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use levee_broker::jetstream::consumer::host::Dispatcher;
 use levee_broker_core::consumer::{AckOutcome, Advisory, Confirm, Delivery, Dispatch, Ledger, Step};
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
+use levee_jetstream::consumer::host::Dispatcher;
 use levee_protocol::api::{AckKind, AckReply};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;

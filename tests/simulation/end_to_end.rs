@@ -6,17 +6,17 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_broker::jetstream::{JetStream, api};
-use levee_broker::router::local_client::LocalClient;
-use levee_broker::router::{Inbound, MessageRef};
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::{MessageView, StreamMachine};
+use levee_jetstream::{JetStream, api};
 use levee_protocol::api::{AccountLimits, ApiError};
 use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_protocol::ids::{AccountName, GroupId, NodeId, Seq};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_raft::Group;
+use levee_router::local_client::LocalClient;
+use levee_router::{Inbound, MessageRef};
 use parking_lot::Mutex;
 use serde_json::Value;
 

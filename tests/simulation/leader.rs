@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use levee_broker::jetstream::consumer::driver::Ended;
-use levee_broker::jetstream::consumer::{Consumers, Context};
-use levee_broker::runtime::clock::Clock;
 use levee_broker_core::consumer::Ledger;
+use levee_jetstream::consumer::driver::Ended;
+use levee_jetstream::consumer::{Consumers, Context};
 use levee_protocol::ids::{AccountName, ConsumerName};
+use levee_runtime::clock::Clock;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;

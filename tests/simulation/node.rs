@@ -1,27 +1,27 @@
 //! The broker's real JetStream layer on a simulated node: everything between its router and its log, built
-//! from the same parts as in `broker/src/node.rs`. There are no sockets, and the routers of different nodes
+//! from the same parts as in `broker/node/src/lib.rs`. There are no sockets, and the routers of different nodes
 //! are not connected.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use levee_broker::account::Accounts;
-use levee_broker::cluster::{Peers, PeersConfig};
-use levee_broker::config::Config;
-use levee_broker::config::stream_limits::Limits;
-use levee_broker::jetstream::meta::bootstrap::Bootstrap;
-use levee_broker::jetstream::meta::machine::Machine;
-use levee_broker::jetstream::meta::{Meta, reconcile};
-use levee_broker::jetstream::quota::Quota;
-use levee_broker::jetstream::services::StreamServices;
-use levee_broker::jetstream::{Identity, JetStream};
-use levee_broker::router::{Resolved, Router, Services};
-use levee_broker::runtime::clock::Clock;
-use levee_broker::runtime::tasks::Scope;
+use levee_cluster::{Peers, PeersConfig};
+use levee_config::Config;
+use levee_config::account::Accounts;
+use levee_config::stream_limits::Limits;
+use levee_jetstream::meta::bootstrap::Bootstrap;
+use levee_jetstream::meta::machine::Machine;
+use levee_jetstream::meta::{Meta, reconcile};
+use levee_jetstream::quota::Quota;
+use levee_jetstream::services::StreamServices;
+use levee_jetstream::{Identity, JetStream};
 use levee_protocol::api::ServerLimits;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_raft::{Groups, JoinMode};
+use levee_router::{Resolved, Router, Services};
+use levee_runtime::clock::Clock;
+use levee_runtime::tasks::Scope;
 use levee_storage::{Storage, Sync};
 
 use crate::trace::Trace;

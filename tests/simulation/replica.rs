@@ -5,9 +5,9 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use levee_broker::jetstream::stream::StoredMessages;
-use levee_broker::jetstream::stream::machine::{load, write_rows};
 use levee_broker_core::stream::{Change, Event, MessageView, ReadFailed, StreamMachine};
+use levee_jetstream::stream::StoredMessages;
+use levee_jetstream::stream::machine::{load, write_rows};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{GroupId, NodeId, Seq};
 use levee_protocol::record::summary::RecordSummary;

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker::jetstream::consumer::driver::RequestKind;
-use levee_broker::router::MessageRef;
 use levee_broker_core::mirror::{Attachment, Delivered, server};
 use levee_broker_core::stream::Reply;
+use levee_jetstream::consumer::driver::RequestKind;
 use levee_protocol::api::{AckPolicy, AckReply, ConsumerConfig, SourceConsumer};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::time::Nanos;
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_router::MessageRef;
 use tokio::time::Instant;
 
 use crate::client_network::{ClientMessage, Subscription};

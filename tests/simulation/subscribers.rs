@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker::jetstream::consumer::driver::{Request, RequestKind};
-use levee_broker::router::{Inbound, MessageRef};
+use levee_jetstream::consumer::driver::{Request, RequestKind};
 use levee_protocol::api::{AckPolicy, AckReply, ConsumerConfig};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Nanos;
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_router::{Inbound, MessageRef};
 use serde_json::json;
 
 use crate::client_network::ClientMessage;

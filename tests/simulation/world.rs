@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
-use levee_broker::jetstream::JetStream;
+use levee_jetstream::JetStream;
 use levee_protocol::ids::NodeId;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_raft::{Groups, JoinMode, LocalNetwork, Transport};

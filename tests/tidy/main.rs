@@ -87,23 +87,28 @@ const NAMES: &[(&str, &[&str])] = &[
     ("openraft", &["raft/src/"]),
     (
         "tonic",
-        &["raft/src/transport/", "broker/src/cluster/", "broker/src/node.rs", "broker/src/monitor/otlp.rs"],
+        &[
+            "raft/src/transport/",
+            "broker/cluster/src/",
+            "broker/node/src/lib.rs",
+            "broker/node/src/monitor/otlp.rs",
+        ],
     ),
-    ("quinn", &["broker/src/site/"]),
+    ("quinn", &["broker/cluster/src/site/"]),
     (
         "tokio::net",
-        &["broker/src/net/", "cli/connect/src/http.rs", "cli/src/connection/raw.rs", "cli/src/dev"],
+        &["broker/runtime/src/net/", "cli/connect/src/http.rs", "cli/src/connection/raw.rs", "cli/src/dev"],
     ),
     // Only answers and advisories differ.
     (
         "has_cluster_name",
         &[
-            "broker/src/jetstream/identity.rs",
-            "broker/src/jetstream/api/",
-            "broker/src/monitor/groups.rs",
-            "broker/src/monitor/mod.rs",
-            "broker/src/jetstream/meta/membership.rs",
-            "broker/src/jetstream/stream/members.rs",
+            "broker/jetstream/src/identity.rs",
+            "broker/jetstream/src/api/",
+            "broker/node/src/monitor/groups.rs",
+            "broker/node/src/monitor/mod.rs",
+            "broker/jetstream/src/meta/membership.rs",
+            "broker/jetstream/src/stream/members.rs",
         ],
     ),
 ];

@@ -7,11 +7,11 @@ use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use http::{StatusCode, Uri};
-use levee_broker::auth::users::Identity;
-use levee_broker::router::local_client::Request;
+use levee_auth::users::Identity;
 use levee_gateway::{Client, Problem, over_nats};
 use levee_protocol::api::Endpoint;
 use levee_protocol::api::endpoint::Caller;
+use levee_router::local_client::Request;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

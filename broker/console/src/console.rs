@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use levee_broker::config::Config;
-use levee_broker::config::levee::ConsoleMode;
-use levee_broker::monitor::Monitor;
-use levee_broker::net::tcp;
+use levee_config::Config;
+use levee_config::levee::ConsoleMode;
 use levee_gateway::Problem;
+use levee_node::monitor::Monitor;
+use levee_runtime::net::tcp;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 

@@ -23,7 +23,7 @@ mod routes;
 
 use std::sync::Arc;
 
-use levee_broker::monitor::Monitor;
+use levee_node::monitor::Monitor;
 
 use self::console::Console;
 

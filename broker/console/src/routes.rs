@@ -8,7 +8,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{any, get, post};
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
-use levee_broker::config::levee::ConsoleMode;
+use levee_config::levee::ConsoleMode;
 use levee_gateway::Problem;
 
 use crate::access::login;

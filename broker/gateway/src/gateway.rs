@@ -4,13 +4,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use levee_broker::config::Config;
-use levee_broker::config::levee::EventGateway;
-use levee_broker::frontend::listener::AcceptGate;
-use levee_broker::frontend::nats::Sessions;
-use levee_broker::jetstream::JetStream;
-use levee_broker::runtime::tasks::Stop;
+use levee_config::Config;
+use levee_config::levee::EventGateway;
 use levee_events::sink::AddressPolicy;
+use levee_frontend::listener::AcceptGate;
+use levee_frontend::nats::Sessions;
+use levee_jetstream::JetStream;
+use levee_runtime::tasks::Stop;
 
 use crate::access::Access;
 use crate::catalog::Catalog;

@@ -41,11 +41,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use levee_broker::auth::keyring;
-use levee_broker::config::Config;
-use levee_broker::frontend::Frontend;
-use levee_broker::node::{GatewayParts, GatewayPort};
-use levee_broker::runtime::tasks;
+use levee_auth::keyring;
+use levee_config::Config;
+use levee_frontend::Frontend;
+use levee_node::{GatewayParts, GatewayPort};
+use levee_runtime::tasks;
 
 pub use self::access::Client;
 use self::gateway::Gateway;

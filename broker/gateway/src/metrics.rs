@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use levee_broker::monitor::prometheus::{Family, MetricScope};
+use levee_node::monitor::prometheus::{Family, MetricScope};
 use levee_protocol::ids::AccountName;
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use axum::response::{IntoResponse, Response};
 use http::{HeaderValue, StatusCode, header};
-use levee_broker::auth::rate_limits::Throttled;
-use levee_broker::router::local_client::{Refusal, RequestError};
+use levee_auth::rate_limits::Throttled;
 use levee_events::Invalid;
 use levee_events::codec::DecodeError;
 use levee_protocol::api::ApiError;
+use levee_router::local_client::{Refusal, RequestError};
 use serde::Serialize;
 use utoipa::ToSchema;
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use levee_broker::frontend::mqtt::MqttParts;
-use levee_broker::router::MessageRef;
-use levee_broker::router::local_client::{LocalClient, Request};
-use levee_broker::runtime::{nuid, tasks};
+use levee_frontend::mqtt::MqttParts;
 use levee_protocol::ids::AccountName;
+use levee_router::MessageRef;
+use levee_router::local_client::{LocalClient, Request};
+use levee_runtime::{nuid, tasks};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 

@@ -2,8 +2,8 @@
 
 use std::borrow::Cow;
 
-use levee_broker::frontend::mqtt::Denial;
-use levee_broker::router::closing::CloseReason;
+use levee_frontend::mqtt::Denial;
+use levee_router::closing::CloseReason;
 
 use crate::packet::reason;
 use crate::store::StoreError;

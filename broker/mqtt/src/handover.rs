@@ -8,9 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker::router::MessageRef;
-use levee_broker::router::local_client::{Received, Request};
 use levee_protocol::api::AckReply;
+use levee_router::MessageRef;
+use levee_router::local_client::{Received, Request};
 
 use crate::account::Account;
 use crate::consumer;

@@ -37,9 +37,9 @@ mod writes;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use levee_broker::frontend::mqtt::{Client, MqttParts, MqttProtocol};
-use levee_broker::net::tcp::ReadHalf;
-use levee_broker::runtime::tasks;
+use levee_frontend::mqtt::{Client, MqttParts, MqttProtocol};
+use levee_runtime::net::tcp::ReadHalf;
+use levee_runtime::tasks;
 
 use self::account::Accounts;
 

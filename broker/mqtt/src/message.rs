@@ -1,9 +1,9 @@
 //! What a publish stores, and the owned form of a message that is published later.
 
 use bytes::Bytes;
-use levee_broker::router::MessageRef;
-use levee_broker::router::local_client::Request;
 use levee_protocol::time::Timestamp;
+use levee_router::MessageRef;
+use levee_router::local_client::Request;
 
 use crate::headers::{self, Flags};
 use crate::store::{MESSAGES, MSG_ID, RETAINED, Stream, TTL};

@@ -17,11 +17,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker::router::MessageRef;
-use levee_broker::router::local_client::Request;
-use levee_broker::runtime::nuid;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
+use levee_router::MessageRef;
+use levee_router::local_client::Request;
+use levee_runtime::nuid;
 use prost::Message as _;
 use serde_json::json;
 use sha2::{Digest, Sha256};

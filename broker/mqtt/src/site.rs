@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use levee_broker::runtime::clock;
 use levee_protocol::api::site::{Replication, Role, STATUS_PAGE, SiteStatus};
 use levee_protocol::feed::Lineage;
+use levee_runtime::clock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};

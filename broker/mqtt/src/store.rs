@@ -8,17 +8,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker::frontend::mqtt::MqttParts;
-use levee_broker::router::local_client::{
-    LocalClient, LocalUser, Received, Request, RequestError, Requester,
-};
-use levee_broker::router::{ClientInfo, ConnectionKind, MessageRef, Router};
-use levee_broker::runtime::{clock, nuid};
+use levee_frontend::mqtt::MqttParts;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_router::local_client::{LocalClient, LocalUser, Received, Request, RequestError, Requester};
+use levee_router::{ClientInfo, ConnectionKind, MessageRef, Router};
+use levee_runtime::{clock, nuid};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::timeout;

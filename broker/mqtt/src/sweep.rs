@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
-use levee_broker::runtime::{clock, tasks};
+use levee_runtime::{clock, tasks};
 
 use crate::account::Account;
 use crate::session::{Owner, Session};

@@ -7,8 +7,8 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures::FutureExt;
-use levee_broker::router::local_client::{Received, Request, RequestError, Requester, Response};
-use levee_broker::runtime::clock;
+use levee_router::local_client::{Received, Request, RequestError, Requester, Response};
+use levee_runtime::clock;
 use tokio::time::Instant;
 
 /// With this many entries, or this many bytes, the client's socket is not read.

@@ -53,7 +53,7 @@ fn network(address: Option<IpAddr>) -> IpAddr {
 
 #[cfg(test)]
 mod tests {
-    use levee_broker::runtime::clock;
+    use levee_runtime::clock;
 
     use super::*;
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Request, State};
 use http::{HeaderMap, StatusCode};
-use levee_broker::config::LEVEE_VERSION;
-use levee_broker::runtime::clock;
+use levee_config::LEVEE_VERSION;
 use levee_gateway::Problem;
+use levee_runtime::clock;
 use serde::Deserialize;
 use serde_json::{Value, json};
 

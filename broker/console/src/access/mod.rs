@@ -12,9 +12,9 @@ use std::sync::Arc;
 use axum::extract::{ConnectInfo, FromRequestParts};
 use http::StatusCode;
 use http::request::Parts;
-use levee_broker::net::admission::Slot;
 use levee_gateway::policy::check_local;
 use levee_gateway::{Client, Problem};
+use levee_node::monitor::http_port::ConnectionSlot;
 
 pub(crate) use self::attempts::Attempts;
 pub(crate) use self::policy::Policy;
@@ -76,7 +76,7 @@ impl FromRequestParts<Arc<Console>> for User {
 }
 
 fn peer(request: &Parts) -> Option<IpAddr> {
-    request.extensions.get::<ConnectInfo<Slot>>().map(|slot| slot.0.remote().ip().to_canonical())
+    request.extensions.get::<ConnectInfo<ConnectionSlot>>().map(|slot| slot.0.0.remote().ip().to_canonical())
 }
 
 fn unauthorized(detail: &str) -> Problem {

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use levee_broker::account::Accounts;
-use levee_broker::auth::users::{Credentials, Identity};
-use levee_broker::auth::{Authenticator, ClientDetails, Rejection};
-use levee_broker::config::Config;
-use levee_broker::frontend::nats::Sessions;
-use levee_broker::frontend::settings;
+use levee_auth::users::{Credentials, Identity};
+use levee_auth::{Authenticator, ClientDetails, Rejection};
+use levee_config::Config;
+use levee_config::account::Accounts;
+use levee_frontend::nats::Sessions;
+use levee_frontend::settings;
 use levee_gateway::{Client, Problem, policy};
 use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;

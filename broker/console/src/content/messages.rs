@@ -6,12 +6,12 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::State;
 use http::StatusCode;
-use levee_broker::runtime::clock;
 use levee_events::resource::Start;
 use levee_gateway::{Client, Page, Problem, Source};
 use levee_protocol::ids::StreamName;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::subject::Filter;
+use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 
 use super::message::{Message, PREVIEW_BYTES};

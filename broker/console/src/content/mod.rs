@@ -16,11 +16,11 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::StatusCode;
-use levee_broker::router::local_client::{Request, RequestError};
 use levee_gateway::{Client, Problem, Source};
 use levee_protocol::ids::{Seq, StreamName};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
+use levee_router::local_client::{Request, RequestError};
 use serde::Deserialize;
 use serde_json::Value;
 

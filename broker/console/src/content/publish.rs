@@ -5,11 +5,11 @@ use axum::body::Body;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
-use levee_broker::router::local_client::Request;
 use levee_gateway::{Client, Problem};
 use levee_protocol::api::ApiError;
 use levee_protocol::subject::Subject;
 use levee_protocol::wire::headers::HeaderBuilder;
+use levee_router::local_client::Request;
 use serde::{Deserialize, Serialize};
 
 use super::request;

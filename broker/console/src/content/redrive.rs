@@ -6,11 +6,11 @@
 use axum::Json;
 use axum::body::Body;
 use http::StatusCode;
-use levee_broker::router::local_client::Request;
 use levee_gateway::{Client, Problem};
 use levee_protocol::ids::{ConsumerName, StreamName};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
+use levee_router::local_client::Request;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use levee_broker::monitor::Monitor;
-use levee_broker::monitor::http::{MonitoringSource as _, connection_document};
 use levee_gateway::Problem;
+use levee_node::monitor::Monitor;
+use levee_node::monitor::http::{MonitoringSource as _, connection_document};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

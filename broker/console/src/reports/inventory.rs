@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use levee_broker::jetstream::stream::health::HealthQuery;
-use levee_broker::monitor::Monitor;
-use levee_broker::monitor::http::{MonitoringSource as _, StreamDetail, StreamFacts};
-use levee_broker::runtime::clock;
 use levee_gateway::Problem;
+use levee_jetstream::stream::health::HealthQuery;
+use levee_node::monitor::Monitor;
+use levee_node::monitor::http::{MonitoringSource as _, StreamDetail, StreamFacts};
 use levee_protocol::api::{ClusterInfo, ConsumerInfo, StreamState};
 use levee_protocol::ids::AccountName;
+use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use levee_broker::monitor::Monitor;
 use levee_gateway::Problem;
+use levee_node::monitor::Monitor;
 use serde::Serialize;
 use serde_json::{Value, json};
 

@@ -1,9 +1,9 @@
 //! One server's row in the overview: what its `/varz`, `/healthz` and `/metrics` show.
 
-use levee_broker::config::{Config, LEVEE_VERSION};
-use levee_broker::jetstream::stream::health::HealthQuery;
-use levee_broker::monitor::http::MonitoringSource as _;
-use levee_broker::monitor::{Monitor, prometheus};
+use levee_config::{Config, LEVEE_VERSION};
+use levee_jetstream::stream::health::HealthQuery;
+use levee_node::monitor::http::MonitoringSource as _;
+use levee_node::monitor::{Monitor, prometheus};
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 

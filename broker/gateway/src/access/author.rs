@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use http::StatusCode;
-use levee_broker::auth::{LoginRecord, Rejection, Standing};
+use levee_auth::{LoginRecord, Rejection, Standing};
 use levee_protocol::ids::AccountName;
 
 use super::{Access, CLIENTS_MAX, Client};

@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::StatusCode;
-use levee_broker::runtime::clock;
 use levee_events::codec::stored;
 use levee_events::resource::SchemaMode;
 use levee_events::{Event, Invalid};
+use levee_runtime::clock;
 
 use super::BATCH_BYTES_MAX;
 use super::store::{self, Carried, Draft, Stored};

@@ -12,15 +12,15 @@ use axum::extract::{Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, StatusCode, header};
-use levee_broker::jetstream::resources;
-use levee_broker::router::local_client;
-use levee_broker::runtime::nuid;
 use levee_events::codec::{self, Decoded, binary};
 use levee_events::event::CONTENT_TYPE;
 use levee_events::{Event, Invalid};
+use levee_jetstream::resources;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::is_valid_literal;
 use levee_protocol::wire::headers::HeaderBuilder;
+use levee_router::local_client;
+use levee_runtime::nuid;
 use serde::Serialize;
 use utoipa::ToSchema;
 

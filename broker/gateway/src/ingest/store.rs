@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
-use levee_broker::router::local_client::{Request, Response};
 use levee_events::Event;
 use levee_events::codec::stored;
 use levee_protocol::api::ApiError;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
+use levee_router::local_client::{Request, Response};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 

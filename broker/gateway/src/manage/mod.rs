@@ -14,10 +14,10 @@ use axum::Json;
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use http::{HeaderMap, StatusCode, header};
-use levee_broker::auth::LoginRecord;
-use levee_broker::jetstream::resources;
+use levee_auth::LoginRecord;
 use levee_events::json;
 use levee_events::resource::{SPEC_BYTES_MAX, secrets};
+use levee_jetstream::resources;
 use levee_protocol::command::meta::ResourceChange;
 use serde_json::{Map, Value};
 

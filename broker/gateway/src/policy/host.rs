@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use http::request::Parts;
 use http::{HeaderMap, header};
-use levee_broker::config::Origin;
-use levee_broker::config::levee::EventGateway;
+use levee_config::Origin;
+use levee_config::levee::EventGateway;
 
 /// Checks a request without credentials. Fails with the name that is refused.
 pub(crate) fn check_host<'a>(
@@ -57,7 +57,7 @@ fn may_be_rebound_page(headers: &HeaderMap) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use levee_broker::config::Listen;
+    use levee_config::Listen;
 
     use super::*;
 

@@ -10,8 +10,8 @@
 mod host;
 mod local;
 
-use levee_broker::auth::Identity;
-use levee_broker::config::Config;
+use levee_auth::Identity;
+use levee_config::Config;
 
 pub(crate) use self::host::check_host;
 pub use self::local::check_local;
@@ -26,5 +26,5 @@ pub fn requires_certificates(config: &Config) -> bool {
 #[must_use]
 pub fn is_default_sentinel(identity: &Identity, token: &str) -> bool {
     identity.issued.as_ref().is_some_and(|issued| !issued.is_from_callout)
-        && !levee_broker::jwt::has_nats_header(token)
+        && !levee_config::jwt::has_nats_header(token)
 }

@@ -3,9 +3,9 @@
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use levee_broker::net::descriptors;
-use levee_broker::runtime::clock;
 use levee_protocol::ids::AccountName;
+use levee_runtime::clock;
+use levee_runtime::net::descriptors;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

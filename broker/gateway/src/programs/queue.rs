@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use levee_broker::runtime::tasks;
+use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::Duration;
 
-use levee_broker::runtime::clock;
+use levee_runtime::clock;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker::runtime::clock;
 use levee_events::schema::{Schema, check_compatible};
 use levee_events::transform::Transform;
 use levee_events::{Invalid, json};
+use levee_runtime::clock;
 use prost::Message as _;
 use serde_json::Value;
 

@@ -12,10 +12,10 @@ use bytes::Bytes;
 use futures::SinkExt as _;
 use futures::future::BoxFuture;
 use http::header;
-use levee_broker::auth::Rejection;
-use levee_broker::router::closing::CloseReason;
-use levee_broker::router::outbound::TrafficCount;
-use levee_broker::runtime::tasks::{self, Stop};
+use levee_auth::Rejection;
+use levee_router::closing::CloseReason;
+use levee_router::outbound::TrafficCount;
+use levee_runtime::tasks::{self, Stop};
 use serde_json::json;
 use tokio::sync::mpsc;
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use levee_broker::jetstream::JetStream;
-use levee_broker::jetstream::mirror::reader;
 use levee_events::Event;
 use levee_events::codec::{stored, structured};
 use levee_events::resource::Start;
+use levee_jetstream::JetStream;
+use levee_jetstream::mirror::reader;
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::record::Record;

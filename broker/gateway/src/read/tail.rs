@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::StatusCode;
-use levee_broker::runtime::tasks;
 use levee_protocol::ids::AccountName;
+use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::broadcast;
 

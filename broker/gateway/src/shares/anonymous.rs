@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use levee_broker::runtime::tasks::Stop;
+use levee_runtime::tasks::Stop;
 use parking_lot::Mutex;
 
 use crate::metrics;

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker::runtime::clock;
 use levee_protocol::ids::AccountName;
+use levee_runtime::clock;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 

@@ -8,10 +8,10 @@ pub(crate) mod request;
 
 use std::sync::Arc;
 
-use levee_broker::config::levee::EventGateway;
-use levee_broker::config::{Authorization, Config};
-use levee_broker::net::descriptors;
+use levee_config::levee::EventGateway;
+use levee_config::{Authorization, Config};
 use levee_events::Event;
+use levee_runtime::net::descriptors;
 
 use self::anonymous::Anonymous;
 use self::budget::Budget;

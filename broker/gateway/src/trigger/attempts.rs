@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_broker::runtime::tasks;
 use levee_protocol::api::ConsumerInfo;
+use levee_runtime::tasks;
 use tokio::sync::watch;
 
 use super::Route;

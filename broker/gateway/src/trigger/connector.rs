@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use http::Uri;
 use hyper_util::rt::TokioIo;
-use levee_broker::net::tcp::{self, TcpStream};
 use levee_events::sink::{AddressPolicy, Forbidden};
+use levee_runtime::net::tcp::{self, TcpStream};
 
 use crate::shares::budget::Share;
 

@@ -8,13 +8,13 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http::StatusCode;
-use levee_broker::runtime::clock;
 use levee_events::Event;
 use levee_events::codec::stored::{ANNOTATIONS, HOPS};
 use levee_events::delivery::Next;
 use levee_events::sink::Sink;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_runtime::clock;
 
 use super::derivation::{self, Derivation};
 use super::journal::{Journal, Mark};

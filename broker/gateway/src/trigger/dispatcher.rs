@@ -14,14 +14,14 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use http::StatusCode;
-use levee_broker::auth::users::Identity;
-use levee_broker::router::MessageRef;
-use levee_broker::router::local_client::{LocalClient, Received};
-use levee_broker::runtime::{clock, nuid};
+use levee_auth::users::Identity;
 use levee_events::budget::Exhausted;
 use levee_events::codec::stored;
 use levee_protocol::api::{AckReply, ConsumerInfo};
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_router::MessageRef;
+use levee_router::local_client::{LocalClient, Received};
+use levee_runtime::{clock, nuid};
 use tokio::sync::watch;
 
 use super::attempts::Attempts;

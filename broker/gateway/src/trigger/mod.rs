@@ -35,10 +35,10 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_broker::runtime::tasks;
 use levee_events::resource::Trigger;
 use levee_events::sink::Sink;
 use levee_protocol::ids::AccountName;
+use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

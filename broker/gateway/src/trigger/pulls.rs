@@ -9,9 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use levee_broker::router::local_client::Received;
-use levee_broker::runtime::clock;
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_router::local_client::Received;
+use levee_runtime::clock;
 use tokio::time::Sleep;
 
 use crate::shares::budget::{Permit, Share};

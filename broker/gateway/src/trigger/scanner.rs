@@ -4,7 +4,6 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_broker::runtime::{clock, tasks};
 use levee_events::budget::{Budget, Exhausted};
 use levee_events::codec::stored::WRAPPED_TYPE;
 use levee_events::filter::Candidate;
@@ -12,6 +11,7 @@ use levee_events::resource::Order;
 use levee_protocol::api::RetentionPolicy;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;

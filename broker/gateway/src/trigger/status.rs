@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use levee_broker::cluster::kinds::Call;
-use levee_broker::cluster::rpc::{Json, Rpc};
-use levee_broker::runtime::clock;
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
+use levee_runtime::clock;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

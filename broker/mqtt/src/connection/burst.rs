@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use levee_broker::runtime::clock;
 use levee_protocol::feature_level::FeatureLevel;
+use levee_runtime::clock;
 use tokio::time::Instant;
 
 use super::Connection;

@@ -4,9 +4,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use levee_broker::router::MessageRef;
-use levee_broker::router::local_client::Received;
 use levee_protocol::time::Timestamp;
+use levee_router::MessageRef;
+use levee_router::local_client::Received;
 
 use super::Connection;
 use super::output::Delivery;

@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker::router::local_client::{LocalClient, LocalSubscription, Received, Request, Requester};
-use levee_broker::runtime::clock;
 use levee_protocol::api::AckReply;
+use levee_router::local_client::{LocalClient, LocalSubscription, Received, Request, Requester};
+use levee_runtime::clock;
 use tokio::time::Instant;
 
 use super::Connection;

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use levee_broker::frontend::mqtt::Client;
-use levee_broker::net::tcp::ReadHalf;
-use levee_broker::router::closing::CloseReason;
-use levee_broker::runtime::nuid;
+use levee_frontend::mqtt::Client;
+use levee_router::closing::CloseReason;
+use levee_runtime::net::tcp::ReadHalf;
+use levee_runtime::nuid;
 use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use rmqtt_codec::v5;
 

@@ -12,10 +12,10 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
-use levee_broker::frontend::mqtt::{Client, Reservation};
-use levee_broker::router::MessageRef;
-use levee_broker::router::local_client::Request;
+use levee_frontend::mqtt::{Client, Reservation};
 use levee_protocol::time::Nanos;
+use levee_router::MessageRef;
+use levee_router::local_client::Request;
 use prost::Message as _;
 
 use super::{Connection, Then};

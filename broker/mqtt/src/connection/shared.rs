@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_broker::frontend::mqtt::Client;
-use levee_broker::router::MessageRef;
-use levee_broker::router::local_client::{LocalSubscription, Received};
-use levee_broker::runtime::{clock, tasks};
+use levee_frontend::mqtt::Client;
+use levee_router::MessageRef;
+use levee_router::local_client::{LocalSubscription, Received};
+use levee_runtime::{clock, tasks};
 use tokio::time::Instant;
 
 use super::Connection;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use levee_broker::runtime::nuid;
+use levee_runtime::nuid;
 use prost::Message as _;
 
 use super::{Session, decode};

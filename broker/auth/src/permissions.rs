@@ -1,0 +1,105 @@
+//! Permission checks for one connection, with their per-connection state.
+//!
+//! Publish verdicts are cached in the publisher's routes, and delivery verdicts in the routes to the
+//! subscriber. So nothing is checked per message, except for clients with a subscription wider than their
+//! permissions and clients with response permissions.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use levee_broker_core::permission::{Permissions, Replies};
+use levee_runtime::clock;
+use parking_lot::Mutex;
+
+use crate::implied::implied_subject;
+
+/// Whether a client may publish on a subject.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub enum Verdict {
+    /// Yes.
+    #[default]
+    Allowed,
+    /// Only as a response to a request that it received.
+    ResponsesOnly,
+    /// No.
+    Denied,
+}
+
+/// The permissions of one connection, until its next CONNECT or a change of its user's permissions.
+#[derive(Debug)]
+pub struct PermissionChecker {
+    permissions: Arc<Permissions>,
+    /// The prefix of API requests that name this server's domain.
+    domain_prefix: Option<Box<[u8]>>,
+    /// Whether deliveries are filtered, for all subscriptions and until the connection ends. As on
+    /// nats-server, the first subscription that is wider than a denied subject turns this on, for earlier and
+    /// later ones: until then, a stream's messages on a denied subject reach an inbox.
+    narrows: AtomicBool,
+    replies: Option<Mutex<Replies>>,
+}
+
+impl PermissionChecker {
+    pub fn new(permissions: Arc<Permissions>, domain_prefix: Option<&[u8]>) -> Self {
+        let replies = permissions.grant().responses.map(|responses| Mutex::new(Replies::new(responses)));
+        let domain_prefix = domain_prefix.map(Into::into);
+        Self { permissions, domain_prefix, narrows: AtomicBool::new(false), replies }
+    }
+
+    pub fn permissions(&self) -> &Permissions {
+        &self.permissions
+    }
+
+    /// Call before adding a permitted subscription. Returns whether it turns delivery filtering on, which
+    /// makes cached routes to the client's other subscriptions stale.
+    pub fn prepare(&self, filter: &[u8], queue: &[u8]) -> bool {
+        self.permissions.needs_delivery_check(filter, queue) && !self.narrows.swap(true, Ordering::Relaxed)
+    }
+
+    /// Whether a message on `subject` is denied to a subscription with this queue group, which may be empty.
+    pub fn denies_delivery(&self, subject: &[u8], queue: &[u8]) -> bool {
+        self.narrows.load(Ordering::Relaxed) && self.permissions.denies_delivery(subject, queue)
+    }
+
+    /// Whether each delivery must be checked or recorded.
+    pub fn checks_each_delivery(&self) -> bool {
+        self.replies.is_some() || self.narrows.load(Ordering::Relaxed)
+    }
+
+    /// The cacheable verdict on a subject. An API request gets the same verdict with and without the domain.
+    pub fn authorize_publish(&self, subject: &[u8]) -> Verdict {
+        let call = self.domain_prefix.as_ref().and_then(|prefix| subject.strip_prefix(&**prefix));
+        let call = call.map(|call| [b"$JS.API.", call].concat());
+        let subject = call.as_deref().unwrap_or(subject);
+        let may_publish = |subject: &[u8]| self.permissions.may_publish(subject);
+        match &self.replies {
+            _ if implied_subject(subject).is_some_and(|implied| !may_publish(implied.as_bytes())) => {
+                Verdict::Denied
+            }
+            _ if may_publish(subject) => Verdict::Allowed,
+            Some(_) => Verdict::ResponsesOnly,
+            None => Verdict::Denied,
+        }
+    }
+
+    /// Records the reply subject of a delivered request.
+    pub fn record_request(&self, reply: &[u8]) {
+        if let Some(replies) = &self.replies
+            && !self.permissions.may_publish(reply)
+        {
+            replies.lock().insert(reply, now());
+        }
+    }
+
+    /// Whether a publish on a denied subject is a permitted response. If so, it is counted as one.
+    pub fn take_response(&self, subject: &[u8]) -> bool {
+        self.replies.as_ref().is_some_and(|replies| replies.lock().take(subject, now()))
+    }
+}
+
+fn now() -> Duration {
+    Duration::from_nanos(clock::ticks())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,177 @@
+//! Token buckets for publishers. The limits of accounts and users are shared by all of their clients on one server,
+//! whatever their protocol.
+
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+
+use arc_swap::ArcSwap;
+use governor::clock::Clock as _;
+use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
+use levee_config::levee::{Rate, RateLimit};
+use levee_protocol::ids::AccountName;
+
+/// A bucket counts bytes in units, so that a token takes at least a microsecond and whole nanoseconds are precise enough.
+const UNITS_PER_SECOND_MAX: u64 = 1_000_000;
+/// A throttled client is read in slices of this fraction of a second, so that it overshoots a limit only by that much.
+const SLICES_PER_SECOND: u64 = 100;
+
+/// Why messages are not admitted.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Throttled {
+    /// They would be after this time.
+    For(Duration),
+    /// They are more than the bucket ever holds.
+    BeyondBurst,
+}
+
+/// The buckets of one limit.
+#[derive(Debug)]
+pub struct Buckets {
+    rate: Rate,
+    messages: Option<Bucket>,
+    bytes: Option<Bucket>,
+}
+
+#[derive(Debug)]
+struct Bucket {
+    limiter: DefaultDirectRateLimiter,
+    unit: u64,
+    capacity: NonZeroU32,
+}
+
+impl Bucket {
+    fn new(per_second: u64, burst: u64) -> Self {
+        let unit = per_second.div_ceil(UNITS_PER_SECOND_MAX).max(1);
+        let units = |amount: u64| {
+            NonZeroU32::new(u32::try_from(amount.div_ceil(unit)).unwrap_or(u32::MAX))
+                .unwrap_or(NonZeroU32::MIN)
+        };
+        let capacity = units(burst);
+        Self {
+            limiter: RateLimiter::direct(Quota::per_second(units(per_second)).allow_burst(capacity)),
+            unit,
+            capacity,
+        }
+    }
+
+    fn try_take(&self, amount: u64) -> Result<(), Throttled> {
+        let units = u32::try_from(amount.div_ceil(self.unit)).map_err(|_| Throttled::BeyondBurst)?;
+        let Some(units) = NonZeroU32::new(units) else { return Ok(()) };
+        let outcome = self.limiter.check_n(units).map_err(|_| Throttled::BeyondBurst)?;
+        outcome.map_err(|later| Throttled::For(later.wait_time_from(self.limiter.clock().now())))
+    }
+
+    async fn take(&self, mut amount: u64) {
+        while amount > 0 {
+            let part = amount.min(u64::from(self.capacity.get()) * self.unit);
+            match self.try_take(part) {
+                Err(Throttled::For(wait)) => tokio::time::sleep(wait).await,
+                Ok(()) | Err(Throttled::BeyondBurst) => amount -= part,
+            }
+        }
+    }
+}
+
+impl Buckets {
+    /// Full buckets. That of bytes holds one second.
+    #[must_use]
+    pub fn new(rate: Rate) -> Self {
+        let messages = rate
+            .messages_per_second
+            .map(|per_second| Bucket::new(per_second, rate.burst.unwrap_or(per_second)));
+        Self {
+            rate,
+            messages,
+            bytes: rate.bytes_per_second.map(|per_second| Bucket::new(per_second, per_second)),
+        }
+    }
+
+    /// Takes tokens without waiting.
+    pub fn try_take(&self, messages: u64, bytes: u64) -> Result<(), Throttled> {
+        self.messages.as_ref().map_or(Ok(()), |bucket| bucket.try_take(messages))?;
+        self.bytes.as_ref().map_or(Ok(()), |bucket| bucket.try_take(bytes))
+    }
+}
+
+/// The limits that apply to one client: its user's and its account's.
+#[derive(Clone, Debug, Default)]
+pub struct Throttle(Vec<Arc<Buckets>>);
+
+impl Throttle {
+    /// Takes tokens without waiting.
+    pub fn try_take(&self, messages: u64, bytes: u64) -> Result<(), Throttled> {
+        self.0.iter().try_for_each(|buckets| buckets.try_take(messages, bytes))
+    }
+
+    /// Waits until the tokens are taken.
+    pub async fn take(self, messages: u64, bytes: u64) {
+        for buckets in &self.0 {
+            for (bucket, amount) in [(&buckets.messages, messages), (&buckets.bytes, bytes)] {
+                if let Some(bucket) = bucket {
+                    bucket.take(amount).await;
+                }
+            }
+        }
+    }
+
+    /// The messages and the bytes after which a client should take its tokens; `None` if it has no limit.
+    pub fn slice(&self) -> Option<(u64, u64)> {
+        let slice =
+            |per_second: Option<u64>| per_second.map_or(u64::MAX, |rate| rate.div_ceil(SLICES_PER_SECOND));
+        let slices = self
+            .0
+            .iter()
+            .map(|buckets| (slice(buckets.rate.messages_per_second), slice(buckets.rate.bytes_per_second)));
+        slices.reduce(|one, other| (one.0.min(other.0), one.1.min(other.1)))
+    }
+}
+
+/// The configured limits of a server.
+#[derive(Debug, Default)]
+pub struct RateLimits(ArcSwap<Vec<(RateLimit, Arc<Buckets>)>>);
+
+impl RateLimits {
+    /// Applies a configuration. An unchanged limit keeps its tokens. Clients must get their throttles anew.
+    pub fn configure(&self, limits: &[RateLimit]) {
+        let before = self.0.load();
+        let entry = |limit: &RateLimit| {
+            let known = before.iter().find(|(known, _)| known == limit).cloned();
+            known.unwrap_or_else(|| (limit.clone(), Arc::new(Buckets::new(limit.rate))))
+        };
+        self.0.store(Arc::new(limits.iter().map(entry).collect()));
+    }
+
+    /// The limits of a user's clients.
+    #[must_use]
+    pub fn of(&self, account: &AccountName, user: &str) -> Throttle {
+        let limits = self.0.load();
+        // The user's first, so that a throttled user does not use up the account's tokens.
+        let of_user = limits.iter().filter(|(limit, _)| limit.user.as_deref() == Some(user));
+        let of_account = limits.iter().filter(|(limit, _)| limit.account.as_ref() == Some(account));
+        Throttle(of_user.chain(of_account).map(|(_, buckets)| Arc::clone(buckets)).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn users_share_the_tokens_of_their_account() {
+        let (limits, account) = (RateLimits::default(), AccountName::global());
+        let rate = |burst| Rate { messages_per_second: Some(1), bytes_per_second: None, burst: Some(burst) };
+        let configured = [
+            RateLimit { account: Some(account.clone()), user: None, rate: rate(100) },
+            RateLimit { account: None, user: Some("ann".to_owned()), rate: rate(60) },
+        ];
+        limits.configure(&configured);
+        let take = |user, messages| limits.of(&account, user).try_take(messages, 1 << 30);
+
+        assert_eq!((take("ann", 61), take("ann", 60)), (Err(Throttled::BeyondBurst), Ok(())));
+        assert!(matches!(take("ann", 60), Err(Throttled::For(_))));
+        limits.configure(&configured);
+        assert!(matches!(take("bob", 100), Err(Throttled::For(_))));
+        assert_eq!(take("bob", 40), Ok(()));
+    }
+}

@@ -1,0 +1,33 @@
+//! Identifies the current pair of streams to a peer, for senders that must know whether frames may have been lost.
+
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::NodeId;
+
+use crate::Peers;
+
+/// The two streams between this node and a peer. While it stays the same, frames that were queued in either direction
+/// arrive in order.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Connection {
+    incoming: u64,
+    outgoing: u64,
+    /// The newest feature level of the peer's build.
+    pub level: FeatureLevel,
+}
+
+impl Peers {
+    /// The connection to a peer that is up.
+    pub fn connection(&self, node: NodeId) -> Option<Connection> {
+        let state = self.state.lock();
+        let peer = state.peers.get(&node).filter(|peer| peer.is_up)?;
+        let level = peer.identity.levels().max;
+        Some(Connection { incoming: peer.incoming, outgoing: peer.link.connection(), level })
+    }
+
+    /// The connection to a peer is about to end because one side stops in order, which is not worth a warning.
+    pub fn expect_disconnect(&self, node: NodeId) {
+        if let Some(peer) = self.state.lock().peers.get_mut(&node) {
+            peer.expects_disconnect = true;
+        }
+    }
+}

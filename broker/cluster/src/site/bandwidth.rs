@@ -1,0 +1,130 @@
+//! `max_bandwidth`: a pacer on each server, and the split of the site's limit between its servers.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Unused time that a sender may catch up on. It makes up for late timers.
+const BURST: Duration = Duration::from_millis(100);
+/// API traffic above the limit delays replication by at most this long after it ends.
+const DEBT_MAX: Duration = Duration::from_secs(1);
+/// Channels take turns in slices of about this fraction of a second.
+const SLICES_PER_SECOND: u64 = 500;
+const SLICE_BYTES_MIN: u64 = 256;
+const SLICE_BYTES_MAX: u64 = 256 << 10;
+
+/// The demand of a server whose channels wait for the pacer.
+pub(super) const UNLIMITED_DEMAND: u64 = u64::MAX;
+
+/// Spaces out the writes to one site. Each channel reserves one slice at a time, so busy channels get equal shares.
+#[derive(Debug, Default)]
+pub(super) struct Pacer {
+    /// Bytes per second; 0 is no limit.
+    rate: AtomicU64,
+    /// When everything reserved so far has been paid for.
+    paid_at: Mutex<Option<Instant>>,
+    has_delayed: AtomicBool,
+}
+
+impl Pacer {
+    pub(super) fn set_rate(&self, rate: Option<u64>) {
+        self.rate.store(rate.map_or(0, |rate| rate.max(1)), Ordering::Relaxed);
+    }
+
+    /// How much a channel writes in one turn.
+    pub(super) fn slice_bytes(&self) -> usize {
+        match self.rate.load(Ordering::Relaxed) {
+            0 => SLICE_BYTES_MAX as usize,
+            rate => (rate / SLICES_PER_SECOND).clamp(SLICE_BYTES_MIN, SLICE_BYTES_MAX) as usize,
+        }
+    }
+
+    /// Reserves bandwidth. Returns when the bytes may be written, or `None` for now.
+    pub(super) fn reserve(&self, bytes: usize, now: Instant) -> Option<Instant> {
+        let cost = self.cost(bytes)?;
+        let mut paid_at = self.paid_at.lock();
+        let at = start(*paid_at, now) + cost;
+        *paid_at = Some(at);
+        (at > now).then(|| {
+            self.has_delayed.store(true, Ordering::Relaxed);
+            at
+        })
+    }
+
+    /// Counts bytes that are written without waiting.
+    pub(super) fn charge(&self, bytes: usize, now: Instant) {
+        let Some(cost) = self.cost(bytes) else { return };
+        let mut paid_at = self.paid_at.lock();
+        let start = start(*paid_at, now);
+        *paid_at = Some((start + cost).min(now + DEBT_MAX).max(start));
+    }
+
+    /// Whether a channel had to wait since the last call.
+    pub(super) fn take_has_delayed(&self, now: Instant) -> bool {
+        self.has_delayed.swap(false, Ordering::Relaxed) || self.paid_at.lock().is_some_and(|at| at > now)
+    }
+
+    fn cost(&self, bytes: usize) -> Option<Duration> {
+        let rate = self.rate.load(Ordering::Relaxed);
+        (bytes as u64 * 1_000_000_000).checked_div(rate).map(Duration::from_nanos)
+    }
+}
+
+fn start(paid_at: Option<Instant>, now: Instant) -> Instant {
+    let earliest = now.checked_sub(BURST).unwrap_or(now);
+    paid_at.map_or(earliest, |at| at.max(earliest))
+}
+
+/// This server's max-min fair share of `limit`, given the demands of the other servers in bytes per second.
+pub(super) fn share(limit: u64, mut demands: Vec<u64>) -> u64 {
+    demands.sort_unstable();
+    let (mut left, mut claimants) = (limit, demands.len() as u64 + 1);
+    for demand in demands {
+        if demand >= left / claimants {
+            break;
+        }
+        left -= demand;
+        claimants -= 1;
+    }
+    left / claimants
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_runtime::clock;
+
+    use super::*;
+
+    #[test]
+    fn servers_split_what_modest_ones_leave() {
+        assert_eq!(share(900, vec![]), 900);
+        assert_eq!(share(900, vec![0, 0]), 900);
+        assert_eq!(share(900, vec![UNLIMITED_DEMAND, 100]), 400);
+        assert_eq!(share(900, vec![UNLIMITED_DEMAND, 500]), 300);
+    }
+
+    #[test]
+    fn reservations_follow_the_rate_after_a_short_burst() {
+        let (pacer, now) = (Pacer::default(), clock::monotonic() + BURST);
+        assert_eq!(pacer.reserve(1 << 20, now), None);
+        pacer.set_rate(Some(1000));
+
+        assert_eq!(pacer.reserve(100, now), None);
+        assert!(!pacer.take_has_delayed(now));
+        assert_eq!(pacer.reserve(500, now), Some(now + Duration::from_millis(500)));
+        assert_eq!(pacer.reserve(500, now), Some(now + Duration::from_secs(1)));
+        assert!(pacer.take_has_delayed(now));
+    }
+
+    #[test]
+    fn api_traffic_delays_replication_for_a_bounded_time() {
+        let (pacer, now) = (Pacer::default(), clock::monotonic());
+        pacer.set_rate(Some(1000));
+
+        pacer.charge(1 << 20, now);
+
+        assert_eq!(pacer.reserve(1000, now), Some(now + DEBT_MAX + Duration::from_secs(1)));
+    }
+}

@@ -1,0 +1,87 @@
+//! `levee { event_gateway {} }`: the HTTP port for CloudEvents, and the addresses that its webhooks may have.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use super::rate_limits::positive;
+use crate::grammar::{Entry, Problem};
+use crate::options::{Read, all_or_problems, block_of, each, listen, other, texts};
+use crate::tls::{self, Tls};
+use crate::{Config, Listen, Origin};
+
+const DEFAULT_PORT: u16 = 8080;
+
+/// The event gateway.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct EventGateway {
+    /// Default: `127.0.0.1:8080`.
+    pub listen: Listen,
+    /// Default: plain HTTP.
+    pub tls: Option<Tls>,
+    /// The web pages of other origins that may use it. Default: none.
+    pub allowed_origins: Vec<Origin>,
+    /// The names under which it serves requests without credentials, besides those that public DNS can not have. Default: none.
+    pub allowed_hosts: Vec<String>,
+    /// The only networks that webhooks may be in. Default: any but loopback.
+    pub allow_sinks: Option<Vec<IpNet>>,
+    /// The limit on HTTP connections. Default: 8192.
+    pub max_connections: usize,
+    /// The limit on open event streams and WebSockets. Default: 4096.
+    pub max_open_streams: usize,
+}
+
+impl Default for EventGateway {
+    fn default() -> Self {
+        Self {
+            listen: Listen { host: "127.0.0.1".to_owned(), port: DEFAULT_PORT },
+            tls: None,
+            allowed_origins: Vec::new(),
+            allowed_hosts: Vec::new(),
+            allow_sinks: None,
+            max_connections: 8192,
+            max_open_streams: 4096,
+        }
+    }
+}
+
+pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<EventGateway, Vec<Problem>> {
+    let mut gateway = EventGateway::default();
+    let count = |entry: &Entry| positive(entry).map(|count| count.min(u64::from(u32::MAX)) as usize);
+    all_or_problems(each(block_of(entry, "levee.event_gateway")?, |entry, key| {
+        let done = match key {
+            "listen" => listen(entry, "0.0.0.0").map(|(host, port)| {
+                gateway.listen = Listen { host, port: port.unwrap_or(DEFAULT_PORT) };
+            }),
+            "tls" => return tls::read(config, entry).map(|tls| gateway.tls = Some(tls)),
+            "allowed_origins" => list(entry, "an origin such as https://app.example.com", Origin::parse)
+                .map(|origins| gateway.allowed_origins = origins),
+            "allowed_hosts" => list(entry, "a host name without a port, or *", host)
+                .map(|hosts| gateway.allowed_hosts = hosts),
+            "allow_sinks" => list(entry, "an address or a network such as 10.0.0.0/8", network)
+                .map(|networks| gateway.allow_sinks = Some(networks)),
+            "max_connections" => count(entry).map(|max| gateway.max_connections = max),
+            "max_open_streams" => count(entry).map(|max| gateway.max_open_streams = max),
+            _ => other(config, entry, key, &[], &[], "levee.event_gateway."),
+        };
+        done.map_err(|problem| vec![problem])
+    }))?;
+    Ok(gateway)
+}
+
+fn list<T>(entry: &Entry, wanted: &str, parse: fn(&str) -> Option<T>) -> Read<Vec<T>> {
+    let mut list = Vec::new();
+    for (element, text) in texts(entry)? {
+        list.push(parse(text).ok_or_else(|| element.problem(format!("expected {wanted}, found {text:?}")))?);
+    }
+    Ok(list)
+}
+
+fn host(text: &str) -> Option<String> {
+    let is_name = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
+    (text == "*" || (is_name && !text.is_empty())).then(|| text.to_owned())
+}
+
+fn network(text: &str) -> Option<IpNet> {
+    text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
+}

@@ -1,0 +1,782 @@
+//! Interprets the keys of a configuration file.
+//!
+//! In each block, every nats-server key is in one of four places: a `match` arm that applies it, an arm that
+//! accepts its only harmless value, `NO_EFFECT` (accepted, with a note at startup), or `UNSUPPORTED`
+//! (rejected, unless its value leaves the feature off). Any other key is unknown, which is an error unless a
+//! variable refers to it.
+
+use std::time::Duration;
+
+use levee_protocol::api::ServerLimits;
+use levee_protocol::time::Nanos;
+
+use super::encryption::EncryptionDraft;
+use super::grammar::{Block, Element, Entry, Problem, Value};
+use super::{
+    Authorization, Config, Draft, JetStream, Listen, Login, SyncInterval, accounts, format_duration,
+    leafnodes, levee, parse_duration, permissions, routes, tls, websocket,
+};
+use crate::stream_limits::BatchLimits;
+
+/// Accepted at the top level without effect, each with the reason.
+const NO_EFFECT: &[(&str, &str)] = &[
+    ("disable_sublist_cache", "matching here has no cache to turn off"),
+    ("no_sublist_cache", "matching here has no cache to turn off"),
+    ("connect_error_reports", "failed dials are logged with a growing pause between them"),
+    ("reconnect_error_reports", "failed dials are logged with a growing pause between them"),
+    ("no_fast_producer_stall", "fast producers are slowed down by their own socket"),
+    ("max_closed_clients", "monitoring shows the last 10,000 closed connections"),
+    ("prof_block_rate", "there is no profiling port"),
+    ("feature_flags", "they switch parts of the reference server"),
+];
+
+/// Known to nats-server at the top level, refused here.
+const UNSUPPORTED: &[&str] = &["gateway", "ocsp", "ocsp_cache", "proxies", "proxy_protocol"];
+
+/// Why `syslog` and `remote_syslog` have no effect.
+pub(super) const NO_SYSLOG: &str = "the log goes to standard error or to `logfile`, not to syslog";
+
+/// Accepted inside `cluster` without effect.
+const CLUSTER_NO_EFFECT: &[(&str, &str)] = &[
+    ("pool_size", "servers keep one link for messages and one for replication"),
+    ("compression", "links between servers are not compressed"),
+    ("connect_retries", "servers are dialed until they answer"),
+    ("connect_backoff", "servers are dialed with a growing pause"),
+    ("ping_interval", "links between servers check themselves"),
+    ("ping_max", "links between servers check themselves"),
+    ("write_deadline", "links between servers check themselves"),
+    ("write_timeout", "links between servers check themselves"),
+];
+
+const CLUSTER_UNSUPPORTED: &[&str] = &["accounts", "permissions"];
+
+/// Accepted inside `jetstream` without effect.
+const JETSTREAM_NO_EFFECT: &[(&str, &str)] = &[
+    ("extension_hint", "JetStream is not extended over leaf links; each side has a domain of its own"),
+    ("max_outstanding_catchup", "replicas catch up with flow control of their own"),
+    ("max_buffered_size", "writes are buffered by bytes per server"),
+    ("max_buffered_msgs", "writes are buffered by bytes per server"),
+    ("request_queue_limit", "requests wait in their connection"),
+    ("info_queue_limit", "requests wait in their connection"),
+    ("meta_compact", "checkpoints are scheduled by what changed"),
+    ("meta_compact_size", "checkpoints are scheduled by what changed"),
+    ("meta_compact_sync", "checkpoints are scheduled by what changed"),
+    ("max_concurrent_io", "there is one writer per server"),
+];
+
+const JETSTREAM_UNSUPPORTED: &[&str] = &["tpm"];
+
+const AUTHORIZATION_UNSUPPORTED: &[&str] = &["proxy_required"];
+
+/// nats-server's floor; shorter ones would move all clients at once.
+const LAME_DUCK_MIN: Duration = Duration::from_secs(30);
+
+/// Applies a file to a draft. Returns everything that is wrong with it, in order.
+pub(super) fn apply(draft: &mut Draft, block: &Block) -> Vec<Problem> {
+    each(block, |entry, key| top(draft, entry, key))
+}
+
+pub(super) type Read<T> = Result<T, Problem>;
+
+pub(super) fn each(
+    block: &Block,
+    mut apply: impl FnMut(&Entry, &str) -> Result<(), Vec<Problem>>,
+) -> Vec<Problem> {
+    block
+        .entries()
+        .filter_map(|entry| apply(entry, &entry.key.to_ascii_lowercase()).err())
+        .flatten()
+        .collect()
+}
+
+fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> {
+    match key {
+        "cluster" => return cluster(draft, entry),
+        "jetstream" => return jetstream(draft, entry),
+        "authorization" => return authorization(draft, entry),
+        "accounts" => return accounts::read(&mut draft.config, entry),
+        "leafnodes" | "leaf" => return leafnodes::read(&mut draft.config, entry),
+        "mappings" | "maps" => {
+            return super::sharing::parse::mappings(entry).map(|mappings| draft.config.mappings = mappings);
+        }
+        "default_js_domain" => return leafnodes::read_default_domains(&mut draft.config, entry),
+        "levee" => return levee::read(&mut draft.config, entry),
+        "mqtt" => return super::mqtt::read(draft, entry),
+        "websocket" | "ws" => return websocket::read(draft, entry),
+        "tls" => {
+            draft.config.tls = Some(tls::read_of_client_port(&mut draft.config, entry)?);
+            draft.tls_at = Some(entry.at.clone());
+            return Ok(());
+        }
+        _ if super::operator::parse::KEYS.contains(&key) => {
+            return draft.operator.read(&mut draft.config, entry, key);
+        }
+        _ => {}
+    }
+    top_value(draft, entry, key).map_err(|problem| vec![problem])
+}
+
+fn top_value(draft: &mut Draft, entry: &Entry, key: &str) -> Read<()> {
+    let config = &mut draft.config;
+    match key {
+        "listen" => {
+            let (host, port) = listen(entry, "0.0.0.0")?;
+            config.listen = Listen { host, port: port.unwrap_or(4222) };
+        }
+        "host" | "net" => config.listen.host = host(entry)?,
+        "port" => config.listen.port = port(entry)?.unwrap_or(4222),
+        "client_advertise" => config.client_advertise = optional(entry)?,
+        "server_name" => config.server_name = name(entry, "server name")?,
+        "server_tags" => config.server_tags = tags(entry)?,
+        "server_metadata" => config.server_metadata = metadata(entry)?,
+        "debug" => config.log.debug = boolean(entry)?,
+        "trace" => config.log.trace = boolean(entry)?,
+        "trace_verbose" => {
+            if boolean(entry)? {
+                config.log.trace = true;
+                config.notes.push(format!(
+                    "{}: {key} turns on trace and adds nothing to it: that shows clients of the system account, too",
+                    entry.at
+                ));
+            }
+        }
+        "trace_headers" => {
+            config.log.traced.headers_only = boolean(entry)?;
+            config.log.trace |= config.log.traced.headers_only;
+        }
+        "max_traced_msg_len" => {
+            config.log.traced.bytes_max = limit(entry)?.and_then(|max| usize::try_from(max).ok());
+        }
+        "logtime" => config.log.time = boolean(entry)?,
+        "logtime_utc" => config.log.utc = boolean(entry)?,
+        "logfile_size_limit" | "log_size_limit" => config.log.file_bytes_max = limit(entry)?,
+        "logfile_max_num" | "log_max_num" => {
+            config.log.files_max = limit(entry)?.and_then(|max| usize::try_from(max).ok());
+        }
+        "logfile" | "log_file" => config.log.file = optional(entry)?,
+        "pidfile" | "pid_file" => config.pid_file = optional(entry)?,
+        "ports_file_dir" => config.ports_file_dir = optional(entry)?,
+        "http" | "https" => {
+            let (host, port) = listen(entry, "")?;
+            draft.http_host_follows = host.is_empty();
+            let monitoring = if key == "http" { &mut config.http } else { &mut config.https };
+            *monitoring = port.map(|port| Listen { host, port });
+        }
+        "http_port" | "monitor_port" | "https_port" => {
+            let port = port(entry)?;
+            let monitoring = if key == "https_port" { &mut config.https } else { &mut config.http };
+            *monitoring = port.map(|port| Listen { host: config.listen.host.clone(), port });
+            draft.http_host_follows = true;
+        }
+        "allow_non_tls" => config.allow_non_tls = boolean(entry)?,
+        "http_base_path" => config.http_base_path = text(entry)?.trim_end_matches('/').to_owned(),
+        "max_connections" | "max_conn" => {
+            config.max_connections = limit(entry)?;
+            if config.max_connections.is_none() {
+                config.notes.push(format!(
+                    "{}: {key} below 1 sets no limit here; nats-server would accept no clients",
+                    entry.at
+                ));
+            }
+        }
+        "max_subscriptions" | "max_subs" => config.max_subscriptions = limit(entry)?,
+        "max_sub_tokens" | "max_subscription_tokens" => config.max_subscription_tokens = limit(entry)?,
+        "max_control_line" | "max_payload" | "max_pending" | "ping_max" if is_zero(entry) => {
+            let default = Config::default();
+            match key {
+                "max_control_line" => config.max_control_line = default.max_control_line,
+                "max_payload" => config.max_payload = default.max_payload,
+                "max_pending" => config.max_pending = default.max_pending,
+                _ => config.ping_max = default.ping_max,
+            }
+        }
+        "max_control_line" => config.max_control_line = small(entry)?,
+        "max_payload" => config.max_payload = small(entry)?,
+        "max_pending" => config.max_pending = at_least_one(entry)?,
+        "ping_interval" => {
+            let default = Config::default().ping_interval;
+            config.ping_interval = duration_or(default, &mut config.warnings, entry, key)?;
+        }
+        "ping_max" => config.ping_max = small(entry)?,
+        "write_deadline" => {
+            let default = Config::default().write_deadline;
+            config.write_deadline = duration_or(default, &mut config.warnings, entry, key)?;
+        }
+        "write_timeout" => config.keeps_slow_clients = keeps_slow_clients(entry)?,
+        "lame_duck_duration" => {
+            let duration = duration(&mut config.warnings, entry, key)?;
+            if duration < LAME_DUCK_MIN {
+                let duration = format_duration(duration);
+                return Err(
+                    entry.problem(format!("invalid lame_duck_duration of {duration}, minimum is 30 seconds"))
+                );
+            }
+            config.lame_duck_duration = duration;
+        }
+        "lame_duck_grace_period" => {
+            config.lame_duck_grace_period = duration(&mut config.warnings, entry, key)?
+        }
+        "system_account" | "system" => {
+            let name: Option<String> = optional(entry)?;
+            let name = name.map(|name| accounts::account_name(&name)).transpose();
+            config.system_account = name.map_err(|message| entry.problem(message))?;
+        }
+        // nats-server only omits its implicit `$SYS` for this, and not with JetStream or a configured system
+        // account.
+        "no_system_account" | "no_system" | "no_sys_acc" => {
+            if !is_disabled(key, &entry.value) && boolean(entry)? {
+                note_no_effect(
+                    config,
+                    entry,
+                    key,
+                    "the system account exists, and only its own users reach it",
+                );
+            }
+        }
+        "prof_port" => {
+            if !is_disabled(key, &entry.value) && port(entry)?.is_some() {
+                note_no_effect(config, entry, key, "there is no profiling port");
+            }
+        }
+        "gateway" if !is_disabled(key, &entry.value) => {
+            return Err(entry.problem(
+                "\"gateway\" is not supported: connect clusters with site links (`levee.links`), which replicate streams, \
+                 or with leaf nodes (`leafnodes`), which carry messages",
+            ));
+        }
+        "no_auth_user" => config.no_auth_user = optional(entry)?,
+        "store_dir" | "storedir" => draft.store_in(&text(entry)?),
+        "no_header_support" => {
+            if boolean(entry)? {
+                note_no_effect(config, entry, key, "clients may always use headers");
+            }
+        }
+        "syslog" | "remote_syslog" => {
+            if !is_disabled(key, &entry.value) {
+                note_no_effect(config, entry, key, NO_SYSLOG);
+            }
+        }
+        _ => return other(&mut draft.config, entry, key, NO_EFFECT, UNSUPPORTED, ""),
+    }
+    Ok(())
+}
+
+fn cluster(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
+    let Value::Block(block) = &entry.value else {
+        return Err(vec![
+            entry.problem(format!("expected a block to define cluster, but it is {}", entry.value.kind())),
+        ]);
+    };
+    draft.cluster = super::DraftCluster::default();
+    all_or_problems(each(block, |entry, key| {
+        let cluster = &mut draft.cluster;
+        let done = match key {
+            "authorization" => return routes::authorization(&mut draft.config, cluster, entry),
+            "tls" => {
+                cluster.tls = Some(Box::new(tls::cluster::read(&mut draft.config, entry)?));
+                cluster.tls_at = Some(entry.at.clone());
+                Ok(())
+            }
+            "name" => name(entry, "cluster name").map(|name| cluster.name = name),
+            "listen" => listen(entry, "0.0.0.0").map(|listen| cluster.listen(listen)),
+            "host" | "net" => host(entry).map(|host| cluster.host = Some(host)),
+            "port" => port(entry).map(|port| cluster.port = port),
+            "routes" => routes::read(entry).map(|routes| cluster.routes = routes),
+            "cluster_advertise" | "advertise" => optional(entry).map(|to| cluster.advertise = to),
+            "no_advertise" => boolean(entry).map(|no| cluster.no_advertise = no),
+            _ => other(&mut draft.config, entry, key, CLUSTER_NO_EFFECT, CLUSTER_UNSUPPORTED, "cluster."),
+        };
+        done.map_err(|problem| vec![problem])
+    }))
+}
+
+fn jetstream(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
+    let one = |problem: Problem| vec![problem];
+    let Value::Block(block) = &entry.value else {
+        draft.config.jetstream = jetstream_switch(entry).map_err(one)?.then(JetStream::default);
+        return Ok(());
+    };
+    let mut jetstream = JetStream::default();
+    let mut enabled = true;
+    let mut encryption = EncryptionDraft::default();
+    let problems = each(block, |entry, key| {
+        let done = match key {
+            _ if EncryptionDraft::takes(key) => encryption.read(entry, key),
+            "enabled" | "enable" => boolean(entry).map(|on| enabled = on),
+            "store_dir" | "storedir" | "store" => text(entry).map(|dir| draft.store_in(&dir)),
+            "max_memory_store" | "max_mem_store" | "max_mem" => {
+                storage_size(entry).map(|size| jetstream.max_memory = size)
+            }
+            "max_file_store" | "max_file" => storage_size(entry).map(|size| jetstream.max_storage = size),
+            "domain" => optional(entry).map(|domain| jetstream.domain = domain),
+            "unique_tag" => {
+                text(entry).map(|tag| jetstream.unique_tag = unless_empty(tag.trim().to_lowercase()))
+            }
+            "sync_interval" | "sync" => match &entry.value {
+                Value::Text(text) if text.eq_ignore_ascii_case("always") => {
+                    jetstream.sync_interval = SyncInterval::Always;
+                    Ok(())
+                }
+                _ => duration(&mut draft.config.warnings, entry, key)
+                    .map(|every| jetstream.sync_interval = SyncInterval::Every(every)),
+            },
+            "limits" => match limits(draft, &mut jetstream.limits, entry) {
+                Ok(batches) => {
+                    jetstream.batches = batches;
+                    Ok(())
+                }
+                Err(problems) => return Err(problems),
+            },
+            "strict" => boolean(entry).and_then(|strict| {
+                if strict { Ok(()) } else { Err(not_supported("jetstream.strict: false", entry)) }
+            }),
+            _ => {
+                other(&mut draft.config, entry, key, JETSTREAM_NO_EFFECT, JETSTREAM_UNSUPPORTED, "jetstream.")
+            }
+        };
+        done.map_err(one)
+    });
+    let encrypted = encryption.finish().map(|encryption| jetstream.encryption = encryption);
+    draft.config.jetstream = enabled.then_some(jetstream);
+    all_or_problems(problems)?;
+    encrypted.map_err(one)
+}
+
+/// `jetstream { limits {} }`
+fn limits(draft: &mut Draft, limits: &mut ServerLimits, entry: &Entry) -> Result<BatchLimits, Vec<Problem>> {
+    let mut batches = BatchLimits::DEFAULT;
+    let problems = each(block_of(entry, "jetstream.limits")?, |entry, key| match key {
+        "batch" => all_or_problems(each(block_of(entry, "jetstream.limits.batch")?, |entry, key| {
+            let done = match key {
+                "max_inflight_per_stream" => bound(entry).map(|max| {
+                    if let Some(max) = max {
+                        (batches.atomic_per_stream_max, batches.fast_per_stream_max) = (max, max);
+                    }
+                }),
+                "max_inflight_total" => bound(entry).map(|max| {
+                    if let Some(max) = max {
+                        (batches.atomic_on_node_max, batches.fast_on_node_max) = (max, max);
+                    }
+                }),
+                "max_msgs" => bound(entry)
+                    .map(|max| batches.messages_max = max.map_or(batches.messages_max, |max| max as u64)),
+                "timeout" => {
+                    duration(&mut draft.config.warnings, entry, key).map(|idle| batches.idle_max = idle)
+                }
+                _ => other(&mut draft.config, entry, key, &[], &[], "jetstream.limits.batch."),
+            };
+            done.map_err(|problem| vec![problem])
+        })),
+        _ => {
+            let done = match key {
+                "max_request_batch" => integer(entry).map(|max| limits.max_request_batch = max),
+                "max_ack_pending" => integer(entry).map(|max| limits.max_ack_pending = max),
+                "default_max_consumers" => integer(entry).map(|max| limits.default_max_consumers = max),
+                "duplicate_window" => duration(&mut draft.config.warnings, entry, key).map(|window| {
+                    limits.duplicate_window_max = Nanos(i64::try_from(window.as_nanos()).unwrap_or(i64::MAX));
+                }),
+                "max_ha_assets" if is_disabled(key, &entry.value) => Ok(()),
+                "max_ha_assets" => integer(entry).map(|_| {
+                    let reason =
+                        "replicated streams are not limited per server; set `max_streams` for each account";
+                    note_no_effect(&mut draft.config, entry, "jetstream.limits.max_ha_assets", reason);
+                }),
+                _ => other(&mut draft.config, entry, key, &[], &[], "jetstream.limits."),
+            };
+            done.map_err(|problem| vec![problem])
+        }
+    });
+    all_or_problems(problems).map(|()| batches)
+}
+
+pub(super) fn block_of<'a>(entry: &'a Entry, what: &str) -> Result<&'a Block, Vec<Problem>> {
+    match &entry.value {
+        Value::Block(block) => Ok(block),
+        other => {
+            let found = other.kind();
+            Err(vec![entry.problem(format!("expected a block to define {what}, but it is {found}"))])
+        }
+    }
+}
+
+/// Parses a limit; zero and negative values select the default.
+fn bound(entry: &Entry) -> Read<Option<usize>> {
+    Ok(usize::try_from(integer(entry)?).ok().filter(|max| *max > 0))
+}
+
+pub(super) fn jetstream_switch(entry: &Entry) -> Read<bool> {
+    match &entry.value {
+        Value::Bool(on) => Ok(*on),
+        Value::Text(text) if matches!(text.to_ascii_lowercase().as_str(), "enabled" | "enable") => Ok(true),
+        Value::Text(text) if matches!(text.to_ascii_lowercase().as_str(), "disabled" | "disable") => {
+            Ok(false)
+        }
+        Value::Text(text) => {
+            Err(entry.problem(format!("Expected 'enabled' or 'disabled' for string value, got '{text}'")))
+        }
+        other => {
+            Err(entry
+                .problem(format!("expected a block, 'enabled' or 'disabled', but it is {}", other.kind())))
+        }
+    }
+}
+
+fn authorization(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
+    let Value::Block(block) = &entry.value else {
+        return Err(vec![entry.problem(format!(
+            "expected a block to define authorization, but it is {}",
+            entry.value.kind()
+        ))]);
+    };
+    draft.config.has_authorization = true;
+    let (mut user, mut password, mut token, mut users) = (None, None, None, None);
+    let mut default_permissions = None;
+    let problems = each(block, |entry, key| {
+        let done = match key {
+            "users" => {
+                users = Some(accounts::users(&mut draft.config, entry)?);
+                return Ok(());
+            }
+            "auth_callout" | "auth_hook" => {
+                draft.config.auth_callout = Some(super::callout::read(&mut draft.config, entry)?);
+                return Ok(());
+            }
+            "default_permissions" | "default_permission" | "permissions" => {
+                default_permissions = Some((entry.at.clone(), permissions::read(&mut draft.config, entry)?));
+                return Ok(());
+            }
+            "user" | "username" => credential(entry).map(|text| user = Some(text)),
+            "pass" | "password" => credential(entry).map(|text| password = Some(text)),
+            "token" => credential(entry).map(|text| token = Some(text)),
+            "timeout" => {
+                seconds(&mut draft.config.warnings, entry).map(|timeout| draft.auth_timeout = timeout)
+            }
+            _ => other(&mut draft.config, entry, key, &[], AUTHORIZATION_UNSUPPORTED, "authorization."),
+        };
+        done.map_err(|problem| vec![problem])
+    });
+    all_or_problems(problems)?;
+    let refuse = |message: &str| Err(vec![entry.problem(message)]);
+    draft.config.authorization = match (user, password, token, users) {
+        (None, None, None, None) => Authorization::Open,
+        (None, None, None, Some(users)) => Authorization::Users(users),
+        (None, None, Some(token), None) => Authorization::Token(token),
+        (Some(user), password, None, None) => {
+            Authorization::User(Login::unrestricted(user, password.unwrap_or_default()))
+        }
+        (None, Some(_), None, None) => return refuse("a password needs a user"),
+        // It may be a variable for the password of a user.
+        (None, Some(_), None, Some(users)) => Authorization::Users(users),
+        (None, None, Some(_), Some(_)) => return refuse("Can not have a token and a users array"),
+        (_, _, None, Some(_)) => return refuse("Can not have a single user/pass and a users array"),
+        (_, _, Some(_), _) => return refuse("Cannot have a user/pass and token"),
+    };
+    match (&mut draft.config.authorization, default_permissions) {
+        (Authorization::Users(users), default) => {
+            permissions::apply_default(users, default.as_ref().map(|(_, grant)| grant));
+        }
+        (Authorization::Open | Authorization::User(_) | Authorization::Token(_), Some((at, _))) => {
+            draft.config.notes.push(format!(
+                "{at}: authorization.default_permissions changes nothing here: it is for those in `users`, and a \
+                 single user or token may do everything"
+            ));
+        }
+        (Authorization::Open | Authorization::User(_) | Authorization::Token(_), None) => {}
+    }
+    Ok(())
+}
+
+pub(super) fn all_or_problems(problems: Vec<Problem>) -> Result<(), Vec<Problem>> {
+    if problems.is_empty() { Ok(()) } else { Err(problems) }
+}
+
+pub(super) fn other(
+    config: &mut Config,
+    entry: &Entry,
+    key: &str,
+    no_effect: &[(&str, &str)],
+    unsupported: &[&str],
+    block: &str,
+) -> Read<()> {
+    if let Some((_, reason)) = no_effect.iter().find(|(known, _)| *known == key) {
+        note_no_effect(config, entry, &format!("{block}{key}"), reason);
+        return Ok(());
+    }
+    if unsupported.contains(&key) && is_disabled(key, &entry.value) {
+        return Ok(());
+    }
+    if unsupported.contains(&key) {
+        return Err(not_supported(&format!("{block}{key}"), entry));
+    }
+    if entry.is_variable() {
+        return Ok(());
+    }
+    Err(entry.problem(format!("unknown field \"{}\"", entry.key)))
+}
+
+fn note_no_effect(config: &mut Config, entry: &Entry, option: &str, reason: &str) {
+    config.notes.push(format!("{}: {option} changes nothing here: {reason}", entry.at));
+}
+
+/// Whether the value leaves the feature off.
+fn is_disabled(key: &str, value: &Value) -> bool {
+    match value {
+        Value::Bool(on) => !on,
+        Value::Integer(number) => *number == 0,
+        Value::List(list) => list.is_empty(),
+        // An empty key or secret comes from an unset variable and is a mistake.
+        Value::Text(text) => key == "remote_syslog" && text.is_empty(),
+        Value::Block(_) | Value::Float(_) | Value::Date(_) => false,
+    }
+}
+
+fn is_zero(entry: &Entry) -> bool {
+    matches!(entry.value, Value::Integer(0))
+}
+
+fn not_supported(what: &str, entry: &Entry) -> Problem {
+    entry.problem(format!("\"{what}\" is not supported yet"))
+}
+
+pub(super) fn mismatch(entry: &Entry, wanted: &str) -> Problem {
+    let quotes = match entry.value {
+        Value::Bool(_) | Value::Integer(_) | Value::Float(_) | Value::Date(_) if wanted == "a string" => {
+            "; write it in quotes"
+        }
+        _ => "",
+    };
+    entry.problem(format!("{} must be {wanted}, but it is {}{quotes}", entry.key, entry.value.kind()))
+}
+
+pub(super) fn text(entry: &Entry) -> Read<String> {
+    match &entry.value {
+        Value::Text(text) => Ok(text.clone()),
+        _ => Err(mismatch(entry, "a string")),
+    }
+}
+
+/// The strings of a list, each with its element for error positions.
+pub(super) fn texts(entry: &Entry) -> Read<Vec<(&Element, &str)>> {
+    let Value::List(list) = &entry.value else { return Err(mismatch(entry, "a list")) };
+    let texts = list.iter().map(|element| match &element.value {
+        Value::Text(text) => Ok((element, text.as_str())),
+        other => Err(element.problem(format!("{} are strings, but this is {}", entry.key, other.kind()))),
+    });
+    texts.collect()
+}
+
+/// A text that may be left empty.
+pub(super) fn optional<T: From<String>>(entry: &Entry) -> Read<Option<T>> {
+    text(entry).map(unless_empty)
+}
+
+/// As in nats-server, an empty string means unset.
+pub(super) fn unless_empty<T: From<String>>(text: String) -> Option<T> {
+    if text.is_empty() { None } else { Some(text.into()) }
+}
+
+/// Parses a user name or secret. An empty one comes from an unset variable and is rejected.
+pub(super) fn credential(entry: &Entry) -> Read<String> {
+    let text = text(entry)?;
+    if text.is_empty() { Err(entry.problem(format!("{} must not be empty", entry.key))) } else { Ok(text) }
+}
+
+fn name(entry: &Entry, what: &str) -> Read<Option<String>> {
+    let name = text(entry)?;
+    if name.contains(char::is_whitespace) {
+        return Err(entry.problem(format!("{what} cannot contain spaces")));
+    }
+    Ok(unless_empty(name))
+}
+
+pub(super) fn host(entry: &Entry) -> Read<String> {
+    text(entry).map(|text| host_name(&text))
+}
+
+/// A host without brackets. An empty one is all addresses.
+pub(super) fn host_name(text: &str) -> String {
+    match text.trim_matches(['[', ']']) {
+        "" => "0.0.0.0".to_owned(),
+        host => host.to_owned(),
+    }
+}
+
+pub(super) fn boolean(entry: &Entry) -> Read<bool> {
+    match entry.value {
+        Value::Bool(value) => Ok(value),
+        _ => Err(mismatch(entry, "true or false")),
+    }
+}
+
+pub(super) fn integer(entry: &Entry) -> Read<i64> {
+    match entry.value {
+        Value::Integer(value) => Ok(value),
+        _ => Err(mismatch(entry, "an integer")),
+    }
+}
+
+/// A port: -1 asks the system for a free one (0 in [`Listen`]), 0 is none.
+pub(super) fn port(entry: &Entry) -> Read<Option<u16>> {
+    port_number(integer(entry)?).map_err(|message| entry.problem(message))
+}
+
+pub(super) fn port_number(asked: i64) -> Result<Option<u16>, String> {
+    match asked {
+        -1 => Ok(Some(0)),
+        0 => Ok(None),
+        _ => u16::try_from(asked)
+            .map(Some)
+            .map_err(|_| format!("port {asked} is not between 1 and 65535 (-1: any free)")),
+    }
+}
+
+pub(super) fn listen(entry: &Entry, default_host: &str) -> Read<(String, Option<u16>)> {
+    match &entry.value {
+        Value::Integer(_) => Ok((default_host.to_owned(), port(entry)?)),
+        Value::Text(text) => host_port(text, default_host).map_err(|message| entry.problem(message)),
+        _ => Err(mismatch(entry, "host:port or a port")),
+    }
+}
+
+/// `host:port`, `:port`, `[v6]:port`.
+pub(super) fn host_port(text: &str, default_host: &str) -> Result<(String, Option<u16>), String> {
+    let refused = || format!("could not parse address string \"{text}\"");
+    let (host, port) = text.rsplit_once(':').ok_or_else(refused)?;
+    let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+    let host = match bracketed {
+        Some(host) => host,
+        None if host.contains([':', '[', ']', '/', '@']) || host.contains(char::is_whitespace) => {
+            return Err(refused());
+        }
+        None => host,
+    };
+    let port = port.parse::<i64>().map_err(|_| refused())?;
+    let host = if host.is_empty() { default_host } else { host };
+    Ok((host.to_owned(), port_number(port)?))
+}
+
+/// A count; 0 and negative ones mean no limit.
+fn limit(entry: &Entry) -> Read<Option<u64>> {
+    Ok(u64::try_from(integer(entry)?).ok().filter(|&limit| limit > 0))
+}
+
+fn at_least_one(entry: &Entry) -> Read<u64> {
+    let value = u64::try_from(integer(entry)?).unwrap_or(0);
+    if value == 0 { Err(entry.problem(format!("{} must be at least 1", entry.key))) } else { Ok(value) }
+}
+
+fn small(entry: &Entry) -> Read<u32> {
+    let value = at_least_one(entry)?;
+    // nats-server's ceiling for these, and what a length in the protocol fits in.
+    u32::try_from(value)
+        .ok()
+        .filter(|&value| value <= i32::MAX as u32)
+        .ok_or_else(|| entry.problem(format!("{} value is too big", entry.key.to_ascii_lowercase())))
+}
+
+pub(super) fn duration(warnings: &mut Vec<String>, entry: &Entry, key: &str) -> Read<Duration> {
+    match &entry.value {
+        Value::Text(text) => {
+            parse_duration(text).map_err(|error| entry.problem(format!("error parsing {key}: {error}")))
+        }
+        Value::Integer(seconds) => {
+            let value = u64::try_from(*seconds).ok().filter(|seconds| i64::try_from(*seconds).is_ok());
+            let value = value.ok_or_else(|| entry.problem(format!("{key} must not be negative")))?;
+            warnings.push(format!(
+                "{}: invalid use of field \"{key}\": {key} should be converted to a duration",
+                entry.at
+            ));
+            Ok(Duration::from_secs(value))
+        }
+        _ => Err(mismatch(entry, "a duration like 10s")),
+    }
+}
+
+/// Parses a duration; 0 selects the default.
+pub(super) fn duration_or(
+    default: Duration,
+    warnings: &mut Vec<String>,
+    entry: &Entry,
+    key: &str,
+) -> Read<Duration> {
+    let value = duration(warnings, entry, key)?;
+    Ok(if value.is_zero() { default } else { value })
+}
+
+/// A longer timeout is usually a mistake: a bare number is in seconds.
+const TIMEOUT_USUAL: Duration = Duration::from_secs(60);
+
+/// The one duration that nats-server also takes as a number of seconds, with a fraction, without a warning. 0
+/// is the default, `None`.
+pub(super) fn seconds(warnings: &mut Vec<String>, entry: &Entry) -> Read<Option<Duration>> {
+    let refused = || entry.problem("timeout must be between 0 and a day");
+    let value = match entry.value {
+        Value::Integer(seconds) => Duration::from_secs(u64::try_from(seconds).map_err(|_| refused())?),
+        Value::Float(seconds) => Duration::try_from_secs_f64(seconds).map_err(|_| refused())?,
+        _ => duration(warnings, entry, "timeout")?,
+    };
+    if value > Duration::from_secs(86400) {
+        return Err(refused());
+    }
+    if value > TIMEOUT_USUAL {
+        warnings.push(format!(
+            "{}: invalid use of field \"timeout\": {value:?} is more than a minute; a number is in seconds, and \"200ms\" \
+             needs quotes",
+            entry.at
+        ));
+    }
+    Ok(Some(value).filter(|value| !value.is_zero()))
+}
+
+/// Bytes as a number, or as text ending in K, M, G or T (of 1024). Negative: the default.
+pub(super) fn storage_size(entry: &Entry) -> Read<Option<u64>> {
+    match &entry.value {
+        Value::Integer(bytes) => Ok(u64::try_from(*bytes).ok()),
+        Value::Text(text) if text.is_empty() => Ok(None),
+        Value::Text(text) if text.trim_start_matches(|c: char| c.is_ascii_digit()).starts_with('.') => {
+            Err(entry.problem(format!(
+                "{}: a size can not have a fraction; use a smaller unit, such as 1536MB for 1.5GB",
+                entry.key
+            )))
+        }
+        Value::Text(text) => {
+            let refused =
+                || entry.problem(format!("{}: sizes defined as strings must end in K, M, G, T", entry.key));
+            let power = text.chars().last().and_then(|last| "KMGT".find(last)).ok_or_else(refused)?;
+            let number: u64 = text[..text.len() - 1].parse().map_err(|_| refused())?;
+            let bytes = number.checked_mul(1024_u64.pow(power as u32 + 1)).ok_or_else(refused)?;
+            Ok(Some(bytes))
+        }
+        _ => Err(mismatch(entry, "a size like 10GB")),
+    }
+}
+
+/// One tag, or a list. As in nats-server, a comma or a space does not end one.
+fn tags(entry: &Entry) -> Read<Vec<String>> {
+    let mut tags: Vec<String> = Vec::new();
+    let mut add = |text: &str| {
+        let tag = text.trim().to_lowercase();
+        if !tag.is_empty() && !tags.contains(&tag) {
+            tags.push(tag);
+        }
+    };
+    match &entry.value {
+        Value::Text(text) => add(text),
+        Value::List(_) => texts(entry)?.into_iter().for_each(|(_, text)| add(text)),
+        _ => return Err(mismatch(entry, "a string or a list")),
+    }
+    Ok(tags)
+}
+
+fn metadata(entry: &Entry) -> Read<Vec<(String, String)>> {
+    let Value::Block(block) = &entry.value else { return Err(mismatch(entry, "a block")) };
+    block.entries().map(|entry| Ok((entry.key.clone(), text(entry)?))).collect()
+}
+
+pub(super) fn keeps_slow_clients(entry: &Entry) -> Read<bool> {
+    match text(entry)?.to_ascii_lowercase().as_str() {
+        "default" | "close" => Ok(false),
+        "retry" => Ok(true),
+        _ => Err(entry.problem("write_timeout must be default, close or retry")),
+    }
+}

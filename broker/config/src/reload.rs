@@ -1,0 +1,333 @@
+//! Decides which options can be reloaded. A change to any other option fails the whole reload, with
+//! nats-server's name for that option.
+
+use std::fmt::{Debug, Display};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use levee_protocol::time::Timestamp;
+
+use super::levee::{EventGateway, Links};
+use super::{
+    Authorization, Cluster, Config, ConfigError, Encryption, JetStream, Listen, Log, WebSocket,
+    format_duration,
+};
+
+/// The active configuration of a node.
+#[derive(Debug, Default)]
+pub struct ActiveConfig {
+    /// The configuration.
+    pub config: Arc<Config>,
+    /// When it was read.
+    pub since: Timestamp,
+}
+
+impl Config {
+    /// Checks that a node started with this configuration can reload `new`. Fails on the first option that
+    /// cannot change.
+    pub fn may_become(&self, new: &Self) -> Result<(), ConfigError> {
+        // Every field is named, so that adding one forces a decision here.
+        let Self {
+            server_name,
+            server_tags,
+            server_metadata: _,
+            listen,
+            client_advertise,
+            http,
+            https,
+            http_base_path,
+            tls,
+            allow_non_tls,
+            websocket,
+            mqtt,
+            authorization: _,
+            has_authorization: _,
+            accounts: _,
+            operator,
+            auth_callout: _,
+            mappings: _,
+            system_account,
+            no_auth_user: _,
+            auth_timeout: _,
+            max_payload: _,
+            max_control_line: _,
+            max_pending: _,
+            max_connections: _,
+            max_subscriptions: _,
+            max_subscription_tokens: _,
+            ping_interval: _,
+            ping_max: _,
+            write_deadline: _,
+            keeps_slow_clients: _,
+            lame_duck_duration: _,
+            lame_duck_grace_period: _,
+            cluster,
+            leafnodes,
+            jetstream,
+            levee,
+            log: _,
+            pid_file,
+            ports_file_dir,
+            file: _,
+            warnings: _,
+            notes: _,
+        } = self;
+        require_same_text("ServerName", text(server_name), text(&new.server_name))?;
+        require_equal("Tags", server_tags, &new.server_tags)?;
+        require_same_text("Host", &listen.host, &new.listen.host)?;
+        require_same_text("Port", listen.port, new.listen.port)?;
+        require_same_text("ClientAdvertise", text(client_advertise), text(&new.client_advertise))?;
+        require_same_text("HTTPPort", text(http), text(&new.http))?;
+        require_same_text("HTTPSPort", text(https), text(&new.https))?;
+        require_same_text("HTTPBasePath", http_base_path, &new.http_base_path)?;
+        require_equal("TLSConfig", tls, &new.tls)?;
+        require_same_text("AllowNonTLS", allow_non_tls, new.allow_non_tls)?;
+        require_equal("Websocket", &without_users(websocket), &without_users(&new.websocket))?;
+        check_mqtt_reload(mqtt.as_ref(), new.mqtt.as_ref())?;
+        require_same_text("SystemAccount", text(system_account), text(&new.system_account))?;
+        let [old_operator, new_operator] =
+            [operator, &new.operator].map(|mode| mode.as_ref().map(|mode| (&mode.trust, &mode.resolver)));
+        require_equal("TrustedOperators and AccountResolver", &old_operator, &new_operator)?;
+        check_cluster_reload(cluster.as_ref(), new.cluster.as_ref())?;
+        require_same_text("LeafNode listen", text(&leafnodes.listen), text(&new.leafnodes.listen))?;
+        check_jetstream_reload(jetstream.as_ref(), new.jetstream.as_ref())?;
+        check_links_reload(levee.links.as_ref(), new.levee.links.as_ref())?;
+        let [old_timeout, new_timeout] =
+            [levee, &new.levee].map(|levee| format_duration(levee.failure_timeout));
+        require_same_text("levee.failure_timeout", old_timeout, new_timeout)?;
+        check_gateway_reload(levee.event_gateway.as_ref(), new.levee.event_gateway.as_ref())?;
+        require_equal("levee.opentelemetry", &levee.opentelemetry, &new.levee.opentelemetry)?;
+        require_equal("levee.tiering", &levee.tiering, &new.levee.tiering)?;
+        require_same_text("PidFile", path(pid_file), path(&new.pid_file))?;
+        require_same_text("PortsFileDir", path(ports_file_dir), path(&new.ports_file_dir))
+    }
+
+    /// Lists the reloadable options that differ in `new`, for the log.
+    #[must_use]
+    pub fn changes(&self, new: &Self) -> Vec<String> {
+        let values = |config: &Self| {
+            let Log { debug, trace, time, utc, .. } = config.log;
+            [
+                ("debug", debug.to_string()),
+                ("trace", trace.to_string()),
+                ("logtime", time.to_string()),
+                ("logtime_utc", utc.to_string()),
+                ("log_file", path(&config.log.file)),
+                ("max_connections", text(&config.max_connections)),
+                ("max_subscriptions", text(&config.max_subscriptions)),
+                ("max_payload", config.max_payload.to_string()),
+                ("max_pending", config.max_pending.to_string()),
+                ("max_control_line", config.max_control_line.to_string()),
+                ("ping_interval", format_duration(config.ping_interval)),
+                ("ping_max", config.ping_max.to_string()),
+                ("write_deadline", format_duration(config.write_deadline)),
+                ("lame_duck_duration", format_duration(config.lame_duck_duration)),
+                ("lame_duck_grace_period", format_duration(config.lame_duck_grace_period)),
+                ("levee.balance_leaders", config.levee.balance_leaders.to_string()),
+                ("levee.console", config.levee.console.name().to_owned()),
+                ("levee.log_format", config.log.format.to_string()),
+                ("levee.scrub.interval", format_duration(config.levee.scrub.interval.unwrap_or_default())),
+                ("levee.scrub.rate", config.levee.scrub.rate.to_string()),
+                ("levee.metrics.max_streams", config.levee.metrics.max_streams.to_string()),
+                ("levee.metrics.max_consumers", config.levee.metrics.max_consumers.to_string()),
+            ]
+        };
+        let changed = values(self).into_iter().zip(values(new)).filter(|(old, new)| old != new);
+        let mut changes: Vec<String> =
+            changed.map(|(_, (name, value))| format!("{name} = {value}")).collect();
+        // These blocks are logged by name only: their contents do not belong in the log.
+        let blocks = [
+            (
+                "authorization",
+                self.authorization != new.authorization || self.no_auth_user != new.no_auth_user,
+            ),
+            ("auth_callout", self.auth_callout != new.auth_callout),
+            ("accounts", self.accounts != new.accounts),
+            ("mappings", self.mappings != new.mappings),
+            ("mqtt", self.mqtt != new.mqtt),
+            ("cluster", self.cluster != new.cluster),
+            ("leafnodes", self.leafnodes != new.leafnodes),
+            ("levee.links", self.levee.links != new.levee.links),
+        ];
+        changes.extend(blocks.iter().filter(|(_, is)| *is).map(|(name, _)| (*name).to_owned()));
+        changes
+    }
+}
+
+fn check_cluster_reload(old: Option<&Cluster>, new: Option<&Cluster>) -> Result<(), ConfigError> {
+    let listen = |cluster: Option<&Cluster>| cluster.map(|cluster| cluster.listen.clone());
+    let host = |listen: Option<Listen>| listen.map(|listen| listen.host).unwrap_or_default();
+    let port = |listen: Option<Listen>| text(&listen.map(|listen| listen.port));
+    require_same_text("cluster host", host(listen(old)), host(listen(new)))?;
+    require_same_text("cluster port", port(listen(old)), port(listen(new)))?;
+    let Some((old, new)) = old.zip(new) else { return Ok(()) };
+    let Cluster {
+        name,
+        listen: _,
+        routes: _,
+        authorization: _,
+        auth_timeout: _,
+        advertise,
+        no_advertise,
+        tls,
+    } = old;
+    require_same_text("cluster name", text(name), text(&new.name))?;
+    require_equal("cluster TLSConfig", tls, &new.tls)?;
+    require_same_text("cluster advertise", text(advertise), text(&new.advertise))?;
+    require_same_text("cluster no_advertise", no_advertise, new.no_advertise)
+}
+
+fn check_jetstream_reload(old: Option<&JetStream>, new: Option<&JetStream>) -> Result<(), ConfigError> {
+    require_same_text("JetStream", old.is_some(), new.is_some())?;
+    let Some((old, new)) = old.zip(new) else { return Ok(()) };
+    let JetStream {
+        store_dir: _,
+        max_memory,
+        max_storage,
+        domain,
+        unique_tag,
+        sync_interval: _,
+        batches,
+        limits,
+        encryption,
+    } = old;
+    require_same_text("StoreDir", old.data_dir().display(), new.data_dir().display())?;
+    require_same_text("JetStreamMaxMemory", text(max_memory), text(&new.max_memory))?;
+    require_same_text("JetStreamMaxStore", text(max_storage), text(&new.max_storage))?;
+    require_same_text("JetStreamDomain", text(domain), text(&new.domain))?;
+    require_same_text("JetStreamUniqueTag", text(unique_tag), text(&new.unique_tag))?;
+    check_encryption_reload(encryption.as_ref(), new.encryption.as_ref())?;
+    require_equal("JetStreamLimits", limits, &new.limits)?;
+    require_equal("JetStreamLimits", batches, &new.batches)
+}
+
+/// `prev_key` matters only at the start, so a reload may remove it.
+fn check_encryption_reload(old: Option<&Encryption>, new: Option<&Encryption>) -> Result<(), ConfigError> {
+    if old.map(|old| &old.key) != new.map(|new| &new.key) {
+        let masked = |encryption: Option<&Encryption>| encryption.map_or("", |_| "[masked]");
+        return Err(refused("JetStreamKey", masked(old), masked(new)));
+    }
+    old.zip(new).map_or(Ok(()), |(old, new)| require_same_text("JetStreamCipher", old.cipher, new.cipher))
+}
+
+fn check_mqtt_reload(old: Option<&super::Mqtt>, new: Option<&super::Mqtt>) -> Result<(), ConfigError> {
+    require_same_text("MQTT", old.is_some(), new.is_some())?;
+    let Some((old, new)) = old.zip(new) else { return Ok(()) };
+    require_same_text("MQTT listen", &old.listen, &new.listen)?;
+    require_equal("MQTT TLSConfig", &old.tls, &new.tls)
+}
+
+fn check_gateway_reload(old: Option<&EventGateway>, new: Option<&EventGateway>) -> Result<(), ConfigError> {
+    require_same_text("levee.event_gateway", old.is_some(), new.is_some())?;
+    let Some((old, new)) = old.zip(new) else { return Ok(()) };
+    let EventGateway {
+        listen,
+        tls,
+        allowed_origins: _,
+        allowed_hosts: _,
+        allow_sinks: _,
+        max_connections,
+        max_open_streams,
+    } = old;
+    require_same_text("levee.event_gateway.listen", listen, &new.listen)?;
+    require_same_text("levee.event_gateway.max_connections", *max_connections, new.max_connections)?;
+    require_same_text("levee.event_gateway.max_open_streams", *max_open_streams, new.max_open_streams)?;
+    require_equal("levee.event_gateway.tls", tls, &new.tls)
+}
+
+fn check_links_reload(old: Option<&Links>, new: Option<&Links>) -> Result<(), ConfigError> {
+    require_same_text("levee.links", old.is_some(), new.is_some())?;
+    let Some((old, new)) = old.zip(new) else { return Ok(()) };
+    let Links { listen, tls, remotes: _, promote_by_update: _ } = old;
+    require_same_text("levee.links.listen", text(listen), text(&new.listen))?;
+    require_equal("levee.links.tls", &(&tls.pairs, &tls.ca_file), &(&new.tls.pairs, &new.tls.ca_file))
+}
+
+/// The non-reloadable WebSocket settings: all but authentication and the ping interval.
+fn without_users(websocket: &Option<WebSocket>) -> Option<WebSocket> {
+    let websocket = websocket.clone()?;
+    Some(WebSocket {
+        authorization: Authorization::Open,
+        auth_timeout: None,
+        no_auth_user: None,
+        ping_interval: None,
+        ..websocket
+    })
+}
+
+/// Requires an unchanged value, compared by its displayed form.
+fn require_same_text(field: &str, old: impl Display, new: impl Display) -> Result<(), ConfigError> {
+    let (old, new) = (old.to_string(), new.to_string());
+    if old == new { Ok(()) } else { Err(refused(field, &old, &new)) }
+}
+
+/// Requires an unchanged value, compared with `PartialEq` because its displayed form is incomplete.
+fn require_equal<T: Debug + PartialEq>(field: &str, old: &T, new: &T) -> Result<(), ConfigError> {
+    if old == new { Ok(()) } else { Err(refused(field, &format!("{old:?}"), &format!("{new:?}"))) }
+}
+
+/// Builds the error with nats-server's text.
+fn refused(field: &str, old: &str, new: &str) -> ConfigError {
+    ConfigError::Invalid(format!("config reload not supported for {field}: old={old}, new={new}"))
+}
+
+fn text(value: &Option<impl ToString>) -> String {
+    value.as_ref().map(ToString::to_string).unwrap_or_default()
+}
+
+fn path(path: &Option<PathBuf>) -> String {
+    path.as_ref().map(|path| path.display().to_string()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Login;
+
+    fn login(password: &str) -> Authorization {
+        Authorization::User(Login::unrestricted("ann".to_owned(), password.to_owned()))
+    }
+
+    #[test]
+    fn non_reloadable_changes_fail_with_nats_server_errors() {
+        let old = Config { server_name: Some("a".to_owned()), ..Config::default() };
+        let check = |new: Config, expected: &str| {
+            let refusal = old.may_become(&new).unwrap_err().to_string();
+            assert_eq!(refusal, format!("config reload not supported for {expected}"));
+        };
+        let listen = |host: &str, port| Listen { host: host.to_owned(), port };
+
+        check(Config { server_name: Some("b".to_owned()), ..old.clone() }, "ServerName: old=a, new=b");
+        check(Config { listen: listen("::", 4222), ..old.clone() }, "Host: old=0.0.0.0, new=::");
+        check(Config { listen: listen("0.0.0.0", 1), ..old.clone() }, "Port: old=4222, new=1");
+        check(Config { http_base_path: "/x".to_owned(), ..old.clone() }, "HTTPBasePath: old=, new=/x");
+        check(
+            Config { jetstream: Some(JetStream::default()), ..old.clone() },
+            "JetStream: old=false, new=true",
+        );
+    }
+
+    #[test]
+    fn websocket_credentials_are_reloadable_but_compression_is_not() {
+        let config = |password: &str, compression| {
+            let websocket = WebSocket { authorization: login(password), compression, ..WebSocket::default() };
+            Config { websocket: Some(websocket), ..Config::default() }
+        };
+        let old = config("secret", false);
+
+        assert_eq!(old.may_become(&config("other", false)), Ok(()));
+        let refusal = old.may_become(&config("other", true)).unwrap_err().to_string();
+        assert!(refusal.starts_with("config reload not supported for Websocket: old="), "{refusal}");
+        assert!(!refusal.contains("secret") && !refusal.contains("other"), "{refusal}");
+    }
+
+    #[test]
+    fn changes_are_listed_without_secrets() {
+        let old = Config { authorization: login("secret"), ..Config::default() };
+        let new = Config { authorization: login("other"), max_payload: 10, ping_max: 3, ..Config::default() };
+
+        assert_eq!(old.may_become(&new), Ok(()));
+        assert_eq!(old.changes(&new), ["max_payload = 10", "ping_max = 3", "authorization"]);
+        assert!(new.changes(&new).is_empty());
+    }
+}

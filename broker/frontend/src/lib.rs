@@ -1,0 +1,44 @@
+//! Frontends: the protocols by which clients reach the router. None depends on streams or Raft.
+//!
+//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+pub mod callout;
+pub mod encrypted;
+mod gossip;
+pub mod leaf;
+pub mod listener;
+pub mod mqtt;
+pub mod nats;
+pub mod nats_ports;
+pub mod settings;
+pub mod websocket;
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use levee_config::Config;
+use levee_runtime::tasks;
+
+pub use self::gossip::{gossip_connect_urls, gossip_connected};
+
+/// The lifecycle of a frontend. Its ports are open before the node's store is, so that a taken port changes nothing.
+#[async_trait]
+pub trait Frontend: Send + Sync {
+    /// Starts accepting clients. Called once, when the node is ready.
+    fn start(&mut self, tasks: &tasks::Scope);
+
+    /// Applies a validated configuration, and disconnects clients that it no longer authorizes.
+    fn reload(&self, config: &Config);
+
+    /// Lame duck mode: waits for `grace`, then disconnects the clients over `spread`. The node's
+    /// [`listener::AcceptGate`] is closed by then.
+    async fn drain(&self, grace: Duration, spread: Duration);
+
+    /// Stores the state of its clients, and may disconnect them for that. Called before [`Self::stop`], while streams still
+    /// accept writes.
+    async fn save(&self) {}
+
+    /// Disconnects all clients, and waits up to `timeout` for their output to be written.
+    async fn stop(&self, timeout: Duration);
+}

@@ -1,0 +1,63 @@
+//! The ports of NATS clients.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use levee_runtime::net::tcp::TcpListener;
+use levee_runtime::tasks;
+
+use crate::encrypted::ClientTlsAcceptor;
+use crate::nats::Sessions;
+use crate::websocket::Upgrades;
+
+/// The handshake that precedes a session.
+pub enum Handshake {
+    /// Nothing.
+    Plain,
+    /// TLS, required or optional.
+    Encrypted(Arc<ClientTlsAcceptor>),
+    /// The WebSocket upgrade, with or without TLS before it.
+    WebSocket(Arc<Upgrades>),
+}
+
+/// Controls whether clients are accepted: from [`AcceptGate::accept_clients`] until it is closed.
+#[derive(Clone, Debug, Default)]
+pub struct AcceptGate {
+    opened: Arc<AtomicBool>,
+    closed: tasks::Stop,
+}
+
+impl AcceptGate {
+    /// Whether new clients are accepted.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.opened.load(Ordering::Relaxed) && !self.closed.is_stopped()
+    }
+
+    /// Stops accepting clients. Existing connections stay open.
+    pub fn close(&self) {
+        self.closed.stop();
+    }
+
+    /// Resolves when it is closed. Cancel safe.
+    pub async fn closed(&self) {
+        self.closed.stopped().await;
+    }
+
+    /// Accepts clients on a port until [`AcceptGate::close`]. Before this call they wait in the listen backlog.
+    pub async fn accept_clients(self, listener: TcpListener, handshake: Handshake, sessions: Arc<Sessions>) {
+        self.opened.store(true, Ordering::Relaxed);
+        loop {
+            // Cancel safe: both only wait.
+            let (stream, remote) = tokio::select! {
+                accepted = listener.accept() => accepted,
+                () = self.closed.stopped() => return,
+            };
+            match &handshake {
+                Handshake::Plain => sessions.accept(stream, remote),
+                Handshake::Encrypted(encrypted) => encrypted.accept(&sessions, stream, remote),
+                Handshake::WebSocket(upgrades) => upgrades.accept(&sessions, stream, remote),
+            }
+        }
+    }
+}

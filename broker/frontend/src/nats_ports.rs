@@ -1,0 +1,108 @@
+//! The frontend of NATS clients: the client port and the WebSocket port, which share one set of sessions.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use levee_auth::keyring::Keyring;
+use levee_config::{Addresses, Config};
+use levee_runtime::net::tcp::TcpListener;
+use levee_runtime::tasks;
+
+use crate::encrypted::ClientTlsAcceptor;
+use crate::leaf::LeafLinks;
+use crate::listener::{AcceptGate, Handshake};
+use crate::mqtt::MqttAcceptor;
+use crate::nats::Sessions;
+use crate::websocket::Upgrades;
+use crate::{Frontend, settings};
+
+/// An open port and its certificates.
+pub struct Port {
+    pub listener: TcpListener,
+    pub keyring: Option<Arc<Keyring>>,
+}
+
+/// The ports of NATS clients.
+pub struct NatsPorts {
+    sessions: Arc<Sessions>,
+    addresses: Addresses,
+    gate: AcceptGate,
+    upgrades: Option<Arc<Upgrades>>,
+    /// Until the start.
+    waiting: Vec<(&'static str, TcpListener, Handshake)>,
+}
+
+impl NatsPorts {
+    pub fn new(
+        config: &Config,
+        addresses: &Addresses,
+        sessions: &Arc<Sessions>,
+        gate: &AcceptGate,
+        client: Port,
+        websocket: Option<Port>,
+    ) -> Self {
+        let encrypted = client.keyring.map(|keyring| ClientTlsAcceptor::new(keyring, config.allow_non_tls));
+        let handshake = encrypted.map_or(Handshake::Plain, Handshake::Encrypted);
+        let mut waiting = vec![("client port", client.listener, handshake)];
+        let mut upgrades = None;
+        let listener_config = settings::websocket_listener_config(config, addresses, sessions);
+        if let (Some(port), Some(websocket), Some(listener_config)) =
+            (websocket, &config.websocket, listener_config)
+        {
+            let encrypted = port.keyring.map(|keyring| ClientTlsAcceptor::new(keyring, false));
+            let upgrades =
+                upgrades.insert(Upgrades::new(websocket, listener_config, encrypted, gate.clone()));
+            waiting.push(("WebSocket port", port.listener, Handshake::WebSocket(Arc::clone(upgrades))));
+        }
+        Self {
+            sessions: Arc::clone(sessions),
+            addresses: addresses.clone(),
+            gate: gate.clone(),
+            upgrades,
+            waiting,
+        }
+    }
+
+    /// Lets leaf nodes connect to the WebSocket port.
+    pub fn accept_leaves(&self, links: &Arc<LeafLinks>) {
+        self.upgrades.iter().for_each(|upgrades| upgrades.accept_leaves(links));
+    }
+
+    /// Passes the WebSocket port's connections to `/mqtt` on.
+    pub fn serve_mqtt(&self, acceptor: &Arc<MqttAcceptor>) {
+        if let Some(upgrades) = &self.upgrades {
+            upgrades.mqtt.get_or_init(|| Arc::clone(acceptor));
+        }
+    }
+}
+
+#[async_trait]
+impl Frontend for NatsPorts {
+    fn start(&mut self, tasks: &tasks::Scope) {
+        for (name, listener, handshake) in self.waiting.drain(..) {
+            tasks.spawn(
+                name,
+                self.gate.clone().accept_clients(listener, handshake, Arc::clone(&self.sessions)),
+            );
+        }
+    }
+
+    fn reload(&self, config: &Config) {
+        // First, because the sessions reauthorize with the settings of their port.
+        let listener_config = settings::websocket_listener_config(config, &self.addresses, &self.sessions);
+        if let Some((upgrades, listener_config)) = self.upgrades.as_ref().zip(listener_config) {
+            upgrades.set_listener_config(listener_config);
+        }
+        let auth = settings::auth(config, config.tls.as_ref(), |types| types.standard);
+        self.sessions.change(settings::session_limits(config), auth);
+    }
+
+    async fn drain(&self, grace: Duration, spread: Duration) {
+        self.sessions.lame_duck(grace, spread).await;
+    }
+
+    async fn stop(&self, timeout: Duration) {
+        self.sessions.shutdown(timeout).await;
+    }
+}

@@ -1,0 +1,306 @@
+//! Advisories on `$JS.EVENT`, published by the leader only, in the account of the affected asset. Leadership
+//! and node advisories (also) go to the system account.
+
+use levee_broker_core::consumer::{Advisory as Advice, UnpinReason};
+use levee_protocol::api::PeerInfo;
+use levee_protocol::api::advisory::{Abandoned, Action, Advisory, ApiAudit, ClientInfo, Delivered, Stamp};
+use levee_protocol::api::recovery::Rescued;
+use levee_protocol::command::meta::NodeRegistration;
+use levee_protocol::ids::{AccountName, ConsumerName};
+use levee_raft::Group;
+use levee_router::{MessageRef, REPORT_BYTES_MAX, RouteBatch};
+use levee_runtime::nuid;
+
+use crate::JetStream;
+use crate::api::json_bytes;
+use crate::stream::Replica;
+use crate::stream::members::{followers, peer_id};
+
+const ID_CHARS: usize = 22;
+
+/// Publishes an event about a consumer's message or priority group.
+pub fn consumer(
+    jetstream: &JetStream,
+    route: &mut RouteBatch,
+    account: &AccountName,
+    stream: &str,
+    consumer: &ConsumerName,
+    advice: &Advice,
+) {
+    let (stream, consumer) = (stream.to_owned(), consumer.to_string());
+    let advisory = match advice.clone() {
+        Advice::Paused { paused, until } => {
+            Advisory::ConsumerPause { stream, consumer, paused, pause_until: Some(until) }
+        }
+        Advice::MaxDeliveries { stream_seq, deliveries } => {
+            Advisory::MaxDeliver { stream, consumer, stream_seq, deliveries }
+        }
+        Advice::Naked { consumer_seq, stream_seq, deliveries } => {
+            Advisory::Nak(Delivered { stream, consumer, consumer_seq, stream_seq, deliveries })
+        }
+        Advice::Terminated { consumer_seq, stream_seq, deliveries, reason } => Advisory::Terminated {
+            delivered: Delivered { stream, consumer, consumer_seq, stream_seq, deliveries },
+            reason,
+        },
+        Advice::Sampled { consumer_seq, stream_seq, deliveries, ack_time } => {
+            Advisory::ConsumerAck { stream, consumer, consumer_seq, stream_seq, ack_time, deliveries }
+        }
+        Advice::Pinned { group, id } => {
+            let account = account.as_str().to_owned();
+            Advisory::GroupPinned { account, stream, consumer, group, pinned_id: id }
+        }
+        Advice::Unpinned { group, reason } => {
+            let reason = match reason {
+                UnpinReason::Admin => "admin",
+                UnpinReason::Timeout => "timeout",
+            };
+            let (account, reason) = (account.as_str().to_owned(), reason.to_owned());
+            Advisory::GroupUnpinned { account, stream, consumer, group, reason }
+        }
+    };
+    publish(jetstream, route, account, &advisory);
+}
+
+/// Reports that a stream was created, deleted or updated.
+pub fn stream_action(jetstream: &JetStream, account: &AccountName, stream: &str, action: Action) {
+    publish_one(jetstream, account, &Advisory::StreamAction { stream: stream.to_owned(), action });
+}
+
+/// Publishes an [`Advisory::StandbyUpdated`] in the stream's account, and in the system account for the operator.
+pub(crate) fn standby_updated(jetstream: &JetStream, account: &AccountName, advisory: &Advisory) {
+    publish_one(jetstream, account, advisory);
+    if jetstream.accounts().system() != account {
+        publish_one(jetstream, jetstream.accounts().system(), advisory);
+    }
+}
+
+/// Reports a stream's new leader, or its loss of quorum.
+pub fn stream_leadership(jetstream: &JetStream, replica: &Replica, leads: bool) {
+    let assignment = replica.assignment();
+    publish_to_account_and_system(jetstream, &assignment.account, replica.group(), |account, replicas| {
+        let stream = assignment.config.name.clone();
+        if leads {
+            let leader = jetstream.identity().name.clone();
+            Advisory::StreamLeaderElected { account, stream, leader, replicas }
+        } else {
+            Advisory::StreamQuorumLost { account, stream, replicas }
+        }
+    });
+}
+
+/// Reports a consumer's new leader, or its loss of quorum.
+pub fn consumer_leadership(jetstream: &JetStream, replica: &Replica, consumer: &str, leads: bool) {
+    let assignment = replica.assignment();
+    publish_to_account_and_system(jetstream, &assignment.account, replica.group(), |account, replicas| {
+        let (stream, consumer) = (assignment.config.name.clone(), consumer.to_owned());
+        if leads {
+            let leader = jetstream.identity().name.clone();
+            Advisory::ConsumerLeaderElected { account, stream, consumer, leader, replicas }
+        } else {
+            Advisory::ConsumerQuorumLost { account, stream, consumer, replicas }
+        }
+    });
+}
+
+/// Reports that this node leads the meta group.
+pub fn meta_leadership(jetstream: &JetStream, group: &Group) {
+    let identity = jetstream.identity();
+    let advisory = Advisory::DomainLeaderElected {
+        leader: identity.name.clone(),
+        replicas: peers(jetstream, group),
+        cluster: identity.cluster.clone(),
+    };
+    publish_one(jetstream, jetstream.accounts().system(), &advisory);
+}
+
+/// Reports that a node was removed from the cluster.
+pub fn server_removed(jetstream: &JetStream, node: &NodeRegistration) {
+    let advisory = Advisory::ServerRemoved {
+        server: node.name.clone(),
+        server_id: peer_id(node.id),
+        cluster: jetstream.identity().cluster.clone(),
+    };
+    publish_one(jetstream, jetstream.accounts().system(), &advisory);
+}
+
+/// Reports that this node has accepted a `META.RESCUE`.
+pub fn meta_rescue(jetstream: &JetStream, rescued: &Rescued) {
+    let Rescued { server, server_id, prev_quorum, new_quorum } = rescued.clone();
+    let cluster = jetstream.identity().cluster.clone();
+    let advisory = Advisory::MetaRescue { server, server_id, prev_quorum, new_quorum, cluster };
+    publish_one(jetstream, jetstream.accounts().system(), &advisory);
+}
+
+/// Reports that this node is out of storage.
+pub fn out_of_storage(jetstream: &JetStream) {
+    let identity = jetstream.identity();
+    let advisory = Advisory::ServerOutOfStorage {
+        server: identity.name.clone(),
+        server_id: identity.server_id.clone(),
+        stream: String::new(),
+        cluster: identity.cluster.clone(),
+    };
+    publish_one(jetstream, jetstream.accounts().system(), &advisory);
+}
+
+/// Publishes a group's event in its account, and in the system account with the account's name added. The
+/// members are listed only if there is interest, because there may be many groups to report on.
+fn publish_to_account_and_system(
+    jetstream: &JetStream,
+    account: &AccountName,
+    group: &Group,
+    advisory: impl Fn(String, Vec<PeerInfo>) -> Advisory,
+) {
+    let subject = advisory(String::new(), Vec::new()).subject();
+    for (to, named) in [(account, String::new()), (jetstream.accounts().system(), account.to_string())] {
+        if is_wanted(jetstream, to, subject.as_bytes()) {
+            publish_one(jetstream, to, &advisory(named, peers(jetstream, group)));
+        }
+    }
+}
+
+/// All nodes of a group, this one among them.
+fn peers(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
+    let mut peers = followers(jetstream, group);
+    peers.push(PeerInfo {
+        name: jetstream.identity().name.clone(),
+        current: true,
+        peer: peer_id(jetstream.node()),
+        ..PeerInfo::default()
+    });
+    peers
+}
+
+/// Reports that an atomic batch was abandoned.
+pub fn batch_abandoned(
+    jetstream: &JetStream,
+    account: &AccountName,
+    stream: &str,
+    batch: &str,
+    reason: Abandoned,
+) {
+    let (stream, batch) = (stream.to_owned(), batch.to_owned());
+    publish_one(jetstream, account, &Advisory::BatchAbandoned { stream, batch, reason });
+}
+
+/// Reports that a consumer was created or deleted.
+pub fn consumer_action(
+    jetstream: &JetStream,
+    account: &AccountName,
+    stream: &str,
+    consumer: &str,
+    action: Action,
+) {
+    let (stream, consumer) = (stream.to_owned(), consumer.to_owned());
+    publish_one(jetstream, account, &Advisory::ConsumerAction { stream, consumer, action });
+}
+
+/// Reports an API request and its response.
+pub fn api_audit(
+    jetstream: &JetStream,
+    account: &AccountName,
+    client: &ClientInfo,
+    subject: &[u8],
+    (request, response): (&[u8], &[u8]),
+) {
+    // Requests are frequent, and subscribers to their audit are rare.
+    if !is_wanted(jetstream, account, b"$JS.EVENT.ADVISORY.API") {
+        return;
+    }
+    let mut room = REPORT_BYTES_MAX;
+    let mut text = |bytes: &[u8]| {
+        let fits = |byte: &&u8| {
+            let left = room.checked_sub(json_bytes(std::slice::from_ref(*byte)));
+            room = left.unwrap_or(0);
+            left.is_some()
+        };
+        let fitting = bytes.iter().take_while(fits).count();
+        String::from_utf8_lossy(&bytes[..fitting]).into_owned()
+    };
+    let audit = ApiAudit {
+        server: jetstream.identity().name.clone(),
+        client: client.clone(),
+        subject: text(subject),
+        request: text(request),
+        response: text(response),
+    };
+    publish_one(jetstream, account, &Advisory::ApiAudit(Box::new(audit)));
+}
+
+/// Reports the number of API requests dropped because of overload.
+pub fn api_limit_reached(jetstream: &JetStream, dropped: u64) {
+    let advisory = Advisory::ApiLimitReached { server: jetstream.identity().name.clone(), dropped };
+    publish_one(jetstream, jetstream.accounts().system(), &advisory);
+}
+
+/// A client as advisories describe it.
+#[must_use]
+pub fn client(jetstream: &JetStream, from: &levee_router::ClientInfo) -> ClientInfo {
+    let identity = jetstream.identity();
+    ClientInfo {
+        host: from.remote.map(|remote| remote.ip().to_string()).unwrap_or_default(),
+        id: from.cid,
+        acc: from.account.as_str().to_owned(),
+        user: from.user.clone(),
+        name: from.name.clone(),
+        lang: from.lang.clone(),
+        ver: from.version.clone(),
+        server: identity.name.clone(),
+        cluster: identity.cluster.clone(),
+        kind: "Client".to_owned(),
+        client_type: from.kind.name().to_owned(),
+        ..ClientInfo::default()
+    }
+}
+
+/// Whether a client subscribes to `subject` or a stream captures it.
+fn is_wanted(jetstream: &JetStream, account: &AccountName, subject: &[u8]) -> bool {
+    jetstream.router().has_interest(account, subject)
+        || jetstream.directory().capturing(account, subject).is_some()
+}
+
+/// Publishes a single advisory in a route batch of its own.
+pub fn publish_one(jetstream: &JetStream, account: &AccountName, advisory: &Advisory) {
+    publish(jetstream, &mut jetstream.router().batch(), account, advisory);
+}
+
+/// Publishes like a client, so that streams may capture `$JS.EVENT.>`.
+fn publish(jetstream: &JetStream, route: &mut RouteBatch, account: &AccountName, advisory: &Advisory) {
+    let id = nuid::generate(ID_CHARS);
+    let stamp = Stamp { id: &id, timestamp: jetstream.clock().now(), domain: jetstream.domain() };
+    let (subject, payload) = (advisory.subject(), advisory.encode(stamp));
+    route.publish(
+        account,
+        MessageRef { subject: subject.as_bytes(), payload: &payload, ..MessageRef::default() },
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::ids::NodeId;
+    use levee_raft::LocalNetwork;
+    use levee_router::local_client::LocalClient;
+    use levee_storage::MemoryDisk;
+    use serde_json::Value;
+
+    use super::*;
+    use crate::meta::testing::lonely;
+
+    #[tokio::test]
+    async fn an_audit_truncates_a_long_response() {
+        let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
+        let account = AccountName::global();
+        let mut audits =
+            LocalClient::subscribe(jetstream.router(), &account, b"$JS.EVENT.ADVISORY.API", 8 << 20);
+        let mut shown = |answer: &[u8]| {
+            api_audit(&jetstream, &account, &ClientInfo::default(), b"call", (b"{}", answer));
+            let audit: Value = serde_json::from_slice(&audits.next().unwrap().payload).unwrap();
+            audit["response"].as_str().map_or(0, str::len)
+        };
+
+        assert_eq!(shown(&[b'x'; 1000]), 1000);
+        // Each takes six bytes in JSON.
+        let long = shown(&[1; REPORT_BYTES_MAX]);
+        assert!((REPORT_BYTES_MAX / 7..=REPORT_BYTES_MAX / 6).contains(&long), "{long}");
+    }
+}

@@ -1,0 +1,83 @@
+//! Brings a stream's applied state up to date before its leader executes an API request on it (decision 49).
+//!
+//! Two things reach that state late. Acks without a reply subject are batched, and a request must not overtake those that
+//! arrived before it. Expired messages are removed by the next tick, and a request that counts messages would include them.
+
+use std::time::Duration;
+
+use levee_protocol::api::{Endpoint, RetentionPolicy};
+
+use crate::api::context::Context;
+use crate::stream::{LeaderHandle, ticker};
+
+/// After this long a request is executed on the state as it is: a stream whose log is stuck must still be inspected, purged and
+/// moved.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns when the request may be executed.
+pub(super) async fn before(cx: &Context<'_>) {
+    let group = cx.jetstream.directory().group(cx.account, cx.request.stream);
+    if let Some(led) = group.and_then(|group| cx.jetstream.local_leader(group)) {
+        let caught_up = async {
+            wait_for_acks(cx, &led).await;
+            if counts_messages(cx.request.endpoint) {
+                ticker::remove_expired(&led.replica, cx.jetstream.clock()).await;
+            }
+        };
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await;
+    }
+}
+
+/// Whether acks have arrived that may remove messages and are not applied yet.
+pub(super) fn has_pending_removals(led: &LeaderHandle) -> bool {
+    acks_remove(led) && !led.leader.progress.is_idle()
+}
+
+/// Returns when gets may be served: messages that were acked before the call are removed, if the retention policy says so.
+pub(super) async fn before_gets(led: &LeaderHandle) {
+    if has_pending_removals(led) {
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, led.leader.progress.acks_applied()).await;
+    }
+}
+
+async fn wait_for_acks(cx: &Context<'_>, led: &LeaderHandle) {
+    let must_be_applied = match cx.request.endpoint {
+        // These report the drivers' own state.
+        Endpoint::ConsumerInfo | Endpoint::ConsumerList => return led.leader.progress.acks_processed().await,
+        // These act on consumers' ledgers, or make another node take over from them.
+        Endpoint::ConsumerReset
+        | Endpoint::SiteFence
+        | Endpoint::StreamSnapshot
+        | Endpoint::StreamStepDown
+        | Endpoint::ConsumerStepDown => true,
+        Endpoint::ConsumerCreate | Endpoint::ConsumerDurableCreate => {
+            acks_remove(led) || led.leader.driver_named(cx.request.consumer).is_some()
+        }
+        // These depend on which messages are left. Gets wait in the read queue.
+        Endpoint::StreamInfo | Endpoint::StreamPurge | Endpoint::MessageDelete | Endpoint::ConsumerDelete => {
+            acks_remove(led)
+        }
+        _ => false,
+    };
+    if must_be_applied {
+        led.leader.progress.acks_applied().await;
+    }
+}
+
+fn acks_remove(led: &LeaderHandle) -> bool {
+    led.replica.assignment().config.retention != RetentionPolicy::Limits
+}
+
+/// Whether the response counts messages. It must not count one that a get no longer finds: a key-value watcher, for one, waits
+/// for as many messages as its consumer reports pending.
+fn counts_messages(endpoint: Endpoint) -> bool {
+    matches!(
+        endpoint,
+        Endpoint::StreamInfo
+            | Endpoint::StreamSnapshot
+            | Endpoint::ConsumerCreate
+            | Endpoint::ConsumerDurableCreate
+            | Endpoint::ConsumerInfo
+            | Endpoint::ConsumerList
+    )
+}

@@ -1,0 +1,267 @@
+//! `$JS.API.CONSUMER.CREATE.*` in its forms, and the old `$JS.API.CONSUMER.DURABLE.CREATE.*`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use levee_broker_core::stream::Reply;
+use levee_protocol::api::advisory::Action;
+use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::{Adjust, ApiError, ConsumerCreateRequest, ConsumerInfo, SequenceInfo};
+use levee_protocol::command::StreamCommand;
+use levee_protocol::ids::ConsumerName;
+use levee_raft::ProposeError;
+use levee_runtime::nuid;
+use tokio::time::Instant;
+
+use crate::advisory;
+use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
+use crate::api::{LEADER_TIMEOUT, consumer_info, consumer_tiers, sourcing, stream_create};
+use crate::stream::LeaderHandle;
+use crate::stream::members::cluster_info;
+
+/// Ephemeral consumers get a name of this many characters.
+const EPHEMERAL_NAME_CHARS: usize = 8;
+
+/// Nearly the client's timeout, because counting pending messages may need a long scan.
+const DRIVER_TIMEOUT: Duration = Duration::from_millis(3500);
+/// Initial polling interval, which doubles up to the maximum.
+const DRIVER_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const DRIVER_POLL_INTERVAL_MAX: Duration = Duration::from_millis(32);
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let led = cx.local_leader()?;
+    let given = request.bind(&cx.request)?;
+    let given = sourcing::adapt(&led, &mut request.config, given)?;
+    let name = given.clone().unwrap_or_else(|| {
+        ConsumerName::parse(&nuid::generate(EPHEMERAL_NAME_CHARS)).expect("letters and digits")
+    });
+    let mut config = request.config;
+    stream_create::check_replicas(cx, config.num_replicas)?;
+    stream_create::check_wildcards(config.filter_subjects.iter())?;
+    // Apply validates too; here it can be pedantic, and a rejection costs no log entry.
+    let stream =
+        led.replica.read(|machine, _| machine.config().cloned()).ok_or_else(ApiError::not_available)?;
+    let adjust = Adjust::from_pedantic(request.pedantic);
+    let inactive_threshold = config.inactive_threshold;
+    let tier = consumer_tiers::tier_of(&cx.jetstream.accounts(), cx.account, &config, &stream);
+    let limits = cx.limits(tier);
+    config.apply_defaults_and_validate(&stream, &limits, adjust)?;
+    stream_create::check_partial_overlap(cx, &config.filter_subjects)?;
+    led.replica.read(|machine, _| {
+        let existing = machine.consumer(&name).map(|ledger| ledger.config());
+        config.inherit_max_ack_pending(existing, &stream, &limits, adjust)
+    })?;
+    // Its default depends on whether there is a durable consumer of this name, which apply knows.
+    config.inactive_threshold = inactive_threshold;
+    if let Some(subject) = config.extensions()?.dead_letter
+        && cx.jetstream.directory().capturing(cx.account, subject.as_bytes()).is_none()
+    {
+        return Err(ApiError::consumer_extension_invalid(format!(
+            "metadata levee.dead_letter is \"{subject}\", which no stream captures: create one for it first"
+        )));
+    }
+    // Of two concurrent creates of one consumer, the second must see the first's deliver subject. A generated
+    // name can't conflict.
+    let claim = match &given {
+        Some(given) if config.is_push() => Some(led.leader.claim(given).ok_or_else(ApiError::not_available)?),
+        _ => None,
+    };
+    let moved = led.replica.read(|machine, _| {
+        let before = machine.consumer(&name)?.config();
+        let moves = before.is_push() && config.is_push() && before.deliver_subject != config.deliver_subject;
+        moves.then(|| (before.deliver_subject.clone(), before.deliver_group.clone()))
+    });
+    let router = cx.jetstream.router();
+    let is_restarted = sourcing::is_restarted(&config);
+    if moved.filter(|_| !is_restarted).is_some_and(|(subject, group)| {
+        router.has_group_interest(cx.account, subject.as_bytes(), group.as_bytes())
+    }) {
+        return Err(ApiError::consumer_name_in_use());
+    }
+    let default_max =
+        led.replica.read(|machine, _| consumer_tiers::default_max(cx, machine, (&name, &config), tier))?;
+    config.store_metadata();
+    let command = StreamCommand::CreateConsumer {
+        now: cx.jetstream.clock().now(),
+        name: name.clone(),
+        config: Box::new(config),
+        action: request.action,
+        default_max,
+    };
+    let decided = led.replica.propose(&command).await;
+    drop(claim);
+    let info =
+        match decided {
+            Ok(Reply::Consumer(consumer)) if consumer.created => {
+                advisory::consumer_action(
+                    cx.jetstream,
+                    cx.account,
+                    cx.request.stream,
+                    name.as_str(),
+                    Action::Create,
+                );
+                first_info(cx, &led, &name).await
+            }
+            Ok(Reply::Consumer(_)) if is_restarted => {
+                sourcing::restart(cx, &led, &name).await?;
+                consumer_info::of(cx.jetstream, &led, &name)
+            }
+            Ok(Reply::Consumer(_)) => {
+                let info = consumer_info::of(cx.jetstream, &led, &name);
+                info.map(|info| {
+                    if is_from_earlier_attempt(&led, &name, &info) { before_deliveries(info) } else { info }
+                })
+            }
+            Ok(Reply::Rejected(error)) => return Err(error),
+            Ok(_) => return Err(ApiError::not_available()),
+            Err(error) => return Err(not_created(given.as_ref(), &error)),
+        };
+    let mut info = info.ok_or_else(|| match given {
+        Some(_) => ApiError::not_available(),
+        None => non_retryable(&format!("consumer '{name}' was created, but its state is not available now")),
+    })?;
+    info.config = info.config.map(|config| config.shown());
+    Ok(cx.request.endpoint.success(&info))
+}
+
+/// The error for a failed create. Without an explicit name, one that may have committed is not retried: the
+/// retry would generate a new name and create a second consumer.
+fn not_created(given: Option<&ConsumerName>, error: &ProposeError) -> ApiError {
+    match given {
+        Some(_) => ApiError::not_available(),
+        None => non_idempotent_failure(error, "a consumer may have been created"),
+    }
+}
+
+/// Whether an earlier attempt of this request may have created the consumer, on a leader that failed before
+/// it responded.
+fn is_from_earlier_attempt(led: &LeaderHandle, name: &ConsumerName, info: &ConsumerInfo) -> bool {
+    let is_new = info.ts.since(info.created).to_std() < LEADER_TIMEOUT;
+    let incarnation =
+        led.replica.read(|machine, _| machine.consumer(name).map(|ledger| ledger.incarnation()));
+    is_new && incarnation.is_some_and(|log_index| led.leader.predates_leadership(log_index))
+}
+
+/// A consumer's info as it was before its first delivery: watchers rely on `num_pending` covering all
+/// messages to come, and take zero for an empty bucket.
+fn before_deliveries(info: ConsumerInfo) -> ConsumerInfo {
+    if info.delivered.consumer_seq == 0 {
+        return info;
+    }
+    ConsumerInfo {
+        num_pending: info.num_pending + info.delivered.consumer_seq,
+        delivered: SequenceInfo::default(),
+        ack_floor: SequenceInfo::default(),
+        num_ack_pending: 0,
+        num_redelivered: 0,
+        ..info
+    }
+}
+
+/// The info of a new consumer before its first delivery. Its driver starts when the applied entry's events
+/// are dispatched, which may be just after the reply.
+async fn first_info(cx: &Context<'_>, led: &LeaderHandle, name: &ConsumerName) -> Option<ConsumerInfo> {
+    let begun = Instant::now();
+    let mut pause = DRIVER_POLL_INTERVAL;
+    while begun.elapsed() < DRIVER_TIMEOUT {
+        if let Some(driver) = led.leader.driver(name) {
+            let Some(mut info) = driver.take_first_info() else {
+                return consumer_info::of(cx.jetstream, led, name);
+            };
+            info.cluster = cluster_info(cx.jetstream, &led.replica);
+            return Some(info);
+        }
+        // A deposed leader starts no drivers.
+        if !led.replica.leader().is_some_and(|leader| Arc::ptr_eq(&leader, &led.leader)) {
+            return None;
+        }
+        tokio::time::sleep(pause).await;
+        pause = (pause * 2).min(DRIVER_POLL_INTERVAL_MAX);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::api::Endpoint;
+    use levee_protocol::ids::AccountName;
+    use levee_protocol::record::BlockBuilder;
+    use levee_router::local_client::LocalClient;
+    use levee_runtime::testing::wait_until;
+    use levee_storage::kind::BLOCK;
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::api::tests::{ask, leading};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_concurrent_create_of_a_push_consumer_has_to_retry() {
+        let jetstream = leading().await;
+        let group = jetstream.directory().group(&AccountName::global(), "S").unwrap();
+        let leader = jetstream.local_leader(group).unwrap().leader;
+        let create = async |deliver_subject: &str| {
+            let config = json!({ "durable_name": "C", "deliver_subject": deliver_subject });
+            let body = json!({ "stream_name": "S", "config": config }).to_string();
+            ask(&jetstream, Endpoint::ConsumerCreate, &body).await
+        };
+
+        let somebody = leader.claim(&ConsumerName::parse("C").unwrap()).unwrap();
+        assert_eq!(create("first").await, Err(ApiError::not_available()));
+        drop(somebody);
+
+        assert_eq!(create("first").await.err(), None);
+        assert_eq!(create("second").await.err(), None, "nobody listens to what the first wanted");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_create_retried_on_the_next_leader_reports_the_initial_pending_count() {
+        let (jetstream, account) = (leading().await, AccountName::global());
+        let group = jetstream.directory().group(&account, "S").unwrap();
+        let LeaderHandle { replica, leader } = jetstream.local_leader(group).unwrap();
+        let mut block = BlockBuilder::default();
+        (0..3).for_each(|_| block.push(b"S", b"", b"x"));
+        let block = block.finish(replica.now(jetstream.clock()));
+        replica.group().propose(BLOCK, block.as_bytes().clone()).await.unwrap();
+        let _watcher = LocalClient::subscribe(jetstream.router(), &account, b"watcher", 1 << 20);
+        let create = async || {
+            let config = json!({ "durable_name": "C", "deliver_subject": "watcher" });
+            let body = json!({ "stream_name": "S", "config": config }).to_string();
+            let answer = ask(&jetstream, Endpoint::ConsumerCreate, &body).await.unwrap();
+            let info: Value = serde_json::from_slice(&answer).unwrap();
+            (info["num_pending"].as_u64().unwrap(), info["delivered"]["consumer_seq"].as_u64().unwrap())
+        };
+        let name = ConsumerName::parse("C").unwrap();
+        let delivered = || {
+            replica.read(|machine, _| {
+                machine.consumer(&name).map(|ledger| ledger.ack_state().delivered().consumer)
+            })
+        };
+
+        assert_eq!(create().await, (3, 0));
+        wait_until("all is delivered and in the log", || delivered() == Some(3)).await;
+        assert_eq!(create().await, (0, 3), "another call of the same");
+
+        leader.leadership_lost();
+        let is_led_again = || {
+            let next = jetstream.local_leader(group).map(|led| led.leader);
+            next.is_some_and(|next| !Arc::ptr_eq(&next, &leader) && next.has_driver("C"))
+        };
+        wait_until("there is another leader", is_led_again).await;
+        assert_eq!(create().await, (3, 0));
+    }
+
+    #[test]
+    fn a_consumer_without_a_name_that_may_be_there_is_not_created_again() {
+        let named = ConsumerName::parse("C").expect("a valid name");
+        let check = |given, error: ProposeError, is_tried_again| {
+            let answer = not_created(given, &error);
+            assert_eq!(answer == ApiError::not_available(), is_tried_again, "{given:?}: {error}");
+        };
+
+        check(None, ProposeError::Unknown { leader: None }, false);
+        check(None, ProposeError::Stopped, false);
+        check(None, ProposeError::NotLeader { leader: None }, true);
+        check(Some(&named), ProposeError::Unknown { leader: None }, true);
+    }
+}

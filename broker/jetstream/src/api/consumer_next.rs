@@ -1,0 +1,29 @@
+//! Hot path: `$JS.API.CONSUMER.MSG.NEXT.*` on the stream's leader: the request goes into the consumer's inbox.
+
+use std::sync::Arc;
+
+use levee_protocol::api::Request;
+use levee_protocol::ids::AccountName;
+use levee_router::{Inbound, InboundItem};
+
+use crate::JetStream;
+use crate::consumer::driver::{self, RequestKind};
+use crate::stream::Leader;
+use crate::stream::no_responders::reject_pull;
+
+pub(super) fn take(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    leader: &Leader,
+    request: &Request<'_>,
+    batch: &Inbound,
+    item: &InboundItem,
+) {
+    if batch.reply(item).is_empty() {
+        return;
+    }
+    let pull = driver::Request { kind: RequestKind::Pull, batch: batch.only(item) };
+    if !leader.take(request.consumer, pull) {
+        reject_pull(jetstream.router(), account, batch.reply(item), batch.subject(item));
+    }
+}

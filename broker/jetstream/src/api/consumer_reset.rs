@@ -1,0 +1,54 @@
+//! `$JS.API.CONSUMER.RESET.*`: an empty request goes back to the ack floor.
+
+use levee_broker_core::stream::Reply;
+use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::response::ConsumerReset;
+use levee_protocol::api::{ApiError, ConsumerResetRequest};
+use levee_protocol::command::StreamCommand;
+use levee_protocol::ids::Seq;
+
+use crate::api::consumer_info;
+use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let request: ConsumerResetRequest = envelope::parse_request(cx.body, Strictness::Lenient)?;
+    let led = cx.local_leader()?;
+    let name = cx.consumer()?;
+    let now = cx.jetstream.clock().now();
+    let command = StreamCommand::ResetConsumer { now, name: name.clone(), seq: Seq(request.seq) };
+    let reset_seq = match led.replica.propose(&command).await {
+        Ok(Reply::Reset { seq }) => seq,
+        Ok(Reply::Rejected(error)) => return Err(error),
+        Ok(_) => return Err(ApiError::not_available()),
+        Err(error) => return Err(non_idempotent_failure(&error, "it may have been reset")),
+    };
+    // Not retried: a second reset would redeliver what was delivered since.
+    let mut info = consumer_info::of(cx.jetstream, &led, &name)
+        .ok_or_else(|| non_retryable("the consumer was reset, but its state is not available now"))?;
+    info.config = info.config.map(|config| config.shown());
+    Ok(cx.request.endpoint.success(&ConsumerReset { info, reset_seq }))
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::api::Endpoint;
+    use serde_json::json;
+
+    use super::*;
+    use crate::api::tests::{ask, leading};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_reset_is_not_repeated_when_the_consumer_info_is_unavailable() {
+        let jetstream = leading().await;
+        let create =
+            json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "explicit" } });
+        ask(&jetstream, Endpoint::ConsumerCreate, &create.to_string()).await.unwrap();
+        for leader in jetstream.replicas().all().iter().filter_map(|replica| replica.leader()) {
+            leader.stop_consumers();
+        }
+
+        let answer = ask(&jetstream, Endpoint::ConsumerReset, "").await;
+
+        assert_eq!(answer, Err(non_retryable("the consumer was reset, but its state is not available now")));
+    }
+}

@@ -1,0 +1,83 @@
+//! `$JS.API.STREAM.MSG.GET.*` and `$JS.API.STREAM.MSG.DELETE.*`: single messages, through the leader.
+
+use levee_broker_core::stream::{ReadFailed, Reply};
+use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::response::{Done, MessageFound};
+use levee_protocol::api::{ApiError, GetRequest, MessageDeleteRequest, StoredMessage};
+use levee_protocol::command::StreamCommand;
+use levee_protocol::ids::Seq;
+
+use crate::api::context::{ApiResult, Context, removal_failed};
+use crate::api::direct_get::look_up;
+use crate::api::read_queue;
+use crate::api::tiered_get::TierWait;
+use crate::stream::reads::{LookupFailed, check_not_fenced};
+use crate::stream::run_blocking;
+
+/// Encoding a larger payload takes long enough to delay the other tasks of the thread.
+const INLINE_BYTES_MAX: usize = 1 << 20;
+
+pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
+    let request: GetRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let selector = request.selector()?;
+    let led = cx.local_leader()?;
+    if !read_queue::barrier(cx.jetstream, &led).await {
+        return Err(ApiError::not_available());
+    }
+    check_not_fenced(&led.replica)?;
+    let permits = &cx.jetstream.permits().long_reads;
+    let look = || look_up(permits, &led.replica, &selector, led.replica.now(cx.jetstream.clock()));
+    let mut found = look();
+    if let Err(LookupFailed::Read(ReadFailed::Tiered(_))) = found {
+        let mut wait =
+            TierWait::begin(&cx.jetstream.permits().tiered_gets).map_err(ApiError::stream_general)?;
+        while let Err(LookupFailed::Read(ReadFailed::Tiered(seq))) = found {
+            wait.fetch(&led.replica, seq).await.map_err(ApiError::stream_general)?;
+            found = look();
+        }
+    }
+    let record = found
+        .map_err(|error| match error {
+            // An invalid filter matches no subject.
+            LookupFailed::Filter(_) => ApiError::no_message_found(),
+            // The dispatcher retries, on another leader if this one steps down.
+            LookupFailed::Read(ReadFailed::Repairing(..) | ReadFailed::Rebuilding) => {
+                ApiError::not_available()
+            }
+            LookupFailed::Read(error @ ReadFailed::Lost(..)) => ApiError::messages_lost(error),
+            LookupFailed::Read(error) => {
+                tracing::error!("stream '{}': {error}", cx.request.stream);
+                ApiError::stream_general(error)
+            }
+        })?
+        .ok_or_else(ApiError::no_message_found)?;
+    let mut message = StoredMessage::new(record.seq, record.borrowed());
+    if request.no_hdr {
+        message.header.clear();
+    }
+    let is_large = message.payload.len() > INLINE_BYTES_MAX;
+    let encode = || cx.request.endpoint.success(&MessageFound { message });
+    Ok(if is_large { run_blocking(encode) } else { encode() })
+}
+
+pub(super) async fn delete(cx: &Context<'_>) -> ApiResult {
+    if envelope::is_empty_request(cx.body) {
+        return Err(ApiError::bad_request());
+    }
+    let request: MessageDeleteRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let led = cx.local_leader()?;
+    let (now, seq) = (cx.jetstream.clock().now(), Seq(request.seq));
+    // Clients ask for the overwrite by default, so level 1 keeps deleting without it instead of refusing.
+    let erases = !request.no_erase && !led.replica.read(|machine, _| machine.level().is_v1());
+    let command = if erases {
+        StreamCommand::EraseMessage { now, seq }
+    } else {
+        StreamCommand::DeleteMessage { now, seq }
+    };
+    match led.replica.propose(&command).await {
+        Ok(Reply::Deleted) => Ok(cx.request.endpoint.success(&Done::OK)),
+        Ok(Reply::Rejected(error)) => Err(error),
+        Err(error) => Err(removal_failed(&error)),
+        Ok(_) => Err(ApiError::not_available()),
+    }
+}

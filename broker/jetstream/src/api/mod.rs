@@ -1,0 +1,787 @@
+//! `$JS.API`: parses the endpoint, routes the request to the node that its scope names, and responds once.
+//!
+//! The client's node owns the request: it handles it or relays it to the leader by peer RPC, and sends the
+//! response. So every request gets one response, even while nodes disagree about leaders. Pull requests and
+//! direct gets are one-way messages instead: they are forwarded to the stream's leader, which sends the
+//! results straight to the reply subject. A pull gets no response until there is a leader; a direct get waits
+//! for one as long as an API request does.
+
+mod account_info;
+mod account_purge;
+mod catch_up;
+mod consumer_create;
+mod consumer_delete;
+pub(crate) mod consumer_info;
+mod consumer_list;
+mod consumer_next;
+mod consumer_pause;
+mod consumer_reset;
+pub(crate) mod consumer_tiers;
+mod consumer_unpin;
+pub mod context;
+mod direct_get;
+mod get_pacing;
+pub(crate) mod internal;
+mod message;
+mod moves;
+mod peer_call;
+mod peers;
+mod read_queue;
+mod rebalance;
+mod recover;
+mod request_limiter;
+mod scrub;
+mod site;
+mod skip;
+mod sourcing;
+mod step_down;
+mod stream_create;
+mod stream_delete;
+mod stream_info;
+mod stream_list;
+mod stream_purge;
+mod stream_restore;
+mod stream_snapshot;
+mod stream_update;
+mod tiered_get;
+mod tiers;
+mod unavailable;
+mod upgrade;
+mod waiting_get;
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use levee_broker_core::meta::MetaMachine;
+use levee_cluster::CallError;
+use levee_cluster::kinds::Forward;
+use levee_protocol::api::advisory::ClientInfo;
+use levee_protocol::api::endpoint::{Endpoint, Request, Scope};
+use levee_protocol::api::{ApiError, endpoint, envelope, level};
+use levee_protocol::ids::{AccountName, GroupId, NodeId};
+use levee_protocol::wire::headers::HeaderBlock;
+use levee_router::Router;
+use levee_router::{Inbound, InboundItem, MessageRef};
+use levee_runtime::{clock, tasks};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+pub(crate) use self::peer_call::register_rpcs;
+pub(crate) use self::read_queue::ReadQueue;
+pub use self::request_limiter::RequestLimiter;
+use crate::api::context::{ApiResult, Context, non_retryable};
+use crate::api::peer_call::call;
+use crate::api::read_queue::Load;
+use crate::api::sourcing::IdentityCheck;
+use crate::stream::{Leader, forward, no_responders};
+use crate::{JetStream, advisory};
+
+/// How long a request waits for a leader before it fails. Clients wait five seconds.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How often a pending RPC checks whether its peer is unresponsive.
+const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A peer that is silent this long has missed a heartbeat, and requests to it release their permits.
+const HEARTBEAT_MISSED_AFTER: Duration = Duration::from_millis(1500);
+/// The longest route is the client's node, the meta leader, the stream's leader.
+const HOPS_MAX: u8 = 2;
+
+/// Whether this subject has a responder. Clients see "no responders", as on nats-server, for an unknown
+/// endpoint, a direct get on a stream that does not allow it, and a pull or direct get in an account without
+/// JetStream.
+pub fn has_responder(jetstream: &Arc<JetStream>, account: &AccountName, subject: &[u8]) -> bool {
+    let Some(request) = parse(jetstream, subject) else { return false };
+    let may_have_streams = jetstream.accounts().may_have_streams(account);
+    match request.endpoint {
+        Endpoint::ConsumerNext => may_have_streams,
+        Endpoint::DirectGet => {
+            may_have_streams && direct_get::is_readable(jetstream, account, request.stream)
+        }
+        _ => true,
+    }
+}
+
+/// Parses an API subject.
+pub(crate) fn parse<'a>(jetstream: &JetStream, subject: &'a [u8]) -> Option<Request<'a>> {
+    let domain = jetstream.domain();
+    Endpoint::parse(std::str::from_utf8(subject).ok()?, (!domain.is_empty()).then_some(domain))
+}
+
+/// Accepts the API messages of one chunk read from a client. Requests run as they get permits. The future
+/// resolves when the client may continue; `None` means at once.
+pub fn accept(
+    jetstream: &Arc<JetStream>,
+    calls: &RequestLimiter,
+    from: &Arc<levee_router::ClientInfo>,
+    batch: Inbound,
+) -> Option<BoxFuture<'static, ()>> {
+    let (mut has_calls, mut dropped) = (false, 0);
+    let mut messages = Inbound { chunk: batch.chunk.clone(), items: Vec::new() };
+    for item in &batch.items {
+        let Some(request) = parse(jetstream, batch.subject(item)) else { continue };
+        match request.endpoint {
+            Endpoint::ConsumerNext | Endpoint::DirectGet => messages.items.push(*item),
+            _ if !jetstream.accounts().may_call(&from.account, &request) => {}
+            endpoint => {
+                has_calls = true;
+                let Some(place) = calls.try_acquire_slot() else {
+                    dropped += 1;
+                    continue;
+                };
+                let (jetstream, from, turns) = (Arc::clone(jetstream), Arc::clone(from), calls.permits());
+                let call = batch.only(item);
+                let begun = clock::monotonic();
+                tasks::spawn("api call", async move {
+                    let _place = place;
+                    let item = &call.items[0];
+                    let subject = call.subject(item);
+                    let client = advisory::client(&jetstream, &from);
+                    let identity = IdentityCheck::of(&jetstream, &from.account, subject, call.header(item));
+                    let refusal = refusal(&jetstream, &from.account, endpoint, call.header(item));
+                    let answer = match refusal.or(identity.refusal) {
+                        None => {
+                            let caller = Caller { account: &from.account, client: &client };
+                            answer(&jetstream, &turns, caller, begun, subject, call.payload(item)).await
+                        }
+                        refusal => refusal,
+                    };
+                    if let Some(answer) = answer {
+                        send(jetstream.router(), &from.account, call.reply(item), &identity.header, &answer);
+                        audit(&jetstream, &from.account, &client, (&call, item), &answer);
+                    }
+                });
+            }
+        }
+    }
+    if dropped > 0 {
+        advisory::api_limit_reached(jetstream, dropped);
+    }
+    let (mut passed_on, mut congested) = (BTreeSet::new(), None);
+    for item in &messages.items {
+        match stream_request(jetstream, &from.account, &messages, item, None) {
+            Routed::Done => {}
+            Routed::Forwarded(node) => drop(passed_on.insert(node)),
+            Routed::Congested(leader) => congested = Some(leader),
+        }
+    }
+    let relieved = if has_calls { calls.backpressure() } else { None };
+    relieved
+        .or_else(|| congested.map(read_queue::backpressure))
+        .or_else(|| jetstream.peers().wait_for_drain(passed_on))
+}
+
+/// Publishes the audit advisory, except for successful message gets, which are as frequent as messages.
+fn audit(
+    jetstream: &JetStream,
+    account: &AccountName,
+    client: &ClientInfo,
+    (call, item): (&Inbound, &InboundItem),
+    answer: &[u8],
+) {
+    let subject = call.subject(item);
+    let Some(request) = parse(jetstream, subject) else { return };
+    if request.endpoint == Endpoint::SiteImport {
+        // Its body is a batch of messages, and not text.
+        return;
+    }
+    if request.endpoint != Endpoint::MessageGet || envelope::is_failure(answer) {
+        advisory::api_audit(jetstream, account, client, subject, (call.payload(item), answer));
+    }
+}
+
+/// Sends a response, unless the request has no reply subject.
+fn send(router: &Arc<Router>, account: &AccountName, to: &[u8], header: &[u8], payload: &[u8]) {
+    if !to.is_empty() {
+        router.send_one(account, to, MessageRef { subject: to, header, payload, reply: &[] });
+    }
+}
+
+/// The error response if the account may not make the request, or this server lacks the required API level.
+fn refusal(
+    jetstream: &JetStream,
+    account: &AccountName,
+    endpoint: Endpoint,
+    header: &[u8],
+) -> Option<Vec<u8>> {
+    if let Err(error) = required_level(header) {
+        return Some(endpoint.failure(&error));
+    }
+    let accounts = jetstream.accounts();
+    if endpoint.caller() != endpoint::Caller::Anyone || accounts.limits(account).is_some() {
+        return None;
+    }
+    let error = ApiError::not_enabled_for_account();
+    // nats-server rejects the system account before it examines the request.
+    let is_system = account == accounts.system() && endpoint != Endpoint::AccountInfo;
+    Some(if is_system { envelope::failure("system_response", &error, "") } else { endpoint.failure(&error) })
+}
+
+/// The client that made a request.
+#[derive(Clone, Copy)]
+struct Caller<'a> {
+    account: &'a AccountName,
+    client: &'a ClientInfo,
+}
+
+/// The execution permit of an attempt, if it needs one.
+type ExecutionPermit = Option<OwnedSemaphorePermit>;
+
+/// Routes a client's request, which arrived at `begun`, and returns the response.
+async fn answer(
+    jetstream: &Arc<JetStream>,
+    turns: &Arc<Semaphore>,
+    caller: Caller<'_>,
+    begun: Instant,
+    subject: &[u8],
+    body: &[u8],
+) -> Option<Vec<u8>> {
+    let attempt = |turn| try_for_client(jetstream, caller, begun, subject, body, turn);
+    Some(match try_until_answered(turns, &jetstream.permits().leader_waits, begun, attempt).await? {
+        Ok(answer) => answer,
+        Err(error) => {
+            jetstream.api_stats().record(caller.account, true);
+            let request = parse(jetstream, subject)?;
+            let cause = unavailable::cause(jetstream, caller.account, &request).await;
+            request.endpoint.failure(&cause.unwrap_or(error))
+        }
+    })
+}
+
+/// One attempt. Info of a stream that has been leaderless for long comes from its remaining replicas.
+async fn try_for_client(
+    jetstream: &Arc<JetStream>,
+    caller: Caller<'_>,
+    begun: Instant,
+    subject: &[u8],
+    body: &[u8],
+    turn: ExecutionPermit,
+) -> Option<ApiResult> {
+    let answer = try_once(jetstream, caller, subject, body, HOPS_MAX, turn).await?;
+    if !is_unavailable(&answer) || begun.elapsed() < stream_info::LIST_TIMEOUT {
+        return Some(answer);
+    }
+    let (request, Caller { account, client }) = (parse(jetstream, subject)?, caller);
+    let held = stream_info::without_quorum(&Context { jetstream, account, client, request, body }).await;
+    Some(held.map_or(answer, Ok))
+}
+
+/// Retries while no node can respond, for as long as a client waits. The permit is released between attempts,
+/// so requests for leaderless streams do not block the others.
+async fn try_until_answered<F: Future<Output = Option<ApiResult>>>(
+    turns: &Arc<Semaphore>,
+    leader_waits: &Semaphore,
+    begun: Instant,
+    attempt: impl Fn(ExecutionPermit) -> F,
+) -> Option<ApiResult> {
+    let mut place = None;
+    loop {
+        // The semaphore is never closed.
+        let turn = Arc::clone(turns).acquire_owned().await.ok();
+        // No attempt starts after the client may have timed out and acted on that.
+        if begun.elapsed() >= LEADER_TIMEOUT {
+            return Some(Err(ApiError::not_available()));
+        }
+        let answer = attempt(turn).await?;
+        if !is_unavailable(&answer) {
+            return Some(answer);
+        }
+        // Held until there is a response.
+        place = place.or_else(|| leader_waits.try_acquire().ok());
+        if place.is_none() {
+            return Some(answer);
+        }
+        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+    }
+}
+
+/// Handles a request here or forwards it, at most `hops` more times. The only error is that no node can
+/// handle it now. `None` if the subject is not an API request.
+async fn try_once(
+    jetstream: &Arc<JetStream>,
+    caller: Caller<'_>,
+    subject: &[u8],
+    body: &[u8],
+    hops: u8,
+    turn: ExecutionPermit,
+) -> Option<Result<Vec<u8>, ApiError>> {
+    let request = parse(jetstream, subject)?;
+    let Caller { account, client } = caller;
+    let endpoint = request.endpoint;
+    let answer = match handler_node(jetstream, account, &request) {
+        HandlerNode::Here => handle(&Context { jetstream, account, client, request, body }).await,
+        HandlerNode::At(node) if hops > 0 => {
+            let answer = relay_to_peer(jetstream, node, caller, subject, body, hops - 1, turn).await;
+            match peer_outcome(&request, answer) {
+                // It was counted there.
+                Ok(answer) => return Some(Ok(answer)),
+                unanswered => unanswered,
+            }
+        }
+        HandlerNode::At(_) | HandlerNode::Unknown => Err(ApiError::not_available()),
+    };
+    if is_unavailable(&answer) {
+        return Some(answer);
+    }
+    jetstream.api_stats().record(account, answer.is_err());
+    Some(Ok(answer.unwrap_or_else(|error| endpoint.failure(&error))))
+}
+
+/// Sends a request to a peer. If the peer becomes unresponsive, releases the permit, and stops waiting once
+/// another node can handle the request.
+async fn relay_to_peer(
+    jetstream: &JetStream,
+    node: NodeId,
+    caller: Caller<'_>,
+    subject: &[u8],
+    body: &[u8],
+    hops: u8,
+    mut turn: ExecutionPermit,
+) -> Result<Bytes, CallError> {
+    let is_answered_elsewhere = || {
+        let request = parse(jetstream, subject).filter(|request| !is_non_idempotent(request));
+        request.is_some_and(|request| match handler_node(jetstream, caller.account, &request) {
+            HandlerNode::Here => true,
+            HandlerNode::At(leader) => leader != node,
+            HandlerNode::Unknown => false,
+        })
+    };
+    let mut answer = pin!(call(jetstream.peers(), node, caller, subject, body, hops));
+    loop {
+        if let Ok(answer) = tokio::time::timeout(LIVENESS_POLL_INTERVAL, answer.as_mut()).await {
+            return answer;
+        }
+        if jetstream.peers().silent_for(node) < HEARTBEAT_MISSED_AFTER {
+            continue;
+        }
+        drop(turn.take());
+        if is_answered_elsewhere() {
+            return Err(CallError::Lost);
+        }
+    }
+}
+
+/// Converts the outcome of a peer RPC into a response or an error.
+fn peer_outcome(request: &Request<'_>, answer: Result<Bytes, CallError>) -> ApiResult {
+    match answer {
+        // An empty response means that the peer can't handle the request now.
+        Ok(answer) if !answer.is_empty() => Ok(answer.into()),
+        Err(CallError::Lost | CallError::Timeout) if is_non_idempotent(request) => {
+            Err(non_retryable("it may have been done"))
+        }
+        Ok(_) | Err(_) => Err(ApiError::not_available()),
+    }
+}
+
+/// Whether a request is not idempotent, and so must not be retried once executed. Removals and moves would
+/// report nothing left to do, a generated name would create a second consumer, a reset would redeliver what
+/// was delivered since, and two snapshots would arrive interleaved.
+fn is_non_idempotent(request: &Request<'_>) -> bool {
+    if request.endpoint == Endpoint::ConsumerCreate {
+        return request.consumer.is_empty();
+    }
+    matches!(
+        request.endpoint,
+        Endpoint::MessageDelete
+            | Endpoint::ConsumerDelete
+            | Endpoint::ConsumerReset
+            | Endpoint::StreamDelete
+            | Endpoint::StreamPurge
+            | Endpoint::StreamSnapshot
+            | Endpoint::StreamPeerRemove
+            | Endpoint::StreamPeerEvacuate
+            | Endpoint::StreamCancelMove
+            | Endpoint::ServerRemove
+            | Endpoint::AccountStreamMove
+            | Endpoint::AccountStreamCancelMove
+    )
+}
+
+/// Whether the request failed because there is no leader now.
+fn is_unavailable(answer: &ApiResult) -> bool {
+    matches!(answer, Err(error) if *error == ApiError::not_available())
+}
+
+enum HandlerNode {
+    Here,
+    At(NodeId),
+    Unknown,
+}
+
+fn handler_node(jetstream: &JetStream, account: &AccountName, request: &Request<'_>) -> HandlerNode {
+    let at = |leader: Option<NodeId>| match leader {
+        Some(node) if node == jetstream.node() => HandlerNode::Here,
+        Some(node) => HandlerNode::At(node),
+        None => HandlerNode::Unknown,
+    };
+    match request.endpoint.scope() {
+        Scope::Local => HandlerNode::Here,
+        Scope::Meta => meta_handler_node(jetstream),
+        Scope::Stream | Scope::Consumer | Scope::Replica => {
+            match jetstream.directory().group(account, request.stream) {
+                Some(group) => at(jetstream.directory().leader(group)),
+                // The local meta state may lag behind the response to a create; the meta leader's is
+                // authoritative.
+                None => meta_handler_node(jetstream),
+            }
+        }
+    }
+}
+
+fn meta_handler_node(jetstream: &JetStream) -> HandlerNode {
+    let Some(group) = jetstream.meta().group() else { return HandlerNode::Unknown };
+    let leadership = *group.leadership().borrow();
+    match leadership.leader {
+        // The first leader of a cluster sets the feature level before it serves requests.
+        Some(_) if leadership.leading && !jetstream.meta().read(MetaMachine::is_level_pending) => {
+            HandlerNode::Here
+        }
+        Some(node) if node != jetstream.node() => HandlerNode::At(node),
+        Some(_) | None => HandlerNode::Unknown,
+    }
+}
+
+async fn handle(cx: &Context<'_>) -> ApiResult {
+    if cx.request.endpoint.needs_cluster() && !cx.jetstream.identity().has_cluster_name() {
+        return Err(ApiError::cluster_required());
+    }
+    catch_up::before(cx).await;
+    match cx.request.endpoint {
+        Endpoint::AccountInfo => account_info::handle(cx).await,
+        Endpoint::AccountPurge => account_purge::handle(cx).await,
+        Endpoint::StreamCreate => stream_create::handle(cx).await,
+        Endpoint::StreamUpdate => stream_update::handle(cx).await,
+        Endpoint::StreamDelete => stream_delete::handle(cx).await,
+        Endpoint::StreamInfo => stream_info::handle(cx),
+        Endpoint::StreamNames => stream_list::names(cx),
+        Endpoint::StreamList => stream_list::infos(cx).await,
+        Endpoint::StreamPurge => stream_purge::handle(cx).await,
+        Endpoint::StreamSnapshot => stream_snapshot::handle(cx),
+        Endpoint::StreamRestore => stream_restore::handle(cx).await,
+        Endpoint::MessageGet => message::get(cx).await,
+        Endpoint::MessageDelete => message::delete(cx).await,
+        Endpoint::StreamStepDown => step_down::stream(cx).await,
+        Endpoint::ConsumerStepDown => step_down::consumer(cx).await,
+        Endpoint::MetaStepDown => step_down::meta(cx).await,
+        Endpoint::ConsumerCreate | Endpoint::ConsumerDurableCreate => consumer_create::handle(cx).await,
+        Endpoint::ConsumerInfo => consumer_info::handle(cx).await,
+        Endpoint::ConsumerNames => consumer_list::names(cx),
+        Endpoint::ConsumerList => consumer_list::infos(cx),
+        Endpoint::ConsumerDelete => consumer_delete::handle(cx).await,
+        Endpoint::ConsumerPause => consumer_pause::handle(cx).await,
+        Endpoint::ConsumerReset => consumer_reset::handle(cx).await,
+        Endpoint::ConsumerUnpin => consumer_unpin::handle(cx),
+        Endpoint::ConsumerNext | Endpoint::DirectGet => {
+            unreachable!("taken by stream_requests")
+        }
+        Endpoint::StreamPeerRemove | Endpoint::StreamPeerEvacuate => peers::stream(cx).await,
+        Endpoint::ConsumerPeerRemove | Endpoint::ConsumerPeerEvacuate => peers::consumer(cx),
+        Endpoint::ServerRemove => peers::remove_server(cx).await,
+        Endpoint::ServerEvacuate => peers::evacuate_server(cx).await,
+        Endpoint::AccountStreamMove => moves::begin(cx).await,
+        Endpoint::StreamCancelMove | Endpoint::AccountStreamCancelMove => moves::cancel(cx).await,
+        Endpoint::UpgradeStatus => upgrade::status(cx).await,
+        Endpoint::UpgradeFinalize => upgrade::finalize(cx).await,
+        Endpoint::SkipLost => skip::handle(cx).await,
+        Endpoint::RebalancePlan => rebalance::plan(cx).await,
+        Endpoint::RebalanceMove => rebalance::start_move(cx).await,
+        Endpoint::RebalanceStatus => rebalance::status(cx),
+        Endpoint::ScrubStart => scrub::start(cx).await,
+        Endpoint::ScrubStop => scrub::stop(cx).await,
+        Endpoint::ScrubStatus => scrub::status(cx).await,
+        Endpoint::SiteStatus
+        | Endpoint::SiteProtect
+        | Endpoint::SiteCheck
+        | Endpoint::SiteAccounts
+        | Endpoint::SiteAccount
+        | Endpoint::SiteResources
+        | Endpoint::SiteMqtt
+        | Endpoint::SiteInfo
+        | Endpoint::SiteFence
+        | Endpoint::SiteReclaim
+        | Endpoint::SiteLeader
+        | Endpoint::SitePromote
+        | Endpoint::SiteRejoin
+        | Endpoint::SiteRefresh
+        | Endpoint::SiteImport => Box::pin(site::handle(cx)).await,
+        Endpoint::MetaRescue => Box::pin(recover::rescue(cx)).await,
+        Endpoint::RecoverPlan => Box::pin(recover::plan(cx)).await,
+        Endpoint::RecoverStart => Box::pin(recover::start(cx)).await,
+        Endpoint::RecoverStatus => recover::status(cx),
+    }
+}
+
+/// Routes pull requests and direct gets to their stream's leader. `asked` is the group for which a peer
+/// forwarded them here, or `None` if they come from this node's clients.
+pub fn stream_requests(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    batch: &Inbound,
+    asked: Option<GroupId>,
+) {
+    for item in &batch.items {
+        stream_request(jetstream, account, batch, item, asked);
+    }
+}
+
+/// Where a pull request or a direct get went, as far as backpressure on its client is concerned.
+enum Routed {
+    Done,
+    Forwarded(NodeId),
+    /// Into a congested read queue.
+    Congested(Arc<Leader>),
+}
+
+/// Routes one pull request or direct get.
+fn stream_request(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    batch: &Inbound,
+    item: &InboundItem,
+    asked: Option<GroupId>,
+) -> Routed {
+    let is_from_client = asked.is_none();
+    let Some(request) = parse(jetstream, batch.subject(item)) else { return Routed::Done };
+    if required_level(batch.header(item)).is_err() {
+        let to = batch.reply(item);
+        let header = b"NATS/1.0 412 Required Api Level\r\n\r\n";
+        let message = MessageRef { subject: to, header, ..MessageRef::default() };
+        jetstream.router().batch().send(account, to, message);
+        return Routed::Done;
+    }
+    let found = match (request.endpoint, asked) {
+        // A mirror that is led here may lack what the client has just written.
+        (Endpoint::DirectGet, Some(group)) => Some(group),
+        (Endpoint::DirectGet, None) => direct_get::read_from(jetstream, account, request.stream),
+        _ => jetstream.directory().group(account, request.stream),
+    };
+    let is_pull = request.endpoint == Endpoint::ConsumerNext;
+    let Some(group) = found else {
+        let reject = if is_pull { no_responders::reject_pull } else { no_responders };
+        reject(jetstream.router(), account, batch.reply(item), batch.subject(item));
+        return Routed::Done;
+    };
+    let _in_transit =
+        (is_pull && is_from_client).then(|| jetstream.pulls().begin(account, group, batch.reply(item)));
+    let take = || take_here(jetstream, account, group, &request, batch, item);
+    if let Some(routed) = take() {
+        return routed;
+    }
+    if is_from_client && let Some(leader) = forward_to_leader(jetstream, account, group, batch, item) {
+        return Routed::Forwarded(leader);
+    }
+    if is_pull {
+        // The next leader's announcement makes the client pull again. This node may have become leader
+        // meanwhile.
+        jetstream.pulls().track(account, group, batch.reply(item));
+        take();
+    } else {
+        waiting_get::wait(jetstream, account, batch, item, clock::monotonic());
+    }
+    Routed::Done
+}
+
+/// Takes a pull request or a direct get if this node leads its stream.
+fn take_here(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    group: GroupId,
+    request: &Request<'_>,
+    batch: &Inbound,
+    item: &InboundItem,
+) -> Option<Routed> {
+    let led = jetstream.local_leader(group)?;
+    if request.endpoint == Endpoint::ConsumerNext {
+        consumer_next::take(jetstream, account, &led.leader, request, batch, item);
+    } else if direct_get::take(jetstream, &led, batch, item) == Load::High {
+        return Some(Routed::Congested(led.leader));
+    }
+    Some(Routed::Done)
+}
+
+/// Sends a pull request or a direct get to the node that leads its stream. `None` if there is none that can be reached.
+fn forward_to_leader(
+    jetstream: &JetStream,
+    account: &AccountName,
+    group: GroupId,
+    batch: &Inbound,
+    item: &InboundItem,
+) -> Option<NodeId> {
+    let leader = jetstream.directory().leader(group)?;
+    let frame = forward::encode(account, group, &batch.only(item));
+    jetstream.peers().forward(leader, Forward::Request, frame).is_ok().then_some(leader)
+}
+
+/// An upper bound on the size of `text` as a JSON string.
+pub(crate) fn json_bytes(text: &[u8]) -> usize {
+    let bytes = |byte: &u8| match byte {
+        0..=0x1f => 6,
+        b'"' | b'\\' => 2,
+        // Invalid UTF-8 becomes a three-byte replacement character.
+        0x80.. => 3,
+        _ => 1,
+    };
+    text.iter().map(bytes).sum()
+}
+
+/// Rejects a message that requires a higher API level than this server's.
+fn required_level(header: &[u8]) -> Result<(), ApiError> {
+    HeaderBlock(header).get_str("Nats-Required-Api-Level").map_or(Ok(()), level::check_required)
+}
+
+fn no_responders(router: &Arc<Router>, account: &AccountName, to: &[u8], subject: &[u8]) {
+    if !to.is_empty() {
+        no_responders::no_responders(&mut router.batch(), account, to, subject);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::ready;
+
+    use levee_raft::LocalNetwork;
+    use levee_router::local_client::LocalClient;
+    use levee_runtime::testing::wait_until;
+    use levee_storage::MemoryDisk;
+
+    use super::*;
+    use crate::meta::reconcile;
+    use crate::meta::testing::{create, leads, lonely, open_meta};
+
+    /// A meta leader with one assigned stream, and that stream's group, which is not open.
+    pub(crate) async fn founded(stream: &str) -> (Arc<JetStream>, GroupId) {
+        let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
+        open_meta(&jetstream, &[NodeId(1)]).await;
+        let group = create(&jetstream, stream, NodeId(1)).group;
+        wait_until("the meta group is led", || leads(&jetstream)).await;
+        (jetstream, group)
+    }
+
+    /// A node that leads stream S.
+    pub(crate) async fn leading() -> Arc<JetStream> {
+        let (jetstream, group) = founded("S").await;
+        tasks::spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));
+        let is_ready = || {
+            jetstream.replica(group).is_some_and(|replica| {
+                replica.leader().is_some() && replica.read(|machine, _| machine.config().is_some())
+            })
+        };
+        wait_until("the stream is led", is_ready).await;
+        jetstream
+    }
+
+    /// Makes one attempt at a request for stream S or its consumer C.
+    pub(crate) async fn ask(jetstream: &Arc<JetStream>, endpoint: Endpoint, body: &str) -> ApiResult {
+        let request = Request { endpoint, stream: "S", consumer: "C", rest: "", account: "" };
+        let (account, client) = (AccountName::global(), ClientInfo::default());
+        let body = body.as_bytes();
+        handle(&Context { jetstream, account: &account, client: &client, request, body }).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_that_waits_for_a_leader_blocks_no_other() {
+        let (turns, leader_waits) = (Arc::new(Semaphore::new(1)), Semaphore::new(2));
+        let begun = clock::monotonic();
+        let nobody: ApiResult = Err(ApiError::not_available());
+        let somebody: ApiResult = Ok(b"info".to_vec());
+
+        let waits = try_until_answered(&turns, &leader_waits, begun, |_| ready(Some(nobody.clone())));
+        let comes_later = async {
+            tokio::time::sleep(LEADER_POLL_INTERVAL / 2).await;
+            let answer =
+                try_until_answered(&turns, &leader_waits, begun, |_| ready(Some(somebody.clone()))).await;
+            (answer, begun.elapsed())
+        };
+        let (refused, (answer, after)) = tokio::join!(waits, comes_later);
+
+        assert_eq!(answer, Some(somebody));
+        assert!(after < LEADER_POLL_INTERVAL, "it waited {after:?}");
+        assert_eq!(refused, Some(nobody));
+        assert!(begun.elapsed() >= LEADER_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unresponsive_node_blocks_no_other_requests_and_is_abandoned_for_the_next_leader() {
+        let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
+        let (silent, next) = (NodeId(2), NodeId(3));
+        let stream = create(&jetstream, "S", silent);
+        jetstream.directory().adopt(stream.group, Some(&stream));
+        jetstream.directory().leads(stream.group, 1, silent);
+        jetstream.peers().meet_silent(silent, "n2", Bytes::new());
+        let (turns, begun) = (Arc::new(Semaphore::new(1)), clock::monotonic());
+        let (account, client) = (AccountName::global(), ClientInfo::default());
+        let caller = Caller { account: &account, client: &client };
+
+        let waits = answer(&jetstream, &turns, caller, begun, b"$JS.API.STREAM.INFO.S", b"");
+        let others = async {
+            tokio::time::sleep(LIVENESS_POLL_INTERVAL / 2).await;
+            let turn = turns.acquire().await.unwrap();
+            let after = begun.elapsed();
+            drop(turn);
+            jetstream.directory().leads(stream.group, 2, next);
+            after
+        };
+        let (refused, after) = tokio::join!(waits, others);
+
+        assert!(after < peer_call::CALL_TIMEOUT / 2, "they waited {after:?}");
+        assert!(refused.is_some_and(|answer| envelope::is_failure(&answer)), "the next one is not there");
+        assert!(begun.elapsed() < peer_call::CALL_TIMEOUT);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_direct_get_of_another_node_is_for_the_group_that_it_names() {
+        let (jetstream, account) = (leading().await, AccountName::global());
+        let group = jetstream.directory().group(&account, "S").unwrap();
+        let mut client = LocalClient::subscribe(jetstream.router(), &account, b"client", 1 << 20);
+        let subject = b"$JS.API.DIRECT.GET.S";
+        let get = MessageRef { subject, reply: b"client", payload: b"{\"seq\":1}", ..MessageRef::default() };
+        let get = Inbound::one(get);
+
+        stream_requests(&jetstream, &account, &get, Some(GroupId(group.0 + 1)));
+        assert_eq!(client.next(), None, "it waits for the leader of that");
+        stream_requests(&jetstream, &account, &get, Some(group));
+
+        let answer = client.next().expect("it is led here");
+        assert!(answer.header.starts_with(b"NATS/1.0 404"), "{answer:?}");
+    }
+
+    #[test]
+    fn a_non_idempotent_request_is_not_retried_when_its_response_was_lost() {
+        let check = |endpoint, error: CallError, is_tried_again| {
+            let request = Request { endpoint, stream: "S", consumer: "C", rest: "", account: "" };
+            assert_eq!(
+                is_unavailable(&peer_outcome(&request, Err(error.clone()))),
+                is_tried_again,
+                "{endpoint:?}: {error}"
+            );
+        };
+
+        check(Endpoint::ConsumerDelete, CallError::Lost, false);
+        check(Endpoint::StreamDelete, CallError::Timeout, false);
+        check(Endpoint::AccountStreamMove, CallError::Lost, false);
+        check(Endpoint::ConsumerReset, CallError::Lost, false);
+        check(Endpoint::StreamSnapshot, CallError::Timeout, false);
+        check(Endpoint::ConsumerDelete, CallError::Gone, true);
+        check(Endpoint::ConsumerDelete, CallError::Busy, true);
+        check(Endpoint::ConsumerInfo, CallError::Lost, true);
+    }
+
+    #[test]
+    fn a_create_whose_response_was_lost_is_retried_only_for_a_named_consumer() {
+        let check = |consumer, is_tried_again| {
+            let endpoint = Endpoint::ConsumerCreate;
+            let request = Request { endpoint, stream: "S", consumer, rest: "", account: "" };
+            assert_eq!(
+                is_unavailable(&peer_outcome(&request, Err(CallError::Lost))),
+                is_tried_again,
+                "{consumer}"
+            );
+        };
+
+        check("C", true);
+        check("", false);
+    }
+}

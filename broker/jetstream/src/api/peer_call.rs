@@ -1,0 +1,120 @@
+//! Forwarding of an API request to the server that handles it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use levee_cluster::CallError;
+use levee_cluster::Peers;
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{Body, Malformed, Rpc};
+use levee_protocol::api::Endpoint;
+use levee_protocol::api::advisory::ClientInfo;
+use levee_protocol::ids::{AccountName, NodeId};
+
+use crate::JetStream;
+use crate::api::{Caller, HOPS_MAX, parse, try_once, waiting_get};
+
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An API request. The response is the one for the client, or empty if the peer can't handle the request now.
+struct ApiRpc;
+
+impl Rpc for ApiRpc {
+    const KIND: Call = Call::Api;
+    type Request = PackedRequest;
+    type Response = Bytes;
+}
+
+/// `hops u8 | account_len u8 | account | client_len u16 | client (JSON) | subject_len u16 | subject | body`.
+///
+/// It stays packed, so that a caller copies its borrowed request only once.
+struct PackedRequest(Bytes);
+
+impl Body for PackedRequest {
+    fn into_wire(self) -> Bytes {
+        self.0
+    }
+
+    fn from_wire(bytes: Bytes) -> Result<Self, Malformed> {
+        Ok(Self(bytes))
+    }
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(ApiRpc, jetstream, answer_peer);
+}
+
+/// Sends an API request to a peer.
+pub(super) async fn call(
+    peers: &Peers,
+    node: NodeId,
+    caller: Caller<'_>,
+    subject: &[u8],
+    body: &[u8],
+    hops: u8,
+) -> Result<Bytes, CallError> {
+    peers.call(node, ApiRpc, pack(caller, subject, body, hops), CALL_TIMEOUT).await
+}
+
+fn pack(caller: Caller<'_>, subject: &[u8], body: &[u8], hops: u8) -> PackedRequest {
+    let account = caller.account.as_str().as_bytes();
+    let client = serde_json::to_vec(caller.client).expect("plain data encodes");
+    let mut frame = BytesMut::with_capacity(6 + account.len() + client.len() + subject.len() + body.len());
+    frame.put_u8(hops);
+    frame.put_u8(u8::try_from(account.len()).expect("account names are at most 255 bytes"));
+    frame.put_slice(account);
+    // A client describes itself in one control line.
+    let client_len = u16::try_from(client.len()).unwrap_or(0);
+    frame.put_u16_le(client_len);
+    frame.put_slice(&client[..client_len.into()]);
+    frame.put_u16_le(u16::try_from(subject.len()).expect("bounded by max_control_line"));
+    frame.put_slice(subject);
+    frame.put_slice(body);
+    PackedRequest(frame.freeze())
+}
+
+/// Handles a peer's API request. The response is empty if the request is malformed or can't be handled now,
+/// and the peer then retries.
+async fn answer_peer(jetstream: Arc<JetStream>, request: PackedRequest) -> Bytes {
+    let Some((hops, account, client, subject, body)) = unpack(request) else { return Bytes::new() };
+    if parse(&jetstream, &subject).is_some_and(|request| request.endpoint == Endpoint::DirectGet) {
+        return waiting_get::take_from_peer(&jetstream, body).await;
+    }
+    let caller = Caller { account: &account, client: &client };
+    match try_once(&jetstream, caller, &subject, &body, hops, None).await {
+        Some(Ok(answer)) => answer.into(),
+        Some(Err(_)) | None => Bytes::new(),
+    }
+}
+
+fn unpack(PackedRequest(mut frame): PackedRequest) -> Option<(u8, AccountName, ClientInfo, Bytes, Bytes)> {
+    let take = |frame: &mut Bytes, len: usize| (frame.len() >= len).then(|| frame.split_to(len));
+    let mut head = take(&mut frame, 2)?;
+    let (hops, account_len) = (head.get_u8().min(HOPS_MAX - 1), head.get_u8() as usize);
+    let account = take(&mut frame, account_len)?;
+    let account = AccountName::parse(std::str::from_utf8(&account).ok()?).ok()?;
+    let client_len = take(&mut frame, 2)?.get_u16_le() as usize;
+    let client = serde_json::from_slice(&take(&mut frame, client_len)?).unwrap_or_default();
+    let subject_len = take(&mut frame, 2)?.get_u16_le() as usize;
+    let subject = take(&mut frame, subject_len)?;
+    Some((hops, account, client, subject, frame))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_request_encoding_is_pinned() {
+        let account = AccountName::parse("A").unwrap();
+        let client: ClientInfo = serde_json::from_str(r#"{"acc":"A"}"#).unwrap();
+
+        let wire = pack(Caller { account: &account, client: &client }, b"sub", b"body", 1).into_wire();
+
+        assert_eq!(wire, &b"\x01\x01A\x0b\0{\"acc\":\"A\"}\x03\0subbody"[..]);
+        let (hops, unpacked_account, _, subject, body) = unpack(PackedRequest(wire.clone())).unwrap();
+        assert_eq!((hops, unpacked_account, subject, body), (1, account, "sub".into(), "body".into()));
+        assert!(unpack(PackedRequest(wire.slice(..8))).is_none());
+    }
+}

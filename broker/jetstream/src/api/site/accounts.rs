@@ -1,0 +1,79 @@
+//! `LEVEE.SITE.ACCOUNTS` and `LEVEE.SITE.ACCOUNT.*`: the system account runs the site commands for other accounts.
+//!
+//! A request for another site crosses the link in the account that it is for. So it reaches only the accounts that both sites
+//! list, and the other site need not know these endpoints.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use levee_protocol::api::advisory::ClientInfo;
+use levee_protocol::api::endpoint::Caller;
+use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, AccountList, AccountRequest, StatusRequest};
+use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
+use levee_protocol::ids::AccountName;
+use serde::Deserialize as _;
+use serde_json::Value;
+
+use crate::api::context::{ApiResult, Context};
+use crate::api::internal;
+use crate::api::site::body;
+use crate::remote_api;
+use crate::replication::REQUEST_TIMEOUT;
+
+pub(super) fn list(cx: &Context<'_>) -> ApiResult {
+    let StatusRequest { offset } = body(cx)?;
+    let known = cx.jetstream.accounts();
+    let page = known.with_streams().skip(offset).take(ACCOUNTS_PAGE);
+    let accounts = page.map(|(account, _)| links_of(cx, &account)).collect();
+    Ok(cx.request.endpoint.success(&AccountList { total: known.with_streams().count(), accounts }))
+}
+
+fn links_of(cx: &Context<'_>, account: &AccountName) -> AccountLinks {
+    let follows: BTreeSet<String> = cx.jetstream.meta().read(|meta| {
+        let rules =
+            meta.protect_rules().filter(|(owner, _)| owner == account).map(|(_, rule)| rule.from.as_str());
+        let standbys = meta.streams(account).filter_map(|stream| stream.config.standby_of());
+        rules.chain(standbys).map(str::to_owned).collect()
+    });
+    AccountLinks {
+        account: account.as_str().to_owned(),
+        linked: cx.jetstream.links().sites_of(account),
+        follows: follows.into_iter().collect(),
+    }
+}
+
+pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
+    let AccountRequest { site, request, body } =
+        serde_json::from_slice(cx.body).map_err(ApiError::invalid_json)?;
+    let account = AccountName::parse(cx.request.account).ok();
+    let account = account.filter(|account| cx.jetstream.accounts().may_have_streams(account));
+    let account = account.ok_or_else(ApiError::not_enabled_for_account)?;
+    let subject = format!("$JS.API.{request}");
+    if !Endpoint::parse(&subject, None).is_some_and(|request| is_of_site_command(request.endpoint, &body)) {
+        return Err(ApiError::replication_refused("the site commands make no such request"));
+    }
+    let body = if body.is_null() { Vec::new() } else { body.to_string().into_bytes() };
+    if site.is_empty() {
+        let client = ClientInfo { acc: account.as_str().to_owned(), ..cx.client.clone() };
+        return internal::exchange(cx.jetstream, (&account, &client), &subject, &body).await;
+    }
+    match remote_api::request(cx.jetstream, &site, &account, &subject, Bytes::from(body), REQUEST_TIMEOUT)
+        .await
+    {
+        Ok(response) => Ok(response.into()),
+        // As a response, so that this server does not retry what the other site has given up on.
+        Err(error) => Ok(cx.request.endpoint.failure(&error)),
+    }
+}
+
+/// The system account gets no access to messages this way, and creates nothing but standbys.
+fn is_of_site_command(endpoint: Endpoint, body: &Value) -> bool {
+    match endpoint {
+        Endpoint::StreamInfo | Endpoint::ConsumerList => true,
+        Endpoint::StreamCreate => {
+            StreamConfig::deserialize(body).is_ok_and(|config| config.standby_of().is_some())
+        }
+        Endpoint::SiteImport | Endpoint::SiteLeader | Endpoint::SiteRefresh => false,
+        _ => endpoint.words().starts_with("LEVEE.SITE.") && endpoint.caller() == Caller::Anyone,
+    }
+}

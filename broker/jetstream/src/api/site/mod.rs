@@ -1,0 +1,140 @@
+//! `$JS.API.LEVEE.SITE.*`. The requests and responses are documented in [`levee_protocol::api::site`].
+
+mod accounts;
+mod check;
+mod promote;
+mod refresh;
+mod rejoin;
+mod resources;
+mod status;
+mod stream;
+
+use levee_broker_core::meta::MetaReply;
+use levee_protocol::api::advisory::Action;
+use levee_protocol::api::envelope::{self, RequestBody, Strictness};
+use levee_protocol::api::site::{InfoRequest, Replication, STANDBY_KEY, check_replication};
+use levee_protocol::api::{ApiError, Endpoint, StreamConfig, stream_check};
+use levee_protocol::command::MetaCommand;
+use levee_protocol::command::meta::{RoleChange, StreamAssignment};
+use levee_protocol::feature_level::FeatureLevel;
+
+use crate::advisory;
+use crate::api::context::{ApiResult, Context};
+use crate::api::internal;
+use crate::stream::remote_info;
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let endpoint = cx.request.endpoint;
+    if !matches!(
+        endpoint,
+        Endpoint::SiteStatus | Endpoint::SiteInfo | Endpoint::SiteAccounts | Endpoint::SiteAccount
+    ) {
+        require_level(cx)?;
+    }
+    match endpoint {
+        Endpoint::SiteStatus => status::status(cx).await,
+        Endpoint::SiteProtect => status::protect(cx).await,
+        Endpoint::SiteCheck => check::handle(cx).await,
+        Endpoint::SiteAccounts => accounts::list(cx),
+        Endpoint::SiteAccount => accounts::request(cx).await,
+        Endpoint::SiteResources => resources::resources(cx).await,
+        Endpoint::SiteMqtt => resources::mqtt(cx).await,
+        Endpoint::SitePromote => promote::handle(cx).await,
+        Endpoint::SiteRejoin => rejoin::handle(cx).await,
+        Endpoint::SiteRefresh => refresh::handle(cx).await,
+        Endpoint::SiteInfo => stream::info(cx),
+        Endpoint::SiteFence => stream::fence(cx).await,
+        Endpoint::SiteReclaim => stream::reclaim(cx).await,
+        Endpoint::SiteLeader => stream::leader(cx),
+        Endpoint::SiteImport => stream::import(cx).await,
+        _ => Err(ApiError::bad_request()),
+    }
+}
+
+/// Checks the replication keys in the configuration of a create, update or restore.
+pub(super) fn check_config(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiError> {
+    let current = assignment(cx).ok().map(|assignment| assignment.config);
+    if config.mirror.is_none() && current.as_ref().is_some_and(|current| current.standby_of().is_some()) {
+        // A promotion by an update that only removes `mirror`.
+        config.metadata.remove(STANDBY_KEY);
+    }
+    if let Some(current) = current.as_ref().filter(|current| current.standby_of().is_some()) {
+        // Only the standby's leader changes this, and it ends with the role.
+        config.set_origin_loss(current.origin_loss().filter(|_| config.standby_of().is_some()));
+    }
+    check_replication(config, cx.jetstream.domain())?;
+    if config.standby_of().is_some() || config.sync_site().is_some() {
+        require_level(cx)?;
+    }
+    // A misspelled site would stop all publishing.
+    let is_new = |site: &&str| current.as_ref().is_none_or(|current| current.sync_site() != Some(site));
+    config.sync_site().filter(is_new).map_or(Ok(()), |site| require_link(cx, site))
+}
+
+fn require_level(cx: &Context<'_>) -> Result<(), ApiError> {
+    cx.jetstream.meta().read(|meta| meta.require_level("replication between sites", FeatureLevel::V2))
+}
+
+fn require_link(cx: &Context<'_>, site: &str) -> Result<(), ApiError> {
+    if cx.jetstream.links().is_remote(site) {
+        return Ok(());
+    }
+    Err(ApiError::replication_refused(format_args!(
+        "site {site:?} is not among the remotes of this site's links"
+    )))
+}
+
+/// Lenient, because the other site may run a later release.
+fn body<T: RequestBody>(cx: &Context<'_>) -> Result<T, ApiError> {
+    envelope::parse_request(cx.body, Strictness::Lenient)
+}
+
+/// What meta has for the stream that the request names.
+fn assignment(cx: &Context<'_>) -> Result<StreamAssignment, ApiError> {
+    let name = cx.stream()?;
+    let found = cx.jetstream.meta().read(|meta| meta.stream(cx.account, &name).cloned());
+    found.filter(|assignment| !assignment.restoring).ok_or_else(ApiError::stream_not_found)
+}
+
+/// The state of that stream, from its leader.
+async fn replication(cx: &Context<'_>, request: InfoRequest) -> Result<Replication, ApiError> {
+    internal::request(cx.jetstream, cx.account, (Endpoint::SiteInfo, cx.request.stream), &request).await
+}
+
+/// Gives the stream a configuration that is derived from another site's, and returns when it is in force.
+async fn change_role(
+    cx: &Context<'_>,
+    current: &StreamAssignment,
+    mut config: StreamConfig,
+    change: RoleChange,
+) -> Result<(), ApiError> {
+    validate(cx, &mut config)?;
+    if config == current.config && change == (RoleChange::InPlace { keeps_seed: true }) {
+        return Ok(());
+    }
+    let limits = super::tiers::meta_limits(cx, &config)?;
+    let command = MetaCommand::ChangeRole {
+        now: cx.jetstream.clock().now(),
+        account: cx.account.clone(),
+        config: Box::new(config),
+        revision: current.revision,
+        limits,
+        change,
+    };
+    let assignment = match cx.jetstream.meta().propose(&command).await {
+        Ok(MetaReply::Updated { assignment, .. } | MetaReply::Created(assignment)) => assignment,
+        Ok(MetaReply::Rejected(error)) => return Err(error),
+        Ok(_) | Err(_) => return Err(ApiError::not_available()),
+    };
+    advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Modify);
+    remote_info::decided(cx.jetstream, &assignment).await.map(drop)
+}
+
+/// The checks of a change of role that come before meta's.
+fn validate(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiError> {
+    // This site's bound on the duplicate window must not keep a standby from taking over.
+    stream_check::validate_restored(config, &stream_check::ServerLimits::default())?;
+    cx.jetstream.meta().read(|meta| meta.check_wildcards(cx.account, config))?;
+    config.store_metadata();
+    Ok(())
+}

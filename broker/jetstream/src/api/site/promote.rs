@@ -1,0 +1,72 @@
+//! `LEVEE.SITE.PROMOTE.*`, from the meta leader: a standby takes its origin's configuration, and with it the next epoch.
+
+use levee_protocol::api::site::{InfoRequest, PromoteRequest, Promoted, Replication, Role, promoted_config};
+use levee_protocol::api::{ApiError, Endpoint};
+use levee_protocol::command::meta::{RoleChange, StreamAssignment};
+
+use crate::api::context::{ApiResult, Context};
+use crate::api::internal;
+use crate::api::site::{assignment, body, change_role, replication};
+use crate::resources::copier;
+use crate::stream::remote_info;
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let (request, current) = (body::<PromoteRequest>(cx)?, assignment(cx)?);
+    let before = replication(cx, InfoRequest { config: true, ..InfoRequest::default() }).await?;
+    let (name, from) = (cx.request.stream, &request.from);
+    let changed = matches!(before.role, Role::Standby | Role::Fenced);
+    if changed && before.site != *from {
+        return refuse(format!("the stream's origin is in site {}, not {from:?}", before.site));
+    }
+    let mut left_zero_loss_mode = false;
+    match before.role {
+        Role::Mirror if before.site == *from => {
+            return refuse("the stream is an ordinary mirror, not a standby".to_owned());
+        }
+        Role::Origin | Role::Mirror => {}
+        Role::Fenced => {
+            internal::request::<Replication>(cx.jetstream, cx.account, (Endpoint::SiteReclaim, name), &())
+                .await?;
+        }
+        // An earlier request was decided, and the stream is about to follow.
+        Role::Standby if current.config.standby_of().is_none() => {
+            drop(remote_info::decided(cx.jetstream, &current).await?)
+        }
+        Role::Standby => left_zero_loss_mode = promote_standby(cx, &current, &before, &request).await?,
+    }
+    let replication = replication(cx, InfoRequest::default()).await?;
+    if changed {
+        let (epoch, seq) = (replication.epoch, before.last_seq);
+        tracing::info!("stream '{name}' took over from site {from} after sequence {seq}, at epoch {epoch}");
+    }
+    Ok(cx.request.endpoint.success(&Promoted { changed, left_zero_loss_mode, replication }))
+}
+
+/// Returns whether that ends zero-loss mode.
+async fn promote_standby(
+    cx: &Context<'_>,
+    current: &StreamAssignment,
+    standby: &Replication,
+    request: &PromoteRequest,
+) -> Result<bool, ApiError> {
+    let Some(origin) = &standby.origin_config else {
+        return refuse(
+            "the standby has never reached its origin, so it lacks the origin's configuration".to_owned(),
+        );
+    };
+    if request.planned && !standby.is_drained {
+        return refuse("the origin is not fenced yet, or the standby has not caught up with it".to_owned());
+    }
+    if request.planned {
+        copier::copy_now(cx.jetstream, cx.account, &request.from, cx.request.stream).await?;
+    }
+    let was_zero_loss = origin.sync_site().is_some();
+    let sync_site = (was_zero_loss && request.planned).then_some(request.from.as_str());
+    let config = promoted_config(&current.config, origin, sync_site);
+    change_role(cx, current, config, RoleChange::InPlace { keeps_seed: false }).await?;
+    Ok(was_zero_loss && !request.planned)
+}
+
+fn refuse<T>(why: String) -> Result<T, ApiError> {
+    Err(ApiError::replication_refused(why))
+}

@@ -1,0 +1,56 @@
+//! `LEVEE.SITE.REFRESH.*`, from the meta leader: a standby takes its origin's limits and settings, and releases its seed. Or
+//! it records that its origin is gone.
+
+use levee_protocol::api::site::{InfoRequest, RefreshRequest, Replication, refreshed_config};
+use levee_protocol::api::{ApiError, Endpoint, PurgeRequest};
+use levee_protocol::command::meta::{RoleChange, Seed};
+use serde::de::IgnoredAny;
+use serde_json::json;
+
+use crate::api::context::{ApiResult, Context};
+use crate::api::internal::request;
+use crate::api::site::{assignment, body, change_role, replication};
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let (RefreshRequest { group, origin_loss }, current) = (body(cx)?, assignment(cx)?);
+    if let Some(group) = group {
+        if group == current.group.0 && current.config.standby_of().is_some() {
+            let mut config = current.config.clone();
+            config.set_origin_loss(origin_loss);
+            change_role(cx, &current, config, RoleChange::InPlace { keeps_seed: true }).await?;
+        }
+        return Ok(cx.request.endpoint.success(&json!({})));
+    }
+    let standby = replication(cx, InfoRequest { config: true, ..InfoRequest::default() }).await?;
+    if let Some(site) = current.config.standby_of() {
+        let copied = current.seed.filter(|seed| standby.last_seq >= seed.through);
+        let config = match (copied, &standby.origin_config) {
+            // On its own, so that a configuration that this site refuses does not keep the seed's space in use.
+            (Some(seed), _) => release(cx, seed).await.map(|()| current.config.clone())?,
+            (None, Some(origin)) => refreshed_config(&current.config, origin, site),
+            (None, None) => current.config.clone(),
+        };
+        change_role(cx, &current, config, RoleChange::InPlace { keeps_seed: copied.is_none() }).await?;
+    }
+    Ok(cx.request.endpoint.success(&json!({})))
+}
+
+/// Leaves only the diverged messages in a seed, and deletes it if there are none.
+async fn release(cx: &Context<'_>, seed: Seed) -> Result<(), ApiError> {
+    let name = cx.jetstream.meta().read(|meta| Some(meta.stream_of_group(seed.group)?.config.name.clone()));
+    let Some(name) = name else { return Ok(()) };
+    let (jetstream, account) = (cx.jetstream, cx.account);
+    let after = InfoRequest { after_seq: seed.through, ..InfoRequest::default() };
+    let left: Replication = request(jetstream, account, (Endpoint::SiteInfo, &name), &after).await?;
+    if left.stream != name {
+        // Its log has not taken the new name yet, and refuses a purge.
+        return Err(ApiError::not_available());
+    }
+    if left.messages_after == 0 {
+        request::<IgnoredAny>(jetstream, account, (Endpoint::StreamDelete, &name), &()).await?;
+    } else if left.messages > left.messages_after {
+        let purge = PurgeRequest { seq: seed.through + 1, ..PurgeRequest::default() };
+        request::<IgnoredAny>(jetstream, account, (Endpoint::StreamPurge, &name), &purge).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,39 @@
+//! `LEVEE.SITE.RESOURCES` and `LEVEE.SITE.MQTT`, from the meta leader.
+
+use levee_protocol::api::site::resources::{
+    RESOURCE_PAGE, ReplaceMqttRequest, ResourcePage, ResourcesRequest,
+};
+
+use crate::api::context::{ApiResult, Context};
+use crate::api::site::{body, require_link};
+use crate::mqtt_streams::{self, Mode};
+use crate::resources::copier::{self, Report};
+use crate::resources::export::Unfetched;
+
+pub(super) async fn resources(cx: &Context<'_>) -> ApiResult {
+    let ResourcesRequest { from, offset } = body(cx)?;
+    require_link(cx, &from)?;
+    let copied = copier::copy_for_request(cx.jetstream, cx.account, &from).await;
+    let is_copying = copied.is_none();
+    let report = copied.unwrap_or_else(|| {
+        Report { statuses: copier::unverified(cx.jetstream, cx.account, &from), unfetched: None }.into()
+    });
+    let warning = match &report.unfetched {
+        None if is_copying => format!("site {from} is slow to respond, or has many changes to copy"),
+        None => String::new(),
+        Some(Unfetched::Unsupported) => {
+            format!("site {from} runs an earlier release, which does not send them")
+        }
+        Some(Unfetched::Failed(error)) => error.description.clone(),
+    };
+    let resources = report.statuses.iter().skip(offset).take(RESOURCE_PAGE).cloned().collect();
+    let page = ResourcePage { total: report.statuses.len(), resources, warning, is_copying };
+    Ok(cx.request.endpoint.success(&page))
+}
+
+pub(super) async fn mqtt(cx: &Context<'_>) -> ApiResult {
+    let ReplaceMqttRequest { from, dry_run } = body(cx)?;
+    require_link(cx, &from)?;
+    let mode = if dry_run { Mode::DryRun } else { Mode::Delete };
+    Ok(cx.request.endpoint.success(&mqtt_streams::replace(cx.jetstream, cx.account, &from, mode).await?))
+}

@@ -1,0 +1,79 @@
+//! `LEVEE.SITE.STATUS` and `LEVEE.SITE.PROTECT`, from the meta leader.
+
+use std::time::Duration;
+
+use futures::future::{join, join_all};
+use levee_protocol::api::site::{ProtectRule, Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest};
+use levee_protocol::api::stream_check::REPLICAS_MAX;
+use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
+use levee_protocol::command::MetaCommand;
+
+use crate::api::context::{ApiResult, Context};
+use crate::api::site::{body, require_link};
+use crate::api::{internal, stream_create};
+
+/// A stream without a leader must not make the whole status time out.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
+    let StatusRequest { offset } = body(cx)?;
+    let (status, page) = cx.jetstream.meta().read(|meta| {
+        let rules = meta.protect_rules().filter(|(account, _)| account == cx.account);
+        let status = SiteStatus {
+            site: cx.jetstream.domain().to_owned(),
+            servers: meta.nodes().count(),
+            protects: rules.map(|(_, rule)| rule.clone()).collect(),
+            total: meta.streams(cx.account).count(),
+            ..SiteStatus::default()
+        };
+        let page = meta.streams(cx.account).skip(offset).take(STATUS_PAGE);
+        (status, page.map(|stream| configured(&stream.config)).collect::<Vec<_>>())
+    });
+    let streams = join_all(page.into_iter().map(|stream| reported(cx, stream)));
+    let (links, streams) = join(cx.jetstream.links().cluster_status(), streams).await;
+    let unprotected =
+        if offset == 0 { cx.jetstream.replication().unprotected.of(cx.account) } else { Vec::new() };
+    Ok(cx.request.endpoint.success(&SiteStatus { links, streams, unprotected, ..status }))
+}
+
+/// What a stream's configuration says of its role.
+fn configured(config: &StreamConfig) -> Replication {
+    let role = match &config.mirror {
+        Some(_) if config.standby_of().is_some() => Role::Standby,
+        Some(_) => Role::Mirror,
+        None => Role::Origin,
+    };
+    let site = config.mirror.as_ref().and_then(|mirror| mirror.site()).unwrap_or_default().to_owned();
+    Replication {
+        stream: config.name.clone(),
+        role,
+        site,
+        origin_loss: config.origin_loss(),
+        ..Replication::default()
+    }
+}
+
+async fn reported(cx: &Context<'_>, configured: Replication) -> Replication {
+    let info = internal::request(cx.jetstream, cx.account, (Endpoint::SiteInfo, &configured.stream), &());
+    match tokio::time::timeout(STREAM_TIMEOUT, info).await {
+        Ok(Ok(replication)) => Replication { origin_loss: configured.origin_loss, ..replication },
+        Ok(Err(error)) => Replication { error: error.description, ..configured },
+        Err(_) => Replication { error: "the stream has no leader".to_owned(), ..configured },
+    }
+}
+
+pub(super) async fn protect(cx: &Context<'_>) -> ApiResult {
+    let rule: ProtectRule = body(cx)?;
+    if !rule.remove {
+        require_link(cx, &rule.from)?;
+        if !(0..=REPLICAS_MAX).contains(&rule.replicas) {
+            return Err(ApiError::stream_invalid_config(format_args!(
+                "replicas must be 0 to {REPLICAS_MAX}"
+            )));
+        }
+        stream_create::check_replicas(cx, rule.replicas)?;
+    }
+    let command = MetaCommand::SetProtectRule { account: cx.account.clone(), rule: rule.clone() };
+    cx.jetstream.meta().propose(&command).await.map_err(|_| ApiError::not_available())?;
+    Ok(cx.request.endpoint.success(&rule))
+}

@@ -1,0 +1,64 @@
+//! The site endpoints that a stream's leader answers.
+
+use levee_protocol::api::ApiError;
+use levee_protocol::api::site::{FenceRequest, InfoRequest, LeaderNotice};
+use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::SiteCommand;
+
+use crate::api::context::{ApiResult, Context};
+use crate::api::site::{body, require_link};
+use crate::replication::{self, fencing, import};
+use crate::stream::ingest::drain;
+use crate::stream::{LeaderHandle, run_blocking};
+
+pub(super) fn info(cx: &Context<'_>) -> ApiResult {
+    respond(cx, &cx.local_leader()?, &body(cx)?)
+}
+
+pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
+    let (request, led) = (body::<FenceRequest>(cx)?, cx.local_leader()?);
+    require_link(cx, &request.site)?;
+    let drained = drain::before_fence(cx.jetstream, &led, &request).await?;
+    let fenced = fencing::accept(cx.jetstream, &led.replica, request).await;
+    drained.finish().await;
+    fenced?;
+    respond(cx, &led, &InfoRequest::default())
+}
+
+pub(super) async fn reclaim(cx: &Context<'_>) -> ApiResult {
+    let led = cx.local_leader()?;
+    if led.replica.read(|machine, _| machine.fenced_by().is_some()) {
+        let (now, command) = (led.replica.now(cx.jetstream.clock()), SiteCommand::Reclaim(true));
+        led.replica
+            .propose(&StreamCommand::Site { now, command })
+            .await
+            .map_err(|_| ApiError::not_available())?;
+    }
+    respond(cx, &led, &InfoRequest::default())
+}
+
+pub(super) fn leader(cx: &Context<'_>) -> ApiResult {
+    let led = cx.local_leader()?;
+    led.leader.duties().on_origin_leader(&body::<LeaderNotice>(cx)?.server);
+    respond(cx, &led, &InfoRequest::default())
+}
+
+pub(super) async fn import(cx: &Context<'_>) -> ApiResult {
+    Ok(cx.request.endpoint.success(&import::take(cx.jetstream, &cx.local_leader()?.replica, cx.body).await?))
+}
+
+fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoRequest) -> ApiResult {
+    let mut replication = replication::describe(cx.jetstream, led, request);
+    // A new stream has a leader a moment before it has a configuration.
+    if replication.stream.is_empty() {
+        return Err(ApiError::not_available());
+    }
+    replication.origin_loss = led.replica.assignment().config.origin_loss();
+    replication.is_lag_lower_bound = !(replication.origins.is_empty() || replication.is_drained);
+    if request.survey {
+        let survey =
+            run_blocking(|| led.replica.read(|machine, _| machine.survey_consumers(request.survey_replicas)));
+        replication.survey = Some(Box::new(survey));
+    }
+    Ok(cx.request.endpoint.success(&replication))
+}

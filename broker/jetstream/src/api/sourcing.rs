@@ -1,0 +1,123 @@
+//! The origin's side of a mirror or source that reads through the client protocol, as nats-server does across accounts
+//! and leaf links. Its create request has `direct` or `sourcing` set, and becomes a push consumer.
+
+use levee_broker_core::stream::Reply;
+use levee_protocol::api::endpoint::Endpoint;
+use levee_protocol::api::stream_source::short_hash;
+use levee_protocol::api::{AckPolicy, ApiError, ConsumerConfig, RetentionPolicy};
+use levee_protocol::command::StreamCommand;
+use levee_protocol::ids::{AccountName, ConsumerName, Seq, StreamName};
+use levee_protocol::time::Nanos;
+use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
+use levee_runtime::nuid;
+
+use crate::JetStream;
+use crate::api::context::Context;
+use crate::mirror::{PUSHED_KEY, is_pushed};
+use crate::stream::LeaderHandle;
+
+/// Names the incarnation of a stream, so that a source notices when its origin was created anew.
+const IDENTITY_HEADER: &str = "Nats-Stream-Identity";
+const SUFFIX_CHARS: usize = 8;
+/// nats-server's value.
+const MAX_ACK_PENDING: i64 = 1000;
+
+/// Rewrites a reader's request, and returns the consumer's name. Other requests are left alone.
+///
+/// A stream with limits gets an ephemeral consumer for each request. One that removes consumed messages gets a durable,
+/// which keeps them until the reader's flow control responses say that it has stored them.
+pub(super) fn adapt(
+    led: &LeaderHandle,
+    config: &mut ConsumerConfig,
+    given: Option<ConsumerName>,
+) -> Result<Option<ConsumerName>, ApiError> {
+    if !config.direct && !config.sourcing {
+        return Ok(given);
+    }
+    let retention = led.replica.read(|machine, _| machine.config().map(|stream| stream.retention));
+    let keeps_messages = retention.ok_or_else(ApiError::not_available)? == RetentionPolicy::Limits;
+    let is_named_reader = config.direct && config.sourcing && !config.is_durable();
+    config.sourcing = true;
+    config.metadata.insert(PUSHED_KEY.to_owned(), "true".to_owned());
+    let Some(name) = given else { return Ok(None) };
+    if is_named_reader && keeps_messages {
+        config.name = format!("{name}-{}", nuid::generate(SUFFIX_CHARS));
+        return ConsumerName::parse(&config.name)
+            .map(Some)
+            .map_err(|_| ApiError::consumer_name_too_long(255));
+    }
+    let existing =
+        led.replica.read(|machine, _| machine.consumer(&name).map(|ledger| ledger.config().clone()));
+    if existing.as_ref().is_some_and(|existing| !is_pushed(existing)) {
+        return Err(ApiError::consumer_name_in_use());
+    }
+    if is_named_reader {
+        config.direct = false;
+        config.durable_name = name.to_string();
+        config.ack_policy = AckPolicy::FlowControl;
+        (config.max_deliver, config.max_ack_pending) = (-1, MAX_ACK_PENDING);
+        (config.ack_wait, config.inactive_threshold) = (Nanos::ZERO, Nanos::ZERO);
+        if let Some(existing) = existing {
+            // It resumes at its ack floor, wherever the reader asks to start.
+            config.deliver_policy = existing.deliver_policy;
+            (config.opt_start_seq, config.opt_start_time) = (existing.opt_start_seq, existing.opt_start_time);
+        }
+    }
+    Ok(Some(name))
+}
+
+/// Whether a repeated request restarts this consumer, which then moves to the new deliver subject unconditionally.
+pub(super) fn is_restarted(config: &ConsumerConfig) -> bool {
+    is_pushed(config) && config.ack_policy == AckPolicy::FlowControl
+}
+
+/// Redelivers everything after the ack floor, from consumer sequence 1.
+pub(super) async fn restart(
+    cx: &Context<'_>,
+    led: &LeaderHandle,
+    name: &ConsumerName,
+) -> Result<(), ApiError> {
+    let command =
+        StreamCommand::ResetConsumer { now: cx.jetstream.clock().now(), name: name.clone(), seq: Seq::NONE };
+    match led.replica.propose(&command).await {
+        Ok(Reply::Reset { .. }) => Ok(()),
+        Ok(Reply::Rejected(error)) => Err(error),
+        Ok(_) | Err(_) => Err(ApiError::not_available()),
+    }
+}
+
+/// The stream identity in a create request, compared with the stream's.
+#[derive(Default)]
+pub(super) struct IdentityCheck {
+    /// The header block of the response; empty unless the request asked for the identity.
+    pub(super) header: Vec<u8>,
+    /// The response, if the reader knows another incarnation of the stream.
+    pub(super) refusal: Option<Vec<u8>>,
+}
+
+impl IdentityCheck {
+    pub(super) fn of(jetstream: &JetStream, account: &AccountName, subject: &[u8], header: &[u8]) -> Self {
+        Self::compare(jetstream, account, subject, HeaderBlock(header)).unwrap_or_default()
+    }
+
+    fn compare(
+        jetstream: &JetStream,
+        account: &AccountName,
+        subject: &[u8],
+        header: HeaderBlock<'_>,
+    ) -> Option<Self> {
+        let presented = header.get_str(IDENTITY_HEADER)?;
+        let request = super::parse(jetstream, subject)
+            .filter(|request| request.endpoint == Endpoint::ConsumerCreate)?;
+        let name = StreamName::parse(request.stream).ok()?;
+        let created =
+            jetstream.meta().read(|meta| meta.stream(account, &name).map(|stream| stream.created))?;
+        let identity = short_hash(&created.0.to_string());
+        let is_outdated = !presented.is_empty() && presented != identity;
+        let refusal =
+            is_outdated.then(|| request.endpoint.failure(&ApiError::stream_identity_mismatch(&identity)));
+        let mut header = HeaderBuilder::new();
+        header.push(IDENTITY_HEADER, &identity);
+        Some(Self { header: header.finish(), refusal })
+    }
+}

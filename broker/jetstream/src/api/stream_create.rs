@@ -1,0 +1,290 @@
+//! `$JS.API.STREAM.CREATE.*`: the meta group commits the stream, and its leader supplies the resulting info.
+
+use levee_broker_core::meta::{MetaReply, TooFewOnline};
+use levee_protocol::api::advisory::Action;
+use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::leader_tags::LeaderTags;
+use levee_protocol::api::response::StreamCreated;
+use levee_protocol::api::{
+    Adjust, ApiError, Endpoint, StreamConfig, StreamConfigRequest, StreamSource, stream_check,
+};
+use levee_protocol::command::MetaCommand;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{NodeId, StreamName};
+use levee_protocol::subject;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+use crate::api::context::{ApiResult, Context};
+use crate::meta::membership;
+use crate::quota::Quota;
+use crate::stream::remote_info;
+use crate::{advisory, tiering};
+
+/// The error code of [`ApiError::no_suitable_peers`].
+const NO_SUITABLE_PEERS: u16 = 10005;
+/// Most wildcard filters of a stream or consumer: each may be compared with all others, on every replica.
+const WILDCARDS_MAX: usize = 2000;
+
+/// Reads and checks the configuration in a create or update request.
+pub(super) fn requested_config(cx: &Context<'_>) -> Result<StreamConfig, ApiError> {
+    let request: StreamConfigRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    checked_config(cx, request.config, Adjust::from_pedantic(request.pedantic))
+}
+
+/// Validates a requested configuration.
+pub(super) fn checked_config(
+    cx: &Context<'_>,
+    mut config: StreamConfig,
+    adjust: Adjust,
+) -> Result<StreamConfig, ApiError> {
+    if matches!(cx.request.endpoint, Endpoint::StreamUpdate) && config.name.is_empty() {
+        return Err(stream_check::name_required());
+    }
+    config.check_subject_name(cx.request.stream)?;
+    let origins = config.mirror.iter().chain(&config.sources);
+    let transformed = origins.flat_map(|origin| &origin.subject_transforms).map(|transform| &transform.src);
+    check_wildcards(config.subjects.iter().chain(transformed))?;
+    let limits = cx.limits(config.replica_count());
+    match cx.request.endpoint {
+        Endpoint::StreamUpdate => stream_check::validate_update(&mut config, &limits, adjust)?,
+        // A sealed stream is never created as such, but it may have been when it was archived.
+        Endpoint::StreamRestore => stream_check::validate_restored(&mut config, &limits)?,
+        _ => stream_check::validate_create(&mut config, &limits, adjust)?,
+    }
+    for source in &config.sources {
+        let filters: Vec<_> = source
+            .subject_transforms
+            .iter()
+            .map(|one| one.src.clone())
+            .filter(|src| !src.is_empty())
+            .collect();
+        check_partial_overlap(cx, &filters)?;
+    }
+    // An archive can not be corrected before it is restored.
+    if cx.request.endpoint != Endpoint::StreamRestore {
+        LeaderTags::check(&config)?;
+        tiering::check_config(cx.jetstream, cx.account, &config)?;
+    }
+    super::tiers::limits(cx, &config)?.check_stream(&config)?;
+    cx.jetstream.meta().read(|machine| machine.check_wildcards(cx.account, &config))?;
+    check_origins(cx, &mut config)?;
+    super::site::check_config(cx, &mut config)?;
+    check_replicas(cx, config.num_replicas)?;
+    check_cluster(cx, &config)?;
+    config.store_metadata();
+    Ok(config)
+}
+
+/// Validates against the existing streams that this one mirrors or sources: a mirror serves direct gets if
+/// its origin allows them, and there must be no cycle.
+fn check_origins(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiError> {
+    let find = |origin: &StreamSource| {
+        let name = StreamName::parse(&origin.name).ok().filter(|_| origin.external.is_none())?;
+        cx.jetstream
+            .meta()
+            .read(|machine| machine.stream(cx.account, &name).map(|known| known.config.clone()))
+    };
+    let is_smaller = |origin: &StreamConfig, size: i32| size > 0 && origin.max_msg_size > size;
+    if let Some(origin) = config.mirror.as_ref().and_then(find) {
+        if is_smaller(&origin, config.max_msg_size) {
+            return Err(ApiError::mirror_max_msg_size_too_small());
+        }
+        config.mirror_direct = origin.allow_direct;
+    }
+    if config.sources.iter().filter_map(find).any(|origin| is_smaller(&origin, config.max_msg_size)) {
+        return Err(ApiError::source_max_msg_size_too_small());
+    }
+    let domain = cx.jetstream.domain();
+    cx.jetstream.meta().read(|machine| machine.check_cycle(cx.account, config, domain))
+}
+
+/// Rejects more wildcard filters than can be compared pairwise quickly.
+pub(super) fn check_wildcards<'a>(filters: impl Iterator<Item = &'a String>) -> Result<(), ApiError> {
+    let wild = filters.filter(|filter| subject::has_wildcard(filter.as_bytes())).count();
+    if wild <= WILDCARDS_MAX {
+        return Ok(());
+    }
+    Err(ApiError::stream_invalid_config(format_args!(
+        "{wild} subjects have wildcards, and at most {WILDCARDS_MAX} may"
+    )))
+}
+
+/// Servers below feature level 3 refuse valid filters that overlap partly, so no replica may be one of them.
+pub(super) fn check_partial_overlap(cx: &Context<'_>, filters: &[String]) -> Result<(), ApiError> {
+    let level =
+        cx.jetstream.meta().read(|meta| meta.require_level("a partial overlap of filters", FeatureLevel::V3));
+    level.or_else(|error| subject::find_collision(filters).map_or(Ok(()), |_| Err(error)))
+}
+
+/// More than one replica needs other nodes, which a node without a cluster's name never has.
+pub(super) fn check_replicas(cx: &Context<'_>, replicas: i32) -> Result<(), ApiError> {
+    if replicas > 1 && !cx.jetstream.identity().has_cluster_name() {
+        return Err(ApiError::replicas_not_supported());
+    }
+    Ok(())
+}
+
+/// There is one cluster to place streams in.
+fn check_cluster(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+    let own = &cx.jetstream.identity().cluster;
+    match &config.placement {
+        Some(placement) if !own.is_empty() && !placement.cluster.is_empty() && placement.cluster != *own => {
+            Err(ApiError::no_suitable_peers("no suitable peers for placement"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Checks that an existing stream's nodes can reserve this many bytes; a new stream is checked on placement.
+/// The permit must be held until the meta group commits.
+pub(super) async fn check_reservation<'a>(
+    cx: &Context<'a>,
+    config: &StreamConfig,
+) -> Result<Option<SemaphorePermit<'a>>, ApiError> {
+    let turn = lock_reservations(&cx.jetstream.permits().reservations, cx.jetstream.quota(), config).await;
+    let replicas = cx.jetstream.meta().read(|machine| {
+        let name = StreamName::parse(&config.name).ok()?;
+        machine.stream(cx.account, &name).map(|stream| stream.replicas.clone())
+    });
+    let replicas = replicas.unwrap_or_default();
+    if nodes_with_capacity(cx, config, &replicas) == replicas {
+        Ok(turn)
+    } else {
+        Err(config.storage.exceeded())
+    }
+}
+
+/// Waits until no other reservation is in progress. `None` at once if the stream reserves nothing or no limit
+/// applies.
+async fn lock_reservations<'a>(
+    lock: &'a Semaphore,
+    quota: &Quota,
+    config: &StreamConfig,
+) -> Option<SemaphorePermit<'a>> {
+    if config.max_bytes <= 0 || !is_bounded(quota, config) {
+        return None;
+    }
+    lock.acquire().await.ok()
+}
+
+fn is_bounded(quota: &Quota, config: &StreamConfig) -> bool {
+    quota.check_reserved(config.storage, u64::MAX).is_err()
+}
+
+/// The nodes with capacity to reserve the stream's `max_bytes` or, without that, those that allow its storage
+/// type. Runs on the meta leader, which assumes that all nodes have its own limits.
+pub(super) fn nodes_with_capacity(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<NodeId> {
+    let wanted = config.reserved_local_bytes();
+    let quota = cx.jetstream.quota();
+    if !is_bounded(quota, config) {
+        return nodes.to_vec();
+    }
+    cx.jetstream.meta().read(|machine| {
+        let has_room = |node: &NodeId| {
+            let reserved = match wanted {
+                0 => 1,
+                _ => machine.reserved_on(*node, config.storage, (cx.account, config.name.as_str())),
+            };
+            quota.check_reserved(config.storage, reserved.saturating_add(wanted)).is_ok()
+        };
+        nodes.iter().copied().filter(has_room).collect()
+    })
+}
+
+/// Proposes a new stream to the meta group once there are enough nodes, placing it on those with capacity. If
+/// too few of those are online, a minority of its replicas goes to offline ones.
+pub(super) async fn propose(
+    cx: &Context<'_>,
+    config: StreamConfig,
+    restoring: bool,
+) -> Result<MetaReply, ApiError> {
+    membership::wait_for_nodes(cx.jetstream, config.replica_count()).await;
+    let _turn = lock_reservations(&cx.jetstream.permits().reservations, cx.jetstream.quota(), &config).await;
+    let nodes = cx.jetstream.nodes().alive();
+    let mut alive = nodes_with_capacity(cx, &config, &nodes);
+    let is_full = alive.len() < nodes.len();
+    if is_full && !cx.jetstream.identity().has_cluster_name() {
+        return Err(config.storage.exceeded());
+    }
+    let offline = nodes_with_capacity(cx, &config, &cx.jetstream.nodes().members_except(&nodes));
+    let offline = cx.jetstream.meta().read(|machine| machine.offline_for_create(&config, &alive, &offline));
+    // Proposed even if too few are online, because the stream may exist.
+    alive.extend(offline.iter().flatten());
+    let limits = super::tiers::meta_limits(cx, &config)?;
+    let command = MetaCommand::CreateStream {
+        now: cx.jetstream.clock().now(),
+        account: cx.account.clone(),
+        config: Box::new(config),
+        alive,
+        limits,
+        restoring,
+    };
+    match cx.jetstream.meta().propose(&command).await {
+        Ok(MetaReply::Rejected(error)) => {
+            let mut error = name_offline_peers(error, offline.err());
+            if is_full && error.err_code == NO_SUITABLE_PEERS {
+                error.description.push_str(", insufficient storage");
+            }
+            Err(error)
+        }
+        Ok(decided) => Ok(decided),
+        Err(_) => Err(ApiError::not_available()),
+    }
+}
+
+/// Adds to a failed placement that offline nodes are the cause, which the meta state does not know.
+pub(super) fn name_offline_peers(mut error: ApiError, cause: Option<TooFewOnline>) -> ApiError {
+    if cause.is_some() && error.err_code == NO_SUITABLE_PEERS {
+        error.description.push_str(", peer offline");
+    }
+    error
+}
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let assignment = match propose(cx, requested_config(cx)?, false).await? {
+        MetaReply::Created(assignment) => {
+            advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Create);
+            assignment
+        }
+        MetaReply::Exists(assignment) => assignment,
+        _ => return Err(ApiError::not_available()),
+    };
+    let info = remote_info::decided(cx.jetstream, &assignment).await?;
+    Ok(cx.request.endpoint.success(&StreamCreated { info, did_create: true }))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use levee_protocol::api::StorageType;
+
+    use super::*;
+
+    #[test]
+    fn reservations_on_nodes_with_limits_are_serialized() {
+        let (lock, quota) = (Semaphore::new(1), Quota::new(Some(100), None, []));
+        let turn = |storage, max_bytes| {
+            let config = StreamConfig { storage, max_bytes, ..StreamConfig::default() };
+            lock_reservations(&lock, &quota, &config).now_or_never()
+        };
+
+        let first = turn(StorageType::File, 60).flatten();
+
+        assert!(first.is_some());
+        assert!(turn(StorageType::File, 60).is_none(), "both would find room for 60 of 100");
+        assert!(turn(StorageType::File, -1).is_some() && turn(StorageType::Memory, 60).is_some());
+        drop(first);
+        assert!(turn(StorageType::File, 60).is_some());
+    }
+
+    #[test]
+    fn a_stream_has_as_many_subjects_as_it_wants_but_only_so_many_with_wildcards() {
+        let subjects = |count: usize, ending: &str| -> Vec<String> {
+            (0..count).map(|number| format!("{number}.{ending}")).collect()
+        };
+
+        assert_eq!(check_wildcards(subjects(WILDCARDS_MAX + 1, "a").iter()), Ok(()));
+        assert_eq!(check_wildcards(subjects(WILDCARDS_MAX, "*").iter()), Ok(()));
+        assert!(check_wildcards(subjects(WILDCARDS_MAX + 1, "*").iter()).is_err());
+    }
+}

@@ -1,0 +1,154 @@
+//! `$JS.API.STREAM.UPDATE.*`: the meta group commits the change, then the stream's own log adopts it.
+
+use levee_broker_core::meta::{MetaReply, TooFewOnline};
+use levee_broker_core::stream::check_consumer_limits;
+use levee_protocol::api::advisory::{Action, Advisory};
+use levee_protocol::api::site::IMPORT_SITE;
+use levee_protocol::api::stream_config::ConsumerLimits;
+use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig};
+use levee_protocol::command::MetaCommand;
+use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::ids::{NodeId, StreamName};
+use serde::Deserialize;
+use serde_json::json;
+
+use crate::advisory;
+use crate::api::context::{ApiResult, Context};
+use crate::api::{self, stream_create};
+use crate::stream::{members, remote_info};
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    let config = stream_create::requested_config(cx)?;
+    let ended_standby = check_standby(cx, &config)?;
+    if current(cx, &config, StreamAssignment::clone)
+        .is_some_and(|stream| !members::may_be_led(cx.jetstream, &stream))
+    {
+        // Otherwise the update would fail, and yet take effect when one of the stream's servers returns.
+        return Err(ApiError::not_available());
+    }
+    check_consumers(cx, &config).await?;
+    let turn =
+        if reserves_more(cx, &config) { stream_create::check_reservation(cx, &config).await? } else { None };
+    let leader = current(cx, &config, |current| current.group)
+        .and_then(|group| cx.jetstream.directory().ready_leader(group));
+    let mut alive = cx.jetstream.nodes().reachable();
+    let offline = offline_nodes(cx, &config, &alive);
+    alive.extend(offline.iter().flatten());
+    let limits = super::tiers::meta_limits(cx, &config)?;
+    let command = MetaCommand::UpdateStream {
+        now: cx.jetstream.clock().now(),
+        account: cx.account.clone(),
+        config: Box::new(config),
+        alive,
+        limits,
+        leader,
+    };
+    let decided = cx.jetstream.meta().propose(&command).await;
+    drop(turn);
+    let assignment = match decided {
+        Ok(MetaReply::Updated { assignment, .. }) => {
+            advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Modify);
+            if let Some(site) = ended_standby {
+                report_ended_standby(cx, site, assignment.config.mirror.is_none());
+            }
+            assignment
+        }
+        Ok(MetaReply::Exists(assignment)) => assignment,
+        Ok(MetaReply::Rejected(error)) => {
+            return Err(stream_create::name_offline_peers(error, offline.err()));
+        }
+        Ok(_) | Err(_) => return Err(ApiError::not_available()),
+    };
+    let info = remote_info::decided(cx.jetstream, &assignment).await?;
+    Ok(cx.request.endpoint.success(&info))
+}
+
+/// The offline nodes that the stream needs for its added replicas.
+fn offline_nodes(
+    cx: &Context<'_>,
+    config: &StreamConfig,
+    online: &[NodeId],
+) -> Result<Vec<NodeId>, TooFewOnline> {
+    let Some(existing) = current(cx, config, StreamAssignment::clone) else { return Ok(Vec::new()) };
+    let offline =
+        stream_create::nodes_with_capacity(cx, config, &cx.jetstream.nodes().members_except(online));
+    cx.jetstream.meta().read(|machine| machine.offline_for_update((&existing, config), online, &offline))
+}
+
+/// The site of a standby's origin, if the update ends that role. An application's create-or-update does so by accident.
+fn check_standby(cx: &Context<'_>, config: &StreamConfig) -> Result<Option<String>, ApiError> {
+    let site = current(cx, config, |current| current.config.standby_of().map(str::to_owned)).flatten();
+    match site.filter(|site| site != IMPORT_SITE && config.standby_of().is_none()) {
+        Some(site) if !cx.jetstream.links().may_promote_by_update() => {
+            Err(ApiError::replication_refused(format_args!(
+                "the stream is a standby of site {site}, and `levee.links.promote_by_update` forbids an update that ends this role; update the stream in site {site}, or run `levee site promote`"
+            )))
+        }
+        site => Ok(site),
+    }
+}
+
+fn report_ended_standby(cx: &Context<'_>, site: String, promoted: bool) {
+    let stream = cx.request.stream.to_owned();
+    let effect = if promoted {
+        format!("promoted standby '{stream}', which fences its origin in site {site}")
+    } else {
+        format!("made standby '{stream}' an ordinary mirror, which can not take over from site {site}")
+    };
+    tracing::warn!(
+        "a stream update has {effect}; `levee.links.promote_by_update: false` forbids such updates"
+    );
+    let advisory = Advisory::StandbyUpdated { stream, site, promoted, client: Box::new(cx.client.clone()) };
+    advisory::standby_updated(cx.jetstream, cx.account, &advisory);
+}
+
+/// Whether the update reserves more bytes. Other updates are allowed even if the limits are exceeded.
+fn reserves_more(cx: &Context<'_>, config: &StreamConfig) -> bool {
+    let reserved = current(cx, config, |current| current.config.reserved_local_bytes());
+    reserved.is_none_or(|reserved| config.reserved_local_bytes() > reserved)
+}
+
+/// Reads from the stream's current assignment, if it exists.
+fn current<T>(cx: &Context<'_>, config: &StreamConfig, of: impl FnOnce(&StreamAssignment) -> T) -> Option<T> {
+    let name = StreamName::parse(&config.name).ok()?;
+    cx.jetstream.meta().read(|machine| machine.stream(cx.account, &name).map(of))
+}
+
+/// Checks the stream's consumers against the consumer limits of the new configuration.
+async fn check_consumers(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+    if config.consumer_limits == ConsumerLimits::default() {
+        return Ok(());
+    }
+    let subject = format!("$JS.API.CONSUMER.LIST.{}", config.name);
+    let mut consumers: Vec<ConsumerConfig> = Vec::new();
+    loop {
+        let body = json!({ "offset": consumers.len() }).to_string();
+        // Requested like a client would, because the stream's leader knows the consumers.
+        let caller = api::Caller { account: cx.account, client: cx.client };
+        let ask = api::try_once(cx.jetstream, caller, subject.as_bytes(), body.as_bytes(), 1, None);
+        let page = Box::pin(ask).await.ok_or_else(ApiError::not_available)??;
+        let page: Page = serde_json::from_slice(&page).map_err(|_| ApiError::not_available())?;
+        if let Some(error) = page.error {
+            return Err(error);
+        }
+        let before = consumers.len();
+        consumers.extend(page.consumers.into_iter().map(|consumer| consumer.config));
+        if consumers.len() >= page.total || consumers.len() == before {
+            return check_consumer_limits(config, consumers.iter());
+        }
+    }
+}
+
+/// A page of the list of consumers.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Page {
+    error: Option<ApiError>,
+    total: usize,
+    consumers: Vec<Listed>,
+}
+
+#[derive(Deserialize)]
+struct Listed {
+    config: ConsumerConfig,
+}

@@ -1,0 +1,79 @@
+//! Placement of stream leaders and replicas after a stream is created (decision 56).
+//!
+//! Each server plans for the streams that it leads, offers leaderships to their targets, and transfers those that are
+//! accepted by a planned handover. The rules are in [`levee_broker_core::balance`].
+//!
+//! | file | is |
+//! |---|---|
+//! | `driver` | the task that watches the other servers and plans transfers |
+//! | `survey` | its copy of who leads what |
+//! | `transfer` | the source's side of a transfer |
+//! | `offer` | the target's side |
+//! | `pins` | leaderships that an operator chose |
+//! | `replicas` | the meta leader's side of `levee rebalance` |
+
+mod driver;
+mod offer;
+mod pins;
+pub(crate) mod replicas;
+mod survey;
+mod transfer;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use levee_config::Config;
+
+pub use self::driver::run;
+pub(crate) use self::pins::{on_pinned, pin};
+pub(crate) use self::transfer::{is_current, successor_by_tags};
+use crate::JetStream;
+use crate::balance::offer::Incoming;
+use crate::balance::pins::Pins;
+
+/// How long a stop waits for transfers that are in flight.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The state of leader placement that the driver shares with request handlers.
+#[derive(Default)]
+pub struct Balancer {
+    /// `levee.balance_leaders` of the configuration.
+    is_enabled: AtomicBool,
+    /// This server has been up, with room on its disk, for long enough to be given leaderships.
+    is_settled: AtomicBool,
+    is_stopping: AtomicBool,
+    /// An operator took a leadership from this server, perhaps to empty it, and no server has arrived since.
+    is_drained: AtomicBool,
+    /// Held while the driver transfers leaderships.
+    transferring: tokio::sync::Mutex<()>,
+    incoming: Incoming,
+    pins: Pins,
+}
+
+impl Balancer {
+    /// Takes on a configuration, at the start or after a reload.
+    pub fn configure(&self, config: &Config) {
+        self.is_enabled.store(config.levee.balance_leaders, Ordering::Relaxed);
+    }
+}
+
+/// Ends transfers to and from this server, which is about to stop. Waits for those in flight, so that the handover that
+/// follows finds every stream that this server leads.
+pub(crate) async fn stop(jetstream: &JetStream) {
+    let balancer = jetstream.balancer();
+    balancer.is_stopping.store(true, Ordering::SeqCst);
+    let finished = async {
+        drop(balancer.transferring.lock().await);
+        while balancer.incoming.is_any_pending(jetstream.replicas()) {
+            tokio::time::sleep(STOP_POLL_INTERVAL).await;
+        }
+    };
+    let _ = tokio::time::timeout(STOP_TIMEOUT, finished).await;
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    offer::register_rpcs(jetstream);
+    replicas::register_rpcs(jetstream);
+}

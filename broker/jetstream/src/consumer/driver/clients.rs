@@ -1,0 +1,52 @@
+//! A consumer's clients: which of them wait, whether deliveries have subscribers, and whether those keep up.
+
+use bytes::Bytes;
+use levee_broker_core::consumer::Dispatch;
+use levee_router::RouteBatch;
+
+use super::{Driver, Request};
+use crate::consumer::Context;
+use crate::consumer::host::Host;
+use crate::stream::lock;
+
+impl<H: Host> Driver<H> {
+    /// The reply subjects of the requests that are not served yet.
+    pub(in crate::consumer) fn waiting_inboxes(&self) -> Vec<Bytes> {
+        // A turn moves requests from the inbox to the dispatcher under this lock.
+        let dispatch = lock(&self.dispatch);
+        let mut inboxes: Vec<Bytes> = dispatch.waiting_inboxes().cloned().collect();
+        for Request { batch, .. } in &self.inbox.lock().requests {
+            let replies = batch.items.iter().map(|item| batch.reply(item)).filter(|reply| !reply.is_empty());
+            inboxes.extend(replies.map(Bytes::copy_from_slice));
+        }
+        inboxes
+    }
+
+    /// Suspends delivery to clients whose outbound buffers are nearly full: more would disconnect them, or
+    /// drop messages to their node. A client that reads nothing is disconnected anyway, which ends its
+    /// interest.
+    pub(super) fn check_capacity(&self, dispatch: &mut Dispatch, route: &mut RouteBatch) {
+        if route.take_near_limit() || dispatch.has_backpressure() {
+            let table = self.cx.router.account(&self.cx.account);
+            dispatch.check_capacity(&|subject| table.has_capacity(subject));
+        }
+    }
+}
+
+/// Returns the interest check. For a pull request every subscriber counts. A push consumer needs a subscription to
+/// its deliver subject itself, in its queue group if it has one, or a stream that lists the subject. Otherwise a client
+/// that watches all traffic would use up the deliveries of an absent application.
+pub(super) fn interest<'a, H>(
+    cx: &'a Context<H>,
+    dispatch: &Dispatch,
+) -> impl Fn(&[u8]) -> bool + use<'a, H> {
+    let is_push = dispatch.deliver_subject().is_some();
+    let group = dispatch.deliver_group().map(|(_, group)| group.to_owned()).unwrap_or_default();
+    move |subject| {
+        if !is_push {
+            return cx.router.has_interest(&cx.account, subject);
+        }
+        cx.router.account(&cx.account).has_push_interest(subject, group.as_bytes())
+            || (group.is_empty() && cx.router.is_stream_subject(&cx.account, subject))
+    }
+}

@@ -1,0 +1,40 @@
+//! The pending count of a consumer on a follower, which has the ledger and no dispatcher.
+
+use levee_broker_core::consumer::Dispatch;
+use levee_protocol::ids::ConsumerName;
+use levee_protocol::time::Timestamp;
+use levee_runtime::clock;
+use tokio::time::Instant;
+
+use crate::consumer::counting::{self, ScanPermits};
+use crate::consumer::host::StreamReplica;
+
+/// Counts the messages that the replicated state leaves undelivered. A follower keeps no count between calls, so a
+/// filter may require a scan: `None` if that does not end by the deadline, or if a read fails.
+pub fn num_pending(
+    permits: &ScanPermits,
+    replica: &impl StreamReplica,
+    name: &ConsumerName,
+    now: Timestamp,
+    deadline: Instant,
+) -> Option<u64> {
+    let mut completed = None;
+    loop {
+        let counted = replica.read(|machine, view| {
+            let mut dispatch = Dispatch::taking_over(machine.consumer(name)?, machine, now);
+            if let Some(scan) = completed.take() {
+                dispatch.set_pending_scan(scan);
+            }
+            Some(match dispatch.required_scan(machine, view, now).ok()? {
+                Some(scan) => Err(scan),
+                None => Ok(dispatch.num_pending(machine, view).ok()?),
+            })
+        })?;
+        let scan = match counted {
+            Ok(count) => return Some(count),
+            Err(scan) => scan,
+        };
+        let is_in_time = || clock::monotonic() < deadline;
+        completed = Some(counting::complete_now(&permits.followers, replica, scan, is_in_time).ok()??);
+    }
+}

@@ -1,0 +1,141 @@
+//! The interfaces through which consumers reach their stream and their node.
+//!
+//! The broker implements them in `stream/leader/consumer_host.rs`. The simulation has its own implementation,
+//! and so runs the same drivers. All calls are dispatched statically.
+
+use std::future::Future;
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use levee_broker_core::consumer::{AckOutcome, Advisory, DeadLetter, Delivery, Dispatch, Ledger, Step};
+use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
+use levee_protocol::api::{AckKind, AckReply};
+use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::time::Timestamp;
+use levee_raft::Group;
+use levee_router::RouteBatch;
+use levee_runtime::clock::Clock;
+use levee_tier::Fetch;
+
+pub use crate::stream::ingest::internal_publish::Published;
+
+/// The node that leads a stream, as the stream's consumers use it.
+pub trait Host: Send + Sync + 'static {
+    /// The node's copy of the stream.
+    type Replica: StreamReplica;
+    /// The leader-side state of one consumer.
+    type Dispatcher: Dispatcher;
+
+    /// The replica, until it is closed or the node stops.
+    fn replica(&self) -> Option<Arc<Self::Replica>>;
+
+    /// Whether the stream's consumers may deliver.
+    fn may_deliver(&self, replica: &Self::Replica) -> bool;
+
+    /// Builds a consumer's dispatcher from its ledger.
+    fn take_over(&self, ledger: &Ledger, machine: &StreamMachine, now: Timestamp) -> Self::Dispatcher;
+
+    /// Stores a dead letter in the stream that captures its subject. The error says why it is not known to
+    /// be stored.
+    fn store_dead_letter(
+        &self,
+        letter: &DeadLetter,
+    ) -> impl Future<Output = Result<Published, String>> + Send;
+
+    /// Records the reply subject of a pull request, whose client is to pull again once there is a leader.
+    fn track_pull(&self, reply: &[u8]);
+
+    /// Publishes an advisory about a consumer's message or priority group.
+    fn advise(&self, route: &mut RouteBatch, stream: &str, consumer: &ConsumerName, advice: &Advisory);
+
+    /// Reports that a consumer was created.
+    fn on_created(&self, consumer: &ConsumerName);
+
+    /// Reports that a consumer was deleted, alone or with its stream.
+    fn on_deleted(&self, consumer: &ConsumerName);
+
+    /// Reports that the acks with these reply subjects are applied, and are about to be confirmed.
+    fn on_acks_applied(&self, _replies: &[Bytes]) {}
+
+    /// Requests that the consumers be dropped and rebuilt from the log, because their state may differ from it.
+    fn request_rebuild(&self);
+}
+
+/// A node's copy of a stream, as the stream's consumers use it.
+pub trait StreamReplica: Send + Sync + 'static {
+    /// The stream's name.
+    fn stream_name(&self) -> String;
+
+    /// The stream's Raft group.
+    fn group(&self) -> &Group;
+
+    /// The timestamp for a command.
+    fn now(&self, clock: &Clock) -> Timestamp;
+
+    /// Runs `look` on the state machine and the stored messages. No entry is applied meanwhile.
+    fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T;
+
+    /// Resolves when a read that failed with [`ReadFailed::Tiered`] is worth repeating, and never if the fetch fails. The
+    /// message stays cached while the result is held. Cancel safe.
+    fn fetched(&self, _seq: Seq) -> impl Future<Output = Option<Fetch>> + Send {
+        std::future::pending()
+    }
+}
+
+/// Holds a consumer's [`Dispatch`]. A driver makes the calls that start or settle deliveries through this
+/// trait, so that an implementation can check them.
+pub trait Dispatcher: DerefMut<Target = Dispatch> + Send + 'static {
+    /// See [`Dispatch::poll`].
+    #[inline]
+    fn poll(
+        &mut self,
+        machine: &StreamMachine,
+        view: &dyn MessageView,
+        interest: &dyn Fn(&[u8]) -> bool,
+        now: Timestamp,
+    ) -> Result<Step, ReadFailed> {
+        Dispatch::poll(self, machine, view, interest, now)
+    }
+
+    /// See [`Dispatch::committed`]. `ledger` is part of `_machine`.
+    #[inline]
+    fn committed(&mut self, ledger: &Ledger, _machine: &StreamMachine) -> Option<Delivery> {
+        Dispatch::committed(self, ledger)
+    }
+
+    /// See [`Dispatch::on_ack`]. `_reply` is the ack's reply subject, or empty.
+    #[inline]
+    fn on_ack(&mut self, ack: &AckReply<'_>, kind: AckKind<'_>, _reply: &[u8], now: Timestamp) -> AckOutcome {
+        Dispatch::on_ack(self, ack, kind, now)
+    }
+
+    /// See [`Dispatch::on_flow_reply`].
+    fn on_flow_reply(&mut self, subject: &[u8], header: &[u8], now: Timestamp) {
+        Dispatch::on_flow_reply(self, subject, header, now);
+    }
+
+    /// See [`Dispatch::on_configured`].
+    fn on_configured(&mut self, ledger: &Ledger, now: Timestamp) {
+        Dispatch::on_configured(self, ledger, now);
+    }
+}
+
+/// A [`Dispatcher`] that passes every call on unchanged.
+pub struct PlainDispatcher(pub Dispatch);
+
+impl Dispatcher for PlainDispatcher {}
+
+impl Deref for PlainDispatcher {
+    type Target = Dispatch;
+
+    fn deref(&self) -> &Dispatch {
+        &self.0
+    }
+}
+
+impl DerefMut for PlainDispatcher {
+    fn deref_mut(&mut self) -> &mut Dispatch {
+        &mut self.0
+    }
+}

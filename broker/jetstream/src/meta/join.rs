@@ -1,0 +1,68 @@
+//! The RPCs that bind a node without a cluster to one.
+
+use std::sync::{Arc, Weak};
+
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{self, Rpc};
+use levee_protocol::ids::NodeId;
+
+use crate::JetStream;
+use crate::meta::bootstrap::{Bootstrap, JoinRequester};
+
+/// Requests a peer's promise to join the cluster with this uid, which the caller bootstraps.
+pub(super) struct AdoptRpc;
+
+impl Rpc for AdoptRpc {
+    const KIND: Call = Call::Adopt;
+    const IF_MALFORMED: &'static [u8] = rpc::NO;
+    type Request = String;
+    type Response = bool;
+}
+
+/// The meta leader's request to join the cluster with this uid.
+pub(super) struct InviteRpc;
+
+impl Rpc for InviteRpc {
+    const KIND: Call = Call::Invite;
+    const IF_MALFORMED: &'static [u8] = rpc::NO;
+    type Request = String;
+    type Response = bool;
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
+    let joiner = Arc::new(Joiner { jetstream: Arc::downgrade(jetstream), bootstrap: Arc::clone(bootstrap) });
+    let adopter = Arc::clone(&joiner);
+    jetstream.peers().on_call(AdoptRpc, move |from, uid| std::future::ready(adopter.promise(from, &uid)));
+    jetstream
+        .peers()
+        .on_call(InviteRpc, move |_, uid| std::future::ready(joiner.join(&uid, JoinRequester::Leader)));
+}
+
+struct Joiner {
+    jetstream: Weak<JetStream>,
+    bootstrap: Arc<Bootstrap>,
+}
+
+impl Joiner {
+    fn promise(&self, founder: NodeId, uid: &str) -> bool {
+        let name = self.jetstream.upgrade().and_then(|jetstream| jetstream.peers().name(founder));
+        name.is_some_and(|name| self.join(uid, JoinRequester::Founder(&name)))
+    }
+
+    /// Returns whether this node is now bound to the cluster `uid`.
+    fn join(&self, uid: &str, requester: JoinRequester<'_>) -> bool {
+        match self.bootstrap.adopt(uid, requester) {
+            Ok(true) => {
+                if let Some(jetstream) = self.jetstream.upgrade() {
+                    jetstream.nodes().advertise_membership();
+                }
+                true
+            }
+            Ok(false) => false,
+            Err(error) => {
+                tracing::error!("can not join a cluster: {error}");
+                false
+            }
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Makes room for the standbys of another site's MQTT streams. Any connection, even a health check, makes a site create MQTT
+//! streams of its own under the same names. They are deleted if they hold nothing.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS, MqttReplaced};
+use levee_protocol::api::site::{Replication, Role};
+use levee_protocol::api::{ApiError, Endpoint, StreamInfo};
+use levee_protocol::ids::{AccountName, StreamName};
+use serde::de::IgnoredAny;
+use serde_json::{Value, json};
+
+use crate::JetStream;
+use crate::api::internal;
+use crate::replication::request_at;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Without its sessions no client can connect, so that stream is deleted first.
+const STREAMS: [&str; 3] = [MQTT_SESSIONS, MQTT_MESSAGES, MQTT_RETAINED];
+/// A stream with more deletion markers than this counts as in use. They expire within a minute.
+const MARKERS_MAX: u64 = 512;
+
+/// Runs for as long as the server does. While it leads the meta group, it makes room for the sites of the protect rules.
+pub async fn run(jetstream: Weak<JetStream>) {
+    let mut logged: BTreeMap<(AccountName, String), Vec<String>> = BTreeMap::new();
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let Some(jetstream) = jetstream.upgrade() else { return };
+        if !jetstream.meta().group().is_some_and(|meta| meta.leadership().borrow().leading) {
+            continue;
+        }
+        let rules: Vec<_> = jetstream.meta().read(|meta| meta.protect_rules().cloned().collect());
+        for (account, rule) in rules {
+            // `levee site status` shows a site that can not be reached.
+            let Ok(MqttReplaced { kept, conflict, .. }) =
+                replace(&jetstream, &account, &rule.from, Mode::Delete).await
+            else {
+                continue;
+            };
+            let before = logged.insert((account.clone(), rule.from.clone()), kept.clone());
+            if !kept.is_empty() && before.as_ref() != Some(&kept) {
+                let (names, site) = (kept.join(", "), rule.from);
+                tracing::warn!(
+                    "{names} of account {account} in site {site} have no standby here: {conflict}"
+                );
+            }
+        }
+    }
+}
+
+/// Whether [`replace`] changes anything.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum Mode {
+    Delete,
+    DryRun,
+}
+
+/// Deletes this site's own MQTT streams that have namesakes in `site`, unless any of its own holds something.
+pub(crate) async fn replace(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    site: &str,
+    mode: Mode,
+) -> Result<MqttReplaced, ApiError> {
+    let is_own = |stream: &&str| {
+        let Ok(name) = StreamName::parse(stream) else { return false };
+        jetstream
+            .meta()
+            .read(|meta| meta.stream(account, &name).is_some_and(|one| one.config.mirror.is_none()))
+    };
+    let own: Vec<&str> = STREAMS.into_iter().filter(is_own).collect();
+    let mut replaced = MqttReplaced::default();
+    for stream in &own {
+        if is_in_the_way(jetstream, account, site, stream).await? {
+            replaced.kept.push((*stream).to_owned());
+        }
+    }
+    while !replaced.kept.is_empty() {
+        // Again before each deletion, because a client may have connected meanwhile.
+        for stream in own.iter().filter(|stream| !replaced.deleted.iter().any(|gone| gone == **stream)) {
+            if let Some(contents) = contents(jetstream, account, stream).await? {
+                replaced.conflict = format!(
+                    "MQTT clients have used this site, and its own {stream} has {contents}; to discard that state, point \
+                     the clients at {site} and delete the $MQTT_ streams here"
+                );
+                return Ok(replaced);
+            }
+        }
+        let stream = replaced.kept.remove(0);
+        if mode == Mode::Delete {
+            internal::request::<IgnoredAny>(jetstream, account, (Endpoint::StreamDelete, &stream), &())
+                .await?;
+            tracing::info!("deleted the unused stream '{stream}' to make room for a standby of site {site}");
+        }
+        replaced.deleted.push(stream);
+    }
+    Ok(replaced)
+}
+
+/// Whether `site` has a different origin of this name.
+async fn is_in_the_way(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    site: &str,
+    stream: &str,
+) -> Result<bool, ApiError> {
+    let endpoint = (Endpoint::SiteInfo, stream);
+    let other: Replication = match request_at(jetstream, (site, account), endpoint, &json!({})).await {
+        Err(error) if error.err_code == ApiError::stream_not_found().err_code => return Ok(false),
+        other => other?,
+    };
+    if other.role != Role::Origin {
+        return Ok(false);
+    }
+    let own: Replication = internal::request(jetstream, account, endpoint, &()).await?;
+    let identity = |stream: Replication| stream.lineage.map(|lineage| lineage.identity);
+    Ok(identity(own) != identity(other))
+}
+
+/// What the deletion of a stream would lose.
+async fn contents(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    stream: &str,
+) -> Result<Option<&'static str>, ApiError> {
+    let own: Replication = internal::request(jetstream, account, (Endpoint::SiteInfo, stream), &()).await?;
+    let info: StreamInfo = internal::request(jetstream, account, (Endpoint::StreamInfo, stream), &()).await?;
+    let what = match stream {
+        _ if !own.standbys.is_empty() => return Ok(Some("a standby")),
+        _ if info.state.consumer_count > 0 => return Ok(Some("consumers")),
+        MQTT_MESSAGES => return Ok((info.state.messages > 0).then_some("messages")),
+        MQTT_SESSIONS => "sessions",
+        _ => "retained messages",
+    };
+    // An empty message only deletes its predecessor.
+    let mut seq = 1;
+    for _ in 0..=MARKERS_MAX {
+        let next = json!({ "seq": seq, "next_by_subj": ">" });
+        match internal::request::<Value>(jetstream, account, (Endpoint::MessageGet, stream), &next).await {
+            Err(error) if error == ApiError::no_message_found() => return Ok(None),
+            Err(error) => return Err(error),
+            Ok(found) => match found["message"]["seq"].as_u64() {
+                Some(marker) if found["message"]["data"].is_null() => seq = marker + 1,
+                _ => break,
+            },
+        }
+    }
+    Ok(Some(what))
+}

@@ -1,0 +1,142 @@
+//! Dispatches the one-way frames that peers send. The handlers run on the peer link's task, so work that may
+//! block on a stream moves to a [lane](super::lanes).
+
+use std::fmt::Display;
+use std::sync::{Arc, Weak};
+
+use bytes::Bytes;
+use levee_cluster::kinds::Forward;
+use levee_protocol::api::Endpoint;
+use levee_protocol::ids::{AccountName, GroupId, NodeId};
+use levee_router::{Arrival, Inbound, InboundItem};
+
+use crate::nodes::Nodes;
+use crate::proxy::requests;
+use crate::stream::ingest::barrier;
+use crate::stream::{forward, ingest, no_responders};
+use crate::{JetStream, api, backup, balance, services};
+
+impl JetStream {
+    /// Registers a handler for each kind of frame.
+    pub(super) fn listen_to_peers(self: &Arc<Self>) {
+        let on = |kind, handle: fn(&Arc<Self>, NodeId, Bytes)| {
+            let jetstream: Weak<Self> = Arc::downgrade(self);
+            self.peers().on_forward(
+                kind,
+                Arc::new(move |node, frame| {
+                    if let Some(jetstream) = jetstream.upgrade() {
+                        handle(&jetstream, node, frame);
+                    }
+                }),
+            );
+        };
+        on(Forward::Publish, |jetstream, node, frame| {
+            if let Err(error) = ingest::take_forwarded(jetstream, frame) {
+                log_malformed(jetstream.nodes(), node, &error);
+            }
+        });
+        on(Forward::TrackedPublish, |jetstream, node, frame| {
+            if let Err(error) = ingest::take_tracked(jetstream, node, frame) {
+                log_malformed(jetstream.nodes(), node, &error);
+            }
+        });
+        on(Forward::Ack, |jetstream, node, frame| match forward::decode(frame) {
+            Ok((account, group, batch)) => jetstream.take_acks(node, &account, group, &batch),
+            Err(error) => log_malformed(jetstream.nodes(), node, &error),
+        });
+        on(Forward::Request, |jetstream, node, frame| match forward::decode(frame) {
+            Ok((account, group, batch)) => jetstream.take_requests(node, &account, group, &batch),
+            Err(error) => log_malformed(jetstream.nodes(), node, &error),
+        });
+        on(Forward::Proxied, |jetstream, node, frame| match requests::decode(frame) {
+            Ok((client, group, batch)) => {
+                let account = client.account.clone();
+                jetstream.offload(node, &account, group, &batch, move |jetstream, _, batch| {
+                    requests::take(jetstream, &Arc::new(client), batch);
+                });
+            }
+            Err(error) => log_malformed(jetstream.nodes(), node, &error),
+        });
+        on(Forward::Transfer, |jetstream, node, frame| match forward::decode(frame) {
+            Ok((account, _, batch)) => backup::take_forwarded(jetstream, &account, &batch),
+            Err(error) => log_malformed(jetstream.nodes(), node, &error),
+        });
+        on(Forward::Usage, |jetstream, _, frame| jetstream.quota.take_report(frame));
+        on(Forward::LeaderPinned, balance::on_pinned);
+        on(Forward::BarrierRequest, barrier::on_request);
+        on(Forward::BarrierReply, |jetstream, _, frame| {
+            barrier::on_reply(jetstream.pending_barriers(), frame)
+        });
+        on(Forward::Leads, |jetstream, node, frame| jetstream.on_announcements(node, frame));
+    }
+
+    /// Handles forwarded pull requests and direct gets.
+    pub(crate) fn take_requests(
+        self: &Arc<Self>,
+        from: NodeId,
+        account: &AccountName,
+        group: GroupId,
+        batch: &Inbound,
+    ) {
+        let take = move |jetstream: &Arc<Self>, account: &AccountName, batch: &Inbound| {
+            api::stream_requests(jetstream, account, batch, Some(group));
+        };
+        // A direct get may have to read a lot.
+        let may_wait = |item: &InboundItem| {
+            api::parse(self, batch.subject(item)).is_some_and(|request| {
+                request.endpoint == Endpoint::DirectGet || self.lacks_driver(group, request.consumer)
+            })
+        };
+        if batch.items.iter().any(may_wait) {
+            self.offload(from, account, group, batch, take);
+        } else {
+            take(self, account, batch);
+        }
+    }
+
+    /// Handles forwarded acks and flow control responses, all for one consumer.
+    pub(crate) fn take_acks(
+        self: &Arc<Self>,
+        from: NodeId,
+        account: &AccountName,
+        group: GroupId,
+        batch: &Inbound,
+    ) {
+        let take = |jetstream: &Arc<Self>, account: &AccountName, batch: &Inbound| {
+            services::take_acks(jetstream, account, batch, Arrival::Forwarded);
+        };
+        let addressee = batch.items.first().and_then(|item| services::addressee(batch.subject(item)));
+        if addressee.is_some_and(|(_, consumer)| self.lacks_driver(group, consumer)) {
+            self.offload(from, account, group, batch, take);
+        } else {
+            take(self, account, batch);
+        }
+    }
+
+    /// Whether the stream is led here and only its state machine knows if the consumer exists.
+    fn lacks_driver(&self, group: GroupId, consumer: &str) -> bool {
+        self.local_leader(group).is_some_and(|led| !led.leader.has_driver(consumer))
+    }
+
+    /// Moves work that may block on its stream off the peer link's task.
+    fn offload(
+        self: &Arc<Self>,
+        from: NodeId,
+        account: &AccountName,
+        group: GroupId,
+        batch: &Inbound,
+        take: impl FnOnce(&Arc<Self>, &AccountName, &Inbound) + Send + 'static,
+    ) {
+        // Copied, because the frame it arrived in may be much larger.
+        let copy = Inbound { chunk: Bytes::copy_from_slice(&batch.chunk), items: batch.items.clone() };
+        let (jetstream, asker) = (Arc::clone(self), account.clone());
+        let work = move || take(&jetstream, &asker, &copy);
+        if !self.lanes.push((from, group), batch.chunk.len(), work) {
+            no_responders::reject_all(self, account, batch, &batch.items);
+        }
+    }
+}
+
+fn log_malformed(nodes: &Nodes, from: NodeId, error: &dyn Display) {
+    tracing::error!("from server {}: {error}", nodes.name(from));
+}

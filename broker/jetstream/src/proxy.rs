@@ -1,0 +1,324 @@
+//! JetStream for the clients of a cluster node that has none itself.
+//!
+//! The node keeps a copy of the stream directory ([`catalog`]) and receives leaders' announcements like any other. So
+//! publishes, pulls and acks go straight to a stream's leader, on the link that also carries the subscription for the
+//! response. API requests and direct gets need the meta state, and are handled by a JetStream node as if the client were
+//! its own ([`requests`]). Until a JetStream node has answered, no subject is special here.
+
+pub(crate) mod catalog;
+pub(crate) mod requests;
+
+use std::collections::BTreeSet;
+use std::future::ready;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Buf;
+use futures::future::BoxFuture;
+use levee_cluster::kinds::Forward;
+use levee_cluster::{PeerEvent, Peers};
+use levee_protocol::api::{AckKind, Endpoint};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{AccountName, GroupId, NodeId};
+use levee_protocol::subject::has_empty_token;
+use levee_router::{ClientInfo, Inbound, InboundItem, Resolved, Router, Services, Sink};
+use levee_runtime::{clock, tasks};
+use parking_lot::Mutex;
+use tokio::sync::broadcast::{self, error::RecvError};
+
+use crate::consumer::pulls::{Pulls, ServedPullsRpc};
+use crate::directory::Directory;
+use crate::forwarder::Forwarder;
+use crate::leaf_interest::LeafInterest;
+use crate::proxy::catalog::Catalog;
+use crate::services::addressee;
+use crate::stream::forward;
+use crate::stream::no_responders::{no_responders, reject_acks, reject_pull};
+use crate::stream::remote_info::ReachableRpc;
+
+/// How often the catalog is refreshed periodically. The meta leader also triggers a refresh after each
+/// change.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a starting node looks for a JetStream node before it accepts clients.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long it waits for the catalog once it has found one.
+const CATALOG_TIMEOUT: Duration = Duration::from_secs(2);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// Passes JetStream traffic on to the nodes that have JetStream.
+pub struct Proxy {
+    weak: Weak<Self>,
+    router: Arc<Router>,
+    peers: Arc<Peers>,
+    directory: Arc<Directory>,
+    forwarder: Arc<Forwarder>,
+    leaves: Arc<LeafInterest>,
+    pulls: Pulls,
+    catalog: Catalog,
+    /// The node that last sent the catalog. It gets the requests that are not about a stream with a known leader.
+    source: Mutex<Option<NodeId>>,
+}
+
+/// Consecutive messages with the same target travel in one frame.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Target<'a> {
+    Ack {
+        stream: &'a str,
+        consumer: &'a str,
+    },
+    Pull {
+        stream: &'a str,
+    },
+    /// An API request, a direct get, or a message of a snapshot or restore. `stream` may be empty.
+    Request {
+        stream: &'a str,
+    },
+}
+
+impl Proxy {
+    /// Attaches a proxy to the router. Called before the node dials its peers, so that it misses no announcement.
+    pub fn start(node: NodeId, router: &Arc<Router>, peers: &Arc<Peers>, tasks: &tasks::Scope) -> Arc<Self> {
+        let directory = Arc::new(Directory::new());
+        let proxy = Arc::new_cyclic(|weak| Self {
+            weak: weak.clone(),
+            router: Arc::clone(router),
+            peers: Arc::clone(peers),
+            forwarder: Forwarder::new(
+                node,
+                Arc::clone(router),
+                Arc::clone(peers),
+                Arc::clone(&directory),
+                Weak::new(),
+            ),
+            leaves: LeafInterest::follow(&directory, router, node, ""),
+            directory,
+            pulls: Pulls::new(Arc::clone(router)),
+            catalog: Catalog::default(),
+            source: Mutex::default(),
+        });
+        router.attach_services(Arc::<Self>::clone(&proxy));
+        proxy.listen_to_peers();
+        peers.serve(ServedPullsRpc, &proxy, |proxy, call| ready(proxy.pulls.on_call(&call.0)));
+        tasks.spawn("follow peers", Arc::clone(&proxy).follow_peers(peers.events()));
+        tasks.spawn("refresh the stream catalog", Arc::clone(&proxy).keep_refreshing(peers.events()));
+        proxy
+    }
+
+    /// The publishes of this node's clients.
+    pub fn forwarder(&self) -> &Arc<Forwarder> {
+        &self.forwarder
+    }
+
+    /// Returns when the streams are known, or no JetStream node answers. Clients that reconnect publish at once.
+    pub async fn ready(&self) {
+        let began = clock::monotonic();
+        while self.source.lock().is_none() {
+            let timeout = if self.candidates().is_empty() { DISCOVERY_TIMEOUT } else { CATALOG_TIMEOUT };
+            if began.elapsed() >= timeout {
+                return;
+            }
+            tokio::time::sleep(READY_POLL_INTERVAL).await;
+        }
+    }
+
+    fn listen_to_peers(&self) {
+        let weak = self.weak.clone();
+        self.peers.on_forward(
+            Forward::Leads,
+            Arc::new(move |node, mut frame| {
+                let Some(proxy) = weak.upgrade() else { return };
+                while frame.remaining() >= 16 {
+                    let (group, raft_term) = (GroupId(frame.get_u64_le()), frame.get_u64_le());
+                    if proxy.directory.leads(group, raft_term, node) {
+                        proxy.pulls.notify_leader_change(group);
+                    }
+                }
+            }),
+        );
+        let weak = self.weak.clone();
+        self.peers.on_call(ReachableRpc, move |node, _| {
+            let proxy = weak.upgrade();
+            async move {
+                if let Some(proxy) = proxy {
+                    proxy.refresh_from(node).await;
+                }
+            }
+        });
+    }
+
+    async fn follow_peers(self: Arc<Self>, mut events: broadcast::Receiver<PeerEvent>) {
+        loop {
+            match events.recv().await {
+                Ok(PeerEvent::Down(node)) => {
+                    self.directory.node_down(node);
+                    self.forwarder.link_changed();
+                }
+                // Leaders repeat their announcements, and the forwarder polls its links.
+                Ok(_) | Err(RecvError::Lagged(_)) => {}
+                Err(RecvError::Closed) => return,
+            }
+        }
+    }
+
+    async fn keep_refreshing(self: Arc<Self>, mut events: broadcast::Receiver<PeerEvent>) {
+        loop {
+            let _ = tokio::time::timeout(REFRESH_INTERVAL, events.recv()).await;
+            for node in self.candidates() {
+                if self.refresh_from(node).await {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Connected nodes that serve proxies, the current source first.
+    fn candidates(&self) -> Vec<NodeId> {
+        let with_jetstream =
+            self.peers.peers().into_iter().filter(|peer| peer.jetstream).map(|peer| peer.node);
+        let mut nodes: Vec<NodeId> = with_jetstream.filter(|node| self.serves_proxies(*node)).collect();
+        let source = *self.source.lock();
+        nodes.sort_by_key(|node| Some(*node) != source);
+        nodes
+    }
+
+    fn serves_proxies(&self, node: NodeId) -> bool {
+        self.peers.connection(node).is_some_and(|connection| connection.level >= FeatureLevel::V2)
+    }
+
+    /// False if the node did not answer.
+    async fn refresh_from(&self, node: NodeId) -> bool {
+        let apply = |group, assignment: Option<&_>| {
+            self.directory.adopt(group, assignment);
+            if assignment.is_none() {
+                self.pulls.remove_stream(group);
+            }
+        };
+        if !self.catalog.refresh(&self.peers, node, apply).await {
+            return false;
+        }
+        if self.source.lock().replace(node).is_none() {
+            // Cached routes say that nothing responds on the API's subjects.
+            self.router.invalidate_routes();
+        }
+        true
+    }
+
+    /// Sends messages on. Returns the node that got them.
+    fn forward_batch(&self, from: &ClientInfo, target: Target<'_>, batch: &Inbound) -> Option<NodeId> {
+        let account = &from.account;
+        let (Target::Ack { stream, .. } | Target::Pull { stream } | Target::Request { stream }) = target;
+        let group = self.directory.group(account, stream);
+        let kind = match target {
+            Target::Ack { .. } => Forward::Ack,
+            Target::Pull { .. } => Forward::Request,
+            Target::Request { .. } => return self.forward_requests(from, group, batch),
+        };
+        let Some(group) = group else {
+            match kind {
+                Forward::Ack => reject_acks(&self.router, account, batch, &batch.items),
+                _ => {
+                    for item in &batch.items {
+                        reject_pull(&self.router, account, batch.reply(item), batch.subject(item));
+                    }
+                }
+            }
+            return None;
+        };
+        // Without a leader these wait, and the next leader's announcement has their clients pull again.
+        let asks = |item: &&InboundItem| {
+            kind == Forward::Request || matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_))
+        };
+        let pulls = batch.items.iter().filter(asks);
+        let _in_transit: Vec<_> =
+            pulls.map(|item| self.pulls.begin(account, group, batch.reply(item))).collect();
+        let leader = self.directory.leader(group)?;
+        self.peers.forward(leader, kind, forward::encode(account, group, batch)).ok().map(|()| leader)
+    }
+
+    /// Prefers the stream's leader: there a request follows the client's publishes and acks, and takes no second hop.
+    fn forward_requests(&self, from: &ClientInfo, group: Option<GroupId>, batch: &Inbound) -> Option<NodeId> {
+        let leader =
+            group.and_then(|group| self.directory.leader(group)).filter(|node| self.serves_proxies(*node));
+        let frame = requests::encode(from, group.unwrap_or(GroupId::META), batch);
+        let node = leader.or_else(|| self.candidates().first().copied());
+        let node = node.filter(|node| self.peers.forward(*node, Forward::Proxied, frame).is_ok());
+        if node.is_none() {
+            self.refuse(&from.account, batch);
+        }
+        node
+    }
+
+    fn refuse(&self, account: &AccountName, batch: &Inbound) {
+        let mut route = self.router.batch();
+        for item in batch.items.iter().filter(|item| !batch.reply(item).is_empty()) {
+            no_responders(&mut route, account, batch.reply(item), batch.subject(item));
+        }
+    }
+}
+
+impl Services for Proxy {
+    fn resolve(&self, account: &AccountName, subject: &[u8]) -> Resolved {
+        if subject.starts_with(b"$JS.") {
+            // Permissions do not cover subjects with empty tokens, so one must not be treated as another
+            // subject.
+            if has_empty_token(subject) || self.source.lock().is_none() {
+                return Resolved::default();
+            }
+            if let Some(proxy) = Target::of(subject).and_then(|_| self.weak.upgrade()) {
+                return Resolved { sinks: vec![proxy], responders: true };
+            }
+        }
+        self.directory
+            .capturing(account, subject)
+            .map(|group| self.forwarder.resolve(group))
+            .unwrap_or_default()
+    }
+
+    fn generation(&self) -> u64 {
+        self.directory.generation()
+    }
+
+    fn announce(&self, account: &AccountName) {
+        self.leaves.announce(&self.directory, account);
+    }
+}
+
+impl Sink for Proxy {
+    /// A request must not overtake acks of the same chunk.
+    fn is_flushed_last(&self) -> bool {
+        true
+    }
+
+    fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
+        // The node's own publishes, such as traces, have subjects that a client chose without a permission
+        // check.
+        from.remote?;
+        let target = |item: &InboundItem| Target::of(batch.subject(item));
+        let runs = batch.items.chunk_by(|a, b| target(a) == target(b));
+        let nodes: BTreeSet<NodeId> = runs
+            .filter_map(|items| {
+                let run = Inbound { chunk: batch.chunk.clone(), items: items.to_vec() };
+                self.forward_batch(from, target(&items[0])?, &run)
+            })
+            .collect();
+        self.peers.wait_for_drain(nodes)
+    }
+}
+
+impl<'a> Target<'a> {
+    fn of(subject: &'a [u8]) -> Option<Self> {
+        if let Some((stream, consumer)) = addressee(subject) {
+            return Some(Self::Ack { stream, consumer });
+        }
+        if subject.starts_with(b"$JS.SNAPSHOT.") {
+            return Some(Self::Request { stream: "" });
+        }
+        let request = Endpoint::parse(std::str::from_utf8(subject).ok()?, None)?;
+        let stream = request.stream;
+        Some(if request.endpoint == Endpoint::ConsumerNext {
+            Self::Pull { stream }
+        } else {
+            Self::Request { stream }
+        })
+    }
+}

@@ -1,0 +1,78 @@
+//! Requests of a proxy's clients, which a JetStream node handles as if the clients were its own. The proxy has checked
+//! their permissions. Responses go to the reply subjects like any message.
+//!
+//! ```text
+//! Proxied := client_len u32 | client (JSON) | forward
+//! ```
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::{Buf, Bytes};
+use levee_protocol::ids::{AccountName, GroupId};
+use levee_router::{ClientInfo, ConnectionKind, Inbound};
+use serde::{Deserialize, Serialize};
+
+use crate::JetStream;
+use crate::stream::forward::{self, Malformed};
+use crate::stream::no_responders::reject_all;
+
+/// A client as audit advisories describe it. The field names are part of the protocol between nodes, and
+/// between sites.
+#[derive(Deserialize, Serialize)]
+struct Client {
+    cid: u64,
+    remote: Option<SocketAddr>,
+    is_websocket: bool,
+    user: String,
+    name: String,
+    lang: String,
+    version: String,
+}
+
+/// Describes a client to the server that handles its requests.
+pub(crate) fn encode_client(from: &ClientInfo) -> Vec<u8> {
+    let ClientInfo { account: _, cid, remote, kind, user, permissions: _, name, lang, version } =
+        from.clone();
+    let is_websocket = kind == ConnectionKind::WebSocket;
+    serde_json::to_vec(&Client { cid, remote, is_websocket, user, name, lang, version })
+        .expect("plain data encodes")
+}
+
+/// Decodes the output of `encode_client`.
+pub(crate) fn decode_client(json: &[u8], account: AccountName) -> Option<ClientInfo> {
+    let Client { cid, remote, is_websocket, user, name, lang, version } =
+        serde_json::from_slice(json).ok()?;
+    let kind = if is_websocket { ConnectionKind::WebSocket } else { ConnectionKind::Nats };
+    Some(ClientInfo { account, cid, remote, kind, user, permissions: None, name, lang, version })
+}
+
+/// Packs requests about one stream; [`GroupId::META`] stands for none.
+pub(super) fn encode(from: &ClientInfo, group: GroupId, batch: &Inbound) -> Bytes {
+    let client = encode_client(from);
+    let length = u32::try_from(client.len()).expect("a client describes itself in one control line");
+    forward::encode_after(&[&length.to_le_bytes()[..], &client].concat(), &from.account, group, batch)
+}
+
+/// Decodes the output of `encode`.
+pub(crate) fn decode(mut frame: Bytes) -> Result<(ClientInfo, GroupId, Inbound), Malformed> {
+    let length = frame.try_get_u32_le().map_err(|_| Malformed)? as usize;
+    let client = frame.get(..length).ok_or(Malformed)?;
+    let (account, group, batch) = forward::decode(frame.slice(length..))?;
+    Ok((decode_client(client, account).ok_or(Malformed)?, group, batch))
+}
+
+/// Hands the requests to this node's services. The client's socket is on another node, so their backpressure is ignored,
+/// and their own limits apply.
+pub(crate) fn take(jetstream: &JetStream, from: &Arc<ClientInfo>, batch: &Inbound) {
+    for item in &batch.items {
+        let resolved = jetstream.router().services().resolve(&from.account, batch.subject(item));
+        if !resolved.responders {
+            reject_all(jetstream, &from.account, batch, &[*item]);
+            continue;
+        }
+        for sink in &resolved.sinks {
+            drop(sink.accept(from, batch.only(item)));
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! Tells a client why a stream has no leader, if its replicas have lost data and need an operator.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{Proto, Rpc};
+use levee_protocol::api::ApiError;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{AccountName, GroupId, NodeId};
+use prost::Message;
+
+use crate::JetStream;
+
+/// Short, because the client has already waited for a leader.
+const TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Asks a server why its replica cannot be rebuilt.
+struct OfflineReasonRpc;
+
+impl Rpc for OfflineReasonRpc {
+    const KIND: Call = Call::OfflineReason;
+    type Request = Proto<Question>;
+    type Response = Option<String>;
+}
+
+#[derive(Message)]
+struct Question {
+    #[prost(uint64, tag = "1")]
+    group: u64,
+}
+
+/// The error for a request to a leaderless stream, if a holder of the stream knows a lasting cause.
+pub(crate) async fn error(jetstream: &JetStream, account: &AccountName, stream: &str) -> Option<ApiError> {
+    let group = jetstream.directory().group(account, stream)?;
+    let holders =
+        jetstream.meta().read(|machine| machine.stream_of_group(group).map(super::stream::holders))?;
+    let ask = |node: NodeId| async move {
+        if node == jetstream.node() {
+            return jetstream.rebuilds().statuses.lasting_problem(group);
+        }
+        if !jetstream.peers().supports(node, FeatureLevel::V2) {
+            return None;
+        }
+        jetstream
+            .peers()
+            .call(node, OfflineReasonRpc, Proto(Question { group: group.0 }), TIMEOUT)
+            .await
+            .ok()?
+    };
+    let reason = join_all(holders.into_iter().map(ask)).await.into_iter().flatten().next()?;
+    Some(ApiError::stream_offline_because(reason))
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(OfflineReasonRpc, jetstream, answer);
+}
+
+async fn answer(jetstream: Arc<JetStream>, Proto(question): Proto<Question>) -> Option<String> {
+    jetstream.rebuilds().statuses.lasting_problem(GroupId(question.group))
+}

@@ -1,0 +1,177 @@
+//! Collects what each survivor holds. It needs no leader, and changes nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::try_join_all;
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{Json, Rpc};
+use levee_protocol::api::recovery::{RecoveryStatus, SurvivingReplica};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{GroupId, NodeId};
+use levee_raft::{ElectionState, Group};
+use serde::{Deserialize, Serialize};
+
+use super::fence;
+use super::plan::Survivors;
+use crate::JetStream;
+use crate::meta::bootstrap::MembershipAdvert;
+use crate::stream::Replica;
+
+/// For this long after a node's start, a stored replica that is not open counts as opening. Later it counts as lost.
+const OPENING_TIME: Duration = Duration::from_secs(300);
+
+/// One node's state.
+#[derive(Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct Survey {
+    pub(super) name: String,
+    pub(super) uid: String,
+    /// The nodes of the cluster that it is connected to, and itself.
+    pub(super) connected: BTreeSet<NodeId>,
+    pub(super) is_coordinating: bool,
+    /// Whether it took part in a recovery that has not finished.
+    pub(super) is_unfinished: bool,
+    pub(super) is_starting: bool,
+    /// From its meta state.
+    pub(super) level: FeatureLevel,
+    pub(super) members: BTreeMap<NodeId, String>,
+    pub(super) streams: BTreeMap<GroupId, ListedStream>,
+    pub(super) meta_applied: u64,
+    /// Its open replicas, including that of the meta group.
+    pub(super) replicas: BTreeMap<GroupId, ReplicaState>,
+    /// Streams that it stores and has not opened.
+    pub(super) unopened: usize,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub(super) struct ListedStream {
+    pub(super) account: String,
+    pub(super) name: String,
+    pub(super) replicas: usize,
+}
+
+/// An [`ElectionState`], and the replica's contents.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct ReplicaState {
+    pub(super) raft_term: u64,
+    pub(super) last: Option<(u64, NodeId, u64)>,
+    pub(super) voters: Vec<BTreeSet<NodeId>>,
+    pub(super) may_vote: bool,
+    pub(super) leads: bool,
+    pub(super) contents: SurvivingReplica,
+}
+
+/// Answered with the reason if the peer can't read its store.
+struct SurveyRpc;
+
+impl Rpc for SurveyRpc {
+    const KIND: Call = Call::RecoverySurvey;
+    type Request = ();
+    type Response = Json<Result<Survey, String>>;
+}
+
+pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(SurveyRpc, jetstream, |jetstream, ()| async move {
+        let surveyed = tokio::task::spawn_blocking(move || survey(&jetstream)).await;
+        Json(surveyed.unwrap_or_else(|error| Err(error.to_string())))
+    });
+}
+
+/// This node, and the connected nodes whose store belongs to the cluster.
+pub(super) fn connected(jetstream: &JetStream) -> BTreeSet<NodeId> {
+    let is_bound = |meta: &[u8]| MembershipAdvert::decode(meta).is_some_and(|advert| advert.uid.is_some());
+    let peers = jetstream.peers().peers().into_iter().filter(|peer| peer.jetstream && is_bound(&peer.meta));
+    peers.map(|peer| peer.node).chain([jetstream.node()]).collect()
+}
+
+/// A recovery raises the feature level, which every connected server has to support.
+pub(super) fn check_builds(jetstream: &JetStream) -> Result<(), String> {
+    let peers = jetstream.peers();
+    let old = peers.peers().into_iter().find(|peer| !peers.supports(peer.node, FeatureLevel::V2));
+    old.map_or(Ok(()), |peer| Err(needs_upgrade(&peer.name)))
+}
+
+fn needs_upgrade(server: &str) -> String {
+    format!("server {server} runs a release that can't take part in a recovery; upgrade it first")
+}
+
+/// Fails unless all `nodes` respond.
+pub(super) async fn collect(
+    jetstream: &JetStream,
+    nodes: &BTreeSet<NodeId>,
+    timeout: Duration,
+) -> Result<Survivors, String> {
+    let ask = |node: NodeId| async move {
+        let name = || jetstream.peers().name(node).unwrap_or_else(|| jetstream.nodes().name(node));
+        if !jetstream.peers().supports(node, FeatureLevel::V2) {
+            return Err(needs_upgrade(&name()));
+        }
+        let response = jetstream.peers().call(node, SurveyRpc, (), timeout).await;
+        let survey = response.map_err(|error| error.to_string()).and_then(|Json(survey)| survey);
+        survey
+            .map(|survey| (node, survey))
+            .map_err(|reason| format!("server {} did not report its state: {reason}", name()))
+    };
+    Ok(Survivors(try_join_all(nodes.iter().copied().map(ask)).await?.into_iter().collect()))
+}
+
+/// Blocks on the store and on the streams' locks.
+fn survey(jetstream: &JetStream) -> Result<Survey, String> {
+    let recovery = jetstream.recovery();
+    let groups = jetstream.groups.get().ok_or("it is starting")?;
+    let mut survey = Survey {
+        name: jetstream.identity().name.clone(),
+        uid: jetstream.nodes().cluster_uid().unwrap_or_default(),
+        connected: connected(jetstream),
+        is_coordinating: matches!(recovery.status(), RecoveryStatus::Running { .. }),
+        is_unfinished: fence::is_unfinished(jetstream)?,
+        is_starting: recovery.started.elapsed() < OPENING_TIME,
+        ..Survey::default()
+    };
+    if let Some(meta) = groups.group(GroupId::META) {
+        survey.replicas.insert(GroupId::META, state_of(&meta));
+    }
+    // A meta replica that is being rebuilt is open before it is attached, and its state is not in use until then.
+    survey.meta_applied = jetstream.meta().group().map_or(0, Group::applied_next);
+    jetstream.meta().read(|machine| {
+        survey.level = machine.level();
+        survey.members = machine.nodes().map(|node| (node.id, node.name.clone())).collect();
+        for stream in machine.all_streams() {
+            let (account, name) = (stream.account.to_string(), stream.config.name.clone());
+            survey
+                .streams
+                .insert(stream.group, ListedStream { account, name, replicas: stream.replicas.len() });
+        }
+    });
+    for replica in jetstream.replicas().all() {
+        let state = ReplicaState { contents: contents_of(&replica), ..state_of(replica.group()) };
+        survey.replicas.insert(replica.group_id(), state);
+    }
+    let is_unopened = |group: &&GroupId| {
+        let is_known = **group == GroupId::META || survey.streams.contains_key(*group);
+        is_known && !survey.replicas.contains_key(*group) && !groups.is_lost(**group).unwrap_or(false)
+    };
+    let stored = jetstream.storage().groups().map_err(|error| error.to_string())?;
+    survey.unopened = stored.iter().filter(is_unopened).count();
+    Ok(survey)
+}
+
+fn state_of(group: &Group) -> ReplicaState {
+    let ElectionState { raft_term, last, voters, may_vote } = group.election_state();
+    let leads = group.leadership().borrow().leading;
+    ReplicaState { raft_term, last, voters, may_vote, leads, contents: SurvivingReplica::default() }
+}
+
+fn contents_of(replica: &Replica) -> SurvivingReplica {
+    let (state, consumers) = replica.read(|machine, _| (machine.state(), machine.consumers().count()));
+    SurvivingReplica {
+        server: String::new(),
+        messages: state.messages,
+        last_seq: state.last_seq.0,
+        last_time: (state.last_seq.0 > 0).then_some(state.last_ts),
+        consumers,
+    }
+}

@@ -1,0 +1,165 @@
+//! Changes the resources in the meta state from any server, and catches up with changes that were made elsewhere.
+//!
+//! | file | between sites |
+//! |---|---|
+//! | `copier` | copies the resources of standbys |
+//! | `export` | how they cross the link |
+//! | `guard` | refuses changes to those of a standby or fenced stream |
+
+pub mod copier;
+pub(crate) mod export;
+mod guard;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use levee_broker_core::meta::MetaReply;
+pub use levee_broker_core::resource_copies::RECEIPTS;
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{Json, Rpc};
+use levee_protocol::api::ApiError;
+use levee_protocol::command::MetaCommand;
+use levee_protocol::command::meta::ResourceChange;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::AccountName;
+use serde::{Deserialize, Serialize};
+
+use crate::JetStream;
+
+/// The limit on a whole operation, an election included.
+const TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What the meta leader keeps for copying resources between sites.
+#[derive(Default)]
+pub(super) struct Shared {
+    copiers: copier::Copiers,
+    changes: guard::Changes,
+}
+
+/// The meta leader responds with the number of entries that it has applied after the request, or with nothing if it does not
+/// lead.
+struct ResourcesRpc;
+
+#[derive(Clone, Deserialize, Serialize)]
+#[serde(untagged)]
+enum Request {
+    /// Applies a change, if there is one.
+    Change(Option<ResourceChange>),
+    /// Waits for the changes of an account that have been admitted. Feature level 3.
+    Settle { settle: AccountName },
+}
+
+impl Rpc for ResourcesRpc {
+    const KIND: Call = Call::Resources;
+    type Request = Json<Request>;
+    type Response = Option<Json<Result<u64, ApiError>>>;
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(ResourcesRpc, jetstream, respond);
+}
+
+async fn respond(
+    jetstream: Arc<JetStream>,
+    Json(request): Json<Request>,
+) -> Option<Json<Result<u64, ApiError>>> {
+    let meta = jetstream.meta();
+    let group = meta.group().filter(|group| group.leadership().borrow().leading)?;
+    let change = match request {
+        Request::Change(Some(change)) => change,
+        Request::Change(None) => return Some(Json(Ok(group.applied_next()))),
+        Request::Settle { settle } => {
+            jetstream.resources().changes.finished(&settle).await;
+            group.read_barrier().await.ok()?;
+            return Some(Json(Ok(group.applied_next())));
+        }
+    };
+    let _admitted = match guard::admit(&jetstream, &change).await {
+        Ok(admitted) => admitted,
+        Err(error) => return Some(Json(Err(error))),
+    };
+    let changed = match meta.propose(&MetaCommand::ChangeResource(change)).await {
+        Ok(MetaReply::Rejected(error)) => Err(error),
+        // The barrier makes the count include the change.
+        Ok(_) if group.read_barrier().await.is_ok() => Ok(group.applied_next()),
+        Ok(_) | Err(_) => Err(ApiError::not_available()),
+    };
+    Some(Json(changed))
+}
+
+/// Applies a change, and returns when this server's copy has it. After a 503 error it may or may not have been applied.
+pub async fn change(jetstream: &JetStream, change: ResourceChange) -> Result<(), ApiError> {
+    require_level(jetstream)?;
+    call_leader(jetstream, Request::Change(Some(change))).await
+}
+
+/// Fails if the resources of a stream belong to another site, because it is a standby or fenced. [`change`] checks that too;
+/// this is for the steps that precede it.
+pub async fn check_writable(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    stream: &str,
+) -> Result<(), ApiError> {
+    match guard::check_writable(jetstream, account, stream).await {
+        // A stream without a leader can still be deleted with its bus.
+        Err(error) if error.code == 503 => Ok(()),
+        checked => checked,
+    }
+}
+
+/// Returns when this server's copy has all changes that the meta leader had applied at the call.
+pub async fn catch_up(jetstream: &JetStream) -> Result<(), ApiError> {
+    // Below that level there are no resources, and the leader may be of a release without this RPC.
+    if *jetstream.meta().caught_up().borrow() && require_level(jetstream).is_err() {
+        return Ok(());
+    }
+    call_leader(jetstream, Request::Change(None)).await
+}
+
+/// The name of the standby whose origin captures a subject, and the site that accepts its messages.
+#[must_use]
+pub fn standby_capturing(
+    jetstream: &JetStream,
+    account: &AccountName,
+    subject: &[u8],
+) -> Option<(String, String)> {
+    let group = jetstream.directory().standby_capturing(account, subject)?;
+    jetstream.meta().read(|meta| {
+        let config = &meta.stream_of_group(group)?.config;
+        // Otherwise meta has just promoted it, and the directory is about to follow.
+        let site = config.standby_of().unwrap_or_else(|| jetstream.domain());
+        Some((config.name.clone(), site.to_owned()))
+    })
+}
+
+/// Fails until the cluster's feature level has resources.
+pub fn require_level(jetstream: &JetStream) -> Result<(), ApiError> {
+    jetstream.meta().read(|meta| meta.require_level("the event gateway", FeatureLevel::V2))
+}
+
+async fn call_leader(jetstream: &JetStream, request: Request) -> Result<(), ApiError> {
+    let meta = jetstream.meta();
+    let call = async {
+        let applied = loop {
+            if let Some(leader) = meta.group().and_then(|group| group.leadership().borrow().leader) {
+                match jetstream.peers().call(leader, ResourcesRpc, Json(request.clone()), TIMEOUT).await {
+                    Ok(Some(Json(applied))) => break applied?,
+                    // The change may have been applied, so it is not sent again.
+                    Err(_) if matches!(request, Request::Change(Some(_))) => {
+                        return Err(ApiError::not_available());
+                    }
+                    Ok(None) | Err(_) => {}
+                }
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        };
+        let mut changes = meta.changes();
+        while meta.group().is_none_or(|group| group.applied_next() < applied) {
+            // Entries without a command do not notify.
+            let _ = tokio::time::timeout(RETRY_INTERVAL, changes.changed()).await;
+        }
+        Ok(())
+    };
+    tokio::time::timeout(TIMEOUT, call).await.unwrap_or_else(|_| Err(ApiError::not_available()))
+}

@@ -1,0 +1,165 @@
+//! How an account's resources reach another site. Their documents hold secrets, so the request is no API endpoint: its
+//! subject is one that no client can send over a link, and the response goes straight into the channel, past the router and
+//! the audit advisories.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use levee_broker_core::meta::Resource;
+use levee_protocol::api::ApiError;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::AccountName;
+use serde::{Deserialize, Serialize};
+
+use super::{Request, call_leader};
+use crate::{JetStream, remote_api};
+
+/// Every subject that crosses a link for a client starts with `$JS.`, `$KV.` or `$OBJ.`.
+pub(crate) const SUBJECT: &str = "$LEVEE.RESOURCES";
+/// Longer than the other site waits for its meta leader, so that it can say why it sends no page.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
+/// The size at which a page is closed.
+const PAGE_BYTES: usize = 1 << 20;
+/// Enough for the 64 MiB of an account, and for changes meanwhile.
+const PAGES_MAX: usize = 256;
+
+/// Tells apart the states of an account's resources in one cluster: every change raises the highest revision or lowers the
+/// count.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Deserialize, Serialize)]
+pub(super) struct Version {
+    count: usize,
+    revision_max: u64,
+}
+
+impl Version {
+    pub(super) fn of<'a>(resources: impl Iterator<Item = &'a Resource>) -> Self {
+        resources.fold(Self::default(), |version, resource| Self {
+            count: version.count + 1,
+            revision_max: version.revision_max.max(resource.revision),
+        })
+    }
+}
+
+/// The field names of this, [`Version`] and [`Response`] are part of the protocol between sites.
+#[derive(Deserialize, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum Response {
+    Page(Page),
+    /// The meta leader runs an earlier release.
+    Unsupported,
+    Failed(ApiError),
+}
+
+/// What has changed since the version in the request.
+#[derive(Deserialize, Serialize)]
+struct Page {
+    cluster: String,
+    /// The revisions of all resources. Absent if nothing has changed.
+    revisions: Option<BTreeSet<u64>>,
+    /// The oldest of the resources that are newer than that version.
+    resources: Vec<Resource>,
+}
+
+/// Why another site's resources are unknown.
+#[derive(Debug)]
+pub(crate) enum Unfetched {
+    /// It runs a release that does not export them.
+    Unsupported,
+    Failed(ApiError),
+}
+
+/// Another site's resources, as of the last update. They are only kept in memory.
+#[derive(Default)]
+pub(super) struct Fetched {
+    pub(super) cluster: String,
+    pub(super) resources: Vec<Resource>,
+}
+
+impl Fetched {
+    /// Fetches what has changed. Cancel safe: it always holds all resources up to some revision.
+    pub(super) async fn update(
+        &mut self,
+        jetstream: &JetStream,
+        account: &AccountName,
+        site: &str,
+    ) -> Result<(), Unfetched> {
+        for _ in 0..PAGES_MAX {
+            let page = request(jetstream, account, site, Version::of(self.resources.iter())).await?;
+            if std::mem::replace(&mut self.cluster, page.cluster) != self.cluster
+                && !self.resources.is_empty()
+            {
+                // The revisions are those of another log.
+                self.resources.clear();
+                continue;
+            }
+            let Some(revisions) = page.revisions else { return Ok(()) };
+            let has_progress = !page.resources.is_empty();
+            self.resources.retain(|resource| revisions.contains(&resource.revision));
+            self.resources.extend(page.resources);
+            if self.resources.len() == revisions.len() {
+                return Ok(());
+            }
+            if !has_progress {
+                // The site has gone back in time.
+                self.resources.clear();
+            }
+        }
+        self.resources.clear();
+        Err(Unfetched::Failed(ApiError::remote_request_failed(site, "its resources keep changing")))
+    }
+}
+
+async fn request(
+    jetstream: &JetStream,
+    account: &AccountName,
+    site: &str,
+    known: Version,
+) -> Result<Page, Unfetched> {
+    let body = serde_json::to_vec(&known).expect("a version is plain JSON");
+    let response = remote_api::request_as_server(jetstream, site, account, (SUBJECT, &body), REQUEST_TIMEOUT);
+    let response = response.await.map_err(Unfetched::Failed)?.ok_or(Unfetched::Unsupported)?;
+    match serde_json::from_slice(&response) {
+        Ok(Response::Page(page)) => Ok(page),
+        Ok(Response::Unsupported) => Err(Unfetched::Unsupported),
+        Ok(Response::Failed(error)) => Err(Unfetched::Failed(error)),
+        // The parser's message could quote a document.
+        Err(_) => Err(Unfetched::Failed(ApiError::remote_request_failed(site, "its response is malformed"))),
+    }
+}
+
+/// Responds to a server of another site, which the link has authenticated and allowed the account.
+pub(crate) async fn respond(jetstream: &JetStream, account: &AccountName, request: &[u8]) -> Vec<u8> {
+    let leader = jetstream.meta().group().and_then(|group| group.leadership().borrow().leader);
+    let levels = leader.and_then(|leader| jetstream.peers().levels(leader));
+    let response = match serde_json::from_slice(request) {
+        Err(_) => Response::Failed(ApiError::bad_request()),
+        Ok(_) if levels.is_some_and(|levels| levels.max < FeatureLevel::V3) => Response::Unsupported,
+        Ok(known) => page(jetstream, account, known).await.map_or_else(Response::Failed, Response::Page),
+    };
+    serde_json::to_vec(&response).expect("a response is plain JSON")
+}
+
+/// Includes every change that found its stream writable before the call.
+async fn page(jetstream: &JetStream, account: &AccountName, known: Version) -> Result<Page, ApiError> {
+    call_leader(jetstream, Request::Settle { settle: account.clone() }).await?;
+    let cluster = jetstream.nodes().cluster_uid().ok_or_else(ApiError::not_available)?;
+    let mut page = Page { cluster, revisions: None, resources: Vec::new() };
+    jetstream.meta().read(|meta| {
+        if Version::of(meta.resources_of(account)) == known {
+            return;
+        }
+        page.revisions = Some(meta.resources_of(account).map(|resource| resource.revision).collect());
+        let mut newer: Vec<&Resource> =
+            meta.resources_of(account).filter(|resource| resource.revision > known.revision_max).collect();
+        newer.sort_by_key(|resource| resource.revision);
+        let mut bytes = 0;
+        for resource in newer {
+            if bytes >= PAGE_BYTES {
+                break;
+            }
+            bytes += resource.body.len();
+            page.resources.push(resource.clone());
+        }
+    });
+    Ok(page)
+}

@@ -1,0 +1,102 @@
+//! The scrub: a rate-limited pass that verifies this server's stored data and compares the replicas of streams (decision 60).
+//!
+//! It only detects. Storage and the Raft groups repair what it finds. It proposes nothing, so quiesced groups stay
+//! quiesced.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `driver` | the task that starts passes |
+//! | `schedule` | when a pass is due and where it resumes, across restarts |
+//! | `pass` | the steps of one pass |
+//! | `progress` | the shared state of one pass |
+//! | `pacer` | the rate limit |
+//! | `digest` | the digest of a range of one replica's messages |
+//! | `compare` | the comparison of a stream's replicas |
+//! | `verdict` | which replica differs from the quorum |
+//! | `problems` | the corruption that this server knows of, whatever found it |
+//! | `reporter` | its advisories and metrics |
+//! | `control` | the requests of `levee scrub` |
+
+mod compare;
+pub(crate) mod control;
+mod digest;
+mod driver;
+mod pacer;
+mod pass;
+mod problems;
+mod progress;
+mod reporter;
+mod schedule;
+mod verdict;
+
+use std::sync::Arc;
+
+use levee_config::Config;
+use levee_config::levee::Scrub;
+use levee_protocol::api::scrub::Problem;
+use levee_protocol::ids::GroupId;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::pacer::Pacer;
+use self::problems::Problems;
+use self::progress::Progress;
+use self::schedule::Schedule;
+use crate::JetStream;
+
+/// About how many bytes one step reads. Each step blocks a thread, and the rate limit applies between steps.
+const STEP_BYTES: u64 = 1 << 20;
+
+/// The state that the scrub's tasks share with request handlers.
+#[derive(Default)]
+pub struct Scrubber {
+    settings: Mutex<Scrub>,
+    passes: Mutex<Passes>,
+    /// Wakes the driver after a request or a reload.
+    changed: Notify,
+    schedule: Schedule,
+    pacer: Pacer,
+    problems: Problems,
+}
+
+/// The latest pass of each kind. At most one is running.
+#[derive(Default)]
+struct Passes {
+    requested: Option<Arc<Progress>>,
+    scheduled: Option<Arc<Progress>>,
+}
+
+impl Scrubber {
+    /// Applies a configuration, at the start or after a reload. A running pass continues at the new rate.
+    pub fn configure(&self, config: &Config) {
+        *self.settings.lock() = config.levee.scrub;
+        self.changed.notify_one();
+    }
+
+    /// The worst unresolved problem of a group, for `/healthz`.
+    pub(crate) fn unresolved_problem(&self, group: GroupId) -> Option<Problem> {
+        self.problems.unresolved(group)
+    }
+
+    /// Accounts for bytes that were read, and waits until the rate limit allows the next read.
+    async fn pace(&self, bytes: u64) {
+        let rate = self.settings.lock().rate;
+        self.pacer.wait(bytes, rate).await;
+    }
+}
+
+/// Returns the task that runs passes and reports corruption. Call it as soon as the Raft groups are attached, so that it
+/// sees the repairs of the first replicas that open.
+pub fn start(jetstream: Arc<JetStream>) -> impl Future<Output = ()> {
+    reporter::watch_repairs(&jetstream);
+    jetstream.scrubber().schedule.load(jetstream.storage(), jetstream.clock().now());
+    async move {
+        futures::future::join(reporter::run(&jetstream), driver::run(&jetstream)).await;
+    }
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    control::register_rpcs(jetstream);
+    digest::register_rpcs(jetstream);
+    compare::register_rpcs(jetstream);
+}

@@ -1,0 +1,288 @@
+//! Hot path: destinations of a client's publishes other than subscribers: stream ingest, consumer acks and
+//! the API. One lookup per subject and connection (cached by the session), one call per read chunk and sink.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use levee_cluster::kinds::Forward;
+use levee_protocol::api::{AckKind, AckReply};
+use levee_protocol::ids::{AccountName, NodeId};
+use levee_protocol::subject::has_empty_token;
+use levee_router::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
+
+use crate::JetStream;
+use crate::api::{self, RequestLimiter};
+use crate::backup::{self, TransferSink};
+use crate::consumer::driver::{Request, RequestKind};
+use crate::leaf_interest::LeafInterest;
+use crate::remote_api::{self, RemoteApi};
+use crate::stream::no_responders::reject_acks;
+use crate::stream::{LeaderHandle, forward};
+
+const API_PREFIX: &[u8] = b"$JS.API.";
+const ACK_PREFIX: &[u8] = b"$JS.ACK.";
+const FLOW_PREFIX: &[u8] = b"$JS.FC.";
+
+/// JetStream's interface to the message path.
+pub struct StreamServices {
+    jetstream: Arc<JetStream>,
+    api: Arc<dyn Sink>,
+    acks: Arc<dyn Sink>,
+    transfers: Arc<dyn Sink>,
+    remote: Arc<RemoteApi>,
+    leaves: Arc<LeafInterest>,
+    domain_prefix: Option<Vec<u8>>,
+}
+
+impl StreamServices {
+    /// Services of this node.
+    #[must_use]
+    pub fn new(jetstream: Arc<JetStream>) -> Arc<Self> {
+        remote_api::serve(&jetstream);
+        let domain = jetstream.domain();
+        Arc::new(Self {
+            api: Arc::new(ApiSink { jetstream: Arc::clone(&jetstream), calls: RequestLimiter::default() }),
+            acks: Arc::new(AckSink { jetstream: Arc::clone(&jetstream) }),
+            transfers: Arc::new(TransferSink::new(Arc::clone(&jetstream))),
+            remote: RemoteApi::new(&jetstream),
+            leaves: LeafInterest::follow(jetstream.directory(), jetstream.router(), jetstream.node(), domain),
+            domain_prefix: (!domain.is_empty()).then(|| format!("$JS.{domain}.API.").into_bytes()),
+            jetstream,
+        })
+    }
+}
+
+impl Services for StreamServices {
+    fn resolve(&self, account: &AccountName, subject: &[u8]) -> Resolved {
+        if subject.starts_with(b"$JS.") {
+            // No permission matches such a subject, so it must not be treated as another one.
+            if has_empty_token(subject) {
+                return Resolved { sinks: Vec::new(), responders: false };
+            }
+            if let Some(resolved) = self.remote.resolve(subject) {
+                return resolved;
+            }
+            if subject.starts_with(ACK_PREFIX) || subject.starts_with(FLOW_PREFIX) {
+                return Resolved { sinks: vec![Arc::clone(&self.acks)], responders: true };
+            }
+            let in_domain = self.domain_prefix.as_ref().is_some_and(|prefix| subject.starts_with(prefix));
+            if in_domain || subject.starts_with(API_PREFIX) {
+                let answered = api::has_responder(&self.jetstream, account, subject);
+                let sinks = if answered { vec![Arc::clone(&self.api)] } else { Vec::new() };
+                return Resolved { sinks, responders: answered };
+            }
+            if let Some(resolved) = backup::resolve(&self.jetstream, account, &self.transfers, subject) {
+                return resolved;
+            }
+        }
+        let captured = self.jetstream.directory().capturing(account, subject);
+        let Some(group) = captured.filter(|_| self.jetstream.accounts().may_have_streams(account)) else {
+            return Resolved { sinks: Vec::new(), responders: false };
+        };
+        self.jetstream.forwarder().resolve(group)
+    }
+
+    fn is_stream_subject(&self, account: &AccountName, subject: &[u8]) -> bool {
+        self.jetstream.directory().lists_subject(account, subject)
+    }
+
+    fn generation(&self) -> u64 {
+        self.jetstream.directory().generation()
+    }
+
+    fn announce(&self, account: &AccountName) {
+        self.leaves.announce(self.jetstream.directory(), account);
+    }
+}
+
+/// Acks and flow control responses.
+struct AckSink {
+    jetstream: Arc<JetStream>,
+}
+
+impl Sink for AckSink {
+    fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
+        let passed_on = dispatch_acks(&self.jetstream, &from.account, &batch, Arrival::Client);
+        self.jetstream.peers().wait_for_drain(passed_on)
+    }
+}
+
+/// Hands acks to the consumers they belong to, here or at the node that leads their stream.
+pub fn take_acks(jetstream: &Arc<JetStream>, account: &AccountName, batch: &Inbound, arrival: Arrival) {
+    dispatch_acks(jetstream, account, batch, arrival);
+}
+
+/// Implements [`take_acks`]. Returns the nodes that acks were forwarded to.
+fn dispatch_acks(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    batch: &Inbound,
+    arrival: Arrival,
+) -> BTreeSet<NodeId> {
+    let mut passed_on = BTreeSet::new();
+    let mut at = 0;
+    while let Some(first) = batch.items.get(at) {
+        let Some((stream, consumer)) = addressee(batch.subject(first)) else {
+            at += 1;
+            continue;
+        };
+        // Acks come in runs for one consumer: look it up once for each run.
+        let run = batch.items[at..]
+            .iter()
+            .take_while(|item| addressee(batch.subject(item)) == Some((stream, consumer)))
+            .count();
+        let items = &batch.items[at..at + run];
+        at += run;
+        let Some(group) = jetstream.directory().group(account, stream) else {
+            reject_acks(jetstream.router(), account, batch, items);
+            continue;
+        };
+        // An ack that requests more messages is tracked like any other pull request.
+        let asks = |item: &&InboundItem| matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_));
+        let replies = || items.iter().filter(asks).map(|item| batch.reply(item));
+        let _in_transit: Vec<_> = if arrival == Arrival::Client {
+            replies().map(|reply| jetstream.pulls().begin(account, group, reply)).collect()
+        } else {
+            Vec::new()
+        };
+        let part = || Inbound { chunk: batch.chunk.clone(), items: items.to_vec() };
+        let take = || {
+            let Some(LeaderHandle { leader, .. }) = jetstream.local_leader(group) else { return false };
+            if !leader.take(consumer, Request { kind: RequestKind::Ack, batch: part() }) {
+                reject_acks(jetstream.router(), account, batch, items);
+            }
+            true
+        };
+        let mut pass_on = || {
+            let Some(leader) = jetstream.directory().leader(group) else { return false };
+            let frame = forward::encode(account, group, &part());
+            passed_on.insert(leader);
+            jetstream.peers().forward(leader, Forward::Ack, frame).is_ok()
+        };
+        if take() || (arrival == Arrival::Client && pass_on()) {
+            continue;
+        }
+        // The next leader makes these clients pull again. This node may have become the leader meanwhile.
+        replies().for_each(|reply| jetstream.pulls().track(account, group, reply));
+        take();
+    }
+    passed_on
+}
+
+/// The stream and consumer that an ack or a flow control response is for.
+pub(crate) fn addressee(subject: &[u8]) -> Option<(&str, &str)> {
+    let text = std::str::from_utf8(subject).ok()?;
+    if let Some(ack) = AckReply::parse_short(subject) {
+        return Some((ack.stream, ack.consumer));
+    }
+    let mut tokens = text.strip_prefix("$JS.FC.")?.split('.');
+    Some((tokens.next()?, tokens.next()?))
+}
+
+/// API requests.
+struct ApiSink {
+    jetstream: Arc<JetStream>,
+    calls: RequestLimiter,
+}
+
+impl Sink for ApiSink {
+    /// A request must not overtake acks of the same chunk.
+    fn is_flushed_last(&self) -> bool {
+        true
+    }
+
+    fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
+        // The node never calls the API this way. If it publishes on an API subject, a client chose that
+        // subject as a trace or republish destination, and may lack permission for the request.
+        from.remote?;
+        api::accept(&self.jetstream, &self.calls, from, batch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use levee_protocol::command::meta::StreamAssignment;
+    use levee_protocol::ids::GroupId;
+    use levee_raft::LocalNetwork;
+    use levee_router::MessageRef;
+    use levee_router::local_client::LocalClient;
+    use levee_storage::MemoryDisk;
+
+    use super::*;
+    use crate::meta::testing::{create, lonely};
+
+    const NODE: NodeId = NodeId(1);
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_publish_fails_at_once_if_its_stream_was_deleted_after_routing() {
+        let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
+        let (account, group) = (AccountName::global(), create(&jetstream, "ORDERS", NODE).group);
+        let mut inbox = LocalClient::subscribe(jetstream.router(), &account, b"publisher", 1 << 20);
+        let sink = jetstream.forwarder().resolve(group).sinks.remove(0);
+        let message = MessageRef { subject: b"ORDERS", reply: b"publisher", ..MessageRef::default() };
+
+        let full = sink.accept(&Arc::new(ClientInfo::node(account)), Inbound::one(message));
+
+        assert!(full.is_none());
+        let answer = inbox.next().expect("it is told that nobody responds");
+        assert!(answer.header.starts_with(b"NATS/1.0 503"), "{answer:?}");
+        assert_eq!(inbox.next(), None);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn acks_and_pulls_get_backpressure_from_a_congested_leader() {
+        let (jetstream, leader) = (lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7)), NodeId(2));
+        let stream = create(&jetstream, "ORDERS", leader);
+        jetstream.directory().adopt(stream.group, Some(&stream));
+        jetstream.directory().leads(stream.group, 1, leader);
+        jetstream.peers().meet_silent(leader, "n2", Bytes::new());
+        let services = StreamServices::new(Arc::clone(&jetstream));
+        let client = Arc::new(ClientInfo::unnamed(1, "127.0.0.1:1".parse().unwrap()));
+        let waits = |subject: &[u8]| {
+            let message = Inbound::one(MessageRef { subject, reply: b"worker", ..MessageRef::default() });
+            let resolved = services.resolve(&client.account, subject);
+            resolved.sinks[0].accept(&client, message).is_some()
+        };
+        let subjects: [&[u8]; 2] = [b"$JS.ACK.ORDERS.C.1.1.1.0.0", b"$JS.API.CONSUMER.MSG.NEXT.ORDERS.C"];
+
+        assert_eq!(subjects.map(&waits), [false, false]);
+        jetstream.peers().forward(leader, Forward::Publish, vec![0_u8; 8 << 20].into()).unwrap();
+        assert_eq!(subjects.map(&waits), [true, true]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn streams_of_an_account_without_jetstream_are_unreachable() {
+        let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
+        let stream = create(&jetstream, "ORDERS", NODE);
+        let (account, group) = (AccountName::parse("OLD").unwrap(), GroupId(stream.group.0 + 1));
+        let old = StreamAssignment { account, group, ..stream.clone() };
+        let services = StreamServices::new(Arc::clone(&jetstream));
+
+        for (stream, is_reached) in [(stream, true), (old, false)] {
+            jetstream.directory().adopt(stream.group, Some(&stream));
+            for subject in ["ORDERS", "$JS.API.CONSUMER.MSG.NEXT.ORDERS.C"] {
+                let resolved = services.resolve(&stream.account, subject.as_bytes());
+                assert_eq!(!resolved.sinks.is_empty(), is_reached, "{subject} of {}", stream.account);
+            }
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_next_ack_without_a_leader_gets_a_leadership_change_status() {
+        let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
+        let (account, stream) = (AccountName::global(), create(&jetstream, "ORDERS", NODE));
+        jetstream.directory().adopt(stream.group, Some(&stream));
+        let mut inbox = LocalClient::subscribe(jetstream.router(), &account, b"worker", 1 << 20);
+        let subject = b"$JS.ACK.ORDERS.C.1.1.1.0.0";
+        let ack = MessageRef { subject, reply: b"worker", payload: b"+NXT", ..MessageRef::default() };
+
+        take_acks(&jetstream, &account, &Inbound::one(ack), Arrival::Forwarded);
+
+        assert_eq!(inbox.next(), None);
+        jetstream.pulls().notify_leader_change(stream.group);
+        let told = inbox.next().expect("there is a leader again");
+        assert!(told.header.starts_with(b"NATS/1.0 409 Leadership Change"), "{told:?}");
+    }
+}

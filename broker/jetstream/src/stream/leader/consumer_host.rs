@@ -1,0 +1,130 @@
+//! Connects the consumers of a led stream to this node.
+
+use std::sync::{Arc, Weak};
+
+use levee_broker_core::consumer::{Advisory, DeadLetter, Dispatch, Ledger};
+use levee_broker_core::stream::{MessageView, StreamMachine};
+use levee_protocol::api::advisory::Action;
+use levee_protocol::ids::{AccountName, ConsumerName, GroupId, Seq};
+use levee_protocol::time::Timestamp;
+use levee_raft::Group;
+use levee_router::{MessageRef, RouteBatch};
+use levee_runtime::clock::Clock;
+use levee_tier::Fetch;
+
+use crate::consumer::host::{Host, PlainDispatcher, Published, StreamReplica};
+use crate::consumer::{Consumers, Context};
+use crate::stream::ingest::internal_publish::{self, NotStored};
+use crate::stream::{Leader, Replica, announce};
+use crate::{JetStream, advisory};
+
+/// The broker's [`Host`]. Its references are weak, because the node owns the replica, which owns the leader.
+pub struct ConsumerHost {
+    jetstream: Weak<JetStream>,
+    replica: Weak<Replica>,
+    leader: Weak<Leader>,
+    account: AccountName,
+    group: GroupId,
+}
+
+/// Creates the consumers of `leader`, which runs on `clock`.
+pub(super) fn consumers(
+    jetstream: &Arc<JetStream>,
+    replica: &Arc<Replica>,
+    leader: Weak<Leader>,
+    clock: Clock,
+) -> Arc<Consumers<ConsumerHost>> {
+    let account = replica.assignment().account.clone();
+    let host = ConsumerHost {
+        jetstream: Arc::downgrade(jetstream),
+        replica: Arc::downgrade(replica),
+        leader,
+        account: account.clone(),
+        group: replica.group_id(),
+    };
+    let (router, scans) = (Arc::clone(jetstream.router()), Arc::clone(&jetstream.permits().scans));
+    Consumers::new(Context { host, router, account, clock, scans })
+}
+
+impl Host for ConsumerHost {
+    type Replica = Replica;
+    type Dispatcher = PlainDispatcher;
+
+    fn replica(&self) -> Option<Arc<Replica>> {
+        self.replica.upgrade().filter(|_| self.jetstream.strong_count() > 0)
+    }
+
+    /// Not before meta confirms a restore, nor if the account has lost JetStream.
+    fn may_deliver(&self, replica: &Replica) -> bool {
+        let is_served = |jetstream: Arc<JetStream>| jetstream.accounts().may_have_streams(&self.account);
+        !replica.assignment().restoring && self.jetstream.upgrade().is_some_and(is_served)
+    }
+
+    fn take_over(&self, ledger: &Ledger, machine: &StreamMachine, now: Timestamp) -> PlainDispatcher {
+        PlainDispatcher(Dispatch::taking_over(ledger, machine, now))
+    }
+
+    async fn store_dead_letter(&self, letter: &DeadLetter) -> Result<Published, String> {
+        let jetstream = self.jetstream.upgrade().ok_or_else(|| NotStored::stopping().to_string())?;
+        let (subject, header, payload) = (&letter.subject[..], &letter.header[..], &letter.payload[..]);
+        let message = MessageRef { subject, reply: &[], header, payload };
+        internal_publish::publish(&jetstream, &self.account, message).await.map_err(|error| error.to_string())
+    }
+
+    fn track_pull(&self, reply: &[u8]) {
+        if let Some(jetstream) = self.jetstream.upgrade() {
+            jetstream.pulls().track(&self.account, self.group, reply);
+        }
+    }
+
+    fn advise(&self, route: &mut RouteBatch, stream: &str, consumer: &ConsumerName, advice: &Advisory) {
+        if let Some(jetstream) = self.jetstream.upgrade() {
+            advisory::consumer(&jetstream, route, &self.account, stream, consumer, advice);
+        }
+    }
+
+    fn on_created(&self, consumer: &ConsumerName) {
+        if let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) {
+            announce::new_consumer(&jetstream, &replica, consumer);
+        }
+    }
+
+    fn on_deleted(&self, consumer: &ConsumerName) {
+        if let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) {
+            let stream = replica.stream_name();
+            advisory::consumer_action(&jetstream, &self.account, &stream, consumer.as_str(), Action::Delete);
+        }
+    }
+
+    fn request_rebuild(&self) {
+        if let Some(leader) = self.leader.upgrade() {
+            leader.rebuild();
+        }
+    }
+}
+
+impl StreamReplica for Replica {
+    fn stream_name(&self) -> String {
+        self.assignment().config.name.clone()
+    }
+
+    fn group(&self) -> &Group {
+        Self::group(self)
+    }
+
+    fn now(&self, clock: &Clock) -> Timestamp {
+        Self::now(self, clock)
+    }
+
+    fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
+        Self::read(self, look)
+    }
+
+    async fn fetched(&self, seq: Seq) -> Option<Fetch> {
+        match self.fetch_tiered(seq).await {
+            Ok(fetch) => fetch,
+            // It is logged, and the driver retries on its timer.
+            Err(_) => std::future::pending().await,
+        }
+    }
+}

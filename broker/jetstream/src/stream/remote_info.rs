@@ -1,0 +1,451 @@
+//! Fetches stream info from leaders or replicas, and waits until all nodes know of a stream change before it
+//! is confirmed to the client.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::stream::{FuturesUnordered, StreamExt};
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{self, Body, Json, Malformed, Rpc};
+use levee_protocol::api::{ApiError, StreamInfo, StreamState};
+use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{GroupId, NodeId};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::JetStream;
+use crate::stream::members::{cluster_info, holders};
+use crate::stream::{LeaderHandle, Replica, ticker};
+
+/// How long a create or update waits for the stream's leader. Clients wait five seconds.
+const LEADER_INFO_TIMEOUT: Duration = Duration::from_millis(4500);
+/// How long a leader that is queried only once may take to adopt a new assignment.
+const ADOPTION_TIMEOUT: Duration = Duration::from_millis(100);
+/// Time allowed for a response, on top of the requested wait.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a create or update waits for nodes that do not know of it yet.
+const REACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a list of infos waits for acks and expiry to be applied. Well within [`RESPONSE_TIMEOUT`].
+const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+const REACHABLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Sentinel revision for a deleted stream.
+const DELETED: u64 = u64::MAX;
+
+/// Stream info from a local replica, most accurate on the leader. Metadata is as stored.
+#[must_use]
+pub fn of(jetstream: &JetStream, replica: &Replica) -> StreamInfo {
+    let assignment = replica.assignment();
+    let now = replica.now(jetstream.clock());
+    let (config, created, state, tier) = replica.read(|machine, view| {
+        let config = machine.config().unwrap_or(&assignment.config).clone();
+        (config, assignment.created, machine.state(), machine.tier_info(now, view))
+    });
+    let mut info = StreamInfo {
+        config,
+        created,
+        state,
+        tier,
+        domain: jetstream.domain().to_owned(),
+        cluster: cluster_info(jetstream, replica),
+        ts: jetstream.clock().now(),
+        ..StreamInfo::default()
+    };
+    if let Some(leader) = replica.leader() {
+        leader.describe_origins(jetstream, &mut info);
+        if let Some(tier) = &mut info.tier {
+            tier.error = leader.tier_tasks.error();
+        }
+    }
+    info
+}
+
+/// Stream info for a client, once the leader and the other nodes have adopted the assignment.
+pub async fn decided(
+    jetstream: &Arc<JetStream>,
+    assignment: &StreamAssignment,
+) -> Result<StreamInfo, ApiError> {
+    let StreamAssignment { group, revision, .. } = *assignment;
+    let mut infos = from_leaders(jetstream, BTreeMap::from([(group, revision)]), LEADER_INFO_TIMEOUT).await;
+    let mut info = infos.remove(&group).ok_or_else(ApiError::not_available)?;
+    reachable(jetstream, group, revision).await;
+    info.config = info.config.shown();
+    Ok(info)
+}
+
+/// Fetches the infos of streams that the peer leads or holds.
+struct StreamInfosRpc;
+
+impl Rpc for StreamInfosRpc {
+    const KIND: Call = Call::StreamInfos;
+    type Request = Json<StreamInfosRequest>;
+    type Response = StreamInfos;
+}
+
+/// JSON pairs of group and info.
+struct StreamInfos {
+    infos: Vec<(GroupId, StreamInfo)>,
+    /// The fields to encode. It is not sent itself: the receiver reads the omitted fields as defaults.
+    detail: Detail,
+}
+
+impl Body for StreamInfos {
+    fn into_wire(self) -> Bytes {
+        self.detail.encode(&self.infos)
+    }
+
+    fn from_wire(bytes: Bytes) -> Result<Self, Malformed> {
+        Json::from_wire(bytes).map(|Json(infos)| Self { infos, detail: Detail::All })
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+struct StreamInfosRequest {
+    wanted: Vec<(GroupId, u64)>,
+    patience_ms: u64,
+    /// Query any replica instead of the leader.
+    #[serde(default)]
+    held: bool,
+    #[serde(default)]
+    detail: Detail,
+}
+
+/// The fields of the stream info to return.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
+enum Detail {
+    #[default]
+    All,
+    /// Only bytes and consumer count.
+    Size,
+}
+
+impl Detail {
+    fn of(self, jetstream: &JetStream, replica: &Replica) -> StreamInfo {
+        match self {
+            Self::All => of(jetstream, replica),
+            Self::Size => {
+                StreamInfo { state: replica.read(|machine, _| machine.state()), ..StreamInfo::default() }
+            }
+        }
+    }
+
+    /// Encodes infos for another node.
+    fn encode(self, infos: &[(GroupId, StreamInfo)]) -> Bytes {
+        let encoded = match self {
+            Self::All => serde_json::to_vec(infos),
+            Self::Size => {
+                let size = |(group, info): &(GroupId, StreamInfo)| {
+                    let (bytes, consumers) = (info.state.bytes, info.state.consumer_count);
+                    (*group, json!({ "state": { "bytes": bytes, "consumer_count": consumers } }))
+                };
+                serde_json::to_vec(&infos.iter().map(size).collect::<Vec<_>>())
+            }
+        };
+        encoded.map(Bytes::from).unwrap_or_default()
+    }
+}
+
+/// Infos of streams, each from its leader, once it has adopted at least the given revision of its assignment.
+/// Streams whose leader can't be reached in time are missing.
+pub async fn from_leaders(
+    jetstream: &Arc<JetStream>,
+    mut wanted: BTreeMap<GroupId, u64>,
+    patience: Duration,
+) -> BTreeMap<GroupId, StreamInfo> {
+    let mut found = BTreeMap::new();
+    let gather = async {
+        loop {
+            query_leaders(jetstream, &wanted, (patience, Detail::All), &mut found).await;
+            wanted.retain(|group, _| !found.contains_key(group));
+            if wanted.is_empty() {
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    // On timeout, `found` has the partial results.
+    let _ = tokio::time::timeout(patience, gather).await;
+    found
+}
+
+/// Best-effort bytes and consumer counts of streams, with no other state. Queries each currently known leader
+/// once.
+pub async fn available_sizes(
+    jetstream: &Arc<JetStream>,
+    wanted: BTreeMap<GroupId, u64>,
+) -> BTreeMap<GroupId, StreamState> {
+    let mut found = BTreeMap::new();
+    query_leaders(jetstream, &wanted, (ADOPTION_TIMEOUT, Detail::Size), &mut found).await;
+    found.into_iter().map(|(group, info)| (group, info.state)).collect()
+}
+
+/// Infos of leaderless streams, each from the most advanced replica. The latest messages may be missing.
+pub async fn from_replicas(
+    jetstream: &Arc<JetStream>,
+    streams: &[&StreamAssignment],
+) -> BTreeMap<GroupId, StreamInfo> {
+    let mut by_node: BTreeMap<NodeId, Vec<(GroupId, u64)>> = BTreeMap::new();
+    for stream in streams {
+        for node in holders(stream).filter(|node| jetstream.nodes().is_connected(**node)) {
+            by_node.entry(*node).or_default().push((stream.group, 0));
+        }
+    }
+    let calls = by_node.into_iter().map(|(node, wanted)| {
+        query_node(
+            jetstream,
+            node,
+            StreamInfosRequest { wanted, patience_ms: 0, held: true, detail: Detail::All },
+        )
+    });
+    let mut found: BTreeMap<GroupId, StreamInfo> = BTreeMap::new();
+    for (group, info) in futures::future::join_all(calls).await.into_iter().flatten() {
+        if found.get(&group).is_none_or(|known| known.state.last_seq < info.state.last_seq) {
+            found.insert(group, info);
+        }
+    }
+    found
+}
+
+/// Adds each leader's response to `found` as it arrives, because another leader may time out.
+async fn query_leaders(
+    jetstream: &Arc<JetStream>,
+    wanted: &BTreeMap<GroupId, u64>,
+    (patience, detail): (Duration, Detail),
+    found: &mut BTreeMap<GroupId, StreamInfo>,
+) {
+    let mut by_node: BTreeMap<NodeId, Vec<(GroupId, u64)>> = BTreeMap::new();
+    for (group, revision) in wanted {
+        if let Some(node) = jetstream.directory().leader(*group) {
+            by_node.entry(node).or_default().push((*group, *revision));
+        }
+    }
+    let patience_ms = patience.as_millis().try_into().unwrap_or(u64::MAX);
+    let calls = by_node.into_iter().map(|(node, wanted)| {
+        query_node(jetstream, node, StreamInfosRequest { wanted, patience_ms, held: false, detail })
+    });
+    let mut answers: FuturesUnordered<_> = calls.collect();
+    while let Some(infos) = answers.next().await {
+        found.extend(infos);
+    }
+}
+
+async fn query_node(
+    jetstream: &Arc<JetStream>,
+    node: NodeId,
+    request: StreamInfosRequest,
+) -> Vec<(GroupId, StreamInfo)> {
+    if node == jetstream.node() {
+        return local_infos(jetstream, &request).await;
+    }
+    let patience = Duration::from_millis(request.patience_ms);
+    match jetstream.peers().call(node, StreamInfosRpc, Json(request), patience + RESPONSE_TIMEOUT).await {
+        Ok(response) => response.infos,
+        Err(_) => Vec::new(),
+    }
+}
+
+/// Waits until no connected node serves a deleted stream any more, or the requests time out.
+pub async fn await_deleted(jetstream: &Arc<JetStream>, group: GroupId) {
+    reachable(jetstream, group, DELETED).await;
+}
+
+/// Waits until every connected node can forward publishes to this revision of the stream, because the client
+/// may then publish through any node. Nodes that time out are skipped.
+pub async fn reachable(jetstream: &Arc<JetStream>, group: GroupId, revision: u64) {
+    let request = ReachableRequest { group, revision };
+    let others = meta_followers(jetstream)
+        .into_iter()
+        .chain(proxies(jetstream))
+        .map(|node| jetstream.peers().call(node, ReachableRpc, request, REACHABLE_TIMEOUT));
+    futures::join!(reachable_here(jetstream, group, revision), futures::future::join_all(others));
+}
+
+/// Connected peers that follow the meta log. A removed node does so until its replicas have moved.
+fn meta_followers(jetstream: &JetStream) -> Vec<NodeId> {
+    let mut nodes = jetstream.nodes().reachable();
+    jetstream.meta().read(|machine| {
+        nodes.retain(|node| machine.node(*node).is_some() || machine.was_removed(*node));
+    });
+    nodes.retain(|node| *node != jetstream.node());
+    nodes
+}
+
+/// Connected nodes without JetStream that keep a copy of the stream directory.
+fn proxies(jetstream: &JetStream) -> Vec<NodeId> {
+    let peers = jetstream.peers();
+    let without_jetstream = peers.peers().into_iter().filter(|peer| !peer.jetstream).map(|peer| peer.node);
+    without_jetstream.filter(|node| peers.supports(*node, FeatureLevel::V2)).collect()
+}
+
+async fn reachable_here(jetstream: &JetStream, group: GroupId, revision: u64) {
+    let mut waited = Duration::ZERO;
+    // Two nodes that just joined may not be connected to each other yet.
+    let is_near = |node| jetstream.nodes().is_connected(node);
+    let has_come = || match revision {
+        DELETED => jetstream.directory().is_gone(group),
+        revision => jetstream.directory().leader_as_of(group, revision).is_some_and(is_near),
+    };
+    while !has_come() && waited < REACHABLE_TIMEOUT {
+        tokio::time::sleep(REACHABLE_POLL_INTERVAL).await;
+        waited += REACHABLE_POLL_INTERVAL;
+    }
+}
+
+/// Answered when the peer can route publishes to a revision of a stream, or has removed the stream.
+pub(crate) struct ReachableRpc;
+
+impl Rpc for ReachableRpc {
+    const KIND: Call = Call::Reachable;
+    type Request = ReachableRequest;
+    type Response = ();
+}
+
+/// `group u64 | revision u64`.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct ReachableRequest {
+    group: GroupId,
+    /// [`DELETED`] for a deleted stream.
+    revision: u64,
+}
+
+impl Body for ReachableRequest {
+    fn into_wire(self) -> Bytes {
+        rpc::pack_pair(self.group.0, self.revision)
+    }
+
+    fn from_wire(bytes: Bytes) -> Result<Self, Malformed> {
+        rpc::unpack_pair(bytes).map(|(group, revision)| Self { group: GroupId(group), revision })
+    }
+}
+
+pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
+    jetstream.peers().serve(ReachableRpc, jetstream, answer_reachable);
+    jetstream.peers().serve(StreamInfosRpc, jetstream, answer_stream_infos);
+}
+
+async fn answer_reachable(jetstream: Arc<JetStream>, request: ReachableRequest) {
+    reachable_here(&jetstream, request.group, request.revision).await;
+}
+
+async fn answer_stream_infos(
+    jetstream: Arc<JetStream>,
+    Json(request): Json<StreamInfosRequest>,
+) -> StreamInfos {
+    StreamInfos { infos: local_infos(&jetstream, &request).await, detail: request.detail }
+}
+
+async fn local_infos(jetstream: &Arc<JetStream>, request: &StreamInfosRequest) -> Vec<(GroupId, StreamInfo)> {
+    if !request.held {
+        return local_leader_infos(jetstream, request).await;
+    }
+    let replicas = request.wanted.iter().filter_map(|(group, _)| jetstream.replica(*group));
+    replicas.map(|replica| (replica.group_id(), request.detail.of(jetstream, &replica))).collect()
+}
+
+async fn local_leader_infos(
+    jetstream: &Arc<JetStream>,
+    request: &StreamInfosRequest,
+) -> Vec<(GroupId, StreamInfo)> {
+    let wanted = &request.wanted;
+    // Adoption takes milliseconds, and there is no point in waiting if another node leads.
+    let patience = Duration::from_millis(request.patience_ms.min(500));
+    if matches!(request.detail, Detail::All) {
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(jetstream, wanted)).await;
+    }
+    let mut waited = Duration::ZERO;
+    loop {
+        let is_last = waited >= patience;
+        let found: Vec<(GroupId, StreamInfo)> = wanted
+            .iter()
+            .filter_map(|(group, revision)| {
+                let LeaderHandle { replica, .. } = jetstream.local_leader(*group)?;
+                let assignment = replica.assignment();
+                let adopted = assignment.revision >= *revision
+                    && replica.read(|machine, _| {
+                        // A client that lowered a limit sees the resulting state, unless the removal takes
+                        // long.
+                        machine.config() == Some(&assignment.config)
+                            && (is_last || *revision == 0 || !machine.is_shrinking())
+                    });
+                adopted.then(|| (*group, request.detail.of(jetstream, &replica)))
+            })
+            .collect();
+        if found.len() == wanted.len() || is_last {
+            return found;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        waited += POLL_INTERVAL;
+    }
+}
+
+/// Has earlier acks applied and expired messages removed in the streams that this node leads, so that they are not counted.
+async fn catch_up(jetstream: &JetStream, wanted: &[(GroupId, u64)]) {
+    let streams = wanted.iter().filter_map(|(group, _)| jetstream.local_leader(*group));
+    let streams = streams.map(|LeaderHandle { replica, leader }| async move {
+        if replica.read(|machine, _| machine.acks_remove()) {
+            leader.progress.acks_applied().await;
+        }
+        ticker::remove_expired(&replica, jetstream.clock()).await;
+    });
+    futures::future::join_all(streams).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_raft::LocalNetwork;
+    use levee_runtime::clock;
+    use levee_storage::MemoryDisk;
+
+    use super::*;
+    use crate::meta::testing::{create, lonely};
+
+    /// The text is what the first release sends and must not change.
+    #[test]
+    fn sent_names_are_pinned() {
+        for detail in ["All", "Size"] {
+            let text = format!(r#"{{"wanted":[[16,1]],"patience_ms":2,"held":true,"detail":"{detail}"}}"#);
+
+            let request: StreamInfosRequest = serde_json::from_str(&text).unwrap();
+
+            assert_eq!(serde_json::to_string(&request).unwrap(), text);
+        }
+    }
+
+    #[test]
+    fn size_responses_contain_only_sizes() {
+        let state = StreamState { bytes: 7, consumer_count: 3, ..StreamState::default() };
+        let info = StreamInfo { state: state.clone(), ..StreamInfo::default() };
+
+        let frame = Detail::Size.encode(&[(GroupId(1000), info)]);
+
+        assert!(frame.len() < 64, "{} bytes", frame.len());
+        let told: Vec<(GroupId, StreamInfo)> = serde_json::from_slice(&frame).unwrap();
+        assert_eq!(told[0].1.state, state);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connected_non_member_is_not_queried() {
+        let (here, other) = (NodeId(1), NodeId(2));
+        let jetstream = lonely(here, &MemoryDisk::new(), &LocalNetwork::new(7));
+        jetstream.peers().meet_silent(other, "n2", Bytes::new());
+        let waited = async || {
+            let begun = clock::monotonic();
+            await_deleted(&jetstream, GroupId(1000)).await;
+            begun.elapsed()
+        };
+
+        assert!(waited().await < REACHABLE_TIMEOUT);
+        // With that, meta knows the node.
+        create(&jetstream, "S", other);
+        assert!(waited().await >= REACHABLE_TIMEOUT);
+    }
+
+    #[test]
+    fn the_reachable_encoding_is_pinned() {
+        let request = ReachableRequest { group: GroupId(16), revision: 2 };
+        rpc::assert_encoding(request, b"\x10\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0");
+    }
+}

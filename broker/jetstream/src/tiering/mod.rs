@@ -1,0 +1,132 @@
+//! Tiered storage: a stream's older messages live in an object store (decision 75).
+//!
+//! | file | contents |
+//! |---|---|
+//! | `uploader` | the leader's task that uploads, rewrites and commits objects |
+//! | `packer` | messages to the blocks and the summary of one object |
+//! | `sweeper` | the leader's task that deletes dropped objects and orphans |
+//! | `directories` | the names of streams' directories, and the deletion of those of deleted streams |
+//! | `reads` | tiered messages for readers, from the cache or after a fetch |
+//! | `retry` | backoff, and the failures that stream info shows |
+
+pub mod directories;
+pub mod packer;
+pub(crate) mod reads;
+mod retry;
+mod sweeper;
+mod uploader;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use levee_broker_core::stream::Event;
+use levee_protocol::api::tiering::{self, LocalRetention};
+use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::command::tier::ObjectId;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{AccountName, StreamName};
+use levee_runtime::tasks;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::retry::Failures;
+use crate::JetStream;
+use crate::stream::Replica;
+
+const NOT_CONFIGURED: &str = "needs an object store: set levee { tiering { url } } on every server";
+
+/// The tier's tasks of a stream that this node leads. A stream that is not tiered has none.
+#[derive(Default)]
+pub(crate) struct TierTasks {
+    shared: Arc<Shared>,
+    is_started: AtomicBool,
+    tasks: tasks::Scope,
+}
+
+/// What the leader, the uploader and the sweeper share.
+#[derive(Default)]
+struct Shared {
+    /// Wakes the uploader: the stream has changed.
+    changed: Notify,
+    /// Objects that are not in the manifest and never will be.
+    garbage: Mutex<Vec<ObjectId>>,
+    /// Set when an epoch has begun, so that the orphans of earlier ones can be found.
+    is_sweep_due: AtomicBool,
+    /// Wakes the sweeper.
+    has_garbage: Notify,
+    failures: Failures,
+}
+
+impl Shared {
+    fn discard(&self, id: ObjectId) {
+        self.garbage.lock().push(id);
+        self.has_garbage.notify_one();
+    }
+}
+
+impl TierTasks {
+    /// Starts the tasks if the stream is or was tiered. Called whenever its configuration may have changed.
+    pub(crate) fn configure(&self, jetstream: &Arc<JetStream>, replica: &Arc<Replica>) {
+        let is_tiered = replica.read(|machine, _| {
+            machine.tier().epoch() > 0 || machine.config().and_then(LocalRetention::of).is_some()
+        });
+        if !is_tiered || self.is_started.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let Some(tier) = jetstream.tier() else {
+            let error = format!("metadata {} {NOT_CONFIGURED}", tiering::KEY);
+            return self.shared.failures.record(retry::Work::Upload, replica, error);
+        };
+        let shared = || Arc::clone(&self.shared);
+        let uploader = uploader::run(Arc::clone(jetstream), Arc::clone(replica), Arc::clone(tier), shared());
+        self.tasks.spawn("tier uploader", uploader);
+        self.tasks.spawn("tier sweeper", sweeper::run(Arc::clone(replica), Arc::clone(tier), shared()));
+    }
+
+    /// Handles the events of one batch of applied entries.
+    pub(crate) fn on_events(&self, events: &[Event]) {
+        if !self.is_started.load(Ordering::Acquire) {
+            return;
+        }
+        for event in events {
+            if let Event::ObjectDropped(id) = event {
+                self.shared.discard(*id);
+            }
+        }
+        self.shared.changed.notify_one();
+    }
+
+    /// The current failures, for stream info. Empty if there is none.
+    pub(crate) fn error(&self) -> String {
+        self.shared.failures.describe()
+    }
+
+    /// Stops the tasks for good. The next leader collects what they leave behind.
+    pub(crate) fn stop(&self) {
+        self.is_started.store(true, Ordering::Release);
+        self.tasks.stop();
+    }
+}
+
+/// Validates `levee.local_retention` in the configuration of a create or update request.
+pub(crate) fn check_config(
+    jetstream: &JetStream,
+    account: &AccountName,
+    config: &StreamConfig,
+) -> Result<(), ApiError> {
+    let retention = LocalRetention::check(config)?;
+    jetstream.meta().read(|meta| {
+        let old = StreamName::parse(&config.name).ok().and_then(|name| meta.stream(account, &name));
+        if let Some(old) = old {
+            LocalRetention::check_update(&old.config, config)?;
+        }
+        // A standby or a restored stream may bring the key from a cluster that has a tier.
+        let is_inherited = config.standby_of().is_some()
+            || old.is_some_and(|old| LocalRetention::of(&old.config) == retention);
+        if retention.is_none() || is_inherited {
+            return Ok(());
+        }
+        meta.require_level("tiered storage", FeatureLevel::V2)?;
+        jetstream.tier().map(drop).ok_or_else(|| tiering::refused(NOT_CONFIGURED))
+    })
+}

@@ -1,0 +1,209 @@
+//! Assembles JetStream, and starts its tasks before and after the node has found its cluster.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::StreamExt;
+use levee_cluster::{PeerEvent, Peers};
+use levee_config::account::Accounts;
+use levee_config::stream_limits::Limits;
+use levee_config::{Addresses, Config};
+use levee_jetstream::meta::bootstrap::{Bootstrap, Membership, Origin};
+use levee_jetstream::meta::membership::{self, Leaving};
+use levee_jetstream::meta::{Meta, reconcile};
+use levee_jetstream::mirror::orphans;
+use levee_jetstream::quota::{self, Quota};
+use levee_jetstream::services::StreamServices;
+use levee_jetstream::tiering::directories;
+use levee_jetstream::{
+    Identity, JetStream, balance, mqtt_streams, rebuild, recovery, replication, resources, rpcs, scrub,
+    upgrade,
+};
+use levee_protocol::ids::NodeId;
+use levee_raft::{Groups, GrpcTransport, JoinMode};
+use levee_router::Router;
+use levee_runtime::clock::Clock;
+use levee_runtime::rng::Rng;
+use levee_runtime::tasks;
+use levee_storage::Storage;
+
+use super::{StartError, advertised};
+
+/// How often leaders repeat their announcements, in case one was lost.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// This node's identity for JetStream.
+pub(super) fn identity(
+    config: &Config,
+    addresses: &Addresses,
+    node: NodeId,
+    server_id: &str,
+    name: &str,
+    cluster: Option<&str>,
+) -> Identity {
+    let jetstream = config.jetstream.as_ref();
+    Identity {
+        node,
+        name: name.to_owned(),
+        server_id: server_id.to_owned(),
+        cluster: cluster.unwrap_or_default().to_owned(),
+        domain: jetstream.and_then(|js| js.domain.clone()).unwrap_or_default(),
+        cluster_address: advertised(config, addresses),
+        limits: jetstream.map(|js| js.limits).unwrap_or_default(),
+        tags: config.server_tags.clone(),
+        unique_tag: jetstream.and_then(|js| js.unique_tag.clone()).unwrap_or_default(),
+    }
+}
+
+#[expect(clippy::too_many_arguments, reason = "called once; these are the parts that exist at that point")]
+pub(super) async fn start(
+    config: &Arc<Config>,
+    clock: &Clock,
+    storage: Arc<Storage>,
+    tier: Option<Arc<levee_tier::Tier>>,
+    router: &Arc<Router>,
+    peers: &Arc<Peers>,
+    identity: Identity,
+    transport: &Arc<GrpcTransport>,
+    tasks: &tasks::Scope,
+    stop: &tasks::Stop,
+    leaving: &Arc<Leaving>,
+) -> Result<Arc<JetStream>, StartError> {
+    let failed = stop.clone();
+    storage.on_failure(Box::new(move |reason| {
+        tracing::error!("the store failed and this server stops: {reason}");
+        failed.stop();
+    }));
+    let bootstrap = Bootstrap::open(identity.node, identity.name.clone(), Arc::clone(&storage))?;
+    let meta = Meta::load(&storage)?;
+    let accounts = Accounts::of(config);
+    let quota = quota(config, &accounts);
+    let jetstream = JetStream::new(
+        identity,
+        clock.clone(),
+        Arc::clone(&storage),
+        Arc::clone(router),
+        Arc::clone(peers),
+        meta,
+        Arc::clone(&bootstrap),
+        accounts,
+        quota,
+        Limits::of(config),
+    );
+    if let Some(tier) = tier {
+        tracing::info!("tiered streams keep their older messages in {}", tier.location());
+        jetstream.attach_tier(tier);
+    }
+    router.attach_services(StreamServices::new(Arc::clone(&jetstream)));
+    rpcs::register(&jetstream, &bootstrap);
+    replication::start(&jetstream);
+    tasks.spawn("copy resources", resources::copier::run(Arc::downgrade(&jetstream)));
+    tasks.spawn("replace unused MQTT streams", mqtt_streams::run(Arc::downgrade(&jetstream)));
+    membership::register_leave_rpc(&jetstream, leaving, stop);
+    membership::log_join_refusals(peers, jetstream.identity().name.clone());
+    recovery::resume_fence(&jetstream, transport);
+    jetstream.nodes().advertise_membership();
+    jetstream.scrubber().configure(config);
+    tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
+    tasks.spawn("follow peer events", follow_peers(Arc::clone(&jetstream)));
+    if config.cluster.is_some() {
+        jetstream.balancer().configure(config);
+        tasks.spawn("leader placement", balance::run(Arc::clone(&jetstream)));
+        tasks.spawn("discover members", membership::dial_members(Arc::clone(&jetstream)));
+        let left_behind =
+            recovery::stop_when_left_behind(Arc::clone(&jetstream), Arc::clone(leaving), stop.clone());
+        tasks.spawn("stop when left behind", left_behind);
+    }
+    if config.cluster.is_none() && matches!(bootstrap.membership(), Membership::Fresh) {
+        bootstrap.bootstrap_alone(generate_uid())?;
+    }
+    let (config, transport) = (Arc::clone(config), Arc::clone(transport));
+    let joining = join(Arc::clone(&jetstream), bootstrap, config, transport, storage);
+    tasks.spawn("JetStream", {
+        let stop = stop.clone();
+        async move {
+            if let Err(error) = joining.await {
+                tracing::error!("{error}");
+                stop.stop();
+            }
+        }
+    });
+    Ok(jetstream)
+}
+
+/// Finds the node's cluster, then opens the meta group and runs the tasks that depend on it.
+async fn join(
+    jetstream: Arc<JetStream>,
+    bootstrap: Arc<Bootstrap>,
+    config: Arc<Config>,
+    transport: Arc<GrpcTransport>,
+    storage: Arc<Storage>,
+) -> Result<(), StartError> {
+    let port = config.cluster.as_ref().map_or(0, |cluster| cluster.listen.port);
+    let membership = bootstrap.wait_for_membership(jetstream.peers(), port, &generate_uid).await?;
+    let Membership::Member { uid, origin } = membership else {
+        unreachable!("belonging to a cluster is being a member")
+    };
+    jetstream.nodes().advertise_membership();
+    transport.set_cluster_uid(uid);
+    let timing = levee_raft::Config::with_failure_timeout(config.levee.failure_timeout);
+    let groups = Groups::new(jetstream.node(), storage, transport, timing);
+    jetstream.attach_groups(Arc::clone(&groups));
+    // They end with this task.
+    let background = tasks::Scope::default();
+    background.spawn("scrub", scrub::start(Arc::clone(&jetstream)));
+
+    let join_mode = match origin {
+        Origin::Founded { founders } => JoinMode::Bootstrap(founders),
+        Origin::Promised => JoinMode::Promised,
+        Origin::Invited => JoinMode::Joining,
+    };
+    rebuild::meta::open(&jetstream, join_mode).await?;
+    tasks::spawn("meta membership", membership::run(Arc::clone(&jetstream)));
+    tasks::spawn("limits of the streams", quota::watch(Arc::clone(&jetstream)));
+    tasks::spawn("remove orphaned consumers", orphans::run(Arc::downgrade(&jetstream)));
+    if let Some(tier) = jetstream.tier() {
+        let deleting = directories::delete_abandoned(Arc::downgrade(&jetstream), Arc::clone(tier));
+        background.spawn("delete the objects of deleted streams", deleting);
+    }
+    tasks::spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));
+    let announce = async {
+        loop {
+            tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+            jetstream.announce_all();
+        }
+    };
+    // Cancel safe: the server stops when either ends.
+    tokio::select! {
+        error = rebuild::meta::follow_requests(&jetstream) => Err(error.into()),
+        never = announce => never,
+    }
+}
+
+async fn follow_peers(jetstream: Arc<JetStream>) {
+    let mut events = tokio_stream::wrappers::BroadcastStream::new(jetstream.peers().events());
+    while let Some(event) = events.next().await {
+        match event {
+            Ok(PeerEvent::Up(node)) => jetstream.on_peer_up(node),
+            Ok(PeerEvent::Down(node)) => jetstream.on_peer_down(node),
+            Ok(PeerEvent::Changed(_) | PeerEvent::Refused { .. }) => {}
+            // Announcements are repeated, and sends to a lost peer fail.
+            Err(_) => {}
+        }
+    }
+}
+
+/// Without `max_file` the limit is the disk; without `max_mem` it is most of the memory.
+fn quota(config: &Config, accounts: &Accounts) -> Quota {
+    let jetstream = config.jetstream.as_ref();
+    Quota::new(
+        jetstream.and_then(|jetstream| jetstream.max_storage),
+        jetstream.map(levee_config::JetStream::max_memory_bytes),
+        accounts.with_streams(),
+    )
+}
+
+fn generate_uid() -> String {
+    let mut rng = Rng::new();
+    format!("{:016x}{:016x}", rng.draw(), rng.draw())
+}

@@ -1,0 +1,631 @@
+//! Monitoring over HTTP: nats-server's monitoring endpoints, and Prometheus metrics.
+//!
+//! The node implements [`MonitoringSource`]; the submodules turn its data into documents with nats-server's
+//! field names. Fields that Levee has no value for are omitted rather than invented, so readers see a zero
+//! value, as with an older server. [`system`](super::system) serves the same documents over NATS.
+
+mod accountz;
+mod connz;
+mod healthz;
+mod ipqueuesz;
+mod jsz;
+mod leafz;
+mod process;
+mod raftz;
+mod report;
+mod routez;
+mod sharing;
+mod statsz;
+mod subsz;
+mod varz;
+
+use std::collections::{BTreeMap, HashMap};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Body;
+use axum::extract::connect_info::Connected;
+use axum::extract::{Query, State};
+use axum::http::{HeaderMap, Request, StatusCode, header};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::{MethodRouter, get};
+use axum::serve::{IncomingStream, Listener};
+use levee_auth::keyring::Keyring;
+use levee_config::levee::ConsoleMode;
+use levee_config::{Config, Listen};
+use levee_frontend::nats::{Encryption, SubscriptionView, Totals};
+use levee_jetstream::ApiCalls;
+use levee_jetstream::stream::health::{HealthProblem, HealthQuery};
+use levee_protocol::api::{PeerInfo, StorageType};
+use levee_protocol::ids::AccountName;
+use levee_protocol::time::Timestamp;
+use levee_router::ConnectionKind;
+use levee_runtime::net::tcp::TcpListener;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+pub use self::connz::connection_document;
+pub use self::leafz::LeafFacts;
+pub(crate) use self::report::{Report, ReportError};
+use super::http_port::ConnectionSlot;
+use crate::monitor::groups::{GroupFacts, QueueFacts};
+use crate::monitor::http_port::{HttpPort, track_request};
+use crate::monitor::offline_streams::OfflineStream;
+
+/// The node's data for monitoring. Except for stream details, all calls are cheap enough to make every
+/// second: they hold locks only to copy counters.
+pub trait MonitoringSource: Send + Sync + 'static {
+    /// The node's identity and configuration.
+    fn server(&self) -> ServerFacts;
+    /// Counters since the start.
+    fn traffic(&self) -> TrafficFacts;
+    /// Client traffic since startup, by account. Accounts without any may be missing.
+    fn account_traffic(&self) -> BTreeMap<AccountName, Totals>;
+    /// Open client connections, in any order.
+    fn connections(&self) -> Vec<ConnectionFacts>;
+    /// Closed client connections that are still retained, in any order.
+    fn closed_connections(&self) -> Vec<ConnectionFacts>;
+    /// Links to other nodes, in any order.
+    fn routes(&self) -> Vec<RouteFacts>;
+    /// Leaf links, with or without the subjects that they have announced.
+    fn leaves(&self, _with_subjects: bool) -> LeafFacts {
+        LeafFacts::default()
+    }
+    /// Subscriptions of this node's clients, in any order.
+    fn subscriptions(&self) -> Vec<SubscriptionView>;
+    /// JetStream state at the requested level of detail. `None` if JetStream is disabled.
+    fn jetstream(&self, detail: StreamDetail) -> Option<JetStreamFacts>;
+    /// The Raft groups with a replica here, in any order.
+    fn groups(&self) -> Vec<GroupFacts>;
+    /// Internal queues, in any order.
+    fn queues(&self) -> Vec<QueueFacts>;
+    /// Whether clients are accepted: not before their streams are available, and not in lame duck mode.
+    fn accepts_clients(&self) -> bool;
+    /// The problems found by the requested health check; empty if healthy.
+    fn health(&self, question: &HealthQuery) -> Vec<HealthProblem>;
+    /// Metrics in Prometheus' text format, some of them from the `/varz` document. May block on the disk.
+    fn metrics(&self, varz: &Value) -> String;
+}
+
+/// See [`MonitoringSource::server`].
+#[derive(Clone, Debug)]
+pub struct ServerFacts {
+    /// The public id, `N...`.
+    pub id: String,
+    /// The name.
+    pub name: String,
+    /// The active configuration.
+    pub config: Arc<Config>,
+    /// When the configuration was loaded.
+    pub configured: Timestamp,
+    /// The bound client address.
+    pub listen: Listen,
+    /// Where it listens for monitoring.
+    pub http: Option<Listen>,
+    /// Where it listens for monitoring over TLS.
+    pub https: Option<Listen>,
+    /// Expiry of the client port's certificate.
+    pub certificate_not_after: Option<Timestamp>,
+    /// The WebSocket address, with or without TLS.
+    pub websocket: Option<Listen>,
+    /// The MQTT address.
+    pub mqtt: Option<Listen>,
+    /// Expiry of the WebSocket port's certificate.
+    pub websocket_not_after: Option<Timestamp>,
+    /// Where it listens for other nodes.
+    pub cluster: Option<Listen>,
+    /// Addresses advertised to clients.
+    pub connect_urls: Vec<String>,
+    /// Addresses advertised to WebSocket clients.
+    pub websocket_urls: Vec<String>,
+    /// When it started.
+    pub start: Timestamp,
+    /// The time of the request.
+    pub now: Timestamp,
+}
+
+/// See [`MonitoringSource::traffic`]. "Client" counters are about clients alone, the others about nodes too.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct TrafficFacts {
+    /// Connections since the start.
+    pub total_connections: u64,
+    /// Messages in.
+    pub in_msgs: u64,
+    /// Payload and header bytes in.
+    pub in_bytes: u64,
+    /// Messages out.
+    pub out_msgs: u64,
+    /// Payload and header bytes out.
+    pub out_bytes: u64,
+    /// Messages in from clients.
+    pub in_client_msgs: u64,
+    /// Bytes in from clients.
+    pub in_client_bytes: u64,
+    /// Messages out to clients.
+    pub out_client_msgs: u64,
+    /// Bytes out to clients.
+    pub out_client_bytes: u64,
+    /// Clients closed because they did not read.
+    pub slow_consumers: u64,
+    /// Times that a producer was stalled for a slow client.
+    pub stalled_clients: u64,
+    /// Clients closed because they did not answer PINGs.
+    pub stale_connections: u64,
+}
+
+/// See [`MonitoringSource::connections`].
+#[derive(Clone, Debug)]
+pub struct ConnectionFacts {
+    /// Number of the connection.
+    pub cid: u64,
+    /// Address of the client.
+    pub ip: String,
+    /// Port of the client.
+    pub port: u16,
+    /// When it connected.
+    pub start: Timestamp,
+    /// When it last sent or got something.
+    pub last_activity: Timestamp,
+    /// When and why it ended; none while it is open.
+    pub stop: Option<(Timestamp, &'static str)>,
+    /// Round trip of the last PING.
+    pub rtt: Option<Duration>,
+    /// Bytes waiting to be sent.
+    pub pending_bytes: u64,
+    /// Messages from the client.
+    pub in_msgs: u64,
+    /// Messages to the client.
+    pub out_msgs: u64,
+    /// Bytes from the client.
+    pub in_bytes: u64,
+    /// Bytes to the client.
+    pub out_bytes: u64,
+    /// How often it was stalled for being faster than a subscriber.
+    pub stalls: u64,
+    /// Its subscriptions.
+    pub subscriptions: u32,
+    /// The name that the client reported.
+    pub name: String,
+    /// Language of the client library.
+    pub lang: String,
+    /// Version of the client library.
+    pub version: String,
+    /// The authenticated user.
+    pub user: String,
+    /// Its account.
+    pub account: String,
+    /// TLS details, if encrypted.
+    pub encryption: Option<Arc<Encryption>>,
+    /// How it is connected.
+    pub kind: ConnectionKind,
+}
+
+/// See [`MonitoringSource::routes`].
+#[derive(Clone, Debug)]
+pub struct RouteFacts {
+    /// Number of the link.
+    pub rid: u64,
+    /// Id of the other node.
+    pub remote_id: String,
+    /// Name of the other node.
+    pub remote_name: String,
+    /// Whether this node dialed.
+    pub did_solicit: bool,
+    /// Whether the configuration names it.
+    pub is_configured: bool,
+    /// Address of the other node.
+    pub ip: String,
+    /// Port of the other node.
+    pub port: u16,
+    /// When the link came up.
+    pub start: Timestamp,
+    /// When it last carried something.
+    pub last_activity: Timestamp,
+    /// The last measured round trip.
+    pub rtt: Option<Duration>,
+    /// Bytes waiting to be sent.
+    pub pending_bytes: u64,
+    /// Messages in.
+    pub in_msgs: u64,
+    /// Messages out.
+    pub out_msgs: u64,
+    /// Bytes in.
+    pub in_bytes: u64,
+    /// Bytes out.
+    pub out_bytes: u64,
+    /// Subjects that the other node has interest in.
+    pub subscriptions: u32,
+}
+
+/// The level of detail for each stream.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum StreamDetail {
+    /// Only the values needed for totals.
+    Sums,
+    /// Totals and stream info.
+    Stream,
+    /// Totals, stream info and consumer info, whose pending counts may require reads.
+    Consumers,
+}
+
+/// See [`MonitoringSource::jetstream`]. Streams and consumers are those with a replica here.
+#[derive(Clone, Debug, Default)]
+pub struct JetStreamFacts {
+    /// Bytes that memory streams use here.
+    pub memory: u64,
+    /// Bytes that file streams use here.
+    pub storage: u64,
+    /// Bytes that the limits of memory streams reserve.
+    pub reserved_memory: u64,
+    /// Bytes that the limits of file streams reserve.
+    pub reserved_storage: u64,
+    /// The memory limit, with the default applied.
+    pub max_memory: u64,
+    /// The storage limit, with the default applied.
+    pub max_storage: u64,
+    /// Streams and consumers with more than one replica.
+    pub ha_assets: usize,
+    /// API requests answered here.
+    pub api_total: u64,
+    /// Those answered with an error.
+    pub api_errors: u64,
+    /// Highest API level.
+    pub api_level: u32,
+    /// API requests answered here, by the account that made them.
+    pub api_of_accounts: BTreeMap<AccountName, ApiCalls>,
+    /// The cluster's meta group as this node sees it. None for a node on its own.
+    pub meta: Option<MetaFacts>,
+    /// Streams with a replica here.
+    pub streams: Vec<StreamFacts>,
+    /// Streams whose servers are all offline. Empty unless streams are requested.
+    pub offline_streams: Vec<OfflineStream>,
+}
+
+/// The meta group.
+#[derive(Clone, Debug, Default)]
+pub struct MetaFacts {
+    /// Name of the cluster.
+    pub cluster: String,
+    /// Name of the leader, if there is one.
+    pub leader: Option<String>,
+    /// The leader's peer id.
+    pub leader_id: Option<String>,
+    /// The other nodes. Only the leader knows their status.
+    pub replicas: Vec<PeerInfo>,
+    /// The number of voters and learners.
+    pub size: usize,
+    /// The names of the voters, sorted.
+    pub voters: Vec<String>,
+    /// Entries committed and not yet applied here.
+    pub pending: u64,
+    /// Entries applied here since the last checkpoint.
+    pub since_checkpoint: u64,
+}
+
+/// A stream with a local replica. The API documents are empty unless requested.
+#[derive(Clone, Debug, Default)]
+pub struct StreamFacts {
+    /// Account it is in.
+    pub account: String,
+    /// Its name.
+    pub name: String,
+    /// Where its messages are kept.
+    pub storage: StorageType,
+    /// Configured number of replicas.
+    pub num_replicas: i32,
+    /// Messages in it.
+    pub messages: u64,
+    /// Bytes in it.
+    pub bytes: u64,
+    /// Its consumers.
+    pub consumer_count: usize,
+    /// Whether this node leads it, and its consumers with it.
+    pub leading: bool,
+    /// When it was created, as the API writes it.
+    pub created: String,
+    /// Its configuration, as the API writes it.
+    pub config: Value,
+    /// Its state, as the API writes it.
+    pub state: Value,
+    /// Mirror status in API format. Null if it is not a mirror or another node leads it.
+    pub mirror: Value,
+    /// Status of its sources in API format.
+    pub sources: Vec<Value>,
+    /// Where its replicas are, as the API writes it.
+    pub cluster: Value,
+    /// Its consumers, as the API describes them (`ConsumerInfo`).
+    pub consumers: Vec<Value>,
+}
+
+/// Query parameters. Those with an empty value are ignored.
+#[derive(Default, Deserialize)]
+#[serde(from = "HashMap<String, String>")]
+pub(crate) struct Parameters(HashMap<String, String>);
+
+impl Parameters {
+    fn get(&self, name: &str) -> Option<&String> {
+        self.0.get(name)
+    }
+
+    /// Sets a parameter, unless the value is empty.
+    pub(crate) fn set(&mut self, name: &str, value: &str) {
+        if !value.is_empty() {
+            self.0.insert(name.to_owned(), value.to_owned());
+        }
+    }
+}
+
+impl From<HashMap<String, String>> for Parameters {
+    fn from(mut parameters: HashMap<String, String>) -> Self {
+        parameters.retain(|_, value| !value.is_empty());
+        Self(parameters)
+    }
+}
+
+/// The state from which reports are built, shared by the monitoring port and the system account.
+pub struct Monitoring {
+    source: Arc<dyn MonitoringSource>,
+    process: process::Process,
+    /// Requests by path, as `/varz` shows them.
+    requests: BTreeMap<&'static str, AtomicU64>,
+    /// The routes of the web console; none if the program has no console.
+    console: Router,
+}
+
+impl Monitoring {
+    /// Reports on `source`.
+    #[must_use]
+    pub fn new(source: Arc<dyn MonitoringSource>) -> Arc<Self> {
+        Self::with_console(source, Router::new())
+    }
+
+    /// Like [`Self::new`], with the routes of the web console.
+    #[must_use]
+    pub fn with_console(source: Arc<dyn MonitoringSource>, console: Router) -> Arc<Self> {
+        let paths = PATHS.iter().map(|(path, _)| *path).chain(["/"]);
+        let requests = paths.map(|path| (path, AtomicU64::new(0))).collect();
+        Arc::new(Self { source, process: process::Process::default(), requests, console })
+    }
+
+    fn count(&self, path: &str) {
+        if let Some(count) = self.requests.get(path) {
+            count.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Paths that are counted and listed on the index page, with what they show.
+const PATHS: &[(&str, &str)] = &[
+    ("/varz", "General"),
+    ("/jsz", "JetStream"),
+    ("/connz", "Connections"),
+    ("/accountz", "Accounts"),
+    ("/accstatz", "Account Stats"),
+    ("/subsz", "Subscriptions"),
+    ("/routez", "Routes"),
+    ("/gatewayz", "Gateways"),
+    ("/leafz", "Leafnodes"),
+    ("/raftz", "Raft Groups"),
+    ("/ipqueuesz", "Queues"),
+    ("/healthz", "Health Probe"),
+    ("/metrics", "Prometheus"),
+];
+
+/// All monitoring routes below `base_path`, for the caller to serve.
+pub fn router(monitoring: Arc<Monitoring>, base_path: &str) -> Router {
+    let console = monitoring.console.clone();
+    let routes = Router::new()
+        .route("/", get(index))
+        .route("/varz", report_route("/varz", Report::Varz))
+        .route("/connz", report_route("/connz", Report::Connz))
+        .route("/routez", report_route("/routez", Report::Routez))
+        .route("/subsz", report_route("/subsz", Report::Subsz))
+        .route("/subscriptionsz", report_route("/subsz", Report::Subsz))
+        .route("/jsz", report_route("/jsz", Report::Jsz))
+        .route("/accountz", report_route("/accountz", Report::Accountz))
+        .route("/accstatz", report_route("/accstatz", Report::Accstatz))
+        .route("/gatewayz", report_route("/gatewayz", Report::Gatewayz))
+        .route("/leafz", report_route("/leafz", Report::Leafz))
+        .route("/raftz", report_route("/raftz", Report::Raftz))
+        .route("/ipqueuesz", report_route("/ipqueuesz", Report::Ipqueuesz))
+        .route("/healthz", get(healthz))
+        .route("/metrics", get(metrics))
+        .with_state(monitoring)
+        .merge(console);
+    let base = base_of(base_path);
+    let all: Router = if base.is_empty() { routes } else { Router::new().nest(&base, routes) };
+    all.fallback(redirect_repeated_slashes)
+}
+
+/// The prefix of all paths: empty, or a slash and a name.
+fn base_of(base_path: &str) -> String {
+    match base_path.trim_matches('/') {
+        "" => String::new(),
+        base => format!("/{base}"),
+    }
+}
+
+/// Redirects `//varz` to `/varz`, as nats-server does: tools may append a path to a base URL that ends in a
+/// slash.
+async fn redirect_repeated_slashes(request: Request<Body>) -> Response {
+    let uri = request.uri();
+    let mut path = uri.path().to_owned();
+    while path.contains("//") {
+        path = path.replace("//", "/");
+    }
+    if path == uri.path() {
+        return StatusCode::NOT_FOUND.into_response();
+    }
+    let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+    Redirect::temporary(&format!("{path}{query}")).into_response()
+}
+
+/// Serves monitoring on a listener until `stop` resolves, over TLS if there is a keyring. In-flight requests
+/// are completed.
+pub async fn serve(
+    listener: TcpListener,
+    keyring: Option<Arc<Keyring>>,
+    monitoring: Arc<Monitoring>,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> std::io::Result<()> {
+    match keyring {
+        Some(keyring) => serve_on(HttpPort::encrypted(listener, keyring)?, monitoring, stop).await,
+        None => serve_on(HttpPort::plain(listener)?, monitoring, stop).await,
+    }
+}
+
+async fn serve_on<L: Listener<Addr = SocketAddr>>(
+    listener: L,
+    monitoring: Arc<Monitoring>,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> std::io::Result<()>
+where
+    ConnectionSlot: for<'a> Connected<IncomingStream<'a, L>>,
+{
+    let base_path = monitoring.source.server().config.http_base_path.clone();
+    let router = router(monitoring, &base_path).layer(axum::middleware::from_fn(track_request));
+    axum::serve(listener, router.into_make_service_with_connect_info::<ConnectionSlot>())
+        .with_graceful_shutdown(stop)
+        .await
+}
+
+async fn index(State(monitoring): State<Arc<Monitoring>>) -> Response {
+    monitoring.count("/");
+    let server = monitoring.source.server();
+    let base = escape(&base_of(&server.config.http_base_path));
+    let mut page = format!(
+        "<!doctype html><html lang=\"en\"><head><meta charset=\"utf-8\"><title>Levee {0}</title></head><body>\
+         <h1>Levee</h1><p>{1}, version {2} (nats-server {3})</p><ul>",
+        escape(&server.name),
+        escape(&server.name),
+        levee_config::LEVEE_VERSION,
+        levee_config::NATS_VERSION,
+    );
+    if monitoring.console.has_routes() && server.config.levee.console != ConsoleMode::Off {
+        page.push_str(&format!("<li><a href=\"{base}/console/\">Console</a></li>"));
+    }
+    for (path, title) in PATHS {
+        page.push_str(&format!("<li><a href=\"{base}{path}\">{title}</a></li>"));
+    }
+    page.push_str("</ul></body></html>\n");
+    ([(header::CONTENT_TYPE, "text/html; charset=utf-8")], page).into_response()
+}
+
+fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+/// A route that serves a report and counts requests under `path`.
+fn report_route(path: &'static str, report: Report) -> MethodRouter<Arc<Monitoring>> {
+    get(move |State(monitoring): State<Arc<Monitoring>>, Query(parameters): Query<Parameters>| async move {
+        monitoring.count(path);
+        let made =
+            tokio::task::spawn_blocking(move || respond(&parameters, monitoring.report(report, &parameters)));
+        let lost = |error: tokio::task::JoinError| {
+            (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response()
+        };
+        made.await.unwrap_or_else(lost)
+    })
+}
+
+async fn healthz(
+    State(monitoring): State<Arc<Monitoring>>,
+    Query(parameters): Query<Parameters>,
+) -> Response {
+    monitoring.count("/healthz");
+    match healthz::document(monitoring.source.as_ref(), &parameters) {
+        Ok((status, document)) => document_response(&parameters, status, &document),
+        Err(message) => (StatusCode::BAD_REQUEST, message).into_response(),
+    }
+}
+
+async fn metrics(State(monitoring): State<Arc<Monitoring>>, headers: HeaderMap) -> Response {
+    monitoring.count("/metrics");
+    let scrape = tokio::task::spawn_blocking(move || {
+        let varz = varz::document(monitoring.source.as_ref(), &monitoring.process, &BTreeMap::new());
+        super::prometheus::response(&headers, monitoring.source.metrics(&varz.into()))
+    });
+    scrape
+        .await
+        .unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response())
+}
+
+/// Responds with the document, or with 400 and the error.
+fn respond(parameters: &Parameters, document: Result<Value, ReportError>) -> Response {
+    match document {
+        Ok(document) => document_response(parameters, StatusCode::OK, &document),
+        Err(error) => (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
+    }
+}
+
+/// Responds with indented JSON that any origin may read, or with JSONP if `callback` names a function.
+fn document_response(parameters: &Parameters, status: StatusCode, document: &impl Serialize) -> Response {
+    let text = match serde_json::to_string_pretty(document) {
+        Ok(text) => text,
+        Err(error) => return (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    };
+    let anywhere = (header::ACCESS_CONTROL_ALLOW_ORIGIN, "*");
+    let callback = parameters.get("callback").filter(|name| is_identifier(name));
+    match callback {
+        Some(name) => {
+            let kind = (header::CONTENT_TYPE, "application/javascript");
+            (status, [kind, anywhere], format!("{name}({text})")).into_response()
+        }
+        None => (status, [(header::CONTENT_TYPE, "application/json"), anywhere], text).into_response(),
+    }
+}
+
+/// Accepts only function names, to prevent script injection.
+fn is_identifier(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'$' | b'.'))
+}
+
+fn boolean(parameters: &Parameters, name: &str) -> Result<bool, String> {
+    match parameters.get(name).map(|text| text.to_ascii_lowercase()).as_deref() {
+        None | Some("0" | "f" | "false" | "off" | "no") => Ok(false),
+        Some("1" | "t" | "true" | "on" | "yes" | "detail") => Ok(true),
+        Some(text) => {
+            Err(format!("Error decoding boolean for '{name}': \"{text}\" is neither true nor false"))
+        }
+    }
+}
+
+/// An integer; 0 if it is not given.
+fn integer(parameters: &Parameters, name: &str) -> Result<i64, String> {
+    match parameters.get(name) {
+        None => Ok(0),
+        Some(text) => {
+            text.parse().map_err(|_| format!("Error decoding int for '{name}': \"{text}\" is no integer"))
+        }
+    }
+}
+
+/// A count; 0 and less are the default.
+fn count(parameters: &Parameters, name: &str, default: usize) -> Result<usize, String> {
+    let count = usize::try_from(integer(parameters, name)?).unwrap_or(0);
+    Ok(if count == 0 { default } else { count })
+}
+
+/// A span as monitoring shows it: `4d3h2m1s`, without parts that are zero at the front.
+fn uptime(start: Timestamp, now: Timestamp) -> String {
+    let seconds = now.0.saturating_sub(start.0).max(0) / 1_000_000_000;
+    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);
+    let years = days / 365;
+    if years > 0 {
+        format!("{years}y{}d{}h{}m{}s", days % 365, hours % 24, minutes % 60, seconds % 60)
+    } else if days > 0 {
+        format!("{days}d{}h{}m{}s", hours % 24, minutes % 60, seconds % 60)
+    } else if hours > 0 {
+        format!("{hours}h{}m{}s", minutes % 60, seconds % 60)
+    } else if minutes > 0 {
+        format!("{minutes}m{}s", seconds % 60)
+    } else {
+        format!("{seconds}s")
+    }
+}
+
+#[cfg(test)]
+mod tests;

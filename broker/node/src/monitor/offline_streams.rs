@@ -1,0 +1,34 @@
+//! Streams without a replica on any connected server. No server can report on them, so `/jsz` names them from the meta
+//! state.
+
+use levee_jetstream::JetStream;
+use levee_jetstream::stream::members::holders;
+use serde::Serialize;
+
+/// A stream whose servers are all offline.
+#[derive(Clone, Debug, Default, Serialize)]
+pub struct OfflineStream {
+    /// Its account.
+    #[serde(skip)]
+    pub account: String,
+    /// Its name.
+    pub name: String,
+    /// The names of the servers that hold it.
+    pub servers: Vec<String>,
+}
+
+pub(super) fn find(jetstream: &JetStream) -> Vec<OfflineStream> {
+    let reachable = jetstream.nodes().reachable();
+    jetstream.meta().read(|machine| {
+        let offline =
+            machine.all_streams().filter(|stream| !holders(stream).any(|node| reachable.contains(node)));
+        // A removed server has no name any more.
+        let name = |node| machine.node(node).map_or_else(|| node.to_string(), |known| known.name.clone());
+        let streams = offline.map(|stream| OfflineStream {
+            account: stream.account.to_string(),
+            name: stream.config.name.clone(),
+            servers: stream.replicas.iter().copied().map(name).collect(),
+        });
+        streams.collect()
+    })
+}

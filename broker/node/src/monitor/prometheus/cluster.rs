@@ -1,0 +1,125 @@
+//! Gauges of the server as a cluster member: its build, health, meta group and disk.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use levee_config::levee::Levee;
+use levee_config::{Config, LEVEE_VERSION, NATS_VERSION};
+use levee_jetstream::JetStream;
+use levee_jetstream::stream::health::HealthQuery;
+use levee_jetstream::stream::members;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_raft::{Group, GroupStatus, ReplicaStatus};
+use levee_storage::SpaceClass;
+use serde_json::Value;
+
+use super::text::{Exposition, Labels, flag};
+use super::varz;
+use crate::monitor::Monitor;
+use crate::monitor::http::MonitoringSource as _;
+
+/// A voter counts as responsive for at least this long, so that a short pause does not show as a quorum at risk.
+const SILENCE_TOLERATED_MIN: Duration = Duration::from_secs(2);
+
+pub(super) fn write_server(monitor: &Monitor, varz: &Value, out: &mut Exposition) {
+    let build = Labels::new(&[
+        ("version", LEVEE_VERSION),
+        ("nats_version", NATS_VERSION),
+        ("server_name", varz::text(varz, "/server_name")),
+    ]);
+    out.gauges("levee_build_info", "The server's version and name, as labels", [(build, 1.0)]);
+    let latest = f64::from(FeatureLevel::LATEST.0);
+    out.gauge("levee_feature_level_supported", "The newest feature level that this build supports", latest);
+    let is_healthy = monitor.accepts_clients() && monitor.health(&HealthQuery::default()).is_empty();
+    out.gauge("levee_healthy", "Whether /healthz returns 200", flag(is_healthy));
+}
+
+pub(super) fn write_meta(jetstream: &JetStream, config: &Levee, out: &mut Exposition) {
+    let (level, connected, without_quorum) = jetstream.meta().read(|machine| {
+        let connected: BTreeMap<String, bool> = machine
+            .nodes()
+            .map(|node| (node.name.clone(), jetstream.nodes().is_connected(node.id)))
+            .collect();
+        let without_quorum = machine.all_streams().filter(|stream| !members::has_quorum(jetstream, stream));
+        (machine.level(), connected, without_quorum.count())
+    });
+    out.gauge("levee_feature_level", "The cluster's feature level", f64::from(level.0));
+    out.gauges(
+        "levee_member_connected",
+        "Whether this server is connected to a registered JetStream server; 1 for itself",
+        connected.iter().map(|(name, is)| (Labels::new(&[("server", name.as_str())]), flag(*is))),
+    );
+    out.gauge(
+        "levee_streams_without_quorum",
+        "Streams of the whole cluster for which this server reaches no quorum of replicas",
+        without_quorum as f64,
+    );
+
+    let group = jetstream.meta().group();
+    let leader = group.and_then(Group::leader_seen);
+    let leads = leader == Some(jetstream.node());
+    let is_at_risk =
+        leads && group.is_some_and(|group| is_quorum_at_risk(jetstream, config, group, &group.status()));
+    out.gauge(
+        "levee_meta_has_leader",
+        "Whether this server is in contact with a meta leader",
+        flag(leader.is_some()),
+    );
+    out.gauge("levee_meta_is_leader", "Whether this server is the meta leader", flag(leads));
+    out.gauge(
+        "levee_meta_quorum_at_risk",
+        "Whether this server leads the meta group, a voter is down or behind, and one more would cost the quorum",
+        flag(is_at_risk),
+    );
+}
+
+pub(super) fn write_storage(jetstream: &JetStream, config: &Config, out: &mut Exposition) {
+    if let Some(limits) = &config.jetstream {
+        // Without `max_file`, `/varz` shows a figure that is no limit.
+        if let Some(max_file) = limits.max_storage {
+            out.gauge(
+                "levee_storage_max_file_bytes",
+                "The configured limit of file streams",
+                max_file as f64,
+            );
+        }
+        out.gauge(
+            "levee_storage_max_mem_bytes",
+            "The limit of memory streams",
+            limits.max_memory_bytes() as f64,
+        );
+    }
+    let is_full = !jetstream.storage().has_space(SpaceClass::Messages);
+    out.gauge(
+        "levee_storage_disk_full",
+        "Whether publishes are refused for lack of disk space",
+        flag(is_full),
+    );
+    // A failing disk shows in `levee_healthy` and the log.
+    let Ok(disk) = jetstream.storage().disk_usage() else { return };
+    out.gauge(
+        "levee_storage_disk_free_bytes",
+        "Available space on the store's file system",
+        disk.free as f64,
+    );
+    out.gauge("levee_storage_disk_size_bytes", "Size of the store's file system", disk.total as f64);
+    out.gauge("levee_storage_used_bytes", "Size of the store's files", disk.used as f64);
+}
+
+/// Whether a group that this server leads has a voter that is down or behind, and none to spare.
+pub(super) fn is_quorum_at_risk(
+    jetstream: &JetStream,
+    config: &Levee,
+    group: &Group,
+    status: &GroupStatus,
+) -> bool {
+    let silence_max = config.failure_timeout.max(SILENCE_TOLERATED_MIN);
+    let is_impaired = |follower: &&ReplicaStatus| {
+        !jetstream.nodes().is_connected(follower.node)
+            || follower.since_contact.is_none_or(|silence| silence > silence_max)
+            || !group.is_caught_up(follower.node)
+    };
+    let voting = status.replicas.iter().filter(|follower| status.voters.contains(&follower.node));
+    let (voters, impaired) = (status.voters.len(), voting.filter(is_impaired).count());
+    impaired > 0 && voters - impaired <= voters / 2 + 1
+}

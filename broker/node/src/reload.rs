@@ -1,0 +1,89 @@
+//! Configuration reload, which takes effect completely or not at all.
+
+use std::sync::Arc;
+
+use levee_cluster::Credentials;
+use levee_config::account::Accounts;
+use levee_config::{ActiveConfig, Config, ConfigError};
+
+use super::{Node, routes};
+use crate::monitor::system::ReloadRequest;
+
+/// A validated configuration that the running node can apply.
+pub struct Reload<'a> {
+    node: &'a Node,
+    config: Config,
+}
+
+impl Node {
+    /// Checks whether this configuration can be applied. The error names changed settings that are not
+    /// reloadable.
+    pub fn reload(&self, config: Config) -> Result<Reload<'_>, ConfigError> {
+        self.active_config.load().config.may_become(&config)?;
+        Ok(Reload { node: self, config })
+    }
+
+    /// Waits until the system account requests a reload, which the caller is to perform. Cancel safe.
+    pub async fn reload_requested(&self) -> ReloadRequest {
+        self.system.reload_requested().await
+    }
+}
+
+impl Reload<'_> {
+    /// Applies the configuration and disconnects clients that are no longer authorized.
+    pub fn apply(mut self) {
+        let _guard = self.node.account_updates.as_ref().map(|updates| updates.begin_reload(&mut self.config));
+        let (node, config) = (self.node, Arc::new(self.config));
+        let active = ActiveConfig { config: Arc::clone(&config), since: node.sessions.now() };
+        let before = Arc::clone(&node.active_config.swap(Arc::new(active)).config);
+        for change in before.changes(&config) {
+            tracing::info!("Reloaded: {change}");
+        }
+        node.sessions.router().set_sharing(&config, &node.sessions.info().server_name);
+        if let Some(jetstream) = &node.jetstream {
+            jetstream.change_accounts(Accounts::of(&config));
+            jetstream.limits().change(&config);
+            if let Some(links) = &config.levee.links {
+                jetstream.links().reload(links);
+                // Sessions cache whether a subject names a remote site.
+                jetstream.router().invalidate_routes();
+            }
+            jetstream.balancer().configure(&config);
+            jetstream.scrubber().configure(&config);
+        }
+        for frontend in node.frontends.iter() {
+            frontend.reload(&config);
+        }
+        if let Some(cluster) = config.cluster.as_ref().filter(|_| before.cluster != config.cluster) {
+            node.peers.set_credentials(Credentials::new(cluster.authorization.as_ref(), &cluster.routes));
+            node.peers.set_routes(routes(&config));
+        }
+        let digest = config.file.as_ref().map_or("", |file| file.digest.as_str());
+        tracing::info!("Reloaded server configuration ({digest})");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_config::Listen;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_node_applies_reloadable_settings_and_rejects_the_rest() {
+        let listen = Listen { host: "127.0.0.1".to_owned(), port: 0 };
+        let config = Config { listen, ..Config::default() };
+        let node = Node::start(config.clone()).await.unwrap();
+
+        let renamed = Config { server_name: Some("other".to_owned()), max_payload: 9, ..config.clone() };
+        assert!(node.reload(renamed).is_err());
+        assert_eq!(node.sessions.info().max_payload, 1 << 20);
+        node.reload(Config { max_payload: 10, ..config }).unwrap().apply();
+
+        assert_eq!(
+            (node.sessions.info().max_payload, node.active_config.load().config.max_payload),
+            (10, 10)
+        );
+        node.stop().await;
+    }
+}

@@ -1,0 +1,73 @@
+//! Opens a node's store. Everything that can refuse the start is checked before the first write, so a refused start leaves the
+//! directory unchanged.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use levee_config::Config;
+use levee_jetstream::JetStream;
+use levee_jetstream::meta::Meta;
+use levee_jetstream::meta::bootstrap::Membership;
+use levee_protocol::ids::GroupId;
+use levee_storage::{Options, Storage, Sync, VerifiedStore};
+
+use super::{StartError, node_id};
+
+/// Locks and checks the store without writing to it. `None` without JetStream.
+pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>, StartError> {
+    let Some(dir) = data_dir(config) else { return Ok(None) };
+    let config = Arc::clone(config);
+    let encryption = config.jetstream.as_ref().and_then(|jetstream| jetstream.encryption.clone());
+    let options = Options { has_peers: config.cluster.is_some(), encryption, ..Options::default() };
+    let verify = move || VerifiedStore::verify(&dir, options, |storage| dry_run(storage, &config));
+    blocking(verify).await.map(Some)
+}
+
+/// Recovers, salvages, replaces or creates the store.
+pub(super) async fn open(verified: Option<VerifiedStore>) -> Result<Option<Arc<Storage>>, StartError> {
+    let Some(verified) = verified else { return Ok(None) };
+    Ok(Some(blocking(move || verified.open()).await?))
+}
+
+/// Reads the state that a node needs to start.
+fn dry_run(storage: &Arc<Storage>, config: &Config) -> Result<(), StartError> {
+    node_id(Some(storage), config)?;
+    Membership::load(storage)?;
+    Meta::load(storage)?;
+    storage.entry_log(GroupId::META, Sync::Always)?;
+    Ok(())
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    // Blocking tasks are not cancelled while the runtime runs, so an error is a panic.
+    tokio::task::spawn_blocking(work)
+        .await
+        .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+fn data_dir(config: &Config) -> Option<PathBuf> {
+    config.jetstream.as_ref().map(levee_config::JetStream::data_dir)
+}
+
+/// A message with the way to migrate, if the store directory holds streams of nats-server.
+#[must_use]
+pub fn unmigrated_streams(config: &Config) -> Option<String> {
+    let dir = data_dir(config)?;
+    let count = levee_storage::streams_of_nats_server(&dir);
+    (count > 0).then(|| {
+        format!(
+            "{} holds streams of nats-server ({count}), which Levee does not read and leaves unchanged. To migrate them, run \
+             `nats account backup` against nats-server, then `nats account restore` against Levee",
+            dir.display()
+        )
+    })
+}
+
+/// Logs an error if the server runs empty beside streams of nats-server.
+pub(super) fn report_unmigrated_streams(config: &Config, jetstream: &JetStream) {
+    if jetstream.meta().read(|meta| meta.all_streams().next().is_none())
+        && let Some(message) = unmigrated_streams(config)
+    {
+        tracing::error!("{message}");
+    }
+}

@@ -1,0 +1,258 @@
+//! Request and response for code inside this process, on behalf of an authenticated user.
+//!
+//! One task owns the [`LocalClient`]. It publishes all queued requests as one batch, as a session does with a read
+//! chunk, and matches responses by the last token of their inbox.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use foldhash::HashMap;
+use levee_protocol::wire::headers::HeaderBlock;
+use levee_runtime::{nuid, tasks};
+use tokio::sync::{mpsc, oneshot};
+
+use crate::local_client::{LocalClient, LocalUser, Received, Refusal};
+use crate::{MessageRef, Router};
+
+/// Requests that wait to be published. Beyond it, callers wait.
+const QUEUED_MAX: usize = 1024;
+/// Unread responses. The task reads them even under backpressure, so only a burst can reach this.
+const PENDING_BYTES_MAX: usize = 256 << 20;
+/// Bytes of one batch, which may exceed it by one message.
+const BATCH_BYTES_MAX: usize = 1 << 20;
+/// Abandoned requests are removed when the table has doubled, and has at least this size.
+const SWEEP_MIN: usize = 256;
+
+/// A message to publish.
+#[derive(Clone, Debug, Default)]
+pub struct Request {
+    /// The subject.
+    pub subject: Bytes,
+    /// The header block; empty if there is none.
+    pub header: Bytes,
+    /// The body.
+    pub payload: Bytes,
+}
+
+/// Why a request has no response.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum RequestError {
+    /// It was not published.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    /// Nothing received it, or its stream has no leader. It had no effect.
+    #[error("no responders")]
+    NoResponders,
+    /// The requester was cut off. The request may have had its effect.
+    #[error("the internal client was closed")]
+    Closed,
+}
+
+type Outcome = Result<Received, RequestError>;
+
+struct Queued {
+    /// Published first, without reply subjects.
+    preceding: Vec<Request>,
+    request: Request,
+    /// `None` for a message that expects no response.
+    respond: Option<oneshot::Sender<Outcome>>,
+}
+
+/// The future response to a request. Dropping it abandons the request.
+pub struct Response(oneshot::Receiver<Outcome>);
+
+impl Response {
+    /// Waits for the response, without a timeout.
+    pub async fn wait(self) -> Outcome {
+        self.await
+    }
+}
+
+impl Future for Response {
+    type Output = Outcome;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
+        Pin::new(&mut self.0).poll(context).map(|outcome| outcome.unwrap_or(Err(RequestError::Closed)))
+    }
+}
+
+/// A handle that sends requests. Its task ends when the last clone is dropped.
+#[derive(Clone)]
+pub struct Requester {
+    queue: mpsc::Sender<Queued>,
+}
+
+impl Requester {
+    /// Starts a client for this user.
+    #[must_use]
+    pub fn start(router: &Arc<Router>, user: LocalUser) -> Self {
+        Self::with_inbox(router, user, "_INBOX")
+    }
+
+    /// Like [`Self::start`], with reply subjects under `prefix`.
+    #[must_use]
+    pub fn with_inbox(router: &Arc<Router>, user: LocalUser, prefix: &str) -> Self {
+        let inbox = format!("{prefix}.{}.", nuid::generate(22)).into_bytes();
+        let mut client = LocalClient::connect(router, user, PENDING_BYTES_MAX);
+        client.listen(&[&inbox[..], b"*"].concat());
+        let (queue, queued) = mpsc::channel(QUEUED_MAX);
+        let pending = Pending { inbox, next_id: 0, responses: HashMap::default(), sweep_at: SWEEP_MIN };
+        tasks::spawn("local requests", run(client, pending, queued));
+        Self { queue }
+    }
+
+    /// Queues messages and a request, which nothing separates. Waits if the queue is full. If a message is refused, the
+    /// rest is not published.
+    pub async fn send(&self, preceding: Vec<Request>, request: Request) -> Response {
+        let (respond, response) = oneshot::channel();
+        // If the task has ended, the sender is dropped and the response says so.
+        let _ = self.queue.send(Queued { preceding, request, respond: Some(respond) }).await;
+        Response(response)
+    }
+
+    /// Queues a message that expects no response. It is dropped if it is refused.
+    pub async fn publish(&self, request: Request) {
+        let _ = self.queue.send(Queued { preceding: Vec::new(), request, respond: None }).await;
+    }
+
+    /// Sends a request and waits for its response, without a timeout. Cancel safe, but the request may have been sent.
+    pub async fn request(&self, request: Request) -> Outcome {
+        self.send(Vec::new(), request).await.wait().await
+    }
+
+    /// Whether every further request fails with [`RequestError::Closed`].
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.queue.is_closed()
+    }
+}
+
+/// The requests that await a response.
+struct Pending {
+    /// The prefix of reply subjects.
+    inbox: Vec<u8>,
+    next_id: u64,
+    responses: HashMap<u64, oneshot::Sender<Outcome>>,
+    sweep_at: usize,
+}
+
+impl Pending {
+    fn publish(&mut self, client: &mut LocalClient, Queued { preceding, request, respond }: Queued) {
+        use std::io::Write as _;
+        let mut publish = |Request { subject, header, payload }: &Request, reply: &[u8]| {
+            client.publish(MessageRef { subject, reply, header, payload })
+        };
+        let Some(respond) = respond else {
+            let _ = publish(&request, b"");
+            return;
+        };
+        let (id, prefix) = (self.next_id, self.inbox.len());
+        self.next_id += 1;
+        write!(self.inbox, "{id}").expect("writing to a vector does not fail");
+        let published = preceding
+            .iter()
+            .try_for_each(|message| publish(message, b""))
+            .and_then(|()| publish(&request, &self.inbox));
+        self.inbox.truncate(prefix);
+        match published {
+            Ok(()) => drop(self.responses.insert(id, respond)),
+            Err(refusal) => drop(respond.send(Err(refusal.into()))),
+        }
+        if self.responses.len() >= self.sweep_at {
+            self.responses.retain(|_, respond| !respond.is_closed());
+            self.sweep_at = SWEEP_MIN.max(2 * self.responses.len());
+        }
+    }
+
+    fn respond(&mut self, response: Received) {
+        let id = response.subject.strip_prefix(&self.inbox[..]);
+        let id = id.and_then(|id| std::str::from_utf8(id).ok()?.parse().ok());
+        let Some(respond) = id.and_then(|id| self.responses.remove(&id)) else { return };
+        let has_no_responders = response.payload.is_empty() && is_no_responders(&response.header);
+        let _ = respond.send(if has_no_responders { Err(RequestError::NoResponders) } else { Ok(response) });
+    }
+}
+
+fn is_no_responders(header: &[u8]) -> bool {
+    matches!(HeaderBlock(header).status(), Some((503, _)))
+}
+
+async fn run(mut client: LocalClient, mut pending: Pending, mut queued: mpsc::Receiver<Queued>) {
+    let mut backpressure = None;
+    while !client.has_overflowed() {
+        // Cancel safe: all three only wait.
+        tokio::select! {
+            () = client.arrival() => {}
+            Some(()) = futures::future::OptionFuture::from(backpressure.as_mut()) => backpressure = None,
+            first = queued.recv(), if backpressure.is_none() => {
+                let Some(mut next) = first else { return };
+                loop {
+                    pending.publish(&mut client, next);
+                    let has_room = client.staged_bytes() < BATCH_BYTES_MAX;
+                    let Some(more) = has_room.then(|| queued.try_recv().ok()).flatten() else { break };
+                    next = more;
+                }
+                backpressure = client.flush();
+            }
+        }
+        client.by_ref().for_each(|response| pending.respond(response));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+    use levee_broker_core::permission::{Grant, Permissions};
+    use levee_protocol::ids::AccountName;
+
+    use super::*;
+    use crate::ClientInfo;
+
+    fn user(grant: Option<Grant>) -> LocalUser {
+        let permissions = grant.map(|grant| Arc::new(Permissions::new(grant)));
+        let client = ClientInfo { permissions, ..ClientInfo::unnamed(0, "127.0.0.1:1".parse().unwrap()) };
+        LocalUser { client, domain_prefix: None, max_payload: 100 }
+    }
+
+    fn request(subject: &'static str, payload: impl Into<Bytes>) -> Request {
+        Request { subject: subject.into(), payload: payload.into(), ..Request::default() }
+    }
+
+    #[tokio::test]
+    async fn concurrent_requests_get_their_own_responses() {
+        let (router, account) = (Router::new(), AccountName::global());
+        let mut service = LocalClient::subscribe(&router, &account, b"echo", 1 << 20);
+        let requester = Requester::start(&router, user(None));
+        let echo = async {
+            let mut received: Vec<Received> = Vec::new();
+            while received.len() < 3 {
+                service.arrival().await;
+                received.extend(service.by_ref());
+            }
+            for request in received.iter().rev() {
+                router.batch().answer(&account, &request.reply, &request.payload);
+            }
+        };
+
+        let requests = ["a", "b", "c"].map(|body| requester.request(request("echo", body)));
+        let (responses, ()) = tokio::join!(join_all(requests), echo);
+
+        let bodies: Vec<Bytes> = responses.into_iter().map(|response| response.unwrap().payload).collect();
+        assert_eq!(bodies, ["a", "b", "c"]);
+    }
+
+    #[tokio::test]
+    async fn a_request_is_checked_like_that_of_any_client() {
+        let mut grant = Grant::default();
+        grant.publish.deny.push(levee_protocol::subject::Filter::parse("secret").unwrap());
+        let requester = Requester::start(&Router::new(), user(Some(grant)));
+        let outcome = async |request| requester.request(request).await.unwrap_err();
+
+        assert_eq!(outcome(request("open", "")).await, RequestError::NoResponders);
+        assert_eq!(outcome(request("secret", "")).await, Refusal::Subject.into());
+        assert_eq!(outcome(request("a b", "")).await, Refusal::InvalidSubject.into());
+        assert_eq!(outcome(request("open", vec![0; 101])).await, Refusal::MaxPayload.into());
+    }
+}

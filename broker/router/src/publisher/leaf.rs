@@ -1,0 +1,36 @@
+//! Hot path: publishes the messages that arrive on a leaf link.
+
+use super::Publisher;
+use crate::InboundItem;
+use crate::leaf::{LeafEnd, Role};
+use crate::stage::{Recipients, Staged};
+
+impl Publisher {
+    /// Makes it the publisher of a link. The link checks its permissions itself.
+    pub fn set_leaf(&mut self, end: &LeafEnd) {
+        self.scope.origin = end.origin;
+        self.scope.from_hub = end.role == Role::Leaf;
+        self.stage.origin = end.origin;
+    }
+
+    /// Stages a message for plain subscribers and one member of each of `queues`, and for services if `item` locates it
+    /// in the chunk. Returns the number of copies. The requester's own server reports "no responders".
+    #[inline]
+    pub fn publish_from_leaf(
+        &mut self,
+        staged: &Staged<'_>,
+        queues: &[&[u8]],
+        item: Option<InboundItem>,
+    ) -> usize {
+        let Some(account) = &self.account else { return 0 };
+        let at = self.routes.find(&self.router, account, staged.to, self.scope, &mut self.stage);
+        let route = self.routes.route(at);
+        let wanted = Recipients::Named { plain: true, queues };
+        self.stage.crossing.is_secondary_copy = item.is_none();
+        let copies = self.stage.deliver(&account.name, at, route, staged, wanted);
+        if let Some(item) = item {
+            self.stage.sink(route, item);
+        }
+        copies
+    }
+}

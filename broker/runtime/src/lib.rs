@@ -1,0 +1,15 @@
+//! Time, randomness, tasks and metric names. Nothing else in this crate reads a clock, draws a random number
+//! or spawns, so that a simulation can replace them.
+//!
+//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+pub mod clock;
+pub mod metric_names;
+pub mod net;
+pub mod nuid;
+pub mod rng;
+pub mod spans;
+pub mod tasks;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
