@@ -1,30 +1,17 @@
-//! The layer order of the top-level modules of `broker/src`. Test code is exempt.
+//! The layer order of the top-level modules inside a crate. Test code is exempt.
 
 use crate::{SourceFile, code, demand_none, product_sources};
 
-const SOURCES: &str = "broker/src/";
+/// Stands for the crate's root, and for the modules that an order does not list.
+const REST: &str = "*";
 
-/// From the bottom up. A module imports only from those before it.
-const LAYERS: &[&str] = &[
-    "runtime",
-    "net",
-    "jwt",
-    "config",
-    "account",
-    "auth",
-    "router",
-    "cluster",
-    "frontend",
-    "resolver",
-    "site",
-    "jetstream",
-    "monitor",
-    "node",
-    "offline",
+/// The sources of a crate and its layers, from the bottom up. A module imports only from those before it.
+const ORDERS: &[(&str, &[&str])] = &[
+    ("broker/runtime/src/", &[REST, "net"]),
+    ("broker/config/src/", &["jwt", REST, "account"]),
+    ("broker/cluster/src/", &[REST, "site"]),
+    ("broker/node/src/", &["resolver", "monitor", REST, "offline"]),
 ];
-
-/// Imports that the order would allow but that are forbidden: JetStream reaches clients through the router.
-const FORBIDDEN: &[(&str, &str)] = &[("jetstream", "frontend")];
 
 fn is_name_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
@@ -69,33 +56,36 @@ fn named_modules(code: &str) -> Vec<(usize, &str)> {
     modules
 }
 
-fn wrong_imports(file: &SourceFile) -> Vec<String> {
-    let Some(path) = file.path.strip_prefix(SOURCES) else { return Vec::new() };
-    if path == "lib.rs" || path.ends_with("/testing.rs") {
+fn wrong_imports(file: &SourceFile, sources: &str, layers: &[&str]) -> Vec<String> {
+    let Some(path) = file.path.strip_prefix(sources) else { return Vec::new() };
+    if path.ends_with("testing.rs") {
         return Vec::new();
     }
+    let position = |module: &str| layers.iter().position(|layer| *layer == module);
+    let rank = |module: &str| position(module).or_else(|| position(REST));
     let layer = path.split(['/', '.']).next().unwrap_or_default();
-    let Some(rank) = LAYERS.iter().position(|known| *known == layer) else {
-        return vec![format!("{}: {layer} has no place in the layer order", file.path)];
-    };
-    let is_allowed =
-        |module: &str| LAYERS[..=rank].contains(&module) && !FORBIDDEN.contains(&(layer, module));
     let code = code(&file.text).join("\n");
-    let wrong = named_modules(&code).into_iter().filter(|(_, module)| !is_allowed(module));
+    let wrong = named_modules(&code).into_iter().filter(|(_, module)| rank(module) > rank(layer));
     wrong
         .map(|(line, module)| format!("{}:{line}: {layer} must not import `crate::{module}`", file.path))
         .collect()
 }
 
 #[test]
-fn broker_modules_import_only_from_lower_layers() {
-    demand_none(&product_sources().iter().flat_map(wrong_imports).collect::<Vec<_>>());
+fn modules_import_only_from_lower_layers() {
+    let files = product_sources();
+
+    let findings = ORDERS.iter().flat_map(|(sources, layers)| {
+        files.iter().flat_map(move |file| wrong_imports(file, sources, layers))
+    });
+    demand_none(&findings.collect::<Vec<_>>());
 }
 
 #[test]
 fn the_layer_rule_finds_what_it_is_for() {
     let findings = |path: &str, text: &str| {
-        wrong_imports(&SourceFile { path: format!("{SOURCES}{path}"), text: text.to_owned() })
+        let file = SourceFile { path: format!("src/{path}"), text: text.to_owned() };
+        wrong_imports(&file, "src/", &["net", "config", "auth", "router", "cluster", "site", "monitor", REST])
     };
     let in_router = |text: &str| findings("router/table.rs", text).len();
 
@@ -105,14 +95,13 @@ fn the_layer_rule_finds_what_it_is_for() {
     assert_eq!(in_router("let peers = crate::cluster::Peers::new(crate::node::id());\n"), 2);
     assert_eq!(in_router("use crate::{net::{tcp, node}, site::{a, b::{c, d}}, auth, monitor};\n"), 2);
     assert_eq!(in_router("use crate::*;\n"), 1);
+    assert_eq!(in_router("use crate::Node;\n"), 1);
     assert_eq!(in_router("/// See [`crate::node`].\nuse other_crate::node;\n"), 0);
     assert_eq!(in_router("#[cfg(test)]\nmod tests {\n    use crate::node::Node;\n}\n"), 0);
     assert_eq!(
         findings("auth/mod.rs", "use crate::{\n    config::Config,\n    router::Router,\n};\n"),
-        ["broker/src/auth/mod.rs:3: auth must not import `crate::router`"]
+        ["src/auth/mod.rs:3: auth must not import `crate::router`"]
     );
-    assert_eq!(findings("jetstream/mod.rs", "use crate::frontend::nats;\n").len(), 1);
-    assert_eq!(findings("node.rs", "use crate::frontend::nats;\n").len(), 0);
+    assert_eq!(findings("lib.rs", "use crate::monitor::Monitor;\n").len(), 0);
     assert_eq!(findings("router/testing.rs", "use crate::node::Node;\n").len(), 0);
-    assert_eq!(findings("mqtt/mod.rs", "").len(), 1);
 }

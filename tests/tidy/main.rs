@@ -31,47 +31,61 @@ const TOP_LEVEL: &[&str] = &[
 /// Made by building and running; listed in `.gitignore`.
 const GENERATED: &[&str] = &["target", "levee-data", "__pycache__", "node_modules"];
 
-/// The crates of the product and which of each other they may name in their manifest.
+/// The crates of the product, from the bottom up, and the crates directly below each. A manifest may name those and whatever is
+/// below them.
 const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-protocol", &[]),
     ("levee-broker-core", &["levee-protocol"]),
     ("levee-storage", &["levee-protocol"]),
     ("levee-raft", &["levee-protocol", "levee-storage"]),
     ("levee-tier", &["levee-protocol", "levee-storage"]),
-    ("levee-broker", &["levee-protocol", "levee-broker-core", "levee-storage", "levee-raft", "levee-tier"]),
     ("levee-events", &["levee-protocol"]),
-    ("levee-gateway", &["levee-protocol", "levee-events", "levee-broker"]),
-    ("levee-console", &["levee-protocol", "levee-events", "levee-broker", "levee-gateway"]),
-    ("levee-mqtt", &["levee-protocol", "levee-broker"]),
-    ("levee-connect", &["levee-protocol", "levee-events"]),
-    (
-        "levee-cli",
-        &[
-            "levee-broker",
-            "levee-protocol",
-            "levee-events",
-            "levee-gateway",
-            "levee-console",
-            "levee-mqtt",
-            "levee-connect",
-        ],
-    ),
+    ("levee-runtime", &["levee-protocol"]),
+    ("levee-config", &["levee-runtime", "levee-broker-core", "levee-raft", "levee-tier"]),
+    ("levee-auth", &["levee-config"]),
+    ("levee-router", &["levee-auth"]),
+    ("levee-cluster", &["levee-router"]),
+    ("levee-frontend", &["levee-cluster"]),
+    ("levee-jetstream", &["levee-cluster"]),
+    ("levee-node", &["levee-frontend", "levee-jetstream"]),
+    ("levee-broker", &["levee-node"]),
+    ("levee-gateway", &["levee-events", "levee-node"]),
+    ("levee-console", &["levee-gateway"]),
+    ("levee-mqtt", &["levee-node"]),
+    ("levee-connect", &["levee-events"]),
+    ("levee-cli", &["levee-broker", "levee-console", "levee-mqtt", "levee-connect"]),
 ];
 
+/// Crates that reach streams only through the broker, and the crates below it that they must not name.
+const ABOVE_THE_BROKER: &[&str] = &["levee-gateway", "levee-console", "levee-mqtt", "levee-cli"];
+const BEHIND_THE_BROKER: &[&str] = &["levee-broker-core", "levee-storage", "levee-raft", "levee-tier"];
+
 /// Crates that see everything and that nothing sees.
-const SEE_EVERYTHING: &[&str] = &["levee-tests", "levee-simulation", "levee-benches"];
+const SEE_EVERYTHING: &[&str] = &["levee-tests", "levee-embedding", "levee-simulation", "levee-benches"];
 
 /// External packages (a trailing `*` is any ending) and the crates that alone may depend on them.
 const PACKAGES: &[(&str, &[&str])] = &[
     ("rocksdb*", &["levee-storage"]),
     ("openraft*", &["levee-raft"]),
-    ("tonic*", &["levee-raft", "levee-broker", "levee-tests"]),
-    ("metrics-exporter-prometheus", &["levee-broker", "levee-connect"]),
+    ("tonic*", &["levee-raft", "levee-cluster", "levee-jetstream", "levee-node", "levee-tests"]),
+    ("metrics-exporter-prometheus", &["levee-node", "levee-connect"]),
     ("object_store", &["levee-tier"]),
-    ("axum", &["levee-broker", "levee-gateway", "levee-console", "levee-benches"]),
-    ("quinn*", &["levee-broker", "levee-tests"]),
-    ("rustls", &["levee-broker", "levee-gateway", "levee-tier", "levee-connect"]),
-    ("tokio-rustls", &["levee-broker", "levee-gateway", "levee-cli"]),
+    ("axum", &["levee-cluster", "levee-node", "levee-gateway", "levee-console", "levee-benches"]),
+    ("quinn*", &["levee-cluster", "levee-tests"]),
+    (
+        "rustls",
+        &[
+            "levee-runtime",
+            "levee-config",
+            "levee-cluster",
+            "levee-frontend",
+            "levee-node",
+            "levee-gateway",
+            "levee-tier",
+            "levee-connect",
+        ],
+    ),
+    ("tokio-rustls", &["levee-runtime", "levee-cluster", "levee-node", "levee-gateway", "levee-cli"]),
     ("clap", &["levee-cli", "levee-benches"]),
     ("mimalloc", &["levee-cli"]),
     ("criterion", &["levee-benches"]),
@@ -275,15 +289,27 @@ fn manifest_of(text: &str) -> Option<(String, Vec<String>)> {
     name.map(|name| (name, dependencies))
 }
 
+/// Whether `lower` is below `upper` in the table of directions.
+fn is_below(lower: &str, upper: &str) -> bool {
+    let mut directly_below =
+        DIRECTIONS.iter().filter(|(name, _)| *name == upper).flat_map(|(_, below)| *below);
+    directly_below.any(|below| *below == lower || is_below(lower, below))
+}
+
 fn wrong_directions(name: &str, dependencies: &[String]) -> Vec<String> {
-    let may = match DIRECTIONS.iter().find(|(known, _)| *known == name) {
-        Some((_, may)) => *may,
-        None if SEE_EVERYTHING.contains(&name) => return Vec::new(),
-        None => return vec![format!("{name} has no place in the table of directions")],
+    if SEE_EVERYTHING.contains(&name) {
+        return Vec::new();
+    }
+    if !DIRECTIONS.iter().any(|(known, _)| *known == name) {
+        return vec![format!("{name} has no place in the table of directions")];
+    }
+    let may_name = |dependency: &str| {
+        is_below(dependency, name)
+            && !(ABOVE_THE_BROKER.contains(&name) && BEHIND_THE_BROKER.contains(&dependency))
     };
     let mut findings = Vec::new();
     for dependency in dependencies {
-        if dependency.starts_with("levee-") && !may.contains(&dependency.as_str()) {
+        if dependency.starts_with("levee-") && !may_name(dependency) {
             findings.push(format!("{name} must not depend on {dependency}"));
         }
         if matches!(name, "levee-protocol" | "levee-broker-core" | "levee-events")
@@ -377,11 +403,7 @@ fn size_report() {
     let mut crates: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     let mut sizes = Vec::new();
     for file in &sources {
-        let name = if file.path.starts_with("broker/core/") {
-            "broker/core"
-        } else {
-            file.path.split('/').next().unwrap_or_default()
-        };
+        let name = file.path.split("/src/").next().unwrap_or_default();
         let lines = code(&file.text).len();
         let entry = crates.entry(name).or_default();
         *entry = (entry.0 + 1, entry.1 + lines);
@@ -465,6 +487,10 @@ fn the_rules_find_what_they_are_for() {
     assert_eq!(wrong_directions(&name, &dependencies).len(), 3);
     assert_eq!(misplaced_packages(&name, &dependencies).len(), 1);
     assert_eq!(wrong_directions("levee-new", &[]).len(), 1);
+    let wrong = |name: &str, dependency: &str| wrong_directions(name, &[dependency.to_owned()]).len();
+    assert_eq!(wrong("levee-jetstream", "levee-runtime"), 0);
+    assert_eq!(wrong("levee-jetstream", "levee-frontend"), 1);
+    assert_eq!(wrong("levee-gateway", "levee-storage"), 1);
 
     let links = local_links("[a](x.md#part) [b](https://x) ![c](y.png)\n```\n[d](z)\n```\n");
     assert_eq!(links, [(1, "x.md".to_owned()), (1, "y.png".to_owned())]);
