@@ -31,6 +31,7 @@ pub enum QuickCheck {
 }
 
 impl Authenticator {
+    /// An authenticator for one port. `hashing` and `external` are shared with the other ports.
     pub fn new(config: AuthConfig, hashing: Arc<Hashing>, external: Arc<ExternalAuth>) -> Self {
         let cert_users = config.maps_certificates.then(|| CertUserMap::new(&config.users));
         Self { users: Arc::new(Users::new(config)), cert_users, hashing, external }

@@ -110,7 +110,9 @@ pub(super) struct Service<'a> {
 pub struct CalloutClient {
     /// Its public key is the server id.
     pub key: KeyPair,
+    /// The server's key for encrypted requests and responses.
     pub xkey: XKey,
+    /// How requests reach the callout service.
     pub transport: Box<dyn CalloutTransport>,
 }
 

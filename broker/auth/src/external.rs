@@ -28,6 +28,7 @@ pub trait AccountFetcher: Send + Sync {
 }
 
 impl ExternalAuth {
+    /// Without a callout service or a resolver, until they are attached.
     pub fn new(clock: Clock) -> Arc<Self> {
         let accounts = watch::Sender::new(AccountTokens::new());
         Arc::new(Self { clock, accounts, fetcher: OnceLock::new(), callout: OnceLock::new() })

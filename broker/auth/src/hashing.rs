@@ -24,6 +24,7 @@ impl Drop for HashingPermit {
 }
 
 impl Hashing {
+    /// Lets `permits` passwords be hashed at a time.
     pub fn new(permits: usize) -> Arc<Self> {
         Arc::new(Self { free: Semaphore::new(permits), released: Notify::new() })
     }

@@ -15,6 +15,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The latest usable keys and certificates.
 #[derive(Debug)]
 pub struct Keyring {
+    /// The settings that name the files.
     pub settings: Tls,
     current: ArcSwap<Keys>,
 }

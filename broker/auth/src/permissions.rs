@@ -40,12 +40,14 @@ pub struct PermissionChecker {
 }
 
 impl PermissionChecker {
+    /// `domain_prefix` is the API prefix of this server's JetStream domain, if it has one.
     pub fn new(permissions: Arc<Permissions>, domain_prefix: Option<&[u8]>) -> Self {
         let replies = permissions.grant().responses.map(|responses| Mutex::new(Replies::new(responses)));
         let domain_prefix = domain_prefix.map(Into::into);
         Self { permissions, domain_prefix, narrows: AtomicBool::new(false), replies }
     }
 
+    /// The permissions that it checks.
     pub fn permissions(&self) -> &Permissions {
         &self.permissions
     }

@@ -73,6 +73,7 @@ pub struct RecordedUsers {
 }
 
 impl RecordedUsers {
+    /// Looks users up in `config`, and in the JWTs that `external` knows.
     pub fn new(config: &Config, external: Arc<ExternalAuth>) -> Self {
         let mut users = HashMap::new();
         let mut add = |identity: Identity, secret: &str| {

@@ -37,15 +37,15 @@ impl Clocks {
         let uptime = clock::uptime();
         let machine = ClockOffset::of(clock::wall(), uptime);
         let news = {
-            let mut told = self.reports.lock();
-            let others = told.record(node, ClockOffset::of(time, uptime), uptime);
-            let agreed = agreed(&others, matches!(told.verdict, Verdict::Wrong(_)));
+            let mut reports = self.reports.lock();
+            let others = reports.record(node, ClockOffset::of(time, uptime), uptime);
+            let agreed = agreed(&others, matches!(reports.verdict, Verdict::Wrong(_)));
             let verdict = assess_clock(machine, &others, agreed);
             let earlier =
-                told.fallback_time(machine, &others, verdict).filter(|earlier| !own.refutes(*earlier));
+                reports.fallback_time(machine, &others, verdict).filter(|earlier| !own.refutes(*earlier));
             // Under the lock, so that reports apply in order.
             own.set_peer_time(agreed.or(earlier));
-            told.verdict_to_log(verdict, uptime)
+            reports.verdict_to_log(verdict, uptime)
         };
         if let Some(verdict) = news {
             verdict.log();
@@ -223,10 +223,10 @@ mod tests {
     fn in_doubt_the_earlier_time_counts_unless_others_agreed_with_this_clock() {
         let check = |before: Option<i64>, own: i64, others: &[i64], expected: Option<i64>| {
             let settings = |times: &[i64]| times.iter().map(|by| ahead(*by)).collect::<Vec<_>>();
-            let mut told = ClockReports::default();
+            let mut reports = ClockReports::default();
             let mut hear = |own: i64, others: &[i64]| {
                 let (own, others) = (ahead(own), settings(others));
-                told.fallback_time(own, &others, assess_clock(own, &others, agreed(&others, false)))
+                reports.fallback_time(own, &others, assess_clock(own, &others, agreed(&others, false)))
             };
             if let Some(before) = before {
                 assert_eq!(hear(before, &[before]), None);
@@ -273,28 +273,28 @@ mod tests {
     #[test]
     fn a_persistent_verdict_is_logged_once() {
         let second = 1_000_000_000;
-        let (mut told, wrong) = (ClockReports::default(), |by| Verdict::Wrong(secs(by)));
+        let (mut reports, wrong) = (ClockReports::default(), |by| Verdict::Wrong(secs(by)));
 
-        assert_eq!(told.verdict_to_log(wrong(100), 100 * second), None);
+        assert_eq!(reports.verdict_to_log(wrong(100), 100 * second), None);
         assert_eq!(
-            told.verdict_to_log(Verdict::Right, 101 * second),
+            reports.verdict_to_log(Verdict::Right, 101 * second),
             None,
             "it was a message that came late"
         );
-        assert_eq!(told.verdict_to_log(wrong(100), 102 * second), None);
-        assert_eq!(told.verdict_to_log(wrong(101), 112 * second), Some(wrong(101)));
-        assert_eq!(told.verdict_to_log(wrong(102), 200 * second), None);
-        assert_eq!(told.verdict_to_log(Verdict::Right, 201 * second), None);
-        assert_eq!(told.verdict_to_log(Verdict::Right, 211 * second), Some(Verdict::Right));
-        assert_eq!(told.verdict_to_log(Verdict::Right, 300 * second), None);
+        assert_eq!(reports.verdict_to_log(wrong(100), 102 * second), None);
+        assert_eq!(reports.verdict_to_log(wrong(101), 112 * second), Some(wrong(101)));
+        assert_eq!(reports.verdict_to_log(wrong(102), 200 * second), None);
+        assert_eq!(reports.verdict_to_log(Verdict::Right, 201 * second), None);
+        assert_eq!(reports.verdict_to_log(Verdict::Right, 211 * second), Some(Verdict::Right));
+        assert_eq!(reports.verdict_to_log(Verdict::Right, 300 * second), None);
     }
 
     #[test]
     fn the_report_of_an_unresponsive_node_expires() {
-        let (mut told, hour) = (ClockReports::default(), 3600 * 1_000_000_000);
+        let (mut reports, hour) = (ClockReports::default(), 3600 * 1_000_000_000);
 
-        assert_eq!(told.record(NodeId(2), ahead(0), 0).len(), 1);
-        assert_eq!(told.record(NodeId(3), ahead(0), hour / 2).len(), 2);
-        assert_eq!(told.record(NodeId(3), ahead(0), hour).len(), 1);
+        assert_eq!(reports.record(NodeId(2), ahead(0), 0).len(), 1);
+        assert_eq!(reports.record(NodeId(3), ahead(0), hour / 2).len(), 2);
+        assert_eq!(reports.record(NodeId(3), ahead(0), hour).len(), 1);
     }
 }

@@ -35,8 +35,8 @@ impl Peers {
         endpoint: Endpoint,
     ) -> Result<(Channel, Option<PeerCertificate>), BoxError> {
         let Some(tls) = self.tls.get() else { return Ok((endpoint.connect().await?, None)) };
-        let patience = endpoint.get_connect_timeout().unwrap_or(TCP_CONNECT_TIMEOUT);
-        let socket = tokio::time::timeout(patience, TcpStream::connect(address)).await??;
+        let timeout = endpoint.get_connect_timeout().unwrap_or(TCP_CONNECT_TIMEOUT);
+        let socket = tokio::time::timeout(timeout, TcpStream::connect(address)).await??;
         socket.set_nodelay(true)?;
         let (stream, certificate) = tls.connect(socket, address).await?;
         Ok((endpoint.connect_with_connector(Established(Some(stream))).await?, Some(certificate)))

@@ -48,14 +48,14 @@ impl Peers {
 
 /// Maintains a link to the node at `address`.
 pub(super) async fn dial(peers: Arc<Peers>, address: String) {
-    let mut chance = Rng::new();
+    let mut rng = Rng::new();
     let mut backoff = BACKOFF_MIN;
     let mut useless_since: Option<Instant> = None;
-    let mut told: Option<String> = None;
+    let mut logged: Option<String> = None;
     loop {
         match connect(&peers, &address).await {
             Ended::Broke => {
-                (backoff, useless_since, told) = (BACKOFF_MIN, None, None);
+                (backoff, useless_since, logged) = (BACKOFF_MIN, None, None);
             }
             Ended::Linked(node) => {
                 useless_since.get_or_insert_with(clock::monotonic);
@@ -72,26 +72,26 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
             // It may be a load balancer for several nodes, and a node that thinks it is alone bootstraps a
             // cluster.
             Ended::Ourselves if dialed_address(&address).is_some() => {
-                (backoff, useless_since, told) = (SELF_REDIAL_INTERVAL, None, None);
+                (backoff, useless_since, logged) = (SELF_REDIAL_INTERVAL, None, None);
             }
             Ended::Ourselves => return dial_others(&peers, &address).await,
             Ended::Refused(reason) => {
                 useless_since.get_or_insert_with(clock::monotonic);
-                if told.as_ref() != Some(&reason) {
+                if logged.as_ref() != Some(&reason) {
                     tracing::error!("cluster route {address}: {reason}");
                     let _ = peers
                         .events
                         .send(PeerEvent::Refused { address: address.clone(), reason: reason.clone() });
-                    told = Some(reason);
+                    logged = Some(reason);
                 }
                 backoff = BACKOFF_MAX;
             }
             Ended::Failed(reason) => {
                 useless_since.get_or_insert_with(clock::monotonic);
                 // The first failure may only have been that the server had not started yet.
-                if told.as_ref().is_none_or(|told| reason == NOT_A_CLUSTER_PORT && *told != reason) {
+                if logged.as_ref().is_none_or(|logged| reason == NOT_A_CLUSTER_PORT && *logged != reason) {
                     tracing::info!("cluster route {address} can't be dialed yet: {reason}");
-                    told = Some(reason);
+                    logged = Some(reason);
                 }
             }
         }
@@ -99,7 +99,7 @@ pub(super) async fn dial(peers: Arc<Peers>, address: String) {
             return;
         }
         // Nodes that started together should not keep dialing together.
-        let jitter = backoff.mul_f64(chance.below(1000) as f64 / 2000.0);
+        let jitter = backoff.mul_f64(rng.below(1000) as f64 / 2000.0);
         // Cancel safe: both only wait.
         tokio::select! {
             () = tokio::time::sleep(backoff + jitter) => backoff = (backoff * 2).min(BACKOFF_MAX),

@@ -28,28 +28,29 @@ use crate::Refusals;
 use crate::tls::{RouteTls, TlsError};
 
 /// Accepts connections that may be nodes, for the cluster port's server. An idle one is closed after
-/// `patience`. Ends when the returned stream is dropped.
+/// `auth_timeout`. Ends when the returned stream is dropped.
 pub fn accept(
     listener: TcpListener,
     tls: Option<Arc<RouteTls>>,
-    patience: impl Fn() -> Duration + Send + 'static,
+    auth_timeout: impl Fn() -> Duration + Send + 'static,
 ) -> impl Stream<Item = io::Result<ClusterStream>> + Send + 'static {
     let (pass, passed) = mpsc::channel(64);
-    let told = Arc::new(Refusals::default());
+    let refusals = Arc::new(Refusals::default());
     let mut listener = CappedListener::new(listener);
     tasks::spawn("cluster port", async move {
         loop {
             let tls_timeout = tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout());
-            let deadline = patience().saturating_add(tls_timeout).max(HANDSHAKE_TIMEOUT);
+            let deadline = auth_timeout().saturating_add(tls_timeout).max(HANDSHAKE_TIMEOUT);
             // Accepting is cancelled only when the server has stopped.
             let (stream, remote) = tokio::select! {
                 accepted = listener.accept(deadline) => accepted,
                 () = pass.closed() => return,
             };
-            let (pass, told, tls) = (pass.clone(), Arc::clone(&told), tls.clone());
-            let patience = patience().max(tls_timeout);
+            let (pass, refusals, tls) = (pass.clone(), Arc::clone(&refusals), tls.clone());
+            let auth_timeout = auth_timeout().max(tls_timeout);
             tasks::spawn("classify cluster connection", async move {
-                if let Some(stream) = classify(stream, remote, tls.as_deref(), patience, &told).await {
+                if let Some(stream) = classify(stream, remote, tls.as_deref(), auth_timeout, &refusals).await
+                {
                     let _ = pass.send(Ok(stream)).await;
                 }
             });
@@ -62,8 +63,8 @@ async fn classify(
     mut stream: CappedStream,
     remote: SocketAddr,
     tls: Option<&RouteTls>,
-    patience: Duration,
-    told: &Refusals,
+    auth_timeout: Duration,
+    refusals: &Refusals,
 ) -> Option<ClusterStream> {
     let mut head = [0; 24];
     let peek = async {
@@ -77,12 +78,12 @@ async fn classify(
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    let seen = tokio::time::timeout(patience, peek).await;
+    let seen = tokio::time::timeout(auth_timeout, peek).await;
     let count = match seen {
         Ok(Ok(count)) => count,
         Ok(Err(_)) => return None,
         Err(_) => {
-            if told.should_log(&format!("{} is silent", remote.ip())) {
+            if refusals.should_log(&format!("{} is silent", remote.ip())) {
                 tracing::warn!(
                     "cluster port: {remote} sent nothing; a NATS client that waits for INFO? Clients connect to the client port. Closed"
                 );
@@ -97,7 +98,7 @@ async fn classify(
         return Some(ClusterStream::new(ClusterConnection::of(&stream), stream));
     }
     if let Some(tls) = tls.filter(|_| head.first() == Some(&FIRST_BYTE)) {
-        return tls_handshake(tls, stream, remote, told).await;
+        return tls_handshake(tls, stream, remote, refusals).await;
     }
     if head.is_empty() {
         tracing::debug!("cluster port: {remote} connected and left");
@@ -115,7 +116,7 @@ async fn classify(
         }
         _ => "not a Levee node",
     };
-    if told.should_log(&format!("{} is {what}", remote.ip())) {
+    if refusals.should_log(&format!("{} is {what}", remote.ip())) {
         tracing::warn!("cluster port: {remote} is {what} (it sent \"{}\"). Closed", head.escape_ascii());
     }
     refuse(stream).await;
@@ -127,7 +128,7 @@ async fn tls_handshake(
     tls: &RouteTls,
     stream: CappedStream,
     remote: SocketAddr,
-    told: &Refusals,
+    refusals: &Refusals,
 ) -> Option<ClusterStream> {
     let mut connection = ClusterConnection::of(&stream);
     let reason = match tls.accept(stream).await {
@@ -145,7 +146,7 @@ async fn tls_handshake(
         }
         Err(error) => error.to_string(),
     };
-    if told.should_log(&format!("{} {reason}", remote.ip())) {
+    if refusals.should_log(&format!("{} {reason}", remote.ip())) {
         tracing::error!("cluster port: closed the connection from {remote}: {reason}");
     }
     None

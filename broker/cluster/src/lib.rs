@@ -223,12 +223,12 @@ struct Refusals(Mutex<HashMap<String, u64>>);
 impl Refusals {
     /// Whether `reason` is to be logged: the first time, and once in a while as long as it goes on.
     fn should_log(&self, reason: &str) -> bool {
-        let mut told = self.0.lock();
-        told.retain(|_, at| clock::since(*at) < REFUSAL_LOG_INTERVAL);
-        if told.contains_key(reason) || told.len() >= REFUSALS_MAX {
+        let mut logged = self.0.lock();
+        logged.retain(|_, at| clock::since(*at) < REFUSAL_LOG_INTERVAL);
+        if logged.contains_key(reason) || logged.len() >= REFUSALS_MAX {
             return false;
         }
-        told.insert(reason.to_owned(), clock::ticks());
+        logged.insert(reason.to_owned(), clock::ticks());
         true
     }
 }

@@ -64,13 +64,13 @@ mod tests {
         assert!(admit.send(Arc::clone(&link)).is_ok());
 
         let mut outgoing = Outgoing::new(Identity::default(), admitted, 1).skip(1);
-        let mut told = 0;
-        while told < COUNT + 1 {
+        let mut received = 0;
+        while received < COUNT + 1 {
             let Some(Frame { body: Some(frame::Body::Records(records)) }) = outgoing.next().await else {
                 panic!("the link ended");
             };
             assert!(records.len() < 2 * FRAME_BYTES, "{} bytes", records.len());
-            told += peer_frames::records(&records).count();
+            received += peer_frames::records(&records).count();
         }
         assert_eq!(link.pending(), 0, "producers have nothing to wait for");
     }

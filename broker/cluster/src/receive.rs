@@ -29,7 +29,7 @@ use crate::{CallError, Peer, PeerEvent, Peers};
 /// Reads from a peer until it ends, stays silent for too long, or sends garbage.
 pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames: Streaming<Frame>) {
     let (peers, node) = (Arc::clone(&receiver.peers), receiver.node);
-    let mut patience = StallBudget::new(clock::monotonic());
+    let mut budget = StallBudget::new(clock::monotonic());
     let mut has_begun = false;
     loop {
         let frame = match tokio::time::timeout(IDLE_TIMEOUT, frames.message()).await {
@@ -58,10 +58,10 @@ pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames
             tracing::error!("server {node} sent {malformed}, closing the link");
             break;
         }
-        if patience.is_left(clock::monotonic()) {
+        if budget.is_left(clock::monotonic()) {
             let began = clock::monotonic();
             receiver.stage.wait_for_drain().await;
-            patience.used(clock::monotonic() - began);
+            budget.used(clock::monotonic() - began);
         }
     }
 }
@@ -479,12 +479,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_link_waits_through_a_burst_and_not_for_ever() {
-        let mut patience = StallBudget::new(clock::monotonic());
+        let mut budget = StallBudget::new(clock::monotonic());
         let mut waited = async |share: u32| {
             let (mut waited, step) = (0, Duration::from_millis(10));
             for _ in 0..10_000 {
-                if patience.is_left(clock::monotonic()) {
-                    patience.used(step * share / 100);
+                if budget.is_left(clock::monotonic()) {
+                    budget.used(step * share / 100);
                     waited += 1;
                 }
                 tokio::time::advance(step).await;

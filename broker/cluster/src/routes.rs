@@ -105,7 +105,9 @@ fn most_of_one_family(addresses: &[SocketAddr]) -> usize {
 /// The node that responded at a dialed address.
 #[derive(Clone, Copy, Debug)]
 pub enum Responder {
+    /// This node itself.
     ThisNode,
+    /// A node that has no JetStream.
     WithoutJetStream,
     /// Another node that has JetStream, or may have.
     Other,

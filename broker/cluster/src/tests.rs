@@ -387,13 +387,13 @@ async fn a_malformed_request_and_a_dropped_handler_get_fixed_responses() {
 
 #[test]
 fn refusals_are_logged_once_and_few_at_a_time() {
-    let told = super::Refusals::default();
+    let refusals = super::Refusals::default();
 
-    assert!(told.should_log("one") && !told.should_log("one") && told.should_log("two"));
+    assert!(refusals.should_log("one") && !refusals.should_log("one") && refusals.should_log("two"));
     for more in 0..1000 {
-        told.should_log(&more.to_string());
+        refusals.should_log(&more.to_string());
     }
-    assert!(told.0.lock().len() <= super::REFUSALS_MAX);
+    assert!(refusals.0.lock().len() <= super::REFUSALS_MAX);
 }
 
 #[test]

@@ -134,6 +134,7 @@ impl LocalInterest {
         true
     }
 
+    /// Stops sending interest over a peer's link.
     pub fn detach(&self, link: &Arc<Link>) {
         self.book.lock().links.retain(|known| !Arc::ptr_eq(known, link));
     }

@@ -42,6 +42,7 @@ pub const LOOP_PREFIX: &[u8] = b"$LDS.";
 /// This node's end of a link. It does not change while the link is open.
 #[derive(Debug)]
 pub struct LeafEnd {
+    /// Which end of the link this server is.
     pub role: Role,
     /// The cluster at the other end.
     pub origin: Origin,
@@ -49,6 +50,7 @@ pub struct LeafEnd {
     pub is_isolated: bool,
     /// The queue group in which this node announces its services, if other nodes have links to the same hub.
     pub service_queue: Option<Box<[u8]>>,
+    /// What may cross the link.
     pub rules: LinkRules,
     /// The permissions of the link's user, if they allow responses to the requests that it receives.
     pub responses: Option<Arc<PermissionChecker>>,

@@ -198,6 +198,7 @@ impl Router {
         self.accounts.read().values().map(|table| (table.name.clone(), table.len())).collect()
     }
 
+    /// The subjects that the server itself serves.
     pub fn services(&self) -> &ServiceRegistry {
         &self.services
     }
@@ -211,6 +212,7 @@ impl Router {
         &self.changes
     }
 
+    /// The interest of this node's clients, as peers learn it.
     pub fn local_interest(&self) -> &LocalInterest {
         &self.local_interest
     }

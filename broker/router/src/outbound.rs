@@ -239,13 +239,13 @@ impl Outbound {
     /// Waits until the queue has drained, for at most the stall limit. A client that reads nothing is not
     /// waited for again until it makes progress, unless it is near its limit.
     pub async fn wait_for_drain(&self, pressure: Pressure) {
-        let (patience, mark) = match pressure {
+        let (timeout, mark) = match pressure {
             Pressure::None | Pressure::Gone => return,
             Pressure::Soft => (SOFT_STALL, self.soft_mark / 2),
             Pressure::Hard => (HARD_STALL, self.max_pending / 4 * 3),
         };
         let written = self.written.load(Ordering::Relaxed);
-        let is_drained = self.drained_to(mark, patience).await;
+        let is_drained = self.drained_to(mark, timeout).await;
         if !is_drained && self.written.load(Ordering::Relaxed) == written {
             self.lagging.store(true, Ordering::Relaxed);
         }
@@ -258,9 +258,9 @@ impl Outbound {
     }
 
     /// Waits until at most `mark` bytes are queued or the connection ends. False if it takes longer than
-    /// `patience`.
-    async fn drained_to(&self, mark: usize, patience: Duration) -> bool {
-        let until = clock::monotonic() + patience;
+    /// `timeout`.
+    async fn drained_to(&self, mark: usize, timeout: Duration) -> bool {
+        let until = clock::monotonic() + timeout;
         loop {
             let drained = self.drained.notified();
             tokio::pin!(drained);
@@ -292,14 +292,14 @@ impl Outbound {
     /// Returns when the connection has ended, whatever still waits to be written. Cancel safe.
     pub async fn cut_off(&self) {
         loop {
-            let told = self.drained.notified();
-            tokio::pin!(told);
+            let drained = self.drained.notified();
+            tokio::pin!(drained);
             // Register, then check: waiters are notified after the flag is set.
-            told.as_mut().enable();
+            drained.as_mut().enable();
             if self.ended.load(Ordering::SeqCst) {
                 return;
             }
-            told.await;
+            drained.await;
         }
     }
 

@@ -30,18 +30,28 @@ use crate::stage::Staged;
 /// The version of this record format.
 pub const FORMAT: u32 = 7;
 
+/// The start of a stream: the receiver forgets the earlier interest of the sender.
 pub const SYNC: u8 = 1;
+/// A change of interest.
 pub const INTEREST: u8 = 2;
+/// A routed message.
 pub const MESSAGE: u8 = 3;
+/// A one-way message between servers.
 pub const FORWARD: u8 = 4;
+/// A request between servers.
 pub const CALL: u8 = 5;
+/// The response to a call.
 pub const ANSWER: u8 = 6;
+/// A change of the sender's identity.
 pub const IDENTITY: u8 = 7;
+/// A heartbeat.
 pub const PING: u8 = 8;
 
-/// Response statuses of calls.
+/// The status of a call that was handled.
 pub const ANSWERED: u8 = 0;
+/// The receiver does not know this kind of call.
 pub const NO_HANDLER: u8 = 1;
+/// The receiver has too many calls in progress.
 pub const TOO_MANY_CALLS: u8 = 2;
 
 const HEAD_BYTES: usize = 5;
@@ -120,13 +130,17 @@ pub(crate) fn put_interest(out: &mut Vec<u8>, record: &InterestRecord<'_>) {
 /// A peer's interest in a subject.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct InterestRecord<'a> {
+    /// The account.
     pub account: &'a [u8],
+    /// The subjects.
     pub filter: &'a [u8],
+    /// The queue group, or empty.
     pub queue: &'a [u8],
     pub(crate) count: u32,
     pub(crate) origin: Origin,
 }
 
+/// Decodes the body of an [`INTEREST`] record.
 pub fn interest(mut body: &[u8]) -> Result<InterestRecord<'_>, Malformed> {
     let record = InterestRecord {
         account: text(&mut body)?,
@@ -138,6 +152,7 @@ pub fn interest(mut body: &[u8]) -> Result<InterestRecord<'_>, Malformed> {
     if body.is_empty() { Ok(record) } else { Err(Malformed) }
 }
 
+/// Appends a [`MESSAGE`] record.
 pub fn put_message(
     out: &mut Vec<u8>,
     account: &AccountName,
@@ -185,17 +200,23 @@ pub fn put_message(
 /// A message that a peer routed here.
 #[derive(Clone, Debug)]
 pub struct RoutedMessage<'a> {
+    /// The account.
     pub account: &'a [u8],
+    /// The subject that it is routed by, which may differ from its own.
     pub to: &'a [u8],
+    /// The message.
     pub message: MessageRef<'a>,
     /// Whether plain subscriptions get it.
     pub plain: bool,
     /// The groups of which a member here gets it.
     pub queues: Vec<&'a [u8]>,
+    /// Whether it may be forwarded again.
     pub hop: Hop,
+    /// The cluster behind a leaf link that it came from, if any.
     pub origin: Origin,
 }
 
+/// Decodes the body of a [`MESSAGE`] record.
 pub fn message(mut body: &[u8]) -> Result<RoutedMessage<'_>, Malformed> {
     let (&flags, rest) = body.split_first().ok_or(Malformed)?;
     body = rest;

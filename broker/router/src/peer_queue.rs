@@ -77,6 +77,7 @@ impl Counter {
 pub struct PeerGone;
 
 impl Link {
+    /// An empty queue to `node`, not yet connected.
     pub fn new(node: NodeId) -> Arc<Self> {
         Arc::new(Self {
             node,
@@ -107,6 +108,7 @@ impl Link {
         self.name.lock().clone()
     }
 
+    /// Sets the peer's server name, for logs.
     pub fn set_name(&self, name: &str) {
         name.clone_into(&mut self.name.lock());
     }
@@ -116,6 +118,7 @@ impl Link {
         self.knows_origins.load(Ordering::Relaxed)
     }
 
+    /// Sets whether the peer understands records with an origin.
     pub fn set_knows_origins(&self, knows: bool) {
         self.knows_origins.store(knows, Ordering::Relaxed);
     }
@@ -300,9 +303,9 @@ impl Link {
         }
     }
 
-    /// Waits until no more than `mark` bytes wait, for no longer than `patience`.
-    async fn drained_to(&self, mark: usize, patience: Duration) {
-        let until = clock::monotonic() + patience;
+    /// Waits until no more than `mark` bytes wait, for no longer than `timeout`.
+    async fn drained_to(&self, mark: usize, timeout: Duration) {
+        let until = clock::monotonic() + timeout;
         loop {
             let drained = self.drained.notified();
             tokio::pin!(drained);

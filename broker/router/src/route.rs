@@ -23,11 +23,16 @@ use crate::table::{AccountTable, Interest, Subscription};
 /// All destinations of one subject.
 #[derive(Default)]
 pub struct Route {
+    /// Local subscriptions outside queue groups.
     pub plain: Vec<Target>,
+    /// Queue groups.
     pub queues: Vec<QueueGroup>,
+    /// Peers with subscriptions outside queue groups.
     pub links: Vec<LinkTarget>,
+    /// Leaf links.
     pub leaves: Vec<LeafTarget>,
     pub(crate) sinks: Vec<u32>,
+    /// Whether a request on the subject can get a response.
     pub responders: bool,
     /// The routes that continue it under other subjects or in other accounts.
     pub(crate) crossings: Vec<Crossing>,
@@ -41,6 +46,7 @@ pub struct Route {
 
 /// A local subscription, and where its messages are staged.
 pub struct Target {
+    /// The subscription.
     pub subscription: Arc<Subscription>,
     pub(crate) slot: u32,
     pub(crate) headers: bool,
@@ -68,8 +74,11 @@ impl Target {
 /// All members of a queue group that match; one of them gets the message.
 #[derive(Default)]
 pub struct QueueGroup {
+    /// The group's name.
     pub name: Box<[u8]>,
+    /// Its members on this node.
     pub members: Vec<Target>,
+    /// Peers with members.
     pub remote: Vec<RemoteMembers>,
     pub(crate) behind_leaves: Vec<LeafMembers>,
     /// While a message is staged: the link in [`Route::leaves`] that gets it for this group.
@@ -78,12 +87,14 @@ pub struct QueueGroup {
 
 /// A peer with members of a queue group.
 pub struct RemoteMembers {
+    /// The peer's slot in the stage.
     pub slot: u32,
     pub(crate) weight: u32,
 }
 
 /// A peer with plain subscriptions.
 pub struct LinkTarget {
+    /// The peer's slot in the stage.
     pub slot: u32,
 }
 
@@ -209,17 +220,17 @@ impl Route {
     }
 
     /// Keeps one random member of each queue group.
-    fn choose(&mut self, chance: &mut Rng) {
+    fn choose(&mut self, rng: &mut Rng) {
         for crossing in &mut self.crossings {
-            crossing.route.choose(chance);
+            crossing.route.choose(rng);
         }
         for group in self.queues.iter_mut().filter(|group| group.members.len() + group.remote.len() > 0) {
             if group.members.is_empty() {
-                let chosen = chance.below(group.remote.len());
+                let chosen = rng.below(group.remote.len());
                 group.remote.swap(0, chosen);
                 group.remote.truncate(1);
             } else {
-                let chosen = chance.below(group.members.len());
+                let chosen = rng.below(group.members.len());
                 group.members.swap(0, chosen);
                 group.members.truncate(1);
                 group.remote.clear();
@@ -287,6 +298,7 @@ pub struct RouteCache {
 }
 
 impl RouteCache {
+    /// An empty cache.
     pub fn new() -> Self {
         let hasher = RandomState::default();
         Self {
@@ -494,6 +506,7 @@ impl RouteCache {
         false
     }
 
+    /// The route at an index that a lookup returned.
     #[inline]
     pub fn route(&mut self, at: u32) -> &mut Route {
         &mut self.routes[at as usize]
@@ -504,8 +517,11 @@ impl RouteCache {
 #[derive(Default)]
 pub struct RoutesByAccount(Vec<AccountRoutes>);
 
+/// The routes of one account.
 pub struct AccountRoutes {
+    /// The account's subscriptions.
     pub table: Arc<AccountTable>,
+    /// The routes that were looked up in them.
     pub routes: RouteCache,
 }
 
@@ -539,6 +555,7 @@ impl RoutesByAccount {
         self.0.len() - 1
     }
 
+    /// The account at an index that a lookup returned.
     pub fn at(&mut self, at: usize) -> &mut AccountRoutes {
         &mut self.0[at]
     }

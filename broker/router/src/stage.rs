@@ -95,6 +95,7 @@ enum Congested {
 /// A message, and the reusable part of its wire form.
 #[derive(Clone, Copy)]
 pub struct Staged<'a> {
+    /// The message.
     pub message: MessageRef<'a>,
     /// The routing subject: the message's own, or the requester's inbox.
     pub to: &'a [u8],
@@ -588,11 +589,11 @@ fn admit(subscription: &Arc<Subscription>, ended: &mut Vec<Arc<Subscription>>) -
 /// Registers a pending flush with a queue group member before checking that it is still subscribed. The
 /// publisher's own output is ordered anyway.
 #[inline]
-fn register_pending_flush(slots: &mut [Slot], told: &mut Vec<u32>, at: u32, has_own: bool) {
+fn register_pending_flush(slots: &mut [Slot], registered: &mut Vec<u32>, at: u32, has_own: bool) {
     let slot = &mut slots[at as usize];
     if slot.held.is_none() && !(at == 0 && has_own) {
         slot.held = Some(slot.to.pending_flushes.begin());
-        told.push(at);
+        registered.push(at);
     }
 }
 

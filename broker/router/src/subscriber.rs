@@ -25,6 +25,7 @@ pub struct Subscriber {
     pub(crate) encoding: Encoding,
     /// Set for a leaf link. It gets one copy of a message, in the leaf protocol.
     pub leaf: Option<Arc<LeafEnd>>,
+    /// Publishers that have staged messages for it and not flushed them yet.
     pub pending_flushes: PendingFlushes,
     /// Whether the client takes headers.
     pub headers: AtomicBool,
@@ -80,6 +81,7 @@ impl Subscriber {
         Arc::clone(&self.client.lock())
     }
 
+    /// Sets the client that it belongs to.
     pub fn set_client(&self, client: Arc<ClientInfo>) {
         *self.client.lock() = client;
     }

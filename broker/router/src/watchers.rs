@@ -96,29 +96,29 @@ impl Watchers {
     }
 
     fn notify_in(&self, account: &AccountName, filter: &[u8]) {
-        let mut told = Vec::new();
+        let mut affected = Vec::new();
         {
             let accounts = self.accounts.lock();
             let Some(subjects) = accounts.get(account) else { return };
             if has_wildcard(filter) {
                 let watched =
                     with_literal_prefix(subjects, filter).filter(|(subject, _)| matches(filter, subject));
-                watched.for_each(|(_, watching)| told.extend(watching.iter().filter_map(Weak::upgrade)));
+                watched.for_each(|(_, watching)| affected.extend(watching.iter().filter_map(Weak::upgrade)));
             } else if let Some(watching) = subjects.get(filter) {
-                told.extend(watching.iter().filter_map(Weak::upgrade));
+                affected.extend(watching.iter().filter_map(Weak::upgrade));
             }
         }
-        told.into_iter().for_each(InterestWatcher::interest_changed);
+        affected.into_iter().for_each(InterestWatcher::interest_changed);
     }
 
     /// Notifies all watchers, after a peer connected or disconnected.
     pub(crate) fn notify_all(&self) {
-        let told: Vec<_> = {
+        let affected: Vec<_> = {
             let accounts = self.accounts.lock();
             let watching = accounts.values().flat_map(BTreeMap::values).flatten();
             watching.filter_map(Weak::upgrade).collect()
         };
-        told.into_iter().for_each(InterestWatcher::interest_changed);
+        affected.into_iter().for_each(InterestWatcher::interest_changed);
     }
 }
 
@@ -155,24 +155,24 @@ mod tests {
     fn a_watcher_is_notified_of_exactly_the_filters_that_match_its_subject() {
         let (watchers, counter) = (Watchers::default(), Arc::new(Counter::default()));
         let (account, other) = (AccountName::global(), AccountName::parse("other").expect("a valid name"));
-        let told = |account: &AccountName, filter: &str| {
+        let notified = |account: &AccountName, filter: &str| {
             watchers.notify(account, filter.as_bytes());
             counter.0.swap(0, Ordering::SeqCst)
         };
-        assert_eq!(told(&account, "push.1"), 0);
+        assert_eq!(notified(&account, "push.1"), 0);
         watchers.add(&account, b"push.1", weak(&counter), || false);
         watchers.add(&account, b"push.1", weak(&counter), || false);
 
-        assert_eq!(told(&account, "push.1"), 1);
-        assert_eq!(told(&account, "push.*"), 1);
-        assert_eq!(told(&account, ">"), 1);
-        assert_eq!(told(&account, "push.2"), 0);
-        assert_eq!(told(&account, "push.*.x"), 0);
-        assert_eq!(told(&other, "push.1"), 0);
+        assert_eq!(notified(&account, "push.1"), 1);
+        assert_eq!(notified(&account, "push.*"), 1);
+        assert_eq!(notified(&account, ">"), 1);
+        assert_eq!(notified(&account, "push.2"), 0);
+        assert_eq!(notified(&account, "push.*.x"), 0);
+        assert_eq!(notified(&other, "push.1"), 0);
         watchers.notify_all();
         assert_eq!(counter.0.swap(0, Ordering::SeqCst), 1);
         watchers.remove(&account, b"push.1", &weak(&counter));
-        assert_eq!(told(&account, "push.1"), 0);
+        assert_eq!(notified(&account, "push.1"), 0);
         assert_eq!(watchers.count.load(Ordering::SeqCst), 0);
     }
 

@@ -362,9 +362,9 @@ mod tests {
         let clock = Clock::system();
         let others = |ahead| ClockOffset::of(wall().plus(Nanos::from_secs(ahead)), uptime());
 
-        for (told, shown) in [(-1800, -1800), (-86_400, -86_400), (7200, 7200), (30, 0), (-30, 0)] {
-            clock.set_peer_time(Some(others(told)));
-            assert_eq!(ahead(&clock), shown, "{told}");
+        for (reported, shown) in [(-1800, -1800), (-86_400, -86_400), (7200, 7200), (30, 0), (-30, 0)] {
+            clock.set_peer_time(Some(others(reported)));
+            assert_eq!(ahead(&clock), shown, "{reported}");
         }
         clock.set_peer_time(Some(others(-7200)));
         clock.set_peer_time(None);

@@ -7,8 +7,8 @@ const ALPHABET: &[u8; 62] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwx
 /// A random name of `chars` letters and digits.
 #[must_use]
 pub fn generate(chars: usize) -> String {
-    let mut chance = Rng::new();
-    (0..chars).map(|_| char::from(ALPHABET[chance.below(ALPHABET.len())])).collect()
+    let mut rng = Rng::new();
+    (0..chars).map(|_| char::from(ALPHABET[rng.below(ALPHABET.len())])).collect()
 }
 
 #[cfg(test)]

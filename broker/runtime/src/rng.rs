@@ -60,11 +60,11 @@ mod tests {
 
     #[test]
     fn numbers_stay_below_their_bound_and_reach_all_of_it() {
-        let mut chance = Rng::new();
+        let mut rng = Rng::new();
         let mut seen = [false; 5];
 
         for _ in 0..1000 {
-            seen[chance.below(5)] = true;
+            seen[rng.below(5)] = true;
         }
 
         assert_eq!(seen, [true; 5]);

@@ -33,29 +33,51 @@ pub struct Tracer {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Trace {
     /// The message's `traceparent` header names the publisher's span.
-    Propagated { trace: TraceId, publisher: SpanId },
+    Propagated {
+        /// The publisher's trace.
+        trace: TraceId,
+        /// The publisher's span.
+        publisher: SpanId,
+    },
     /// The server started the trace. Every server derives the same ids, so the message needs no header.
-    Derived { trace: TraceId, publish: SpanId },
+    Derived {
+        /// The derived trace.
+        trace: TraceId,
+        /// The span of the publish.
+        publish: SpanId,
+    },
 }
 
 /// A finished span.
 pub struct Span {
+    /// What was done.
     pub name: Cow<'static, str>,
+    /// Its role in the trace.
     pub kind: SpanKind,
+    /// The trace that it belongs to.
     pub trace: TraceId,
+    /// Its id.
     pub id: SpanId,
+    /// Its parent.
     pub parent: Parent,
+    /// When it began.
     pub start: Timestamp,
+    /// When it ended.
     pub end: Timestamp,
+    /// Its attributes.
     pub attributes: Vec<KeyValue>,
+    /// Why it failed, if it did.
     pub error: Option<String>,
 }
 
 /// The parent of a span.
 #[derive(Clone, Copy)]
 pub enum Parent {
+    /// It is the root of its trace.
     None,
+    /// A span of this server.
     Local(SpanId),
+    /// A span of another process.
     Remote(SpanId),
 }
 

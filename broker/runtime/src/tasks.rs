@@ -103,7 +103,7 @@ impl Stop {
     /// Waits until the signal is set. Cancel safe.
     pub async fn stopped(&self) {
         // The sender lives as long as self: waiting can't fail.
-        let _ = self.signal.subscribe().wait_for(|told| *told).await;
+        let _ = self.signal.subscribe().wait_for(|is_stopped| *is_stopped).await;
     }
 }
 

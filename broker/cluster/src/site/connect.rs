@@ -64,7 +64,7 @@ struct Dialer {
 
 impl Dialer {
     async fn run(mut self) {
-        let (mut backoff, mut chance, mut was_connected) = (BACKOFF_MIN, Rng::new(), false);
+        let (mut backoff, mut rng, mut was_connected) = (BACKOFF_MIN, Rng::new(), false);
         loop {
             let started = clock::monotonic();
             match self.attempt().await {
@@ -81,7 +81,7 @@ impl Dialer {
                 Err(error) => self.report(error),
             }
             // Counted from the start of the attempt: one that timed out has waited already.
-            let jitter = 0.5 + chance.below(500) as f64 / 1000.0;
+            let jitter = 0.5 + rng.below(500) as f64 / 1000.0;
             tokio::time::sleep_until(started + backoff.mul_f64(jitter)).await;
             backoff = (backoff * 2).min(BACKOFF_MAX);
         }

@@ -410,12 +410,12 @@ mod tests {
     #[test]
     fn an_unpin_emits_an_advisory_even_without_a_pin() {
         let mut priority = priority(PriorityPolicy::PinnedClient);
-        let told = Advisory::Unpinned { group: "h".into(), reason: UnpinReason::Admin };
+        let advisory = Advisory::Unpinned { group: "h".into(), reason: UnpinReason::Admin };
 
-        assert_eq!(priority.unpin("h"), told);
+        assert_eq!(priority.unpin("h"), advisory);
         let mut one = terms(&mut priority, ask());
         priority.served(one.as_deref_mut(), NOW);
-        assert_eq!(priority.unpin("h"), told);
+        assert_eq!(priority.unpin("h"), advisory);
         assert_eq!(priority.pin_header(), Some(""));
     }
 

@@ -21,7 +21,9 @@ pub(crate) struct ServerNames {
 /// What only a client's frontend knows about its connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConnectionTimes {
+    /// When the client connected.
     pub started: Option<Timestamp>,
+    /// The last measured round-trip time.
     pub round_trip: Duration,
 }
 

@@ -30,6 +30,7 @@ pub struct Announcer {
 /// A subject that a service handles without a subscription.
 #[derive(Clone, Debug, Eq, Hash, PartialEq)]
 pub struct Served {
+    /// The subjects of interest.
     pub filter: String,
     /// Whether a hub should send its messages to this node, if the cluster has several links to it. Their order is kept
     /// while only one node says so.

@@ -88,6 +88,7 @@ impl LinkRules {
 pub struct SubjectRules(Option<Permissions>);
 
 impl SubjectRules {
+    /// Admits the subjects that `subscribe` allows.
     pub fn new(subscribe: SubscribeGrant) -> Self {
         let is_restricted = subscribe != SubscribeGrant::default();
         Self(is_restricted.then(|| Permissions::new(Grant { subscribe, ..Grant::default() })))

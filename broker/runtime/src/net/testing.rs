@@ -29,13 +29,13 @@ pub async fn write_all(writer: &impl Half, mut bytes: &[u8]) {
 
 /// Writes until the socket is full. Returns the bytes reported as written.
 pub fn fill(writer: &impl Half, bytes: &[u8]) -> usize {
-    let mut told = 0;
+    let mut written = 0;
     loop {
-        match try_write(writer, &bytes[told..]) {
-            Ok(count) => told += count,
+        match try_write(writer, &bytes[written..]) {
+            Ok(count) => written += count,
             Err(error) => {
                 assert_eq!(error.kind(), ErrorKind::WouldBlock);
-                return told;
+                return written;
             }
         }
     }

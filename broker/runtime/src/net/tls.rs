@@ -419,10 +419,10 @@ mod tests {
         let (mut client, _reader, writer) = pair(&TLS13).await;
         let bytes = much();
 
-        let told = fill(&writer, &bytes);
-        assert_eq!(fill(&writer, &bytes[told..]), 0, "nothing has been read");
+        let written = fill(&writer, &bytes);
+        assert_eq!(fill(&writer, &bytes[written..]), 0, "nothing has been read");
         let mut all = vec![0; bytes.len()];
-        let (read, ()) = tokio::join!(client.read_exact(&mut all), write_all(&writer, &bytes[told..]));
+        let (read, ()) = tokio::join!(client.read_exact(&mut all), write_all(&writer, &bytes[written..]));
 
         read.unwrap();
         assert!(all == bytes);
@@ -431,13 +431,13 @@ mod tests {
     #[tokio::test]
     async fn a_waiting_reader_flushes_pending_output() {
         let (mut client, mut reader, writer) = pair(&TLS13).await;
-        let told = fill(&writer, &much());
+        let written = fill(&writer, &much());
         // Treats the rest as TLS control data: no writer retries.
         let left = std::mem::take(&mut writer.0.channel.lock().unreported);
         assert!(left > 0);
 
         let waiting = tasks::spawn("reader", async move { reader.read(&mut BytesMut::new()).await.unwrap() });
-        let mut all = vec![0; told + left];
+        let mut all = vec![0; written + left];
         let read = tokio::time::timeout(Duration::from_secs(10), client.read_exact(&mut all)).await;
 
         read.expect("all of it comes").unwrap();
@@ -464,8 +464,8 @@ mod tests {
         for _ in 1..steps {
             tokio::task::consume_budget().await;
         }
-        let mut said = BytesMut::new();
-        let reading = reader.read(&mut said);
+        let mut received = BytesMut::new();
+        let reading = reader.read(&mut received);
         tokio::pin!(reading);
 
         assert!(futures::poll!(&mut reading).is_pending(), "a turn has no more steps");

@@ -123,8 +123,8 @@ impl Link {
             if channel.waiting.is_empty() {
                 // Frees the buffer: most sockets accept everything at once and rarely need it.
                 channel.waiting = BytesMut::new();
-                let Some(said) = channel.ping.take() else { return Ok(()) };
-                channel.put(|out| frames::pong(out, &said));
+                let Some(payload) = channel.ping.take() else { return Ok(()) };
+                channel.put(|out| frames::pong(out, &payload));
             }
             match self.writer.try_write(&channel.waiting) {
                 Ok(0) => return Err(ErrorKind::WriteZero.into()),
@@ -241,7 +241,7 @@ impl ReadHalf {
                 }
             }
             // The pong is sent before the next read.
-            Ok(Some(Piece::Ping(said))) => self.link.channel.lock().ping = Some(said),
+            Ok(Some(Piece::Ping(payload))) => self.link.channel.lock().ping = Some(payload),
             Ok(Some(Piece::Pong)) => {}
             Ok(Some(Piece::Close(farewell))) => {
                 self.link.channel.lock().close_payload = Some(farewell);

@@ -120,24 +120,24 @@ impl<P> FastBatches<P> {
     }
 
     /// Accepts a message. The first message of a batch needs a permit from `place`. Returns a ticket if the
-    /// message is to be stored. In either case, the caller sends the responses in `said` to the publisher.
+    /// message is to be stored. In either case, the caller sends the responses in `responses` to the publisher.
     pub fn offer(
         &mut self,
         fast: &FastReply<'_>,
         place: impl FnOnce() -> Option<P>,
         now: Duration,
-        said: &mut Vec<FastResponse>,
+        responses: &mut Vec<FastResponse>,
     ) -> Option<Ticket> {
         if !self.open.contains_key(fast.id)
             && let Err(error) = self.begin(fast, place, now)
         {
-            said.push(FastResponse::Refused(error));
+            responses.push(FastResponse::Refused(error));
             return None;
         }
         let batch = self.open.get_mut(fast.id)?;
         batch.touched = now;
         if fast.op == Op::Ping {
-            self.ping(fast, said);
+            self.ping(fast, responses);
             return None;
         }
         if let Some(ticket) = batch.rewrites.get_mut(&fast.seq).and_then(Option::take) {
@@ -145,13 +145,13 @@ impl<P> FastBatches<P> {
                 return Some(ticket);
             }
             // An earlier message was rejected in the meantime.
-            self.settle(&ticket, &PublishReply::Skipped, said);
+            self.settle(&ticket, &PublishReply::Skipped, responses);
             return None;
         }
         let batch = if batch.rewrites.is_empty() {
             batch
         } else {
-            self.skip_lost_rewrites(fast.id, said);
+            self.skip_lost_rewrites(fast.id, responses);
             self.open.get_mut(fast.id)?
         };
         // The batch is ending because of an error, which will be reported to the publisher.
@@ -160,10 +160,10 @@ impl<P> FastBatches<P> {
         }
         let expected = batch.last + 1;
         if fast.seq != expected {
-            said.push(FastResponse::Gap { expected, seq: fast.seq });
+            responses.push(FastResponse::Gap { expected, seq: fast.seq });
             if batch.gap == Gap::Fail || fast.seq < expected {
                 batch.committing = true;
-                self.finish(fast.id, said);
+                self.finish(fast.id, responses);
                 return None;
             }
         }
@@ -172,12 +172,12 @@ impl<P> FastBatches<P> {
             Op::CommitExclusive => {
                 batch.last = fast.seq - 1;
                 batch.committing = true;
-                self.finish(fast.id, said);
+                self.finish(fast.id, responses);
                 return None;
             }
             Op::Commit => batch.committing = true,
             Op::Start | Op::Append | Op::Ping if fast.seq == 1 => {
-                said.push(FastResponse::Ack { seq: 0, msgs: batch.flow });
+                responses.push(FastResponse::Ack { seq: 0, msgs: batch.flow });
             }
             Op::Start | Op::Append | Op::Ping => {}
         }
@@ -192,11 +192,11 @@ impl<P> FastBatches<P> {
 
     /// Skips messages that await a rewrite. They are offered before all others, so if another message arrives
     /// first, they were rejected.
-    fn skip_lost_rewrites(&mut self, id: &str, said: &mut Vec<FastResponse>) {
+    fn skip_lost_rewrites(&mut self, id: &str, responses: &mut Vec<FastResponse>) {
         while let Some(batch) = self.open.get_mut(id)
             && let Some(ticket) = batch.rewrites.values_mut().find_map(Option::take)
         {
-            self.settle(&ticket, &PublishReply::Skipped, said);
+            self.settle(&ticket, &PublishReply::Skipped, responses);
         }
     }
 
@@ -234,28 +234,28 @@ impl<P> FastBatches<P> {
         Ok(())
     }
 
-    fn ping(&mut self, fast: &FastReply<'_>, said: &mut Vec<FastResponse>) {
+    fn ping(&mut self, fast: &FastReply<'_>, responses: &mut Vec<FastResponse>) {
         let open = self.open.len();
         let Some(batch) = self.open.get_mut(fast.id) else { return };
         if fast.seq > batch.last {
-            said.push(FastResponse::Gap { expected: batch.last + 1, seq: fast.seq + 1 });
+            responses.push(FastResponse::Gap { expected: batch.last + 1, seq: fast.seq + 1 });
             if batch.gap == Gap::Ok {
                 batch.last = fast.seq;
                 if batch.pending == 0 {
                     batch.settled = batch.last;
                 }
-                if batch.flow_ack(open, said) {
+                if batch.flow_ack(open, responses) {
                     return;
                 }
             } else {
                 batch.committing = true;
-                if self.finish(fast.id, said) {
+                if self.finish(fast.id, responses) {
                     return;
                 }
             }
         }
         if let Some(batch) = self.open.get(fast.id) {
-            said.push(FastResponse::Ack { seq: batch.acked, msgs: batch.flow });
+            responses.push(FastResponse::Ack { seq: batch.acked, msgs: batch.flow });
         }
     }
 
@@ -282,7 +282,7 @@ impl<P> FastBatches<P> {
         &mut self,
         ticket: &Ticket,
         reply: &PublishReply,
-        said: &mut Vec<FastResponse>,
+        responses: &mut Vec<FastResponse>,
     ) -> Option<Bytes> {
         let open = self.open.len();
         let batch = self.open.get_mut(&ticket.id)?;
@@ -300,10 +300,10 @@ impl<P> FastBatches<P> {
                 // A duplicate is acked even if it ends the batch.
                 if batch.pending == 0 {
                     batch.settled = batch.last;
-                    batch.flow_ack(open, said);
+                    batch.flow_ack(open, responses);
                 }
                 if ends_with_it && ticket.commits {
-                    said.push(FastResponse::Ended { seq: *seq, count: 1, duplicate: true });
+                    responses.push(FastResponse::Ended { seq: *seq, count: 1, duplicate: true });
                     self.open.remove(&ticket.id);
                     return None;
                 }
@@ -317,24 +317,24 @@ impl<P> FastBatches<P> {
                     _ => ApiError::not_available(),
                 };
                 if ends_with_it {
-                    said.push(FastResponse::Refused(error));
+                    responses.push(FastResponse::Refused(error));
                     self.open.remove(&ticket.id);
                     return None;
                 }
-                said.push(FastResponse::Error { seq: ticket.seq, error });
+                responses.push(FastResponse::Error { seq: ticket.seq, error });
                 batch.skip(ticket);
             }
         }
         let final_reply = batch.final_reply.clone();
-        if self.finish(&ticket.id, said) {
+        if self.finish(&ticket.id, responses) {
             return final_reply;
         }
-        self.open.get_mut(&ticket.id)?.flow_ack(open, said);
+        self.open.get_mut(&ticket.id)?.flow_ack(open, responses);
         None
     }
 
     /// Ends a committing batch once all outcomes are known. Returns whether it ended.
-    fn finish(&mut self, id: &str, said: &mut Vec<FastResponse>) -> bool {
+    fn finish(&mut self, id: &str, responses: &mut Vec<FastResponse>) -> bool {
         let Some(batch) = self.open.get_mut(id) else { return false };
         if batch.pending == 0 {
             batch.settled = batch.last;
@@ -342,7 +342,7 @@ impl<P> FastBatches<P> {
         if !batch.committing || batch.pending > 0 {
             return false;
         }
-        said.push(FastResponse::Ended { seq: batch.stored, count: batch.last, duplicate: false });
+        responses.push(FastResponse::Ended { seq: batch.stored, count: batch.last, duplicate: false });
         self.open.remove(id);
         true
     }
@@ -392,7 +392,7 @@ impl<P> FastBatch<P> {
     }
 
     /// Acks the settled messages if an ack is due. Returns whether it was.
-    fn flow_ack(&mut self, open: usize, said: &mut Vec<FastResponse>) -> bool {
+    fn flow_ack(&mut self, open: usize, responses: &mut Vec<FastResponse>) -> bool {
         let flow = u64::from(self.flow);
         if self.settled < self.acked + flow {
             return false;
@@ -405,7 +405,7 @@ impl<P> FastBatch<P> {
         } else {
             (self.flow / 2).max(share).min(self.flow)
         };
-        said.push(FastResponse::Ack { seq: self.acked, msgs: self.flow });
+        responses.push(FastResponse::Ack { seq: self.acked, msgs: self.flow });
         true
     }
 }
@@ -427,27 +427,27 @@ mod tests {
         fn send(&mut self, id: &str, flow: u16, mode: &str, seq: u64, op: u8) -> (Option<Ticket>, String) {
             let reply = format!("i.{id}.{flow}.{mode}.{seq}.{op}.$FI");
             let fast = FastReply::parse(reply.as_bytes()).unwrap();
-            let mut said = Vec::new();
-            let ticket = self.0.offer(&fast, || Some(()), Duration::ZERO, &mut said);
-            (ticket, text(&said))
+            let mut responses = Vec::new();
+            let ticket = self.0.offer(&fast, || Some(()), Duration::ZERO, &mut responses);
+            (ticket, text(&responses))
         }
 
         fn settle(&mut self, ticket: Option<Ticket>, reply: PublishReply) -> String {
-            let mut said = Vec::new();
-            self.0.settle(&ticket.expect("the message was accepted"), &reply, &mut said);
-            text(&said)
+            let mut responses = Vec::new();
+            self.0.settle(&ticket.expect("the message was accepted"), &reply, &mut responses);
+            text(&responses)
         }
     }
 
-    fn text(said: &[FastResponse]) -> String {
-        let line = |said: &FastResponse| match said {
+    fn text(responses: &[FastResponse]) -> String {
+        let line = |response: &FastResponse| match response {
             FastResponse::Ack { seq, msgs } => format!("ack {seq} every {msgs}"),
             FastResponse::Gap { expected, seq } => format!("gap {expected} to {seq}"),
             FastResponse::Error { seq, error } => format!("error {seq} {}", error.err_code),
             FastResponse::Ended { seq, count, .. } => format!("end {count} at {seq}"),
             FastResponse::Refused(error) => format!("refused {}", error.err_code),
         };
-        said.iter().map(line).collect::<Vec<_>>().join(", ")
+        responses.iter().map(line).collect::<Vec<_>>().join(", ")
     }
 
     fn stored(seq: u64) -> PublishReply {
@@ -461,13 +461,13 @@ mod tests {
     #[test]
     fn acks_come_every_so_many_messages_and_the_last_ends_the_batch() {
         let mut bench = Bench::new(10);
-        let (first, said) = bench.send("b", 2, "fail", 1, 0);
-        assert_eq!(said, "ack 0 every 2");
+        let (first, responses) = bench.send("b", 2, "fail", 1, 0);
+        assert_eq!(responses, "ack 0 every 2");
         assert_eq!(bench.settle(first, stored(5)), "");
         let (second, _) = bench.send("b", 2, "fail", 2, 1);
         assert_eq!(bench.settle(second, stored(6)), "ack 2 every 2");
-        let (third, said) = bench.send("b", 2, "fail", 3, 2);
-        assert_eq!(said, "");
+        let (third, responses) = bench.send("b", 2, "fail", 3, 2);
+        assert_eq!(responses, "");
         assert_eq!(bench.settle(third, stored(7)), "end 3 at 7");
         assert_eq!(bench.send("b", 2, "fail", 4, 1).1, "refused 10208");
     }
@@ -476,8 +476,8 @@ mod tests {
     fn a_commit_without_a_message_ends_at_the_one_before() {
         let mut bench = Bench::new(10);
         let (first, _) = bench.send("b", 9, "ok", 1, 0);
-        let (none, said) = bench.send("b", 9, "ok", 2, 3);
-        assert!(none.is_none() && said.is_empty(), "the first is in flight");
+        let (none, responses) = bench.send("b", 9, "ok", 2, 3);
+        assert!(none.is_none() && responses.is_empty(), "the first is in flight");
         assert_eq!(bench.settle(first, stored(5)), "end 1 at 5");
     }
 
@@ -494,11 +494,11 @@ mod tests {
         ];
         for (messages, expected) in cases {
             let mut batches = Bench::new(1).0;
-            let (mut said, mut in_flight) = (Vec::new(), Vec::new());
+            let (mut responses, mut in_flight) = (Vec::new(), Vec::new());
             for message in messages {
                 let subject = Bytes::from(format!("i.b.9.fail.{}.$FI", message.trim_end_matches('!')));
                 let fast = FastReply::parse(&subject).unwrap();
-                let ticket = batches.offer(&fast, || Some(()), Duration::ZERO, &mut said);
+                let ticket = batches.offer(&fast, || Some(()), Duration::ZERO, &mut responses);
                 batches.note_reply("b", &subject);
                 in_flight.extend(ticket.map(|ticket| (ticket, subject, message.ends_with('!'))));
             }
@@ -511,11 +511,14 @@ mod tests {
                     (false, false) => stored(1),
                 };
                 is_cut |= is_refused;
-                to = batches.settle(&ticket, &reply, &mut said).unwrap_or_else(|| subject.clone());
+                to = batches.settle(&ticket, &reply, &mut responses).unwrap_or_else(|| subject.clone());
                 batches.note_reply("b", &subject);
             }
 
-            assert!(matches!(said.last(), Some(FastResponse::Ended { .. })), "{messages:?}: {said:?}");
+            assert!(
+                matches!(responses.last(), Some(FastResponse::Ended { .. })),
+                "{messages:?}: {responses:?}"
+            );
             assert_eq!(to, format!("i.b.9.fail.{expected}.$FI"), "{messages:?}");
         }
     }
@@ -527,8 +530,8 @@ mod tests {
             let (first, _) = bench.send(mode, 9, mode, 1, 0);
             bench.settle(first, stored(1));
         }
-        let (fourth, said) = bench.send("ok", 9, "ok", 4, 1);
-        assert_eq!(said, "gap 2 to 4");
+        let (fourth, responses) = bench.send("ok", 9, "ok", 4, 1);
+        assert_eq!(responses, "gap 2 to 4");
         bench.settle(fourth, stored(2));
         let (commit, _) = bench.send("ok", 9, "ok", 5, 2);
         assert_eq!(bench.settle(commit, stored(3)), "end 5 at 3");
@@ -575,8 +578,8 @@ mod tests {
         assert_eq!(bench.settle(first, stored(1)), "ack 1 every 1");
         bench.0.mark_for_rewrite(&second.unwrap(), Duration::ZERO);
         assert_eq!(bench.settle(third, stored(2)), "");
-        let (second, said) = bench.send("b", 1, "ok", 2, 1);
-        assert_eq!(said, "");
+        let (second, responses) = bench.send("b", 1, "ok", 2, 1);
+        assert_eq!(responses, "");
         assert_eq!(bench.settle(second, stored(3)), "ack 3 every 1");
     }
 
@@ -595,9 +598,9 @@ mod tests {
         let (second, _) = bench.send("b", 9, "fail", 2, 1);
         assert!(bench.0.is_chained());
         assert_eq!(bench.settle(second, refused()), "error 2 10003");
-        let (third, said) = bench.send("b", 9, "fail", 3, 1);
+        let (third, responses) = bench.send("b", 9, "fail", 3, 1);
         assert!(third.is_none());
-        assert_eq!(said, "end 1 at 1");
+        assert_eq!(responses, "end 1 at 1");
     }
 
     #[test]
@@ -608,9 +611,9 @@ mod tests {
         bench.settle(first, stored(1));
         bench.0.mark_for_rewrite(&second.unwrap(), Duration::ZERO);
 
-        let (third, said) = bench.send("b", 9, "fail", 3, 1);
+        let (third, responses) = bench.send("b", 9, "fail", 3, 1);
         assert!(third.is_none());
-        assert_eq!(said, "end 1 at 1");
+        assert_eq!(responses, "end 1 at 1");
     }
 
     #[test]
@@ -619,8 +622,8 @@ mod tests {
 
         for (mode, end) in [("fail", "end 1 at 5"), ("ok", "end 1 at 0")] {
             let (only, _) = bench.send("b", 1, mode, 1, 2);
-            let said = bench.settle(only, PublishReply::Duplicate { seq: Seq(5) });
-            assert_eq!(said, format!("ack 1 every 1, {end}"));
+            let responses = bench.settle(only, PublishReply::Duplicate { seq: Seq(5) });
+            assert_eq!(responses, format!("ack 1 every 1, {end}"));
         }
     }
 
@@ -638,8 +641,8 @@ mod tests {
     fn open_batches_are_limited_and_idle_ones_expire() {
         let mut bench = Bench::new(2);
         bench.send("a", 9, "ok", 1, 0);
-        let (second, said) = bench.send("b", 9, "ok", 1, 0);
-        assert_eq!(said, "ack 0 every 1", "concurrent batches use slow start");
+        let (second, responses) = bench.send("b", 9, "ok", 1, 0);
+        assert_eq!(responses, "ack 0 every 1", "concurrent batches use slow start");
         assert_eq!(bench.send("c", 9, "ok", 1, 0).1, "refused 10211");
         assert_eq!(bench.settle(second, stored(1)), "ack 1 every 2");
         assert_eq!(bench.0.next_expiry(), Some(IDLE_MAX));
@@ -652,10 +655,10 @@ mod tests {
     fn a_batch_begins_only_with_a_permit() {
         let mut bench = Bench::new(2);
         let fast = FastReply::parse(b"i.b.9.ok.1.0.$FI").unwrap();
-        let mut said = Vec::new();
+        let mut responses = Vec::new();
 
-        assert!(bench.0.offer(&fast, || None, Duration::ZERO, &mut said).is_none());
+        assert!(bench.0.offer(&fast, || None, Duration::ZERO, &mut responses).is_none());
 
-        assert_eq!(text(&said), "refused 10211");
+        assert_eq!(text(&responses), "refused 10211");
     }
 }

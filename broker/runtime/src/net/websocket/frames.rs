@@ -187,10 +187,10 @@ fn control(head: &Head, received: &mut BytesMut) -> Result<Option<Piece>, &'stat
 }
 
 /// The reply to a client's close frame: the same payload, if it is valid.
-fn close_reply(said: Vec<u8>) -> Result<Vec<u8>, &'static str> {
-    let (status, text) = match said.split_first_chunk() {
+fn close_reply(payload: Vec<u8>) -> Result<Vec<u8>, &'static str> {
+    let (status, text) = match payload.split_first_chunk() {
         Some((status, text)) => (u16::from_be_bytes(*status), text),
-        None if said.is_empty() => return Ok(said),
+        None if payload.is_empty() => return Ok(payload),
         None => return Err("close frame payload cannot be 1 byte"),
     };
     // The other codes are unassigned, or reserved for connections that ended without a status.
@@ -200,7 +200,7 @@ fn close_reply(said: Vec<u8>) -> Result<Vec<u8>, &'static str> {
     if std::str::from_utf8(text).is_err() {
         return Ok(close_payload(INVALID_UTF8, "invalid utf8 body in close frame"));
     }
-    Ok(said)
+    Ok(payload)
 }
 
 /// The payload of a close frame. The reason must be short.
@@ -219,8 +219,8 @@ pub(super) fn close(into: &mut BytesMut, farewell: &[u8]) {
 }
 
 /// Writes a pong.
-pub(super) fn pong(into: &mut BytesMut, said: &[u8]) {
-    write_control(into, PONG, said);
+pub(super) fn pong(into: &mut BytesMut, payload: &[u8]) {
+    write_control(into, PONG, payload);
 }
 
 fn write_control(into: &mut BytesMut, opcode: u8, payload: &[u8]) {
@@ -345,8 +345,8 @@ mod tests {
 
     #[test]
     fn a_close_frame_is_echoed_unless_it_is_not_utf8() {
-        let check = |said: &[u8], answer: &[u8]| {
-            let (_, others) = take(&masked(FINAL | CLOSE, said), 0).unwrap();
+        let check = |payload: &[u8], answer: &[u8]| {
+            let (_, others) = take(&masked(FINAL | CLOSE, payload), 0).unwrap();
             assert_eq!(others, [Piece::Close(answer.to_vec())]);
         };
 
