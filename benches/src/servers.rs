@@ -91,7 +91,7 @@ impl Binaries {
 fn build_levee() -> anyhow::Result<PathBuf> {
     if let Some(cargo) = std::env::var_os("CARGO") {
         let built = Command::new(cargo)
-            .args(["build", "--release", "--locked", "--package", "levee-cli"])
+            .args(["build", "--profile", "dist", "--locked", "--package", "levee-cli"])
             .status()
             .context("can not run cargo")?;
         ensure!(built.success(), "levee was not built");

@@ -1,6 +1,6 @@
 """Measures how fast the Kafka source stores a backlog of 1 KiB records. It is not part of the suite.
 
-LEVEE_BINARY=path/to/release/levee python -m pytest -s tests/connect/measure_kafka_source.py
+LEVEE_BINARY=path/to/dist/levee python -m pytest -s tests/connect/measure_kafka_source.py
 """
 
 import asyncio

@@ -164,7 +164,7 @@ fn read(path: &PathBuf, counter: Counter) -> anyhow::Result<BTreeMap<String, f64
 fn write(path: &PathBuf, counter: Counter, counts: &BTreeMap<String, f64>) -> anyhow::Result<()> {
     let compiler = Command::new("rustc").arg("--version").output().context("can not run rustc")?;
     let mut text = format!(
-        "# Instructions for each message or operation, by `cargo run --release -p levee-benches --bin instructions`.\n\
+        "# Instructions for each message or operation, by `cargo run --profile dist -p levee-benches --bin instructions`.\n\
          # They depend on the compiler: {}\n",
         String::from_utf8_lossy(&compiler.stdout).trim()
     );
