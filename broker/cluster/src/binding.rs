@@ -9,6 +9,7 @@ use tonic::metadata::MetadataMap;
 use crate::Peers;
 use crate::gate::ClusterConnection;
 use crate::proto::Identity;
+use crate::refusal::PeerRefusal;
 use crate::tls::PeerCertificate;
 
 /// Worded for the logs of both sides.
@@ -37,7 +38,7 @@ impl Peers {
         let Some(metadata) = raft_hello else { return Ok(()) };
         let node = RaftService::sender(metadata).map_err(Status::permission_denied)?;
         self.authorize_node(connection.certificate.as_deref(), node)?;
-        connection.bind(node).map_err(Status::permission_denied)
+        connection.bind(node).map_err(|refusal| Status::permission_denied(refusal.to_string()))
     }
 
     /// [`Self::validate_peer`], for a node whose connection may have a certificate.
@@ -45,15 +46,17 @@ impl Peers {
         &self,
         other: &Identity,
         certificate: Option<&PeerCertificate>,
-    ) -> Result<Option<NodeId>, String> {
+    ) -> Result<Option<NodeId>, PeerRefusal> {
         let Some((tls, certificate)) = self.tls.get().zip(certificate) else {
             return self.validate_peer(other);
         };
         let Some(node) = self.validate_peer(other)? else { return Ok(None) };
         certificate.check_name(&other.server_name)?;
         if let Some(known) = self.known_name(node) {
-            certificate.check_name(&known).map_err(|reason| {
-                format!("server {:?} has the node id of server {known:?}: {reason}", other.server_name)
+            certificate.check_name(&known).map_err(|cause| PeerRefusal::IdOfAnotherServer {
+                server: other.server_name.clone(),
+                known,
+                cause,
             })?;
         }
         tls.record_key(node, certificate);
@@ -70,7 +73,9 @@ impl Peers {
             return Ok(());
         };
         match self.known_name(node) {
-            Some(name) => certificate.check_name(&name).map_err(Status::permission_denied),
+            Some(name) => certificate
+                .check_name(&name)
+                .map_err(|refusal| Status::permission_denied(refusal.to_string())),
             // Its link is still in the handshake, and Raft retries at once.
             None => Err(Status::unavailable(format!("node {node} has not introduced itself yet"))),
         }

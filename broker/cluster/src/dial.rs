@@ -239,7 +239,7 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
     let node = match vetted {
         Ok(None) => return Ended::Ourselves,
         Ok(Some(node)) => node,
-        Err(reason) => return Ended::Refused(reason),
+        Err(refusal) => return Ended::Refused(refusal.to_string()),
     };
     if !welcome.refusal.is_empty() {
         return Ended::Refused(welcome.refusal);

@@ -10,6 +10,7 @@ use levee_protocol::ids::NodeId;
 
 use super::Peers;
 use super::proto::Identity;
+use crate::refusal::PeerRefusal;
 
 /// The uid for `survivors`, which now have `uids`. Two sets of survivors that recover apart get different ones.
 pub fn next_uid<'a>(uids: impl Iterator<Item = &'a str>, survivors: &BTreeSet<NodeId>) -> String {
@@ -58,24 +59,27 @@ fn compare(own: &Identity, other: &Identity) -> Result<(), Mismatch> {
 
 impl Peers {
     /// Refuses a peer whose store directory belongs to another cluster.
-    pub(super) fn check_cluster(&self, own: &Identity, other: &Identity) -> Result<(), String> {
-        let left_behind = |old: &Identity, new: &Identity| {
-            format!(
-                "the cluster of server '{}' was recovered from a lost quorum without server '{1}'; server '{1}' can only join it with an empty store_dir",
-                new.server_name, old.server_name
-            )
+    pub(super) fn check_cluster(&self, own: &Identity, other: &Identity) -> Result<(), PeerRefusal> {
+        let left_behind = |old: &Identity, new: &Identity| PeerRefusal::LeftBehind {
+            server: old.server_name.clone(),
+            recovered: new.server_name.clone(),
         };
         compare(own, other).map_err(|mismatch| match mismatch {
-            Mismatch::OtherCluster => format!(
-                "the store directory of server '{}' belongs to another cluster ({}) than that of server '{}' ({})",
-                other.server_name, other.cluster_uid, own.server_name, own.cluster_uid
-            ),
+            Mismatch::OtherCluster => PeerRefusal::OtherCluster {
+                server: other.server_name.clone(),
+                uid: other.cluster_uid.clone(),
+                own: own.server_name.clone(),
+                own_uid: own.cluster_uid.clone(),
+            },
             Mismatch::PeerIsOld => left_behind(other, own),
             Mismatch::OwnIsOld => {
                 // A recovery of a copy of a connected node's directory, as in a drill, says nothing about this cluster.
-                let is_copy = self.state.lock().peers.get(&NodeId(other.node)).is_some_and(|peer| {
-                    peer.is_alive() && peer.identity.instance != other.instance
-                });
+                let is_copy = self
+                    .state
+                    .lock()
+                    .peers
+                    .get(&NodeId(other.node))
+                    .is_some_and(|peer| peer.is_alive() && peer.identity.instance != other.instance);
                 if !is_copy {
                     self.left_behind.notify_one();
                 }

@@ -5,6 +5,7 @@ use levee_protocol::ids::NodeId;
 
 use super::Peers;
 use super::proto::Identity;
+use crate::refusal::PeerRefusal;
 
 impl Identity {
     pub(super) fn levels(&self) -> LevelRange {
@@ -35,19 +36,22 @@ impl Peers {
 }
 
 /// Refuses a peer whose build has no level in common with this one, or is too old for the cluster's `level`.
-pub(super) fn check(other: &Identity, level: FeatureLevel) -> Result<(), String> {
+pub(super) fn check(other: &Identity, level: FeatureLevel) -> Result<(), PeerRefusal> {
     let (levels, Identity { server_name, version, .. }) = (other.levels(), other);
     if levels.newest_shared(LevelRange::SUPPORTED).is_none() {
-        return Err(format!(
-            "server '{server_name}' (version {version}) supports feature levels {levels} and its peer supports {}; upgrade one release at a time",
-            LevelRange::SUPPORTED
-        ));
+        return Err(PeerRefusal::NoSharedLevel {
+            server: server_name.clone(),
+            version: version.clone(),
+            levels,
+        });
     }
     if levels.max < level {
-        return Err(format!(
-            "server '{server_name}' (version {version}) supports feature level {} at most and the cluster is at level {level}; upgrade that server",
-            levels.max
-        ));
+        return Err(PeerRefusal::LevelTooLow {
+            server: server_name.clone(),
+            version: version.clone(),
+            max: levels.max,
+            level,
+        });
     }
     Ok(())
 }
@@ -63,7 +67,9 @@ mod tests {
     #[test]
     fn the_first_release_is_accepted_until_the_level_is_raised() {
         assert_eq!(check(&build(0, 0), FeatureLevel::V1), Ok(()));
-        assert!(check(&build(0, 0), FeatureLevel::V2).unwrap_err().contains("upgrade that server"));
+        assert!(
+            check(&build(0, 0), FeatureLevel::V2).unwrap_err().to_string().contains("upgrade that server")
+        );
     }
 
     #[test]
@@ -72,7 +78,10 @@ mod tests {
 
         assert_eq!(check(&build(latest.0, latest.0 + 1), latest), Ok(()));
         assert!(
-            check(&build(latest.0 + 1, latest.0 + 2), latest).unwrap_err().contains("one release at a time")
+            check(&build(latest.0 + 1, latest.0 + 2), latest)
+                .unwrap_err()
+                .to_string()
+                .contains("one release at a time")
         );
     }
 }

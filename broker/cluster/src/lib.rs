@@ -40,6 +40,7 @@ pub mod kinds;
 mod levels;
 mod outgoing;
 mod receive;
+mod refusal;
 mod round_trip;
 pub mod routes;
 pub mod rpc;
@@ -85,6 +86,7 @@ pub use self::connection::Connection;
 pub use self::credentials::Credentials;
 use self::credentials::PeerCredentials;
 pub use self::gate::accept;
+use self::refusal::PeerRefusal;
 pub use self::routes::Routes;
 pub use self::service::PeerService;
 pub use self::tls::RouteTls;
@@ -543,16 +545,14 @@ impl Peers {
         }
     }
 
-    /// Validates a node's identity. `Err` is a human-readable reason; `None` means it is this node.
-    fn validate_peer(&self, other: &Identity) -> Result<Option<NodeId>, String> {
+    /// Validates a node's identity. `None` means it is this node.
+    fn validate_peer(&self, other: &Identity) -> Result<Option<NodeId>, PeerRefusal> {
         if other.format != peer_frames::FORMAT {
-            return Err(format!(
-                "server '{}' (version {}) speaks another format of the cluster protocol ({} instead of {}); upgrade one release at a time",
-                other.server_name,
-                other.version,
-                other.format,
-                peer_frames::FORMAT
-            ));
+            return Err(PeerRefusal::Format {
+                server: other.server_name.clone(),
+                version: other.version.clone(),
+                format: other.format,
+            });
         }
         if other.instance == self.instance {
             return Ok(None);
@@ -560,23 +560,22 @@ impl Peers {
         let own = self.own.lock().clone();
         let is_made_up = own.cluster_name_made_up || other.cluster_name_made_up;
         if other.cluster_name != own.cluster_name && !is_made_up {
-            return Err(format!(
-                "server '{}' is in cluster '{}', server '{}' in cluster '{}'; servers of one cluster need the same cluster name",
-                other.server_name, other.cluster_name, own.server_name, own.cluster_name
-            ));
+            return Err(PeerRefusal::ClusterName {
+                server: other.server_name.clone(),
+                cluster: other.cluster_name.clone(),
+                own: own.server_name,
+                own_cluster: own.cluster_name,
+            });
         }
         if other.node == own.node {
-            return Err(format!(
-                "server '{}' runs from a copy of the store directory of server '{}'; each server needs a directory of its own",
-                other.server_name, own.server_name
-            ));
+            return Err(PeerRefusal::CopiedStore {
+                server: other.server_name.clone(),
+                original: own.server_name,
+            });
         }
         self.check_cluster(&own, other)?;
         if other.server_name == own.server_name {
-            return Err(format!(
-                "server name '{}' is used by two servers; names must be unique",
-                own.server_name
-            ));
+            return Err(PeerRefusal::DuplicateName(own.server_name));
         }
         let state = self.state.lock();
         levels::check(other, state.level)?;
@@ -589,19 +588,16 @@ impl Peers {
                 && (known.server_name != other.server_name || known.cluster_address != other.cluster_address)
         });
         if let Some(peer) = same_node {
-            return Err(format!(
-                "server '{}' runs from a copy of the store directory of server '{}'; each server needs a directory of its own",
-                other.server_name, peer.identity.server_name
-            ));
+            return Err(PeerRefusal::CopiedStore {
+                server: other.server_name.clone(),
+                original: peer.identity.server_name.clone(),
+            });
         }
         let same_name = state.peers.iter().find(|(node, peer)| {
             node.0 != other.node && peer.is_alive() && peer.identity.server_name == other.server_name
         });
         if same_name.is_some() {
-            return Err(format!(
-                "server name '{}' is used by two servers; names must be unique",
-                other.server_name
-            ));
+            return Err(PeerRefusal::DuplicateName(other.server_name.clone()));
         }
         Ok(Some(NodeId(other.node)))
     }

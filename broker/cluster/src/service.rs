@@ -52,7 +52,7 @@ impl peer_server::Peer for PeerService {
                 (Some(node), Some(socket)) => socket.bind(node).map(|()| Some(node)),
                 _ => Ok(node),
             });
-        let node = match vetted {
+        let node = match vetted.map_err(|refusal| refusal.to_string()) {
             Ok(Some(node)) => node,
             Ok(None) => {
                 // Ourselves: our own dialer finds that out from the identity.

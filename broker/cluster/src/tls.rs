@@ -37,6 +37,7 @@ pub(super) use self::policy::PeerCertificate;
 use self::policy::Policy;
 use self::verifier::Expected;
 pub use self::verifier::{client_config_by_name, client_config_for_hub};
+use crate::refusal::CertificateRefusal;
 
 /// rustls reads 4 KiB at a time, which would be a system call each.
 const READ_BUFFER_BYTES: usize = 64 << 10;
@@ -74,7 +75,9 @@ impl RouteTls {
     /// Checks that the other servers will let this one act as `server_name`.
     pub fn check_own_name(&self, server_name: &str) -> Result<(), String> {
         let own = own_certificates(&self.keyring.current());
-        own.iter().try_for_each(|own| PeerCertificate::unrestricted_by_site(own).check_name(server_name))
+        own.iter()
+            .try_for_each(|own| PeerCertificate::unrestricted_by_site(own).check_name(server_name))
+            .map_err(|refusal| refusal.to_string())
     }
 
     /// The time for a handshake.
@@ -100,7 +103,7 @@ impl RouteTls {
                 .and_then(|peer| self.with_policy(&keys, |policy| policy.admit_dialer(&peer)));
             let line = match &verdict {
                 Ok(_) => ACCEPTED.to_owned(),
-                Err(reason) => REFUSED.chars().chain(reason.chars()).take(VERDICT_BYTES_MAX / 2).collect(),
+                Err(reason) => format!("{REFUSED}{reason}").chars().take(VERDICT_BYTES_MAX / 2).collect(),
             };
             let sent = async {
                 stream.write_all(format!("{line}\r\n").as_bytes()).await?;
@@ -108,7 +111,7 @@ impl RouteTls {
             };
             let sent = sent.await;
             // A dialer that refuses this server too has left already; the reason still belongs in the log.
-            let peer = verdict.map_err(TlsError::Mismatch)?;
+            let peer = verdict.map_err(|refusal| TlsError::Mismatch(refusal.to_string()))?;
             sent?;
             Ok((stream, peer))
         };
@@ -134,7 +137,7 @@ impl RouteTls {
                 .and_then(|peer| self.with_policy(&keys, |policy| policy.admit(&peer)));
             let mut line = Vec::new();
             let read = (&mut stream).take(VERDICT_BYTES_MAX as u64).read_until(b'\n', &mut line).await;
-            let peer = peer.map_err(TlsError::Mismatch)?;
+            let peer = peer.map_err(|refusal| TlsError::Mismatch(refusal.to_string()))?;
             read?;
             read_verdict(&line)?;
             Ok((stream, peer))
@@ -178,9 +181,9 @@ fn own_certificates(keys: &Keys) -> Vec<Certificate> {
 }
 
 /// The peer's own certificate, which is the first of its chain.
-fn read_own(chain: Option<&[CertificateDer<'_>]>) -> Result<Certificate, String> {
+fn read_own(chain: Option<&[CertificateDer<'_>]>) -> Result<Certificate, CertificateRefusal> {
     let own = chain.and_then(<[_]>::first).and_then(|der| Certificate::read(der));
-    own.ok_or_else(|| "the names in the certificate can not be read".to_owned())
+    own.ok_or(CertificateRefusal::Unreadable)
 }
 
 fn read_verdict(line: &[u8]) -> Result<(), TlsError> {

@@ -10,6 +10,7 @@ use levee_runtime::net::admission::{CappedStream, Slot};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::{Connected, TcpConnectInfo};
 
+use crate::refusal::PeerRefusal;
 use crate::tls::PeerCertificate;
 
 /// The connection of a request to the cluster port, among the request's extensions.
@@ -29,10 +30,10 @@ impl ClusterConnection {
     }
 
     /// Binds a TLS connection to the node of its first hello, and refuses hellos of any other node.
-    pub(crate) fn bind(&self, node: NodeId) -> Result<(), String> {
+    pub(crate) fn bind(&self, node: NodeId) -> Result<(), PeerRefusal> {
         match *self.node.get_or_init(|| node) {
             bound if bound == node || self.certificate.is_none() => Ok(()),
-            bound => Err(format!("a connection of node {bound} can not act as node {node}")),
+            bound => Err(PeerRefusal::BoundConnection { bound, node }),
         }
     }
 }

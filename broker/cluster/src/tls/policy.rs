@@ -8,6 +8,8 @@ use levee_config::Config;
 use levee_config::tls::ClusterTls;
 use levee_runtime::net::certificate::{Certificate, SiteName};
 
+use crate::refusal::CertificateRefusal;
+
 /// The identities that a peer's certificate grants.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct PeerCertificate {
@@ -34,10 +36,10 @@ impl PeerCertificate {
     }
 
     /// Checks that its holder may act as `server`.
-    pub(crate) fn check_name(&self, server: &str) -> Result<(), String> {
+    pub(crate) fn check_name(&self, server: &str) -> Result<(), CertificateRefusal> {
         match &self.servers {
             Some(servers) if !servers.contains(server) => {
-                Err(format!("a certificate for server {} can not act as server {server:?}", quoted(servers)))
+                Err(CertificateRefusal::OtherServer { certified: quoted(servers), server: server.to_owned() })
             }
             Some(_) | None => Ok(()),
         }
@@ -54,26 +56,22 @@ pub(super) struct Policy<'a> {
 
 impl Policy<'_> {
     /// The checks for both directions: pinned keys and the site.
-    pub(super) fn admit(&self, peer: &Certificate) -> Result<PeerCertificate, String> {
+    pub(super) fn admit(&self, peer: &Certificate) -> Result<PeerCertificate, CertificateRefusal> {
         let pinned = &self.settings.common.pinned_certs;
         if !pinned.is_empty() && !pinned.contains(&peer.key_digest) {
-            return Err(format!("certificate not pinned: key {} is not in `pinned_certs`", peer.key_digest));
+            return Err(CertificateRefusal::NotPinned(peer.key_digest.clone()));
         }
         let mut names = peer.site_names();
         let (theirs, ours) = (self.sites_of(peer, &names), self.own_sites());
         if !theirs.is_empty() && theirs.is_disjoint(&ours) {
-            return Err(format!(
-                "a certificate for site {} does not admit its holder to the cluster of site {}",
-                quoted(&theirs),
-                quoted(&ours)
-            ));
+            return Err(CertificateRefusal::OtherSite { certified: quoted(&theirs), own: quoted(&ours) });
         }
         names.retain(|name| ours.contains(&name.site));
         Ok(PeerCertificate::new(peer, names))
     }
 
     /// The checks for a server that dialed in. As in nats-server, one of the two options suffices if both are set.
-    pub(super) fn admit_dialer(&self, peer: &Certificate) -> Result<PeerCertificate, String> {
+    pub(super) fn admit_dialer(&self, peer: &Certificate) -> Result<PeerCertificate, CertificateRefusal> {
         let admitted = self.admit(peer)?;
         let cluster = self.config.cluster.as_ref();
         let mut refusal = None;
@@ -82,10 +80,7 @@ impl Policy<'_> {
             if routes.any(|route| peer.dns_names.iter().any(|name| matches_host(name, &route.address.host))) {
                 return Ok(admitted);
             }
-            refusal = Some(format!(
-                "none of the certificate's DNS names {:?} is the host of a configured route (`verify_cert_and_check_known_urls`)",
-                peer.dns_names
-            ));
+            refusal = Some(CertificateRefusal::UnknownHost(peer.dns_names.clone()));
         }
         if self.settings.common.verify_and_map {
             let subject = peer.subject.to_string();
@@ -94,9 +89,7 @@ impl Policy<'_> {
             if login.is_some_and(|login| names.any(|name| *name == login.user)) {
                 return Ok(admitted);
             }
-            refusal = Some(format!(
-                "the certificate of {subject:?} does not name the user of `cluster {{ authorization }}` (`verify_and_map`)"
-            ));
+            refusal = Some(CertificateRefusal::UnknownUser(subject.clone()));
         }
         refusal.map_or(Ok(admitted), Err)
     }
@@ -162,7 +155,7 @@ mod tests {
     }
 
     /// The decision of a server in the domain `east`.
-    fn admit(own: &[&str], peer: &[&str]) -> Result<PeerCertificate, String> {
+    fn admit(own: &[&str], peer: &[&str]) -> Result<PeerCertificate, CertificateRefusal> {
         let settings = ClusterTls { common: Tls::default(), insecure: false, checks_known_urls: false };
         let jetstream = JetStream { domain: Some("east".to_owned()), ..JetStream::default() };
         let config = Config { jetstream: Some(jetstream), ..Config::default() };
@@ -176,7 +169,7 @@ mod tests {
 
         assert_eq!(peer.check_name("n2"), Ok(()));
         assert_eq!(
-            peer.check_name("n3").unwrap_err(),
+            peer.check_name("n3").unwrap_err().to_string(),
             r#"a certificate for server "n2" can not act as server "n3""#
         );
     }
