@@ -14,6 +14,7 @@
 //! | [`feature_level`] | which rules and formats a cluster uses, so that releases can be mixed |
 //! | [`mirror`] | what a stream asks another one for that it mirrors or sources, and what it gets |
 //! | [`feed`] | how an origin streams to a mirror in another site |
+//! | [`reader`] | internal: the byte reader of all binary decoders |
 //! | [`archive`] | backups of streams, as nats-server writes and reads them |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -24,6 +25,7 @@ pub mod feature_level;
 pub mod feed;
 pub mod ids;
 pub mod mirror;
+pub mod reader;
 pub mod record;
 pub mod subject;
 pub mod time;

@@ -1,4 +1,4 @@
-//! Checksums appended to small values, and panic-free decoding of bytes that may be corrupt.
+//! Checksums appended to small values.
 //!
 //! RocksDB has its own checksums. Ours travels with the value through caches, snapshots and engines that have
 //! none, so a bit flip anywhere between writing and reading is detected.
@@ -26,42 +26,6 @@ pub(crate) fn strip_checksum(sealed: &[u8]) -> Option<&[u8]> {
     (checksum(value) == *stored).then_some(value)
 }
 
-/// Reads little-endian numbers from the front of a slice. Every read can fail and none can panic.
-pub(crate) struct Fields<'a>(pub(crate) &'a [u8]);
-
-impl<'a> Fields<'a> {
-    pub(crate) fn u8(&mut self) -> Option<u8> {
-        self.array::<1>().map(|bytes| bytes[0])
-    }
-
-    pub(crate) fn u16(&mut self) -> Option<u16> {
-        self.array().map(u16::from_le_bytes)
-    }
-
-    pub(crate) fn u32(&mut self) -> Option<u32> {
-        self.array().map(u32::from_le_bytes)
-    }
-
-    pub(crate) fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_le_bytes)
-    }
-
-    pub(crate) fn i64(&mut self) -> Option<i64> {
-        self.array().map(i64::from_le_bytes)
-    }
-
-    /// Returns `Some` if all bytes were consumed. Trailing bytes mean that the value has another format.
-    pub(crate) fn end(self) -> Option<()> {
-        self.0.is_empty().then_some(())
-    }
-
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (taken, rest) = self.0.split_first_chunk::<N>()?;
-        self.0 = rest;
-        Some(*taken)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -86,8 +50,6 @@ mod tests {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
             let _ = strip_checksum(&bytes);
-            let mut fields = Fields(&bytes);
-            let _ = (fields.u8(), fields.u16(), fields.u32(), fields.u64(), fields.i64());
         }
     }
 }

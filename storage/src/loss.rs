@@ -8,8 +8,9 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
+use levee_protocol::reader::ByteReader;
 
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 use crate::engine::Scan;
 use crate::engine::keys::{self, HardItem, KeyRange, Table};
 use crate::error::Error;
@@ -78,9 +79,9 @@ impl LostRow {
     /// A row that does not decode still marks its group, and claims nothing.
     pub(crate) fn decode(row: &[u8]) -> Self {
         let decoded = strip_checksum(row).and_then(|row| {
-            let mut fields = Fields(row);
-            let (is_exact, held_segments) = (fields.u8()? == 1, fields.u64()?);
-            Some(Self { is_exact, held_segments, cause: String::from_utf8_lossy(fields.0).into_owned() })
+            let mut fields = ByteReader::new(row);
+            let (is_exact, held_segments) = (fields.u8()? == 1, fields.u64_le()?);
+            Some(Self { is_exact, held_segments, cause: String::from_utf8_lossy(fields.rest()).into_owned() })
         });
         decoded.unwrap_or_else(|| Self { is_exact: false, held_segments: u64::MAX, cause: "unknown".into() })
     }

@@ -19,12 +19,13 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
 use bytes::{Buf, Bytes, BytesMut};
 use levee_protocol::ids::Seq;
+use levee_protocol::reader::ByteReader;
 use levee_protocol::record::Block;
 
 use crate::blocks::block_index::{
     TAG_CANDIDATE, TAG_DEAD, TAG_ERASURE, TAG_META, TAG_ROW, TAG_SUMMARY, decode_row,
 };
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Scope, Table};
 use crate::engine::{Engine, Scan, View, WriteSet};
 use crate::error::Error;
@@ -171,19 +172,20 @@ impl SnapshotWriter {
 
     fn rows(&mut self, chunk: &[u8]) -> Result<WriteSet, Error> {
         let refused = |why: &str| Error::Snapshot(format!("chunk {}: {why}", self.chunks));
-        let mut head = Fields(chunk);
-        let (number, checksum) = head.u32().zip(head.u32()).ok_or_else(|| refused("it is truncated"))?;
+        let mut head = ByteReader::new(chunk);
+        let (number, checksum) =
+            head.u32_le().zip(head.u32_le()).ok_or_else(|| refused("it is truncated"))?;
         if number != self.chunks {
             return Err(refused(&format!("it is number {number}")));
         }
         if self.ended {
             return Err(refused("it comes after the end"));
         }
-        if crc32c::crc32c(head.0) != checksum {
+        if crc32c::crc32c(head.rest()) != checksum {
             return Err(refused("its checksum does not match"));
         }
         self.chunks += 1;
-        self.pending.extend_from_slice(head.0);
+        self.pending.extend_from_slice(head.rest());
         let mut set = WriteSet::default();
         while let Some((table, key, value)) = self.next_row()? {
             set.put(table, self.space.key(&key), value);
@@ -225,10 +227,10 @@ impl SnapshotWriter {
         if self.ended {
             return if self.pending.is_empty() { Ok(None) } else { Err(self.refused("bytes after the end")) };
         }
-        let mut head = Fields(&self.pending);
+        let mut head = ByteReader::new(&self.pending);
         let Some(table) = head.u8() else { return Ok(None) };
         if table == END {
-            let Some(rows) = head.u64() else { return Ok(None) };
+            let Some(rows) = head.u64_le() else { return Ok(None) };
             if rows != self.rows {
                 return Err(self.refused(&format!("{rows} rows were sent, {} arrived", self.rows)));
             }
@@ -236,7 +238,7 @@ impl SnapshotWriter {
             self.pending.advance(9);
             return self.next_row();
         }
-        let Some((key_len, value_len)) = head.u32().zip(head.u32()) else { return Ok(None) };
+        let Some((key_len, value_len)) = head.u32_le().zip(head.u32_le()) else { return Ok(None) };
         let (key_len, value_len) = (key_len as usize, value_len as usize);
         if key_len.saturating_add(value_len) > ROW_BYTES_MAX {
             return Err(self.refused("a row is too large"));

@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
+use levee_protocol::reader::ByteReader;
 use levee_protocol::record::Block;
 use levee_protocol::record::summary::BlockSummary;
 use parking_lot::Mutex;
@@ -18,7 +19,7 @@ use crate::blocks::block_location::BlockLocation;
 use crate::blocks::buffer_pool::BufferPool;
 use crate::blocks::messages::MessageStore;
 use crate::blocks::read_ahead::ReadAhead;
-use crate::checksummed::{Fields, strip_checksum};
+use crate::checksummed::strip_checksum;
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::engine::memory::{MemEngine, MemoryDisk};
 use crate::engine::{DiskUsage, Durability, Engine, Scan, View, WriteSet};
@@ -625,7 +626,7 @@ fn discard_imports(engine: &dyn Engine) -> Result<(), Error> {
             }
             let group = GroupId(keys::leading_number(key).unwrap_or(0));
             let generation =
-                strip_checksum(value).and_then(|value| Fields(value).u32()).ok_or_else(|| {
+                strip_checksum(value).and_then(|value| ByteReader::new(value).u32_le()).ok_or_else(|| {
                     Error::corruption(
                         group,
                         Table::HardState,

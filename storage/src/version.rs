@@ -15,8 +15,9 @@ use std::io::{self, Read, Write};
 use std::path::Path;
 
 use levee_protocol::ids::GroupId;
+use levee_protocol::reader::ByteReader;
 
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 use crate::engine::keys::Table;
 use crate::engine::{Durability, Engine, View, WriteSet};
 use crate::error::Error;
@@ -49,9 +50,10 @@ pub(crate) fn check_file(dir: &Path) -> Result<(), Error> {
 /// The version in the database, `None` in a new one. Refuses a newer format. Writes nothing.
 pub(crate) fn check_row(view: &dyn View) -> Result<Option<u32>, Error> {
     let Some(row) = view.read(Table::Node, ROW_KEY)? else { return Ok(None) };
-    let version = strip_checksum(&row).and_then(|value| Fields(value).u32()).ok_or_else(|| {
-        Error::corruption(GroupId(0), Table::Node, "the format version", "its checksum does not match")
-    })?;
+    let version =
+        strip_checksum(&row).and_then(|value| ByteReader::new(value).u32_le()).ok_or_else(|| {
+            Error::corruption(GroupId(0), Table::Node, "the format version", "its checksum does not match")
+        })?;
     supported(version).map(Some)
 }
 

@@ -3,14 +3,13 @@
 //!
 //! We write the common part only, with the `snap` crate; readers of either format take it.
 
-use prost::encoding::decode_varint;
-
 use super::BadArchive;
+use crate::reader::ByteReader;
 
 /// Appends a decoded block to `out`, whose size is bounded by `max`.
 pub(super) fn decode(block: &[u8], max: usize, out: &mut Vec<u8>) -> Result<(), BadArchive> {
-    let mut input = Input(block);
-    let size = input.uvarint().and_then(|size| usize::try_from(size).ok()).filter(|size| *size <= max);
+    let mut input = Input(ByteReader::new(block));
+    let size = input.0.varint().and_then(|size| usize::try_from(size).ok()).filter(|size| *size <= max);
     let size = size.ok_or(BadArchive::Compression("a block has an impossible size"))?;
     let start = out.len();
     let end = start + size;
@@ -56,20 +55,20 @@ enum Step<'a> {
     Copy { from: usize, len: usize },
 }
 
-struct Input<'a>(&'a [u8]);
+struct Input<'a>(ByteReader<'a>);
 
 impl<'a> Input<'a> {
     /// The next step; `distance` is that of the last copy.
     fn step(&mut self, distance: usize) -> Option<Step<'a>> {
-        let tag = usize::from(self.take(1)?[0]);
+        let tag = usize::from(self.0.u8()?);
         let len = tag >> 2;
         Some(match tag & 3 {
             0 => {
                 let len = if len < 60 { len } else { self.number(len - 59)? };
-                Step::Literal(self.take(len.checked_add(1)?)?)
+                Step::Literal(self.0.take(len.checked_add(1)?)?)
             }
             1 => {
-                let from = (tag & 0xe0) << 3 | usize::from(self.take(1)?[0]);
+                let from = (tag & 0xe0) << 3 | usize::from(self.0.u8()?);
                 let short = len & 7;
                 if from > 0 {
                     Step::Copy { from, len: short + 4 }
@@ -88,20 +87,10 @@ impl<'a> Input<'a> {
         })
     }
 
-    fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        let (taken, rest) = self.0.split_at_checked(len)?;
-        self.0 = rest;
-        Some(taken)
-    }
-
     /// A little endian number of up to four bytes.
     fn number(&mut self, bytes: usize) -> Option<usize> {
-        let taken = self.take(bytes)?;
+        let taken = self.0.take(bytes)?;
         Some(taken.iter().rev().fold(0, |number, byte| number << 8 | usize::from(*byte)))
-    }
-
-    fn uvarint(&mut self) -> Option<u64> {
-        decode_varint(&mut self.0).ok()
     }
 }
 

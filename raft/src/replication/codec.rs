@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use levee_protocol::ids::NodeId;
+use levee_protocol::reader::ByteReader;
 use levee_storage::kind::{BLANK, BLOCK, INLINE, MEMBERSHIP};
 use openraft::EmptyNode;
 use openraft::EntryPayload;
@@ -26,30 +27,29 @@ pub(crate) struct Malformed(pub(crate) &'static str);
 /// Upper bound on the configurations, members or entries in a valid message.
 const COUNT_MAX: u64 = 1 << 20;
 
-/// Reads from the front of a message.
-pub(crate) struct Reader<'a>(&'a [u8]);
+/// The length of a 64-bit number in LEB128.
+const NUMBER_BYTES_MAX: u32 = 10;
+const ENDS_EARLY: Malformed = Malformed("message: it ends early");
+
+/// Reads Raft's types from the front of a message.
+pub(crate) struct Reader<'a>(ByteReader<'a>);
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
-        Self(bytes)
+        Self(ByteReader::new(bytes))
     }
 
     pub(crate) fn byte(&mut self) -> Result<u8, Malformed> {
-        let (first, rest) = self.0.split_first().ok_or(Malformed("message: it ends early"))?;
-        self.0 = rest;
-        Ok(*first)
+        self.0.u8().ok_or(ENDS_EARLY)
     }
 
     pub(crate) fn number(&mut self) -> Result<u64, Malformed> {
-        let mut number = 0u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte()?;
-            number |= u64::from(byte & 0x7f) << shift;
-            if byte & 0x80 == 0 {
-                return Ok(number);
-            }
+        let available = self.0.rest().len();
+        match self.0.bounded_varint::<NUMBER_BYTES_MAX>() {
+            Some(number) => Ok(number),
+            None if available < NUMBER_BYTES_MAX as usize => Err(ENDS_EARLY),
+            None => Err(Malformed("number")),
         }
-        Err(Malformed("number"))
     }
 
     fn count(&mut self) -> Result<u64, Malformed> {
@@ -66,9 +66,7 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn node(&mut self) -> Result<NodeId, Malformed> {
-        let (id, rest) = self.0.split_first_chunk::<8>().ok_or(Malformed("node id"))?;
-        self.0 = rest;
-        Ok(NodeId(u64::from_be_bytes(*id)))
+        self.0.u64_be().map(NodeId).ok_or(Malformed("node id"))
     }
 
     fn leader(&mut self) -> Result<LeaderId, Malformed> {
@@ -109,7 +107,7 @@ impl<'a> Reader<'a> {
 
     /// Decodes the rest of the message as snapshot metadata.
     pub(crate) fn rest_as_meta(self) -> Result<SnapshotMeta, Malformed> {
-        decode_meta(self.0)
+        decode_meta(self.0.rest())
     }
 
     pub(crate) fn is_at_end(&self) -> bool {
@@ -118,7 +116,7 @@ impl<'a> Reader<'a> {
 
     /// Fails if the message has trailing bytes.
     pub(crate) fn end(self) -> Result<(), Malformed> {
-        if self.0.is_empty() { Ok(()) } else { Err(Malformed("message: bytes are left over")) }
+        self.0.end().ok_or(Malformed("message: bytes are left over"))
     }
 }
 

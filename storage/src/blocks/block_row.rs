@@ -11,10 +11,11 @@
 
 use bytes::Bytes;
 use levee_protocol::ids::{GroupId, Seq};
+use levee_protocol::reader::ByteReader;
 use levee_protocol::record::{Block, RecordFlags};
 
 use crate::blocks::numbers::{Numbers, Runs};
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 use crate::error::Error;
 
 const VERSION_WITHOUT_SUMMARY: u8 = 1;
@@ -143,14 +144,14 @@ impl BlockRow {
     }
 
     pub(crate) fn decode(first_seq: u64, value: &[u8]) -> Option<Self> {
-        let mut fields = Fields(strip_checksum(value)?);
+        let mut fields = ByteReader::new(strip_checksum(value)?);
         let version = fields.u8()?;
         if !matches!(version, VERSION_WITHOUT_SUMMARY | VERSION) {
             return None;
         }
-        let (log_index, count, size) = (fields.u64()?, fields.u32()?, fields.u32()?);
-        let outline_size = if version == VERSION { fields.u32()? } else { 0 };
-        let (checksum, _unused) = (fields.u32()?, fields.i64()?);
+        let (log_index, count, size) = (fields.u64_le()?, fields.u32_le()?, fields.u32_le()?);
+        let outline_size = if version == VERSION { fields.u32_le()? } else { 0 };
+        let (checksum, _unused) = (fields.u32_le()?, fields.i64_le()?);
         let row = Self {
             first_seq,
             log_index,

@@ -8,8 +8,10 @@
 
 use std::collections::BTreeMap;
 
+use levee_protocol::reader::ByteReader;
+
 use crate::blocks::block_index::{TAG_ERASURE, TAG_META, suffix};
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::{Scan, View};
 use crate::error::Error;
@@ -46,7 +48,7 @@ impl Erasures {
                 let what = format!("the secure delete of message {seq}");
                 Error::corruption(space.group, Table::BlockIndex, what, "its checksum does not match")
             })?;
-            written.insert(seq, Erasure { seq, block: Fields(value).u64() });
+            written.insert(seq, Erasure { seq, block: ByteReader::new(value).u64_le() });
         }
         Ok(Self { written, ..Self::default() })
     }

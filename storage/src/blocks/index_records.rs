@@ -1,8 +1,9 @@
 //! The values of the `block_index` table other than block rows, and their stored format.
 
 use bytes::Bytes;
+use levee_protocol::reader::ByteReader;
 
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 
 /// A run of blocks without a live record: their log indexes and the sequences they held.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -44,9 +45,13 @@ impl DeadBlocks {
     }
 
     pub(super) fn decode(from_index: u64, value: &[u8]) -> Option<Self> {
-        let mut fields = Fields(strip_checksum(value)?);
-        let dead =
-            Self { from_index, to_index: fields.u64()?, first_seq: fields.u64()?, next_seq: fields.u64()? };
+        let mut fields = ByteReader::new(strip_checksum(value)?);
+        let dead = Self {
+            from_index,
+            to_index: fields.u64_le()?,
+            first_seq: fields.u64_le()?,
+            next_seq: fields.u64_le()?,
+        };
         fields.end()?;
         (dead.to_index >= from_index).then_some(dead)
     }
@@ -69,9 +74,9 @@ impl Meta {
     }
 
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
-        let mut fields = Fields(strip_checksum(value)?);
-        let meta = Self { floor: fields.u64()?, last_seq: fields.u64()?, next_index: fields.u64()? };
-        let _unused = fields.i64()?;
+        let mut fields = ByteReader::new(strip_checksum(value)?);
+        let meta = Self { floor: fields.u64_le()?, last_seq: fields.u64_le()?, next_index: fields.u64_le()? };
+        let _unused = fields.i64_le()?;
         fields.end()?;
         Some(meta)
     }
@@ -86,8 +91,8 @@ impl RelocatedBounds {
     }
 
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
-        let mut fields = Fields(strip_checksum(value)?);
-        let bounds = Self { floor: fields.u64()?, last: fields.u64()? };
+        let mut fields = ByteReader::new(strip_checksum(value)?);
+        let bounds = Self { floor: fields.u64_le()?, last: fields.u64_le()? };
         fields.end()?;
         Some(bounds)
     }

@@ -5,7 +5,7 @@
 //! numbers := runs | 0xFFFFFFFF u32, words u32, bits u64 *
 //! ```
 
-use crate::checksummed::Fields;
+use levee_protocol::reader::ByteReader;
 
 /// With more runs than this, a bitmap is smaller and faster to change.
 const RUNS_MAX: usize = 32;
@@ -78,17 +78,17 @@ impl Runs {
         }
     }
 
-    pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
-        let count = fields.u32()?;
+    pub(crate) fn decode(fields: &mut ByteReader<'_>) -> Option<Self> {
+        let count = fields.u32_le()?;
         Self::decode_some(count, fields)
     }
 
-    fn decode_some(count: u32, fields: &mut Fields<'_>) -> Option<Self> {
+    fn decode_some(count: u32, fields: &mut ByteReader<'_>) -> Option<Self> {
         let count = count as usize;
-        if count > fields.0.len() / 8 {
+        if count > fields.rest().len() / 8 {
             return None;
         }
-        (0..count).map(|_| Some((fields.u32()?, fields.u32()?))).collect::<Option<Vec<_>>>().map(Self)
+        (0..count).map(|_| Some((fields.u32_le()?, fields.u32_le()?))).collect::<Option<Vec<_>>>().map(Self)
     }
 }
 
@@ -196,16 +196,16 @@ impl Numbers {
         }
     }
 
-    pub(crate) fn decode(fields: &mut Fields<'_>) -> Option<Self> {
-        let count = fields.u32()?;
+    pub(crate) fn decode(fields: &mut ByteReader<'_>) -> Option<Self> {
+        let count = fields.u32_le()?;
         if count != BITS {
             return Runs::decode_some(count, fields).map(Self::Runs);
         }
-        let count = fields.u32()? as usize;
-        if count > fields.0.len() / 8 {
+        let count = fields.u32_le()? as usize;
+        if count > fields.rest().len() / 8 {
             return None;
         }
-        let words: Vec<u64> = (0..count).map(|_| fields.u64()).collect::<Option<_>>()?;
+        let words: Vec<u64> = (0..count).map(|_| fields.u64_le()).collect::<Option<_>>()?;
         let total = words.iter().map(|word| word.count_ones()).sum();
         Some(Self::Bits { words, total })
     }
@@ -258,7 +258,7 @@ mod tests {
             numbers.encode(&mut bytes);
             prop_assert_eq!(bytes.len(), numbers.encoded_bytes());
             prop_assert!(bytes.len() <= 8 + 8 * (RUNS_MAX + 1));
-            let mut fields = Fields(&bytes);
+            let mut fields = ByteReader::new(&bytes);
             prop_assert_eq!(Numbers::decode(&mut fields), Some(numbers));
             prop_assert!(fields.end().is_some());
         }
@@ -266,7 +266,7 @@ mod tests {
         #[test]
         fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..60), bits in any::<bool>()) {
             let bytes = if bits { [&BITS.to_le_bytes(), &bytes[..]].concat() } else { bytes };
-            if let Some(numbers) = Numbers::decode(&mut Fields(&bytes)) {
+            if let Some(numbers) = Numbers::decode(&mut ByteReader::new(&bytes)) {
                 let _ = (numbers.end(), numbers.is_prefix(), numbers.total());
             }
         }

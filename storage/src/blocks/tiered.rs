@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 
 use levee_protocol::ids::Seq;
+use levee_protocol::reader::ByteReader;
 use levee_protocol::record::summary::page::SummaryPage;
 use parking_lot::Mutex;
 use prost::Message as _;
@@ -17,7 +18,7 @@ use prost::Message as _;
 use crate::blocks::block_index::{TAG_META, TAG_SUMMARY, suffix};
 use crate::blocks::messages::MessageStore;
 use crate::blocks::scan::SummaryVisitor;
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::engine::{Scan, View};
 use crate::error::Error;
@@ -46,7 +47,7 @@ impl Tiered {
         let Some(value) = view.read(Table::BlockIndex, &space.tagged(TAG_META, END))? else {
             return Ok(Self::default());
         };
-        let end = strip_checksum(&value).and_then(|value| Fields(value).u64());
+        let end = strip_checksum(&value).and_then(|value| ByteReader::new(value).u64_le());
         Ok(Self {
             end: end.ok_or_else(|| corrupt(space, "the end of the tiered messages"))?,
             ..Self::default()

@@ -18,6 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use levee_protocol::reader::ByteReader;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::pbkdf2;
 
@@ -26,7 +27,7 @@ use super::frames::{DATA_KEY_BYTES, DataKey};
 use super::rows::RowCodec;
 use super::{Cipher, Encryption, KeyMatch, conversion, random, refused};
 use crate::blocks::buffer_pool::BufferPool;
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 use crate::engine::Engine;
 use crate::engine::rocks::SET_ASIDE_DIR;
 use crate::error::Error;
@@ -192,10 +193,10 @@ fn unwrap(file: &[u8], configured: &str) -> Option<[u8; DATA_KEY_BYTES]> {
 }
 
 fn wrapping_key(head: &[u8], configured: &str) -> Option<LessSafeKey> {
-    let mut fields = Fields(head.strip_prefix(MAGIC)?);
-    let rounds = NonZeroU32::new(fields.u32()?).filter(|rounds| rounds.get() <= ROUNDS_MAX)?;
+    let mut fields = ByteReader::new(head.strip_prefix(MAGIC)?);
+    let rounds = NonZeroU32::new(fields.u32_le()?).filter(|rounds| rounds.get() <= ROUNDS_MAX)?;
     let mut key = [0; 32];
-    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, fields.0, configured.as_bytes(), &mut key);
+    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, fields.rest(), configured.as_bytes(), &mut key);
     Some(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).ok()?))
 }
 

@@ -13,12 +13,12 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use levee_protocol::reader::ByteReader;
 use parking_lot::Mutex;
 
 use super::Cipher;
 use super::frames::{Binding, DataKey, Encryptor, Frames, HASH_BYTES, HEADER_BYTES, stored_len};
 use crate::blocks::buffer_pool::BufferPool;
-use crate::checksummed::Fields;
 use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::engine::{Operation, WriteSet};
 use crate::error::Error;
@@ -136,9 +136,9 @@ impl RowCodec {
         if table != Table::State {
             return Some(Decrypted { name: Bytes::new(), value: plain });
         }
-        let mut fields = Fields(&plain);
-        let name_bytes = fields.u32()? as usize;
-        let (name, value) = fields.0.split_at_checked(name_bytes)?;
+        let mut fields = ByteReader::new(&plain);
+        let name_bytes = fields.u32_le()? as usize;
+        let (name, value) = fields.rest().split_at_checked(name_bytes)?;
         Some(Decrypted { name: plain.slice_ref(name), value: plain.slice_ref(value) })
     }
 

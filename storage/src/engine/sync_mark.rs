@@ -14,7 +14,9 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use levee_protocol::reader::ByteReader;
+
+use crate::checksummed::{append_checksum, strip_checksum};
 
 pub(crate) struct SyncMark {
     file: File,
@@ -39,7 +41,7 @@ impl SyncMark {
             return Ok(0);
         }
         strip_checksum(&bytes)
-            .and_then(|value| Fields(value).u64())
+            .and_then(|value| ByteReader::new(value).u64_le())
             .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the sync mark is corrupt"))
     }
 

@@ -7,10 +7,11 @@
 
 use bytes::Bytes;
 use levee_protocol::ids::Seq;
+use levee_protocol::reader::ByteReader;
 use levee_protocol::record::{Record, RecordRef};
 use levee_protocol::time::Timestamp;
 
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 
 const VERSION: u8 = 1;
 const CHECKSUM_BYTES: usize = 4;
@@ -35,13 +36,13 @@ pub(crate) fn encode(record: RecordRef<'_>) -> Bytes {
 
 /// Decodes a record, which shares the row's bytes.
 pub(crate) fn decode(seq: Seq, row: &Bytes) -> Option<Record> {
-    let mut fields = Fields(strip_checksum(row)?);
+    let mut fields = ByteReader::new(strip_checksum(row)?);
     if fields.u8()? != VERSION {
         return None;
     }
-    let (timestamp, _unused) = (Timestamp(fields.i64()?), fields.i64()?);
-    let (subject_len, header_len) = (usize::from(fields.u16()?), fields.u32()? as usize);
-    let text = row.slice(row.len() - CHECKSUM_BYTES - fields.0.len()..row.len() - CHECKSUM_BYTES);
+    let (timestamp, _unused) = (Timestamp(fields.i64_le()?), fields.i64_le()?);
+    let (subject_len, header_len) = (usize::from(fields.u16_le()?), fields.u32_le()? as usize);
+    let text = row.slice(row.len() - CHECKSUM_BYTES - fields.rest().len()..row.len() - CHECKSUM_BYTES);
     let header_end = subject_len.checked_add(header_len).filter(|end| *end <= text.len())?;
     Some(Record {
         seq,

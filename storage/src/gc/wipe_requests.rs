@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::ids::GroupId;
+use levee_protocol::reader::ByteReader;
 
 use crate::checksummed::append_checksum;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
@@ -74,8 +75,7 @@ impl WipeRequests {
 }
 
 fn decode(key: &[u8]) -> Option<(Keyspace, u64)> {
-    let (group, rest) = key.strip_prefix(PREFIX)?.split_first_chunk()?;
-    let (generation, seq) = rest.split_first_chunk()?;
-    let (group, generation) = (GroupId(u64::from_be_bytes(*group)), u32::from_be_bytes(*generation));
-    Some((Keyspace { group, generation }, keys::trailing_number(seq)?))
+    let mut fields = ByteReader::new(key.strip_prefix(PREFIX)?);
+    let (group, generation) = (GroupId(fields.u64_be()?), fields.u32_be()?);
+    Some((Keyspace { group, generation }, keys::trailing_number(fields.rest())?))
 }

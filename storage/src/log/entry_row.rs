@@ -9,8 +9,9 @@
 
 use bytes::Bytes;
 use levee_protocol::ids::{GroupId, NodeId};
+use levee_protocol::reader::ByteReader;
 
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::{Cursor, Scan, View};
 use crate::error::Error;
@@ -74,17 +75,17 @@ impl<'a> EntryRow<'a> {
 
     /// The id in a row, without verifying the row.
     pub(crate) fn id(index: u64, value: &[u8]) -> Option<LogId> {
-        let mut fields = Fields(value.get(2..)?);
-        Some(LogId { raft_term: fields.u64()?, node: NodeId(fields.u64()?), index })
+        let mut fields = ByteReader::new(value.get(2..)?);
+        Some(LogId { raft_term: fields.u64_le()?, node: NodeId(fields.u64_le()?), index })
     }
 
     fn fields(index: u64, value: &'a [u8]) -> Option<Self> {
-        let mut fields = Fields(value);
+        let mut fields = ByteReader::new(value);
         fields.u8()?;
         let kind = fields.u8()?;
-        let id = LogId { raft_term: fields.u64()?, node: NodeId(fields.u64()?), index };
-        let (size, checksum) = (fields.u32()?, fields.u32()?);
-        let inline = fields.0;
+        let id = LogId { raft_term: fields.u64_le()?, node: NodeId(fields.u64_le()?), index };
+        let (size, checksum) = (fields.u32_le()?, fields.u32_le()?);
+        let inline = fields.rest();
         let expected = if kind == kind::BLOCK { 0 } else { size as usize };
         (inline.len() == expected).then_some(Self { id, kind, size, checksum, inline })
     }

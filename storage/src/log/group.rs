@@ -8,11 +8,12 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use levee_protocol::ids::{GroupId, NodeId};
+use levee_protocol::reader::ByteReader;
 use parking_lot::{Mutex, RwLock};
 
 use crate::blocks::index_records::Meta;
 use crate::blocks::messages::MessageStore;
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::engine::{Engine, Scan};
 use crate::error::Error;
@@ -163,8 +164,8 @@ impl Group {
                 .transpose()
         };
         let generation = match item(HardItem::Generation)? {
-            Some(value) => Fields(&value)
-                .u32()
+            Some(value) => ByteReader::new(&value)
+                .u32_le()
                 .ok_or_else(|| Error::corruption(id, Table::HardState, "generation", "it does not decode"))?,
             None => 0,
         };
@@ -405,8 +406,8 @@ pub(crate) fn encode_log_id(id: LogId) -> Bytes {
 }
 
 pub(crate) fn decode_log_id(value: &[u8]) -> Option<LogId> {
-    let mut fields = Fields(value);
-    let id = LogId { raft_term: fields.u64()?, node: NodeId(fields.u64()?), index: fields.u64()? };
+    let mut fields = ByteReader::new(value);
+    let id = LogId { raft_term: fields.u64_le()?, node: NodeId(fields.u64_le()?), index: fields.u64_le()? };
     fields.end()?;
     Some(id)
 }

@@ -23,12 +23,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use levee_protocol::reader::ByteReader;
 use parking_lot::{Mutex, RwLock};
 
 use self::segment::Appender;
 use self::wipe::{Pins, SegmentMap};
 use crate::blocks::buffer_pool::BufferPool;
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 use crate::failpoints::{self, Failpoint};
 
 pub(crate) use self::buffer::AlignedBuffer;
@@ -64,8 +65,8 @@ impl ValuePointer {
     }
 
     pub(crate) fn decode(row: &[u8]) -> Option<Self> {
-        let mut fields = Fields(strip_checksum(row)?);
-        let place = Self { segment: fields.u64()?, offset: fields.u64()?, len: fields.u32()? };
+        let mut fields = ByteReader::new(strip_checksum(row)?);
+        let place = Self { segment: fields.u64_le()?, offset: fields.u64_le()?, len: fields.u32_le()? };
         fields.end()?;
         Some(place)
     }

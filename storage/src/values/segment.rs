@@ -24,13 +24,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use levee_protocol::reader::ByteReader;
 use rustix::fs::{Advice, OFlags, fadvise};
 use rustix::io::{ReadWriteFlags, preadv2};
 
 use super::ValuePointer;
 use super::buffer::{ALIGNMENT, AlignedBuffer, read_aligned};
 use crate::blocks::buffer_pool::BufferPool;
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 
 const MAGIC: &[u8; 12] = b"levee values";
 const VERSION: u8 = 1;
@@ -330,8 +331,8 @@ fn encode_header(number: u64) -> Bytes {
 fn check_header(fields: &[u8], number: u64) -> io::Result<()> {
     let damaged = |reason: &str| Err(io::Error::new(io::ErrorKind::InvalidData, reason.to_owned()));
     let Some(rest) = fields.strip_prefix(MAGIC) else { return damaged("it is not a value segment") };
-    let mut fields = Fields(rest);
-    match (fields.u8(), fields.u64()) {
+    let mut fields = ByteReader::new(rest);
+    match (fields.u8(), fields.u64_le()) {
         (Some(VERSION), Some(found)) if found == number => Ok(()),
         (Some(VERSION), _) => damaged("its header has a different segment number"),
         _ => damaged("its version is unknown; it may come from a newer release"),

@@ -10,11 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
+use levee_protocol::reader::ByteReader;
 use rocksdb::{DEFAULT_COLUMN_FAMILY_NAME, WriteBatch};
 
 use super::FILLER_KEY;
 use super::database::Database;
-use crate::checksummed::{Fields, strip_checksum};
+use crate::checksummed::strip_checksum;
 use crate::engine::keys::{self, HardItem, KeyRange, Table};
 use crate::engine::{Cursor, Operation, Scan, WriteSet};
 use crate::error::Error;
@@ -178,7 +179,7 @@ impl RaftState {
 
     pub(super) fn generation(&self, group: GroupId) -> u32 {
         let row = self.rows.get(&hard_key(group, HardItem::Generation));
-        row.and_then(|row| Fields(strip_checksum(row)?).u32()).unwrap_or(0)
+        row.and_then(|row| ByteReader::new(strip_checksum(row)?).u32_le()).unwrap_or(0)
     }
 
     pub(super) fn lost(&self, group: GroupId) -> Option<LostRow> {

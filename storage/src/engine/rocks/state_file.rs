@@ -12,11 +12,12 @@ use std::io::{self, Write};
 use std::path::Path;
 
 use bytes::Bytes;
+use levee_protocol::reader::ByteReader;
 
 use super::RocksEngine;
 use super::redundant::RaftState;
 use super::salvage::set_aside;
-use crate::checksummed::{Fields, append_checksum, strip_checksum};
+use crate::checksummed::{append_checksum, strip_checksum};
 use crate::error::Error;
 
 pub(super) const FILE: &str = "raft-state";
@@ -102,15 +103,13 @@ fn write(dir: &Path, sequence: u64, state: &RaftState) -> io::Result<()> {
 /// The sequence number and the rows in the file. `None` if it is missing or corrupt.
 pub(super) fn read(dir: &Path) -> Option<(u64, RaftState)> {
     let bytes = std::fs::read(dir.join(FILE)).ok()?;
-    let mut fields = Fields(strip_checksum(&bytes)?);
-    let sequence = fields.u64()?;
+    let mut fields = ByteReader::new(strip_checksum(&bytes)?);
+    let sequence = fields.u64_le()?;
     let mut state = RaftState { is_complete: true, ..RaftState::default() };
-    while !fields.0.is_empty() {
-        let (key_bytes, value_bytes) = (fields.u32()? as usize, fields.u32()? as usize);
-        let (key, rest) = fields.0.split_at_checked(key_bytes)?;
-        let (value, rest) = rest.split_at_checked(value_bytes)?;
+    while !fields.is_empty() {
+        let (key_bytes, value_bytes) = (fields.u32_le()? as usize, fields.u32_le()? as usize);
+        let (key, value) = (fields.take(key_bytes)?, fields.take(value_bytes)?);
         state.rows.insert(key.to_vec(), Bytes::copy_from_slice(value));
-        fields.0 = rest;
     }
     Some((sequence, state))
 }

@@ -19,7 +19,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use crate::checksummed::Fields;
+use levee_protocol::reader::ByteReader;
 
 pub(super) const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 11;
@@ -154,8 +154,8 @@ fn batches(path: &Path, number: u64) -> io::Result<Vec<Batch>> {
             }
             if matches!(kind, FULL | LAST) {
                 batches.extend(partial.take().and_then(|(offset, header)| {
-                    let mut fields = Fields(&header);
-                    Some(Batch { offset, sequence: fields.u64()?, count: fields.u32()? })
+                    let mut fields = ByteReader::new(&header);
+                    Some(Batch { offset, sequence: fields.u64_le()?, count: fields.u32_le()? })
                 }));
             }
             at += HEADER_BYTES + fragment.len();
@@ -167,8 +167,8 @@ fn batches(path: &Path, number: u64) -> io::Result<Vec<Batch>> {
 /// The type and fragment of the record at the start of `bytes`. `None` if it is corrupt or left from the
 /// file's previous use.
 fn record(bytes: &[u8], number: u64) -> Option<(u8, &[u8])> {
-    let mut fields = Fields(bytes);
-    let (masked, length, kind, file) = (fields.u32()?, fields.u16()?, fields.u8()?, fields.u32()?);
+    let mut fields = ByteReader::new(bytes);
+    let (masked, length, kind, file) = (fields.u32_le()?, fields.u16_le()?, fields.u8()?, fields.u32_le()?);
     if !matches!(kind, FULL | FIRST | MIDDLE | LAST) || u64::from(file) != number & u64::from(u32::MAX) {
         return None;
     }
