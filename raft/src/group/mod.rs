@@ -5,6 +5,7 @@ pub(crate) mod force;
 pub(crate) mod health;
 pub(crate) mod outbox;
 pub(crate) mod proposals;
+pub(crate) mod queue;
 pub(crate) mod read_index;
 pub(crate) mod registry;
 pub(crate) mod reset;
@@ -31,8 +32,8 @@ use crate::election::peers::Peers;
 use crate::election::{ACCEPTS_NONE, ElectionTriggers, GrantedVote, PROPOSES_NONE, campaign_rank};
 use crate::error::{Error, ProposeError};
 use crate::group::proposals::{PendingProposals, Proposal, ProposalCallback};
+use crate::group::queue::GroupQueue;
 use crate::group::read_index::ReadIndex;
-use crate::group::reset::DivergedGroups;
 use crate::quiesce::instance::{Instance, ServerMetrics};
 use crate::replication::receive::Transfer;
 use crate::runtime::tasks::poll_once;
@@ -100,7 +101,7 @@ pub(crate) struct GroupCore {
     pub(crate) diverged_from: Mutex<Option<Vote>>,
     /// A replica that was reset or added does not vote for logs that end before this.
     pub(crate) vote_floor: Mutex<Option<LogId>>,
-    pub(crate) diverged_groups: Arc<DivergedGroups>,
+    pub(crate) diverged_groups: Arc<GroupQueue>,
     /// Aborts a log append that is waiting for disk space.
     pub(crate) closing: Arc<AtomicBool>,
     /// The snapshot that is being received.

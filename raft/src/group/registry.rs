@@ -18,7 +18,8 @@ use crate::election::suspects::Suspects;
 use crate::election::{self, CampaignKind, ElectionTriggers, campaign_rank, leadership};
 use crate::error::Error;
 use crate::group::proposals::PendingProposals;
-use crate::group::reset::{DivergedGroups, read_floor, stored_vote};
+use crate::group::queue::GroupQueue;
+use crate::group::reset::{read_floor, stored_vote};
 use crate::group::{Group, GroupCore, Stopping};
 use crate::machine::ReplicatedMachine;
 use crate::quiesce;
@@ -65,7 +66,7 @@ pub struct Groups {
     pub(crate) suspects: Arc<Suspects>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) election_triggers: Arc<ElectionTriggers>,
-    pub(crate) diverged_groups: Arc<DivergedGroups>,
+    pub(crate) diverged_groups: Arc<GroupQueue>,
     pub(crate) rebuilds: Rebuilds,
     pub(crate) repairs: Arc<Repairs>,
     snapshot_permits: Arc<SnapshotPermits>,

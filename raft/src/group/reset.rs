@@ -18,8 +18,6 @@ use std::sync::atomic::Ordering;
 
 use levee_protocol::ids::GroupId;
 use levee_storage::{EntryLog, Storage};
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 
 use crate::error::Error;
 use crate::group::registry::{Groups, log_marker_row, mark_log_created};
@@ -31,30 +29,6 @@ use crate::types::{LogId, Vote, log_id, stored_log_id};
 /// Persisted: first byte of the `log_marker_row` of a replica that was reset or added, until its log reaches the
 /// vote floor. The floor follows this byte.
 const VOTE_FLOOR_TAG: u8 = 2;
-
-/// The diverged groups of this node, queued for the task that resets them.
-#[derive(Debug, Default)]
-pub(crate) struct DivergedGroups {
-    groups: Mutex<BTreeSet<GroupId>>,
-    non_empty: Notify,
-}
-
-impl DivergedGroups {
-    fn add(&self, group: GroupId) {
-        self.groups.lock().insert(group);
-        self.non_empty.notify_one();
-    }
-
-    async fn take(&self) -> BTreeSet<GroupId> {
-        loop {
-            let groups = std::mem::take(&mut *self.groups.lock());
-            if !groups.is_empty() {
-                return groups;
-            }
-            self.non_empty.notified().await;
-        }
-    }
-}
 
 impl Groups {
     /// Waits until open groups have diverged, and returns each of them once. For a single caller, which

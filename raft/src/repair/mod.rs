@@ -22,6 +22,7 @@ use tokio::time::Instant;
 pub use self::event::{RepairEvent, RepairOutcome};
 use self::members::OpeningGroup;
 use self::pass::{Pass, Scope};
+use crate::group::queue::GroupQueue;
 use crate::group::registry::Groups;
 use crate::group::{Group, Stopping};
 use crate::runtime::tasks::{run_blocking, spawn};
@@ -65,30 +66,6 @@ impl Default for Repairs {
             batches: Semaphore::new(CONCURRENT_BATCHES_MAX),
             check_files: Notify::new(),
             watchers: Mutex::default(),
-        }
-    }
-}
-
-/// A set of groups for a single consumer.
-#[derive(Default)]
-struct GroupQueue {
-    groups: Mutex<BTreeSet<GroupId>>,
-    non_empty: Notify,
-}
-
-impl GroupQueue {
-    fn add(&self, group: GroupId) {
-        self.groups.lock().insert(group);
-        self.non_empty.notify_one();
-    }
-
-    async fn take(&self) -> BTreeSet<GroupId> {
-        loop {
-            let groups = std::mem::take(&mut *self.groups.lock());
-            if !groups.is_empty() {
-                return groups;
-            }
-            self.non_empty.notified().await;
         }
     }
 }
