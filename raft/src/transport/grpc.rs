@@ -25,12 +25,13 @@ use levee_storage::BufferPool;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, oneshot, watch};
 use tonic::body::Body;
-use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::metadata::MetadataMap;
 use tonic::server::NamedService;
 use tonic::transport::{Channel, Endpoint, Server};
 use tonic::{Code, Request, Status};
 use tower_service::Service;
 
+use super::hello::{Hello, HelloError};
 use super::wire::{self, Inbound, Outbound};
 use super::{Frame, Lane, PeerTransition, Receiver, ResponseFuture, Transport, TransportError};
 use crate::pb;
@@ -58,8 +59,8 @@ pub trait AddressBook: Send + Sync + 'static {
 pub type Connecting<'a> = BoxFuture<'a, Result<Channel, Box<dyn std::error::Error + Send + Sync>>>;
 
 /// The path of the only method of the service in `raft.proto`.
-const EXCHANGE: &str = "/levee.raft.v1.Raft/Exchange";
-const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
+pub(super) const EXCHANGE: &str = "/levee.raft.v1.Raft/Exchange";
+pub(super) const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
 
 /// Replication over gRPC.
 pub struct GrpcTransport(Arc<Shared>);
@@ -357,8 +358,9 @@ impl Dialer {
         let levels = LevelRange::SUPPORTED;
         let hello = Hello { format, levels, cluster_uid, from: node, to: self.node, lane: self.lane };
         let credentials = self.shared.addresses.credentials(&address);
-        let request =
-            hello.request(credentials, Body::new(Outbound::new(batches, None))).map_err(DialError::Failed)?;
+        let request = hello
+            .request(credentials, Body::new(Outbound::new(batches, None)))
+            .map_err(|error| DialError::Failed(error.to_string()))?;
         let exchange = async {
             poll_fn(|context| channel.poll_ready(context)).await?;
             channel.call(request).await
@@ -482,86 +484,6 @@ fn refused_by(error: &(dyn std::error::Error + 'static)) -> bool {
     false
 }
 
-/// The handshake, which identifies both ends of a connection.
-#[derive(Debug, Eq, PartialEq)]
-struct Hello {
-    /// 0 if the peer does not send it.
-    format: u32,
-    levels: LevelRange,
-    cluster_uid: String,
-    from: NodeId,
-    to: NodeId,
-    lane: Lane,
-}
-
-const FORMAT: &str = "levee-format";
-/// The first release neither sends nor reads these two.
-const MIN_LEVEL: &str = "levee-min-level";
-const MAX_LEVEL: &str = "levee-max-level";
-const CLUSTER: &str = "levee-cluster";
-const FROM: &str = "levee-from";
-const TO: &str = "levee-to";
-const LANE: &str = "levee-lane";
-
-impl Hello {
-    /// Builds the request that opens a connection with this handshake.
-    fn request(&self, mut metadata: MetadataMap, body: Body) -> Result<http::Request<Body>, String> {
-        self.write(&mut metadata)?;
-        let mut request = http::Request::new(body);
-        *request.method_mut() = http::Method::POST;
-        *request.uri_mut() = http::Uri::from_static(EXCHANGE);
-        *request.version_mut() = http::Version::HTTP_2;
-        *request.headers_mut() = metadata.into_headers();
-        request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
-        request.headers_mut().insert(header::CONTENT_TYPE, CONTENT_TYPE);
-        Ok(request)
-    }
-
-    fn write(&self, metadata: &mut MetadataMap) -> Result<(), String> {
-        let lane = match self.lane {
-            Lane::Log => "log",
-            Lane::Bulk => "bulk",
-        };
-        let texts = [
-            (FORMAT, self.format.to_string()),
-            (MIN_LEVEL, self.levels.min.to_string()),
-            (MAX_LEVEL, self.levels.max.to_string()),
-            (CLUSTER, self.cluster_uid.clone()),
-            (FROM, self.from.to_string()),
-            (TO, self.to.to_string()),
-            (LANE, lane.to_owned()),
-        ];
-        for (key, text) in texts {
-            let value = MetadataValue::try_from(text).map_err(|error| format!("{key}: {error}"))?;
-            metadata.insert(key, value);
-        }
-        Ok(())
-    }
-
-    fn read(metadata: &MetadataMap) -> Result<Self, String> {
-        let text = |key: &str| {
-            let value = metadata.get(key).ok_or_else(|| format!("it does not say its {key}"))?;
-            value.to_str().map(str::to_owned).map_err(|_| format!("its {key} is not text"))
-        };
-        let node = |key: &str| {
-            u64::from_str_radix(&text(key)?, 16)
-                .map(NodeId)
-                .map_err(|_| format!("its {key} is not a node id"))
-        };
-        let number = |key: &str| -> u32 {
-            metadata.get(key).and_then(|value| value.to_str().ok()?.parse().ok()).unwrap_or(0)
-        };
-        let format = number(FORMAT);
-        let levels = LevelRange::from_handshake(number(MIN_LEVEL), number(MAX_LEVEL));
-        let lane = match text(LANE)?.as_str() {
-            "log" => Lane::Log,
-            "bulk" => Lane::Bulk,
-            other => return Err(format!("it asks for an unknown lane {other:?}")),
-        };
-        Ok(Self { format, levels, cluster_uid: text(CLUSTER)?, from: node(FROM)?, to: node(TO)?, lane })
-    }
-}
-
 /// The receiving side of [`GrpcTransport`], to add to the node's server on its cluster port.
 #[derive(Clone)]
 pub struct RaftService(Arc<Shared>);
@@ -595,33 +517,26 @@ impl RaftService {
     /// # Errors
     /// When the request has no complete handshake.
     pub fn sender(metadata: &MetadataMap) -> Result<NodeId, String> {
-        Hello::read(metadata).map(|hello| hello.from)
+        Hello::read(metadata).map(|hello| hello.from).map_err(|error| error.to_string())
     }
 
-    fn check(&self, metadata: &MetadataMap) -> Result<Hello, String> {
+    fn check(&self, metadata: &MetadataMap) -> Result<Hello, HelloError> {
         let hello = Hello::read(metadata)?;
         if hello.format != self.0.format {
-            return Err(format!(
-                "it speaks another format of the cluster protocol ({} instead of {}); upgrade one release at a time",
-                hello.format, self.0.format
-            ));
+            return Err(HelloError::OtherFormat { theirs: hello.format, ours: self.0.format });
         }
         if hello.levels.newest_shared(LevelRange::SUPPORTED).is_none() {
-            return Err(format!(
-                "it supports feature levels {} and this node {}, so they have none in common; upgrade one release at a time",
-                hello.levels,
-                LevelRange::SUPPORTED
-            ));
+            return Err(HelloError::NoSharedLevel { theirs: hello.levels, ours: LevelRange::SUPPORTED });
         }
         let ours = self.0.cluster_uid.read();
         if hello.cluster_uid != *ours {
-            return Err(format!("it belongs to cluster {:?}, this node to {:?}", hello.cluster_uid, *ours));
+            return Err(HelloError::OtherCluster { theirs: hello.cluster_uid, ours: ours.clone() });
         }
         if hello.to != self.0.node {
-            return Err(format!("it looks for node {}, this is {}", hello.to, self.0.node));
+            return Err(HelloError::OtherNode { wanted: hello.to, ours: self.0.node });
         }
         if hello.from == self.0.node {
-            return Err("it has this node's own id".to_owned());
+            return Err(HelloError::OwnId);
         }
         Ok(hello)
     }
@@ -641,7 +556,7 @@ impl RaftService {
             let remote =
                 request.remote_addr().map_or_else(|| "?".to_owned(), |remote| address(remote).to_string());
             tracing::warn!("refused a Raft connection from {remote}: {reason}");
-            Status::permission_denied(reason)
+            Status::permission_denied(reason.to_string())
         })?;
         let receiver = self.0.receiver().ok_or_else(|| Status::unavailable("this node is starting"))?;
         // Dial back: this node needs the connection for its own requests, and to detect the end of the peer's
@@ -715,30 +630,7 @@ mod tests {
     use tonic::transport::server::TcpIncoming;
 
     use super::*;
-
-    #[test]
-    fn a_hello_reads_back_and_an_incomplete_one_is_refused() {
-        let hello = Hello {
-            format: 7,
-            levels: LevelRange::from_handshake(2, 5),
-            cluster_uid: "c1".to_owned(),
-            from: NodeId(1),
-            to: NodeId(u64::MAX),
-            lane: Lane::Bulk,
-        };
-        let mut metadata = MetadataMap::new();
-        hello.write(&mut metadata).unwrap();
-
-        assert_eq!(Hello::read(&metadata).unwrap(), hello);
-        metadata.remove(FROM);
-        assert_eq!(Hello::read(&metadata), Err("it does not say its levee-from".to_owned()));
-
-        let mut credentials = MetadataMap::new();
-        credentials.insert("password", MetadataValue::from_static("secret"));
-        let request = hello.request(credentials, Body::empty()).unwrap();
-        assert_eq!(request.headers()["password"], "secret");
-        assert_eq!(Hello::read(&MetadataMap::from_headers(request.headers().clone())).unwrap(), hello);
-    }
+    use crate::transport::hello::{FORMAT, MAX_LEVEL, MIN_LEVEL};
 
     #[test]
     fn a_node_with_a_different_or_missing_format_is_rejected() {
@@ -751,13 +643,13 @@ mod tests {
             let hello =
                 Hello { format, levels, cluster_uid, from: NodeId(1), to: NodeId(2), lane: Lane::Log };
             hello.write(&mut metadata).unwrap();
-            service.check(&metadata).map(|hello| hello.format)
+            service.check(&metadata).map(|hello| hello.format).map_err(|error| error.to_string())
         };
 
         assert_eq!(check(7), Ok(7));
         assert!(check(6).unwrap_err().contains("6 instead of 7"));
         metadata.remove(FORMAT);
-        assert!(service.check(&metadata).unwrap_err().contains("0 instead of 7"));
+        assert!(service.check(&metadata).unwrap_err().to_string().contains("0 instead of 7"));
     }
 
     #[test]
@@ -776,7 +668,7 @@ mod tests {
 
         assert!(service.check(&metadata(newest, newest + 1)).is_ok());
         let mut too_new = metadata(newest + 1, newest + 2);
-        assert!(service.check(&too_new).unwrap_err().contains("none in common"));
+        assert!(service.check(&too_new).unwrap_err().to_string().contains("none in common"));
         too_new.remove(MIN_LEVEL);
         too_new.remove(MAX_LEVEL);
         assert_eq!(service.check(&too_new).unwrap().levels, LevelRange::default(), "the first release");

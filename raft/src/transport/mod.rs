@@ -13,6 +13,7 @@ use bytes::Bytes;
 use levee_protocol::ids::{GroupId, NodeId};
 
 mod grpc;
+mod hello;
 mod local;
 mod wire;
 
