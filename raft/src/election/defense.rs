@@ -1,7 +1,6 @@
 //! A voter's own judgment of its leader, which decides whether it campaigns and how it answers a pre-vote.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use levee_protocol::ids::NodeId;
 
@@ -19,10 +18,13 @@ impl Groups {
 
 impl GroupCore {
     /// Whether this node has evidence of its own that `leader` no longer leads in `raft_term`.
-    pub(super) fn has_lost(&self, leader: NodeId, raft_term: u64, suspects: &Suspects) -> bool {
-        self.peers.has_failed(leader)
-            || self.leader_lost_term.load(Ordering::Acquire) == raft_term
-            || suspects.contains(leader)
+    fn has_lost(&self, leader: NodeId, raft_term: u64, suspects: &Suspects) -> bool {
+        self.is_down(leader, suspects) || self.election().is_leader_lost(raft_term)
+    }
+
+    /// Whether a node is unresponsive, or its process was seen to end.
+    pub(super) fn is_down(&self, node: NodeId, suspects: &Suspects) -> bool {
+        self.peers.has_failed(node) || suspects.contains(node)
     }
 
     /// Whether this voter refuses a pre-vote because its leader is in contact. openraft's lease is not enough: once released

@@ -173,11 +173,11 @@ impl GroupCore {
     /// Ends this leadership without openraft, whose task may be blocked in an append that waits for disk
     /// space.
     fn resign(&self, raft_term: u64) {
-        if self.leadership.borrow().raft_term != raft_term {
+        let seen = *self.leadership.borrow();
+        if !self.election.lock().resign(raft_term, &seen) {
             return;
         }
-        self.instance.resigned.store(raft_term, Ordering::Release);
-        self.abandon_leadership();
+        self.election_triggers.mark(self.id);
         self.election_triggers.impairments.has_resigned.store(true, Ordering::Release);
         // Wakes the task that publishes the leadership.
         self.quorum_lost.send_modify(|_| ());
@@ -207,9 +207,9 @@ impl Group {
     /// A fitter voter that can take over now, if this node leads.
     fn fitter_successor(&self) -> Option<NodeId> {
         let core = &self.0;
+        let election = core.election();
         let leads = |server: &ServerMetrics| {
-            server.state == ServerState::Leader
-                && server.vote.leader_id().term != core.instance.resigned.load(Ordering::Acquire)
+            server.state == ServerState::Leader && !election.has_resigned(server.vote.leader_id().term)
         };
         if !core.instance.server(leads)? || core.closing.load(Ordering::Acquire) {
             return None;

@@ -51,7 +51,7 @@ pub(crate) fn follow(core: &Arc<GroupCore>, raft: &Raft) -> JoinHandle<()> {
                 *majority.borrow_and_update(),
             );
             let Some(group) = core.upgrade() else { return };
-            now.leading &= group.instance.resigned.load(Ordering::Acquire) != now.raft_term;
+            now.leading &= !group.election().has_resigned(now.raft_term);
             group.set_leadership(now);
             drop(group);
             tokio::select! {

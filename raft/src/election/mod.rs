@@ -13,10 +13,11 @@ mod defense;
 mod fitness;
 pub(crate) mod leadership;
 pub(crate) mod peers;
+pub(crate) mod schedule;
+pub(crate) mod state;
 pub(crate) mod suspects;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -32,6 +33,8 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::election::fitness::{CAMPAIGN_DEFERRAL, Impairments};
 use crate::election::peers::decode_heartbeat;
+use crate::election::schedule::{Candidate, PendingElection};
+use crate::election::state::{Election, LeaderLoss};
 use crate::election::suspects::Suspects;
 use crate::group::registry::Groups;
 use crate::group::{GroupCore, Stopping};
@@ -46,8 +49,6 @@ const ROUND: Duration = Duration::from_millis(50);
 /// Rounds between scans of all groups; the other rounds check only marked groups. Work for quiesced groups is
 /// batched into such rounds, so thread wakeups and packets do not grow with the number of groups.
 const FULL_SCAN_EVERY: u32 = 20;
-/// Missed group heartbeats after which a leader counts as failed.
-const HEARTBEATS_MISSED: u32 = 3;
 /// Rounds between leaders' quorum checks while a node is unresponsive.
 const QUORUM_CHECK_EVERY: u32 = 5;
 /// The group id of node heartbeats, which belong to no group.
@@ -57,16 +58,6 @@ const NO_GROUP: GroupId = GroupId(0);
 pub(crate) const PROPOSES_NONE: u8 = 1;
 /// The next shortage level: the node also rejects messages that other nodes proposed.
 pub(crate) const ACCEPTS_NONE: u8 = 2;
-
-/// A pending election in a group that has no leader, as far as this node knows.
-struct PendingElection {
-    raft_term: u64,
-    tries: u32,
-    since: Instant,
-    due: Instant,
-    /// Whether this voter has released the last leader's lease and no longer rejects other candidates.
-    lease_released: bool,
-}
 
 /// Election triggers: groups whose state has changed, and other nodes that are short of disk space.
 #[derive(Debug, Default)]
@@ -136,8 +127,8 @@ pub(crate) async fn run(groups: Weak<Groups>) {
         let now = Instant::now();
         node.peers.discount_stall();
         let turned = node.peers.poll_changes();
-        let restless = node.election_triggers.take();
-        is_stale |= !restless.is_empty();
+        let marked = node.election_triggers.take();
+        is_stale |= !marked.is_empty();
         let is_alarmed =
             node.election_triggers.impairments.take_resigned() || died || !turned.unresponsive.is_empty();
         if is_alarmed || (is_stale && round.is_multiple_of(FULL_SCAN_EVERY)) {
@@ -147,7 +138,7 @@ pub(crate) async fn run(groups: Weak<Groups>) {
         } else {
             // A new member needs heartbeats before the next scan, or its silence would look like a failure.
             members.extend(
-                restless.iter().filter_map(|id| node.group(*id)).flat_map(|group| group.0.other_members()),
+                marked.iter().filter_map(|id| node.group(*id)).flat_map(|group| group.0.other_members()),
             );
         }
         if now >= next_beat {
@@ -171,7 +162,7 @@ pub(crate) async fn run(groups: Weak<Groups>) {
         if round % majority_every == majority_every / 4 {
             is_majority_lost = node.check_quorums();
         }
-        node.run_elections(&mut vacancies, restless, is_alarmed || round.is_multiple_of(all_every));
+        node.run_elections(&mut vacancies, marked, is_alarmed || round.is_multiple_of(all_every));
         round = round.wrapping_add(1);
         let suspects = Arc::clone(&node.suspects);
         drop(node);
@@ -215,12 +206,12 @@ impl Groups {
         let head = self.peers.encode_heartbeat(stopped);
         for member in members.iter().copied() {
             let answer = self.transport.call(member, Lane::Log, heartbeat_frame(head.clone()));
-            let (peers, restless) = (Arc::clone(&self.peers), Arc::clone(&self.election_triggers));
+            let (peers, triggers) = (Arc::clone(&self.peers), Arc::clone(&self.election_triggers));
             let limit = self.config.append_timeout;
             spawn("beat", async move {
                 if let Ok(Ok(answer)) = tokio::time::timeout(limit, answer).await {
                     peers.record_contact(member);
-                    restless.record_heartbeat_response(member, &answer);
+                    triggers.record_heartbeat_response(member, &answer);
                 }
             });
         }
@@ -234,12 +225,7 @@ impl Groups {
         };
         if let Some(last_heard) = self.peers.record_heartbeat(from, incarnation) {
             tracing::info!(peer = %from, "server restarted");
-            self.for_each(|group| {
-                // Leaderships that the new process has already won remain valid.
-                if group.0.leader_known_since.load(Ordering::Relaxed) <= last_heard {
-                    group.0.mark_leader_lost(from);
-                }
-            });
+            self.for_each(|group| group.0.on_restart(from, last_heard));
             self.on_peer_up(from);
         }
         for group in stopped.into_iter().filter_map(|id| self.group(id)) {
@@ -303,32 +289,23 @@ impl Groups {
     fn run_elections(
         &self,
         vacancies: &mut HashMap<GroupId, PendingElection>,
-        mut restless: BTreeSet<GroupId>,
+        mut marked: BTreeSet<GroupId>,
         all: bool,
     ) {
-        restless.extend(vacancies.keys());
-        let candidates = self.groups_where(|id| all || restless.contains(&id));
+        marked.extend(vacancies.keys());
+        let candidates = self.groups_where(|id| all || marked.contains(&id));
         let now = Instant::now();
         let mut vacant = HashMap::new();
         for group in candidates {
             let core = &group.0;
-            let Some(gone) = self.leader_loss(core) else { continue };
+            let Some(loss) = self.leader_loss(core) else { continue };
             let raft_term = core.leadership.borrow().raft_term;
+            let candidate = Candidate { config: &self.config, group: core.id, node: core.node, raft_term };
             let mut vacancy = match vacancies.remove(&core.id) {
-                Some(known) if known.raft_term == raft_term => known,
-                // The term has changed, so another node is campaigning or just did. Give it time.
-                Some(known) => PendingElection {
-                    raft_term,
-                    due: now + self.campaign_backoff(core, known.tries),
-                    lease_released: false,
-                    ..known
-                },
-                None => {
-                    let due = now + self.campaign_delay(core, gone);
-                    PendingElection { raft_term, tries: 0, since: now, due, lease_released: false }
-                }
+                Some(known) => candidate.on_still_leaderless(known, now),
+                None => candidate.on_leader_lost(loss, core.instance.server(voters).unwrap_or_default(), now),
             };
-            vacancy.lease_released |= gone.releases_lease() && core.release_leader_lease();
+            vacancy.lease_released |= matches!(loss, LeaderLoss::Known(_)) && core.release_leader_lease();
             let defers = || now - vacancy.since < CAMPAIGN_DEFERRAL && !group.is_fit_to_lead(core.node);
             if now >= vacancy.due && core.protected_candidate(&self.suspects).is_none() && !defers() {
                 let leader = core.leadership.borrow().leader;
@@ -337,8 +314,7 @@ impl Groups {
                 // depose a healthy leader.
                 let is_certain = died && core.instance.server(|server| self.may_win(server)).unwrap_or(false);
                 if core.campaign(if is_certain { CampaignKind::Vote } else { CampaignKind::PreVote }) {
-                    vacancy.tries = vacancy.tries.wrapping_add(1);
-                    vacancy.due = now + self.campaign_backoff(core, vacancy.tries);
+                    candidate.on_campaign(&mut vacancy, now);
                 }
             }
             vacant.insert(core.id, vacancy);
@@ -352,24 +328,12 @@ impl Groups {
         if seen.leading || !core.may_campaign() || *core.stopping.borrow() != Stopping::No {
             return None;
         }
-        let gone = match seen.leader {
-            Some(leader) if leader != core.node => {
-                let is_gone = core.has_lost(leader, seen.raft_term, &self.suspects);
-                if !is_gone && core.has_leader_contact() {
-                    return None;
-                }
-                if is_gone || core.since_leader_contact().is_some() {
-                    LeaderLoss::Known(leader)
-                } else {
-                    LeaderLoss::NoContact(leader)
-                }
-            }
-            Some(_) | None => LeaderLoss::Unknown,
-        };
+        let is_down = seen.leader.is_some_and(|leader| core.is_down(leader, &self.suspects));
+        let loss = core.election().leader_loss(&seen, is_down, self.peers.millis(), &self.config)?;
         let may_stand = |server: &ServerMetrics| {
             server.state != ServerState::Leader && voters(server).contains(&core.node)
         };
-        core.instance.server(may_stand).unwrap_or(false).then_some(gone)
+        core.instance.server(may_stand).unwrap_or(false).then_some(loss)
     }
 
     /// Whether a quorum of the voters is reachable, counting this node.
@@ -378,45 +342,6 @@ impl Groups {
             |voter| voter == server.id || !(self.peers.has_failed(voter) || self.suspects.contains(voter));
         let mut configs = server.membership_config.membership().get_joint_config().iter();
         configs.all(|voters| is_quorum_of(voters, is_there))
-    }
-
-    /// How long this node waits for other voters to campaign first.
-    fn campaign_delay(&self, core: &GroupCore, gone: LeaderLoss) -> Duration {
-        let (dead, patience) = match gone {
-            LeaderLoss::Known(leader) => (Some(leader), Duration::ZERO),
-            // This node's streams wait for contact with the meta leader, which a vote request prompts to send
-            // a heartbeat.
-            LeaderLoss::NoContact(leader) if core.id == GroupId::META => (Some(leader), Duration::ZERO),
-            // It most likely still leads, and sends a heartbeat once it notices that this node is back.
-            LeaderLoss::NoContact(leader) => (Some(leader), self.config.election_max),
-            // A leader may be about to announce itself.
-            LeaderLoss::Unknown => (None, self.stagger(core)),
-        };
-        let mut voters = core.instance.server(voters).unwrap_or_default();
-        dead.map(|dead| voters.remove(&dead));
-        if voters.len() <= 1 {
-            return patience;
-        }
-        patience + self.stagger(core) * campaign_rank(&voters, core.id, core.node)
-    }
-
-    fn stagger(&self, core: &GroupCore) -> Duration {
-        let stagger = self.config.candidate_stagger;
-        if core.is_new() { stagger / 4 } else { stagger }
-    }
-
-    /// Time between two campaigns, different for each voter and attempt.
-    fn campaign_backoff(&self, core: &GroupCore, tries: u32) -> Duration {
-        let mut hasher = DefaultHasher::new();
-        (core.node.0, core.id.0, tries).hash(&mut hasher);
-        // A new group has no leader to wait for, only members that have not opened it yet.
-        let (shortest, longest) = if core.is_new() {
-            (self.config.candidate_stagger, self.config.election_min)
-        } else {
-            (self.config.election_min, self.config.election_max)
-        };
-        let share = u32::try_from(hasher.finish() % 1000).unwrap_or(0);
-        shortest + longest.saturating_sub(shortest) * share / 1000
     }
 }
 
@@ -427,38 +352,6 @@ pub(crate) enum CampaignKind {
     PreVote,
     /// Directly with vote requests, because the group certainly has no leader.
     Vote,
-}
-
-/// The candidate that a voter voted for, and when, in milliseconds of the `peers` clock.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct GrantedVote {
-    candidate: NodeId,
-    at: u64,
-}
-
-/// Why a group has no leader.
-#[derive(Clone, Copy)]
-enum LeaderLoss {
-    /// The last leader has failed or stepped down.
-    Known(NodeId),
-    /// Nothing was received from the leader since this node opened the group.
-    NoContact(NodeId),
-    /// No leader is known, or this node was the leader before it restarted.
-    Unknown,
-}
-
-impl LeaderLoss {
-    fn releases_lease(self) -> bool {
-        matches!(self, Self::Known(_))
-    }
-}
-
-/// The number of voters that campaign before this one. Each voter is first in some groups.
-pub(crate) fn campaign_rank(voters: &BTreeSet<NodeId>, group: GroupId, node: NodeId) -> u32 {
-    let count = voters.len().max(1);
-    let position = voters.iter().position(|voter| *voter == node).unwrap_or(0);
-    let first = usize::try_from(group.0 % count as u64).unwrap_or(0);
-    u32::try_from((position + count - first) % count).unwrap_or(u32::MAX)
 }
 
 /// The nodes that may campaign: the voters of the latest membership and of the committed one.
@@ -479,49 +372,40 @@ impl GroupCore {
         self.instance.server(others).unwrap_or_default()
     }
 
-    /// Records that `leader` no longer leads this group. Returns false if it was not the known leader.
-    pub(crate) fn mark_leader_lost(&self, leader: NodeId) -> bool {
-        let seen = *self.leadership.borrow();
-        let did_lead = seen.leader == Some(leader) && leader != self.node;
-        if did_lead {
-            self.is_leader_loss_tentative.store(false, Ordering::Release);
-            self.leader_lost_term.store(seen.raft_term, Ordering::Release);
-            self.election_triggers.mark(self.id);
-        }
-        did_lead
+    /// A copy of the election state, so that no caller holds its lock.
+    pub(crate) fn election(&self) -> Election {
+        *self.election.lock()
     }
 
-    /// Handles a vote request from the current leader, which shows that it no longer leads, unless the
-    /// request predates its leadership.
+    /// Handles the restart of a node, whose old process sent its last heartbeat at `last_heartbeat_at`.
+    fn on_restart(&self, node: NodeId, last_heartbeat_at: u64) {
+        let seen = *self.leadership.borrow();
+        if self.election.lock().on_restart(node, last_heartbeat_at, &seen) {
+            self.election_triggers.mark(self.id);
+        }
+    }
+
+    /// Records that `node` does not lead this group.
+    pub(crate) fn mark_leader_lost(&self, node: NodeId) {
+        let seen = *self.leadership.borrow();
+        if self.election.lock().on_not_leading(node, &seen) {
+            self.election_triggers.mark(self.id);
+        }
+    }
+
+    /// Handles a request for a vote or a pre-vote. Returns true if it shows that the leader no longer leads.
     pub(crate) fn mark_leader_lost_if_candidate(&self, vote: &Vote) -> bool {
-        let candidate = vote.leader_id();
-        let raft_term = self.leadership.borrow().raft_term;
-        let is_lost = candidate.term > raft_term && self.mark_leader_lost(candidate.node_id);
+        let seen = *self.leadership.borrow();
+        let is_lost = self.election.lock().on_vote_request(vote.leader_id(), &seen);
         if is_lost {
-            self.is_leader_loss_tentative.store(true, Ordering::Release);
+            self.election_triggers.mark(self.id);
         }
         is_lost
     }
 
-    /// Handles an append of `raft_term`. Its leader has won after all, if a vote request made it seem lost.
-    pub(crate) fn revoke_tentative_loss(&self, raft_term: u64) {
-        if self.is_leader_loss_tentative.load(Ordering::Acquire) {
-            // Fails for the append of another term, which proves nothing.
-            let _ = self.leader_lost_term.compare_exchange(raft_term, 0, Ordering::AcqRel, Ordering::Relaxed);
-        }
-    }
-
-    /// Time since the leader's last request; `None` if none arrived since this node opened the group.
-    fn since_leader_contact(&self) -> Option<Duration> {
-        let heard = self.leader_contact_at.load(Ordering::Relaxed);
-        (heard > 0).then(|| self.peers.since(heard))
-    }
-
-    /// Whether the leader has recently sent a request in this group. This is stronger than its node being
-    /// alive.
+    /// Whether the leader has recently sent a request in this group.
     pub(crate) fn has_leader_contact(&self) -> bool {
-        let limit = self.config.group_heartbeat * HEARTBEATS_MISSED;
-        self.since_leader_contact().is_some_and(|silence| silence <= limit)
+        self.election().has_leader_contact(self.peers.millis(), &self.config)
     }
 
     /// Sends a heartbeat to all followers, if this node leads and has any.
@@ -559,45 +443,39 @@ impl GroupCore {
     /// Gives up leadership for this term: the log is stuck, or a leadership transfer failed and openraft
     /// accepts no more proposals.
     pub(crate) fn abandon_leadership(&self) {
-        self.abandoned_term.store(self.leadership.borrow().raft_term, Ordering::Release);
+        let seen = *self.leadership.borrow();
+        self.election.lock().abandon(&seen);
         self.election_triggers.mark(self.id);
     }
 
     pub(crate) fn has_abandoned_leadership(&self) -> bool {
         let seen = *self.leadership.borrow();
-        seen.leader == Some(self.node) && self.abandoned_term.load(Ordering::Acquire) == seen.raft_term
+        self.election().has_abandoned(&seen)
     }
 
     /// Starts a campaign. Returns false if the call must be retried.
-    pub(crate) fn campaign(self: &Arc<Self>, asking: CampaignKind) -> bool {
-        let stands = self.try_with_instance(move |raft| {
-            poll_once(raft.trigger().elect(asking == CampaignKind::PreVote)).is_some()
+    pub(crate) fn campaign(self: &Arc<Self>, kind: CampaignKind) -> bool {
+        let has_started = self.try_with_instance(move |raft| {
+            poll_once(raft.trigger().elect(kind == CampaignKind::PreVote)).is_some()
         });
-        if stands && asking == CampaignKind::Vote {
+        if has_started && kind == CampaignKind::Vote {
             self.record_granted_vote(self.node);
         }
-        stands
+        has_started
     }
 
     /// Records a vote for `candidate`, which then has a grace period to announce its leadership.
     pub(crate) fn record_granted_vote(&self, candidate: NodeId) {
-        *self.granted_vote.lock() = Some(GrantedVote { candidate, at: self.peers.millis() });
+        let now = self.peers.millis();
+        self.election.lock().on_vote_granted(candidate, now);
     }
 
-    /// The candidate whose grace period is running. openraft also orders candidates within a term, so without
-    /// it a late candidate would replace a newly elected leader whose first entries are already acknowledged.
+    /// The candidate whose grace period is running, unless its node is down.
     pub(crate) fn protected_candidate(&self, suspects: &Suspects) -> Option<NodeId> {
-        let promise = self.granted_vote.lock().as_ref().copied()?;
-        let GrantedVote { candidate, at } = promise;
-        let holds = self.peers.since(at) < self.config.election_min / 2;
-        let lives =
+        let candidate = self.election().candidate_in_grace(self.peers.millis(), &self.config)?;
+        let is_alive =
             candidate == self.node || (self.peers.is_alive(candidate) && !suspects.contains(candidate));
-        (holds && lives).then_some(candidate)
-    }
-
-    /// Whether the group has never had a leader, as far as this node knows.
-    fn is_new(&self) -> bool {
-        self.leadership.borrow().raft_term <= 1
+        is_alive.then_some(candidate)
     }
 }
 

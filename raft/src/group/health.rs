@@ -7,6 +7,7 @@ use levee_protocol::ids::NodeId;
 use openraft::RaftMetrics;
 use openraft::async_runtime::WatchReceiver as _;
 
+use crate::election::state::LeaderContact;
 use crate::group::{Group, GroupCore};
 use crate::types::{AppendRequest, TypeConfig};
 
@@ -28,7 +29,7 @@ impl Group {
             }
             core.has_leader_contact()
                 && core.peers.since_contact(*leader) <= core.config.quorum_lost_after
-                && core.leader_lost_term.load(Ordering::Acquire) != seen.raft_term
+                && !core.election().is_leader_lost(seen.raft_term)
         })
     }
 
@@ -37,9 +38,8 @@ impl Group {
     #[must_use]
     pub fn is_current(&self) -> bool {
         let core = &self.0;
-        let current_from = core.current_from.load(Ordering::Acquire);
-        core.leadership.borrow().leading
-            || (current_from > 0 && core.applied.next.load(Ordering::Acquire) >= current_from)
+        let election = core.election();
+        core.leadership.borrow().leading || election.is_current(core.applied.next.load(Ordering::Acquire))
     }
 
     /// Whether this replica's log has reached the leader's reported commit index, apart from entries in
@@ -64,22 +64,23 @@ fn commit_lag(metrics: &RaftMetrics<TypeConfig>) -> u64 {
 impl GroupCore {
     /// Records a request from the leader, which had applied all entries before `applied_next` when it sent
     /// it.
-    pub(crate) fn record_leader_contact(&self, request: &AppendRequest, applied_next: u64) {
-        if !self.has_leader_contact() {
-            self.current_from.store(0, Ordering::Release);
+    pub(crate) fn record_leader_contact(&self, request: &AppendRequest, applied_next: u64) -> LeaderContact {
+        let (raft_term, now) = (request.vote.leader_id().term, self.peers.millis());
+        let contact = self.election.lock().on_leader_request(raft_term, now, &self.config);
+        if contact.needs_position {
+            self.record_leader_position(request, applied_next);
         }
-        self.leader_contact_at.store(self.peers.millis(), Ordering::Relaxed);
-        self.revoke_tentative_loss(request.vote.leader_id().term);
-        if self.current_from.load(Ordering::Relaxed) > 0 {
-            return;
-        }
+        contact
+    }
+
+    fn record_leader_position(&self, request: &AppendRequest, applied_next: u64) {
         // A leader that has committed nothing in its own term may not know the commit index yet, and a
         // replaced leader does not know of later commits.
         let committed = request.leader_commit.as_ref();
         if let Some(id) = committed.filter(|id| id.leader_id == *request.vote.leader_id())
             && self.is_newest(&request.vote)
         {
-            self.current_from.store(applied_next.max(id.index + 1), Ordering::Release);
+            self.election.lock().on_leader_position(applied_next.max(id.index + 1));
             // Wakes tasks that wait for this replica to become current.
             self.leadership.send_modify(|_| ());
         }

@@ -29,7 +29,9 @@ use tokio::sync::{oneshot, watch};
 use crate::config::Config;
 use crate::election::leadership::Leadership;
 use crate::election::peers::Peers;
-use crate::election::{ACCEPTS_NONE, ElectionTriggers, GrantedVote, PROPOSES_NONE, campaign_rank};
+use crate::election::schedule::campaign_rank;
+use crate::election::state::Election;
+use crate::election::{ACCEPTS_NONE, ElectionTriggers, PROPOSES_NONE};
 use crate::error::{Error, ProposeError};
 use crate::group::proposals::{PendingProposals, Proposal, ProposalCallback};
 use crate::group::queue::GroupQueue;
@@ -39,7 +41,7 @@ use crate::replication::receive::Transfer;
 use crate::runtime::tasks::poll_once;
 use crate::store::state_machine::{Applied, PurgeBounds};
 use crate::transport::ENTRY_BYTES_MAX;
-use crate::types::{Fatal, LeaderId, LogId, Membership, Proposed, Raft, TypeConfig, Vote, is_quorum_of};
+use crate::types::{Fatal, LeaderId, Membership, Proposed, Raft, TypeConfig, is_quorum_of};
 
 /// Maximum lag, in entries, at which a voter counts as having the log. In a busy group there is always some
 /// lag.
@@ -71,36 +73,19 @@ pub(crate) struct GroupCore {
     pub(crate) applied: Arc<Applied>,
     pub(crate) leadership: watch::Sender<Leadership>,
     pub(crate) quorum_lost: watch::Sender<bool>,
-    /// When the current loss of quorum was detected.
-    pub(crate) quorum_lost_since: Mutex<Option<tokio::time::Instant>>,
-    /// The term whose leader is known to no longer lead; 0 for none.
-    pub(crate) leader_lost_term: AtomicU64,
-    /// Whether the only evidence of that is a vote request of the leader, which may predate its leadership.
-    pub(crate) is_leader_loss_tentative: AtomicBool,
-    /// When the leader's last request arrived, in milliseconds of the `peers` clock; 0 if none has.
-    pub(crate) leader_contact_at: AtomicU64,
-    /// The next index to apply at which this replica counts as caught up with its leader; 0 while unknown.
-    pub(crate) current_from: AtomicU64,
-    /// When this node learned of the current leader, in milliseconds of the `peers` clock.
-    pub(crate) leader_known_since: AtomicU64,
-    /// The candidate that this voter last voted for.
-    pub(crate) granted_vote: Mutex<Option<GrantedVote>>,
-    /// The term in which this node gave up leadership; 0 for none.
-    pub(crate) abandoned_term: AtomicU64,
+    /// Locked for one transition or one copy, and never while another lock is taken. An append of a durable
+    /// group takes it once; a proposal does not take it.
+    pub(crate) election: Mutex<Election>,
     pub(crate) election_triggers: Arc<ElectionTriggers>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) stopping: watch::Sender<Stopping>,
     /// Set until the first append or snapshot arrives from a leader that knows this node as a learner. Until
-    /// then its empty log must not count in an election.
+    /// then its empty log must not count in an election. Not part of `election`, because every append reads it first.
     pub(crate) awaiting_first_append: AtomicBool,
     /// Whether a power failure may lose the log tail.
     pub(crate) is_volatile: bool,
     /// Set when a leader requested the truncation of committed entries.
     pub(crate) truncated_committed: Arc<AtomicBool>,
-    /// The vote of the leader from whose log this replica has diverged.
-    pub(crate) diverged_from: Mutex<Option<Vote>>,
-    /// A replica that was reset or added does not vote for logs that end before this.
-    pub(crate) vote_floor: Mutex<Option<LogId>>,
     pub(crate) diverged_groups: Arc<GroupQueue>,
     /// Aborts a log append that is waiting for disk space.
     pub(crate) closing: Arc<AtomicBool>,
@@ -636,6 +621,7 @@ impl std::fmt::Debug for Group {
 impl GroupCore {
     pub(crate) fn set_leadership(&self, now: Leadership) {
         let mut lost = false;
+        let now_millis = self.peers.millis();
         self.leadership.send_if_modified(|known| {
             // The node may have lost and regained leadership between two updates.
             let other_term = known.raft_term != now.raft_term;
@@ -647,7 +633,8 @@ impl GroupCore {
             let began = now.leading && (!known.leading || other_term);
             let now = Leadership { epoch: known.epoch + u64::from(began), ..now };
             if (known.leader, known.raft_term) != (now.leader, now.raft_term) {
-                self.leader_known_since.store(self.peers.millis(), Ordering::Relaxed);
+                // Before the leader is visible, or its node's restart could be taken to end this leadership.
+                self.election.lock().on_new_leader(now_millis);
             }
             let changed = *known != now;
             *known = now;
@@ -662,15 +649,12 @@ impl GroupCore {
 
     /// Detects when a leader loses and regains its quorum. Returns true while the quorum is lost.
     pub(crate) fn check_quorum(self: &Arc<Self>) -> bool {
-        let mut since = self.quorum_lost_since.lock();
-        let lost = self.is_quorum_lost(*since);
-        if lost && since.is_none() {
-            *since = Some(tokio::time::Instant::now());
+        // Only the election loop calls this, so the state cannot change between the two steps.
+        let lost = self.is_quorum_lost(self.election().quorum_lost_since());
+        let now = tokio::time::Instant::now();
+        if self.election.lock().on_quorum_checked(lost, now) {
             tracing::warn!(group = %self.id, "quorum lost; not serving until it returns");
-        } else if !lost {
-            *since = None;
         }
-        drop(since);
         if lost {
             self.send_heartbeat();
         }

@@ -14,8 +14,10 @@ use tokio::sync::{Notify, oneshot, watch};
 
 use crate::config::Config;
 use crate::election::peers::Peers;
+use crate::election::schedule::campaign_rank;
+use crate::election::state::Election;
 use crate::election::suspects::Suspects;
-use crate::election::{self, CampaignKind, ElectionTriggers, campaign_rank, leadership};
+use crate::election::{self, CampaignKind, ElectionTriggers, leadership};
 use crate::error::Error;
 use crate::group::proposals::PendingProposals;
 use crate::group::queue::GroupQueue;
@@ -221,22 +223,13 @@ impl Groups {
             applied,
             leadership: leadership::channel(),
             quorum_lost: watch::Sender::new(false),
-            quorum_lost_since: Mutex::new(None),
-            leader_lost_term: AtomicU64::new(0),
-            is_leader_loss_tentative: AtomicBool::new(false),
-            leader_contact_at: AtomicU64::new(0),
-            current_from: AtomicU64::new(0),
-            leader_known_since: AtomicU64::new(0),
-            granted_vote: Mutex::new(None),
-            abandoned_term: AtomicU64::new(0),
+            election: Mutex::new(Election::new(self.node, floor)),
             election_triggers: Arc::clone(&self.election_triggers),
             peers: Arc::clone(&self.peers),
             stopping: watch::Sender::new(Stopping::No),
             awaiting_first_append: AtomicBool::new(unborn),
             is_volatile: volatile,
             truncated_committed: Arc::new(AtomicBool::new(false)),
-            diverged_from: Mutex::new(None),
-            vote_floor: Mutex::new(floor),
             diverged_groups: Arc::clone(&self.diverged_groups),
             closing: Arc::new(AtomicBool::new(false)),
             transfer: Mutex::new(None),

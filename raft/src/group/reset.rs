@@ -43,7 +43,7 @@ impl Groups {
     /// not diverged.
     pub async fn reset(&self, id: GroupId) -> Result<(), Error> {
         let Some(group) = self.group(id) else { return Ok(()) };
-        let Some(by) = *group.0.diverged_from.lock() else { return Ok(()) };
+        let Some(by) = group.0.election().diverged_from() else { return Ok(()) };
         self.close(id).await;
         let log = &group.0.log;
         // It may have voted since.
@@ -66,7 +66,7 @@ impl Group {
 
 impl GroupCore {
     pub(crate) fn is_diverged(&self) -> bool {
-        self.diverged_from.lock().is_some()
+        self.election().diverged_from().is_some()
     }
 
     /// Whether this replica has diverged, as shown by these entries of the leader or by earlier ones.
@@ -100,7 +100,7 @@ impl GroupCore {
 
     /// Marks this replica as diverged: the leader of `vote` lacks entries that are committed here.
     pub(crate) fn mark_diverged(&self, vote: &Vote) {
-        if self.diverged_from.lock().replace(*vote).is_some() {
+        if !self.election.lock().on_diverged(*vote) {
             return;
         }
         tracing::warn!(
@@ -115,7 +115,7 @@ impl GroupCore {
 
     /// Whether this replica may vote for a candidate whose log ends at `last`.
     pub(crate) fn may_vote_for(&self, last: Option<&LogId>) -> bool {
-        !self.is_diverged() && self.vote_floor.lock().as_ref().is_none_or(|floor| last >= Some(floor))
+        self.election().may_vote_for(last)
     }
 
     /// Whether this replica may campaign: its log is initialized and has every entry that it helped to
@@ -130,19 +130,16 @@ impl GroupCore {
     pub(crate) fn initialize_log(&self, leader: &Vote, committed: Option<LogId>) {
         let floor = vote_floor(leader, committed);
         self.log.mark_with_first_write(&log_marker_row(self.id), &encode_floor(&floor));
-        *self.vote_floor.lock() = Some(floor);
+        self.election.lock().on_joined(floor);
         self.awaiting_first_append.store(false, Ordering::Release);
     }
 
     /// Removes the vote floor once the log reaches it. The change is stored with the next write.
     pub(crate) fn clear_vote_floor_if_reached(&self) {
         let last = self.log.last().map(log_id);
-        let mut floor = self.vote_floor.lock();
-        if floor.is_none() || last < *floor {
+        if !self.election.lock().on_log_end(last) {
             return;
         }
-        *floor = None;
-        drop(floor);
         mark_log_created(&self.log, self.id);
         tracing::info!(group = %self.id, "replica has caught up with the leader and votes normally");
     }

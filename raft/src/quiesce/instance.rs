@@ -7,7 +7,7 @@
 //! know: [`read_quiesced`](crate::read_quiesced) does what openraft would do for an idle group.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::ServerState;
@@ -48,8 +48,6 @@ pub(crate) struct Instance {
     leadership_task: Mutex<Option<JoinHandle<()>>>,
     /// The vote with which this node last resumed as leader, and when.
     resumed: Mutex<Option<(Vote, Instant)>>,
-    /// The term in which this node stopped leading, regardless of openraft's state; 0 for none.
-    pub(crate) resigned: AtomicU64,
     pub(crate) network: Arc<Network>,
     configs: Arc<Configs>,
     /// Notified when an instance has been opened or closed.
@@ -112,7 +110,6 @@ impl Instance {
             machine: Mutex::new(Some(Arc::new(tokio::sync::Mutex::new(machine)))),
             leadership_task: Mutex::new(None),
             resumed: Mutex::new(None),
-            resigned: AtomicU64::new(0),
             network: Arc::new(network),
             configs: Arc::clone(configs),
             phase_changed: Notify::new(),

@@ -103,10 +103,7 @@ impl GroupCore {
             && *self.stopping.borrow() == Stopping::No
             && !*self.quorum_lost.borrow()
             && !self.awaiting_first_append.load(Ordering::Acquire)
-            && !self.is_diverged()
-            && !self.has_abandoned_leadership()
-            && self.leader_lost_term.load(Ordering::Acquire) != seen.raft_term
-            && self.vote_floor.lock().is_none()
+            && self.election().is_settled(&seen)
             && self.transfer.lock().is_none()
     }
 

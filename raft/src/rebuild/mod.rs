@@ -177,7 +177,7 @@ impl Groups {
         spawn("prompting the leader", async move {
             while let Some(core) = core.upgrade() {
                 core.clear_vote_floor_if_reached();
-                let is_done = core.vote_floor.lock().is_none() && Group(Arc::clone(&core)).is_current();
+                let is_done = core.election().vote_floor().is_none() && Group(Arc::clone(&core)).is_current();
                 if is_done || *core.stopping.borrow() != Stopping::No {
                     return;
                 }
@@ -201,7 +201,7 @@ impl GroupCore {
     /// The bounds of what this replica has promised; `None` if it has no log and no floor.
     fn bounds(&self) -> Option<Bounds> {
         // The floor first: it is cleared only once the log has reached it.
-        let floor = *self.vote_floor.lock();
+        let floor = self.election().vote_floor();
         let last = self.log.last().map(log_id).max(floor)?;
         // A founder has no vote before the first election.
         let vote = stored_vote(self.id, &self.log).ok()?.unwrap_or_else(|| Vote::new(0, self.node));

@@ -215,7 +215,7 @@ fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<HandlerF
     if frame_holds_blocks(&request) {
         group.storage.check_space(SpaceClass::ProposedMessages)?;
     }
-    group.record_leader_contact(&request, leader.applied_next);
+    let contact = group.record_leader_contact(&request, leader.applied_next);
     let agrees_at_rest = group.matches_quiesced_state(&request);
     if agrees_at_rest || group.confirms_probe(&request) {
         if agrees_at_rest && leader.applied_next == LEADER_QUIESCED {
@@ -225,7 +225,7 @@ fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<HandlerF
         return Ok(ready(response_frame(group.id, Kind::Append, agreed)));
     }
     let id = group.id;
-    let filling = group.vote_floor.lock().is_some().then(|| Arc::clone(group));
+    let filling = contact.has_vote_floor.then(|| Arc::clone(group));
     Ok(in_order(group, move |raft| async move {
         let appended = raft.append_entries(request).await;
         if let Some(group) = filling {
