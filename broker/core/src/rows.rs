@@ -7,6 +7,7 @@
 use levee_protocol::command::Undecodable;
 use levee_protocol::command::codec::supported;
 use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::reader::ByteReader;
 
 /// The type of a row, and the first part of its key. Persisted: never renumber, add at the end.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -146,40 +147,35 @@ pub(crate) fn level_of_row(value: &[u8]) -> Result<FeatureLevel, Undecodable> {
 /// Reads the fields of a row with a custom encoding instead of protobuf.
 pub(crate) struct RowReader<'a> {
     kind: RowKind,
-    rest: &'a [u8],
+    fields: ByteReader<'a>,
 }
 
 impl<'a> RowReader<'a> {
-    pub(crate) fn new(kind: RowKind, rest: &'a [u8]) -> Self {
-        Self { kind, rest }
+    pub(crate) fn new(kind: RowKind, row: &'a [u8]) -> Self {
+        Self { kind, fields: ByteReader::new(row) }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.rest.is_empty()
+        self.fields.is_empty()
     }
 
     pub(crate) fn bytes<const N: usize>(&mut self) -> Result<[u8; N], Undecodable> {
-        let (head, rest) = self.rest.split_first_chunk::<N>().ok_or_else(|| self.corrupt())?;
-        self.rest = rest;
-        Ok(*head)
+        self.fields.array().ok_or_else(|| self.corrupt())
     }
 
     /// A length-prefixed byte string.
     pub(crate) fn text(&mut self) -> Result<&'a [u8], Undecodable> {
-        let len = usize::try_from(self.number()?).unwrap_or(usize::MAX);
-        let (text, rest) = self.rest.split_at_checked(len).ok_or_else(|| self.corrupt())?;
-        self.rest = rest;
-        Ok(text)
+        self.fields.length_prefixed().ok_or_else(|| self.corrupt())
     }
 
     /// The unread bytes.
     pub(crate) fn rest(&self) -> &'a [u8] {
-        self.rest
+        self.fields.rest()
     }
 
     /// An unsigned LEB128 number.
     pub(crate) fn number(&mut self) -> Result<u64, Undecodable> {
-        prost::encoding::decode_varint(&mut self.rest).map_err(|_| self.corrupt())
+        self.fields.varint().ok_or_else(|| self.corrupt())
     }
 
     pub(crate) fn corrupt(&self) -> Undecodable {

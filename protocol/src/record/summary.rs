@@ -15,10 +15,11 @@
 pub mod page;
 
 use bytes::Bytes;
-use prost::encoding::{decode_varint, encode_varint};
+use prost::encoding::encode_varint;
 
 use super::{CHECKSUM_BYTES, DamagedBlock, RecordRef, stored_text_bytes, u32_at, u64_at};
 use crate::api::StorageType;
+use crate::reader::ByteReader;
 use crate::time::Timestamp;
 use crate::wire::headers::is_delete_marker;
 
@@ -104,13 +105,11 @@ fn write_subject(previous: &[u8], subject: &[u8], out: &mut Vec<u8>) {
 
 /// Turns the previous subject into the one that `write_subject` wrote.
 #[inline]
-fn read_subject(subject: &mut Vec<u8>, rest: &mut &[u8]) -> Option<()> {
-    let mut number = || usize::try_from(decode_varint(rest).ok()?).ok();
-    let (shared, len) = (number()?, number()?);
-    let (text, after) = rest.split_at_checked(len).filter(|_| shared <= subject.len())?;
+fn read_subject(subject: &mut Vec<u8>, rest: &mut ByteReader<'_>) -> Option<()> {
+    let shared = usize::try_from(rest.varint()?).ok()?;
+    let text = rest.length_prefixed().filter(|_| shared <= subject.len())?;
     subject.truncate(shared);
     subject.extend_from_slice(text);
-    *rest = after;
     Some(())
 }
 
@@ -215,22 +214,21 @@ impl SummaryReader<'_> {
     }
 
     fn step(&mut self) -> Option<()> {
-        let mut rest = self.entries.get(self.at..)?;
-        let what;
-        (what, rest) = rest.split_first()?;
-        self.what = *what;
+        let mut rest = ByteReader::new(self.entries.get(self.at..)?);
+        let what = rest.u8()?;
+        self.what = what;
         if what & HAS_SUBJECT != 0 {
             read_subject(&mut self.subject, &mut rest)?;
         }
         if what & HAS_SIZE != 0 {
-            self.text_bytes = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
+            self.text_bytes = usize::try_from(rest.varint()?).ok()?;
         }
         self.timestamp = self.block_time;
         if what & HAS_TIME != 0 {
-            let later = unzigzag(decode_varint(&mut rest).ok()?);
+            let later = unzigzag(rest.varint()?);
             self.timestamp = Timestamp(self.block_time.0.wrapping_add(later));
         }
-        self.at = self.entries.len() - rest.len();
+        self.at = self.entries.len() - rest.rest().len();
         self.read += 1;
         Some(())
     }

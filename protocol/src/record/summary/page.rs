@@ -11,13 +11,14 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
-use prost::encoding::{decode_varint, encode_varint};
+use prost::encoding::encode_varint;
 
 use super::{
     HAS_HEADER, HAS_SIZE, HAS_SUBJECT, HAS_TIME, HeaderSummary, IS_MARKER, RecordSummary, header_flags,
     read_subject, unzigzag, write_subject, zigzag,
 };
 use crate::ids::Seq;
+use crate::reader::ByteReader;
 use crate::record::{DamagedBlock, RecordRef};
 use crate::time::Timestamp;
 
@@ -55,9 +56,8 @@ impl SummaryPage {
         visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
     ) -> Result<ControlFlow<()>, DamagedBlock> {
         let mut previous = Previous { next_seq: self.first, ..Previous::default() };
-        let mut rest = &self.entries[..];
-        while let Some((&what, after)) = rest.split_first() {
-            rest = after;
+        let mut rest = ByteReader::new(&self.entries);
+        while let Some(what) = rest.u8() {
             let seq = previous.read(what, &mut rest).filter(|seq| *seq <= self.last);
             let seq = Seq(seq.ok_or(DamagedBlock::Layout)?);
             let header =
@@ -74,18 +74,18 @@ impl SummaryPage {
 
 impl Previous {
     /// Applies the fields of an entry, and returns its sequence.
-    fn read(&mut self, what: u8, rest: &mut &[u8]) -> Option<u64> {
-        let gap = if what & HAS_GAP == 0 { 0 } else { decode_varint(rest).ok()? };
+    fn read(&mut self, what: u8, rest: &mut ByteReader<'_>) -> Option<u64> {
+        let gap = if what & HAS_GAP == 0 { 0 } else { rest.varint()? };
         let seq = self.next_seq.checked_add(gap)?;
         self.next_seq = seq.checked_add(1)?;
         if what & HAS_SUBJECT != 0 {
             read_subject(&mut self.subject, rest)?;
         }
         if what & HAS_SIZE != 0 {
-            self.text_bytes = usize::try_from(decode_varint(rest).ok()?).ok()?;
+            self.text_bytes = usize::try_from(rest.varint()?).ok()?;
         }
         if what & HAS_TIME != 0 {
-            self.timestamp.0 = self.timestamp.0.wrapping_add(unzigzag(decode_varint(rest).ok()?));
+            self.timestamp.0 = self.timestamp.0.wrapping_add(unzigzag(rest.varint()?));
         }
         Some(seq)
     }

@@ -23,8 +23,9 @@ use levee_protocol::api::ConsumerConfig;
 use levee_protocol::command::Undecodable;
 use levee_protocol::command::progress::DeathCause;
 use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::reader::ByteReader;
 use levee_protocol::time::Timestamp;
-use prost::encoding::{decode_varint, encode_varint};
+use prost::encoding::encode_varint;
 
 use crate::consumer::ledger::{Ledger, parse_filters};
 use crate::consumer::settle::{
@@ -101,7 +102,7 @@ pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
 }
 
 pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
-    let mut reader = Reader { rest: bytes };
+    let mut reader = Reader(ByteReader::new(bytes));
     let version = reader.byte()?;
     match version {
         VERSION_PLAIN | VERSION_NOT_RESET | VERSION_SINGLE | VERSION | VERSION_PROMOTED => {}
@@ -156,7 +157,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
         marks.inherited_ids =
             Some(InheritedIds { incarnation: reader.number()?, through: Seq(reader.number()?) });
     }
-    if !reader.rest.is_empty() {
+    if !reader.0.is_empty() {
         return Err(corrupt());
     }
     marks.recount();
@@ -226,19 +227,16 @@ fn corrupt() -> Undecodable {
     Undecodable("consumer state is corrupt".into())
 }
 
-struct Reader<'a> {
-    rest: &'a [u8],
-}
+/// Reads the fields of a ledger.
+struct Reader<'a>(ByteReader<'a>);
 
 impl<'a> Reader<'a> {
     fn byte(&mut self) -> Result<u8, Undecodable> {
-        let (first, rest) = self.rest.split_first().ok_or_else(corrupt)?;
-        self.rest = rest;
-        Ok(*first)
+        self.0.u8().ok_or_else(corrupt)
     }
 
     fn number(&mut self) -> Result<u64, Undecodable> {
-        decode_varint(&mut self.rest).map_err(|_| corrupt())
+        self.0.varint().ok_or_else(corrupt)
     }
 
     fn signed(&mut self) -> Result<i64, Undecodable> {
@@ -247,16 +245,11 @@ impl<'a> Reader<'a> {
     }
 
     fn bytes(&mut self) -> Result<&'a [u8], Undecodable> {
-        let len = usize::try_from(self.number()?).map_err(|_| corrupt())?;
-        let (bytes, rest) = self.rest.split_at_checked(len).ok_or_else(corrupt)?;
-        self.rest = rest;
-        Ok(bytes)
+        self.0.length_prefixed().ok_or_else(corrupt)
     }
 
     fn time(&mut self) -> Result<Timestamp, Undecodable> {
-        let (bytes, rest) = self.rest.split_first_chunk().ok_or_else(corrupt)?;
-        self.rest = rest;
-        Ok(Timestamp(i64::from_le_bytes(*bytes)))
+        self.0.i64_le().map(Timestamp).ok_or_else(corrupt)
     }
 
     fn optional_time(&mut self) -> Result<Option<Timestamp>, Undecodable> {
