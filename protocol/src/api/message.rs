@@ -1,5 +1,7 @@
 //! Reading and deleting single messages.
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 
 use crate::api::envelope::parse_frequent;
@@ -45,7 +47,27 @@ pub struct GetRequest {
     pub up_to_time: Option<Timestamp>,
 }
 
+impl From<MessageSelector<'_>> for GetRequest {
+    fn from(selector: MessageSelector<'_>) -> Self {
+        let next = |filter: &str| Self { next_by_subj: filter.to_owned(), ..Self::default() };
+        match selector {
+            MessageSelector::Seq(seq) => Self { seq: seq.0, ..Self::default() },
+            MessageSelector::Last(filter) => Self { last_by_subj: filter.to_owned(), ..Self::default() },
+            MessageSelector::NextFrom(seq, filter) => {
+                Self { seq: seq.0, ..next(if filter.is_empty() { ">" } else { filter }) }
+            }
+            MessageSelector::NextAt(at, filter) => Self { start_time: Some(at), ..next(filter) },
+        }
+    }
+}
+
 impl GetRequest {
+    /// The body of a direct get.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        serde_json::to_vec(self).expect("API documents have string keys")
+    }
+
     /// Which message is to be read through the leader; 10003 when the fields contradict each other. Of the
     /// fields for direct gets only, `batch` and `max_bytes` are refused and the others ignored.
     pub fn selector(&self) -> Result<MessageSelector<'_>, ApiError> {
@@ -149,7 +171,7 @@ pub struct MessageDeleteRequest {
 }
 
 /// A message in a JSON response; header and payload are base64.
-#[derive(Clone, Debug, Default, Eq, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
 pub struct StoredMessage {
     /// Its subject.
     pub subject: String,
@@ -157,9 +179,11 @@ pub struct StoredMessage {
     pub seq: Seq,
     /// The raw header block.
     #[serde(rename = "hdrs", skip_serializing_if = "Vec::is_empty", serialize_with = "base64")]
+    #[serde(default, deserialize_with = "from_base64")]
     pub header: Vec<u8>,
     /// The payload.
     #[serde(rename = "data", skip_serializing_if = "Vec::is_empty", serialize_with = "base64")]
+    #[serde(default, deserialize_with = "from_base64")]
     pub payload: Vec<u8>,
     /// When the leader accepted it.
     pub time: Timestamp,
@@ -180,18 +204,11 @@ impl StoredMessage {
 }
 
 fn base64<S: serde::Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
-    const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for group in bytes.chunks(3) {
-        let bits = (u32::from(group[0]) << 16)
-            | (u32::from(group.get(1).copied().unwrap_or(0)) << 8)
-            | u32::from(group.get(2).copied().unwrap_or(0));
-        for position in 0..4 {
-            let index = (bits >> (18 - 6 * position)) & 63;
-            text.push(if position <= group.len() { char::from(ALPHABET[index as usize]) } else { '=' });
-        }
-    }
-    serializer.serialize_str(&text)
+    serializer.serialize_str(&STANDARD.encode(bytes))
+}
+
+fn from_base64<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<u8>, D::Error> {
+    STANDARD.decode(String::deserialize(deserializer)?).map_err(serde::de::Error::custom)
 }
 
 /// A resolved direct get.

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`endpoint`] | the table of `$JS.API` subjects |
 //! | [`error`] | the table of API errors |
+//! | [`call`] | typed requests for clients: subject, body and decoded response |
 //! | [`envelope`] | the JSON around every answer, and how requests are read |
 //! | [`level`] | which API level a configuration needs, and the reserved metadata keys |
 //! | [`stream_config`], [`stream_check`] | a stream's configuration; its defaults and rules |
@@ -35,6 +36,7 @@
 pub mod account_info;
 pub mod ack;
 pub mod advisory;
+pub mod call;
 pub mod consumer_check;
 pub mod consumer_config;
 pub mod consumer_conflict;
@@ -70,6 +72,7 @@ pub mod upgrade;
 
 pub use account_info::{AccountInfo, AccountLimits, ApiStats};
 pub use ack::{AckKind, AckReply};
+pub use call::{Call, ResponseError, Target};
 pub use consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, ReplayPolicy};
 pub use consumer_conflict::{ConflictEffect, ConsumerConflict};
 pub use consumer_extension::{Extensions, KeySource};
@@ -79,7 +82,7 @@ pub use consumer_request::{
 };
 pub use endpoint::{Endpoint, Request, Scope};
 pub use envelope::{Strictness, parse_request};
-pub use error::ApiError;
+pub use error::{ApiError, code};
 pub use message::{
     DirectGet, DirectStatus, GetRequest, MessageDeleteRequest, MessageSelector, StoredMessage, UpTo,
 };

@@ -58,6 +58,16 @@ impl Default for PullRequest {
 pub struct MalformedPull(String);
 
 impl PullRequest {
+    /// The body of the request. Fields that are not set are left out, because older servers do not know all of them.
+    #[must_use]
+    pub fn encode(&self) -> Vec<u8> {
+        let mut body = serde_json::to_value(self).expect("API documents have string keys");
+        if let Some(fields) = body.as_object_mut() {
+            fields.retain(|_, value| *value != 0 && *value != false && *value != "");
+        }
+        serde_json::to_vec(&body).expect("API documents have string keys")
+    }
+
     /// Reads the body. Fields it does not know are ignored, and text that is neither a number nor JSON asks
     /// for one message, as in NATS.
     pub fn parse(body: &[u8]) -> Result<Self, MalformedPull> {

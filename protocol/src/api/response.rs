@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::api::consumer_info::ConsumerInfo;
 use crate::api::message::StoredMessage;
@@ -66,7 +66,8 @@ pub struct StreamDescribed {
 }
 
 /// The response to stream names.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct StreamNames {
     /// Total number of entries.
     pub total: usize,
@@ -80,7 +81,8 @@ pub struct StreamNames {
 }
 
 /// The response to stream list.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct StreamList {
     /// Total number of entries.
     pub total: usize,
@@ -99,7 +101,8 @@ pub struct StreamList {
 }
 
 /// The response to stream snapshot.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct SnapshotBegun {
     /// The stream's configuration.
     pub config: StreamConfig,
@@ -108,14 +111,15 @@ pub struct SnapshotBegun {
 }
 
 /// The response to stream restore.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RestoreBegun {
     /// Where the archive is to be sent.
     pub deliver_subject: String,
 }
 
 /// The response to stream purge.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Purged {
     success: bool,
     purged: u64,
@@ -126,6 +130,12 @@ impl Purged {
     #[must_use]
     pub const fn count(purged: u64) -> Self {
         Self { success: true, purged }
+    }
+
+    /// How many messages were removed.
+    #[must_use]
+    pub const fn purged(self) -> u64 {
+        self.purged
     }
 }
 
@@ -140,14 +150,15 @@ pub struct ConsumerReset {
 }
 
 /// The response to message get.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MessageFound {
     /// The message.
     pub message: StoredMessage,
 }
 
 /// The response to consumer names.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ConsumerNames {
     /// Total number of entries.
     pub total: usize,
@@ -160,7 +171,8 @@ pub struct ConsumerNames {
 }
 
 /// The response to consumer list.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ConsumerList {
     /// Total number of entries.
     pub total: usize,
@@ -179,7 +191,8 @@ pub struct ConsumerList {
 }
 
 /// The response to consumer pause.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct ConsumerPaused {
     /// Whether it is paused now.
     pub paused: bool,

@@ -1,0 +1,173 @@
+//! The calls that only Levee has.
+
+use super::{Call, command, json, typed};
+use crate::api::endpoint::Endpoint;
+use crate::api::rebalance::{RebalancePlan, RebalanceStatus, ReplicaMove};
+use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
+use crate::api::scrub::{ScrubRequest, ScrubStatus};
+use crate::api::site::resources::{MqttReplaced, ReplaceMqttRequest, ResourcePage, ResourcesRequest};
+use crate::api::site::{
+    AccountList, CheckRequest, Checked, FenceRequest, ImportResponse, InfoRequest, LeaderNotice,
+    PromoteRequest, Promoted, ProtectRule, RefreshRequest, RejoinRequest, Rejoined, Replication, SiteStatus,
+    StatusRequest,
+};
+use crate::api::skip::{SkipRequest, SkipResponse};
+use crate::api::upgrade::{UpgradeFinalized, UpgradeStatus};
+
+/// The servers' versions and the cluster's feature level.
+#[must_use]
+pub fn upgrade_status() -> Call<UpgradeStatus> {
+    typed(Endpoint::UpgradeStatus, &[], Vec::new())
+}
+
+/// Raises the feature level to the newest.
+#[must_use]
+pub fn upgrade_finalize() -> Call<UpgradeFinalized> {
+    typed(Endpoint::UpgradeFinalize, &[], Vec::new())
+}
+
+/// The replica moves that would even out the servers.
+#[must_use]
+pub fn rebalance_plan() -> Call<RebalancePlan> {
+    typed(Endpoint::RebalancePlan, &[], Vec::new())
+}
+
+/// Starts one move of a plan.
+#[must_use]
+pub fn rebalance_move(request: &ReplicaMove) -> Call<()> {
+    command(Endpoint::RebalanceMove.target(&[]), json(request))
+}
+
+/// The streams that are moving.
+#[must_use]
+pub fn rebalance_status() -> Call<RebalanceStatus> {
+    typed(Endpoint::RebalanceStatus, &[], Vec::new())
+}
+
+/// Lists or removes the messages of which no replica has a good copy.
+#[must_use]
+pub fn skip_lost(stream: &str, request: &SkipRequest) -> Call<SkipResponse> {
+    typed(Endpoint::SkipLost, &[stream], json(request))
+}
+
+/// What a recovery from a lost quorum would do.
+#[must_use]
+pub fn recover_plan() -> Call<RecoveryPlan> {
+    typed(Endpoint::RecoverPlan, &[], Vec::new())
+}
+
+/// Starts a recovery.
+#[must_use]
+pub fn recover_start(request: &RecoveryRequest) -> Call<RecoveryStatus> {
+    typed(Endpoint::RecoverStart, &[], json(request))
+}
+
+/// The progress of a recovery.
+#[must_use]
+pub fn recover_status() -> Call<RecoveryStatus> {
+    typed(Endpoint::RecoverStatus, &[], Vec::new())
+}
+
+/// Starts a scrub.
+#[must_use]
+pub fn scrub_start(request: &ScrubRequest) -> Call<ScrubStatus> {
+    typed(Endpoint::ScrubStart, &[], json(request))
+}
+
+/// Stops the running scrubs.
+#[must_use]
+pub fn scrub_stop() -> Call<ScrubStatus> {
+    typed(Endpoint::ScrubStop, &[], Vec::new())
+}
+
+/// The servers' scrubs and the corruption that they know of.
+#[must_use]
+pub fn scrub_status() -> Call<ScrubStatus> {
+    typed(Endpoint::ScrubStatus, &[], Vec::new())
+}
+
+/// The site's links, and a page of the replication state of the account's streams.
+#[must_use]
+pub fn site_status(request: &StatusRequest) -> Call<SiteStatus> {
+    typed(Endpoint::SiteStatus, &[], json(request))
+}
+
+/// Gives a standby to every stream that another site creates.
+#[must_use]
+pub fn site_protect(request: &ProtectRule) -> Call<()> {
+    command(Endpoint::SiteProtect.target(&[]), json(request))
+}
+
+/// Whether promotions and rejoins would work.
+#[must_use]
+pub fn site_check(request: &CheckRequest) -> Call<Checked> {
+    typed(Endpoint::SiteCheck, &[], json(request))
+}
+
+/// A page of the accounts, and the sites that each is linked with.
+#[must_use]
+pub fn site_accounts(request: &StatusRequest) -> Call<AccountList> {
+    typed(Endpoint::SiteAccounts, &[], json(request))
+}
+
+/// Copies the event gateway's resources of another site, and reports their state.
+#[must_use]
+pub fn site_resources(request: &ResourcesRequest) -> Call<ResourcePage> {
+    typed(Endpoint::SiteResources, &[], json(request))
+}
+
+/// Deletes unused MQTT streams that keep those of another site from getting standbys.
+#[must_use]
+pub fn site_mqtt(request: &ReplaceMqttRequest) -> Call<MqttReplaced> {
+    typed(Endpoint::SiteMqtt, &[], json(request))
+}
+
+/// The replication state of one stream.
+#[must_use]
+pub fn site_info(stream: &str, request: &InfoRequest) -> Call<Replication> {
+    // An earlier release rejects the fields that it does not know.
+    let body = if *request == InfoRequest::default() { Vec::new() } else { json(request) };
+    typed(Endpoint::SiteInfo, &[stream], body)
+}
+
+/// Stops writes at an origin.
+#[must_use]
+pub fn site_fence(stream: &str, request: &FenceRequest) -> Call<Replication> {
+    typed(Endpoint::SiteFence, &[stream], json(request))
+}
+
+/// Lets a fenced origin accept writes again.
+#[must_use]
+pub fn site_reclaim(stream: &str) -> Call<Replication> {
+    typed(Endpoint::SiteReclaim, &[stream], Vec::new())
+}
+
+/// Tells a standby which server leads its origin.
+#[must_use]
+pub fn site_leader(stream: &str, request: &LeaderNotice) -> Call<()> {
+    command(Endpoint::SiteLeader.target(&[stream]), json(request))
+}
+
+/// Makes a standby the origin.
+#[must_use]
+pub fn site_promote(stream: &str, request: &PromoteRequest) -> Call<Promoted> {
+    typed(Endpoint::SitePromote, &[stream], json(request))
+}
+
+/// Makes a former origin a standby.
+#[must_use]
+pub fn site_rejoin(stream: &str, request: &RejoinRequest) -> Call<Rejoined> {
+    typed(Endpoint::SiteRejoin, &[stream], json(request))
+}
+
+/// Aligns a standby's configuration with its origin's.
+#[must_use]
+pub fn site_refresh(stream: &str, request: &RefreshRequest) -> Call<()> {
+    command(Endpoint::SiteRefresh.target(&[stream]), json(request))
+}
+
+/// Sends a part of an encoded update to the target of a migration.
+#[must_use]
+pub fn site_import(stream: &str, part: Vec<u8>) -> Call<ImportResponse> {
+    typed(Endpoint::SiteImport, &[stream], part)
+}
