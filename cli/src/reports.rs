@@ -5,7 +5,9 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use async_nats::{Client, StatusCode};
 use futures::StreamExt as _;
-use serde::Deserialize;
+use levee_reports::decode;
+use levee_reports::system::Response;
+use levee_reports::varz::Varz;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
@@ -15,23 +17,9 @@ use crate::api::{Unanswered, send};
 pub(crate) struct Responder {
     pub(crate) id: String,
     pub(crate) name: String,
-    pub(crate) varz: Value,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Response {
-    server: Sender,
-    data: Value,
-    error: Value,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Sender {
-    id: String,
-    name: String,
-    cluster: Option<String>,
+    pub(crate) varz: Varz,
+    /// The report as it was sent, with the fields that this release does not know.
+    pub(crate) varz_json: Value,
 }
 
 /// The servers of the client's cluster, sorted by name. Waits until `timeout` only for a server that is connected to the
@@ -42,7 +30,7 @@ pub(crate) async fn discover(client: &Client, timeout: Duration) -> anyhow::Resu
     client.publish_with_reply("$SYS.REQ.SERVER.PING.VARZ", inbox, "".into()).await?;
     let (deadline, own) = (Instant::now() + timeout, client.server_info());
     let (mut servers, mut expected) = (Vec::new(), 1);
-    while (servers.len() as u64) < expected
+    while servers.len() < expected
         && let Ok(Some(message)) = timeout_at(deadline, responses.next()).await
     {
         if message.status == Some(StatusCode::NO_RESPONDERS) {
@@ -50,12 +38,20 @@ pub(crate) async fn discover(client: &Client, timeout: Duration) -> anyhow::Resu
                 "no server responds to $SYS.REQ.SERVER: connect as a user of the system account, or upgrade the server"
             );
         }
-        let Response { server, data, .. } =
-            serde_json::from_slice(&message.payload).context("malformed response")?;
+        let Response { server, data, .. } = response(&message.payload)?;
         // Leaf nodes may share the system account.
-        if server.id == own.server_id || (server.cluster.is_some() && server.cluster == own.cluster) {
-            expected = expected.max(data["remotes"].as_u64().unwrap_or(0).saturating_add(1));
-            servers.push(Responder { id: server.id, name: server.name, varz: data });
+        if server.id == own.server_id
+            || (!server.cluster.is_empty() && own.cluster.as_ref() == Some(&server.cluster))
+        {
+            let varz: Option<Varz> = data.clone().map(decode).transpose().context("malformed VARZ report")?;
+            let varz = varz.unwrap_or_default();
+            expected = expected.max(varz.remotes.saturating_add(1));
+            servers.push(Responder {
+                id: server.id,
+                name: server.name,
+                varz,
+                varz_json: data.unwrap_or_default(),
+            });
         }
     }
     ensure!(
@@ -67,15 +63,21 @@ pub(crate) async fn discover(client: &Client, timeout: Duration) -> anyhow::Resu
 }
 
 impl Responder {
-    /// One report, such as `JSZ`.
+    /// One report, such as `JSZ`, as it was sent.
     pub(crate) async fn report(&self, client: &Client, kind: &str, options: &Value) -> anyhow::Result<Value> {
         let subject = format!("$SYS.REQ.SERVER.{}.{kind}", self.id);
         let payload = match send(client, subject, options.to_string().into()).await {
             Err(error) if Unanswered::of(&error).is_some() => bail!("no response to {kind}"),
             payload => payload?,
         };
-        let Response { data, error, .. } = serde_json::from_slice(&payload).context("malformed response")?;
-        ensure!(error.is_null(), "{kind}: {}", error["description"].as_str().unwrap_or("refused"));
-        Ok(data)
+        let Response { data, error, .. } = response(&payload)?;
+        if let Some(error) = error {
+            bail!("{kind}: {}", error.description);
+        }
+        Ok(data.unwrap_or_default())
     }
+}
+
+fn response(payload: &[u8]) -> anyhow::Result<Response<Value>> {
+    serde_json::from_slice(payload).context("malformed response")
 }

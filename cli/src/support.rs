@@ -114,7 +114,7 @@ impl Support {
                 eprintln!("collecting the reports of {}", printable(&server.name));
             }
             let dir = format!("servers/{}", bundle::file_name(number, &server.name));
-            bundle.add_json(&format!("{dir}/varz.json"), Ok(server.varz.clone()));
+            bundle.add_json(&format!("{dir}/varz.json"), Ok(server.varz_json.clone()));
             let wanted = reports();
             let responses =
                 join_all(wanted.iter().map(|(kind, options)| server.report(&api.client, kind, options)));

@@ -40,12 +40,13 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-raft", &["levee-protocol", "levee-storage"]),
     ("levee-tier", &["levee-protocol", "levee-storage"]),
     ("levee-events", &["levee-protocol"]),
+    ("levee-reports", &["levee-protocol"]),
     ("levee-runtime", &["levee-protocol"]),
     ("levee-config", &["levee-runtime", "levee-broker-core", "levee-raft", "levee-tier"]),
     ("levee-auth", &["levee-config"]),
     ("levee-router", &["levee-auth"]),
     ("levee-cluster", &["levee-router"]),
-    ("levee-frontend", &["levee-cluster"]),
+    ("levee-frontend", &["levee-reports", "levee-cluster"]),
     ("levee-jetstream", &["levee-cluster"]),
     ("levee-node", &["levee-frontend", "levee-jetstream"]),
     ("levee-broker", &["levee-node"]),
@@ -312,7 +313,7 @@ fn wrong_directions(name: &str, dependencies: &[String]) -> Vec<String> {
         if dependency.starts_with("levee-") && !may_name(dependency) {
             findings.push(format!("{name} must not depend on {dependency}"));
         }
-        if matches!(name, "levee-protocol" | "levee-broker-core" | "levee-events")
+        if matches!(name, "levee-protocol" | "levee-broker-core" | "levee-events" | "levee-reports")
             && NOT_IN_PURE_CRATES.contains(&dependency.as_str())
         {
             findings.push(format!("{name} is pure and must not depend on {dependency}"));

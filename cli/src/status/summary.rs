@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use levee_protocol::api::ClusterInfo;
+use levee_protocol::api::StreamConfig;
+use levee_reports::healthz::Healthz;
+use levee_reports::jsz::{self, Jsz, OfflineStream};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::reports::Responder;
@@ -59,68 +61,6 @@ pub(super) struct Observation<'a> {
     failures: Vec<String>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Jsz {
-    streams: u64,
-    bytes: u64,
-    meta_cluster: Option<Meta>,
-    account_details: Vec<Account>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Meta {
-    leader: String,
-    replicas: Vec<Named>,
-    voters: Vec<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Named {
-    name: String,
-}
-
-/// A stream that has no replica on a connected server.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct OfflineStream {
-    name: String,
-    servers: Vec<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Account {
-    name: String,
-    stream_detail: Vec<Replica>,
-    offline_streams: Vec<OfflineStream>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Replica {
-    name: String,
-    cluster: ClusterInfo,
-    config: Value,
-    state: Value,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Healthz {
-    errors: Vec<HealthError>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct HealthError {
-    account: String,
-    stream: String,
-    error: String,
-}
-
 /// Streams by account and name.
 type Streams = BTreeMap<(String, String), Stream>;
 
@@ -136,16 +76,15 @@ impl<'a> Observation<'a> {
 
     fn describe(&self, streams: &Streams) -> Server {
         let Responder { name, varz, .. } = self.server;
-        let text = |key: &str| varz[key].as_str().map(str::to_owned);
-        let errors = self.healthz.errors.iter().filter(|error| error.stream.is_empty());
+        let errors = self.healthz.errors.iter().filter(|error| error.stream.is_none());
         Server {
             name: name.clone(),
             online: true,
-            version: text("levee").or_else(|| text("version")).unwrap_or_default(),
-            uptime: text("uptime").unwrap_or_default(),
-            connections: varz["connections"].as_u64().unwrap_or(0),
+            version: varz.levee.as_ref().unwrap_or(&varz.version).clone(),
+            uptime: varz.uptime.clone(),
+            connections: varz.connections as u64,
             leaders: streams.values().filter(|stream| stream.leader.as_ref() == Some(name)).count() as u64,
-            replicas: self.jsz.streams,
+            replicas: self.jsz.streams as u64,
             bytes: self.jsz.bytes,
             problems: errors.map(|error| error.error.clone()).chain(self.failures.iter().cloned()).collect(),
         }
@@ -153,7 +92,7 @@ impl<'a> Observation<'a> {
 }
 
 fn parse<T: Default + DeserializeOwned>(report: anyhow::Result<Value>, failures: &mut Vec<String>) -> T {
-    report.and_then(|report| Ok(serde_json::from_value(report)?)).unwrap_or_else(|error| {
+    report.and_then(|report| Ok(levee_reports::decode(report)?)).unwrap_or_else(|error| {
         failures.push(format!("{error:#}"));
         T::default()
     })
@@ -165,7 +104,8 @@ impl Summary {
         let metas = || {
             observations.iter().filter_map(|seen| Some((&seen.server.name, seen.jsz.meta_cluster.as_ref()?)))
         };
-        let meta_leader = metas().find(|(name, meta)| **name == meta.leader).map(|(name, _)| name.clone());
+        let meta_leader =
+            metas().find(|(name, meta)| meta.leader.as_ref() == Some(*name)).map(|(name, _)| name.clone());
         let mut problems = Vec::new();
         if meta_leader.is_none() && metas().next().is_some() {
             problems.push("the cluster has no meta leader".to_owned());
@@ -188,10 +128,7 @@ impl Summary {
             healthy: problems.is_empty()
                 && servers.iter().all(|server| server.online && server.problems.is_empty())
                 && streams.iter().all(|stream| stream.problems.is_empty()),
-            cluster: observations
-                .iter()
-                .find_map(|seen| seen.server.varz["cluster"]["name"].as_str())
-                .map(str::to_owned),
+            cluster: observations.iter().find_map(|seen| seen.server.varz.cluster.name.clone()),
             meta_leader,
             problems,
             servers,
@@ -203,8 +140,8 @@ impl Summary {
 fn streams(observations: &[Observation<'_>]) -> Streams {
     let mut streams = Streams::new();
     for seen in observations {
-        for account in &seen.jsz.account_details {
-            for replica in &account.stream_detail {
+        for account in seen.jsz.account_details.iter().flatten() {
+            for replica in account.stream_detail.iter().flatten() {
                 entry(&mut streams, &account.name, &replica.name).add_replica(&seen.server.name, replica);
             }
             for OfflineStream { name, servers } in &account.offline_streams {
@@ -217,13 +154,13 @@ fn streams(observations: &[Observation<'_>]) -> Streams {
         stream.problems.push(problem.to_owned());
     }
     for seen in observations {
-        for HealthError { account, stream, error } in
-            seen.healthz.errors.iter().filter(|error| !error.stream.is_empty())
-        {
-            // The row already names the stream.
-            let reason =
-                error.strip_prefix(&format!("JetStream stream '{account} > {stream}' ")).unwrap_or(error);
-            entry(&mut streams, account, stream).problems.push(format!("{} {reason}", seen.server.name));
+        for problem in &seen.healthz.errors {
+            let Some((account, stream)) = problem.stream() else { continue };
+            entry(&mut streams, account, stream).problems.push(format!(
+                "{} {}",
+                seen.server.name,
+                problem.reason()
+            ));
         }
     }
     streams
@@ -239,18 +176,18 @@ fn entry<'a>(streams: &'a mut Streams, account: &str, name: &str) -> &'a mut Str
 }
 
 impl Stream {
-    fn add_replica(&mut self, server: &str, replica: &Replica) {
-        let followers = &replica.cluster.replicas;
-        let messages = replica.state["messages"].as_u64().unwrap_or(0);
+    fn add_replica(&mut self, server: &str, replica: &jsz::Stream) {
+        let (cluster, messages) = (replica.cluster.as_ref(), replica.state.messages);
+        let followers = cluster.map(|cluster| cluster.replicas.as_slice()).unwrap_or_default();
         self.replicas.insert(server.to_owned());
         self.replicas.extend(followers.iter().map(|follower| follower.name.clone()));
-        if replica.cluster.leader != server {
+        if cluster.is_none_or(|cluster| cluster.leader != server) {
             self.messages.get_or_insert(messages);
             return;
         }
         (self.leader, self.messages) = (Some(server.to_owned()), Some(messages));
         let (actual, wanted) =
-            (followers.len() as u64 + 1, replica.config["num_replicas"].as_u64().unwrap_or(1));
+            (followers.len() + 1, replica.config.as_ref().map_or(1, StreamConfig::replica_count));
         if actual < wanted {
             self.problems.push(format!("has {actual} of {wanted} replicas"));
         }

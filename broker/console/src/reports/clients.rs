@@ -7,9 +7,9 @@ use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
 use levee_node::monitor::Monitor;
-use levee_node::monitor::http::{MonitoringSource as _, connection_document};
+use levee_node::monitor::http::{MonitoringSource as _, connection_report};
+use levee_reports::connz::Connection;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 
 use super::{Query, Report, Scope, ask_peers};
 use crate::console::{Console, blocking};
@@ -31,14 +31,24 @@ pub(super) struct Selection {
 #[derive(Deserialize, Serialize)]
 pub(super) struct Clients {
     total: usize,
-    first: Vec<Value>,
+    first: Vec<Client>,
+}
+
+/// A connection as `/connz` shows it, but with the name of the global account too.
+#[derive(Deserialize, Serialize)]
+pub(crate) struct Client {
+    #[serde(flatten)]
+    connection: Connection,
+    server: String,
+    server_id: String,
+    slow: bool,
 }
 
 pub(crate) async fn list(
     State(console): State<Arc<Console>>,
     scope: Scope,
     Params(paging): Params<Paging>,
-) -> Result<Json<Report<Value>>, Problem> {
+) -> Result<Json<Report<Client>>, Problem> {
     if paging.offset > OFFSET_MAX {
         return Err(Problem::bad_request(format_args!(
             "offset: expected at most {OFFSET_MAX}; use a search"
@@ -61,9 +71,9 @@ pub(crate) async fn list(
     parts.push(own?);
 
     let total = parts.iter().map(|part| part.total).sum();
-    let mut clients: Vec<Value> = parts.into_iter().flat_map(|part| part.first).collect();
+    let mut clients: Vec<Client> = parts.into_iter().flat_map(|part| part.first).collect();
     clients.sort_by_cached_key(|client| {
-        (Reverse(client["pending_bytes"].as_u64()), client["cid"].as_u64(), client["server"].to_string())
+        (Reverse(client.connection.pending_bytes), client.connection.cid, client.server.clone())
     });
     Ok(Json(Report { scope: scope.reach(), listing: Listing { total, ..paging.page(clients) } }))
 }
@@ -77,13 +87,11 @@ pub(super) fn local_clients(monitor: &Monitor, selection: &Selection) -> Clients
     connections.sort_by_key(|one| (Reverse(one.pending_bytes), one.cid));
     let (now, slow_bytes) =
         (monitor.clock.now(), SLOW_BYTES.min(monitor.active_config.load().config.max_pending / 2));
-    let first = connections.iter().take(selection.count).map(|one| {
-        let mut document = Value::Object(connection_document(one, now));
-        document["account"] = json!(one.account);
-        document["server"] = json!(monitor.name);
-        document["server_id"] = json!(monitor.id);
-        document["slow"] = json!(one.pending_bytes > slow_bytes);
-        document
+    let first = connections.iter().take(selection.count).map(|one| Client {
+        connection: Connection { account: one.account.clone(), ..connection_report(one, now) },
+        server: monitor.name.clone(),
+        server_id: monitor.id.clone(),
+        slow: one.pending_bytes > slow_bytes,
     });
     Clients { total: connections.len(), first: first.collect() }
 }

@@ -11,8 +11,7 @@ use levee_protocol::api::ConsumerInfo;
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::time::Timestamp;
-use serde::Deserialize;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 use super::inventory::{self, Detail, Stream};
 use super::{Report, Scope};
@@ -30,12 +29,31 @@ pub(crate) struct Options {
     sort: String,
 }
 
+/// A consumer as the API shows it.
+#[derive(Serialize)]
+pub(crate) struct Consumer {
+    #[serde(flatten)]
+    info: ConsumerInfo,
+    account: String,
+    /// Messages that are undelivered or unacknowledged.
+    lag: u64,
+    /// The age of the oldest of them, if it was found.
+    lag_seconds: Option<f64>,
+    oldest_unacked: Option<Position>,
+}
+
+#[derive(Clone, Copy, Serialize)]
+struct Position {
+    seq: u64,
+    time: Timestamp,
+}
+
 pub(crate) async fn list(
     State(console): State<Arc<Console>>,
     scope: Scope,
     Params(options): Params<Options>,
     Params(paging): Params<Paging>,
-) -> Result<Json<Report<Value>>, Problem> {
+) -> Result<Json<Report<Consumer>>, Problem> {
     let sort = if options.sort.is_empty() { "-lag" } else { &options.sort };
     let key: fn(&ConsumerInfo) -> u64 = match sort.trim_start_matches('-') {
         "lag" => lag,
@@ -82,29 +100,25 @@ fn lag(consumer: &ConsumerInfo) -> u64 {
     consumer.num_pending + consumer.num_ack_pending
 }
 
-async fn document(console: &Console, scope: &Scope, stream: &Stream, consumer: &ConsumerInfo) -> Value {
+async fn document(console: &Console, scope: &Scope, stream: &Stream, consumer: &ConsumerInfo) -> Consumer {
     // `/metrics` shows the age only for the streams that this server leads.
     let oldest = if lag(consumer) > 0 && (stream.is_leader || !matches!(scope, Scope::Server)) {
         tokio::time::timeout(SEARCH_TIMEOUT, oldest_message(console, stream, consumer)).await.ok().flatten()
     } else {
         None
     };
-    let age = oldest.map(|(_, time)| consumer.ts.since(time).to_std().as_secs_f64());
-    let unacked = oldest.filter(|_| consumer.num_ack_pending > 0);
-    let mut document = json!(consumer);
-    document["account"] = json!(stream.account);
-    document["lag"] = json!(lag(consumer));
-    document["lag_seconds"] = json!(if lag(consumer) == 0 { Some(0.0) } else { age });
-    document["oldest_unacked"] = json!(unacked.map(|(seq, time)| json!({ "seq": seq, "time": time })));
-    document
+    let age = oldest.map(|oldest| consumer.ts.since(oldest.time).to_std().as_secs_f64());
+    Consumer {
+        info: consumer.clone(),
+        account: stream.account.clone(),
+        lag: lag(consumer),
+        lag_seconds: if lag(consumer) == 0 { Some(0.0) } else { age },
+        oldest_unacked: oldest.filter(|_| consumer.num_ack_pending > 0),
+    }
 }
 
-/// The sequence and time of the first message that is unacknowledged, or else undelivered.
-async fn oldest_message(
-    console: &Console,
-    stream: &Stream,
-    consumer: &ConsumerInfo,
-) -> Option<(u64, Timestamp)> {
+/// The first message that is unacknowledged, or else undelivered.
+async fn oldest_message(console: &Console, stream: &Stream, consumer: &ConsumerInfo) -> Option<Position> {
     let source = Source {
         jetstream: Arc::clone(console.monitor.jetstream.as_ref()?),
         account: AccountName::parse(&stream.account).ok()?,
@@ -118,7 +132,7 @@ async fn oldest_message(
             FetchRequest { from, filters: filters.clone(), bytes_max: 1, ..FetchRequest::default() };
         let page = source.fetch_patiently(request).await.ok()?;
         if let Some(entry) = page.entries.first() {
-            return Some((entry.record.seq.0, entry.record.timestamp));
+            return Some(Position { seq: entry.record.seq.0, time: entry.record.timestamp });
         }
         if page.through >= page.last_seq {
             return None;

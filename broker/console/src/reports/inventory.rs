@@ -7,14 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use levee_gateway::Problem;
-use levee_jetstream::stream::health::HealthQuery;
 use levee_node::monitor::Monitor;
-use levee_node::monitor::http::{MonitoringSource as _, StreamDetail, StreamFacts};
-use levee_protocol::api::{ClusterInfo, ConsumerInfo, StreamState};
+use levee_node::monitor::http::{MonitoringSource as _, ReplicaFacts, StreamDetail};
+use levee_protocol::api::{ClusterInfo, ConsumerInfo, StreamConfig, StreamSourceInfo, StreamState};
 use levee_protocol::ids::AccountName;
+use levee_reports::jsz;
 use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -67,12 +66,13 @@ pub(super) struct Stream {
     pub(super) account: String,
     pub(super) name: String,
     created: String,
-    pub(super) config: Value,
+    #[serde(deserialize_with = "jsz::known_config")]
+    pub(super) config: Option<StreamConfig>,
     /// `None` if no replica has reported.
     pub(super) state: Option<StreamState>,
     pub(super) cluster: ClusterInfo,
-    mirror: Value,
-    sources: Vec<Value>,
+    mirror: Option<StreamSourceInfo>,
+    sources: Vec<StreamSourceInfo>,
     pub(super) is_leader: bool,
     pub(super) consumers: Vec<ConsumerInfo>,
     /// The failures of its replicas' health checks.
@@ -83,6 +83,21 @@ pub(super) struct Stream {
     /// The last sequence at the time from which the next rate is taken.
     #[serde(skip)]
     sample: Option<(u64, Instant)>,
+}
+
+/// A stream as the API shows it.
+#[derive(Serialize)]
+pub(crate) struct StreamDocument {
+    account: String,
+    name: String,
+    created: String,
+    config: Option<StreamConfig>,
+    state: Option<StreamState>,
+    cluster: ClusterInfo,
+    mirror: Option<StreamSourceInfo>,
+    sources: Vec<StreamSourceInfo>,
+    rate: Option<f64>,
+    problems: Vec<String>,
 }
 
 impl Inventories {
@@ -128,21 +143,19 @@ pub(super) async fn get(console: &Console, reach: Reach, detail: Detail) -> Resu
 
 /// This server's part. May block on the disk.
 pub(super) fn local_streams(monitor: &Monitor, Selection { detail, is_for_peer }: Selection) -> Vec<Stream> {
-    let facts = monitor.jetstream(match detail {
+    let facts = monitor.streams(match detail {
         Detail::Streams => StreamDetail::Stream,
         Detail::Consumers => StreamDetail::Consumers,
     });
     let facts = facts.unwrap_or_default();
-    let offline = facts.offline_streams.into_iter();
+    let offline = facts.totals.offline_streams.into_iter();
     let offline =
         offline.map(|stream| Stream { account: stream.account, name: stream.name, ..Stream::default() });
-    let mut streams = merge(facts.streams.into_iter().map(Stream::of).chain(offline));
-    for failure in monitor.health(&HealthQuery::default()) {
-        let Some(key) = failure.account.zip(failure.stream) else { continue };
-        let named = format!("JetStream stream '{} > {}' ", key.0, key.1);
-        let reason = failure.error.strip_prefix(&named).unwrap_or(&failure.error);
-        if let Some(stream) = streams.get_mut(&key) {
-            stream.failures.push(format!("{} {reason}", monitor.name));
+    let mut streams = merge(facts.replicas.into_iter().map(Stream::of).chain(offline));
+    for problem in monitor.problems() {
+        let Some((account, name)) = problem.stream() else { continue };
+        if let Some(stream) = streams.get_mut(&(account.to_owned(), name.to_owned())) {
+            stream.failures.push(format!("{} {}", monitor.name, problem.reason()));
         }
     }
     let is_needed = |stream: &Stream| {
@@ -176,8 +189,8 @@ fn add_unreported(monitor: &Monitor, inventory: &mut Inventory) {
         for assignment in meta.all_streams() {
             let (account, name) = (assignment.account.to_string(), assignment.config.name.clone());
             let stream = inventory.entry((account.clone(), name.clone())).or_default();
-            if stream.config.is_null() {
-                let (config, created) = (json!(assignment.config), assignment.created.to_string());
+            if stream.state.is_none() {
+                let (config, created) = (Some(assignment.config.clone()), assignment.created.to_string());
                 *stream = Stream { account, name, config, created, ..Stream::default() };
             }
         }
@@ -185,19 +198,18 @@ fn add_unreported(monitor: &Monitor, inventory: &mut Inventory) {
 }
 
 impl Stream {
-    fn of(facts: StreamFacts) -> Self {
-        let consumers = facts.consumers.into_iter().filter_map(|info| serde_json::from_value(info).ok());
+    fn of(ReplicaFacts { account, is_leader, stream }: ReplicaFacts) -> Self {
         Self {
-            account: facts.account,
-            name: facts.name,
-            created: facts.created,
-            config: facts.config,
-            state: serde_json::from_value(facts.state).ok(),
-            cluster: serde_json::from_value(facts.cluster).unwrap_or_default(),
-            mirror: facts.mirror,
-            sources: facts.sources,
-            is_leader: facts.leading,
-            consumers: consumers.collect(),
+            account,
+            name: stream.name,
+            created: stream.created.to_string(),
+            config: stream.config,
+            state: Some(stream.state),
+            cluster: stream.cluster.unwrap_or_default(),
+            mirror: stream.mirror,
+            sources: stream.sources,
+            is_leader,
+            consumers: stream.consumer_detail.into_iter().flatten().map(|consumer| consumer.info).collect(),
             ..Self::default()
         }
     }
@@ -230,15 +242,14 @@ impl Stream {
             return Vec::new();
         }
         let mut warnings = self.failures.clone();
-        let (actual, wanted) = (self.cluster.replicas.len() as u64 + 1, self.config["num_replicas"].as_u64());
+        let (actual, wanted) =
+            (self.cluster.replicas.len() + 1, self.config.as_ref().map(StreamConfig::replica_count));
         if let Some(wanted) = wanted.filter(|wanted| self.is_leader && actual < *wanted) {
             warnings.push(format!("has {actual} of {wanted} replicas"));
         }
-        for origin in self.sources.iter().chain([&self.mirror]) {
-            if let (Some(name), Some(error)) =
-                (origin["name"].as_str(), origin["error"]["description"].as_str())
-            {
-                warnings.push(format!("cannot copy from {name}: {error}"));
+        for origin in self.sources.iter().chain(&self.mirror) {
+            if let Some(error) = &origin.error {
+                warnings.push(format!("cannot copy from {}: {}", origin.name, error.description));
             }
         }
         warnings
@@ -253,19 +264,18 @@ impl Stream {
         self.outage().map(str::to_owned).into_iter().chain(offline).chain(self.warnings()).collect()
     }
 
-    /// The stream as the API shows it.
-    pub(super) fn document(&self) -> Value {
-        json!({
-            "account": self.account,
-            "name": self.name,
-            "created": self.created,
-            "config": self.config,
-            "state": self.state,
-            "cluster": self.cluster,
-            "mirror": self.mirror,
-            "sources": self.sources,
-            "rate": self.rate,
-            "problems": self.problems(),
-        })
+    pub(super) fn document(&self) -> StreamDocument {
+        StreamDocument {
+            account: self.account.clone(),
+            name: self.name.clone(),
+            created: self.created.clone(),
+            config: self.config.clone(),
+            state: self.state.clone(),
+            cluster: self.cluster.clone(),
+            mirror: self.mirror.clone(),
+            sources: self.sources.clone(),
+            rate: self.rate,
+            problems: self.problems(),
+        }
     }
 }

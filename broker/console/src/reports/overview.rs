@@ -7,8 +7,8 @@ use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
 use levee_node::monitor::Monitor;
+use levee_protocol::time::Timestamp;
 use serde::Serialize;
-use serde_json::{Value, json};
 
 use super::inventory::{self, Detail, Stream};
 use super::server::ServerReport;
@@ -18,6 +18,18 @@ use crate::console::{Console, blocking};
 const FINDINGS_MAX: usize = 100;
 /// A disk with less than this share free gets a warning.
 const DISK_FREE_PERCENT_MIN: u64 = 10;
+
+#[derive(Serialize)]
+pub(crate) struct Overview {
+    now: Timestamp,
+    scope: Reach,
+    cluster: Option<String>,
+    meta_leader: Option<String>,
+    /// The most severe ones.
+    problems: Vec<Finding>,
+    problems_total: usize,
+    servers: Vec<Server>,
+}
 
 #[derive(Serialize)]
 struct Server {
@@ -44,7 +56,10 @@ enum Severity {
     Warning,
 }
 
-pub(crate) async fn get(State(console): State<Arc<Console>>, scope: Scope) -> Result<Json<Value>, Problem> {
+pub(crate) async fn get(
+    State(console): State<Arc<Console>>,
+    scope: Scope,
+) -> Result<Json<Overview>, Problem> {
     // NATS gives the reports of other servers only to operators.
     let reach = if matches!(scope, Scope::Cluster(_)) { Reach::Cluster } else { Reach::Server };
     let monitor = Arc::clone(&console.monitor);
@@ -72,15 +87,17 @@ pub(crate) async fn get(State(console): State<Arc<Console>>, scope: Scope) -> Re
     let streams = inventory.values().filter(|stream| scope.shows_stream(&stream.account, &stream.name));
     add_stream_findings(streams, &mut findings);
     findings.sort_by_key(|finding| finding.severity);
-    Ok(Json(json!({
-        "now": console.monitor.clock.now(),
-        "scope": reach,
-        "cluster": console.cluster_name(),
-        "meta_leader": meta_leader,
-        "problems": &findings[..findings.len().min(FINDINGS_MAX)],
-        "problems_total": findings.len(),
-        "servers": servers,
-    })))
+    let problems_total = findings.len();
+    findings.truncate(FINDINGS_MAX);
+    Ok(Json(Overview {
+        now: console.monitor.clock.now(),
+        scope: reach,
+        cluster: console.cluster_name(),
+        meta_leader,
+        problems: findings,
+        problems_total,
+        servers,
+    }))
 }
 
 /// The members of the cluster and the connected servers, sorted by name.

@@ -10,9 +10,8 @@ use levee_protocol::api::StreamState;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject;
 use serde::Deserialize;
-use serde_json::Value;
 
-use super::inventory::{self, Detail, Inventory, Stream};
+use super::inventory::{self, Detail, Inventory, Stream, StreamDocument};
 use super::{Report, Scope};
 use crate::console::Console;
 use crate::input::{Listing, Paging, Params};
@@ -48,7 +47,7 @@ pub(crate) async fn list(
     scope: Scope,
     Params(Options { kind, sort }): Params<Options>,
     Params(paging): Params<Paging>,
-) -> Result<Json<Report<Value>>, Problem> {
+) -> Result<Json<Report<StreamDocument>>, Problem> {
     let key: fn(&Stream) -> f64 = match sort.trim_start_matches('-') {
         "" => {
             |stream| if stream.outage().is_some() { -2.0 } else { -f64::from(!stream.problems().is_empty()) }
@@ -83,7 +82,7 @@ pub(crate) async fn get(
     State(console): State<Arc<Console>>,
     scope: Scope,
     Params(Name { name, account }): Params<Name>,
-) -> Result<Json<Value>, Problem> {
+) -> Result<Json<StreamDocument>, Problem> {
     let account = match &scope {
         _ if !account.is_empty() => account,
         Scope::Server => AccountName::global().to_string(),
@@ -119,7 +118,7 @@ fn of_state(stream: &Stream, field: fn(&StreamState) -> u64) -> f64 {
 }
 
 fn subjects(stream: &Stream) -> impl Iterator<Item = &str> {
-    stream.config["subjects"].as_array().into_iter().flatten().filter_map(Value::as_str)
+    stream.config.iter().flat_map(|config| &config.subjects).map(String::as_str)
 }
 
 /// The subjects to which consumers send dead letters, with their accounts.

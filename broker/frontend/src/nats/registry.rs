@@ -18,6 +18,7 @@ use levee_config::connection_limits::SessionLimits;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::{ServerInfo, encode};
+use levee_reports::system::Server;
 use levee_router::closing::CloseReason;
 use levee_router::outbound::{COARSE_TICKS, Delivery, Outbound, TrafficCount};
 use levee_router::{ConnectionKind, Router};
@@ -27,7 +28,6 @@ use levee_runtime::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
 use levee_runtime::rng::Rng;
 use levee_runtime::tasks;
 use parking_lot::{Mutex, RwLock};
-use serde_json::{Value, json};
 
 use crate::nats::listener_config::ListenerConfig;
 use crate::nats::observer::ConnectionObserver;
@@ -353,24 +353,20 @@ impl Sessions {
     }
 
     /// This server, as it identifies itself in responses and events.
-    pub fn server_summary(&self) -> Value {
+    pub fn server_summary(&self) -> Server {
         let info = self.info();
-        let mut server = json!({
-            "name": info.server_name,
-            "host": info.host,
-            "id": info.server_id,
-            "ver": info.version,
-            "jetstream": info.jetstream,
-            "flags": u8::from(info.jetstream),
-            "seq": 0,
-            "time": self.now(),
-        });
-        for (name, text) in [("cluster", info.cluster), ("domain", info.domain)] {
-            if !text.is_empty() {
-                server[name] = text.into();
-            }
+        Server {
+            name: info.server_name,
+            host: info.host,
+            id: info.server_id,
+            ver: info.version,
+            jetstream: info.jetstream,
+            flags: info.jetstream.into(),
+            time: self.now(),
+            cluster: info.cluster,
+            domain: info.domain,
+            ..Server::default()
         }
-        server
     }
 
     /// Announces lame duck mode, waits for `grace`, then closes the clients one by one over `spread`. Stop

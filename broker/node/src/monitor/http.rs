@@ -1,7 +1,7 @@
 //! Monitoring over HTTP: nats-server's monitoring endpoints, and Prometheus metrics.
 //!
-//! The node implements [`MonitoringSource`]; the submodules turn its data into documents with nats-server's
-//! field names. Fields that Levee has no value for are omitted rather than invented, so readers see a zero
+//! The node implements [`MonitoringSource`]; the submodules turn its data into the reports of
+//! `levee-reports`. Fields that Levee has no value for are omitted rather than invented, so readers see a zero
 //! value, as with an older server. [`system`](super::system) serves the same documents over NATS.
 
 mod accountz;
@@ -10,16 +10,18 @@ mod healthz;
 mod ipqueuesz;
 mod jsz;
 mod leafz;
+mod parameters;
 mod process;
 mod raftz;
 mod report;
 mod routez;
 mod sharing;
 mod statsz;
+mod streams;
 mod subsz;
 mod varz;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -41,15 +43,20 @@ use levee_jetstream::ApiCalls;
 use levee_jetstream::stream::health::{HealthProblem, HealthQuery};
 use levee_protocol::api::{PeerInfo, StorageType};
 use levee_protocol::ids::AccountName;
-use levee_protocol::time::Timestamp;
+use levee_protocol::time::{Nanos, Timestamp};
+use levee_reports::varz::Varz;
 use levee_router::ConnectionKind;
 use levee_runtime::net::tcp::TcpListener;
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde::Serialize;
+use serde_json::{Value, json};
 
-pub use self::connz::connection_document;
+pub use self::connz::{connection_document, connection_report};
+pub(crate) use self::healthz::problem;
 pub use self::leafz::LeafFacts;
-pub(crate) use self::report::{Report, ReportError};
+use self::parameters::InvalidParameter;
+pub(crate) use self::parameters::Parameters;
+pub(crate) use self::report::{Document, Report, ReportError};
+pub use self::streams::{ReplicaFacts, Streams};
 use super::http_port::ConnectionSlot;
 use crate::monitor::groups::{GroupFacts, QueueFacts};
 use crate::monitor::http_port::{HttpPort, track_request};
@@ -78,6 +85,10 @@ pub trait MonitoringSource: Send + Sync + 'static {
     fn subscriptions(&self) -> Vec<SubscriptionView>;
     /// JetStream state at the requested level of detail. `None` if JetStream is disabled.
     fn jetstream(&self, detail: StreamDetail) -> Option<JetStreamFacts>;
+    /// The data of [`Self::jetstream`] with typed documents. The reports are built from this.
+    fn streams(&self, detail: StreamDetail) -> Option<Streams> {
+        self.jetstream(detail).map(Streams::from)
+    }
     /// The Raft groups with a replica here, in any order.
     fn groups(&self) -> Vec<GroupFacts>;
     /// Internal queues, in any order.
@@ -85,9 +96,13 @@ pub trait MonitoringSource: Send + Sync + 'static {
     /// Whether clients are accepted: not before their streams are available, and not in lame duck mode.
     fn accepts_clients(&self) -> bool;
     /// The problems found by the requested health check; empty if healthy.
-    fn health(&self, question: &HealthQuery) -> Vec<HealthProblem>;
+    fn health(&self, query: &HealthQuery) -> Vec<HealthProblem>;
     /// Metrics in Prometheus' text format, some of them from the `/varz` document. May block on the disk.
     fn metrics(&self, varz: &Value) -> String;
+    /// The text of [`Self::metrics`] for a typed `/varz`. `/metrics` serves this.
+    fn scrape(&self, varz: &Varz) -> String {
+        self.metrics(&json!(varz))
+    }
 }
 
 /// See [`MonitoringSource::server`].
@@ -340,31 +355,6 @@ pub struct StreamFacts {
     pub consumers: Vec<Value>,
 }
 
-/// Query parameters. Those with an empty value are ignored.
-#[derive(Default, Deserialize)]
-#[serde(from = "HashMap<String, String>")]
-pub(crate) struct Parameters(HashMap<String, String>);
-
-impl Parameters {
-    fn get(&self, name: &str) -> Option<&String> {
-        self.0.get(name)
-    }
-
-    /// Sets a parameter, unless the value is empty.
-    pub(crate) fn set(&mut self, name: &str, value: &str) {
-        if !value.is_empty() {
-            self.0.insert(name.to_owned(), value.to_owned());
-        }
-    }
-}
-
-impl From<HashMap<String, String>> for Parameters {
-    fn from(mut parameters: HashMap<String, String>) -> Self {
-        parameters.retain(|_, value| !value.is_empty());
-        Self(parameters)
-    }
-}
-
 /// The state from which reports are built, shared by the monitoring port and the system account.
 pub struct Monitoring {
     source: Arc<dyn MonitoringSource>,
@@ -522,12 +512,11 @@ fn escape(text: &str) -> String {
 fn report_route(path: &'static str, report: Report) -> MethodRouter<Arc<Monitoring>> {
     get(move |State(monitoring): State<Arc<Monitoring>>, Query(parameters): Query<Parameters>| async move {
         monitoring.count(path);
-        let made =
-            tokio::task::spawn_blocking(move || respond(&parameters, monitoring.report(report, &parameters)));
-        let lost = |error: tokio::task::JoinError| {
-            (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response()
-        };
-        made.await.unwrap_or_else(lost)
+        in_background(move || match monitoring.report(report, &parameters) {
+            Ok(document) => document_response(&parameters, StatusCode::OK, &document),
+            Err(error) => (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
+        })
+        .await
     })
 }
 
@@ -538,27 +527,23 @@ async fn healthz(
     monitoring.count("/healthz");
     match healthz::document(monitoring.source.as_ref(), &parameters) {
         Ok((status, document)) => document_response(&parameters, status, &document),
-        Err(message) => (StatusCode::BAD_REQUEST, message).into_response(),
+        Err(error) => (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
     }
 }
 
 async fn metrics(State(monitoring): State<Arc<Monitoring>>, headers: HeaderMap) -> Response {
     monitoring.count("/metrics");
-    let scrape = tokio::task::spawn_blocking(move || {
-        let varz = varz::document(monitoring.source.as_ref(), &monitoring.process, &BTreeMap::new());
-        super::prometheus::response(&headers, monitoring.source.metrics(&varz.into()))
-    });
-    scrape
-        .await
-        .unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response())
+    in_background(move || {
+        let varz = varz::document(monitoring.source.as_ref(), &monitoring.process, BTreeMap::new());
+        super::prometheus::response(&headers, monitoring.source.scrape(&varz))
+    })
+    .await
 }
 
-/// Responds with the document, or with 400 and the error.
-fn respond(parameters: &Parameters, document: Result<Value, ReportError>) -> Response {
-    match document {
-        Ok(document) => document_response(parameters, StatusCode::OK, &document),
-        Err(error) => (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
-    }
+/// Builds a response on a blocking thread.
+async fn in_background(build: impl FnOnce() -> Response + Send + 'static) -> Response {
+    let response = tokio::task::spawn_blocking(build).await;
+    response.unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response())
 }
 
 /// Responds with indented JSON that any origin may read, or with JSONP if `callback` names a function.
@@ -583,30 +568,13 @@ fn is_identifier(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'_' | b'$' | b'.'))
 }
 
-fn boolean(parameters: &Parameters, name: &str) -> Result<bool, String> {
-    match parameters.get(name).map(|text| text.to_ascii_lowercase()).as_deref() {
-        None | Some("0" | "f" | "false" | "off" | "no") => Ok(false),
-        Some("1" | "t" | "true" | "on" | "yes" | "detail") => Ok(true),
-        Some(text) => {
-            Err(format!("Error decoding boolean for '{name}': \"{text}\" is neither true nor false"))
-        }
-    }
+/// Reports have Go's signed integers. A larger value saturates.
+fn signed(value: impl TryInto<i64>) -> i64 {
+    value.try_into().unwrap_or(i64::MAX)
 }
 
-/// An integer; 0 if it is not given.
-fn integer(parameters: &Parameters, name: &str) -> Result<i64, String> {
-    match parameters.get(name) {
-        None => Ok(0),
-        Some(text) => {
-            text.parse().map_err(|_| format!("Error decoding int for '{name}': \"{text}\" is no integer"))
-        }
-    }
-}
-
-/// A count; 0 and less are the default.
-fn count(parameters: &Parameters, name: &str, default: usize) -> Result<usize, String> {
-    let count = usize::try_from(integer(parameters, name)?).unwrap_or(0);
-    Ok(if count == 0 { default } else { count })
+pub(super) fn nanos(duration: Duration) -> Nanos {
+    Nanos(signed(duration.as_nanos()))
 }
 
 /// A span as monitoring shows it: `4d3h2m1s`, without parts that are zero at the front.

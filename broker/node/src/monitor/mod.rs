@@ -23,17 +23,22 @@ use levee_jetstream::JetStream;
 use levee_jetstream::consumer::follower;
 use levee_jetstream::stream::health::{self, HealthProblem, HealthQuery};
 use levee_jetstream::stream::{Replica, members};
-use levee_protocol::api::{ClusterInfo, ConsumerInfo, StorageType, StreamInfo, level};
+use levee_protocol::api::{ClusterInfo, ConsumerInfo, StorageType, StreamInfo, StreamState, level};
 use levee_protocol::ids::{AccountName, ConsumerName, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_reports::healthz::Problem;
+use levee_reports::jsz;
+use levee_reports::statsz::Traffic;
+use levee_reports::varz::Varz;
+use levee_router::outbound::TrafficCount;
 use levee_runtime::clock::{self, Clock};
-use serde_json::{Value, json};
+use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::monitor::groups::{GroupFacts, QueueFacts, entries_between};
 use crate::monitor::http::{
-    ConnectionFacts, JetStreamFacts, LeafFacts, MetaFacts, MonitoringSource, RouteFacts, ServerFacts,
-    StreamDetail, StreamFacts, TrafficFacts,
+    ConnectionFacts, JetStreamFacts, LeafFacts, MetaFacts, MonitoringSource, ReplicaFacts, RouteFacts,
+    ServerFacts, StreamDetail, StreamFacts, Streams, TrafficFacts,
 };
 
 /// How long one request may spend counting consumers' pending messages. Prometheus waits ten seconds.
@@ -75,14 +80,22 @@ pub struct Monitor {
     pub scraper: prometheus::Scraper,
 }
 
+impl Monitor {
+    /// The problems that `/healthz` finds in JetStream.
+    #[must_use]
+    pub fn problems(&self) -> Vec<Problem> {
+        self.health(&HealthQuery::default()).into_iter().map(http::problem).collect()
+    }
+}
+
 impl MonitoringSource for Monitor {
     fn server(&self) -> ServerFacts {
-        let (info, in_force) = (self.sessions.info(), self.active_config.load());
+        let (info, active) = (self.sessions.info(), self.active_config.load());
         ServerFacts {
             id: self.id.clone(),
             name: self.name.clone(),
-            config: Arc::clone(&in_force.config),
-            configured: in_force.since,
+            config: Arc::clone(&active.config),
+            configured: active.since,
             listen: self.addresses.client.clone(),
             http: self.addresses.http.clone(),
             https: self.addresses.https.clone(),
@@ -196,6 +209,10 @@ impl MonitoringSource for Monitor {
     }
 
     fn jetstream(&self, detail: StreamDetail) -> Option<JetStreamFacts> {
+        self.streams(detail).map(JetStreamFacts::from)
+    }
+
+    fn streams(&self, detail: StreamDetail) -> Option<Streams> {
         let jetstream = self.jetstream.as_ref()?;
         let config = Arc::clone(&self.active_config.load().config);
         let limits = config.jetstream.as_ref()?;
@@ -213,9 +230,12 @@ impl MonitoringSource for Monitor {
         if detail != StreamDetail::Sums {
             facts.offline_streams = offline_streams::find(jetstream);
         }
-        let started = clock::monotonic();
+        let (started, mut replicas) = (clock::monotonic(), Vec::new());
         for replica in jetstream.replicas().all() {
-            let stream = stream_facts(jetstream, &replica, detail, started);
+            let (stream, state) = stream_sums(&replica);
+            if detail != StreamDetail::Sums {
+                replicas.push(replica_facts(jetstream, &replica, state, detail, started));
+            }
             let assignment = replica.assignment();
             let reserved = assignment.config.reserved_local_bytes();
             match assignment.config.storage {
@@ -232,7 +252,7 @@ impl MonitoringSource for Monitor {
             facts.ha_assets += usize::from(assignment.replicas.len() > 1);
             facts.streams.push(stream);
         }
-        Some(facts)
+        Some(Streams { totals: facts, replicas })
     }
 
     fn groups(&self) -> Vec<GroupFacts> {
@@ -247,14 +267,22 @@ impl MonitoringSource for Monitor {
         self.accept_gate.is_open()
     }
 
-    fn health(&self, question: &HealthQuery) -> Vec<HealthProblem> {
+    fn health(&self, query: &HealthQuery) -> Vec<HealthProblem> {
         // A node without JetStream configured is healthy without it.
-        self.jetstream.as_ref().map_or_else(Vec::new, |jetstream| health::problems(jetstream, question))
+        self.jetstream.as_ref().map_or_else(Vec::new, |jetstream| health::problems(jetstream, query))
     }
 
     fn metrics(&self, varz: &Value) -> String {
+        self.scrape(&levee_reports::decode(varz.clone()).unwrap_or_default())
+    }
+
+    fn scrape(&self, varz: &Varz) -> String {
         self.scraper.scrape(self, varz)
     }
+}
+
+fn traffic(TrafficCount { msgs, bytes }: TrafficCount) -> Traffic {
+    Traffic { msgs, bytes }
 }
 
 /// `until` is the current time, or the time the connection closed.
@@ -309,15 +337,10 @@ fn meta_facts(jetstream: &JetStream) -> Option<MetaFacts> {
     })
 }
 
-fn stream_facts(
-    jetstream: &Arc<JetStream>,
-    replica: &Arc<Replica>,
-    detail: StreamDetail,
-    started: Instant,
-) -> StreamFacts {
+/// A stream's part of the totals, and the state that it was read from.
+fn stream_sums(replica: &Replica) -> (StreamFacts, StreamState) {
     let assignment = replica.assignment();
     let (state, consumer_count) = replica.read(|machine, _| (machine.state(), machine.consumers().count()));
-    let leader = replica.leader();
     let sums = StreamFacts {
         account: assignment.account.to_string(),
         name: assignment.config.name.clone(),
@@ -326,31 +349,38 @@ fn stream_facts(
         messages: state.messages,
         bytes: state.bytes,
         consumer_count,
-        leading: leader.is_some(),
+        leading: replica.leader().is_some(),
         ..StreamFacts::default()
     };
-    if detail == StreamDetail::Sums {
-        return sums;
-    }
+    (sums, state)
+}
+
+fn replica_facts(
+    jetstream: &Arc<JetStream>,
+    replica: &Arc<Replica>,
+    state: StreamState,
+    detail: StreamDetail,
+    started: Instant,
+) -> ReplicaFacts {
+    let (assignment, leader) = (replica.assignment(), replica.leader());
     let mut info = StreamInfo { config: assignment.config.clone(), ..StreamInfo::default() };
-    if let Some(leader) = leader {
+    if let Some(leader) = &leader {
         leader.describe_origins(jetstream, &mut info);
     }
     let cluster = members::cluster_or_leader(jetstream, replica);
-    let consumers = match detail {
-        StreamDetail::Consumers => consumers(jetstream, replica, &cluster, started),
-        StreamDetail::Sums | StreamDetail::Stream => Vec::new(),
+    let stream = jsz::Stream {
+        name: assignment.config.name.clone(),
+        created: assignment.created,
+        consumer_detail: (detail == StreamDetail::Consumers)
+            .then(|| consumers(jetstream, replica, &cluster, started)),
+        cluster: Some(cluster),
+        config: Some(info.config),
+        state,
+        mirror: info.mirror,
+        sources: info.sources,
+        ..jsz::Stream::default()
     };
-    StreamFacts {
-        created: assignment.created.to_string(),
-        config: json!(info.config),
-        mirror: json!(info.mirror),
-        sources: info.sources.iter().map(|source| json!(source)).collect(),
-        cluster: json!(cluster),
-        consumers,
-        state: json!(state),
-        ..sums
-    }
+    ReplicaFacts { account: assignment.account.to_string(), is_leader: leader.is_some(), stream }
 }
 
 /// The consumers of a stream. A follower shows their replicated state, and omits a pending count that takes too
@@ -360,16 +390,19 @@ fn consumers(
     replica: &Arc<Replica>,
     cluster: &ClusterInfo,
     started: Instant,
-) -> Vec<Value> {
+) -> Vec<jsz::Consumer> {
     let (leader, assignment) = (replica.leader(), replica.assignment());
     let cluster = jetstream.identity().has_cluster_name().then_some(cluster);
     let names: Vec<ConsumerName> =
         replica.read(|machine, _| machine.consumers().map(|(name, _)| name.clone()).collect());
-    let shown = names.iter().filter_map(|name| {
+    let consumers = names.iter().filter_map(|name| {
         let driver = leader.as_ref().and_then(|leader| leader.driver(name));
-        let told = driver.and_then(|driver| driver.info_by(replica, Some(started + PENDING_SCAN_TIMEOUT)));
-        if let Some(info) = told {
-            return Some(json!(ConsumerInfo { cluster: cluster.cloned(), ..info }));
+        let live = driver.and_then(|driver| driver.info_by(replica, Some(started + PENDING_SCAN_TIMEOUT)));
+        if let Some(info) = live {
+            return Some(jsz::Consumer {
+                info: ConsumerInfo { cluster: cluster.cloned(), ..info },
+                is_counted: true,
+            });
         }
         if leader.is_some() {
             return None;
@@ -379,14 +412,10 @@ fn consumers(
             replica.read(|machine, _| machine.consumer(name).map(|ledger| ledger.info(stream, now)))?;
         let (permits, deadline) = (&jetstream.permits().scans, started + FOLLOWER_SCAN_TIMEOUT);
         let pending = follower::num_pending(permits, &**replica, name, now, deadline);
-        let num_pending = pending.unwrap_or(0);
-        let mut shown = json!(ConsumerInfo { cluster: cluster.cloned(), num_pending, ..info });
-        if pending.is_none() {
-            shown.as_object_mut().map(|fields| fields.remove("num_pending"));
-        }
-        Some(shown)
+        let info = ConsumerInfo { cluster: cluster.cloned(), num_pending: pending.unwrap_or(0), ..info };
+        Some(jsz::Consumer { info, is_counted: pending.is_some() })
     });
-    shown.collect()
+    consumers.collect()
 }
 
 #[cfg(test)]
@@ -509,17 +538,16 @@ mod tests {
         );
         replica.propose(&command).await.unwrap();
         wait_until("the consumer has begun", || leader.driver(&name).is_some()).await;
-        let told = |consumer: &Value| (consumer["name"].clone(), consumer.get("num_pending").cloned());
-        let shown = || -> Vec<(Value, Option<Value>)> {
+        let shown = || -> Vec<(String, u64, bool)> {
             let all = consumers(&jetstream, &replica, &ClusterInfo::default(), clock::monotonic());
-            all.iter().map(told).collect()
+            all.into_iter().map(|one| (one.info.name, one.info.num_pending, one.is_counted)).collect()
         };
-        assert_eq!(shown(), [(json!("C"), Some(json!(0)))]);
+        assert_eq!(shown(), [("C".to_owned(), 0, true)]);
 
         jetstream.stop_consumers();
 
         assert_eq!(shown(), []);
-        let sums = stream_facts(&jetstream, &replica, StreamDetail::Sums, clock::monotonic());
+        let (sums, _) = stream_sums(&replica);
         assert_eq!((sums.consumer_count, sums.consumers.len()), (1, 0));
     }
 }

@@ -7,12 +7,14 @@
 //! | module | families |
 //! |---|---|
 //! | `recorder` | counters and histograms of all crates |
+//! | `commits` | the commit latency, which the console also reads |
 //! | `scoped` | counters and gauges of the event gateway's buses and triggers |
 //! | `varz`, `jsz` | `nats_*`, with the names and labels of prometheus-nats-exporter (decision 67) |
 //! | `cluster`, `streams`, `replication` | Levee's own gauges |
 
 mod backlog_age;
 mod cluster;
+mod commits;
 mod jsz;
 mod recorder;
 mod replication;
@@ -29,11 +31,11 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use levee_reports::varz::Varz;
 use parking_lot::Mutex;
-use serde_json::Value;
 
 use self::backlog_age::BacklogAges;
-pub use self::recorder::{install, render as render_recorded, run_upkeep};
+pub use self::recorder::{commit_latencies, install, render as render_recorded, run_upkeep};
 use self::samples::Samples;
 pub use self::scoped::{Family, MetricScope};
 use self::text::Exposition;
@@ -49,7 +51,7 @@ pub struct Scraper {
 
 impl Scraper {
     /// All metrics of a node whose `/varz` document is `varz`. May block on the disk.
-    pub(super) fn scrape(&self, monitor: &Monitor, varz: &Value) -> String {
+    pub(super) fn scrape(&self, monitor: &Monitor, varz: &Varz) -> String {
         let mut backlog_ages = self.backlog_ages.lock();
         let peers = &monitor.peers;
         recorder::observe(&monitor.sessions.totals(), peers.peers().len(), &peers.all_peers());

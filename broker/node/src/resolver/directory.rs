@@ -12,6 +12,7 @@ use levee_config::operator::Trust;
 use levee_protocol::ids::AccountName;
 use levee_runtime::nuid;
 
+use super::error::Error;
 use super::store::Entry;
 
 const LIVE: &str = ".jwt";
@@ -21,14 +22,14 @@ const DELETION: &str = ".deletion";
 pub(super) struct Directory(PathBuf);
 
 impl Directory {
-    pub(super) fn open(path: &Path) -> Result<Self, String> {
-        fs::create_dir_all(path).map_err(|error| format!("can not create {}: {error}", path.display()))?;
+    pub(super) fn open(path: &Path) -> Result<Self, Error> {
+        fs::create_dir_all(path).map_err(|error| Error::CreateDirectory { path: path.to_owned(), error })?;
         Ok(Self(path.to_owned()))
     }
 
     /// Reads all accounts. A file that is not a trusted JWT is logged and left in place.
-    pub(super) fn load(&self, trust: &Trust) -> Result<BTreeMap<AccountName, Entry>, String> {
-        let unreadable = |error: io::Error| format!("can not read {}: {error}", self.0.display());
+    pub(super) fn load(&self, trust: &Trust) -> Result<BTreeMap<AccountName, Entry>, Error> {
+        let unreadable = |error| Error::ReadDirectory { path: self.0.clone(), error };
         let mut entries = BTreeMap::<AccountName, Entry>::new();
         for file in fs::read_dir(&self.0).map_err(unreadable)? {
             let path = file.map_err(unreadable)?.path();

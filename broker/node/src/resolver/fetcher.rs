@@ -10,6 +10,7 @@ use futures::StreamExt as _;
 use levee_auth::AccountFetcher;
 use levee_protocol::ids::AccountName;
 
+use super::error::Error;
 use super::lookup::LookupSource;
 use super::replication::Replication;
 use super::store::{Entry, Offer, Store};
@@ -22,7 +23,7 @@ const REFRESHES_MAX: usize = FETCHES_MAX / 4;
 /// Responders that come and go cause no more than one refresh in this time.
 const REFRESH_PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Who has the JWTs.
+/// The source of the JWTs.
 pub(super) enum Source {
     Http(Box<HttpSource>),
     Lookup(Box<LookupSource>),
@@ -74,7 +75,7 @@ impl Fetcher {
         }
     }
 
-    async fn fetch_one(&self, key: &AccountName) -> Result<Entry, String> {
+    async fn fetch_one(&self, key: &AccountName) -> Result<Entry, Error> {
         let (own, store) = (&self.replication, &self.replication.store);
         let asked_at = own.now();
         let (token, is_lookup) = match &self.source {
@@ -91,7 +92,7 @@ impl Fetcher {
         if let Some(changed) = store.change(keep).await? {
             own.push(&[changed]).await;
         }
-        store.get(key).filter(|entry| !entry.is_deleted).ok_or_else(|| "it was deleted".to_owned())
+        store.get(key).filter(|entry| !entry.is_deleted).ok_or(Error::Deleted)
     }
 }
 
@@ -99,7 +100,7 @@ impl Fetcher {
 impl AccountFetcher for Fetcher {
     /// Also fetches the unknown accounts that it imports from, directly or through others.
     async fn fetch(&self, account: &AccountName) -> Result<(), String> {
-        let mut fetched = vec![self.fetch_one(account).await?];
+        let mut fetched = vec![self.fetch_one(account).await.map_err(|error| error.to_string())?];
         let mut tried = BTreeSet::new();
         while let Some(importer) = fetched.pop() {
             let exporters: Vec<_> = importer.account.exporters().cloned().collect();

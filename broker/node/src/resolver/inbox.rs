@@ -1,4 +1,4 @@
-//! How the resolver hears from others in the system account: their responses, and their arrival.
+//! Receives the responses of other servers in the system account, and notices when responders arrive.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -9,6 +9,8 @@ use levee_router::local_client::LocalClient;
 use levee_router::{InterestWatcher, Router};
 use levee_runtime::nuid;
 use tokio::sync::Notify;
+
+use super::error::Error;
 
 /// The subjects that a link announces as it opens count as one change.
 const SETTLE_TIME: Duration = Duration::from_millis(100);
@@ -44,14 +46,14 @@ impl Inbox {
     }
 
     /// Waits for a response. Cancel safe.
-    pub(super) async fn response(&mut self) -> Result<Bytes, String> {
+    pub(super) async fn response(&mut self) -> Result<Bytes, Error> {
         while !self.has_failed() {
             if let Some(response) = self.take() {
                 return Ok(response);
             }
             self.client.arrival().await;
         }
-        Err("responses arrived faster than they were stored".to_owned())
+        Err(Error::Overflow)
     }
 
     pub(super) fn has_failed(&self) -> bool {

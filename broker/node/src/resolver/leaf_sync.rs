@@ -15,6 +15,7 @@ use levee_router::leaf::direct::InterestedLink;
 use levee_runtime::clock;
 use tokio::time::Instant;
 
+use super::error::Error;
 use super::inbox::{Inbox, InterestSignal};
 use super::pack;
 use super::replication::{PAGE_BYTES, Replication};
@@ -48,7 +49,7 @@ struct Merged {
     changed: Vec<Entry>,
     /// Accounts that it has, and that are deleted here.
     deleted_here: Vec<Entry>,
-    first_error: Option<String>,
+    first_error: Option<Error>,
 }
 
 impl LeafSync {
@@ -124,7 +125,7 @@ impl LeafSync {
     }
 
     /// Stores the other server's later JWTs. Returns those of its accounts that are deleted here.
-    async fn pull(&mut self, link: &InterestedLink) -> Result<Vec<Entry>, String> {
+    async fn pull(&mut self, link: &InterestedLink) -> Result<Vec<Entry>, Error> {
         self.inbox.take_if(|inbox| inbox.has_failed());
         let inbox =
             self.inbox.get_or_insert_with(|| Inbox::new(&self.router, &self.system, PENDING_BYTES_MAX));
@@ -182,9 +183,9 @@ impl LeafSync {
 }
 
 /// Waits for a response, and adds those that have arrived after it. An empty one ends the pull.
-async fn next_page(inbox: &mut Inbox) -> Result<Vec<Bytes>, String> {
+async fn next_page(inbox: &mut Inbox) -> Result<Vec<Bytes>, Error> {
     let first = tokio::time::timeout(RESPONSE_TIMEOUT, inbox.response()).await;
-    let mut next = Some(first.map_err(|_| "it did not respond; check the permissions of the link")??);
+    let mut next = Some(first.map_err(|_| Error::PullTimeout)??);
     let (mut page, mut bytes) = (Vec::new(), 0);
     while let Some(response) = next {
         bytes += response.len();
@@ -208,9 +209,9 @@ fn merge(store: &Store, page: &[Bytes], offer: Offer, now: i64) -> Merged {
 }
 
 impl Merged {
-    fn add(&mut self, store: &Store, line: &str, offer: Offer, now: i64) -> Result<(), String> {
-        let (key, encoded) = line.split_once('|').ok_or("a response is not of the form <key>|<JWT>")?;
-        let key = AccountName::parse(key).map_err(|error| error.to_string())?;
+    fn add(&mut self, store: &Store, line: &str, offer: Offer, now: i64) -> Result<(), Error> {
+        let (key, encoded) = line.split_once('|').ok_or(Error::MalformedPack)?;
+        let key = AccountName::parse(key)?;
         if store.has(&key, encoded) {
             return Ok(());
         }
@@ -218,11 +219,11 @@ impl Merged {
             Ok(token) => token,
             // The two ends of a link may have different operators.
             Err(InvalidAccount::Untrusted(_)) => return Ok(()),
-            Err(error) => return Err(format!("account {key}: {error}")),
+            Err(error) => return Err(Error::of_account(key.as_str(), error)),
         };
         let key = token.key.clone();
         let adopted = check_issue_time(&token, now).and_then(|()| store.adopt(token, offer, now));
-        match adopted.map_err(|error| format!("account {key}: {error}"))? {
+        match adopted.map_err(|error| Error::of_account(key.as_str(), error))? {
             Some(entry) => self.changed.push(entry),
             None => self.deleted_here.extend(store.get(&key).filter(|entry| entry.is_deleted)),
         }

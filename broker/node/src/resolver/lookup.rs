@@ -10,6 +10,7 @@ use levee_router::{MessageRef, Router};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
+use super::error::Error;
 use super::fetcher::FETCHES_MAX;
 use super::inbox::{Inbox, InterestSignal};
 use super::replication::Replication;
@@ -45,11 +46,11 @@ impl LookupSource {
 
     /// The first valid response that is not older than the stored JWT. An empty response does not end the wait, because a
     /// link does not tell how many responders are behind it.
-    pub(super) async fn get(&self, key: &AccountName, own: &Replication) -> Result<AccountToken, String> {
+    pub(super) async fn get(&self, key: &AccountName, own: &Replication) -> Result<AccountToken, Error> {
         if !self.can_ask_for(key) {
-            return Err("nothing responds to lookups".to_owned());
+            return Err(Error::NoResponders);
         }
-        let mut failure = "nothing responded to the lookup in time".to_owned();
+        let mut failure = Error::LookupTimeout;
         let (mut permit, mut inbox) = (None, None);
         let ask = async {
             permit = Some(self.permits.acquire().await);
@@ -59,7 +60,7 @@ impl LookupSource {
             self.router.send_one(&self.system, request.subject, request);
             loop {
                 match check(own, key, &inbox.response().await?) {
-                    Ok(token) => return Ok::<_, String>(token),
+                    Ok(token) => return Ok::<_, Error>(token),
                     Err(error) => failure = error,
                 }
             }
@@ -81,14 +82,14 @@ fn subject(key: &AccountName) -> String {
     format!("$SYS.REQ.ACCOUNT.{key}.CLAIMS.LOOKUP")
 }
 
-fn check(own: &Replication, key: &AccountName, response: &[u8]) -> Result<AccountToken, String> {
+fn check(own: &Replication, key: &AccountName, response: &[u8]) -> Result<AccountToken, Error> {
     if response.is_empty() {
-        return Err("those who responded to the lookup do not have it".to_owned());
+        return Err(Error::LookupEmpty);
     }
     let token = own.store.verify_for(key, response)?;
     super::store::check_issue_time(&token, own.now())?;
     if own.store.get(key).is_some_and(|known| known.version().issued_at > token.token.issued_at) {
-        return Err("the lookup returned an older JWT than this server has".to_owned());
+        return Err(Error::LookupOutdated);
     }
     Ok(token)
 }

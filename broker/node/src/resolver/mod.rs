@@ -10,6 +10,7 @@
 
 mod convert;
 mod directory;
+mod error;
 mod fetcher;
 mod inbox;
 mod leaf_sync;
@@ -29,6 +30,7 @@ use levee_protocol::ids::AccountName;
 use levee_runtime::tasks;
 
 pub(crate) use self::convert::ActiveAccounts;
+use self::error::Error;
 use self::fetcher::{Fetcher, Source};
 use self::leaf_sync::LeafSync;
 use self::lookup::LookupSource;
@@ -49,7 +51,7 @@ pub(crate) struct RunningResolver {
 
 impl Resolver {
     /// Loads the stored and preloaded accounts. `system` is the configured system account.
-    pub(crate) fn open(operator: &Operator, system: Option<&AccountName>) -> Result<Self, String> {
+    pub(crate) fn open(operator: &Operator, system: Option<&AccountName>) -> Result<Self, Error> {
         let http = match &operator.resolver {
             operator::Resolver::Url(settings) => Some(url::HttpSource::new(settings)?),
             operator::Resolver::Memory | operator::Resolver::Full(_) => None,

@@ -13,9 +13,11 @@ use levee_config::operator::Resolver;
 use levee_frontend::nats::Sessions;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
-use serde_json::Value;
+use levee_reports::encode;
+use levee_reports::system::Server;
 use tokio::sync::broadcast::error::RecvError;
 
+use super::error::Error;
 use super::store::{Entry, Store, Version};
 
 /// A client's push waits this long for a server that hangs.
@@ -36,7 +38,7 @@ pub(super) struct Replication {
 /// What one server did with a change.
 pub(super) struct Outcome {
     /// The server, as responses describe it.
-    pub(super) server: Value,
+    pub(super) server: Server,
     pub(super) error: Option<String>,
 }
 
@@ -45,8 +47,8 @@ impl Replication {
         let replication =
             Arc::new(Self { store, peers: Arc::clone(peers), sessions: Arc::downgrade(sessions) });
         peers.serve(PushAccounts, &replication, |own, Proto(push)| async move {
-            let error = own.merge(push.accounts).await.err();
-            Proto(Pushed { server: own.server().to_string(), error })
+            let error = own.merge(push.accounts).await.err().map(|error| error.to_string());
+            Proto(Pushed { server: encode(&own.server()), error })
         });
         peers.serve(PullAccounts, &replication, |own, Proto(pull)| async move { Proto(own.page(&pull)) });
         replication
@@ -57,7 +59,7 @@ impl Replication {
     }
 
     /// This server, as responses describe it.
-    pub(super) fn server(&self) -> Value {
+    pub(super) fn server(&self) -> Server {
         self.sessions().map(|sessions| sessions.server_summary()).unwrap_or_default()
     }
 
@@ -147,11 +149,11 @@ impl Replication {
     }
 
     /// Verifies and stores another server's accounts. One that fails does not keep the others out.
-    async fn merge(&self, accounts: Vec<AccountState>) -> Result<(), String> {
+    async fn merge(&self, accounts: Vec<AccountState>) -> Result<(), Error> {
         let merge_all = move |store: &Store| {
             let mut outcome = Ok(());
             for AccountState { key, jwt, accepted_at, is_deleted, deletion } in accounts {
-                let token = store.trust.verify(&jwt).map_err(|error| format!("account {key}: {error}"));
+                let token = store.trust.verify(&jwt).map_err(|error| Error::of_account(&key, error));
                 let deletion = deletion.map(Arc::from);
                 let entry = token.map(|token| Entry {
                     is_deleted,

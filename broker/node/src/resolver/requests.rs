@@ -7,11 +7,13 @@ use futures::future::{BoxFuture, FutureExt};
 use levee_config::jwt::{DeletionClaims, KeyKind, Token};
 use levee_config::operator::{InvalidAccount, Resolver};
 use levee_protocol::ids::AccountName;
+use levee_reports::encode;
+use levee_reports::system::{ClaimsChanged, Failure, Response};
 use levee_router::leaf::Served;
 use levee_router::{ClientInfo, Inbound, Resolved, Router, Services, Sink};
 use levee_runtime::tasks;
-use serde_json::json;
 
+use super::error::Error;
 use super::pack;
 use super::replication::{Outcome, Replication};
 use super::store::{Entry, Store, check_issue_time};
@@ -164,7 +166,7 @@ async fn respond(
         }
         Request::List => {
             let keys: Vec<_> = store.live().iter().map(|account| account.token.key.to_string()).collect();
-            vec![json!({ "server": replication.server(), "data": keys }).to_string()]
+            vec![encode(&Response::data(replication.server(), keys))]
         }
         Request::Pack => pack::responses(replication, body),
     }
@@ -175,14 +177,14 @@ async fn update(
     replication: &Replication,
     named: Option<&str>,
     encoded: &str,
-) -> (Option<AccountName>, Result<Entry, String>) {
+) -> (Option<AccountName>, Result<Entry, Error>) {
     let token = match replication.store.trust.verify(encoded) {
         Ok(token) => token,
-        Err(error) => return (None, Err(error.to_string())),
+        Err(error) => return (None, Err(error.into())),
     };
     let (key, now) = (token.key.clone(), replication.now());
     let stored = if named.is_some_and(|named| named != key.as_str()) {
-        Err("the subject names another account than the JWT".to_owned())
+        Err(Error::SubjectMismatch)
     } else if let Err(error) = check_issue_time(&token, now) {
         Err(error)
     } else {
@@ -191,23 +193,19 @@ async fn update(
     (Some(key), stored)
 }
 
-async fn delete(
-    replication: &Replication,
-    system: &AccountName,
-    encoded: &str,
-) -> Result<Vec<Entry>, String> {
+async fn delete(replication: &Replication, system: &AccountName, encoded: &str) -> Result<Vec<Entry>, Error> {
     if !matches!(&replication.store.kind, Resolver::Full(full) if full.allow_delete) {
-        return Err("delete must be enabled in server config".to_owned());
+        return Err(Error::DeleteDisabled);
     }
-    let request = Token::<DeletionClaims>::decode(encoded).map_err(|error| error.to_string())?;
+    let request = Token::<DeletionClaims>::decode(encoded)?;
     if request.issuer != request.subject || !replication.store.trust.contains(&request.issuer) {
-        return Err("the request must be self-signed by a trusted operator key".to_owned());
+        return Err(Error::UntrustedRequest);
     }
     let key = |key: &String| {
         AccountName::parse(key).ok().filter(|name| KeyKind::Account.is_key(key) && name != system)
     };
     let keys: Option<Vec<_>> = request.claims.accounts.iter().map(key).collect();
-    let keys = keys.ok_or("only public keys of accounts other than the system account can be deleted")?;
+    let keys = keys.ok_or(Error::NotDeletable)?;
     let (now, signed) = (replication.now(), Arc::<str>::from(encoded));
     let delete_all = move |store: &Store| {
         keys.iter().filter_map(|key| store.delete(key, &signed, request.issued_at, now).transpose()).collect()
@@ -220,9 +218,9 @@ async fn spread(
     replication: &Replication,
     account: Option<AccountName>,
     failure: &str,
-    change: Result<(Vec<Entry>, String), String>,
+    change: Result<(Vec<Entry>, String), Error>,
 ) -> Vec<String> {
-    let own = Outcome { server: replication.server(), error: change.as_ref().err().cloned() };
+    let own = Outcome { server: replication.server(), error: change.as_ref().err().map(ToString::to_string) };
     let (others, message) = match change {
         Ok((entries, message)) => (replication.push(&entries).await, message),
         Err(error) => {
@@ -231,14 +229,17 @@ async fn spread(
         }
     };
     let response = |Outcome { server, error }| {
-        let (field, mut status) = match error {
-            None => ("data", json!({ "code": 200, "message": message })),
-            Some(error) => ("error", json!({ "code": 500, "description": format!("{failure} - {error}") })),
-        };
-        if let Some(account) = &account {
-            status["account"] = account.as_str().into();
+        let account = account.as_ref().map(ToString::to_string);
+        match error {
+            None => encode(&Response::data(
+                server,
+                ClaimsChanged { code: 200, message: message.clone(), account },
+            )),
+            Some(error) => {
+                let description = format!("{failure} - {error}");
+                encode(&Response::error(server, Failure { code: 500, description, account }))
+            }
         }
-        json!({ "server": server, field: status }).to_string()
     };
     std::iter::once(own).chain(others).map(response).collect()
 }

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use super::convert::{ActiveAccounts, Converted};
 use super::directory::Directory;
+use super::error::Error;
 
 /// How long an update waits to take effect before it is reported as stored anyway.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -91,7 +92,7 @@ pub(crate) struct Store {
 }
 
 impl Store {
-    pub(super) fn open(operator: &Operator, system: Option<&AccountName>) -> Result<Self, String> {
+    pub(super) fn open(operator: &Operator, system: Option<&AccountName>) -> Result<Self, Error> {
         let directory = match &operator.resolver {
             Resolver::Full(full) => Some(Directory::open(&full.dir)?),
             Resolver::Memory | Resolver::Url(_) => None,
@@ -119,7 +120,7 @@ impl Store {
     }
 
     /// Applies `resolver_preload`, except where a later JWT was pushed. A memory resolver drops all other accounts.
-    pub(crate) fn preload(&self, preload: &AccountTokens) -> Result<(), String> {
+    pub(crate) fn preload(&self, preload: &AccountTokens) -> Result<(), Error> {
         let directory = self.directory.lock();
         if self.kind == Resolver::Memory {
             self.entries.write().retain(|key, _| preload.contains_key(key));
@@ -138,27 +139,27 @@ impl Store {
     }
 
     /// Stores a pushed or fetched JWT, unless it is older than the stored one. `now` is in Unix nanoseconds.
-    pub(super) fn accept(&self, token: AccountToken, now: i64) -> Result<Entry, String> {
+    pub(super) fn accept(&self, token: AccountToken, now: i64) -> Result<Entry, Error> {
         let directory = self.directory.lock();
         let accepted_at = match self.get(&token.key) {
             Some(known) if known.version().issued_at > token.token.issued_at => {
-                return Err("the server has a JWT for this account that was issued later".to_owned());
+                return Err(Error::Outdated);
             }
             Some(known) if !known.is_deleted && known.token().encoded == token.encoded => return Ok(known),
             Some(known) => now.max(known.accepted_at.saturating_add(1)),
-            None => self.check_room().map(|()| now)?,
+            None => self.check_capacity().map(|()| now)?,
         };
         let entry = Entry::new(Arc::new(token), accepted_at);
         self.put(directory.as_ref(), entry.clone()).map(|()| entry)
     }
 
     /// Stores a JWT from a leaf link or a lookup, if it is later than the stored state.
-    pub(super) fn adopt(&self, token: AccountToken, offer: Offer, now: i64) -> Result<Option<Entry>, String> {
+    pub(super) fn adopt(&self, token: AccountToken, offer: Offer, now: i64) -> Result<Option<Entry>, Error> {
         let directory = self.directory.lock();
         let accepted_at = match self.get(&token.key) {
             Some(known) if !known.yields_to(&token, offer) => return Ok(None),
             Some(known) => now.max(known.accepted_at.saturating_add(1)),
-            None => self.check_room().map(|()| now)?,
+            None => self.check_capacity().map(|()| now)?,
         };
         let entry = Entry::new(Arc::new(token), accepted_at);
         self.put(directory.as_ref(), entry.clone()).map(|()| Some(entry))
@@ -171,11 +172,11 @@ impl Store {
         request: &Arc<str>,
         requested_at: i64,
         now: i64,
-    ) -> Result<Option<Entry>, String> {
+    ) -> Result<Option<Entry>, Error> {
         let directory = self.directory.lock();
         let Some(known) = self.get(key).filter(|known| !known.is_deleted) else { return Ok(None) };
         if requested_at < known.version().issued_at {
-            return Err(format!("the JWT of account {key} was issued after the request"));
+            return Err(Error::OutdatedRequest(key.clone()));
         }
         let accepted_at = now.max(known.accepted_at.saturating_add(1));
         let entry = Entry { accepted_at, is_deleted: true, deletion: Some(Arc::clone(request)), ..known };
@@ -183,31 +184,27 @@ impl Store {
     }
 
     /// Takes another server's state of an account, if it is later.
-    pub(super) fn merge(&self, entry: Entry) -> Result<(), String> {
+    pub(super) fn merge(&self, entry: Entry) -> Result<(), Error> {
         let directory = self.directory.lock();
         match self.get(&entry.token().key) {
             Some(known) if known.version() >= entry.version() => Ok(()),
-            None if self.kind == Resolver::Memory => self.check_room(),
+            None if self.kind == Resolver::Memory => self.check_capacity(),
             Some(_) | None => self.put(directory.as_ref(), entry),
         }
     }
 
-    fn check_room(&self) -> Result<(), String> {
+    fn check_capacity(&self) -> Result<(), Error> {
         match &self.kind {
-            Resolver::Memory => Err("a memory resolver has only the accounts of resolver_preload".to_owned()),
-            Resolver::Full(full) if self.live().len() >= full.limit => {
-                Err(format!("the resolver has reached its limit of {} accounts", full.limit))
-            }
+            Resolver::Memory => Err(Error::NotPreloaded),
+            Resolver::Full(full) if self.live().len() >= full.limit => Err(Error::Full(full.limit)),
             Resolver::Full(_) | Resolver::Url(_) => Ok(()),
         }
     }
 
-    fn put(&self, directory: Option<&Directory>, entry: Entry) -> Result<(), String> {
+    fn put(&self, directory: Option<&Directory>, entry: Entry) -> Result<(), Error> {
         let key = entry.token().key.clone();
         if let Some(directory) = directory {
-            directory
-                .write(&entry)
-                .map_err(|error| format!("account {key} was not written to disk: {error}"))?;
+            directory.write(&entry).map_err(|error| Error::Write { key: key.clone(), error })?;
         }
         if entry.accepted_at != 0 {
             let change = if entry.is_deleted { "deleted" } else { "updated" };
@@ -233,11 +230,10 @@ impl Store {
     }
 
     /// Verifies the response to a request for one account.
-    pub(super) fn verify_for(&self, key: &AccountName, response: &[u8]) -> Result<AccountToken, String> {
-        let token =
-            self.trust.verify(String::from_utf8_lossy(response).trim()).map_err(|error| error.to_string())?;
+    pub(super) fn verify_for(&self, key: &AccountName, response: &[u8]) -> Result<AccountToken, Error> {
+        let token = self.trust.verify(String::from_utf8_lossy(response).trim())?;
         if token.key != *key {
-            return Err(format!("the resolver responded with the JWT of {}", token.key));
+            return Err(Error::OtherAccount(token.key));
         }
         Ok(token)
     }
@@ -274,11 +270,10 @@ impl Store {
     /// Runs a change on a blocking thread, and waits until it is in effect.
     pub(super) async fn change<T: Send + 'static>(
         self: &Arc<Self>,
-        change: impl FnOnce(&Self) -> Result<T, String> + Send + 'static,
-    ) -> Result<T, String> {
+        change: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
         let store = Arc::clone(self);
-        let outcome =
-            tokio::task::spawn_blocking(move || change(&store)).await.map_err(|error| error.to_string())?;
+        let outcome = tokio::task::spawn_blocking(move || change(&store)).await?;
         let (changes, mut applied) = (*self.changed.borrow(), self.applied.subscribe());
         let _ = tokio::time::timeout(APPLY_TIMEOUT, applied.wait_for(|applied| *applied >= changes)).await;
         outcome
@@ -286,9 +281,9 @@ impl Store {
 }
 
 /// Refuses a JWT from the future. `now` is in Unix nanoseconds.
-pub(super) fn check_issue_time(token: &AccountToken, now: i64) -> Result<(), String> {
+pub(super) fn check_issue_time(token: &AccountToken, now: i64) -> Result<(), Error> {
     if jwt::timestamp(token.token.issued_at.saturating_sub(ISSUED_AHEAD_MAX)).0 > now {
-        return Err("the JWT was issued in the future; check the clocks".to_owned());
+        return Err(Error::IssuedInFuture);
     }
     Ok(())
 }

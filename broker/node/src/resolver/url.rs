@@ -1,6 +1,5 @@
 //! The source of a URL resolver: an HTTP server that has a JWT under each account's key.
 
-use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,9 +22,8 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::sync::Semaphore;
 
+use super::error::{Cause, Error};
 use super::fetcher::FETCHES_MAX;
-
-type Failure = Box<dyn Error + Send + Sync>;
 
 /// As in nats-server. It includes the wait for a permit.
 const FETCH_TIMEOUT: Duration = Duration::from_millis(1900);
@@ -41,24 +39,24 @@ pub(super) struct HttpSource {
 }
 
 impl HttpSource {
-    pub(super) fn new(settings: &UrlResolver) -> Result<Self, String> {
-        let tls = tls(settings).map_err(|error| format!("resolver_tls: {error}"))?;
+    pub(super) fn new(settings: &UrlResolver) -> Result<Self, Error> {
+        let tls = tls(settings).map_err(Error::Tls)?;
         let connector =
             HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().build();
         let client = Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector);
-        let uri: Uri = settings.base.parse().map_err(|error| format!("invalid URL: {error}"))?;
+        let uri: Uri = settings.base.parse()?;
         let login = uri.authority().and_then(|authority| Some(authority.as_str().rsplit_once('@')?.0));
         let decoded = |login| percent_encoding::percent_decode_str(login).collect::<Vec<u8>>();
         let authorization = login.map(|login| format!("Basic {}", STANDARD.encode(decoded(login))));
         Ok(Self { base: settings.base.clone(), authorization, client, permits: Semaphore::new(FETCHES_MAX) })
     }
 
-    pub(super) async fn get(&self, key: &AccountName) -> Result<Bytes, String> {
+    pub(super) async fn get(&self, key: &AccountName) -> Result<Bytes, Error> {
         let body = tokio::time::timeout(FETCH_TIMEOUT, self.request(key)).await;
-        body.map_err(|_| "the resolver did not respond in time")?.map_err(|error| with_causes(&*error))
+        body.map_err(|_| Error::HttpTimeout)?.map_err(|cause| Error::Http { cause })
     }
 
-    async fn request(&self, key: &AccountName) -> Result<Bytes, Failure> {
+    async fn request(&self, key: &AccountName) -> Result<Bytes, Cause> {
         let _permit = self.permits.acquire().await?;
         let mut request = Request::get(format!("{}{key}", self.base));
         if let Some(authorization) = &self.authorization {
@@ -73,7 +71,7 @@ impl HttpSource {
     }
 }
 
-fn tls(settings: &UrlResolver) -> Result<ClientConfig, Failure> {
+fn tls(settings: &UrlResolver) -> Result<ClientConfig, Cause> {
     let certificates = |path: &String| {
         let all = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
         all.map_err(|error| format!("{path}: {error}"))
@@ -96,10 +94,4 @@ fn tls(settings: &UrlResolver) -> Result<ClientConfig, Failure> {
         _ => return Err("cert_file and key_file go together".into()),
     }
     Ok(config)
-}
-
-/// The HTTP client's own message does not say what failed.
-fn with_causes(error: &(dyn Error + 'static)) -> String {
-    let causes = std::iter::successors(Some(error), |error| (*error).source());
-    causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

@@ -8,36 +8,36 @@ use levee_frontend::nats::SubscriptionView;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::is_subset;
 use levee_protocol::time::Timestamp;
+use levee_reports::connz::{Connection, Connz, PeerCertificate};
 use levee_router::ConnectionKind;
 use serde_json::{Map, Value, json};
 
-use super::{ConnectionFacts, MonitoringSource, Parameters, boolean, count, subsz, uptime};
+use super::{ConnectionFacts, InvalidParameter, MonitoringSource, Parameters, subsz, uptime};
 
 /// Connections in one page unless the request says otherwise.
 const LIMIT_DEFAULT: usize = 1024;
 
-pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -> Result<Value, String> {
+pub(super) fn document(
+    source: &dyn MonitoringSource,
+    parameters: &Parameters,
+) -> Result<Connz, InvalidParameter> {
     let server = source.server();
-    let auth = boolean(parameters, "auth")?;
-    let subscriptions = boolean(parameters, "subs")?;
+    let auth = parameters.boolean("auth")?;
+    let subscriptions = parameters.boolean("subs")?;
     let subscription_details = parameters.get("subs").is_some_and(|text| text == "detail");
-    let offset = count(parameters, "offset", 0)?;
-    let limit = count(parameters, "limit", LIMIT_DEFAULT)?;
-    let one = match parameters.get("cid") {
-        None => None,
-        Some(text) => Some(
-            text.parse::<u64>()
-                .map_err(|_| format!("Error decoding uint64 for 'cid': \"{text}\" is no number"))?,
-        )
-        .filter(|cid| *cid > 0),
-    };
+    let offset = parameters.count("offset", 0)?;
+    let limit = parameters.count("limit", LIMIT_DEFAULT)?;
+    let cid = parameters
+        .get("cid")
+        .map(|text| text.parse::<u64>().map_err(|_| InvalidParameter::ConnectionId(text.clone())));
+    let one = cid.transpose()?.filter(|cid| *cid > 0);
     let state = parameters.get("state").map(|state| state.to_ascii_lowercase());
     let state = match (state.as_deref(), one) {
         (None, None) | (Some("open"), _) => State::Open,
         (Some("closed"), _) => State::Closed,
         // A connection requested by id is shown whether open or closed.
         (Some("all" | "any"), _) | (None, Some(_)) => State::All,
-        (Some(state), _) => return Err(format!("Error decoding state for {state}")),
+        (Some(state), _) => return Err(InvalidParameter::State(state.to_owned())),
     };
     let mut connections = if state == State::Closed { Vec::new() } else { source.connections() };
     if state != State::Open {
@@ -55,7 +55,7 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
 
     let filter = parameters.get("filter_subject").filter(|filter| *filter != ">");
     if filter.is_some() && parameters.get("acc").is_none() {
-        return Err("filter by subject only valid with account filtering".to_owned());
+        return Err(InvalidParameter::FilterWithoutAccount);
     }
     let mut by_connection: HashMap<u64, Vec<SubscriptionView>> = HashMap::new();
     if subscriptions || filter.is_some() {
@@ -72,29 +72,23 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     }
     let total = connections.len();
     let page = connections.iter().skip(offset).take(limit).map(|connection| {
-        let mut out = shown(connection, server.now, auth);
-        let mut of_this = by_connection.remove(&connection.cid).unwrap_or_default();
-        of_this.sort_by(|a, b| a.subject.cmp(&b.subject));
-        if subscription_details && !of_this.is_empty() {
-            let details: Vec<Value> = of_this.iter().map(subsz::shown).collect();
-            out.insert("subscriptions_list_detail".to_owned(), json!(details));
-        } else if !of_this.is_empty() {
-            let subjects: Vec<&str> =
-                of_this.iter().map(|subscription| subscription.subject.as_str()).collect();
-            out.insert("subscriptions_list".to_owned(), json!(subjects));
+        let mut report = if auth {
+            connection_report(connection, server.now)
+        } else {
+            without_identity(connection, server.now)
+        };
+        let mut own = by_connection.remove(&connection.cid).unwrap_or_default();
+        own.sort_by(|a, b| a.subject.cmp(&b.subject));
+        if subscription_details {
+            report.subscriptions_list_detail = own.into_iter().map(subsz::describe).collect();
+        } else {
+            report.subscriptions_list = own.into_iter().map(|subscription| subscription.subject).collect();
         }
-        Value::Object(out)
+        report
     });
-    let page: Vec<Value> = page.collect();
-    Ok(json!({
-        "server_id": server.id,
-        "now": server.now,
-        "num_connections": page.len(),
-        "total": total,
-        "offset": offset,
-        "limit": limit,
-        "connections": page,
-    }))
+    let connections: Vec<Connection> = page.collect();
+    let num_connections = connections.len();
+    Ok(Connz { server_id: server.id, now: server.now, num_connections, total, offset, limit, connections })
 }
 
 /// The `state` filter.
@@ -105,7 +99,12 @@ enum State {
     All,
 }
 
-fn sort(connections: &mut [ConnectionFacts], by: &str, state: State, now: Timestamp) -> Result<(), String> {
+fn sort(
+    connections: &mut [ConnectionFacts],
+    by: &str,
+    state: State,
+    now: Timestamp,
+) -> Result<(), InvalidParameter> {
     match by {
         "" | "cid" => connections.sort_by_key(|c| c.cid),
         "start" => connections.sort_by_key(|c| (c.start, c.cid)),
@@ -120,11 +119,11 @@ fn sort(connections: &mut [ConnectionFacts], by: &str, state: State, now: Timest
         "uptime" => connections.sort_by_key(|c| until(c, now).0.saturating_sub(c.start.0)),
         "rtt" => connections.sort_by_key(|c| Reverse(c.rtt)),
         "stop" | "reason" if state == State::Open => {
-            return Err(format!("sort by {by} only valid on closed connections"));
+            return Err(InvalidParameter::SortOfOpenConnections(by.to_owned()));
         }
         "stop" => connections.sort_by_key(|c| Reverse(c.stop.map(|(at, _)| at))),
         "reason" => connections.sort_by_key(|c| c.stop.map(|(_, reason)| reason)),
-        _ => return Err(format!("invalid sorting option: {by}")),
+        _ => return Err(InvalidParameter::Sort(by.to_owned())),
     }
     Ok(())
 }
@@ -134,76 +133,66 @@ fn until(connection: &ConnectionFacts, now: Timestamp) -> Timestamp {
     connection.stop.map_or(now, |(at, _)| at)
 }
 
-/// A connection as `/connz?auth=true` shows it.
+/// The JSON of [`connection_report`].
 #[must_use]
 pub fn connection_document(connection: &ConnectionFacts, now: Timestamp) -> Map<String, Value> {
-    shown(connection, now, true)
+    let Value::Object(fields) = json!(connection_report(connection, now)) else {
+        unreachable!("a struct is written as an object")
+    };
+    fields
 }
 
-fn shown(connection: &ConnectionFacts, now: Timestamp, auth: bool) -> Map<String, Value> {
-    let until = until(connection, now);
-    let mut out = Map::new();
-    let mut put = |name: &str, value: Value| {
-        out.insert(name.to_owned(), value);
+/// A connection as `/connz?auth=true` shows it.
+#[must_use]
+pub fn connection_report(connection: &ConnectionFacts, now: Timestamp) -> Connection {
+    let certificates = connection.encryption.iter().flat_map(|encryption| &encryption.certificates);
+    let certificates = certificates.map(|certificate| PeerCertificate {
+        subject: certificate.subject.to_string(),
+        spki_sha256: certificate.key_digest.clone(),
+        cert_sha256: certificate.digest.clone(),
+    });
+    let is_global = connection.account == AccountName::global().as_str();
+    Connection {
+        tls_peer_certs: certificates.collect(),
+        authorized_user: connection.user.clone(),
+        account: if is_global { String::new() } else { connection.account.clone() },
+        name_tag: Some(connection.account.clone()),
+        ..without_identity(connection, now)
+    }
+}
+
+fn without_identity(connection: &ConnectionFacts, now: Timestamp) -> Connection {
+    let (until, encryption) = (until(connection, now), connection.encryption.as_ref());
+    let mut report = Connection {
+        cid: connection.cid,
+        kind: "Client".to_owned(),
+        protocol: connection.kind.name().to_owned(),
+        ip: connection.ip.clone(),
+        port: connection.port,
+        start: connection.start,
+        last_activity: connection.last_activity,
+        stop: connection.stop.map(|(at, _)| at),
+        reason: connection.stop.map(|(_, reason)| reason.to_owned()),
+        rtt: connection.rtt.map(format_duration),
+        uptime: uptime(connection.start, until),
+        idle: uptime(connection.last_activity, until),
+        pending_bytes: connection.pending_bytes,
+        in_msgs: connection.in_msgs,
+        out_msgs: connection.out_msgs,
+        in_bytes: connection.in_bytes,
+        out_bytes: connection.out_bytes,
+        stalls: connection.stalls,
+        subscriptions: connection.subscriptions,
+        name: connection.name.clone(),
+        lang: connection.lang.clone(),
+        version: connection.version.clone(),
+        tls_version: encryption.map(|encryption| encryption.version.to_owned()),
+        tls_cipher_suite: encryption.map(|encryption| encryption.cipher_suite.clone()),
+        tls_first: encryption.is_some_and(|encryption| encryption.is_first),
+        ..Connection::default()
     };
-    put("cid", json!(connection.cid));
-    put("kind", json!("Client"));
-    put("type", json!(connection.kind.name()));
-    put("ip", json!(connection.ip));
-    put("port", json!(connection.port));
-    put("start", json!(connection.start));
-    put("last_activity", json!(connection.last_activity));
-    if let Some((at, reason)) = connection.stop {
-        put("stop", json!(at));
-        put("reason", json!(reason));
+    if connection.kind == ConnectionKind::Mqtt {
+        report.mqtt_client = std::mem::take(&mut report.name);
     }
-    if let Some(rtt) = connection.rtt {
-        put("rtt", json!(format_duration(rtt)));
-    }
-    put("uptime", json!(uptime(connection.start, until)));
-    put("idle", json!(uptime(connection.last_activity, until)));
-    put("pending_bytes", json!(connection.pending_bytes));
-    put("in_msgs", json!(connection.in_msgs));
-    put("out_msgs", json!(connection.out_msgs));
-    put("in_bytes", json!(connection.in_bytes));
-    put("out_bytes", json!(connection.out_bytes));
-    if connection.stalls > 0 {
-        put("stalls", json!(connection.stalls));
-    }
-    put("subscriptions", json!(connection.subscriptions));
-    let name = if connection.kind == ConnectionKind::Mqtt { "mqtt_client" } else { "name" };
-    for (name, text) in
-        [(name, &connection.name), ("lang", &connection.lang), ("version", &connection.version)]
-    {
-        if !text.is_empty() {
-            put(name, json!(text));
-        }
-    }
-    if let Some(encryption) = &connection.encryption {
-        put("tls_version", json!(encryption.version));
-        put("tls_cipher_suite", json!(encryption.cipher_suite));
-        if auth && !encryption.certificates.is_empty() {
-            let certificates = encryption.certificates.iter().map(|certificate| {
-                json!({
-                    "subject": certificate.subject.to_string(),
-                    "spki_sha256": certificate.key_digest,
-                    "cert_sha256": certificate.digest,
-                })
-            });
-            put("tls_peer_certs", certificates.collect());
-        }
-        if encryption.is_first {
-            put("tls_first", json!(true));
-        }
-    }
-    if auth {
-        if !connection.user.is_empty() {
-            put("authorized_user", json!(connection.user));
-        }
-        if *connection.account != *AccountName::global().as_str() {
-            put("account", json!(connection.account));
-        }
-        put("name_tag", json!(connection.account));
-    }
-    out
+    report
 }

@@ -2,17 +2,17 @@
 
 use axum::http::StatusCode;
 use levee_jetstream::stream::health::{HealthProblem, HealthQuery};
-use serde_json::{Value, json};
+use levee_reports::healthz::{Healthz, Problem};
 
-use super::{MonitoringSource, Parameters, boolean};
+use super::{InvalidParameter, MonitoringSource, Parameters};
 
 pub(super) fn document(
     source: &dyn MonitoringSource,
     parameters: &Parameters,
-) -> Result<(StatusCode, Value), String> {
-    let flag = |name: &str| boolean(parameters, name);
+) -> Result<(StatusCode, Healthz), InvalidParameter> {
+    let flag = |name| parameters.boolean(name);
     let named = |name: &str| parameters.get(name).cloned();
-    let question = HealthQuery {
+    let query = HealthQuery {
         only_enabled: flag("js-enabled-only")? || flag("js-enabled")?,
         only_server: flag("js-server-only")?,
         only_meta: flag("js-meta-only")?,
@@ -21,35 +21,46 @@ pub(super) fn document(
         consumer: named("consumer"),
     };
     let details = flag("details")?;
-    let lacks = match &question {
+    let incomplete = match &query {
         HealthQuery { account: None, stream: Some(_), .. } => Some(("account", "stream")),
         HealthQuery { stream: None, consumer: Some(_), .. } => Some(("stream", "consumer")),
         _ => None,
     };
-    if let Some((missing, kind)) = lacks {
+    if let Some((missing, kind)) = incomplete {
         let error = format!("\"{missing}\" must not be empty when checking {kind} health");
         let problem = HealthProblem::new("BAD_REQUEST", error);
-        return Ok((StatusCode::BAD_REQUEST, shown("error", &[problem], details)));
+        return Ok((StatusCode::BAD_REQUEST, failure("error", vec![problem], details)));
     }
     // Every check requires that clients can connect.
     if !source.accepts_clients() {
         let error = "failed to be ready for connections".to_owned();
         let problem = HealthProblem::new("CONNECTION", error);
-        return Ok((StatusCode::INTERNAL_SERVER_ERROR, shown("error", &[problem], details)));
+        return Ok((StatusCode::INTERNAL_SERVER_ERROR, failure("error", vec![problem], details)));
     }
-    let problems = source.health(&question);
+    let problems = source.health(&query);
     let status = match problems.first() {
-        None => return Ok((StatusCode::OK, json!({ "status": "ok" }))),
+        None => return Ok((StatusCode::OK, Healthz { status: "ok".to_owned(), ..Healthz::default() })),
         Some(problem) if problem.is_missing => StatusCode::NOT_FOUND,
         Some(_) => StatusCode::SERVICE_UNAVAILABLE,
     };
-    Ok((status, shown("unavailable", &problems, details)))
+    Ok((status, failure("unavailable", problems, details)))
 }
 
 /// All problems, or the first.
-fn shown(status: &str, problems: &[HealthProblem], details: bool) -> Value {
+fn failure(status: &str, problems: Vec<HealthProblem>, details: bool) -> Healthz {
+    let mut problems = problems.into_iter().map(problem);
     if details {
-        return json!({ "status": "error", "errors": problems });
+        return Healthz { status: "error".to_owned(), errors: problems.collect(), ..Healthz::default() };
     }
-    json!({ "status": status, "error": problems.first().map(|problem| &problem.error) })
+    Healthz {
+        status: status.to_owned(),
+        error: problems.next().map(|first| first.error),
+        ..Healthz::default()
+    }
+}
+
+pub(crate) fn problem(
+    HealthProblem { kind, account, stream, consumer, error, .. }: HealthProblem,
+) -> Problem {
+    Problem { kind: kind.to_owned(), account, stream, consumer, error }
 }

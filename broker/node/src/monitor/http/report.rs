@@ -3,14 +3,26 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-use serde_json::{Value, json};
+use levee_reports::accountz::{Account, AccountStats, Accountz, Accstatz};
+use levee_reports::connz::Connz;
+use levee_reports::gatewayz::Gatewayz;
+use levee_reports::healthz::Healthz;
+use levee_reports::ipqueuesz::Ipqueuesz;
+use levee_reports::jsz::{Account as JetStreamAccount, Jsz};
+use levee_reports::leafz::Leafz;
+use levee_reports::raftz::Raftz;
+use levee_reports::routez::Routez;
+use levee_reports::statsz::Statsz;
+use levee_reports::subsz::Subsz;
+use levee_reports::varz::Varz;
+use serde::Serialize;
 
 use super::{
-    Monitoring, MonitoringSource, Parameters, ServerFacts, accountz, connz, healthz, ipqueuesz, jsz, leafz,
+    InvalidParameter, Monitoring, Parameters, ServerFacts, accountz, connz, healthz, ipqueuesz, jsz, leafz,
     raftz, routez, statsz, subsz, varz,
 };
 
-/// A monitoring document.
+/// A kind of report.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Report {
     Accountz,
@@ -29,47 +41,78 @@ pub(crate) enum Report {
     Varz,
 }
 
+/// A report, which is written without its kind.
+#[derive(Serialize)]
+#[serde(untagged)]
+pub(crate) enum Document {
+    /// The part of `Accountz` that answers a request about one account.
+    Account(Box<Account>),
+    Accountz(Box<Accountz>),
+    Accstatz(Accstatz),
+    Connz(Connz),
+    Gatewayz(Gatewayz),
+    Healthz(Healthz),
+    Ipqueuesz(Ipqueuesz),
+    /// The part of `Jsz` that answers a request about one account.
+    JetStreamAccount(JetStreamAccount),
+    Jsz(Box<Jsz>),
+    Leafz(Leafz),
+    Raftz(Raftz),
+    Routez(Routez),
+    Statsz(Box<Statsz>),
+    Subsz(Subsz),
+    Varz(Box<Varz>),
+}
+
 /// The reason why there is no report.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub(crate) enum ReportError {
     /// A parameter is invalid.
-    #[error("{0}")]
-    Invalid(String),
+    #[error(transparent)]
+    Invalid(#[from] InvalidParameter),
     /// Only the meta leader was to answer.
     #[error("filtered response: not leader")]
     NotLeader,
 }
 
-impl From<String> for ReportError {
-    fn from(message: String) -> Self {
-        Self::Invalid(message)
-    }
-}
-
 impl Monitoring {
     /// Builds a report. Call it on a blocking thread: it is slow with a million subscriptions or thousands of
     /// streams, and details may require reads.
-    pub(crate) fn report(&self, report: Report, parameters: &Parameters) -> Result<Value, ReportError> {
+    pub(crate) fn report(&self, report: Report, parameters: &Parameters) -> Result<Document, ReportError> {
         let source = self.source.as_ref();
         Ok(match report {
-            Report::Accountz => accountz::document(source, parameters)?,
-            Report::Accstatz => accountz::statistics(source, parameters)?,
-            Report::Connz => connz::document(source, parameters)?,
-            Report::Gatewayz => gatewayz(source),
-            Report::Healthz => {
-                let (status, mut document) = healthz::document(source, parameters)?;
-                document["status_code"] = json!(status.as_u16());
-                document
+            Report::Accountz => Document::Accountz(accountz::document(source, parameters)?.into()),
+            Report::Accstatz => Document::Accstatz(accountz::statistics(source, parameters)?),
+            Report::Connz => Document::Connz(connz::document(source, parameters)?),
+            Report::Gatewayz => {
+                let ServerFacts { id, now, .. } = source.server();
+                Document::Gatewayz(Gatewayz { server_id: id, now, ..Gatewayz::default() })
             }
-            Report::Ipqueuesz => ipqueuesz::document(source, parameters)?,
-            Report::Jsz => jsz::document(source, parameters)?,
-            Report::Leafz => leafz::document(source, parameters)?,
-            Report::Raftz => raftz::document(source, parameters),
-            Report::Routez => routez::document(source),
-            Report::Statsz => statsz::document(source, &self.process),
-            Report::Subsz => subsz::document(source, parameters)?,
-            Report::Varz => Value::Object(varz::document(source, &self.process, &self.request_counts())),
+            Report::Healthz => {
+                let (status, health) = healthz::document(source, parameters)?;
+                Document::Healthz(Healthz { status_code: Some(status.as_u16()), ..health })
+            }
+            Report::Ipqueuesz => Document::Ipqueuesz(ipqueuesz::document(source, parameters)?),
+            Report::Jsz => Document::Jsz(jsz::document(source, parameters)?.into()),
+            Report::Leafz => Document::Leafz(leafz::document(source, parameters)?),
+            Report::Raftz => Document::Raftz(raftz::document(source, parameters)),
+            Report::Routez => Document::Routez(routez::document(source)),
+            Report::Statsz => Document::Statsz(self.statsz().into()),
+            Report::Subsz => Document::Subsz(subsz::document(source, parameters)?),
+            Report::Varz => {
+                Document::Varz(varz::document(source, &self.process, self.request_counts()).into())
+            }
         })
+    }
+
+    /// The counters of a heartbeat.
+    pub(crate) fn statsz(&self) -> Statsz {
+        statsz::document(self.source.as_ref(), &self.process)
+    }
+
+    /// The counters of those of these accounts that exist.
+    pub(crate) fn account_stats(&self, names: &[&str]) -> Vec<AccountStats> {
+        accountz::stats_of(self.source.as_ref(), &self.source.server(), Some(names))
     }
 
     /// Resident memory in bytes.
@@ -77,14 +120,9 @@ impl Monitoring {
         self.process.memory_bytes()
     }
 
-    fn request_counts(&self) -> BTreeMap<&str, u64> {
-        let counts = self.requests.iter().map(|(path, count)| (*path, count.load(Ordering::Relaxed)));
+    fn request_counts(&self) -> BTreeMap<String, u64> {
+        let counts =
+            self.requests.iter().map(|(path, count)| ((*path).to_owned(), count.load(Ordering::Relaxed)));
         counts.filter(|(_, count)| *count > 0).collect()
     }
-}
-
-/// There are no gateways, and the document says so as nats-server's does.
-fn gatewayz(source: &dyn MonitoringSource) -> Value {
-    let ServerFacts { id, now, .. } = source.server();
-    json!({ "server_id": id, "now": now, "outbound_gateways": {}, "inbound_gateways": {} })
 }

@@ -1,60 +1,48 @@
 //! `STATSZ`: the counters of a server's heartbeat, which `nats server list` and nats-surveyor read.
 
 use levee_config::account::Accounts;
-use serde_json::{Value, json};
+use levee_reports::statsz::{RouteStats, Statsz, Traffic};
 
 use super::process::Process;
 use super::{MonitoringSource, varz};
 
-pub(super) fn document(source: &dyn MonitoringSource, process: &Process) -> Value {
+pub(super) fn document(source: &dyn MonitoringSource, process: &Process) -> Statsz {
     let (server, traffic, accounts) = (source.server(), source.traffic(), source.account_traffic());
     let mut routes = source.routes();
     routes.sort_by_key(|route| route.rid);
-    let count = |msgs: u64, bytes: u64| json!({ "msgs": msgs, "bytes": bytes });
-    let mut out = json!({
-        "start": server.start,
-        "mem": process.memory_bytes().unwrap_or(0),
-        "cores": varz::cores(),
-        "cpu": process.cpu_percent().unwrap_or(0.0),
-        "connections": accounts.values().map(|account| account.connections).sum::<usize>(),
-        "total_connections": traffic.total_connections,
-        "active_accounts": Accounts::of(&server.config).names().count(),
-        "subscriptions": accounts.values().map(|account| account.subscriptions).sum::<usize>(),
-        "sent": count(traffic.out_msgs, traffic.out_bytes),
-        "sent_to_clients": count(traffic.out_client_msgs, traffic.out_client_bytes),
-        "received": count(traffic.in_msgs, traffic.in_bytes),
-        "received_from_clients": count(traffic.in_client_msgs, traffic.in_client_bytes),
-        "slow_consumers": traffic.slow_consumers,
-        // The nats CLI waits for this many responses to a request for all servers.
-        "active_servers": routes.len() + 1,
+    let routes = routes.into_iter().map(|route| RouteStats {
+        rid: route.rid,
+        name: route.remote_name,
+        sent: Traffic { msgs: route.out_msgs, bytes: route.out_bytes },
+        received: Traffic { msgs: route.in_msgs, bytes: route.in_bytes },
+        pending: route.pending_bytes,
     });
-    if traffic.slow_consumers > 0 {
-        out["slow_consumer_stats"] =
-            varz::by_kind(traffic.slow_consumers, source.leaves(false).totals.slow_consumers);
+    let mut jetstream = varz::jetstream(source, &server);
+    if let Some(config) = jetstream.as_mut().and_then(|jetstream| jetstream.config.as_mut()) {
+        config.store_dir = None;
     }
-    if traffic.stale_connections > 0 {
-        out["stale_connections"] = json!(traffic.stale_connections);
-        out["stale_connection_stats"] =
-            varz::by_kind(traffic.stale_connections, source.leaves(false).totals.stale_connections);
+    let (slow, stale) = (traffic.slow_consumers, traffic.stale_connections);
+    let leaves = || source.leaves(false).totals;
+    Statsz {
+        start: server.start,
+        mem: process.memory_bytes().unwrap_or(0),
+        cores: varz::cores(),
+        cpu: process.cpu_percent().unwrap_or(0.0),
+        connections: accounts.values().map(|account| account.connections).sum(),
+        total_connections: traffic.total_connections,
+        active_accounts: Accounts::of(&server.config).names().count(),
+        subscriptions: accounts.values().map(|account| account.subscriptions).sum(),
+        sent: Traffic { msgs: traffic.out_msgs, bytes: traffic.out_bytes },
+        sent_to_clients: Traffic { msgs: traffic.out_client_msgs, bytes: traffic.out_client_bytes },
+        received: Traffic { msgs: traffic.in_msgs, bytes: traffic.in_bytes },
+        received_from_clients: Traffic { msgs: traffic.in_client_msgs, bytes: traffic.in_client_bytes },
+        slow_consumers: slow,
+        active_servers: routes.len() + 1,
+        slow_consumer_stats: (slow > 0).then(|| varz::by_kind(slow, leaves().slow_consumers)),
+        stale_connections: stale,
+        stale_connection_stats: (stale > 0).then(|| varz::by_kind(stale, leaves().stale_connections)),
+        stalled_clients: traffic.stalled_clients,
+        routes: routes.collect(),
+        jetstream,
     }
-    if traffic.stalled_clients > 0 {
-        out["stalled_clients"] = json!(traffic.stalled_clients);
-    }
-    if !routes.is_empty() {
-        let shown = routes.iter().map(|route| {
-            json!({
-                "rid": route.rid,
-                "name": route.remote_name,
-                "sent": count(route.out_msgs, route.out_bytes),
-                "received": count(route.in_msgs, route.in_bytes),
-                "pending": route.pending_bytes,
-            })
-        });
-        out["routes"] = shown.collect();
-    }
-    if let Some(mut jetstream) = varz::jetstream(source, &server) {
-        jetstream["config"].as_object_mut().map(|config| config.remove("store_dir"));
-        out["jetstream"] = jetstream;
-    }
-    out
 }

@@ -2,24 +2,27 @@
 
 use levee_frontend::nats::SubscriptionView;
 use levee_protocol::subject::{Filter, is_valid_literal};
-use serde_json::{Map, Value, json};
+use levee_reports::subsz::{Subscription, Subsz};
 
-use super::{MonitoringSource, Parameters, boolean, count};
+use super::{InvalidParameter, MonitoringSource, Parameters};
 
 /// Subscriptions in one page unless the request says otherwise.
 const LIMIT_DEFAULT: usize = 1024;
 
-pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -> Result<Value, String> {
+pub(super) fn document(
+    source: &dyn MonitoringSource,
+    parameters: &Parameters,
+) -> Result<Subsz, InvalidParameter> {
     let server = source.server();
-    let list = boolean(parameters, "subs")?;
-    let offset = count(parameters, "offset", 0)?;
-    let limit = count(parameters, "limit", LIMIT_DEFAULT)?;
+    let list = parameters.boolean("subs")?;
+    let offset = parameters.count("offset", 0)?;
+    let limit = parameters.count("limit", LIMIT_DEFAULT)?;
     let all: usize = source.account_traffic().values().map(|account| account.subscriptions).sum();
     // There may be very many.
     let mut subscriptions = if list { source.subscriptions() } else { Vec::new() };
     if let Some(subject) = parameters.get("test") {
         if !is_valid_literal(subject.as_bytes()) {
-            return Err(format!("invalid test subject, must be valid publish subject: {subject}"));
+            return Err(InvalidParameter::TestSubject(subject.clone()));
         }
         subscriptions.retain(|subscription| {
             Filter::parse(&subscription.subject).is_ok_and(|filter| filter.matches(subject.as_bytes()))
@@ -30,33 +33,20 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
     }
     subscriptions.sort_by(|a, b| (a.cid, &a.subject, &a.sid).cmp(&(b.cid, &b.subject, &b.sid)));
 
-    let mut out = Map::new();
-    out.insert("server_id".to_owned(), json!(server.id));
-    out.insert("now".to_owned(), json!(server.now));
-    out.insert("num_subscriptions".to_owned(), json!(all));
-    out.insert("total".to_owned(), json!(subscriptions.len()));
-    out.insert("offset".to_owned(), json!(offset));
-    out.insert("limit".to_owned(), json!(limit));
-    if list {
-        let page: Vec<Value> = subscriptions.iter().skip(offset).take(limit).map(shown).collect();
-        out.insert("subscriptions_list".to_owned(), json!(page));
-    }
-    Ok(Value::Object(out))
+    Ok(Subsz {
+        server_id: server.id,
+        now: server.now,
+        num_subscriptions: all,
+        total: subscriptions.len(),
+        offset,
+        limit,
+        subscriptions_list: list
+            .then(|| subscriptions.into_iter().skip(offset).take(limit).map(describe).collect()),
+    })
 }
 
 /// One subscription, as `/connz` shows it too.
-pub(super) fn shown(subscription: &SubscriptionView) -> Value {
-    let mut out = Map::new();
-    out.insert("account".to_owned(), json!(subscription.account));
-    out.insert("subject".to_owned(), json!(subscription.subject));
-    if !subscription.queue.is_empty() {
-        out.insert("qgroup".to_owned(), json!(subscription.queue));
-    }
-    out.insert("sid".to_owned(), json!(subscription.sid));
-    out.insert("msgs".to_owned(), json!(subscription.msgs));
-    if subscription.max > 0 {
-        out.insert("max".to_owned(), json!(subscription.max));
-    }
-    out.insert("cid".to_owned(), json!(subscription.cid));
-    Value::Object(out)
+pub(super) fn describe(subscription: SubscriptionView) -> Subscription {
+    let SubscriptionView { account, cid, subject, queue, sid, msgs, max } = subscription;
+    Subscription { account: account.to_string(), subject, qgroup: queue, sid, msgs, max, cid }
 }

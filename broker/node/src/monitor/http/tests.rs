@@ -1,9 +1,10 @@
+use std::collections::HashMap;
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicBool;
 use std::thread::{self, ThreadId};
 
+use levee_protocol::api::ConsumerInfo;
 use levee_router::outbound::TrafficCount;
-use serde_json::json;
 
 use super::*;
 
@@ -127,7 +128,7 @@ impl MonitoringSource for Fixed {
             mirror: json!({ "name": "ORIGIN", "lag": 5 }),
             sources: vec![json!({ "name": "OTHER" })],
             cluster: json!({ "leader": "n1", "raft_group": "S-R3-16" }),
-            consumers: vec![json!({ "name": "c", "config": {} })],
+            consumers: vec![json!({ "name": "c", "config": {}, "num_pending": 0 })],
             ..StreamFacts::default()
         };
         let meta = MetaFacts { leader: Some("other".to_owned()), size: 3, ..MetaFacts::default() };
@@ -156,11 +157,11 @@ impl MonitoringSource for Fixed {
         self.lets_clients_in
     }
 
-    fn health(&self, question: &HealthQuery) -> Vec<HealthProblem> {
-        if question.only_enabled {
+    fn health(&self, query: &HealthQuery) -> Vec<HealthProblem> {
+        if query.only_enabled {
             return Vec::new();
         }
-        if let Some(stream) = &question.stream {
+        if let Some(stream) = &query.stream {
             return vec![HealthProblem::missing("STREAM", format!("no {stream}"))];
         }
         let error = "JetStream has not established contact with a meta leader".to_owned();
@@ -232,19 +233,19 @@ async fn varz_has_the_field_names_of_nats_server_and_says_what_we_are() {
 #[test]
 fn sums_are_shown_without_listing_what_they_are_of() {
     let source = Fixed::default();
-    let account = Parameters(HashMap::from([("acc".to_owned(), "$G".to_owned())]));
-    let accounts = Parameters(HashMap::from([("accounts".to_owned(), "true".to_owned())]));
+    let account = Parameters::from(HashMap::from([("acc".to_owned(), "$G".to_owned())]));
+    let accounts = Parameters::from(HashMap::from([("accounts".to_owned(), "true".to_owned())]));
 
-    let varz = varz::document(&source, &process::Process::default(), &BTreeMap::new());
+    let varz = varz::document(&source, &process::Process::default(), BTreeMap::new());
     let accountz = accountz::document(&source, &account).unwrap();
     let jsz = jsz::document(&source, &accounts).unwrap();
-    let subsz = subsz::document(&source, &Parameters(HashMap::new())).unwrap();
+    let subsz = subsz::document(&source, &Parameters::default()).unwrap();
 
-    let account = &accountz["account_detail"];
-    assert_eq!((&varz["connections"], &varz["subscriptions"]), (&json!(2), &json!(2)));
-    assert_eq!((&account["client_connections"], &account["subscriptions"]), (&json!(2), &json!(2)));
-    assert_eq!((&jsz["consumers"], &jsz["account_details"][0]["storage"]), (&json!(1), &json!(90)));
-    assert_eq!((&subsz["num_subscriptions"], &subsz["total"]), (&json!(2), &json!(0)));
+    let account = accountz.account_detail.unwrap();
+    assert_eq!((varz.connections, varz.subscriptions), (2, 2));
+    assert_eq!((account.client_connections, account.subscriptions), (2, 2));
+    assert_eq!((jsz.consumers, jsz.account_details.unwrap()[0].stats.storage), (1, 90));
+    assert_eq!((subsz.num_subscriptions, subsz.total), (2, 0));
     assert!(!source.has_listed.load(Ordering::Relaxed));
 }
 
@@ -300,13 +301,13 @@ async fn connz_shows_why_connections_ended() {
 
 #[tokio::test]
 async fn connz_shows_the_latest_ends_and_the_shortest_lives_first() {
-    for (question, expected) in
+    for (query, expected) in
         [("state=closed&sort=stop", &[4, 3][..]), ("state=all&sort=uptime", &[3, 4, 2, 1][..])]
     {
-        let page = document(&format!("/connz?{question}")).await;
+        let page = document(&format!("/connz?{query}")).await;
         let shown = page["connections"].as_array().unwrap().iter();
         let cids: Vec<u64> = shown.filter_map(|connection| connection["cid"].as_u64()).collect();
-        assert_eq!(cids, expected, "{question}");
+        assert_eq!(cids, expected, "{query}");
     }
 }
 
@@ -324,11 +325,11 @@ async fn bad_parameters_are_a_400_with_a_text() {
 
 #[tokio::test]
 async fn empty_parameters_and_non_positive_counts_are_ignored() {
-    for question in
+    for query in
         ["cid=", "cid=0", "limit=", "limit=0", "limit=-1", "offset=-1", "acc=&user=&state=&sort=&subs="]
     {
-        let page = document(&format!("/connz?{question}")).await;
-        assert_eq!((&page["total"], &page["limit"]), (&json!(2), &json!(1024)), "{question}");
+        let page = document(&format!("/connz?{query}")).await;
+        assert_eq!((&page["total"], &page["limit"]), (&json!(2), &json!(1024)), "{query}");
     }
     assert_eq!(document("/subsz?subs=1&test=&acc=&limit=-1").await["total"], 2);
     assert!(document("/accountz?acc=").await["accounts"].is_array());
@@ -373,12 +374,23 @@ async fn jsz_counts_and_details_on_request() {
     let detail = document("/jsz?consumers=true").await;
     let stream = &detail["account_details"][0]["stream_detail"][0];
     assert_eq!(stream["name"], "ORDERS");
-    assert_eq!(stream["consumer_detail"][0], json!({ "name": "c" }));
+    let without_config = ConsumerInfo { name: "c".to_owned(), config: None, ..ConsumerInfo::default() };
+    assert_eq!(stream["consumer_detail"][0], json!(without_config));
     assert_eq!((&stream["mirror"]["lag"], &stream["sources"][0]["name"]), (&json!(5), &json!("OTHER")));
     assert!(stream.get("stream_raft_group").is_none());
 
     let grouped = document("/jsz?streams=true&raft=true").await;
     assert_eq!(grouped["account_details"][0]["stream_detail"][0]["stream_raft_group"], "S-R3-16");
+}
+
+#[test]
+fn the_json_values_of_stream_facts_have_what_the_typed_streams_have() {
+    let streams = Fixed::default().streams(StreamDetail::Consumers).unwrap();
+
+    let facts = JetStreamFacts::from(streams.clone());
+
+    assert_eq!(facts.streams[0].config["max_msgs"], 0, "it is the typed configuration");
+    assert_eq!(Streams::from(facts).replicas[0].stream, streams.replicas[0].stream);
 }
 
 #[tokio::test]
@@ -394,9 +406,9 @@ async fn healthz_is_a_503_with_the_first_problem_or_all() {
 
 #[tokio::test]
 async fn healthz_is_a_500_while_clients_can_not_connect_whatever_is_asked() {
-    for question in ["", "?js-enabled-only=true", "?js-server-only=true", "?details=true"] {
-        let (status, _, body) = ask_of(Fixed::default(), &format!("/healthz{question}")).await;
-        assert_eq!(status, 500, "{question}");
+    for query in ["", "?js-enabled-only=true", "?js-server-only=true", "?details=true"] {
+        let (status, _, body) = ask_of(Fixed::default(), &format!("/healthz{query}")).await;
+        assert_eq!(status, 500, "{query}");
         assert!(body.contains("\"status\": \"error\""), "{body}");
     }
 }

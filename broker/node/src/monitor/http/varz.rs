@@ -4,147 +4,109 @@ use std::collections::BTreeMap;
 
 use levee_config::tls::Tls;
 use levee_config::{LEVEE_VERSION, NATS_VERSION};
+use levee_reports::varz::{ByKind, Cluster, Gateway, JetStream, Varz, WebSocket};
 use serde_json::{Map, Value, json};
 
 use super::process::Process;
-use super::{MonitoringSource, ServerFacts, StreamDetail, uptime};
+use super::{MonitoringSource, ServerFacts, StreamDetail, jsz, nanos, signed, uptime};
 
 pub(super) fn document(
     source: &dyn MonitoringSource,
     process: &Process,
-    requests: &BTreeMap<&str, u64>,
-) -> Map<String, Value> {
-    let server = source.server();
-    let traffic = source.traffic();
-    let accounts = source.account_traffic();
-    let config = &server.config;
-    let routes = source.routes().len();
-    let mut out = Map::new();
-    let mut put = |name: &str, value: Value| {
-        out.insert(name.to_owned(), value);
-    };
-    put("server_id", json!(server.id));
-    put("server_name", json!(server.name));
-    put("version", json!(NATS_VERSION));
-    put("levee", json!(LEVEE_VERSION));
-    put("proto", json!(1));
-    put("host", json!(server.listen.host));
-    put("port", json!(server.listen.port));
-    if config.has_credentials() {
-        put("auth_required", json!(true));
-    }
-    if let Some(tls) = &config.tls {
-        for (name, is) in [("tls_required", !config.allow_non_tls), ("tls_verify", tls.verify)] {
-            if is {
-                put(name, json!(true));
-            }
-        }
-    }
-    put("system_account", json!(config.system_account().as_str()));
-    if !server.connect_urls.is_empty() {
-        put("connect_urls", json!(server.connect_urls));
-    }
-    if !server.websocket_urls.is_empty() {
-        put("ws_connect_urls", json!(server.websocket_urls));
-    }
-    put("max_connections", json!(config.max_connections.map_or(-1, i64_of)));
-    if let Some(max) = config.max_subscriptions {
-        put("max_subscriptions", json!(max));
-    }
-    put("ping_interval", json!(nanos(config.ping_interval)));
-    put("ping_max", json!(config.ping_max));
+    requests: BTreeMap<String, u64>,
+) -> Varz {
+    let (server, traffic, accounts) = (source.server(), source.traffic(), source.account_traffic());
+    let (routes, leaves) = (source.routes().len(), source.leaves(false));
+    let (config, tls) = (&server.config, server.config.tls.as_ref());
     let monitoring = server.http.as_ref().or(server.https.as_ref());
-    put("http_host", json!(monitoring.map_or("", |listen| listen.host.as_str())));
-    put("http_port", json!(server.http.as_ref().map_or(0, |http| http.port)));
-    put("http_base_path", json!(config.http_base_path));
-    put("https_port", json!(server.https.as_ref().map_or(0, |https| https.port)));
-    put("auth_timeout", json!(config.auth_timeout.as_secs_f64()));
-    put("max_control_line", json!(config.max_control_line));
-    put("max_payload", json!(config.max_payload));
-    put("max_pending", json!(config.max_pending));
-    put("cluster", cluster(&server));
-    let leaves = source.leaves(false);
-    put("leaf", leaves.settings(&config.leafnodes));
-    put("gateway", json!({}));
-    put("mqtt", mqtt(&server));
-    put("websocket", websocket(&server));
-    put("jetstream", jetstream(source, &server).unwrap_or_else(|| json!({})));
-    let tls_timeout = config.tls.as_ref().map_or_else(|| Tls::default().timeout, |tls| tls.timeout);
-    put("tls_timeout", json!(tls_timeout.as_secs_f64()));
-    put("write_deadline", json!(nanos(config.write_deadline)));
-    put("start", json!(server.start));
-    put("now", json!(server.now));
-    put("uptime", json!(uptime(server.start, server.now)));
-    if let Some(bytes) = process.memory_bytes() {
-        put("mem", json!(bytes));
+    Varz {
+        server_id: server.id.clone(),
+        server_name: server.name.clone(),
+        version: NATS_VERSION.to_owned(),
+        levee: Some(LEVEE_VERSION.to_owned()),
+        proto: 1,
+        host: server.listen.host.clone(),
+        port: server.listen.port.into(),
+        auth_required: config.has_credentials(),
+        tls_required: tls.is_some() && !config.allow_non_tls,
+        tls_verify: tls.is_some_and(|tls| tls.verify),
+        system_account: config.system_account().to_string(),
+        connect_urls: server.connect_urls.clone(),
+        ws_connect_urls: server.websocket_urls.clone(),
+        max_connections: config.max_connections.map_or(-1, signed),
+        max_subscriptions: config.max_subscriptions.map(signed),
+        ping_interval: nanos(config.ping_interval),
+        ping_max: config.ping_max.into(),
+        http_host: monitoring.map(|listen| listen.host.clone()).unwrap_or_default(),
+        http_port: server.http.as_ref().map_or(0, |http| http.port.into()),
+        http_base_path: config.http_base_path.clone(),
+        https_port: server.https.as_ref().map_or(0, |https| https.port.into()),
+        auth_timeout: config.auth_timeout.as_secs_f64(),
+        max_control_line: config.max_control_line.into(),
+        max_payload: config.max_payload.into(),
+        max_pending: signed(config.max_pending),
+        cluster: cluster(&server).unwrap_or_default(),
+        leaf: leaves.settings(&config.leafnodes),
+        gateway: Gateway {},
+        frontends: Map::from_iter([("mqtt".to_owned(), mqtt(&server))]),
+        websocket: websocket(&server).unwrap_or_default(),
+        jetstream: jetstream(source, &server).unwrap_or_default(),
+        tls_timeout: tls.map_or_else(|| Tls::default().timeout, |tls| tls.timeout).as_secs_f64(),
+        write_deadline: nanos(config.write_deadline),
+        start: server.start,
+        now: server.now,
+        uptime: uptime(server.start, server.now),
+        mem: process.memory_bytes(),
+        cores: cores(),
+        cpu: process.cpu_percent(),
+        connections: accounts.values().map(|account| account.connections).sum(),
+        total_connections: traffic.total_connections,
+        routes,
+        remotes: routes,
+        leafnodes: leaves.totals.links,
+        in_msgs: traffic.in_msgs,
+        in_bytes: traffic.in_bytes,
+        in_client_msgs: traffic.in_client_msgs,
+        in_client_bytes: traffic.in_client_bytes,
+        out_msgs: traffic.out_msgs,
+        out_bytes: traffic.out_bytes,
+        out_client_msgs: traffic.out_client_msgs,
+        out_client_bytes: traffic.out_client_bytes,
+        slow_consumers: traffic.slow_consumers,
+        stale_connections: traffic.stale_connections,
+        stalled_clients: traffic.stalled_clients,
+        subscriptions: accounts.values().map(|account| account.subscriptions).sum(),
+        http_req_stats: requests,
+        config_load_time: server.configured,
+        config_digest: config.file.as_ref().map(|file| file.digest.clone()).unwrap_or_default(),
+        tags: config.server_tags.clone(),
+        metadata: config.server_metadata.iter().cloned().collect(),
+        slow_consumer_stats: by_kind(traffic.slow_consumers, leaves.totals.slow_consumers),
+        stale_connection_stats: by_kind(traffic.stale_connections, leaves.totals.stale_connections),
+        tls_cert_not_after: server.certificate_not_after,
     }
-    put("cores", json!(cores()));
-    if let Some(percent) = process.cpu_percent() {
-        put("cpu", json!(percent));
-    }
-    put("connections", json!(accounts.values().map(|account| account.connections).sum::<usize>()));
-    put("total_connections", json!(traffic.total_connections));
-    put("routes", json!(routes));
-    put("remotes", json!(routes));
-    put("leafnodes", json!(leaves.totals.links));
-    put("in_msgs", json!(traffic.in_msgs));
-    put("in_bytes", json!(traffic.in_bytes));
-    put("in_client_msgs", json!(traffic.in_client_msgs));
-    put("in_client_bytes", json!(traffic.in_client_bytes));
-    put("out_msgs", json!(traffic.out_msgs));
-    put("out_bytes", json!(traffic.out_bytes));
-    put("out_client_msgs", json!(traffic.out_client_msgs));
-    put("out_client_bytes", json!(traffic.out_client_bytes));
-    put("slow_consumers", json!(traffic.slow_consumers));
-    put("stale_connections", json!(traffic.stale_connections));
-    put("stalled_clients", json!(traffic.stalled_clients));
-    put("subscriptions", json!(accounts.values().map(|account| account.subscriptions).sum::<usize>()));
-    put("http_req_stats", json!(requests));
-    put("config_load_time", json!(server.configured));
-    put("config_digest", json!(config.file.as_ref().map_or("", |file| file.digest.as_str())));
-    if !config.server_tags.is_empty() {
-        put("tags", json!(config.server_tags));
-    }
-    if !config.server_metadata.is_empty() {
-        let metadata: BTreeMap<&str, &str> =
-            config.server_metadata.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
-        put("metadata", json!(metadata));
-    }
-    put("slow_consumer_stats", by_kind(traffic.slow_consumers, leaves.totals.slow_consumers));
-    put("stale_connection_stats", by_kind(traffic.stale_connections, leaves.totals.stale_connections));
-    if let Some(not_after) = server.certificate_not_after {
-        put("tls_cert_not_after", json!(not_after));
-    }
-    out
 }
 
 pub(super) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// A count by kind of connection, of which clients and leaf links are counted.
-pub(super) fn by_kind(clients: u64, leaves: u64) -> Value {
-    json!({ "clients": clients, "routes": 0, "gateways": 0, "leafs": leaves })
+/// Only clients and leaf links are counted.
+pub(super) fn by_kind(clients: u64, leafs: u64) -> ByKind {
+    ByKind { clients, leafs, ..ByKind::default() }
 }
 
-fn cluster(server: &ServerFacts) -> Value {
-    let (Some(cluster), Some(listen)) = (&server.config.cluster, &server.cluster) else { return json!({}) };
-    let mut out = Map::new();
-    if let Some(name) = &cluster.name {
-        out.insert("name".to_owned(), json!(name));
-    }
-    out.insert("addr".to_owned(), json!(listen.host));
-    out.insert("cluster_port".to_owned(), json!(listen.port));
-    if let Some(tls) = &cluster.tls {
-        out.insert("tls_timeout".to_owned(), json!(tls.common.timeout.as_secs_f64()));
-        out.insert("tls_required".to_owned(), json!(true));
-        out.insert("tls_verify".to_owned(), json!(true));
-    }
-    let urls: Vec<String> = cluster.routes.iter().map(ToString::to_string).collect();
-    if !urls.is_empty() {
-        out.insert("urls".to_owned(), json!(urls));
-    }
-    Value::Object(out)
+fn cluster(server: &ServerFacts) -> Option<Cluster> {
+    let (cluster, listen) = (server.config.cluster.as_ref()?, server.cluster.as_ref()?);
+    Some(Cluster {
+        name: cluster.name.clone(),
+        addr: Some(listen.host.clone()),
+        cluster_port: Some(listen.port.into()),
+        tls_timeout: cluster.tls.as_ref().map(|tls| tls.common.timeout.as_secs_f64()),
+        tls_required: cluster.tls.is_some(),
+        tls_verify: cluster.tls.is_some(),
+        urls: cluster.routes.iter().map(ToString::to_string).collect(),
+    })
 }
 
 fn mqtt(server: &ServerFacts) -> Value {
@@ -164,52 +126,33 @@ fn mqtt(server: &ServerFacts) -> Value {
     fields.into_iter().filter(|(_, value)| !value.is_null()).collect()
 }
 
-fn websocket(server: &ServerFacts) -> Value {
-    let (Some(websocket), Some(listen)) = (&server.config.websocket, &server.websocket) else {
-        return json!({});
-    };
-    let origins: Vec<String> = websocket.allowed_origins.iter().map(ToString::to_string).collect();
+fn websocket(server: &ServerFacts) -> Option<WebSocket> {
+    let (websocket, listen) = (server.config.websocket.as_ref()?, server.websocket.as_ref()?);
     let tls = websocket.tls.as_ref();
-    let pinned = tls.map(|tls| &tls.pinned_certs).filter(|pinned| !pinned.is_empty());
-    let mut out = json!({
-        "host": listen.host,
-        "port": listen.port,
-        "advertise": websocket.advertise,
-        "no_auth_user": websocket.no_auth_user,
-        "handshake_timeout": nanos(websocket.handshake_timeout),
-        "auth_timeout": websocket.auth_timeout.map(|timeout| timeout.as_secs_f64()),
-        "no_tls": tls.is_none().then_some(true),
-        "tls_map": tls.is_some_and(|tls| tls.verify_and_map).then_some(true),
-        "tls_pinned_certs": pinned,
-        "same_origin": websocket.same_origin.then_some(true),
-        "allowed_origins": (!origins.is_empty()).then_some(origins),
-        "compression": websocket.compression.then_some(true),
-        "tls_cert_not_after": server.websocket_not_after,
-    });
-    if let Some(fields) = out.as_object_mut() {
-        // False and unset fields are omitted.
-        fields.retain(|_, value| !value.is_null());
-    }
-    out
+    Some(WebSocket {
+        host: Some(listen.host.clone()),
+        port: Some(listen.port.into()),
+        advertise: websocket.advertise.clone(),
+        no_auth_user: websocket.no_auth_user.clone(),
+        handshake_timeout: Some(nanos(websocket.handshake_timeout)),
+        auth_timeout: websocket.auth_timeout.map(|timeout| timeout.as_secs_f64()),
+        no_tls: tls.is_none(),
+        tls_map: tls.is_some_and(|tls| tls.verify_and_map),
+        tls_pinned_certs: tls.iter().flat_map(|tls| &tls.pinned_certs).cloned().collect(),
+        same_origin: websocket.same_origin,
+        allowed_origins: websocket.allowed_origins.iter().map(ToString::to_string).collect(),
+        compression: websocket.compression,
+        tls_cert_not_after: server.websocket_not_after,
+    })
 }
 
 /// `None` if JetStream is disabled.
-pub(super) fn jetstream(source: &dyn MonitoringSource, server: &ServerFacts) -> Option<Value> {
-    let facts = source.jetstream(StreamDetail::Sums)?;
-    let mut out = Map::new();
-    out.insert("config".to_owned(), super::jsz::config(server, &facts));
-    out.insert("stats".to_owned(), Value::Object(super::jsz::stats(server, &facts)));
-    out.insert("limits".to_owned(), super::jsz::limits(server));
-    if let Some(meta) = &facts.meta {
-        out.insert("meta".to_owned(), super::jsz::meta(meta));
-    }
-    Some(Value::Object(out))
-}
-
-fn i64_of(value: u64) -> i64 {
-    i64::try_from(value).unwrap_or(i64::MAX)
-}
-
-pub(super) fn nanos(duration: std::time::Duration) -> u64 {
-    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
+pub(super) fn jetstream(source: &dyn MonitoringSource, server: &ServerFacts) -> Option<JetStream> {
+    let facts = source.streams(StreamDetail::Sums)?.totals;
+    Some(JetStream {
+        config: Some(jsz::config(server, &facts)),
+        stats: Some(jsz::stats(server, &facts)),
+        limits: Some(jsz::limits(server)),
+        meta: facts.meta.map(jsz::meta),
+    })
 }

@@ -10,22 +10,21 @@ use levee_jetstream::stream::health::HealthQuery;
 use levee_jetstream::stream::members;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_raft::{Group, GroupStatus, ReplicaStatus};
+use levee_reports::varz::Varz;
 use levee_storage::SpaceClass;
-use serde_json::Value;
 
 use super::text::{Exposition, Labels, flag};
-use super::varz;
 use crate::monitor::Monitor;
 use crate::monitor::http::MonitoringSource as _;
 
 /// A voter counts as responsive for at least this long, so that a short pause does not show as a quorum at risk.
 const SILENCE_TOLERATED_MIN: Duration = Duration::from_secs(2);
 
-pub(super) fn write_server(monitor: &Monitor, varz: &Value, out: &mut Exposition) {
+pub(super) fn write_server(monitor: &Monitor, varz: &Varz, out: &mut Exposition) {
     let build = Labels::new(&[
         ("version", LEVEE_VERSION),
         ("nats_version", NATS_VERSION),
-        ("server_name", varz::text(varz, "/server_name")),
+        ("server_name", varz.server_name.as_str()),
     ]);
     out.gauges("levee_build_info", "The server's version and name, as labels", [(build, 1.0)]);
     let latest = f64::from(FeatureLevel::LATEST.0);

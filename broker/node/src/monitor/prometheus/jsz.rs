@@ -7,11 +7,10 @@ use levee_jetstream::JetStream;
 use levee_jetstream::stream::members;
 use levee_protocol::api::{AccountLimits, ClusterInfo, StorageType, StreamInfo, StreamSourceInfo};
 use levee_raft::Group;
-use serde_json::Value;
+use levee_reports::varz::Varz;
 
 use super::samples::{ConsumerSample, Samples, StreamSample};
 use super::text::{Exposition, Gauge, Labels, flag, seconds};
-use super::varz::{number, text};
 
 /// A consumer's description is repeated in each of its samples, so it is cut to this many characters.
 const DESCRIPTION_CHARS_MAX: usize = 128;
@@ -86,12 +85,12 @@ const CONSUMERS: &[Gauge<ConsumerSample>] = &[
 ];
 
 /// The series of a server without JetStream.
-pub(super) fn write_disabled(varz: &Value, out: &mut Exposition) {
+pub(super) fn write_disabled(varz: &Varz, out: &mut Exposition) {
     // The exporter reports any server without a meta group as its leader.
     write_server(varz, &server_labels(varz, true), None, out);
 }
 
-pub(super) fn write(jetstream: &JetStream, varz: &Value, samples: &Samples, out: &mut Exposition) {
+pub(super) fn write(jetstream: &JetStream, varz: &Varz, samples: &Samples, out: &mut Exposition) {
     let meta_leader = jetstream.meta().group().and_then(Group::leader_seen);
     let server = server_labels(varz, meta_leader == Some(jetstream.node()));
     write_server(varz, &server, Some(&samples.streams), out);
@@ -119,9 +118,9 @@ pub(super) fn write(jetstream: &JetStream, varz: &Value, samples: &Samples, out:
 }
 
 /// `streams` is `None` without JetStream.
-fn write_server(varz: &Value, server: &Labels, streams: Option<&[StreamSample]>, out: &mut Exposition) {
+fn write_server(varz: &Varz, server: &Labels, streams: Option<&[StreamSample]>, out: &mut Exposition) {
     let sum = |of: fn(&StreamSample) -> u64| streams.unwrap_or_default().iter().map(of).sum::<u64>() as f64;
-    let configured = |pointer| number(varz, pointer).unwrap_or_default();
+    let config = varz.jetstream.config.as_ref();
     let families = [
         ("nats_server_jetstream_disabled", "Whether JetStream is disabled", flag(streams.is_none())),
         ("nats_server_total_streams", "Streams on this server", sum(|_| 1)),
@@ -135,12 +134,12 @@ fn write_server(varz: &Value, server: &Labels, streams: Option<&[StreamSample]>,
         (
             "nats_server_max_memory",
             "Limit of the bytes in memory streams",
-            configured("/jetstream/config/max_memory"),
+            config.map_or(0.0, |config| config.max_memory as f64),
         ),
         (
             "nats_server_max_storage",
             "Limit of the bytes in file streams",
-            configured("/jetstream/config/max_storage"),
+            config.map_or(0.0, |config| config.max_storage as f64),
         ),
     ];
     for (name, help, value) in families {
@@ -188,13 +187,14 @@ fn write_origins(jetstream: &JetStream, streams: &[(Labels, &StreamSample)], out
     out.gauges("nats_stream_source_lag", "Messages that the stream is behind a source", sources);
 }
 
-fn server_labels(varz: &Value, is_meta_leader: bool) -> Labels {
+fn server_labels(varz: &Varz, is_meta_leader: bool) -> Labels {
+    let (config, meta) = (varz.jetstream.config.as_ref(), varz.jetstream.meta.as_ref());
     Labels::new(&[
-        ("server_id", text(varz, "/server_id")),
-        ("server_name", text(varz, "/server_name")),
-        ("cluster", text(varz, "/jetstream/meta/name")),
-        ("domain", text(varz, "/jetstream/config/domain")),
-        ("meta_leader", text(varz, "/jetstream/meta/leader")),
+        ("server_id", varz.server_id.as_str()),
+        ("server_name", varz.server_name.as_str()),
+        ("cluster", meta.map_or("", |meta| &meta.name)),
+        ("domain", config.and_then(|config| config.domain.as_deref()).unwrap_or_default()),
+        ("meta_leader", meta.and_then(|meta| meta.leader.as_deref()).unwrap_or_default()),
         ("is_meta_leader", boolean(is_meta_leader)),
     ])
 }

@@ -3,11 +3,12 @@
 //! Nothing is counted here per message. Sessions and links keep their own counters, whose sums are copied
 //! into the metrics on each scrape.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use levee_cluster::PeerView;
 use levee_frontend::nats::Totals;
+use levee_reports::histogram::Histogram;
 use levee_runtime::metric_names::{
     CERTIFICATE_EXPIRY, CONNECTIONS, CONNECTIONS_TOTAL, CORRUPTION_FOUND, CORRUPTION_REPAIRED,
     CORRUPTION_UNRESOLVED, DEAD_LETTERS, DISK_FULL, FORWARDS_REFUSED, IN_BYTES, IN_MSGS, LEADER_TRANSFERS,
@@ -19,10 +20,13 @@ use levee_runtime::metric_names::{
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
+use super::commits::{CommitLatencies, SplitRecorder};
+use super::text::Exposition;
+
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The upper bounds of the latency histograms, in seconds: from an NVMe sync to a stalled disk.
-const LATENCY_BUCKETS: &[f64] =
+pub(super) const LATENCY_BUCKETS: &[f64] =
     &[0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
 /// How a family is declared.
@@ -70,7 +74,6 @@ const FAMILIES: &[(&str, Kind, &str)] = &[
     (STREAM_LEADERS, Kind::OptionalGauge, "Streams that this server leads"),
     (LEADERS_MISPLACED, Kind::OptionalGauge, "Streams led here whose leader tags prefer another replica"),
     (LEADER_TRANSFERS, Kind::OptionalCounter, "Leaderships that this server transferred by itself"),
-    ("levee_raft_commit_seconds", Kind::Histogram, "Time from proposing a log entry until it is committed and applied"),
     ("levee_raft_proposals_failed_total", Kind::Counter, "Proposals that Raft rejected, or whose outcome is unknown"),
     ("levee_raft_elections_total", Kind::Counter, "Elections and leadership transfers that this server's replicas saw"),
     ("levee_raft_resumes_total", Kind::Counter, "Times that a quiesced replica resumed"),
@@ -112,7 +115,17 @@ const FAMILIES: &[(&str, Kind, &str)] = &[
     ("levee_tier_cache_bytes", Kind::OptionalGauge, "Memory of the cache of tiered messages"),
 ];
 
-static RECORDER: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
+static RECORDER: OnceLock<Option<Installed>> = OnceLock::new();
+
+/// The readers of the installed recorder.
+struct Installed {
+    commits: Arc<CommitLatencies>,
+    others: PrometheusHandle,
+}
+
+fn installed() -> Option<&'static Installed> {
+    RECORDER.get()?.as_ref()
+}
 
 /// Installs the process-wide metrics recorder. Does nothing the second time, or if the embedding process has
 /// its own recorder.
@@ -126,14 +139,17 @@ pub fn install() {
             builder =
                 builder.set_buckets_for_metric(Matcher::Full((*name).to_owned()), LATENCY_BUCKETS).ok()?;
         }
-        let handle = builder.install_recorder().ok()?;
+        let recorder = SplitRecorder { commits: Arc::default(), others: builder.build_recorder() };
+        let installed =
+            Installed { commits: Arc::clone(&recorder.commits), others: recorder.others.handle() };
+        metrics::set_global_recorder(recorder).ok()?;
         for &(name, kind, help) in FAMILIES {
             declare(name, kind, help);
         }
         for reason in [REASON_TAGS, REASON_BALANCE] {
             counter!(LEADER_TRANSFERS, "reason" => reason).increment(0);
         }
-        Some(handle)
+        Some(installed)
     });
 }
 
@@ -179,17 +195,26 @@ pub(super) fn observe(totals: &Totals, connected: usize, peers: &[PeerView]) {
 
 /// Runs the recorder's upkeep periodically, forever. Otherwise samples accumulate until the next scrape.
 pub async fn run_upkeep() {
-    let Some(recorder) = RECORDER.get().and_then(Option::as_ref) else { return };
+    let Some(recorder) = installed() else { return };
     loop {
         tokio::time::sleep(UPKEEP_INTERVAL).await;
-        recorder.run_upkeep();
+        recorder.others.run_upkeep();
     }
 }
 
 /// All metrics in the Prometheus text format; empty before [`install`].
 #[must_use]
 pub fn render() -> String {
-    RECORDER.get().and_then(Option::as_ref).map(PrometheusHandle::render).unwrap_or_default()
+    let Some(recorder) = installed() else { return String::new() };
+    let mut out = Exposition::after(recorder.others.render());
+    recorder.commits.write(&mut out);
+    out.into_text()
+}
+
+/// The latencies of this process's Raft commits; empty before [`install`].
+#[must_use]
+pub fn commit_latencies() -> Histogram {
+    installed().map(|recorder| recorder.commits.read()).unwrap_or_default()
 }
 
 #[cfg(test)]

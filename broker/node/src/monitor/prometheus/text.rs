@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use levee_protocol::time::Nanos;
+use levee_reports::histogram::Histogram;
 
 /// Suffixes that Prometheus reserves for counters, histograms and summaries. The exporter has gauges with such names.
 const RESERVED_SUFFIXES: [&str; 3] = ["_total", "_count", "_sum"];
@@ -55,6 +56,17 @@ impl Exposition {
             };
         }
         self.0.push('\n');
+    }
+
+    /// Writes a histogram without labels.
+    pub(super) fn histogram(&mut self, name: &str, help: &str, histogram: &Histogram) {
+        let Histogram { count, sum_seconds, buckets } = histogram;
+        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} histogram");
+        for (bound, count) in buckets {
+            let _ = writeln!(self.0, "{name}_bucket{{le=\"{bound}\"}} {count}");
+        }
+        let _ = writeln!(self.0, "{name}_bucket{{le=\"+Inf\"}} {count}");
+        let _ = writeln!(self.0, "{name}_sum {sum_seconds}\n{name}_count {count}\n");
     }
 
     /// Writes one family for each row of a table, with a sample for each item that has a value.

@@ -1,86 +1,129 @@
 //! `nats_varz_*`: the fields of `/varz`, named as prometheus-nats-exporter names them with `-prefix nats`.
 
-use levee_protocol::time::Timestamp;
-use serde_json::Value;
+use levee_reports::varz::Varz;
 
-use super::text::{Exposition, Labels};
+use super::text::{Exposition, Gauge, Labels};
 
-/// Numeric fields by JSON pointer, with help texts. As in the exporter, cumulative values are gauges too.
-const NUMBERS: &[(&str, &str)] = &[
-    ("/connections", "Open client connections"),
-    ("/total_connections", "Client connections since the start"),
-    ("/max_connections", "Limit of client connections, or -1"),
-    ("/subscriptions", "Subscriptions of open connections"),
-    ("/routes", "Connected cluster peers"),
-    ("/remotes", "Connected cluster peers"),
-    ("/leafnodes", "Connected leaf nodes"),
-    ("/in_msgs", "Messages received from clients and peers since the start"),
-    ("/in_bytes", "Bytes received from clients and peers since the start"),
-    ("/out_msgs", "Messages sent to clients and peers since the start"),
-    ("/out_bytes", "Bytes sent to clients and peers since the start"),
-    ("/slow_consumers", "Connections closed as slow since the start"),
-    ("/slow_consumer_stats/clients", "Client connections closed as slow since the start"),
-    ("/stale_connections", "Connections closed for not answering PING since the start"),
-    ("/stalled_clients", "Times that backpressure stalled a publisher since the start"),
-    ("/max_payload", "Largest accepted message in bytes"),
-    ("/max_pending", "Limit of the bytes that are queued for one client"),
-    ("/cpu", "CPU usage of the process, in percent of one core"),
-    ("/cores", "CPU cores available to the process"),
-    ("/mem", "Resident memory of the process in bytes"),
-    ("/jetstream/config/max_memory", "Limit of the bytes in memory streams"),
-    ("/jetstream/config/max_storage", "Limit of the bytes in file streams"),
-    ("/jetstream/stats/memory", "Bytes in the memory streams on this server"),
-    ("/jetstream/stats/storage", "Bytes in the file streams on this server"),
-    ("/jetstream/stats/reserved_memory", "Sum of max_bytes of the memory streams on this server"),
-    ("/jetstream/stats/reserved_storage", "Sum of max_bytes of the file streams on this server"),
-    ("/jetstream/stats/accounts", "Accounts with JetStream"),
-    ("/jetstream/stats/ha_assets", "Replicated streams on this server"),
-    ("/jetstream/stats/api/level", "JetStream API level"),
-    ("/jetstream/stats/api/total", "JetStream API requests since the start"),
-    ("/jetstream/stats/api/errors", "Failed JetStream API requests since the start"),
-    ("/jetstream/meta/cluster_size", "Members of the meta group"),
-    ("/jetstream/meta/pending", "Queued requests to the meta leader"),
+/// As in the exporter, cumulative values are gauges too.
+const NUMBERS: &[Gauge<Varz>] = &[
+    ("nats_varz_connections", "Open client connections", |varz| Some(varz.connections as f64)),
+    ("nats_varz_total_connections", "Client connections since the start", |varz| {
+        Some(varz.total_connections as f64)
+    }),
+    ("nats_varz_max_connections", "Limit of client connections, or -1", |varz| {
+        Some(varz.max_connections as f64)
+    }),
+    ("nats_varz_subscriptions", "Subscriptions of open connections", |varz| Some(varz.subscriptions as f64)),
+    ("nats_varz_routes", "Connected cluster peers", |varz| Some(varz.routes as f64)),
+    ("nats_varz_remotes", "Connected cluster peers", |varz| Some(varz.remotes as f64)),
+    ("nats_varz_leafnodes", "Connected leaf nodes", |varz| Some(varz.leafnodes as f64)),
+    ("nats_varz_in_msgs", "Messages received from clients and peers since the start", |varz| {
+        Some(varz.in_msgs as f64)
+    }),
+    ("nats_varz_in_bytes", "Bytes received from clients and peers since the start", |varz| {
+        Some(varz.in_bytes as f64)
+    }),
+    ("nats_varz_out_msgs", "Messages sent to clients and peers since the start", |varz| {
+        Some(varz.out_msgs as f64)
+    }),
+    ("nats_varz_out_bytes", "Bytes sent to clients and peers since the start", |varz| {
+        Some(varz.out_bytes as f64)
+    }),
+    ("nats_varz_slow_consumers", "Connections closed as slow since the start", |varz| {
+        Some(varz.slow_consumers as f64)
+    }),
+    ("nats_varz_slow_consumer_stats_clients", "Client connections closed as slow since the start", |varz| {
+        Some(varz.slow_consumer_stats.clients as f64)
+    }),
+    ("nats_varz_stale_connections", "Connections closed for not answering PING since the start", |varz| {
+        Some(varz.stale_connections as f64)
+    }),
+    ("nats_varz_stalled_clients", "Times that backpressure stalled a publisher since the start", |varz| {
+        Some(varz.stalled_clients as f64)
+    }),
+    ("nats_varz_max_payload", "Largest accepted message in bytes", |varz| Some(varz.max_payload as f64)),
+    ("nats_varz_max_pending", "Limit of the bytes that are queued for one client", |varz| {
+        Some(varz.max_pending as f64)
+    }),
+    ("nats_varz_cpu", "CPU usage of the process, in percent of one core", |varz| varz.cpu),
+    ("nats_varz_cores", "CPU cores available to the process", |varz| Some(varz.cores as f64)),
+    ("nats_varz_mem", "Resident memory of the process in bytes", |varz| Some(varz.mem? as f64)),
+    ("nats_varz_jetstream_config_max_memory", "Limit of the bytes in memory streams", |varz| {
+        Some(varz.jetstream.config.as_ref()?.max_memory as f64)
+    }),
+    ("nats_varz_jetstream_config_max_storage", "Limit of the bytes in file streams", |varz| {
+        Some(varz.jetstream.config.as_ref()?.max_storage as f64)
+    }),
+    ("nats_varz_jetstream_stats_memory", "Bytes in the memory streams on this server", |varz| {
+        Some(varz.jetstream.stats.as_ref()?.memory as f64)
+    }),
+    ("nats_varz_jetstream_stats_storage", "Bytes in the file streams on this server", |varz| {
+        Some(varz.jetstream.stats.as_ref()?.storage as f64)
+    }),
+    (
+        "nats_varz_jetstream_stats_reserved_memory",
+        "Sum of max_bytes of the memory streams on this server",
+        |varz| Some(varz.jetstream.stats.as_ref()?.reserved_memory as f64),
+    ),
+    (
+        "nats_varz_jetstream_stats_reserved_storage",
+        "Sum of max_bytes of the file streams on this server",
+        |varz| Some(varz.jetstream.stats.as_ref()?.reserved_storage as f64),
+    ),
+    ("nats_varz_jetstream_stats_accounts", "Accounts with JetStream", |varz| {
+        Some(varz.jetstream.stats.as_ref()?.accounts as f64)
+    }),
+    ("nats_varz_jetstream_stats_ha_assets", "Replicated streams on this server", |varz| {
+        Some(varz.jetstream.stats.as_ref()?.ha_assets as f64)
+    }),
+    ("nats_varz_jetstream_stats_api_level", "JetStream API level", |varz| {
+        Some(varz.jetstream.stats.as_ref()?.api.level.into())
+    }),
+    ("nats_varz_jetstream_stats_api_total", "JetStream API requests since the start", |varz| {
+        Some(varz.jetstream.stats.as_ref()?.api.total as f64)
+    }),
+    ("nats_varz_jetstream_stats_api_errors", "Failed JetStream API requests since the start", |varz| {
+        Some(varz.jetstream.stats.as_ref()?.api.errors as f64)
+    }),
+    ("nats_varz_jetstream_meta_cluster_size", "Members of the meta group", |varz| {
+        Some(varz.jetstream.meta.as_ref()?.cluster_size as f64)
+    }),
+    ("nats_varz_jetstream_meta_pending", "Queued requests to the meta leader", |varz| {
+        Some(varz.jetstream.meta.as_ref()?.pending as f64)
+    }),
+    ("nats_varz_start", "When the server started, in milliseconds since 1970", |varz| {
+        Some((varz.start.0 / 1_000_000) as f64)
+    }),
+    ("nats_varz_config_load_time", "When the configuration was loaded, in milliseconds since 1970", |varz| {
+        Some((varz.config_load_time.0 / 1_000_000) as f64)
+    }),
 ];
 
-/// Times, which become milliseconds since 1970.
-const TIMES: &[(&str, &str)] = &[
-    ("/start", "When the server started, in milliseconds since 1970"),
-    ("/config_load_time", "When the configuration was loaded, in milliseconds since 1970"),
+/// A family's name, its help text, and the label `value` of its one sample, which is always 1.
+type Text = (&'static str, &'static str, fn(&Varz) -> Option<&str>);
+
+const TEXTS: &[Text] = &[
+    ("nats_varz_server_id", "The server's id, in the label value", |varz| Some(&varz.server_id)),
+    ("nats_varz_server_name", "The server's name, in the label value", |varz| Some(&varz.server_name)),
+    ("nats_varz_version", "The nats-server version that clients see, in the label value", |varz| {
+        Some(&varz.version)
+    }),
+    ("nats_varz_cluster_name", "The cluster's name, in the label value", |varz| varz.cluster.name.as_deref()),
+    ("nats_varz_jetstream_config_domain", "The JetStream domain, in the label value", |varz| {
+        varz.jetstream.config.as_ref()?.domain.as_deref()
+    }),
+    ("nats_varz_jetstream_meta_name", "The meta group's cluster, in the label value", |varz| {
+        Some(&varz.jetstream.meta.as_ref()?.name)
+    }),
+    ("nats_varz_jetstream_meta_leader", "The meta leader, in the label value", |varz| {
+        varz.jetstream.meta.as_ref()?.leader.as_deref()
+    }),
 ];
 
-/// Texts, which become the label `value` of a sample that is always 1.
-const TEXTS: &[(&str, &str)] = &[
-    ("/server_id", "The server's id, in the label value"),
-    ("/server_name", "The server's name, in the label value"),
-    ("/version", "The nats-server version that clients see, in the label value"),
-    ("/cluster/name", "The cluster's name, in the label value"),
-    ("/jetstream/config/domain", "The JetStream domain, in the label value"),
-    ("/jetstream/meta/name", "The meta group's cluster, in the label value"),
-    ("/jetstream/meta/leader", "The meta leader, in the label value"),
-];
-
-pub(super) fn write(varz: &Value, out: &mut Exposition) {
-    let server = Labels::new(&[("server_id", text(varz, "/server_id"))]);
-    let name = |pointer: &str| format!("nats_varz{}", pointer.replace('/', "_"));
-    for (pointer, help) in NUMBERS {
-        out.gauges(&name(pointer), help, number(varz, pointer).map(|value| (&server, value)));
+pub(super) fn write(varz: &Varz, out: &mut Exposition) {
+    let server = Labels::new(&[("server_id", varz.server_id.as_str())]);
+    out.table(NUMBERS, &[(server.clone(), varz)]);
+    for (name, help, text) in TEXTS {
+        out.gauges(name, help, text(varz).map(|text| (server.with(&[("value", text)]), 1.0)));
     }
-    for (pointer, help) in TIMES {
-        let time = Timestamp::parse(text(varz, pointer)).ok();
-        out.gauges(&name(pointer), help, time.map(|time| (&server, (time.0 / 1_000_000) as f64)));
-    }
-    for (pointer, help) in TEXTS {
-        let value = varz.pointer(pointer).and_then(Value::as_str);
-        out.gauges(&name(pointer), help, value.map(|value| (server.with(&[("value", value)]), 1.0)));
-    }
-}
-
-/// A text field of `/varz`; empty if it is absent.
-pub(super) fn text<'a>(varz: &'a Value, pointer: &str) -> &'a str {
-    varz.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// A numeric field of `/varz`.
-pub(super) fn number(varz: &Value, pointer: &str) -> Option<f64> {
-    varz.pointer(pointer).and_then(Value::as_f64)
 }

@@ -1,17 +1,21 @@
 //! The heartbeats and events that a node publishes in the system account. None is built without a subscriber or importer.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use levee_frontend::nats::{ConnectionObserver, ConnectionView};
 use levee_protocol::ids::AccountName;
+use levee_reports::encode;
+use levee_reports::events::{Client, ClosedClient, Connect, Disconnect, Event, EventBody};
+use levee_reports::system::Heartbeat;
 use levee_router::MessageRef;
-use levee_router::outbound::TrafficCount;
 use levee_runtime::nuid;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use super::System;
-use crate::monitor::http::{Parameters, Report};
+use crate::monitor::http::nanos;
+use crate::monitor::traffic;
 
 /// The interval of heartbeats doubles from the first value to the second, so that a new server is noticed soon.
 const HEARTBEAT_FIRST: Duration = Duration::from_millis(250);
@@ -46,8 +50,7 @@ pub(super) async fn send_connection_counts(system: Arc<System>) {
             accounts.extend(connected.filter(|account| system.are_counts_wanted(account)));
         }
         if !accounts.is_empty() {
-            let names = accounts.iter().map(AccountName::as_str).collect::<Vec<_>>().join(" ");
-            in_background(&system, move |system| system.send_counts(&names)).await;
+            in_background(&system, move |system| system.send_counts(&accounts)).await;
         }
     }
 }
@@ -71,31 +74,20 @@ impl System {
     }
 
     /// The body of a heartbeat, which also answers a ping.
-    pub(super) fn heartbeat(&self) -> Option<Value> {
-        let stats = self.reports.report(Report::Statsz, &Parameters::default()).ok()?;
-        Some(json!({ "server": self.server(), "statsz": stats }))
+    pub(super) fn heartbeat(&self) -> Heartbeat {
+        Heartbeat { statsz: self.reports.statsz(), server: self.server() }
     }
 
     pub(super) fn send_heartbeat(&self) {
-        if let Some(heartbeat) = self.heartbeat() {
-            self.publish(&self.server_subject("STATSZ"), || heartbeat);
-        }
+        self.publish(&self.server_subject("STATSZ"), || self.heartbeat());
     }
 
-    /// The `account_connections` events of the accounts in a list that is separated by spaces.
-    pub(super) fn connection_counts(&self, accounts: &str) -> Vec<Value> {
-        let mut parameters = Parameters::default();
-        parameters.set("acc", accounts);
-        parameters.set("unused", "true");
-        let mut report = self.reports.report(Report::Accstatz, &parameters).unwrap_or_default();
-        let Value::Array(counts) = report["account_statz"].take() else { return Vec::new() };
-        counts.into_iter().map(|count| self.event("account_connections", count)).collect()
-    }
-
-    fn send_counts(&self, accounts: &str) {
-        for event in self.connection_counts(accounts) {
-            for subject in count_subjects(event["acc"].as_str().unwrap_or_default()) {
-                self.publish(&subject, || event.clone());
+    fn send_counts(&self, accounts: &BTreeSet<AccountName>) {
+        let names: Vec<&str> = accounts.iter().map(AccountName::as_str).collect();
+        for stats in self.reports.account_stats(&names) {
+            let event = self.event(stats);
+            for subject in count_subjects(&event.body.acc) {
+                self.publish(&subject, || &event);
             }
         }
     }
@@ -110,27 +102,24 @@ impl System {
         }
     }
 
-    /// A `client_disconnect` event. Its counters are from the client's point of view.
-    fn disconnect_event(&self, connection: &ConnectionView, user: &str) -> Value {
-        let count = |traffic: TrafficCount| json!({ "msgs": traffic.msgs, "bytes": traffic.bytes });
-        let mut client = describe(connection, user);
-        client["stop"] = json!(connection.stopped);
-        if let Some(rtt) = connection.round_trip {
-            client["rtt"] = json!(u64::try_from(rtt.as_nanos()).unwrap_or(u64::MAX));
-        }
-        let (sent, received) = (count(connection.received), count(connection.sent));
-        let fields =
-            json!({ "client": client, "sent": sent, "received": received, "reason": connection.reason });
-        self.event("client_disconnect", fields)
+    fn disconnect_event(&self, connection: &ConnectionView, user: &str) -> Event<Disconnect> {
+        let (stop, rtt) = (connection.stopped, connection.round_trip.map(nanos));
+        self.event(Disconnect {
+            client: ClosedClient { client: describe(connection, user), stop, rtt },
+            sent: traffic(connection.received),
+            received: traffic(connection.sent),
+            reason: connection.reason.map(str::to_owned),
+        })
     }
 
-    /// Adds the fields that all typed events have.
-    fn event(&self, kind: &str, mut fields: Value) -> Value {
-        fields["type"] = json!(format!("io.nats.server.advisory.v1.{kind}"));
-        fields["id"] = json!(nuid::generate(ID_CHARS));
-        fields["timestamp"] = json!(self.monitor.clock.now());
-        fields["server"] = self.server();
-        fields
+    pub(super) fn event<T: EventBody>(&self, body: T) -> Event<T> {
+        Event {
+            body,
+            kind: T::KIND.to_owned(),
+            id: nuid::generate(ID_CHARS),
+            timestamp: self.monitor.clock.now(),
+            server: self.server(),
+        }
     }
 
     fn server_subject(&self, event: &str) -> String {
@@ -143,9 +132,9 @@ impl System {
         table.has_interest(subject) || table.any_crossing(subject, &|_, _| true)
     }
 
-    fn publish(&self, subject: &str, event: impl FnOnce() -> Value) {
+    fn publish<T: Serialize>(&self, subject: &str, event: impl FnOnce() -> T) {
         if self.is_wanted(subject) {
-            let (subject, payload) = (subject.as_bytes(), event().to_string().into_bytes());
+            let (subject, payload) = (subject.as_bytes(), encode(&event()).into_bytes());
             self.router().publish_one(
                 &self.account,
                 MessageRef { subject, payload: &payload, ..MessageRef::default() },
@@ -158,7 +147,7 @@ impl ConnectionObserver for System {
     fn connected(&self, connection: &ConnectionView) {
         let (account, user) = (&connection.client.account, &connection.client.user);
         self.publish(&format!("$SYS.ACCOUNT.{account}.CONNECT"), || {
-            self.event("client_connect", json!({ "client": describe(connection, user) }))
+            self.event(Connect { client: describe(connection, user) })
         });
         self.note_changed_count(account);
     }
@@ -181,24 +170,19 @@ fn count_subjects(account: &str) -> [String; 2] {
     [format!("$SYS.ACCOUNT.{account}.SERVER.CONNS"), format!("$SYS.SERVER.ACCOUNT.{account}.CONNS")]
 }
 
-/// The `client` object of an event.
-fn describe(connection: &ConnectionView, user: &str) -> Value {
+fn describe(connection: &ConnectionView, user: &str) -> Client {
     let client = &connection.client;
-    let mut out = json!({
-        "start": connection.started,
-        "host": connection.remote.ip().to_canonical(),
-        "id": connection.cid,
-        "acc": client.account,
-        "name_tag": client.account,
-        "kind": "Client",
-        "client_type": connection.kind.name(),
-    });
-    for (name, text) in
-        [("user", user), ("name", &client.name), ("lang", &client.lang), ("ver", &client.version)]
-    {
-        if !text.is_empty() {
-            out[name] = json!(text);
-        }
+    Client {
+        start: connection.started,
+        host: connection.remote.ip().to_canonical().to_string(),
+        id: connection.cid,
+        acc: client.account.to_string(),
+        name_tag: client.account.to_string(),
+        kind: "Client".to_owned(),
+        client_type: connection.kind.name().to_owned(),
+        user: user.to_owned(),
+        name: client.name.clone(),
+        lang: client.lang.clone(),
+        ver: client.version.clone(),
     }
-    out
 }

@@ -30,10 +30,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use levee_protocol::ids::AccountName;
+use levee_reports::system::Server;
 use levee_router::Router;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 use tokio::sync::{mpsc, oneshot};
 
 use self::lane::Lane;
@@ -106,17 +106,13 @@ impl System {
     }
 
     /// The `server` object of a response or event.
-    fn server(&self) -> Value {
+    fn server(&self) -> Server {
         let config = &self.monitor.active_config.load().config;
-        let mut server = self.monitor.sessions.server_summary();
-        server["seq"] = json!(self.seq.fetch_add(1, Ordering::Relaxed) + 1);
-        if !config.server_tags.is_empty() {
-            server["tags"] = json!(config.server_tags);
+        Server {
+            seq: self.seq.fetch_add(1, Ordering::Relaxed) + 1,
+            tags: config.server_tags.clone(),
+            metadata: config.server_metadata.iter().cloned().collect(),
+            ..self.monitor.sessions.server_summary()
         }
-        if !config.server_metadata.is_empty() {
-            let metadata = config.server_metadata.iter().map(|(key, value)| (key.as_str(), value.as_str()));
-            server["metadata"] = metadata.collect();
-        }
-        server
     }
 }

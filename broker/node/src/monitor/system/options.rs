@@ -1,6 +1,7 @@
 //! The JSON options of a request. They select servers, and map to the query parameters of a report. Unknown options
 //! are ignored, as in nats-server.
 
+use levee_reports::system::Server;
 use serde_json::{Map, Value};
 
 use crate::monitor::http::{Parameters, Report};
@@ -75,33 +76,39 @@ fn table(report: Report) -> &'static [(&'static str, &'static str, Kind)] {
     }
 }
 
-/// A request's options. The errors of its methods name the invalid option.
+/// Options that are refused.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum InvalidOptions {
+    #[error("the request is not a JSON object: {0}")]
+    NotAnObject(#[from] serde_json::Error),
+    #[error("the option \"{option}\" must be {expected}")]
+    Value { option: String, expected: &'static str },
+}
+
+/// A request's options.
 #[derive(Debug, Default)]
 pub(super) struct Options(Map<String, Value>);
 
 impl Options {
     /// Parses a JSON object. An empty body and `null` have no options.
-    pub(super) fn parse(body: &[u8]) -> Result<Self, String> {
+    pub(super) fn parse(body: &[u8]) -> Result<Self, InvalidOptions> {
         if body.trim_ascii().is_empty() {
             return Ok(Self::default());
         }
-        match serde_json::from_slice::<Option<Map<String, Value>>>(body) {
-            Ok(fields) => Ok(Self(fields.unwrap_or_default())),
-            Err(error) => Err(format!("the request is not a JSON object: {error}")),
-        }
+        Ok(Self(serde_json::from_slice::<Option<Map<String, Value>>>(body)?.unwrap_or_default()))
     }
 
-    /// Whether the server filter selects the server with this `server` object and these tags.
-    pub(super) fn selects(&self, server: &Value, tags: &[String]) -> Result<bool, String> {
+    /// Whether the server filter selects this server, which has these tags.
+    pub(super) fn selects(&self, server: &Server, tags: &[String]) -> Result<bool, InvalidOptions> {
         let is_exact = self.flag("exact_match")?;
         let mut selected = true;
-        for (option, field, is_exact) in [
-            ("server_name", "name", is_exact),
-            ("host", "host", is_exact),
-            ("cluster", "cluster", is_exact),
-            ("domain", "domain", true),
+        for (option, own, is_exact) in [
+            ("server_name", &server.name, is_exact),
+            ("host", &server.host, is_exact),
+            ("cluster", &server.cluster, is_exact),
+            ("domain", &server.domain, true),
         ] {
-            let (wanted, own) = (self.text(option)?, server[field].as_str().unwrap_or_default());
+            let wanted = self.text(option)?;
             selected &= wanted.is_empty() || if is_exact { own == wanted } else { own.contains(wanted) };
         }
         let has_tag = |wanted: &&str| tags.contains(&wanted.trim().to_lowercase());
@@ -109,7 +116,7 @@ impl Options {
     }
 
     /// The options of a report, as its query parameters.
-    pub(super) fn parameters(&self, report: Report) -> Result<Parameters, String> {
+    pub(super) fn parameters(&self, report: Report) -> Result<Parameters, InvalidOptions> {
         let mut parameters = Parameters::default();
         for &(option, parameter, kind) in table(report) {
             let value = match kind {
@@ -131,24 +138,24 @@ impl Options {
     }
 
     /// The connection that a request acts on.
-    pub(super) fn cid(&self) -> Result<u64, String> {
+    pub(super) fn cid(&self) -> Result<u64, InvalidOptions> {
         self.get("cid").and_then(Value::as_u64).ok_or_else(|| invalid("cid", "a connection id"))
     }
 
     /// False if absent.
-    pub(super) fn flag(&self, name: &str) -> Result<bool, String> {
+    pub(super) fn flag(&self, name: &str) -> Result<bool, InvalidOptions> {
         self.get(name).map_or(Some(false), Value::as_bool).ok_or_else(|| invalid(name, "true or false"))
     }
 
-    fn integer(&self, name: &str) -> Result<Option<i64>, String> {
+    fn integer(&self, name: &str) -> Result<Option<i64>, InvalidOptions> {
         self.get(name).map(|value| value.as_i64().ok_or_else(|| invalid(name, "an integer"))).transpose()
     }
 
-    fn text(&self, name: &str) -> Result<&str, String> {
+    fn text(&self, name: &str) -> Result<&str, InvalidOptions> {
         self.get(name).map_or(Some(""), Value::as_str).ok_or_else(|| invalid(name, "a string"))
     }
 
-    fn texts(&self, name: &str) -> Result<Vec<&str>, String> {
+    fn texts(&self, name: &str) -> Result<Vec<&str>, InvalidOptions> {
         let Some(value) = self.get(name) else { return Ok(Vec::new()) };
         let texts = value.as_array().and_then(|items| items.iter().map(Value::as_str).collect());
         texts.ok_or_else(|| invalid(name, "a list of strings"))
@@ -159,8 +166,8 @@ impl Options {
     }
 }
 
-fn invalid(option: &str, expected: &str) -> String {
-    format!("the option \"{option}\" must be {expected}")
+fn invalid(option: &str, expected: &'static str) -> InvalidOptions {
+    InvalidOptions::Value { option: option.to_owned(), expected }
 }
 
 #[cfg(test)]
@@ -172,16 +179,20 @@ mod tests {
     #[test]
     fn a_filter_selects_by_parts_of_names_unless_it_is_exact() {
         let server = json!({ "name": "east-1", "host": "10.0.0.1", "cluster": "east", "domain": "hub" });
+        let server = levee_reports::decode(server).unwrap();
         let selects = |body: &str| Options::parse(body.as_bytes())?.selects(&server, &["az:1".to_owned()]);
 
         for body in ["", "null", r#"{"server_name":"st-","tags":["AZ:1"],"domain":"hub","host":null}"#] {
-            assert_eq!(selects(body), Ok(true), "{body}");
+            assert!(selects(body).unwrap(), "{body}");
         }
         for body in
             [r#"{"cluster":"ea","exact_match":true}"#, r#"{"domain":"hu"}"#, r#"{"tags":["az:1","x"]}"#]
         {
-            assert_eq!(selects(body), Ok(false), "{body}");
+            assert!(!selects(body).unwrap(), "{body}");
         }
-        assert_eq!(selects(r#"{"tags":"x"}"#).unwrap_err(), "the option \"tags\" must be a list of strings");
+        assert_eq!(
+            selects(r#"{"tags":"x"}"#).unwrap_err().to_string(),
+            "the option \"tags\" must be a list of strings"
+        );
     }
 }

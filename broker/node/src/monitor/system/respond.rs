@@ -6,16 +6,19 @@ use std::time::Duration;
 use bytes::Bytes;
 use levee_frontend::nats::ClientControlError;
 use levee_protocol::ids::AccountName;
+use levee_reports::encode;
+use levee_reports::jsz::Jsz;
+use levee_reports::system::{self, Expvar, Identity, MemoryStats, Profile, Response, Server};
 use levee_router::MessageRef;
 use levee_runtime::tasks;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::lane::{ADMITTED_MAX, Lane};
-use super::options::Options;
+use super::options::{InvalidOptions, Options};
 use super::subjects::{Endpoint, Subject, Target};
 use super::{ReloadRequest, System, encoding};
-use crate::monitor::http::{Report, ReportError};
+use crate::monitor::http::{Document, Report, ReportError};
 
 /// Header and payload of a request. Options take a few hundred bytes.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -92,12 +95,14 @@ impl Failure {
         Self { code, description: description.to_string() }
     }
 
-    fn malformed(description: String) -> Self {
-        Self { code: 400, description }
-    }
-
     fn failed(description: impl ToString) -> Self {
         Self::new(500, description)
+    }
+}
+
+impl From<InvalidOptions> for Failure {
+    fn from(error: InvalidOptions) -> Self {
+        Self::new(400, error)
     }
 }
 
@@ -137,16 +142,15 @@ impl System {
 
     /// Responds with an error.
     pub(super) fn refuse(&self, request: &Request, Failure { code, description }: &Failure) {
-        let response =
-            json!({ "server": self.server(), "error": { "code": code, "description": description } });
-        self.send(request, b"", response.to_string().as_bytes());
+        let error = system::Failure { code: *code, description: description.clone(), account: None };
+        self.send(request, b"", encode(&Response::error(self.server(), error)).as_bytes());
     }
 
     fn respond(&self, request: &Request) {
         match self.response(request) {
             Ok(None) => {}
             Ok(Some(response)) => {
-                let (header, body) = encoding::encode(&request.header, response.to_string().into_bytes());
+                let (header, body) = encoding::encode(&request.header, response.into_bytes());
                 if body.len() <= RESPONSE_BYTES_MAX {
                     return self.send(request, &header, &body);
                 }
@@ -165,17 +169,17 @@ impl System {
         }
     }
 
-    /// Performs a request. `None` if this server does not respond.
-    fn response(&self, request: &Request) -> Result<Option<Value>, Failure> {
+    /// Performs a request, and returns the JSON of its response. `None` if this server does not respond.
+    fn response(&self, request: &Request) -> Result<Option<String>, Failure> {
         let Subject { endpoint, target } = request.check()?;
         if matches!(target, Target::Server(id) if id != self.monitor.id) {
             return Ok(None);
         }
-        let options = Options::parse(&request.payload).map_err(Failure::malformed)?;
+        let options = Options::parse(&request.payload)?;
         let (sessions, config) =
             (&self.monitor.sessions, Arc::clone(&self.monitor.active_config.load().config));
         let server = sessions.server_summary();
-        if !options.selects(&server, &config.server_tags).map_err(Failure::malformed)? {
+        if !options.selects(&server, &config.server_tags)? {
             return Ok(None);
         }
         if request.reply.is_empty() {
@@ -186,32 +190,43 @@ impl System {
             return Ok(None);
         }
         let account = request.only_account(target);
-        let cid = || options.cid().map_err(Failure::malformed);
-        let with_data = |data: Value| json!({ "server": self.server(), "data": data });
-        let done = |()| Some(json!({ "server": self.server() }));
+        let done = |()| Some(encode(&Response::done(self.server())));
         Ok(match endpoint {
-            Endpoint::Report(Report::Statsz) => self.heartbeat(),
-            Endpoint::Report(report) => self.report(report, &options, account)?.map(with_data),
+            Endpoint::Report(Report::Statsz) => Some(encode(&self.heartbeat())),
+            Endpoint::Report(report) => {
+                self.report(report, &options, account)?.map(|data| self.with_data(data))
+            }
             Endpoint::Identity => {
-                Some(json!({ "name": server["name"], "host": server["host"], "id": server["id"] }))
+                let Server { name, host, id, .. } = server;
+                Some(encode(&Identity { name, host, id }))
             }
             Endpoint::Profile => {
                 let error = "Levee has no Go runtime to profile; use a system profiler such as perf";
-                Some(with_data(json!({ "profile": null, "error": error })))
+                Some(self.with_data(Profile { profile: None, error: error.to_owned() }))
             }
             Endpoint::Expvar => {
                 // Without the arguments, which may hold passwords.
                 let program = std::env::args_os().next().unwrap_or_default();
-                let memory = json!({ "Sys": self.reports.memory_bytes() });
-                Some(with_data(json!({ "memstats": memory, "cmdline": [program.to_string_lossy()] })))
+                let memstats = MemoryStats { system_bytes: self.reports.memory_bytes() };
+                Some(
+                    self.with_data(Expvar {
+                        memstats,
+                        cmdline: vec![program.to_string_lossy().into_owned()],
+                    }),
+                )
             }
-            Endpoint::Connections => account
-                .and_then(|account| self.connection_counts(account).pop())
-                .filter(|count| count["total_conns"] != 0),
-            Endpoint::Kick => done(sessions.kick(cid()?)?),
-            Endpoint::LameDuck => done(sessions.send_lame_duck(cid()?)?),
+            Endpoint::Connections => {
+                let stats = self.reports.account_stats(account.as_slice()).pop();
+                stats.filter(|stats| stats.total_conns > 0).map(|stats| encode(&self.event(stats)))
+            }
+            Endpoint::Kick => done(sessions.kick(options.cid()?)?),
+            Endpoint::LameDuck => done(sessions.send_lame_duck(options.cid()?)?),
             Endpoint::Reload => done(self.reload()?),
         })
+    }
+
+    fn with_data(&self, data: impl Serialize) -> String {
+        encode(&Response::data(self.server(), data))
     }
 
     /// Builds a report, about one account if `account` is given. `None` if this server has nothing to report.
@@ -220,37 +235,36 @@ impl System {
         report: Report,
         options: &Options,
         account: Option<&str>,
-    ) -> Result<Option<Value>, Failure> {
-        let mut parameters = options.parameters(report).map_err(Failure::malformed)?;
+    ) -> Result<Option<Document>, Failure> {
+        let mut parameters = options.parameters(report)?;
         if let Some(account) = account {
             parameters.set("acc", account);
             if report == Report::Subsz {
                 parameters.set("subs", "true");
             }
         }
-        let mut data = match self.reports.report(report, &parameters) {
-            Ok(data) => data,
+        let mut document = match self.reports.report(report, &parameters) {
+            Ok(document) => document,
             Err(ReportError::NotLeader) => return Ok(None),
-            Err(ReportError::Invalid(description)) => return Err(Failure::failed(description)),
+            Err(ReportError::Invalid(error)) => return Err(Failure::failed(error)),
         };
-        if report == Report::Jsz {
-            name_missing_clusters(&mut data);
+        if let Document::Jsz(jsz) = &mut document {
+            name_missing_clusters(jsz);
         }
-        Ok(match (report, account) {
-            (Report::Accstatz, _) => {
-                let is_empty = data["account_statz"].as_array().is_none_or(Vec::is_empty);
-                (!is_empty || options.flag("include_unused").map_err(Failure::malformed)?).then_some(data)
+        Ok(match (document, account) {
+            (Document::Accstatz(stats), _) => {
+                let is_wanted = !stats.account_statz.is_empty() || options.flag("include_unused")?;
+                is_wanted.then_some(Document::Accstatz(stats))
             }
-            (Report::Accountz, Some(_)) => Some(data["account_detail"].take()),
-            (Report::Jsz, Some(account)) => {
-                let details = data.pointer_mut("/account_details/0").map(Value::take);
-                Some(
-                    details.ok_or_else(|| {
-                        Failure::failed(format!("account {account:?} not jetstream enabled"))
-                    })?,
-                )
+            (Document::Accountz(accountz), Some(_)) => {
+                accountz.account_detail.map(|detail| Document::Account(detail.into()))
             }
-            _ => Some(data),
+            (Document::Jsz(jsz), Some(account)) => {
+                let detail = jsz.account_details.into_iter().flatten().next();
+                let disabled = || Failure::failed(format!("account {account:?} not jetstream enabled"));
+                Some(Document::JetStreamAccount(detail.ok_or_else(disabled)?))
+            }
+            (document, _) => Some(document),
         })
     }
 
@@ -270,13 +284,12 @@ impl System {
 
 /// `nats audit gather` fails on a stream whose cluster has no name, as on a standalone server. This is the name that
 /// its archives use for such a server.
-fn name_missing_clusters(jsz: &mut Value) {
-    fn items<'a>(object: &'a mut Value, field: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
-        object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
-    }
-    for stream in items(jsz, "account_details").flat_map(|account| items(account, "stream_detail")) {
-        if let Some(cluster) = stream.get_mut("cluster").and_then(Value::as_object_mut) {
-            cluster.entry("name").or_insert_with(|| json!("unclustered"));
-        }
+fn name_missing_clusters(jsz: &mut Jsz) {
+    let accounts = jsz.account_details.iter_mut().flatten();
+    let streams = accounts.flat_map(|account| account.stream_detail.iter_mut().flatten());
+    for cluster in
+        streams.filter_map(|stream| stream.cluster.as_mut()).filter(|cluster| cluster.name.is_empty())
+    {
+        "unclustered".clone_into(&mut cluster.name);
     }
 }
