@@ -72,7 +72,7 @@ impl Catalog {
         }
         let loaded = meta::machine::load(store.storage()).map_err(|error| Problem::new(reason(&error)))?;
         let machine = self.meta.insert(loaded);
-        let unapplied = after_checkpoint(store, GroupId::META).map_err(Problem::new)?;
+        let unapplied = after_checkpoint(store, GroupId::META)?;
         let log = StoredLog::open(store, GroupId::META, unapplied)?;
         self.log = Some(log.report());
         if !log.continues_checkpoint() {

@@ -211,8 +211,8 @@ fn reason(error: &levee_storage::Error) -> String {
 }
 
 /// The first log index that a group's checkpoint does not cover.
-fn after_checkpoint(store: &ReadOnlyStore, group: GroupId) -> Result<u64, String> {
-    let index =
-        levee_raft::Groups::checkpointed_index(store.storage(), group).map_err(|error| error.to_string())?;
+fn after_checkpoint(store: &ReadOnlyStore, group: GroupId) -> Result<u64, Problem> {
+    let index = levee_raft::Groups::checkpointed_index(store.storage(), group)
+        .map_err(|error| Problem::new(error.to_string()))?;
     Ok(index.map_or(0, |index| index + 1))
 }

@@ -78,7 +78,7 @@ impl<'a> StoredStream<'a> {
         let group = listed.group;
         let (mut stream, unapplied) = Self::checkpointed(store, group)?;
         let opened = unapplied
-            .map_err(|why| stream.lose_state(&why))
+            .map_err(|cause| stream.lose_state(&cause.reason))
             .and_then(|unapplied| StoredLog::open(store, group, unapplied));
         let mut log = match opened {
             Ok(log) => log,
@@ -118,12 +118,12 @@ impl<'a> StoredStream<'a> {
         }
     }
 
-    /// The stream as of its checkpoint, and the first log index behind that or the reason why the checkpoint is unreadable.
+    /// The stream as of its checkpoint, and the first log index after that or the reason why the checkpoint is unreadable.
     fn checkpointed(
         store: &'a ReadOnlyStore,
         group: GroupId,
-    ) -> Result<(Self, Result<u64, String>), Problem> {
-        let loaded = machine::load(store.storage(), group).map_err(|error| reason(&error));
+    ) -> Result<(Self, Result<u64, Problem>), Problem> {
+        let loaded = machine::load(store.storage(), group).map_err(|error| Problem::new(reason(&error)));
         let messages = store.storage().messages(group).map_err(|error| Problem {
             file: store.file_of_error(&error),
             sequences: loaded.as_ref().ok().and_then(|machine| live_from(machine, Seq(0))),
@@ -131,19 +131,19 @@ impl<'a> StoredStream<'a> {
         })?;
         let (machine, unapplied) = match loaded {
             Ok(machine) => (machine, after_checkpoint(store, group)),
-            Err(why) => (StreamMachine::new(), Err(why)),
+            Err(cause) => (StreamMachine::new(), Err(cause)),
         };
         Ok((Self { store, tier: None, messages, machine, has_state: true }, unapplied))
     }
 
-    fn lose_state(&mut self, why: &str) -> Problem {
+    fn lose_state(&mut self, cause: &str) -> Problem {
         self.has_state = false;
         let tiered = match self.messages.last_tiered() {
             Seq::NONE => String::new(),
             last => format!(", as may be the tiered ones up to {last}"),
         };
         Problem::new(format!(
-            "its state is unreadable, so its consumers are lost or outdated, and any messages after {} are lost{tiered}: {why}",
+            "its state is unreadable, so its consumers are lost or outdated, and any messages after {} are lost{tiered}: {cause}",
             self.last_seq()
         ))
     }
@@ -158,9 +158,9 @@ impl<'a> StoredStream<'a> {
         let mut confirmed = self.machine.last_seq();
         for index in entries {
             if let Some(payload) = log.command(index).map_err(|cause| (index, cause))? {
-                let command = StreamCommand::decode(payload).map_err(|error| error.to_string());
+                let command = StreamCommand::decode(payload).map_err(|error| Problem::new(error.to_string()));
                 let applied = command.and_then(|command| self.apply(index, &command));
-                applied.map_err(|why| (index, Problem::new(why)))?;
+                applied.map_err(|cause| (index, cause))?;
             }
             if index < log.unconfirmed {
                 confirmed = self.machine.last_seq();
@@ -170,13 +170,13 @@ impl<'a> StoredStream<'a> {
         Ok(())
     }
 
-    fn apply(&mut self, index: u64, command: &StreamCommand) -> Result<(), String> {
+    fn apply(&mut self, index: u64, command: &StreamCommand) -> Result<(), Problem> {
         // The rules assert that their state is consistent, which one that has lost rows is not. The caller discards the
         // state after a failure.
         let applying = || self.machine.apply(index, command, &StoredMessages(&self.messages));
-        let outcome =
-            catch_unwind(AssertUnwindSafe(applying)).map_err(|_| "its state is inconsistent".to_owned())?;
-        for change in outcome.map_err(|error| error.to_string())?.changes {
+        let outcome = catch_unwind(AssertUnwindSafe(applying))
+            .map_err(|_| Problem::new("its state is inconsistent".to_owned()))?;
+        for change in outcome.map_err(|error| Problem::new(error.to_string()))?.changes {
             match change {
                 Change::Stored { first_seq, holes } => {
                     let (StreamCommand::Publish(block) | StreamCommand::Restore(block)) = command else {
@@ -185,10 +185,12 @@ impl<'a> StoredStream<'a> {
                     self.messages.stored(index, block, first_seq, &holes);
                 }
                 Change::Removed { first, last } => {
-                    self.messages.removed(first, last).map_err(|error| reason(&error))?;
+                    self.messages.removed(first, last).map_err(|error| Problem::new(reason(&error)))?;
                 }
                 Change::Tiered { first, last, summary } => {
-                    self.messages.tiered(first, last, summary).map_err(|error| reason(&error))?;
+                    self.messages
+                        .tiered(first, last, summary)
+                        .map_err(|error| Problem::new(reason(&error)))?;
                 }
             }
         }
