@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::ids::{AccountName, NodeId};
+use levee_protocol::reader::ByteReader;
 use levee_protocol::subject;
 use levee_protocol::time::Timestamp;
 use levee_router::interest::PeerInterest;
@@ -209,7 +210,7 @@ impl Receiver {
                 peer_frames::ANSWER => self.answer(frame.slice(range))?,
                 peer_frames::IDENTITY => self.identity(&frame[range])?,
                 peer_frames::PING => {
-                    let time = i64::from_le_bytes(peer_frames::take::<8>(&mut &frame[range])?);
+                    let time = ByteReader::new(&frame[range]).i64_le().ok_or(Malformed)?;
                     self.peers.clocks.record(self.node, Timestamp(time));
                 }
                 _ => return Err(Malformed),
@@ -267,10 +268,10 @@ impl Receiver {
     }
 
     fn call(&mut self, record: Bytes) -> Result<(), Malformed> {
-        let mut body = &record[..];
-        let id = peer_frames::take::<8>(&mut body)?;
-        let [kind] = peer_frames::take::<1>(&mut body)?;
-        let payload = record.slice_ref(body);
+        let mut body = ByteReader::new(&record);
+        let id = body.array::<8>().ok_or(Malformed)?;
+        let kind = body.u8().ok_or(Malformed)?;
+        let payload = record.slice_ref(body.rest());
         let refuse = |status| {
             let _ = self.link.push(peer_frames::ANSWER, &[&id, &[status]]);
         };
@@ -295,11 +296,11 @@ impl Receiver {
     }
 
     fn answer(&mut self, record: Bytes) -> Result<(), Malformed> {
-        let mut body = &record[..];
-        let id = u64::from_le_bytes(peer_frames::take::<8>(&mut body)?);
-        let [status] = peer_frames::take::<1>(&mut body)?;
+        let mut body = ByteReader::new(&record);
+        let id = body.u64_le().ok_or(Malformed)?;
+        let status = body.u8().ok_or(Malformed)?;
         let answer = match status {
-            peer_frames::ANSWERED => Ok(record.slice_ref(body)),
+            peer_frames::ANSWERED => Ok(record.slice_ref(body.rest())),
             peer_frames::NO_HANDLER => Err(CallError::NoHandler),
             peer_frames::TOO_MANY_CALLS => Err(CallError::Busy),
             _ => return Err(Malformed),

@@ -22,6 +22,7 @@
 //! depends on the level in the log.
 
 use levee_protocol::ids::AccountName;
+use levee_protocol::reader::ByteReader;
 
 use crate::MessageRef;
 use crate::leaf::Origin;
@@ -141,7 +142,8 @@ pub struct InterestRecord<'a> {
 }
 
 /// Decodes the body of an [`INTEREST`] record.
-pub fn interest(mut body: &[u8]) -> Result<InterestRecord<'_>, Malformed> {
+pub fn interest(body: &[u8]) -> Result<InterestRecord<'_>, Malformed> {
+    let mut body = ByteReader::new(body);
     let record = InterestRecord {
         account: text(&mut body)?,
         filter: text(&mut body)?,
@@ -217,9 +219,9 @@ pub struct RoutedMessage<'a> {
 }
 
 /// Decodes the body of a [`MESSAGE`] record.
-pub fn message(mut body: &[u8]) -> Result<RoutedMessage<'_>, Malformed> {
-    let (&flags, rest) = body.split_first().ok_or(Malformed)?;
-    body = rest;
+pub fn message(body: &[u8]) -> Result<RoutedMessage<'_>, Malformed> {
+    let mut body = ByteReader::new(body);
+    let flags = body.u8().ok_or(Malformed)?;
     let account = text(&mut body)?;
     let subject = text(&mut body)?;
     let to = if flags & HAS_TO != 0 { text(&mut body)? } else { subject };
@@ -228,7 +230,7 @@ pub fn message(mut body: &[u8]) -> Result<RoutedMessage<'_>, Malformed> {
     if flags & HAS_QUEUES != 0 {
         let count = varint(&mut body)?;
         // Each name takes at least a byte, so reject a larger count before allocating.
-        if count > body.len() as u64 {
+        if count > body.rest().len() as u64 {
             return Err(Malformed);
         }
         for _ in 0..count {
@@ -241,16 +243,9 @@ pub fn message(mut body: &[u8]) -> Result<RoutedMessage<'_>, Malformed> {
     if [subject, to, reply].iter().any(|text| text.iter().any(|byte| matches!(byte, b' ' | b'\r' | b'\n'))) {
         return Err(Malformed);
     }
-    let message = MessageRef { subject, reply, header, payload: body };
+    let message = MessageRef { subject, reply, header, payload: body.rest() };
     let hop = if flags & LAST_HOP == 0 { Hop::First } else { Hop::Last };
     Ok(RoutedMessage { account, to, message, plain: flags & TO_PLAIN != 0, queues, hop, origin })
-}
-
-/// Takes a fixed number of bytes from the front.
-pub fn take<const LEN: usize>(body: &mut &[u8]) -> Result<[u8; LEN], Malformed> {
-    let (head, rest) = body.split_first_chunk::<LEN>().ok_or(Malformed)?;
-    *body = rest;
-    Ok(*head)
 }
 
 fn begin(out: &mut Vec<u8>, kind: u8) -> usize {
@@ -269,8 +264,8 @@ fn put_origin(out: &mut Vec<u8>, origin: Origin) {
     }
 }
 
-fn origin(body: &mut &[u8]) -> Result<Origin, Malformed> {
-    take::<8>(body).map(|bytes| Origin(u64::from_le_bytes(bytes)))
+fn origin(body: &mut ByteReader<'_>) -> Result<Origin, Malformed> {
+    body.u64_le().map(Origin).ok_or(Malformed)
 }
 
 fn put_text(out: &mut Vec<u8>, text: &[u8]) {
@@ -286,23 +281,14 @@ fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
-fn text<'a>(body: &mut &'a [u8]) -> Result<&'a [u8], Malformed> {
+fn text<'a>(body: &mut ByteReader<'a>) -> Result<&'a [u8], Malformed> {
     let len = usize::try_from(varint(body)?).map_err(|_| Malformed)?;
-    let (text, rest) = body.split_at_checked(len).ok_or(Malformed)?;
-    *body = rest;
-    Ok(text)
+    body.take(len).ok_or(Malformed)
 }
 
-fn varint(body: &mut &[u8]) -> Result<u64, Malformed> {
-    let mut number = 0_u64;
-    for shift in (0..35).step_by(7) {
-        let [byte] = take::<1>(body)?;
-        number |= u64::from(byte & 0x7F) << shift;
-        if byte & 0x80 == 0 {
-            return Ok(number);
-        }
-    }
-    Err(Malformed)
+/// Five bytes hold every length and count.
+fn varint(body: &mut ByteReader<'_>) -> Result<u64, Malformed> {
+    body.bounded_varint::<5>().ok_or(Malformed)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use levee_cluster::CallError;
 use levee_cluster::Peers;
 use levee_cluster::kinds::Call;
@@ -11,6 +11,7 @@ use levee_cluster::rpc::{Body, Malformed, Rpc};
 use levee_protocol::api::Endpoint;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::ids::{AccountName, NodeId};
+use levee_protocol::reader::ByteReader;
 
 use crate::JetStream;
 use crate::api::{Caller, HOPS_MAX, parse, try_once, waiting_get};
@@ -88,17 +89,15 @@ async fn answer_peer(jetstream: Arc<JetStream>, request: PackedRequest) -> Bytes
     }
 }
 
-fn unpack(PackedRequest(mut frame): PackedRequest) -> Option<(u8, AccountName, ClientInfo, Bytes, Bytes)> {
-    let take = |frame: &mut Bytes, len: usize| (frame.len() >= len).then(|| frame.split_to(len));
-    let mut head = take(&mut frame, 2)?;
-    let (hops, account_len) = (head.get_u8().min(HOPS_MAX - 1), head.get_u8() as usize);
-    let account = take(&mut frame, account_len)?;
-    let account = AccountName::parse(std::str::from_utf8(&account).ok()?).ok()?;
-    let client_len = take(&mut frame, 2)?.get_u16_le() as usize;
-    let client = serde_json::from_slice(&take(&mut frame, client_len)?).unwrap_or_default();
-    let subject_len = take(&mut frame, 2)?.get_u16_le() as usize;
-    let subject = take(&mut frame, subject_len)?;
-    Some((hops, account, client, subject, frame))
+fn unpack(PackedRequest(frame): PackedRequest) -> Option<(u8, AccountName, ClientInfo, Bytes, Bytes)> {
+    let mut reader = ByteReader::new(&frame);
+    let (hops, account_len) = (reader.u8()?.min(HOPS_MAX - 1), reader.u8()?);
+    let account = AccountName::parse(std::str::from_utf8(reader.take(account_len.into())?).ok()?).ok()?;
+    let client_len = reader.u16_le()?;
+    let client = serde_json::from_slice(reader.take(client_len.into())?).unwrap_or_default();
+    let subject_len = reader.u16_le()?;
+    let subject = frame.slice_ref(reader.take(subject_len.into())?);
+    Some((hops, account, client, subject, frame.slice_ref(reader.rest())))
 }
 
 #[cfg(test)]

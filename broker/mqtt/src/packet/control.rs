@@ -3,11 +3,12 @@
 use std::num::NonZeroU16;
 
 use bytes::BytesMut;
+use levee_protocol::reader::ByteReader;
 use rmqtt_codec::error::DecodeError;
 use rmqtt_codec::{v3, v5};
 use tokio_util::codec::{Decoder, Encoder};
 
-use super::{Frame, Reader, Version, kind, reason};
+use super::{Frame, ReadMqtt as _, Version, kind, reason};
 use crate::ending::Ending;
 
 /// The session expiry interval of a session that never expires.
@@ -29,7 +30,7 @@ pub(crate) fn version(frame: Frame<'_>) -> Result<Version, Ending> {
     if frame.kind() != kind::CONNECT {
         return Err(Ending::protocol_error("the first packet is not CONNECT"));
     }
-    let mut reader = Reader(frame.body);
+    let mut reader = ByteReader::new(frame.body);
     match (reader.binary(), reader.u8().map(|level| level & !BRIDGE)) {
         (Some(b"MQTT"), Some(4)) => Ok(Version::V3),
         (Some(b"MQTT"), Some(5)) => Ok(Version::V5),
@@ -87,12 +88,12 @@ pub(crate) fn decode(frame: Frame<'_>, version: Version) -> Result<v5::Packet, E
 
 /// The codec ignores these bits of a SUBSCRIBE packet. `None` if the packet is truncated.
 fn has_reserved_options(body: &[u8], version: Version) -> Option<bool> {
-    let mut reader = Reader(body);
-    reader.u16()?;
+    let mut reader = ByteReader::new(body);
+    reader.u16_be()?;
     let (properties, reserved) = if version == Version::V5 { (reader.variable()?, 0xC0) } else { (0, 0xFC) };
     reader.take(properties)?;
     let mut options = 0;
-    while !reader.0.is_empty() {
+    while !reader.is_empty() {
         reader.binary()?;
         options |= reader.u8()?;
     }

@@ -4,6 +4,8 @@
 pub(crate) mod control;
 pub(crate) mod publish;
 
+use levee_protocol::reader::ByteReader;
+
 use crate::ending::Ending;
 
 /// The first bytes of packets.
@@ -72,7 +74,7 @@ impl<'a> Frame<'a> {
     #[inline]
     pub(crate) fn first(input: &'a [u8], body_bytes_max: usize) -> Result<Option<Self>, Ending> {
         let Some((_, rest)) = input.split_first() else { return Ok(None) };
-        let mut reader = Reader(rest);
+        let mut reader = ByteReader::new(rest);
         let Some(len) = reader.variable() else {
             return if rest.len() < 4 {
                 Ok(None)
@@ -83,7 +85,7 @@ impl<'a> Frame<'a> {
         if len > body_bytes_max {
             return Err(Ending::too_large(len, body_bytes_max));
         }
-        Ok(reader.take(len).map(|body| Self { bytes: &input[..input.len() - reader.0.len()], body }))
+        Ok(reader.take(len).map(|body| Self { bytes: &input[..input.len() - reader.rest().len()], body }))
     }
 
     /// The first byte: the packet's type and flags.
@@ -107,8 +109,8 @@ impl Ack {
 
     /// Properties are diagnostics for the peer's log, and are skipped.
     pub(crate) fn parse(frame: Frame<'_>, version: Version) -> Result<Self, Ending> {
-        let mut reader = Reader(frame.body);
-        let id = reader.u16().filter(|id| *id != 0 && (version == Version::V5 || reader.0.is_empty()));
+        let mut reader = ByteReader::new(frame.body);
+        let id = reader.u16_be().filter(|id| *id != 0 && (version == Version::V5 || reader.is_empty()));
         let id = id.ok_or_else(|| Ending::malformed("invalid acknowledgment"))?;
         Ok(Self { kind: frame.kind(), id, code: reader.u8().unwrap_or(reason::SUCCESS) })
     }
@@ -124,49 +126,25 @@ impl Ack {
 }
 
 /// Reads the data types of section 1.5. `None` if the input ends early or is invalid.
-struct Reader<'a>(&'a [u8]);
+trait ReadMqtt<'a> {
+    fn variable(&mut self) -> Option<usize>;
+    fn binary(&mut self) -> Option<&'a [u8]>;
 
-impl<'a> Reader<'a> {
-    #[inline]
-    fn take(&mut self, len: usize) -> Option<&'a [u8]> {
-        self.0.split_off(..len)
+    fn text(&mut self) -> Option<&'a [u8]> {
+        self.binary().filter(|text| is_text(text))
     }
+}
 
-    #[inline]
-    fn u8(&mut self) -> Option<u8> {
-        self.0.split_off_first().copied()
-    }
-
-    #[inline]
-    fn u16(&mut self) -> Option<u16> {
-        Some(u16::from_be_bytes(self.take(2)?.try_into().ok()?))
-    }
-
-    fn u32(&mut self) -> Option<u32> {
-        Some(u32::from_be_bytes(self.take(4)?.try_into().ok()?))
-    }
-
+impl<'a> ReadMqtt<'a> for ByteReader<'a> {
     #[inline]
     fn variable(&mut self) -> Option<usize> {
-        let mut value = 0;
-        for shift in [0, 7, 14, 21] {
-            let byte = self.u8()?;
-            value |= usize::from(byte & 0x7F) << shift;
-            if byte < 0x80 {
-                return Some(value);
-            }
-        }
-        None
+        self.bounded_varint::<4>().map(|value| value as usize)
     }
 
     #[inline]
     fn binary(&mut self) -> Option<&'a [u8]> {
-        let len = self.u16()?;
+        let len = self.u16_be()?;
         self.take(len.into())
-    }
-
-    fn text(&mut self) -> Option<&'a [u8]> {
-        self.binary().filter(|text| is_text(text))
     }
 }
 
@@ -215,7 +193,7 @@ mod tests {
 
             put_variable(&mut out, value);
 
-            assert_eq!((Reader(&out).variable(), out.len()), (Some(value), variable_len(value)));
+            assert_eq!((ByteReader::new(&out).variable(), out.len()), (Some(value), variable_len(value)));
         }
     }
 

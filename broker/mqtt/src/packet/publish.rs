@@ -1,6 +1,8 @@
 //! Hot path: PUBLISH and its properties, without allocations.
 
-use super::{Frame, Reader, Version, kind, put_binary, put_variable, variable_len};
+use levee_protocol::reader::ByteReader;
+
+use super::{Frame, ReadMqtt as _, Version, kind, put_binary, put_variable, variable_len};
 use crate::ending::Ending;
 
 /// The fixed header's limit on the rest of a packet.
@@ -25,17 +27,17 @@ impl<'a> Publish<'a> {
     /// Reads a client's packet, and validates all but its topic.
     #[inline]
     pub(crate) fn parse(frame: Frame<'a>, version: Version) -> Result<Self, Ending> {
-        let (flags, mut reader) = (frame.kind(), Reader(frame.body));
+        let (flags, mut reader) = (frame.kind(), ByteReader::new(frame.body));
         let (qos, is_duplicate, retain) = ((flags >> 1) & 3, flags & 8 != 0, flags & 1 != 0);
         if qos == 3 {
             return Err(Ending::malformed("PUBLISH with QoS 3"));
         }
         let mut read = || {
             let topic = reader.binary()?;
-            let id = if qos == 0 { 0 } else { reader.u16().filter(|id| *id != 0)? };
+            let id = if qos == 0 { 0 } else { reader.u16_be().filter(|id| *id != 0)? };
             let len = if version == Version::V5 { reader.variable()? } else { 0 };
             let properties = reader.take(len)?;
-            Some(Self { topic, qos, id, is_duplicate, retain, properties, payload: reader.0 })
+            Some(Self { topic, qos, id, is_duplicate, retain, properties, payload: reader.rest() })
         };
         let publish = read().ok_or_else(|| Ending::malformed("PUBLISH is truncated or has packet id 0"))?;
         if !publish.properties.is_empty() {
@@ -92,13 +94,13 @@ pub(crate) enum Property<'a> {
 impl<'a> Property<'a> {
     /// The properties of a validated packet.
     pub(crate) fn all(encoded: &'a [u8]) -> impl Iterator<Item = Self> {
-        let mut reader = Reader(encoded);
+        let mut reader = ByteReader::new(encoded);
         std::iter::from_fn(move || Self::read(&mut reader))
     }
 
     pub(crate) fn validate(encoded: &'a [u8]) -> Result<(), Ending> {
-        let (mut reader, mut seen) = (Reader(encoded), 0_u64);
-        while let Some(&id) = reader.0.first() {
+        let (mut reader, mut seen) = (ByteReader::new(encoded), 0_u64);
+        while let Some(&id) = reader.rest().first() {
             let property = Self::read(&mut reader).ok_or_else(|| {
                 Ending::malformed(format!("PUBLISH has an invalid property with identifier {id}"))
             })?;
@@ -110,14 +112,14 @@ impl<'a> Property<'a> {
         Ok(())
     }
 
-    fn read(reader: &mut Reader<'a>) -> Option<Self> {
+    fn read(reader: &mut ByteReader<'a>) -> Option<Self> {
         Some(match reader.u8()? {
             0x01 => Self::IsUtf8(reader.u8().filter(|format| *format <= 1)? == 1),
-            0x02 => Self::ExpirySecs(reader.u32()?),
+            0x02 => Self::ExpirySecs(reader.u32_be()?),
             0x03 => Self::ContentType(reader.text()?),
             0x08 => Self::ResponseTopic(reader.text()?),
             0x09 => Self::Correlation(reader.binary()?),
-            0x23 => Self::TopicAlias(reader.u16()?),
+            0x23 => Self::TopicAlias(reader.u16_be()?),
             0x26 => Self::User(reader.text()?, reader.text()?),
             _ => return None,
         })
