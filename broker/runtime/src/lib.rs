@@ -8,6 +8,7 @@ pub mod clock;
 pub mod metric_names;
 pub mod net;
 pub mod nuid;
+pub mod pacer;
 pub mod rng;
 pub mod spans;
 pub mod tasks;

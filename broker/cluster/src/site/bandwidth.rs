@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use levee_runtime::pacer::Pacer;
 use tokio::time::Instant;
 
 /// Unused time that a sender may catch up on. It makes up for late timers.
@@ -19,16 +19,21 @@ const SLICE_BYTES_MAX: u64 = 256 << 10;
 pub(super) const UNLIMITED_DEMAND: u64 = u64::MAX;
 
 /// Spaces out the writes to one site. Each channel reserves one slice at a time, so busy channels get equal shares.
-#[derive(Debug, Default)]
-pub(super) struct Pacer {
+#[derive(Debug)]
+pub(super) struct BandwidthLimit {
     /// Bytes per second; 0 is no limit.
     rate: AtomicU64,
-    /// When everything reserved so far has been paid for.
-    paid_at: Mutex<Option<Instant>>,
+    pacer: Pacer,
     has_delayed: AtomicBool,
 }
 
-impl Pacer {
+impl Default for BandwidthLimit {
+    fn default() -> Self {
+        Self { rate: AtomicU64::new(0), pacer: Pacer::with_burst(BURST), has_delayed: AtomicBool::new(false) }
+    }
+}
+
+impl BandwidthLimit {
     pub(super) fn set_rate(&self, rate: Option<u64>) {
         self.rate.store(rate.map_or(0, |rate| rate.max(1)), Ordering::Relaxed);
     }
@@ -43,10 +48,7 @@ impl Pacer {
 
     /// Reserves bandwidth. Returns when the bytes may be written, or `None` for now.
     pub(super) fn reserve(&self, bytes: usize, now: Instant) -> Option<Instant> {
-        let cost = self.cost(bytes)?;
-        let mut paid_at = self.paid_at.lock();
-        let at = start(*paid_at, now) + cost;
-        *paid_at = Some(at);
+        let at = self.pacer.reserve(self.cost(bytes)?, now);
         (at > now).then(|| {
             self.has_delayed.store(true, Ordering::Relaxed);
             at
@@ -56,25 +58,18 @@ impl Pacer {
     /// Counts bytes that are written without waiting.
     pub(super) fn charge(&self, bytes: usize, now: Instant) {
         let Some(cost) = self.cost(bytes) else { return };
-        let mut paid_at = self.paid_at.lock();
-        let start = start(*paid_at, now);
-        *paid_at = Some((start + cost).min(now + DEBT_MAX).max(start));
+        self.pacer.charge(cost, DEBT_MAX, now);
     }
 
     /// Whether a channel had to wait since the last call.
     pub(super) fn take_has_delayed(&self, now: Instant) -> bool {
-        self.has_delayed.swap(false, Ordering::Relaxed) || self.paid_at.lock().is_some_and(|at| at > now)
+        self.has_delayed.swap(false, Ordering::Relaxed) || self.pacer.is_in_debt(now)
     }
 
     fn cost(&self, bytes: usize) -> Option<Duration> {
         let rate = self.rate.load(Ordering::Relaxed);
         (bytes as u64 * 1_000_000_000).checked_div(rate).map(Duration::from_nanos)
     }
-}
-
-fn start(paid_at: Option<Instant>, now: Instant) -> Instant {
-    let earliest = now.checked_sub(BURST).unwrap_or(now);
-    paid_at.map_or(earliest, |at| at.max(earliest))
 }
 
 /// This server's max-min fair share of `limit`, given the demands of the other servers in bytes per second.
@@ -107,7 +102,7 @@ mod tests {
 
     #[test]
     fn reservations_follow_the_rate_after_a_short_burst() {
-        let (pacer, now) = (Pacer::default(), clock::monotonic() + BURST);
+        let (pacer, now) = (BandwidthLimit::default(), clock::monotonic() + BURST);
         assert_eq!(pacer.reserve(1 << 20, now), None);
         pacer.set_rate(Some(1000));
 
@@ -120,7 +115,7 @@ mod tests {
 
     #[test]
     fn api_traffic_delays_replication_for_a_bounded_time() {
-        let (pacer, now) = (Pacer::default(), clock::monotonic());
+        let (pacer, now) = (BandwidthLimit::default(), clock::monotonic());
         pacer.set_rate(Some(1000));
 
         pacer.charge(1 << 20, now);

@@ -10,7 +10,7 @@ use levee_protocol::ids::AccountName;
 use levee_runtime::tasks::{Scope, Stop};
 use parking_lot::Mutex;
 
-use super::bandwidth::Pacer;
+use super::bandwidth::BandwidthLimit;
 use super::connection::Connection;
 use super::error::{Code, Failure};
 use super::refusal::{Reason, Refusals};
@@ -31,7 +31,7 @@ pub(super) struct Remote {
 pub(super) struct Traffic {
     pub(super) sent: AtomicU64,
     pub(super) received: AtomicU64,
-    pub(super) pacer: Pacer,
+    pub(super) pacer: BandwidthLimit,
 }
 
 #[derive(Default)]

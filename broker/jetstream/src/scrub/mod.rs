@@ -38,7 +38,7 @@ use levee_protocol::ids::GroupId;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::pacer::Pacer;
+use self::pacer::ReadLimit;
 use self::problems::Problems;
 use self::progress::Progress;
 use self::schedule::Schedule;
@@ -55,7 +55,7 @@ pub struct Scrubber {
     /// Wakes the driver after a request or a reload.
     changed: Notify,
     schedule: Schedule,
-    pacer: Pacer,
+    pacer: ReadLimit,
     problems: Problems,
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use levee_runtime::pacer::Pacer;
 use tokio::time::Instant;
 
 /// The least that a step costs, so that thousands of empty streams are paced too.
@@ -11,22 +11,15 @@ const STEP_COST_MIN: u64 = 16 << 10;
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
-pub(super) struct Pacer {
-    /// When the bytes that were read so far are paid for.
-    paid_at: Mutex<Option<Instant>>,
-}
+pub(super) struct ReadLimit(Pacer);
 
-impl Pacer {
+impl ReadLimit {
     /// Waits for as long as `bytes` take at `rate` bytes per second, after the bytes of earlier calls. Idle time earns no
     /// burst.
     pub(super) async fn wait(&self, bytes: u64, rate: u64) {
         let now = Instant::now();
         let cost = Duration::from_secs_f64(bytes.max(STEP_COST_MIN) as f64 / rate as f64);
-        let until = {
-            let mut paid_at = self.paid_at.lock();
-            let from = paid_at.map_or(now, |paid_at| paid_at.max(now));
-            *paid_at.insert(from + cost)
-        };
+        let until = self.0.reserve(cost, now);
         tokio::time::sleep_until(until.min(now + WAIT_MAX)).await;
     }
 }
@@ -37,7 +30,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_readers_share_the_rate_and_idle_time_earns_no_burst() {
-        let pacer = Pacer::default();
+        let pacer = ReadLimit::default();
         pacer.wait(1 << 20, 1 << 20).await;
         tokio::time::sleep(Duration::from_secs(60)).await;
         let began = Instant::now();
