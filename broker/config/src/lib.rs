@@ -37,6 +37,7 @@ mod routes;
 pub mod sharing;
 pub mod stream_limits;
 pub mod tls;
+mod url;
 mod websocket;
 
 use std::path::PathBuf;

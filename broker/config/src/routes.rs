@@ -2,8 +2,11 @@
 
 use super::accounts::Login;
 use super::grammar::{Entry, Problem};
-use super::options::{Read, all_or_problems, block_of, credential, each, host_port, other, seconds, texts};
+use super::options::{Read, all_or_problems, block_of, credential, each, other, seconds, texts};
+use super::url::{InvalidAddress, parse_address, split_user_info};
 use super::{Config, DraftCluster, Listen};
+
+const DEFAULT_PORT: u16 = 6222;
 
 /// A configured route to another node.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -81,43 +84,19 @@ pub(super) fn route(text: &str) -> Result<Route, String> {
     }
     let (login, rest) =
         login(rest).ok_or_else(|| refused(": in user and password, % begins a code like %40"))?;
-    let with_port = if rest.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok()) {
-        rest.to_owned()
-    } else {
-        format!("{rest}:6222")
-    };
-    match host_port(&with_port, "").map_err(|_| refused(""))? {
-        (host, Some(port)) if !host.is_empty() => Ok(Route { address: Listen { host, port }, login }),
-        _ => Err(refused(": it needs a host and a port")),
+    match parse_address(rest, DEFAULT_PORT) {
+        Ok(address) => Ok(Route { address, login }),
+        Err(InvalidAddress::Malformed) => Err(refused("")),
+        Err(InvalidAddress::Incomplete) => Err(refused(": it needs a host and a port")),
     }
 }
 
 /// Splits `user:password@` off a URL without a scheme. `None` if it is malformed.
 pub(super) fn login(url: &str) -> Option<(Option<Login>, &str)> {
-    let Some((login, rest)) = url.rsplit_once('@') else { return Some((None, url)) };
-    if login.is_empty() {
+    let (user_info, rest) = split_user_info(url);
+    if user_info.is_empty() {
         return Some((None, rest));
     }
-    let (user, password) = login.split_once(':').unwrap_or((login, ""));
-    Some((Some(Login::unrestricted(decoded(user)?, decoded(password)?)), rest))
-}
-
-/// Percent-decodes a URL component.
-fn decoded(text: &str) -> Option<String> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
-    loop {
-        rest = match rest {
-            [] => return String::from_utf8(bytes).ok(),
-            [b'%', high, low, rest @ ..] => {
-                bytes.push(u8::try_from(digit(*high)? * 16 + digit(*low)?).ok()?);
-                rest
-            }
-            [b'%', ..] => return None,
-            [byte, rest @ ..] => {
-                bytes.push(*byte);
-                rest
-            }
-        };
-    }
+    let (user, password) = user_info.decode().filter(|_| user_info.has_valid_escapes())?;
+    Some((Some(Login::unrestricted(user, password.unwrap_or_default())), rest))
 }

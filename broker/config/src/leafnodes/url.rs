@@ -2,10 +2,8 @@
 
 use std::fmt;
 
-use percent_encoding::percent_decode_str;
-
 use crate::Listen;
-use crate::options::host_port;
+use crate::url::{parse_address, split_user_info};
 
 const DEFAULT_PORT: u16 = 7422;
 
@@ -34,27 +32,18 @@ impl LeafUrl {
             return Err("it contains a space");
         }
         let (scheme, rest) = text.split_once("://").unwrap_or(("nats", text));
-        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (user_info, rest) = split_user_info(rest);
         let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-        let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| !port.ends_with(']'));
-        let authority = if has_port { authority.to_owned() } else { format!("{authority}:{DEFAULT_PORT}") };
-        let address = match host_port(&authority, "") {
-            Ok((host, Some(port @ 1..))) if !host.is_empty() => Listen { host, port },
-            _ => return Err("it needs a host, and a port between 1 and 65535"),
-        };
-        let decoded = |text: &str| {
-            let text = percent_decode_str(text).decode_utf8();
-            text.map(String::from).map_err(|_| "its user or password is not UTF-8")
-        };
-        let (user, password) =
-            login.split_once(':').map_or((login, None), |(user, password)| (user, Some(password)));
+        let address = parse_address(authority, DEFAULT_PORT)
+            .map_err(|_| "it needs a host, and a port between 1 and 65535")?;
+        let (user, password) = user_info.decode().ok_or("its user or password is not UTF-8")?;
         let scheme = scheme.to_ascii_lowercase();
         Ok(Self {
             address,
             is_websocket: matches!(scheme.as_str(), "ws" | "wss"),
             is_encrypted: matches!(scheme.as_str(), "tls" | "wss"),
-            user: decoded(user)?,
-            password: password.map(decoded).transpose()?,
+            user,
+            password,
             path: path.trim_end_matches('/').to_owned(),
         })
     }

@@ -7,10 +7,10 @@ use rustls::pki_types::DnsName;
 
 use crate::grammar::{Element, Entry, Problem, Value};
 use crate::options::{
-    Read, all_or_problems, block_of, boolean, credential, each, host_port, listen, mismatch, other,
-    storage_size, texts,
+    Read, all_or_problems, block_of, boolean, credential, each, listen, mismatch, other, storage_size, texts,
 };
 use crate::tls::{Pair, Tls};
+use crate::url::parse_address;
 use crate::{Config, Listen, Source};
 
 /// The UDP port of a URL or `listen` address that names none.
@@ -214,11 +214,7 @@ fn read_urls(entry: &Entry) -> Read<Vec<Listen>> {
 
 fn url(text: &str) -> Option<Listen> {
     let address = text.strip_prefix("quic://")?.trim_end_matches('/');
-    let has_port = address.contains(':') && !address.ends_with(']');
-    let address = if has_port { address.to_owned() } else { format!("{address}:{DEFAULT_PORT}") };
-    let (host, port) = host_port(&address, "").ok()?;
-    let port = port.filter(|port| *port != 0 && !host.is_empty())?;
-    Some(Listen { host, port })
+    parse_address(address, DEFAULT_PORT).ok()
 }
 
 fn read_accounts(entry: &Entry) -> Read<BTreeSet<AccountName>> {
