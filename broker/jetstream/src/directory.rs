@@ -14,6 +14,9 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::subject::{Trie, has_wildcard};
 use parking_lot::RwLock;
+use tokio::time::Instant;
+
+use crate::leader_wait::{LeaderWait, LeaderWaiters};
 
 /// One node's view of streams and their leaders.
 pub struct Directory {
@@ -23,6 +26,7 @@ pub struct Directory {
     /// Incremented when cached lookups may be stale.
     generation: AtomicU64,
     observer: OnceLock<Observer>,
+    waiters: LeaderWaiters,
 }
 
 /// Called, with no lock held, after a stream or its leader changed.
@@ -112,6 +116,7 @@ impl Directory {
             leaders: RwLock::default(),
             generation: AtomicU64::new(1),
             observer: OnceLock::new(),
+            waiters: LeaderWaiters::default(),
         }
     }
 
@@ -141,6 +146,12 @@ impl Directory {
         if let Some((observer, account)) = self.observer.get().zip(account) {
             observer(self, &account, group);
         }
+        self.waiters.wake(group);
+    }
+
+    /// Begins a wait that notices changes of a stream's leader and of its assignment.
+    pub(crate) fn leader_wait(&self, group: GroupId, deadline: Instant) -> LeaderWait<'_> {
+        self.waiters.wait(group, deadline)
     }
 
     /// The groups of an account's streams.
@@ -437,6 +448,20 @@ mod tests {
         assert_eq!(directory.capturing(&account, b"orders.1"), None);
         assert_eq!(directory.capturing(&account, b"new.orders.1"), Some(GroupId(21)));
         assert!(directory.is_gone(GroupId(20)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_assignment_and_a_leader_each_end_the_pause_of_a_request() {
+        let (directory, began, hour) =
+            (Directory::new(), levee_runtime::clock::monotonic(), Duration::from_secs(3600));
+        let mut wait = directory.leader_wait(GroupId(20), began + hour);
+
+        directory.adopt(GroupId(20), Some(&assignment(20, "ORDERS", "orders")));
+        assert!(wait.next_attempt(hour).await);
+        directory.leads(GroupId(20), 1, NodeId(2));
+        assert!(wait.next_attempt(hour).await);
+
+        assert_eq!(began.elapsed(), Duration::ZERO);
     }
 
     #[test]

@@ -17,6 +17,7 @@ pub mod directory;
 pub mod forwarder;
 mod identity;
 mod lanes;
+mod leader_wait;
 mod leaf_interest;
 pub mod meta;
 pub mod mirror;

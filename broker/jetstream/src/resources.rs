@@ -22,6 +22,7 @@ use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::ResourceChange;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
+use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 
 use crate::JetStream;
@@ -140,9 +141,11 @@ pub fn require_level(jetstream: &JetStream) -> Result<(), ApiError> {
 
 async fn call_leader(jetstream: &JetStream, request: Request) -> Result<(), ApiError> {
     let meta = jetstream.meta();
+    let deadline = clock::monotonic() + TIMEOUT;
     let call = async {
+        let mut wait = meta.leader_wait(deadline);
         let applied = loop {
-            if let Some(leader) = meta.group().and_then(|group| group.leadership().borrow().leader) {
+            if let Some(leader) = meta.leader() {
                 match jetstream.peers().call(leader, ResourcesRpc, Json(request.clone()), TIMEOUT).await {
                     Ok(Some(Json(applied))) => break applied?,
                     // The change may have been applied, so it is not sent again.
@@ -152,7 +155,10 @@ async fn call_leader(jetstream: &JetStream, request: Request) -> Result<(), ApiE
                     Ok(None) | Err(_) => {}
                 }
             }
-            tokio::time::sleep(RETRY_INTERVAL).await;
+            // A change that is sent at the deadline would be applied, but reported as failed.
+            if !wait.next_attempt(RETRY_INTERVAL).await || clock::monotonic() >= deadline {
+                return Err(ApiError::not_available());
+            }
         };
         let mut changes = meta.changes();
         while meta.group().is_none_or(|group| group.applied_next() < applied) {
@@ -161,5 +167,5 @@ async fn call_leader(jetstream: &JetStream, request: Request) -> Result<(), ApiE
         }
         Ok(())
     };
-    tokio::time::timeout(TIMEOUT, call).await.unwrap_or_else(|_| Err(ApiError::not_available()))
+    tokio::time::timeout_at(deadline, call).await.unwrap_or_else(|_| Err(ApiError::not_available()))
 }

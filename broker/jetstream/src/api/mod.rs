@@ -77,12 +77,14 @@ use crate::api::context::{ApiResult, Context, non_retryable};
 use crate::api::peer_call::call;
 use crate::api::read_queue::Load;
 use crate::api::sourcing::IdentityCheck;
+use crate::leader_wait::LeaderWait;
 use crate::stream::{Leader, forward, no_responders};
 use crate::{JetStream, advisory};
 
 /// How long a request waits for a leader before it fails. Clients wait five seconds.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
-const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The longest pause between two attempts.
+const LEADER_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How often a pending RPC checks whether its peer is unresponsive.
 const LIVENESS_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A peer that is silent this long has missed a heartbeat, and requests to it release their permits.
@@ -240,15 +242,19 @@ async fn answer(
     body: &[u8],
 ) -> Option<Vec<u8>> {
     let attempt = |turn| try_for_client(jetstream, caller, begun, subject, body, turn);
-    Some(match try_until_answered(turns, &jetstream.permits().leader_waits, begun, attempt).await? {
-        Ok(answer) => answer,
-        Err(error) => {
-            jetstream.api_stats().record(caller.account, true);
-            let request = parse(jetstream, subject)?;
-            let cause = unavailable::cause(jetstream, caller.account, &request).await;
-            request.endpoint.failure(&cause.unwrap_or(error))
-        }
-    })
+    let begin_wait = || leader_wait(jetstream, caller.account, subject, begun);
+    Some(
+        match try_until_answered(turns, &jetstream.permits().leader_waits, begun, begin_wait, attempt).await?
+        {
+            Ok(answer) => answer,
+            Err(error) => {
+                jetstream.api_stats().record(caller.account, true);
+                let request = parse(jetstream, subject)?;
+                let cause = unavailable::cause(jetstream, caller.account, &request).await;
+                request.endpoint.failure(&cause.unwrap_or(error))
+            }
+        },
+    )
 }
 
 /// One attempt. Info of a stream that has been leaderless for long comes from its remaining replicas.
@@ -271,10 +277,11 @@ async fn try_for_client(
 
 /// Retries while no node can respond, for as long as a client waits. The permit is released between attempts,
 /// so requests for leaderless streams do not block the others.
-async fn try_until_answered<F: Future<Output = Option<ApiResult>>>(
+async fn try_until_answered<'a, F: Future<Output = Option<ApiResult>>>(
     turns: &Arc<Semaphore>,
     leader_waits: &Semaphore,
     begun: Instant,
+    begin_wait: impl Fn() -> LeaderWait<'a>,
     attempt: impl Fn(ExecutionPermit) -> F,
 ) -> Option<ApiResult> {
     let mut place = None;
@@ -285,6 +292,8 @@ async fn try_until_answered<F: Future<Output = Option<ApiResult>>>(
         if begun.elapsed() >= LEADER_TIMEOUT {
             return Some(Err(ApiError::not_available()));
         }
+        // Most requests need no wait, so the first attempt has none, and the second follows it without a pause.
+        let wait = place.is_some().then(&begin_wait);
         let answer = attempt(turn).await?;
         if !is_unavailable(&answer) {
             return Some(answer);
@@ -294,7 +303,25 @@ async fn try_until_answered<F: Future<Output = Option<ApiResult>>>(
         if place.is_none() {
             return Some(answer);
         }
-        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+        if let Some(mut wait) = wait {
+            wait.next_attempt(LEADER_RETRY_INTERVAL).await;
+        }
+    }
+}
+
+/// Begins a wait for the leader that handles a request, which arrived at `begun`. It follows [`handler_node`].
+fn leader_wait<'a>(
+    jetstream: &'a JetStream,
+    account: &AccountName,
+    subject: &[u8],
+    begun: Instant,
+) -> LeaderWait<'a> {
+    let (directory, deadline) = (jetstream.directory(), begun + LEADER_TIMEOUT);
+    let request =
+        parse(jetstream, subject).filter(|request| !matches!(request.endpoint.scope(), Scope::Meta));
+    match request.and_then(|request| directory.group(account, request.stream)) {
+        Some(group) => directory.leader_wait(group, deadline),
+        None => jetstream.meta().leader_wait(deadline),
     }
 }
 
@@ -687,18 +714,20 @@ mod tests {
         let begun = clock::monotonic();
         let nobody: ApiResult = Err(ApiError::not_available());
         let somebody: ApiResult = Ok(b"info".to_vec());
+        let wait = || LeaderWait::of_replica(None, begun + LEADER_TIMEOUT);
 
-        let waits = try_until_answered(&turns, &leader_waits, begun, |_| ready(Some(nobody.clone())));
+        let waits = try_until_answered(&turns, &leader_waits, begun, wait, |_| ready(Some(nobody.clone())));
         let comes_later = async {
-            tokio::time::sleep(LEADER_POLL_INTERVAL / 2).await;
+            tokio::time::sleep(LEADER_RETRY_INTERVAL / 2).await;
             let answer =
-                try_until_answered(&turns, &leader_waits, begun, |_| ready(Some(somebody.clone()))).await;
+                try_until_answered(&turns, &leader_waits, begun, wait, |_| ready(Some(somebody.clone())))
+                    .await;
             (answer, begun.elapsed())
         };
         let (refused, (answer, after)) = tokio::join!(waits, comes_later);
 
         assert_eq!(answer, Some(somebody));
-        assert!(after < LEADER_POLL_INTERVAL, "it waited {after:?}");
+        assert!(after < LEADER_RETRY_INTERVAL, "it waited {after:?}");
         assert_eq!(refused, Some(nobody));
         assert!(begun.elapsed() >= LEADER_TIMEOUT);
     }

@@ -16,8 +16,9 @@ use tokio::time::Instant;
 
 use crate::JetStream;
 use crate::api::{
-    Caller, LEADER_POLL_INTERVAL, LEADER_TIMEOUT, call, direct_get, no_responders, parse, read_queue,
+    Caller, LEADER_RETRY_INTERVAL, call, direct_get, leader_wait, no_responders, parse, read_queue,
 };
+use crate::leader_wait::LeaderWait;
 use crate::stream::forward;
 
 /// Retries a get, which arrived at `since`, until a leader serves it.
@@ -38,8 +39,9 @@ pub(super) fn wait(
     let get = Inbound::one(MessageRef { subject, reply, payload, ..MessageRef::default() });
     let (jetstream, account) = (Arc::clone(jetstream), account.clone());
     tasks::spawn("direct get that waits for a leader", async move {
-        if !retry_until_served(since, || try_serve(&jetstream, &account, &get)).await {
-            let item = &get.items[0];
+        let item = &get.items[0];
+        let wait = leader_wait(&jetstream, &account, get.subject(item), since);
+        if !retry_until_served(wait, || try_serve(&jetstream, &account, &get)).await {
             no_responders(jetstream.router(), &account, get.reply(item), get.subject(item));
         }
         drop(place);
@@ -47,12 +49,14 @@ pub(super) fn wait(
 }
 
 /// Retries `attempt`. False if it did not succeed within the time that a client waits.
-async fn retry_until_served<F: Future<Output = bool>>(begun: Instant, attempt: impl Fn() -> F) -> bool {
+async fn retry_until_served<F: Future<Output = bool>>(
+    mut wait: LeaderWait<'_>,
+    attempt: impl Fn() -> F,
+) -> bool {
     while !attempt().await {
-        if begun.elapsed() >= LEADER_TIMEOUT {
+        if !wait.next_attempt(LEADER_RETRY_INTERVAL).await {
             return false;
         }
-        tokio::time::sleep(LEADER_POLL_INTERVAL).await;
     }
     true
 }
@@ -99,22 +103,24 @@ mod tests {
     use levee_runtime::clock;
 
     use super::*;
+    use crate::api::LEADER_TIMEOUT;
 
     #[tokio::test(start_paused = true)]
     async fn a_get_is_retried_until_served_and_rejected_when_its_client_times_out() {
         let begun = clock::monotonic();
+        let wait = |begun| LeaderWait::of_replica(None, begun + LEADER_TIMEOUT);
         let tried = Cell::new(0);
         let third = || {
             tried.set(tried.get() + 1);
             ready(tried.get() == 3)
         };
 
-        assert!(retry_until_served(begun, third).await);
+        assert!(retry_until_served(wait(begun), third).await);
         assert_eq!(tried.get(), 3);
         assert!(begun.elapsed() < LEADER_TIMEOUT);
 
         let begun = clock::monotonic();
-        assert!(!retry_until_served(begun, || ready(false)).await);
+        assert!(!retry_until_served(wait(begun), || ready(false)).await);
         assert!(begun.elapsed() >= LEADER_TIMEOUT);
     }
 }

@@ -125,8 +125,8 @@ pub async fn begin(
     client: &advisory::ClientInfo,
 ) -> Option<Result<String, ApiError>> {
     let request = Request::Begin { group, client: Box::new(client.clone()) };
-    let started = clock::monotonic();
-    while started.elapsed() < LEADER_TIMEOUT {
+    let mut wait = jetstream.directory().leader_wait(group, clock::monotonic() + LEADER_TIMEOUT);
+    loop {
         if let Some(leader) = jetstream.directory().leader(group)
             && let Ok(response) = call_node(jetstream.peers(), leader, request.clone()).await
         {
@@ -136,9 +136,10 @@ pub async fn begin(
                 Response::Listening(subject) => return Some(Ok(subject)),
             }
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        if !wait.next_attempt(POLL_INTERVAL).await {
+            return None;
+        }
     }
-    None
 }
 
 /// Deletes a stream whose archive will never be sent.
@@ -165,18 +166,18 @@ async fn answer(jetstream: Arc<JetStream>, Json(request): Json<Request>) -> Resp
 
 /// Reports a restore's outcome to the meta group. True if the stream exists afterwards.
 async fn end(jetstream: &Arc<JetStream>, group: GroupId, complete: bool) -> bool {
-    let started = clock::monotonic();
-    while started.elapsed() < END_TIMEOUT {
-        let leader = jetstream.meta().group().and_then(|meta| meta.leadership().borrow().leader);
-        if let Some(leader) = leader
+    let mut wait = jetstream.meta().leader_wait(clock::monotonic() + END_TIMEOUT);
+    loop {
+        if let Some(leader) = jetstream.meta().leader()
             && let Ok(Response::Ended(exists)) =
                 call_node(jetstream.peers(), leader, Request::End { group, complete }).await
         {
             return exists;
         }
-        tokio::time::sleep(RETRY_INTERVAL).await;
+        if !wait.next_attempt(RETRY_INTERVAL).await {
+            return false;
+        }
     }
-    false
 }
 
 /// Proposes the end of a restore. `None` if the outcome is unknown.

@@ -18,12 +18,15 @@ use std::sync::{Arc, OnceLock};
 
 use levee_broker_core::meta::{MetaMachine, MetaReply, Touched};
 use levee_protocol::command::MetaCommand;
-use levee_protocol::ids::GroupId;
+use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{Group, ProposeError};
 use levee_storage::Storage;
 use levee_storage::kind::INLINE;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::leader_wait::LeaderWait;
 
 /// This node's copy of the meta state.
 pub struct Meta {
@@ -66,6 +69,16 @@ impl Meta {
     #[must_use]
     pub fn group(&self) -> Option<&Group> {
         std::iter::successors(self.group.get(), |attached| attached.next.get()).last().map(|last| &last.group)
+    }
+
+    /// The leader that this node's replica knows.
+    pub(crate) fn leader(&self) -> Option<NodeId> {
+        self.group()?.leadership().borrow().leader
+    }
+
+    /// Begins a wait that notices changes of the meta leader.
+    pub(crate) fn leader_wait(&self, deadline: Instant) -> LeaderWait<'static> {
+        LeaderWait::of_replica(self.group().map(Group::leadership), deadline)
     }
 
     /// Attaches the opened group to the state. A staged copy becomes the state.
@@ -160,7 +173,6 @@ impl Meta {
 mod tests {
     use std::time::Duration;
 
-    use levee_protocol::ids::NodeId;
     use levee_raft::LocalNetwork;
 
     use super::*;

@@ -13,6 +13,7 @@ use levee_protocol::api::{ApiError, StreamInfo, StreamState};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
+use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -31,7 +32,6 @@ const REACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a list of infos waits for acks and expiry to be applied. Well within [`RESPONSE_TIMEOUT`].
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-const REACHABLE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Sentinel revision for a deleted stream.
 const DELETED: u64 = u64::MAX;
 
@@ -153,21 +153,22 @@ impl Detail {
 pub async fn from_leaders(
     jetstream: &Arc<JetStream>,
     mut wanted: BTreeMap<GroupId, u64>,
-    patience: Duration,
+    timeout: Duration,
 ) -> BTreeMap<GroupId, StreamInfo> {
     let mut found = BTreeMap::new();
+    let deadline = clock::monotonic() + timeout;
     let gather = async {
-        loop {
-            query_leaders(jetstream, &wanted, (patience, Detail::All), &mut found).await;
+        while let Some(&first) = wanted.keys().next() {
+            let mut wait = jetstream.directory().leader_wait(first, deadline);
+            query_leaders(jetstream, &wanted, (timeout, Detail::All), &mut found).await;
             wanted.retain(|group, _| !found.contains_key(group));
-            if wanted.is_empty() {
+            if wanted.is_empty() || !wait.next_attempt(POLL_INTERVAL).await {
                 return;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     // On timeout, `found` has the partial results.
-    let _ = tokio::time::timeout(patience, gather).await;
+    let _ = tokio::time::timeout_at(deadline, gather).await;
     found
 }
 
@@ -213,7 +214,7 @@ pub async fn from_replicas(
 async fn query_leaders(
     jetstream: &Arc<JetStream>,
     wanted: &BTreeMap<GroupId, u64>,
-    (patience, detail): (Duration, Detail),
+    (timeout, detail): (Duration, Detail),
     found: &mut BTreeMap<GroupId, StreamInfo>,
 ) {
     let mut by_node: BTreeMap<NodeId, Vec<(GroupId, u64)>> = BTreeMap::new();
@@ -222,7 +223,7 @@ async fn query_leaders(
             by_node.entry(node).or_default().push((*group, *revision));
         }
     }
-    let patience_ms = patience.as_millis().try_into().unwrap_or(u64::MAX);
+    let patience_ms = timeout.as_millis().try_into().unwrap_or(u64::MAX);
     let calls = by_node.into_iter().map(|(node, wanted)| {
         query_node(jetstream, node, StreamInfosRequest { wanted, patience_ms, held: false, detail })
     });
@@ -240,8 +241,8 @@ async fn query_node(
     if node == jetstream.node() {
         return local_infos(jetstream, &request).await;
     }
-    let patience = Duration::from_millis(request.patience_ms);
-    match jetstream.peers().call(node, StreamInfosRpc, Json(request), patience + RESPONSE_TIMEOUT).await {
+    let timeout = Duration::from_millis(request.patience_ms);
+    match jetstream.peers().call(node, StreamInfosRpc, Json(request), timeout + RESPONSE_TIMEOUT).await {
         Ok(response) => response.infos,
         Err(_) => Vec::new(),
     }
@@ -281,17 +282,14 @@ fn proxies(jetstream: &JetStream) -> Vec<NodeId> {
 }
 
 async fn reachable_here(jetstream: &JetStream, group: GroupId, revision: u64) {
-    let mut waited = Duration::ZERO;
+    let mut wait = jetstream.directory().leader_wait(group, clock::monotonic() + REACHABLE_TIMEOUT);
     // Two nodes that just joined may not be connected to each other yet.
     let is_near = |node| jetstream.nodes().is_connected(node);
-    let has_come = || match revision {
+    let is_reachable = || match revision {
         DELETED => jetstream.directory().is_gone(group),
         revision => jetstream.directory().leader_as_of(group, revision).is_some_and(is_near),
     };
-    while !has_come() && waited < REACHABLE_TIMEOUT {
-        tokio::time::sleep(REACHABLE_POLL_INTERVAL).await;
-        waited += REACHABLE_POLL_INTERVAL;
-    }
+    while !is_reachable() && wait.next_attempt(POLL_INTERVAL).await {}
 }
 
 /// Answered when the peer can route publishes to a revision of a stream, or has removed the stream.
@@ -351,13 +349,13 @@ async fn local_leader_infos(
 ) -> Vec<(GroupId, StreamInfo)> {
     let wanted = &request.wanted;
     // Adoption takes milliseconds, and there is no point in waiting if another node leads.
-    let patience = Duration::from_millis(request.patience_ms.min(500));
+    let timeout = Duration::from_millis(request.patience_ms.min(500));
     if matches!(request.detail, Detail::All) {
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(jetstream, wanted)).await;
     }
     let mut waited = Duration::ZERO;
     loop {
-        let is_last = waited >= patience;
+        let is_last = waited >= timeout;
         let found: Vec<(GroupId, StreamInfo)> = wanted
             .iter()
             .filter_map(|(group, revision)| {
@@ -396,7 +394,6 @@ async fn catch_up(jetstream: &JetStream, wanted: &[(GroupId, u64)]) {
 #[cfg(test)]
 mod tests {
     use levee_raft::LocalNetwork;
-    use levee_runtime::clock;
     use levee_storage::MemoryDisk;
 
     use super::*;
