@@ -3,6 +3,8 @@
 //! The rule is on subjects because only the client's server knows its permissions, while the request may be handled by another
 //! server, in another site, or behind an import with any prefix.
 
+use levee_protocol::api::Endpoint;
+
 /// The operations of `LEVEE.SITE` that stop or start a stream's writes.
 const ROLE_CHANGES: [&str; 4] = ["FENCE", "RECLAIM", "PROMOTE", "REJOIN"];
 
@@ -10,7 +12,7 @@ const ROLE_CHANGES: [&str; 4] = ["FENCE", "RECLAIM", "PROMOTE", "REJOIN"];
 pub(super) fn implied_subject(subject: &[u8]) -> Option<String> {
     let (prefix, request) = std::str::from_utf8(subject).ok()?.rsplit_once(".LEVEE.SITE.")?;
     let (operation, stream) = request.split_once('.')?;
-    ROLE_CHANGES.contains(&operation).then(|| format!("{prefix}.STREAM.UPDATE.{stream}"))
+    ROLE_CHANGES.contains(&operation).then(|| Endpoint::StreamUpdate.target(&[stream]).subject_under(prefix))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use levee_broker_core::permission::{Permissions, Replies};
+use levee_protocol::api::call::SUBJECT_START;
 use levee_runtime::clock;
 use parking_lot::Mutex;
 
@@ -71,7 +72,7 @@ impl PermissionChecker {
     /// The cacheable verdict on a subject. An API request gets the same verdict with and without the domain.
     pub fn authorize_publish(&self, subject: &[u8]) -> Verdict {
         let call = self.domain_prefix.as_ref().and_then(|prefix| subject.strip_prefix(&**prefix));
-        let call = call.map(|call| [b"$JS.API.", call].concat());
+        let call = call.map(|call| [SUBJECT_START.as_bytes(), call].concat());
         let subject = call.as_deref().unwrap_or(subject);
         let may_publish = |subject: &[u8]| self.permissions.may_publish(subject);
         match &self.replies {

@@ -6,6 +6,7 @@ mod url;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use levee_protocol::api::call;
 use levee_protocol::ids::AccountName;
 
 pub use self::remote::LeafRemote;
@@ -277,9 +278,12 @@ impl LeafNodes {
     pub fn default_domain_mappings(&self) -> impl Iterator<Item = (&AccountName, Mapping)> {
         let named = self.default_domains.iter().filter(|(_, domain)| !domain.is_empty());
         named.filter_map(|(account, domain)| {
-            let destination =
-                Destination { subject: format!("$JS.{domain}.API.>"), weight: 100, cluster: None };
-            Some((account, Mapping::new("$JS.API.>", vec![destination]).ok()?))
+            let destination = Destination {
+                subject: format!("{}.>", call::domain_prefix(domain)),
+                weight: 100,
+                cluster: None,
+            };
+            Some((account, Mapping::new(call::ALL_SUBJECTS, vec![destination]).ok()?))
         })
     }
 

@@ -170,7 +170,7 @@ impl Forwarder {
         from: &ClientInfo,
         messages: Inbound,
     ) -> Option<BoxFuture<'static, ()>> {
-        let (by_node, now) = (from.remote.is_none(), clock::monotonic());
+        let (by_node, now) = (!from.may_request(), clock::monotonic());
         let batch = Batch { account: from.account.clone(), messages, accepted_at: now, is_in_doubt: false };
         let stream = self.find(group).unwrap_or_else(|| self.activate(group));
         let mut pending = stream.pending.lock();

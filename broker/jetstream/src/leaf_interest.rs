@@ -3,34 +3,26 @@
 //! A hub with a link to every node of this cluster sends a stream's messages, acks, pulls and direct gets to the
 //! stream's leader. They stay in order that way, and follow the interest in their reply subjects on the same link.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use levee_protocol::api::{Endpoint, call};
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_router::Router;
 use levee_router::leaf::Served;
 
 use crate::directory::Directory;
 
-/// The API without pulls and direct gets, which are announced for each stream.
-const API: &[&str] = &[
-    "INFO",
-    "ACCOUNT.>",
-    "CONSUMER.CREATE.>",
-    "CONSUMER.DELETE.>",
-    "CONSUMER.DURABLE.>",
-    "CONSUMER.INFO.>",
-    "CONSUMER.LEADER.>",
-    "CONSUMER.LIST.>",
-    "CONSUMER.NAMES.>",
-    "CONSUMER.PAUSE.>",
-    "CONSUMER.PEER.>",
-    "CONSUMER.RESET.>",
-    "CONSUMER.UNPIN.>",
-    "LEVEE.>",
-    "META.>",
-    "SERVER.>",
-    "STREAM.>",
-];
+/// Filters for the API without pulls and direct gets, which are announced for each stream. They are as short as that allows.
+fn api_filters() -> BTreeSet<String> {
+    let for_all = |endpoint: &&Endpoint| !matches!(endpoint, Endpoint::ConsumerNext | Endpoint::DirectGet);
+    let filter = |endpoint: &Endpoint| match endpoint.words().split('.').collect::<Vec<_>>()[..] {
+        [kind @ "CONSUMER", operation, ..] => format!("{kind}.{operation}.>"),
+        [kind, _, ..] => format!("{kind}.>"),
+        _ => endpoint.words().to_owned(),
+    };
+    Endpoint::ALL.iter().filter(for_all).map(filter).collect()
+}
 
 /// Announces the streams of a directory.
 pub(crate) struct LeafInterest {
@@ -48,7 +40,7 @@ impl LeafInterest {
         node: NodeId,
         domain: &str,
     ) -> Arc<Self> {
-        let domain_prefix = (!domain.is_empty()).then(|| format!("$JS.{domain}.API."));
+        let domain_prefix = (!domain.is_empty()).then(|| format!("{}.", call::domain_prefix(domain)));
         let interest = Arc::new(Self { router: Arc::clone(router), node, domain_prefix });
         let observer = Arc::downgrade(&interest);
         directory.observe(Box::new(move |directory, account, group| {
@@ -61,7 +53,7 @@ impl LeafInterest {
 
     /// Announces everything of an account that has got its first link.
     pub(crate) fn announce(&self, directory: &Directory, account: &AccountName) {
-        let api = API.iter().flat_map(|request| self.api_subjects(request));
+        let api = api_filters().into_iter().flat_map(|request| self.api_subjects(&request));
         let api = api.map(|filter| Served { filter, is_preferred_here: true });
         self.router.leaves().serve(account, ("JetStream API", 0), || api.collect());
         for group in directory.groups_of(account) {
@@ -87,17 +79,17 @@ impl LeafInterest {
             filters.extend(in_domain);
         }
         filters.extend(["ACK", "FC", "SNAPSHOT.*"].map(|kind| format!("$JS.{kind}.{name}.>")));
-        filters.extend(self.api_subjects(&format!("CONSUMER.MSG.NEXT.{name}.*")));
+        filters.extend(self.api_subjects(&format!("{}.{name}.*", Endpoint::ConsumerNext.words())));
         if stream.allows_direct {
-            filters.extend(self.api_subjects(&format!("DIRECT.GET.{name}")));
-            filters.extend(self.api_subjects(&format!("DIRECT.GET.{name}.>")));
+            filters.extend(self.api_subjects(&format!("{}.{name}", Endpoint::DirectGet.words())));
+            filters.extend(self.api_subjects(&format!("{}.{name}.>", Endpoint::DirectGet.words())));
         }
         filters
     }
 
     /// The subjects of a request. The one without a domain is announced only on links that share JetStream.
     fn api_subjects(&self, request: &str) -> Vec<String> {
-        let prefixes = self.domain_prefix.as_deref().into_iter().chain(["$JS.API."]);
+        let prefixes = self.domain_prefix.as_deref().into_iter().chain([call::SUBJECT_START]);
         prefixes.map(|prefix| format!("{prefix}{request}")).collect()
     }
 }

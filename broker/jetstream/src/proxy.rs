@@ -292,7 +292,9 @@ impl Sink for Proxy {
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         // The node's own publishes, such as traces, have subjects that a client chose without a permission
         // check.
-        from.remote?;
+        if !from.may_request() {
+            return None;
+        }
         let target = |item: &InboundItem| Target::of(batch.subject(item));
         let runs = batch.items.chunk_by(|a, b| target(a) == target(b));
         let nodes: BTreeSet<NodeId> = runs

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use levee_cluster::kinds::Forward;
+use levee_protocol::api::call;
 use levee_protocol::api::{AckKind, AckReply};
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::subject::has_empty_token;
@@ -20,7 +21,7 @@ use crate::remote_api::{self, RemoteApi};
 use crate::stream::no_responders::reject_acks;
 use crate::stream::{LeaderHandle, forward};
 
-const API_PREFIX: &[u8] = b"$JS.API.";
+const API_PREFIX: &[u8] = call::SUBJECT_START.as_bytes();
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 const FLOW_PREFIX: &[u8] = b"$JS.FC.";
 
@@ -47,7 +48,8 @@ impl StreamServices {
             transfers: Arc::new(TransferSink::new(Arc::clone(&jetstream))),
             remote: RemoteApi::new(&jetstream),
             leaves: LeafInterest::follow(jetstream.directory(), jetstream.router(), jetstream.node(), domain),
-            domain_prefix: (!domain.is_empty()).then(|| format!("$JS.{domain}.API.").into_bytes()),
+            domain_prefix: (!domain.is_empty())
+                .then(|| format!("{}.", call::domain_prefix(domain)).into_bytes()),
             jetstream,
         })
     }
@@ -195,7 +197,9 @@ impl Sink for ApiSink {
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         // The node never calls the API this way. If it publishes on an API subject, a client chose that
         // subject as a trace or republish destination, and may lack permission for the request.
-        from.remote?;
+        if !from.may_request() {
+            return None;
+        }
         api::accept(&self.jetstream, &self.calls, from, batch)
     }
 }

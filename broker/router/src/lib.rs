@@ -62,7 +62,9 @@ use self::interest::LocalInterest;
 use self::leaf::announcer::Source;
 use self::services::ServiceRegistry;
 pub use self::services::{Resolved, Services};
-pub use self::sink::{Arrival, ClientInfo, ConnectionKind, Inbound, InboundItem, Sink, SinkId};
+pub use self::sink::{
+    Arrival, ClientInfo, ConnectionKind, Inbound, InboundItem, RequestOrigin, Sink, SinkId,
+};
 pub use self::subscriber::Subscriber;
 pub use self::table::{AccountTable, Subscription};
 use self::table::{Interest, RemoteInterest, unsubscribe_all};
@@ -120,6 +122,12 @@ impl Router {
     ) {
         self.services.register(account, prefix, services);
         self.invalidate_routes();
+    }
+
+    /// The registered services of this type, for a part of the same server that calls them directly.
+    #[must_use]
+    pub fn find_services<T: Services>(&self) -> Option<Arc<T>> {
+        self.services.find()
     }
 
     /// Registers services for all subjects of all accounts, as streams need.

@@ -5,7 +5,6 @@
 mod requester;
 
 use std::collections::VecDeque;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -15,7 +14,7 @@ use levee_auth::permissions::PermissionChecker;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::{is_valid_filter, is_valid_literal};
 
-pub use self::requester::{Request, RequestError, Requester, Response};
+pub use self::requester::{Request, RequestError, Requester, Response, Responses};
 use crate::encoding::Encoding;
 pub use crate::encoding::Received;
 use crate::outbound::Outbound;
@@ -109,10 +108,8 @@ impl LocalClient {
     #[must_use]
     pub fn without_subscription(router: &Arc<Router>, max_pending: usize) -> Self {
         let outbound = Arc::new(Outbound::without_socket(max_pending));
-        let cid = next_cid();
-        let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        let owner =
-            Subscriber::new(ClientInfo::unnamed(cid, nowhere), Arc::clone(&outbound), Encoding::Structured);
+        let client = ClientInfo { cid: next_cid(), ..ClientInfo::internal(AccountName::global()) };
+        let owner = Subscriber::new(client, Arc::clone(&outbound), Encoding::Structured);
         owner.headers.store(true, Ordering::Relaxed);
         let subscriber = SubscribeHandle { router: Arc::clone(router), owner };
         Self { subscriber, subscription: None, outbound, ready: VecDeque::new(), publishing: None }

@@ -1,6 +1,7 @@
 //! Hot path: the registry of services, which receive publishes besides subscribers: streams, the JetStream API,
 //! system requests. A publisher consults it when it builds a route, and checks its generation once per read chunk.
 
+use std::any::Any;
 use std::sync::{Arc, OnceLock};
 
 use levee_protocol::ids::AccountName;
@@ -8,7 +9,7 @@ use levee_protocol::ids::AccountName;
 use crate::Sink;
 
 /// A provider of sinks for the subjects that it is registered for.
-pub trait Services: Send + Sync + 'static {
+pub trait Services: Any + Send + Sync {
     /// The sinks of a subject. Called once per subject and connection while [`Self::generation`] is
     /// unchanged, or per message for subjects that rarely repeat.
     fn resolve(&self, account: &AccountName, subject: &[u8]) -> Resolved;
@@ -80,6 +81,13 @@ impl ServiceRegistry {
             }
         }
         all
+    }
+
+    pub(super) fn find<T: Services>(&self) -> Option<Arc<T>> {
+        self.entries().find_map(|entry| {
+            let services: Arc<dyn Services> = Arc::clone(&entry.services);
+            (services as Arc<dyn Any + Send + Sync>).downcast().ok()
+        })
     }
 
     pub(super) fn is_stream_subject(&self, account: &AccountName, subject: &[u8]) -> bool {

@@ -1,6 +1,6 @@
 //! The interface through which services receive clients' publishes.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -186,6 +186,22 @@ impl ConnectionKind {
     }
 }
 
+/// Where a message comes from, which decides whether services act on it.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum RequestOrigin {
+    /// A client's connection from this address.
+    Connection(SocketAddr),
+    /// A client without an address of its own: a frontend that acts for a user, a client of an importing account, or the server
+    /// of a linked site. Its permissions were checked.
+    Internal,
+    /// This server or a peer, on a subject that a user may have chosen without a permission check: that of a republished
+    /// message, a delivery or a trace. Services must not take it for a request.
+    Server,
+}
+
+/// How [`ClientInfo::remote`], advisories and the protocol between servers write [`RequestOrigin::Internal`].
+const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
 /// The publisher's identity, for audit advisories and monitoring.
 #[derive(Clone, Debug)]
 pub struct ClientInfo {
@@ -193,7 +209,7 @@ pub struct ClientInfo {
     pub account: AccountName,
     /// The connection's number; 0 for the node itself.
     pub cid: u64,
-    /// Where it connects from; `None` for the node itself and for peers.
+    /// Its origin, as reports and other servers show it. Decisions use [`Self::origin`].
     pub remote: Option<SocketAddr>,
     /// How it is connected.
     pub kind: ConnectionKind,
@@ -216,6 +232,42 @@ impl ClientInfo {
         Self { cid, remote: Some(remote), ..Self::node(AccountName::global()) }
     }
 
+    /// A client of [`RequestOrigin::Internal`] without a user or permissions.
+    #[must_use]
+    pub fn internal(account: AccountName) -> Self {
+        Self::new(RequestOrigin::Internal, account)
+    }
+
+    /// A publisher of which only the origin and the account are known.
+    #[must_use]
+    pub fn new(origin: RequestOrigin, account: AccountName) -> Self {
+        let remote = match origin {
+            RequestOrigin::Connection(address) => Some(address),
+            RequestOrigin::Internal => Some(NO_ADDRESS),
+            RequestOrigin::Server => None,
+        };
+        Self { remote, ..Self::node(account) }
+    }
+
+    /// Where its messages come from.
+    #[must_use]
+    pub fn origin(&self) -> RequestOrigin {
+        match self.remote {
+            Some(address) if address == NO_ADDRESS => RequestOrigin::Internal,
+            Some(address) => RequestOrigin::Connection(address),
+            None => RequestOrigin::Server,
+        }
+    }
+
+    /// Whether services may take its messages as requests.
+    #[must_use]
+    pub fn may_request(&self) -> bool {
+        match self.origin() {
+            RequestOrigin::Connection(_) | RequestOrigin::Internal => true,
+            RequestOrigin::Server => false,
+        }
+    }
+
     /// The node itself, publishing in an account.
     #[must_use]
     pub fn node(account: AccountName) -> Self {
@@ -236,6 +288,19 @@ impl ClientInfo {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_origin_keeps_the_form_that_earlier_releases_know() {
+        let address = "127.0.0.1:1".parse().unwrap();
+        for (origin, remote) in [
+            (RequestOrigin::Connection(address), Some(address)),
+            (RequestOrigin::Internal, "0.0.0.0:0".parse().ok()),
+            (RequestOrigin::Server, None),
+        ] {
+            let client = ClientInfo::new(origin, AccountName::global());
+            assert_eq!((client.origin(), client.remote), (origin, remote));
+        }
+    }
 
     #[test]
     fn a_small_batch_does_not_keep_a_large_buffer() {

@@ -1,7 +1,7 @@
 //! The limit on failed logins, by address. An attempt is counted before it is checked, so concurrent ones cannot exceed it.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ const ADDRESSES_MAX: usize = 10_000;
 
 /// For each address, when its failures no longer count.
 #[derive(Default)]
-pub(crate) struct Attempts(Mutex<HashMap<IpAddr, Instant>>);
+pub(crate) struct Attempts(Mutex<HashMap<Option<IpAddr>, Instant>>);
 
 impl Attempts {
     /// Counts an attempt, or fails with the time until the address may make one.
@@ -43,12 +43,11 @@ impl Attempts {
 }
 
 /// One IPv6 host usually has a whole /64.
-fn network(address: Option<IpAddr>) -> IpAddr {
-    match address {
-        Some(IpAddr::V6(address)) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
-        Some(address) => address,
-        None => Ipv4Addr::UNSPECIFIED.into(),
-    }
+fn network(address: Option<IpAddr>) -> Option<IpAddr> {
+    address.map(|address| match address {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+        IpAddr::V4(_) => address,
+    })
 }
 
 #[cfg(test)]

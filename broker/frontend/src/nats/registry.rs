@@ -15,6 +15,7 @@ use levee_auth::users::AuthConfig;
 use levee_auth::{Authenticator, ExternalAuth, nkey};
 use levee_cluster::Peers;
 use levee_config::connection_limits::SessionLimits;
+use levee_protocol::api::call;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::{ServerInfo, encode};
@@ -119,7 +120,7 @@ impl Sessions {
             limits: ArcSwap::from_pointee(limits),
             quota,
             domain_prefix: (!info.domain.is_empty())
-                .then(|| format!("$JS.{}.API.", info.domain).into_bytes().into()),
+                .then(|| format!("{}.", call::domain_prefix(&info.domain)).into_bytes().into()),
             listener: ArcSwap::from_pointee(listener),
             hashing,
             external_auth,

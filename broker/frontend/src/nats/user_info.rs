@@ -40,7 +40,9 @@ struct Responder(Weak<Sessions>);
 impl Sink for Responder {
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         // The server's own publishes have no user.
-        from.remote?;
+        if !from.may_request() {
+            return None;
+        }
         let sessions = self.0.upgrade()?;
         let mut data = describe(from);
         if let Some(identity) = sessions.handle(from.cid).and_then(|handle| handle.identity.load_full()) {

@@ -2,6 +2,7 @@
 
 use levee_broker_core::meta::{MetaReply, TooFewOnline};
 use levee_broker_core::stream::check_consumer_limits;
+use levee_protocol::api::Endpoint;
 use levee_protocol::api::advisory::{Action, Advisory};
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::stream_config::ConsumerLimits;
@@ -119,7 +120,7 @@ async fn check_consumers(cx: &Context<'_>, config: &StreamConfig) -> Result<(), 
     if config.consumer_limits == ConsumerLimits::default() {
         return Ok(());
     }
-    let subject = format!("$JS.API.CONSUMER.LIST.{}", config.name);
+    let subject = Endpoint::ConsumerList.target(&[&config.name]).subject();
     let mut consumers: Vec<ConsumerConfig> = Vec::new();
     loop {
         let body = json!({ "offset": consumers.len() }).to_string();

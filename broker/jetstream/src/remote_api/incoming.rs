@@ -4,7 +4,6 @@
 //! gets apply their usual backpressure. Responses are written first: a large download does not delay them.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,11 +53,7 @@ async fn serve_channel(jetstream: Arc<JetStream>, incoming: Incoming) {
     let responses = LocalClient::subscribe(router, &account, format!("{prefix}r.*").as_bytes(), max_pending);
     let deliveries = LocalClient::without_subscription(router, max_pending);
     // Until the channel names a client, its requests are those of the other site's server.
-    let client = ClientInfo {
-        name: format!("site {site}"),
-        account: account.clone(),
-        ..ClientInfo::unnamed(0, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)))
-    };
+    let client = ClientInfo { name: format!("site {site}"), ..ClientInfo::internal(account.clone()) };
     let (private, private_responses) = mpsc::channel(1);
     let requests = Requests {
         jetstream: Arc::clone(&jetstream),

@@ -79,7 +79,9 @@ impl RemoteApi {
 impl Sink for RemoteApi {
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         // What the server itself publishes, such as a trace, has a subject that a client chose without needing permission.
-        from.remote?;
+        if !from.may_request() {
+            return None;
+        }
         let site = |item: &InboundItem| Remote::parse(batch.subject(item)).map(|remote| remote.site);
         let full: Vec<_> = batch
             .items

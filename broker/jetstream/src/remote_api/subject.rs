@@ -10,11 +10,11 @@
 //! The last two are the forms with a domain that nats-server defines and clients parse. They name the site, so any
 //! server can route an ack, and a local consumer of the same name never gets it.
 
-use levee_protocol::api::{AckReply, ApiError, Endpoint, PubAck, envelope};
+use levee_protocol::api::{AckReply, ApiError, Endpoint, PubAck, call, envelope};
 use levee_protocol::subject::has_empty_token;
 use levee_protocol::wire::headers::HeaderBuilder;
 
-const API: &str = "$JS.API.";
+const API: &str = call::SUBJECT_START;
 const ACK: &str = "$JS.ACK.";
 const FLOW: &str = "$JS.FC.";
 /// Replies to deliveries: the prefix, the number of tokens that follow it at the serving site, and the suffix at the other.

@@ -100,8 +100,8 @@ pub fn describe(
 
 /// The subject of an endpoint for a stream, or of one that names none.
 pub(crate) fn subject(endpoint: Endpoint, stream: &str) -> String {
-    let separator = if stream.is_empty() { "" } else { "." };
-    format!("$JS.API.{}{separator}{stream}", endpoint.words())
+    let target = if stream.is_empty() { endpoint.target(&[]) } else { endpoint.target(&[stream]) };
+    target.subject()
 }
 
 /// Sends an API request to another site.

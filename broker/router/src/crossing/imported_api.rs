@@ -3,12 +3,16 @@
 //! The server serves those subjects too, so a request would get two responses. In an account without JetStream the
 //! server's response could only be an error, and the import replaces it.
 
+use std::sync::LazyLock;
+
+use levee_protocol::api::{Endpoint, call};
+
 use super::rules::AccountRules;
 
-const API_PREFIX: &[u8] = b"$JS.API.";
-const PULL_PREFIX: &[u8] = b"CONSUMER.MSG.NEXT.";
+const API_PREFIX: &[u8] = call::SUBJECT_START.as_bytes();
+const PULL: &[u8] = Endpoint::ConsumerNext.words().as_bytes();
 /// As on nats-server, an account that imports this subject has all of its JetStream elsewhere.
-const ACCOUNT_INFO: &[u8] = b"$JS.API.INFO";
+static ACCOUNT_INFO: LazyLock<String> = LazyLock::new(|| Endpoint::AccountInfo.target(&[]).subject());
 
 /// The relation of an account's service imports to the server's JetStream API.
 #[derive(Default)]
@@ -25,7 +29,7 @@ impl AccountRules {
         let is_api = || subject.starts_with(API_PREFIX) || self.api.request_in_domain(subject).is_some();
         self.api.replaces_own
             && is_api()
-            && (self.service_imports.has_match(ACCOUNT_INFO) || self.imports_service(subject))
+            && (self.service_imports.has_match(ACCOUNT_INFO.as_bytes()) || self.imports_service(subject))
     }
 
     /// Whether a service import takes a request on `subject`.
@@ -39,7 +43,8 @@ impl AccountRules {
     pub(super) fn without_domain(&self, subject: &[u8]) -> Option<Vec<u8>> {
         let request = self.api.request_in_domain(subject)?;
         // With the domain, an account with JetStream manages only its own streams.
-        let applies = self.api.replaces_own || request.starts_with(PULL_PREFIX);
+        let applies =
+            self.api.replaces_own || request.strip_prefix(PULL).is_some_and(|rest| rest.starts_with(b"."));
         (applies && !self.service_imports.has_match(subject)).then(|| [API_PREFIX, request].concat())
     }
 

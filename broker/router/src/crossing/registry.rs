@@ -8,6 +8,7 @@ use levee_config::Config;
 use levee_config::sharing::{
     self, Export, Import, ImportFault, Kind, Renaming, ResolvedImport, ResponseType,
 };
+use levee_protocol::api::call;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::Trie;
 use levee_runtime::clock::{self, Clock};
@@ -239,7 +240,8 @@ impl Draft<'_> {
             let rules = self.rules.get_mut(&account.name).filter(|rules| !rules.service_imports.is_empty());
             let Some(rules) = rules else { continue };
             rules.api = ImportedApi {
-                domain_prefix: domain.map(|domain| format!("$JS.{domain}.API.").into_bytes().into()),
+                domain_prefix: domain
+                    .map(|domain| format!("{}.", call::domain_prefix(domain)).into_bytes().into()),
                 replaces_own: account.jetstream.is_none() && account.name != system,
             };
         }

@@ -1,6 +1,7 @@
 //! Which subjects may cross a link, in each direction.
 
 use levee_broker_core::permission::{Grant, GroupFilter, Permissions, SubscribeGrant};
+use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::subject::{Filter, collides, has_wildcard, is_subset};
 
 use super::LOOP_PREFIX;
@@ -8,7 +9,7 @@ use super::LOOP_PREFIX;
 /// Each side has a JetStream of its own, which the other side reaches only by its domain. So it has MQTT sessions of
 /// its own too. Stored and retained MQTT messages cross, but only the publisher's side acknowledges them.
 const JETSTREAM_PREFIXES: [&[u8]; 8] = [
-    b"$JS.API.",
+    SUBJECT_START.as_bytes(),
     b"$KV.",
     b"$OBJ.",
     b"$MQTT.session.",

@@ -3,6 +3,7 @@
 //! One task owns the [`LocalClient`]. It publishes all queued requests as one batch, as a session does with a read
 //! chunk, and matches responses by the last token of their inbox.
 
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -52,12 +53,18 @@ pub enum RequestError {
 
 type Outcome = Result<Received, RequestError>;
 
-struct Queued {
-    /// Published first, without reply subjects.
-    preceding: Vec<Request>,
-    request: Request,
-    /// `None` for a message that expects no response.
-    respond: Option<oneshot::Sender<Outcome>>,
+enum Queued {
+    One {
+        /// Published first, without reply subjects.
+        preceding: Vec<Request>,
+        request: Request,
+        /// `None` for a message that expects no response.
+        respond: Option<oneshot::Sender<Outcome>>,
+    },
+    All {
+        requests: Vec<Request>,
+        respond: oneshot::Sender<Vec<Option<Outcome>>>,
+    },
 }
 
 /// The future response to a request. Dropping it abandons the request.
@@ -75,6 +82,23 @@ impl Future for Response {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Outcome> {
         Pin::new(&mut self.0).poll(context).map(|outcome| outcome.unwrap_or(Err(RequestError::Closed)))
+    }
+}
+
+/// The future responses to several requests, in their order. Dropping it abandons them.
+pub struct Responses {
+    count: usize,
+    outcomes: oneshot::Receiver<Vec<Option<Outcome>>>,
+}
+
+impl Future for Responses {
+    type Output = Vec<Outcome>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Vec<Outcome>> {
+        Pin::new(&mut self.outcomes).poll(context).map(|outcomes| {
+            let outcomes = outcomes.unwrap_or_else(|_| vec![None; self.count]);
+            outcomes.into_iter().map(|outcome| outcome.unwrap_or(Err(RequestError::Closed))).collect()
+        })
     }
 }
 
@@ -98,7 +122,13 @@ impl Requester {
         let mut client = LocalClient::connect(router, user, PENDING_BYTES_MAX);
         client.listen(&[&inbox[..], b"*"].concat());
         let (queue, queued) = mpsc::channel(QUEUED_MAX);
-        let pending = Pending { inbox, next_id: 0, responses: HashMap::default(), sweep_at: SWEEP_MIN };
+        let pending = Pending {
+            inbox,
+            next_id: 0,
+            responses: HashMap::default(),
+            groups: BTreeMap::new(),
+            sweep_at: SWEEP_MIN,
+        };
         tasks::spawn("local requests", run(client, pending, queued));
         Self { queue }
     }
@@ -108,13 +138,21 @@ impl Requester {
     pub async fn send(&self, preceding: Vec<Request>, request: Request) -> Response {
         let (respond, response) = oneshot::channel();
         // If the task has ended, the sender is dropped and the response says so.
-        let _ = self.queue.send(Queued { preceding, request, respond: Some(respond) }).await;
+        let _ = self.queue.send(Queued::One { preceding, request, respond: Some(respond) }).await;
         Response(response)
+    }
+
+    /// Queues requests, which nothing separates. Each is published or refused on its own. Waits if the queue is full.
+    pub async fn send_all(&self, requests: Vec<Request>) -> Responses {
+        let (count, (respond, outcomes)) = (requests.len(), oneshot::channel());
+        // If the task has ended, the sender is dropped and the responses say so.
+        let _ = self.queue.send(Queued::All { requests, respond }).await;
+        Responses { count, outcomes }
     }
 
     /// Queues a message that expects no response. It is dropped if it is refused.
     pub async fn publish(&self, request: Request) {
-        let _ = self.queue.send(Queued { preceding: Vec::new(), request, respond: None }).await;
+        let _ = self.queue.send(Queued::One { preceding: Vec::new(), request, respond: None }).await;
     }
 
     /// Sends a request and waits for its response, without a timeout. Cancel safe, but the request may have been sent.
@@ -135,44 +173,91 @@ struct Pending {
     inbox: Vec<u8>,
     next_id: u64,
     responses: HashMap<u64, oneshot::Sender<Outcome>>,
+    /// By the id of their first request.
+    groups: BTreeMap<u64, Group>,
     sweep_at: usize,
 }
 
+/// Requests with consecutive ids, whose outcomes are passed on together.
+struct Group {
+    outcomes: Vec<Option<Outcome>>,
+    missing: usize,
+    respond: oneshot::Sender<Vec<Option<Outcome>>>,
+}
+
 impl Pending {
-    fn publish(&mut self, client: &mut LocalClient, Queued { preceding, request, respond }: Queued) {
-        use std::io::Write as _;
-        let mut publish = |Request { subject, header, payload }: &Request, reply: &[u8]| {
-            client.publish(MessageRef { subject, reply, header, payload })
-        };
-        let Some(respond) = respond else {
-            let _ = publish(&request, b"");
-            return;
-        };
-        let (id, prefix) = (self.next_id, self.inbox.len());
-        self.next_id += 1;
-        write!(self.inbox, "{id}").expect("writing to a vector does not fail");
-        let published = preceding
-            .iter()
-            .try_for_each(|message| publish(message, b""))
-            .and_then(|()| publish(&request, &self.inbox));
-        self.inbox.truncate(prefix);
-        match published {
-            Ok(()) => drop(self.responses.insert(id, respond)),
-            Err(refusal) => drop(respond.send(Err(refusal.into()))),
+    fn publish(&mut self, client: &mut LocalClient, queued: Queued) {
+        let id = self.next_id;
+        match queued {
+            Queued::One { request, respond: None, .. } => {
+                // Nobody waits for the outcome.
+                let _ = publish(client, &request, b"");
+            }
+            Queued::One { preceding, request, respond: Some(respond) } => {
+                let published = preceding.iter().try_for_each(|message| publish(client, message, b""));
+                match published.and_then(|()| self.request(client, &request)) {
+                    Ok(()) => drop(self.responses.insert(id, respond)),
+                    Err(refusal) => drop(respond.send(Err(refusal.into()))),
+                }
+            }
+            Queued::All { requests, respond } => {
+                let refusals = requests.iter().map(|request| self.request(client, request).err());
+                let outcomes: Vec<Option<Outcome>> =
+                    refusals.map(|refusal| Some(Err(refusal?.into()))).collect();
+                match outcomes.iter().filter(|outcome| outcome.is_none()).count() {
+                    0 => drop(respond.send(outcomes)),
+                    missing => drop(self.groups.insert(id, Group { outcomes, missing, respond })),
+                }
+            }
         }
-        if self.responses.len() >= self.sweep_at {
+        if self.responses.len() + self.groups.len() >= self.sweep_at {
             self.responses.retain(|_, respond| !respond.is_closed());
-            self.sweep_at = SWEEP_MIN.max(2 * self.responses.len());
+            self.groups.retain(|_, group| !group.respond.is_closed());
+            self.sweep_at = SWEEP_MIN.max(2 * (self.responses.len() + self.groups.len()));
         }
+    }
+
+    /// Publishes a request with the next id, which it uses up even if it is refused.
+    fn request(&mut self, client: &mut LocalClient, request: &Request) -> Result<(), Refusal> {
+        use std::io::Write as _;
+        let prefix = self.inbox.len();
+        write!(self.inbox, "{}", self.next_id).expect("writing to a vector does not fail");
+        self.next_id += 1;
+        let published = publish(client, request, &self.inbox);
+        self.inbox.truncate(prefix);
+        published
     }
 
     fn respond(&mut self, response: Received) {
         let id = response.subject.strip_prefix(&self.inbox[..]);
-        let id = id.and_then(|id| std::str::from_utf8(id).ok()?.parse().ok());
-        let Some(respond) = id.and_then(|id| self.responses.remove(&id)) else { return };
+        let Some(id) = id.and_then(|id| std::str::from_utf8(id).ok()?.parse().ok()) else { return };
         let has_no_responders = response.payload.is_empty() && is_no_responders(&response.header);
-        let _ = respond.send(if has_no_responders { Err(RequestError::NoResponders) } else { Ok(response) });
+        let outcome = if has_no_responders { Err(RequestError::NoResponders) } else { Ok(response) };
+        match self.responses.remove(&id) {
+            Some(respond) => drop(respond.send(outcome)),
+            None => self.respond_in_group(id, outcome),
+        }
     }
+
+    /// As for a single request, only the first response counts.
+    fn respond_in_group(&mut self, id: u64, outcome: Outcome) {
+        let Some((&first, group)) = self.groups.range_mut(..=id).next_back() else { return };
+        let slot = usize::try_from(id - first).ok().and_then(|at| group.outcomes.get_mut(at));
+        let Some(slot) = slot.filter(|slot| slot.is_none()) else { return };
+        *slot = Some(outcome);
+        group.missing -= 1;
+        if group.missing == 0
+            && let Some(Group { outcomes, respond, .. }) = self.groups.remove(&first)
+        {
+            // The caller may have stopped waiting.
+            drop(respond.send(outcomes));
+        }
+    }
+}
+
+fn publish(client: &mut LocalClient, request: &Request, reply: &[u8]) -> Result<(), Refusal> {
+    let Request { subject, header, payload } = request;
+    client.publish(MessageRef { subject, reply, header, payload })
 }
 
 fn is_no_responders(header: &[u8]) -> bool {

@@ -1,7 +1,6 @@
 //! Hot path: the messages that a publisher has staged for services. They refer to its read chunk, unless a
 //! crossing has changed them: those are copied.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -11,7 +10,7 @@ use levee_protocol::ids::AccountName;
 use super::Stage;
 use super::crossings::Capture;
 use crate::route::Route;
-use crate::{ClientInfo, Inbound, InboundItem, MessageRef, Sink, SinkId};
+use crate::{ClientInfo, Inbound, InboundItem, MessageRef, RequestOrigin, Sink, SinkId};
 
 /// The messages for one sink in one account.
 pub(super) struct SinkSlot {
@@ -131,6 +130,6 @@ impl SinkSlot {
 /// A client as the services of another account see it. The export grants its rights there, and its details stay
 /// private.
 fn importer(client: &ClientInfo, account: &AccountName) -> Arc<ClientInfo> {
-    let remote = client.remote.map(|_| SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
-    Arc::new(ClientInfo { cid: client.cid, remote, kind: client.kind, ..ClientInfo::node(account.clone()) })
+    let origin = if client.may_request() { RequestOrigin::Internal } else { RequestOrigin::Server };
+    Arc::new(ClientInfo { cid: client.cid, kind: client.kind, ..ClientInfo::new(origin, account.clone()) })
 }

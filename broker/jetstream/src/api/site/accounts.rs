@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use levee_protocol::api::advisory::ClientInfo;
+use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoint::Caller;
 use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, AccountList, AccountRequest, StatusRequest};
 use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
@@ -48,7 +49,7 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
     let account = AccountName::parse(cx.request.account).ok();
     let account = account.filter(|account| cx.jetstream.accounts().may_have_streams(account));
     let account = account.ok_or_else(ApiError::not_enabled_for_account)?;
-    let subject = format!("$JS.API.{request}");
+    let subject = format!("{SUBJECT_START}{request}");
     if !Endpoint::parse(&subject, None).is_some_and(|request| is_of_site_command(request.endpoint, &body)) {
         return Err(ApiError::replication_refused("the site commands make no such request"));
     }

@@ -69,7 +69,7 @@ impl Sink for AccountRequests {
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         let (system, account) = (self.system.upgrade()?, self.account.to_string());
         let is_unrestricted = from.permissions.is_none()
-            && from.remote.is_some()
+            && from.may_request()
             && matches!(from.kind, ConnectionKind::Nats | ConnectionKind::WebSocket);
         // The client's socket is not read until its requests are admitted.
         let admitted = tasks::spawn("relay system requests", async move {
