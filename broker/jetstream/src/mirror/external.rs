@@ -13,20 +13,21 @@ use futures::future::BoxFuture;
 use levee_broker_core::mirror::{Attachment, FlowReply};
 use levee_protocol::api::stream_source::short_hash;
 use levee_protocol::api::{
-    AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, SourceConsumer,
-    StreamSource,
+    AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, Endpoint,
+    SourceConsumer, StreamSource, call, code,
 };
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
-use levee_router::local_client::LocalClient;
+use levee_router::local_client::{LocalClient, RequestError};
 use levee_runtime::{clock, nuid};
+use levee_streams::Error;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use self::api::{Failure, IDENTITY_HEADER, OriginApi, Response};
+use self::api::{IDENTITY_HEADER, INVALID_SUBJECT, OriginApi, Response};
 use crate::JetStream;
 use crate::mirror::deliveries::{ATTACH_INTERVAL, PENDING_BYTES_MAX, next_response};
 use crate::mirror::link::{Link, unreachable};
@@ -35,9 +36,7 @@ use crate::mirror::link::{Link, unreachable};
 const LEVEL_SOURCING: u64 = 4;
 const LEVEL_IDENTITY: u64 = 5;
 /// Error codes of an origin that is too old for a request.
-const TOO_OLD: [u16; 2] = [10185, 10025];
-const IDENTITY_MISMATCH: u16 = 10225;
-const CONSUMER_NOT_FOUND: u16 = 10014;
+const TOO_OLD: [u16; 2] = [code::API_LEVEL_REQUIRED, code::INVALID_JSON];
 /// nats-server's values for a reader's consumer.
 const ACK_WAIT: Nanos = Nanos::from_secs(22 * 60 * 60);
 const HEARTBEAT: Nanos = Nanos::from_secs(1);
@@ -110,16 +109,16 @@ impl External {
         request: &FetchRequest,
         reader: &Reader,
         state: &mut State,
-    ) -> Result<FetchAnswer, Failure> {
+    ) -> Result<FetchAnswer, Error> {
         let mut api = self.api(jetstream)?;
         if let Some(former) = state.consumer.take().filter(|former| former.is_ephemeral) {
-            api.notify("DELETE", &former.name);
+            api.abandon(&former.name);
         }
         let subject = self.deliver_subject(reader);
         let inbox =
             LocalClient::subscribe(jetstream.router(), &self.account, subject.as_bytes(), PENDING_BYTES_MAX);
         let Response { info, identity } = match &self.source.consumer {
-            Some(consumer) => reset(&mut api, consumer, reader).await?,
+            Some(consumer) => reset(&mut api, &self.source.name, consumer, reader).await?,
             None => self.create(&mut api, self.config(jetstream, request, reader, subject), reader).await?,
         };
         let now = jetstream.clock().now();
@@ -139,7 +138,7 @@ impl External {
         api: &mut OriginApi,
         mut config: ConsumerConfig,
         reader: &Reader,
-    ) -> Result<Response, Failure> {
+    ) -> Result<Response, Error> {
         let mut level = if reader.mirrors { LEVEL_SOURCING } else { LEVEL_IDENTITY };
         let mut identity = reader.identity.as_str();
         loop {
@@ -150,19 +149,23 @@ impl External {
             if level >= LEVEL_IDENTITY {
                 header.push(IDENTITY_HEADER, identity);
             }
-            // With the filter in the subject, an export can restrict what the reader gets.
-            let filter = &config.filter_subject;
-            let rest = if filter.is_empty() { String::new() } else { format!("{}.{filter}", config.name) };
             let stream_name = self.source.name.clone();
-            let body = ConsumerCreateRequest { stream_name, config: config.clone(), ..Default::default() };
-            let body = serde_json::to_vec(&body).unwrap_or_default();
-            match api.request("CREATE", &rest, &header.finish(), &body).await {
-                Err(Failure::Api(error)) if error.err_code == IDENTITY_MISMATCH && !identity.is_empty() => {
+            let request = ConsumerCreateRequest { stream_name, config: config.clone(), ..Default::default() };
+            // With the filter in the subject, an export can restrict what the reader gets. Without one, nats-server names
+            // only the stream, and exports are written for that.
+            let mut create = call::consumer_create_filtered(&request);
+            if config.filter_subject.is_empty() {
+                create.target = Endpoint::ConsumerCreate.target(&[&self.source.name]);
+            }
+            match api.provide(&create, &header.finish()).await {
+                Err(Error::Api(error))
+                    if error.err_code == code::STREAM_IDENTITY_MISMATCH && !identity.is_empty() =>
+                {
                     // The origin was created anew, so all of its messages are new.
                     (identity, config.deliver_policy) = ("", DeliverPolicy::All);
                     (config.opt_start_seq, config.opt_start_time) = (0, None);
                 }
-                Err(Failure::Api(error)) if TOO_OLD.contains(&error.err_code) && level >= LEVEL_SOURCING => {
+                Err(Error::Api(error)) if TOO_OLD.contains(&error.err_code) && level >= LEVEL_SOURCING => {
                     level -= 1;
                     if level < LEVEL_SOURCING {
                         (config.sourcing, config.name) =
@@ -238,16 +241,16 @@ impl External {
     async fn leave(&self, jetstream: &Arc<JetStream>, reader: &Reader, state: &mut State) -> FetchAnswer {
         let name = state.consumer.take().map_or_else(|| self.consumer_name(reader), |consumer| consumer.name);
         let Ok(mut api) = self.api(jetstream) else { return FetchAnswer::default() };
-        match api.request("DELETE", &name, b"", b"").await {
-            Ok(_) => FetchAnswer::default(),
-            Err(Failure::Api(error)) if error.err_code == CONSUMER_NOT_FOUND => FetchAnswer::default(),
+        match api.delete(&name).await {
+            Ok(()) => FetchAnswer::default(),
+            Err(Error::Api(error)) if error.err_code == code::CONSUMER_NOT_FOUND => FetchAnswer::default(),
             Err(failure) => FetchAnswer::refused(&self.error(reader, failure)),
         }
     }
 
-    fn api(&self, jetstream: &JetStream) -> Result<OriginApi, Failure> {
+    fn api(&self, jetstream: &JetStream) -> Result<OriginApi, Error> {
         // The name becomes a token of the request's subject.
-        let stream = StreamName::parse(&self.source.name).map_err(|_| Failure::InvalidSubject)?;
+        let stream = StreamName::parse(&self.source.name).map_err(|_| INVALID_SUBJECT)?;
         Ok(OriginApi::new(jetstream.router(), &self.account, self.api_prefix(), stream))
     }
 
@@ -256,20 +259,24 @@ impl External {
     }
 
     /// The error that stream info shows.
-    fn error(&self, reader: &Reader, failure: Failure) -> ApiError {
+    fn error(&self, reader: &Reader, failure: Error) -> ApiError {
         let subjects = format!("{}.CONSUMER.>", self.api_prefix());
         let text = match (failure, self.source.site()) {
-            (Failure::Api(error), _) => return error,
-            (Failure::NoResponders, Some(site)) => format!(
+            (Error::Api(error), _) => return error,
+            (Error::Request(RequestError::NoResponders), Some(site)) => format!(
                 "no responders on {subjects}: no leaf link or import leads there, and site {site:?} is not listed \
                  in levee.links.remotes"
             ),
-            (Failure::NoResponders, None) => {
+            (Error::Request(RequestError::NoResponders), None) => {
                 format!("no responders on {subjects}: no import or leaf link leads there")
             }
-            (Failure::Timeout, _) => format!("no response on {subjects}"),
-            (Failure::Malformed, _) => format!("invalid response on {subjects}"),
-            (Failure::InvalidSubject, _) => "invalid name or API prefix of the origin".to_owned(),
+            (Error::Timeout | Error::Request(RequestError::Closed), _) => {
+                format!("no response on {subjects}")
+            }
+            (Error::Malformed(_) | Error::Status { .. }, _) => format!("invalid response on {subjects}"),
+            (Error::Forbidden(_) | Error::Request(RequestError::Refused(_)), _) => {
+                "invalid name or API prefix of the origin".to_owned()
+            }
         };
         if reader.mirrors {
             ApiError::mirror_consumer_setup_failed(text)
@@ -290,12 +297,17 @@ impl Link for External {
 }
 
 /// Resets a user-created consumer to its ack floor.
-async fn reset(api: &mut OriginApi, consumer: &SourceConsumer, reader: &Reader) -> Result<Response, Failure> {
-    let response = api.request("RESET", &consumer.name, b"", b"").await?;
+async fn reset(
+    api: &mut OriginApi,
+    stream: &str,
+    consumer: &SourceConsumer,
+    reader: &Reader,
+) -> Result<Response, Error> {
+    let response = api.provide(&call::consumer_reset(stream, &consumer.name, 0), b"").await?;
     if response.info.config.as_ref().is_some_and(|config| config.ack_policy == AckPolicy::FlowControl) {
         return Ok(response);
     }
-    Err(Failure::Api(if reader.mirrors {
+    Err(Error::Api(if reader.mirrors {
         ApiError::mirror_consumer_requires_flow_control()
     } else {
         ApiError::source_consumer_requires_flow_control()

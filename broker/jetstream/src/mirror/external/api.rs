@@ -1,29 +1,28 @@
 //! Consumer requests to an origin under its API prefix, sent like a client's through imports and leaf links.
 
-use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::time::Duration;
 
 use levee_broker_core::mirror::FlowReply;
-use levee_protocol::api::{ApiError, ConsumerInfo};
+use levee_protocol::api::{Call, ConsumerInfo, call};
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::subject::{collides, tokens};
 use levee_protocol::wire::headers::HeaderBlock;
-use levee_router::local_client::{LocalClient, LocalUser, Received};
+use levee_router::local_client::{LocalUser, Refusal, RequestError};
 use levee_router::{ClientInfo, MessageRef, Router};
-use levee_runtime::{clock, nuid};
-use serde::Deserialize;
+use levee_streams::{Error, Exchange, Options};
 
 /// Names the incarnation of the origin.
 pub(super) const IDENTITY_HEADER: &str = "Nats-Stream-Identity";
-/// Longer than an origin waits for a leader.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// nats-server's prefix for these reply subjects, which exports and leaf permissions may name.
+const INBOX: &str = "$JSC.R";
+/// The error for an invalid name or API prefix of the origin.
+pub(super) const INVALID_SUBJECT: Error = Error::Request(RequestError::Refused(Refusal::InvalidSubject));
 /// The limit on a request and on unread responses.
 const BYTES_MAX: usize = 8 << 20;
 
 /// A client of one origin's consumer API.
 pub(super) struct OriginApi {
-    client: LocalClient,
+    exchange: Exchange,
     prefix: String,
     stream: StreamName,
 }
@@ -35,57 +34,40 @@ pub(super) struct Response {
     pub(super) identity: String,
 }
 
-/// Why a request failed.
-pub(super) enum Failure {
-    Api(ApiError),
-    NoResponders,
-    Timeout,
-    Malformed,
-    InvalidSubject,
-}
-
-#[derive(Deserialize)]
-struct Envelope {
-    error: Option<ApiError>,
-}
-
 impl OriginApi {
     pub(super) fn new(router: &Arc<Router>, account: &AccountName, prefix: &str, stream: StreamName) -> Self {
-        // The API ignores requests without an address, which the node publishes on subjects that users chose.
-        let remote = Some(SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
-        let client = ClientInfo { remote, ..ClientInfo::node(account.clone()) };
+        let client = ClientInfo::internal(account.clone());
         let user = LocalUser { client, domain_prefix: None, max_payload: BYTES_MAX };
-        Self { client: LocalClient::connect(router, user, BYTES_MAX), prefix: prefix.to_owned(), stream }
+        let exchange = Exchange::new(router, user, Options { inbox: INBOX, ..Options::default() }, BYTES_MAX);
+        Self { exchange, prefix: prefix.to_owned(), stream }
     }
 
-    /// Sends `<prefix>.CONSUMER.<verb>.<stream>[.<rest>]` and waits for the response.
-    pub(super) async fn request(
+    /// Creates or resets a consumer.
+    pub(super) async fn provide(
         &mut self,
-        verb: &str,
-        rest: &str,
+        call: &Call<ConsumerInfo>,
         header: &[u8],
-        payload: &[u8],
-    ) -> Result<Response, Failure> {
-        let (subject, reply) = (self.subject(verb, rest)?, format!("$JSC.R.{}", nuid::generate(12)));
-        let (subject, reply) = (subject.as_bytes(), reply.as_bytes());
-        self.client.listen(reply);
-        self.send(MessageRef { subject, reply, header, payload })?;
-        let deadline = clock::monotonic() + REQUEST_TIMEOUT;
-        loop {
-            if let Some(response) = self.client.find(|received| received.subject == reply) {
-                return parse(&response);
-            }
-            tokio::time::timeout_at(deadline, self.client.arrival()).await.map_err(|_| Failure::Timeout)?;
-        }
+    ) -> Result<Response, Error> {
+        self.checked_subject(call)?;
+        let (info, header) = self.exchange.call(&self.prefix, call, header).await?;
+        let identity = HeaderBlock(&header).get_str(IDENTITY_HEADER).unwrap_or_default().trim().to_owned();
+        Ok(Response { info, identity })
     }
 
-    /// Like [`Self::request`], without a body. It does not wait for the response.
-    pub(super) fn notify(&mut self, verb: &str, consumer: &str) {
-        if let Ok(subject) = self.subject(verb, consumer) {
+    pub(super) async fn delete(&mut self, consumer: &str) -> Result<(), Error> {
+        let call = call::consumer_delete(self.stream.as_str(), consumer);
+        self.checked_subject(&call)?;
+        self.exchange.call(&self.prefix, &call, b"").await.map(drop)
+    }
+
+    /// Deletes an ephemeral consumer without waiting. If that fails, the consumer expires.
+    pub(super) fn abandon(&mut self, consumer: &str) {
+        if let Ok(subject) = self.checked_subject(&call::consumer_delete(self.stream.as_str(), consumer)) {
             // nats-server ignores a request without a reply subject.
-            let _ = self.send(MessageRef {
+            let reply = b"$JSC.R.unread";
+            let _ = self.exchange.publish(MessageRef {
                 subject: subject.as_bytes(),
-                reply: b"$JSC.R.unread",
+                reply,
                 ..MessageRef::default()
             });
         }
@@ -101,35 +83,21 @@ impl OriginApi {
             .strip_prefix(b"$JS.FC.")
             .is_some_and(|rest| [0, 2].into_iter().any(|skipped| tokens(rest).skip(skipped).take(2).eq(own)));
         if is_own {
-            let _ =
-                self.send(MessageRef { subject: &reply.to, header: &reply.header, ..MessageRef::default() });
+            let _ = self.exchange.publish(MessageRef {
+                subject: &reply.to,
+                header: &reply.header,
+                ..MessageRef::default()
+            });
         }
     }
 
-    fn subject(&self, verb: &str, rest: &str) -> Result<String, Failure> {
-        let dot = if rest.is_empty() { "" } else { "." };
-        let subject = format!("{}.CONSUMER.{verb}.{}{dot}{rest}", self.prefix, self.stream);
+    fn checked_subject<R>(&self, call: &Call<R>) -> Result<String, Error> {
+        let subject = call.target.subject_under(&self.prefix);
         // The stream's creator chose the prefix, and may lack permission for the account's own API.
-        if collides(subject.as_bytes(), b"$JS.API.>") { Err(Failure::InvalidSubject) } else { Ok(subject) }
+        if collides(subject.as_bytes(), call::ALL_SUBJECTS.as_bytes()) {
+            Err(INVALID_SUBJECT)
+        } else {
+            Ok(subject)
+        }
     }
-
-    fn send(&mut self, message: MessageRef<'_>) -> Result<(), Failure> {
-        self.client.publish_with_filter(message).map_err(|_| Failure::InvalidSubject)?;
-        // One small message at a time needs no backpressure.
-        drop(self.client.flush());
-        Ok(())
-    }
-}
-
-fn parse(response: &Received) -> Result<Response, Failure> {
-    let header = HeaderBlock(&response.header);
-    if header.status().is_some_and(|(code, _)| code == 503) {
-        return Err(Failure::NoResponders);
-    }
-    let envelope: Envelope = serde_json::from_slice(&response.payload).map_err(|_| Failure::Malformed)?;
-    if let Some(error) = envelope.error {
-        return Err(Failure::Api(error));
-    }
-    let info = serde_json::from_slice(&response.payload).map_err(|_| Failure::Malformed)?;
-    Ok(Response { info, identity: header.get_str(IDENTITY_HEADER).unwrap_or_default().trim().to_owned() })
 }
