@@ -124,7 +124,8 @@ impl Account {
     /// Closes a connection on any server. Returns whether that server has confirmed its end.
     pub(crate) async fn evict(&self, server: &str, connection: u64) -> bool {
         let (subject, payload) = (eviction_subject(server).into(), connection.to_string().into());
-        let request = self.store.requester.request(Request { subject, payload, ..Request::default() });
+        let request =
+            self.store.streams.requester().request(Request { subject, payload, ..Request::default() });
         self.is_reachable(server)
             && matches!(tokio::time::timeout(EVICTION_TIMEOUT, request).await, Ok(Ok(_)))
     }

@@ -4,9 +4,11 @@
 
 use std::time::Duration;
 
-use levee_protocol::api::{ApiError, ConsumerInfo};
-use serde::Deserialize;
-use serde_json::{Value, json};
+use levee_protocol::api::{
+    AckPolicy, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy,
+    call, code,
+};
+use levee_protocol::time::Nanos;
 
 use crate::session::{Record, digest};
 use crate::store::{MESSAGES, Store, StoreError};
@@ -43,17 +45,16 @@ pub(crate) async fn provide_own(
     let idle_max = store.parts.settings.load().consumer_inactive_threshold.filter(|_| record.expiry_secs > 0);
     let subjects = subjects.iter().map(String::as_str);
     let name = own_name(&record.id);
-    create(store, &name, request(store, &name, &record.client_id, subjects, idle_max.unwrap_or_default()))
-        .await
+    create(store, request(store, &name, &record.client_id, subjects, idle_max.unwrap_or_default())).await
 }
 
 /// Makes a session's consumer repeat all that is unacknowledged, with delivery numbers from 1.
 pub(crate) async fn reset_own(store: &Store, session: &str) -> Result<(), StoreError> {
-    store.api(&endpoint("RESET", &own_name(session)), &Value::Null).await.map(drop)
+    store.call(call::consumer_reset(MESSAGES.name, &own_name(session), 0)).await.map(drop)
 }
 
 pub(crate) async fn delete_own(store: &Store, session: &str) -> Result<(), StoreError> {
-    store.api_if_exists(&endpoint("DELETE", &own_name(session)), &Value::Null).await.map(drop)
+    store.call_if_exists(call::consumer_delete(MESSAGES.name, &own_name(session))).await.map(drop)
 }
 
 /// What the consumer of a shared subscription knows of its members.
@@ -68,11 +69,11 @@ pub(crate) struct Group {
 
 /// `None` if there is no consumer of this name.
 pub(crate) async fn group(store: &Store, name: &str) -> Result<Option<Group>, StoreError> {
-    let info = store.api_if_exists(&endpoint("INFO", name), &Value::Null).await?;
-    Ok(info.as_ref().map(|info| &info["config"]).map(|config| Group {
-        idle_max: Duration::from_nanos(config["inactive_threshold"].as_u64().unwrap_or(0)),
-        rules: config["metadata"][RULES].as_str().map(str::to_owned),
-        frees_slots: config["metadata"][NAK_FREES_SLOT] == "true",
+    let info = store.call_if_exists(call::consumer_info(MESSAGES.name, name)).await?;
+    Ok(info.map(|info| info.config.unwrap_or_default()).map(|mut config| Group {
+        idle_max: config.inactive_threshold.to_std(),
+        rules: config.metadata.remove(RULES),
+        frees_slots: config.metadata.get(NAK_FREES_SLOT).is_some_and(|value| value == "true"),
     }))
 }
 
@@ -88,16 +89,16 @@ pub(crate) async fn provide_shared(
     let idle_max = Duration::from_secs(record.expiry_secs.into()).min(bound).max(SHARED_IDLE_MIN);
     let shared_request = |idle_max| {
         let mut request = request(store, &name, &subscription.filter, subscription.subjects(), idle_max);
-        request["config"]["metadata"] = json!({ NAK_FREES_SLOT: "true" });
+        request.config.metadata.insert(NAK_FREES_SLOT.to_owned(), "true".to_owned());
         request
     };
     let mut existing = group(store, &name).await?;
     if existing.is_none() {
         let mut first = shared_request(idle_max);
-        first["action"] = "create".into();
-        first["config"]["metadata"][RULES] = rules.into();
-        match create(store, &name, first).await {
-            Err(StoreError::Refused(error)) if error == ApiError::consumer_already_exists() => {}
+        first.action = ConsumerCreateAction::Create;
+        first.config.metadata.insert(RULES.to_owned(), rules.to_owned());
+        match create(store, first).await {
+            Err(StoreError::Refused(error)) if error.err_code == code::CONSUMER_ALREADY_EXISTS => {}
             created => return created.map(drop),
         }
         existing = group(store, &name).await?;
@@ -107,15 +108,14 @@ pub(crate) async fn provide_shared(
     };
     if !existing.as_ref().is_some_and(fits) {
         let longest = existing.map_or(idle_max, |group| group.idle_max.max(idle_max));
-        create(store, &name, shared_request(longest)).await?;
+        create(store, shared_request(longest)).await?;
     }
     Ok(())
 }
 
 /// The sequence of the newest QoS 1 or 2 message.
 pub(crate) async fn last_seq(store: &Store) -> Result<u64, StoreError> {
-    let info = store.api(&format!("STREAM.INFO.{}", MESSAGES.name), &Value::Null).await?;
-    Ok(info["state"]["last_seq"].as_u64().unwrap_or(0))
+    store.last_seq(&MESSAGES).await
 }
 
 /// The request that creates or updates a consumer.
@@ -125,29 +125,25 @@ fn request<'a>(
     description: &str,
     subjects: impl Iterator<Item = &'a str>,
     idle_max: Duration,
-) -> Value {
+) -> ConsumerCreateRequest {
     let settings = store.parts.settings.load_full();
-    let nanos = |span: Duration| i64::try_from(span.as_nanos()).unwrap_or(i64::MAX);
-    let config = json!({
-        "durable_name": name,
-        "description": description.chars().take(256).collect::<String>(),
-        "deliver_subject": deliver_subject(name),
-        "deliver_group": DELIVER_GROUP,
-        "deliver_policy": "new",
-        "ack_policy": "explicit",
-        "ack_wait": nanos(settings.ack_wait),
-        "max_ack_pending": settings.max_ack_pending,
-        "inactive_threshold": nanos(idle_max),
-        "filter_subjects": subjects.map(|subject| format!("{}{subject}", MESSAGES.prefix)).collect::<Vec<_>>(),
-    });
-    json!({ "stream_name": MESSAGES.name, "config": config })
+    let nanos = |span: Duration| Nanos(i64::try_from(span.as_nanos()).unwrap_or(i64::MAX));
+    let config = ConsumerConfig {
+        durable_name: name.to_owned(),
+        description: description.chars().take(256).collect(),
+        deliver_subject: deliver_subject(name),
+        deliver_group: DELIVER_GROUP.to_owned(),
+        deliver_policy: DeliverPolicy::New,
+        ack_policy: AckPolicy::Explicit,
+        ack_wait: nanos(settings.ack_wait),
+        max_ack_pending: settings.max_ack_pending.into(),
+        inactive_threshold: nanos(idle_max),
+        filter_subjects: subjects.map(|subject| format!("{}{subject}", MESSAGES.prefix)).collect(),
+        ..ConsumerConfig::default()
+    };
+    ConsumerCreateRequest { stream_name: MESSAGES.name.to_owned(), config, ..Default::default() }
 }
 
-async fn create(store: &Store, name: &str, request: Value) -> Result<ConsumerInfo, StoreError> {
-    let info = store.api(&endpoint("CREATE", name), &request).await?;
-    ConsumerInfo::deserialize(info).map_err(StoreError::unavailable)
-}
-
-fn endpoint(action: &str, name: &str) -> String {
-    format!("CONSUMER.{action}.{}.{name}", MESSAGES.name)
+async fn create(store: &Store, request: ConsumerCreateRequest) -> Result<ConsumerInfo, StoreError> {
+    store.call(call::consumer_create(&request)).await
 }

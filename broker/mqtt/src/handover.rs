@@ -51,7 +51,8 @@ pub(crate) async fn run(account: Arc<Account>, consumer: String, rules: String, 
         delay.map_or_else(Bytes::new, |delay| format!("-NAK {}ms", delay.as_millis()).into())
     };
     store
-        .requester
+        .streams
+        .requester()
         .publish(Request { subject: message.reply, header: Bytes::new(), payload: response })
         .await;
 }
@@ -61,7 +62,9 @@ async fn offer(store: &Store, consumer: &str, message: &Received) -> bool {
     let Received { subject, reply, header, payload, .. } = message;
     let offer =
         Request { subject: offer_subject(consumer).into(), header: Bytes::new(), payload: subject.clone() };
-    let Ok(Ok(accepted)) = tokio::time::timeout(OFFER_TIMEOUT, store.requester.request(offer)).await else {
+    let Ok(Ok(accepted)) =
+        tokio::time::timeout(OFFER_TIMEOUT, store.streams.requester().request(offer)).await
+    else {
         return false;
     };
     let to = member_subject(consumer, &String::from_utf8_lossy(&accepted.payload));

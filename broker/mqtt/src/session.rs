@@ -17,13 +17,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use levee_protocol::api::{PurgeRequest, call};
+use levee_protocol::ids::Seq;
+use levee_protocol::record::Record as Stored;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_router::MessageRef;
 use levee_router::local_client::Request;
 use levee_runtime::nuid;
 use prost::Message as _;
-use serde_json::json;
 use sha2::{Digest, Sha256};
 
 use crate::account::Account;
@@ -32,7 +34,7 @@ use crate::headers::{self, Flags};
 use crate::history::History;
 use crate::message::{self, Message};
 use crate::packet::control::NEVER_EXPIRES;
-use crate::store::{MSG_ID, SESSIONS, Store, StoreError, Stored, TTL};
+use crate::store::{MSG_ID, SESSIONS, Store, StoreError, TTL};
 use crate::subscriptions::Subscription;
 use crate::window::SavedWindow;
 
@@ -191,9 +193,9 @@ impl Session {
         format!("{}client.*", SESSIONS.prefix)
     }
 
-    pub(crate) fn decode(Stored { seq, message }: Stored) -> Result<Self, StoreError> {
+    pub(crate) fn decode(message: Stored) -> Result<Self, StoreError> {
         let subject = String::from_utf8_lossy(&message.subject).into_owned();
-        Ok(Self { record: decode(&message.payload, &subject)?, subject, seq, journal_len: 0 })
+        Ok(Self { record: decode(&message.payload, &subject)?, subject, seq: message.seq.0, journal_len: 0 })
     }
 
     async fn load(store: &Store, subject: String) -> Result<Self, StoreError> {
@@ -323,11 +325,11 @@ impl Session {
         store: &Store,
     ) -> Result<(SavedWindow, BTreeMap<u16, Message>), StoreError> {
         let (mut window, mut unreleased) = (SavedWindow::default(), BTreeMap::new());
-        let (filter, mut next) = (self.state_subject("*"), Some(1));
+        let (filter, mut next) = (self.state_subject("*"), Some(Seq(1)));
         while let Some(from) = next {
             let page = store.page(&SESSIONS, &filter, from).await?;
             next = page.next;
-            for Stored { message, .. } in page.messages.iter().filter(|one| !one.message.payload.is_empty()) {
+            for message in page.records.iter().filter(|one| !one.payload.is_empty()) {
                 let subject = String::from_utf8_lossy(&message.subject);
                 match subject.rsplit('.').next().and_then(|part| part.parse().ok()) {
                     Some(id) => drop(unreleased.insert(id, decode(&message.payload, &subject)?)),
@@ -339,8 +341,8 @@ impl Session {
     }
 
     async fn purge_state(&self, store: &Store, parts: &str) -> Result<(), StoreError> {
-        let filter = json!({ "filter": self.state_subject(parts) });
-        store.api(&format!("STREAM.PURGE.{}", SESSIONS.name), &filter).await.map(drop)
+        let purge = PurgeRequest { filter: self.state_subject(parts), ..PurgeRequest::default() };
+        store.call(call::stream_purge(SESSIONS.name, &purge)).await.map(drop)
     }
 
     fn state_subject(&self, part: &str) -> String {

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use levee_protocol::api::site::{Replication, Role, STATUS_PAGE, SiteStatus};
+use levee_protocol::api::call;
+use levee_protocol::api::site::{InfoRequest, Replication, Role, STATUS_PAGE, StatusRequest};
 use levee_protocol::feed::Lineage;
 use levee_runtime::clock;
-use serde::Deserialize;
-use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
 use crate::account::Account;
@@ -81,8 +80,7 @@ async fn check_rules(store: &Store) -> Result<(), StoreError> {
         |one: &Replication| one.role == Role::Origin && (one.epoch > 1 || !one.standbys.is_empty());
     let mut offset = 0;
     loop {
-        let status = store.api("LEVEE.SITE.STATUS", &json!({ "offset": offset })).await?;
-        let status = SiteStatus::deserialize(status).map_err(StoreError::unavailable)?;
+        let status = store.call(call::site_status(&StatusRequest { offset })).await?;
         let Some(rule) = status.protects.first().filter(|_| !status.streams.iter().any(is_active)) else {
             return Ok(());
         };
@@ -98,8 +96,7 @@ async fn check_rules(store: &Store) -> Result<(), StoreError> {
 
 /// `None` if the stream does not exist.
 async fn replication(store: &Store, stream: &Stream) -> Result<Option<Replication>, StoreError> {
-    let info = store.api_if_exists(&format!("LEVEE.SITE.INFO.{}", stream.name), &Value::Null).await?;
-    info.map(Replication::deserialize).transpose().map_err(StoreError::unavailable)
+    store.call_if_exists(call::site_info(stream.name, &InfoRequest::default())).await
 }
 
 /// The identity and the promotions of the stream of messages.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use levee_protocol::ids::Seq;
 use levee_runtime::{clock, tasks};
 
 use crate::account::Account;
@@ -75,14 +76,14 @@ impl Sweep {
         site::check(&account.store).await?;
         let displaced = account.displaced.lock().clone();
         let mut unconfirmed: HashSet<u64> = account.owners();
-        let (filter, mut next) = (Session::filter(), Some(1));
+        let (filter, mut next) = (Session::filter(), Some(Seq(1)));
         let (mut pages, mut fastest) = (0, Duration::MAX);
         while let Some(from) = next {
             let started = clock::monotonic();
             let page = account.store.page(&SESSIONS, &filter, from).await?;
             (next, pages, fastest) = (page.next, pages + 1, fastest.min(clock::monotonic() - started));
             let (now, mut due) = (account.store.now(), Vec::new());
-            for mut session in page.messages.into_iter().filter_map(|stored| Session::decode(stored).ok()) {
+            for mut session in page.records.into_iter().filter_map(|stored| Session::decode(stored).ok()) {
                 let record = &session.record;
                 if !record.is_connected() {
                     if record.next_due().is_none_or(|due| due > now) {

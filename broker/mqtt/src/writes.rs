@@ -7,54 +7,51 @@ use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures::FutureExt;
-use levee_router::local_client::{Received, Request, RequestError, Requester, Response};
 use levee_runtime::clock;
+use levee_streams::{Message, PendingAppend};
 use tokio::time::Instant;
 
 /// With this many entries, or this many bytes, the client's socket is not read.
 const ENTRIES_MAX: usize = 4096;
 const BYTES_MAX: usize = 8 << 20;
 
-/// The response to a request; `None` for an entry without one.
-pub(crate) type Outcome = Option<Result<Received, RequestError>>;
-
-/// Requests, each with what to do after its response.
-pub(crate) struct Writes<T> {
-    staged: Vec<(Option<Request>, usize, T)>,
-    sent: VecDeque<Sent<T>>,
+/// Requests, each with what to do after its response. `R` is the future of a response.
+pub(crate) struct Writes<T, R: Future = PendingAppend> {
+    staged: Vec<(Option<Message>, usize, T)>,
+    sent: VecDeque<Sent<T, R>>,
     bytes: usize,
 }
 
-struct Sent<T> {
-    response: Option<Response>,
-    outcome: Outcome,
+struct Sent<T, R: Future> {
+    response: Option<R>,
+    outcome: Option<R::Output>,
     bytes: usize,
     at: Instant,
     then: T,
 }
 
-impl<T> Writes<T> {
+impl<T, R: Future + Unpin> Writes<T, R> {
     pub(crate) fn new() -> Self {
         Self { staged: Vec::new(), sent: VecDeque::new(), bytes: 0 }
     }
 
     /// Adds a request, or an entry that only waits for the earlier ones.
-    pub(crate) fn stage(&mut self, request: Option<Request>, then: T) {
+    pub(crate) fn stage(&mut self, request: Option<Message>, then: T) {
         self.stage_sized(request, then, 0);
     }
 
     /// Like [`Self::stage`], if `then` holds this many bytes.
-    pub(crate) fn stage_sized(&mut self, request: Option<Request>, then: T, held_bytes: usize) {
+    pub(crate) fn stage_sized(&mut self, request: Option<Message>, then: T, held_bytes: usize) {
         let bytes = held_bytes + request.as_ref().map_or(0, size);
         self.bytes += bytes;
         self.staged.push((request, bytes, then));
     }
 
     /// Sends what is staged. Waits while the streams exert backpressure.
-    pub(crate) async fn send(&mut self, requester: &Requester) {
+    pub(crate) async fn send<F: Future<Output = R>>(&mut self, queue: impl Fn(Message) -> F) {
         for (request, bytes, then) in self.staged.drain(..) {
             let response = match request {
-                Some(request) => Some(requester.send(Vec::new(), request).await),
+                Some(request) => Some(queue(request).await),
                 None => None,
             };
             self.sent.push_back(Sent { response, outcome: None, bytes, at: clock::monotonic(), then });
@@ -66,8 +63,8 @@ impl<T> Writes<T> {
         poll_fn(|context| self.poll_first(context)).await;
     }
 
-    /// Removes the oldest entry, if it is complete.
-    pub(crate) fn take_done(&mut self) -> Option<(Outcome, T)> {
+    /// Removes the oldest entry, if it is complete. An entry without a request has no outcome.
+    pub(crate) fn take_done(&mut self) -> Option<(Option<R::Output>, T)> {
         if self.poll_first(&mut Context::from_waker(Waker::noop())).is_pending() {
             return None;
         }
@@ -112,6 +109,6 @@ impl<T> Writes<T> {
     }
 }
 
-fn size(request: &Request) -> usize {
+fn size(request: &Message) -> usize {
     request.subject.len() + request.header.len() + request.payload.len()
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::api::AckReply;
-use levee_router::local_client::{LocalClient, LocalSubscription, Received, Request, Requester};
+use levee_router::local_client::{LocalClient, LocalSubscription, Received, Request, Requester, Response};
 use levee_runtime::clock;
 use tokio::time::Instant;
 
@@ -45,7 +45,7 @@ pub(super) struct Feed {
     reset_at: Option<Instant>,
     acks: Vec<Request>,
     /// The last ack of each flush.
-    confirmations: Writes<()>,
+    confirmations: Writes<(), Response>,
 }
 
 impl Feed {
@@ -96,7 +96,7 @@ impl Feed {
             requester.publish(ack).await;
         }
         self.confirmations.stage(Some(last), ());
-        self.confirmations.send(requester).await;
+        self.confirmations.send(|ack| requester.send(Vec::new(), ack)).await;
     }
 
     /// Lost acks would occupy the consumer's slots until `ack_wait` has passed.

@@ -48,7 +48,7 @@ use crate::account::{Account, Accounts, Membership};
 use crate::ending::Ending;
 use crate::packet::{Ack, Frame, Version, control, kind, reason};
 use crate::session::{Session, WINDOW};
-use crate::store::{self, StoreError};
+use crate::store::StoreError;
 use crate::subscriptions::Subscriptions;
 use crate::sweep;
 use crate::window::Window;
@@ -280,10 +280,10 @@ impl Connection {
     fn complete_writes(&mut self) -> Result<(), StoreError> {
         self.release_held()?;
         while let Some((outcome, then)) = self.writes.take_done() {
-            if let Some(Err(error)) = outcome.map(store::stored_seq) {
+            if let Some(Err(error)) = outcome {
                 // Nothing may follow a failed write. The client repeats what is not acknowledged.
                 (self.held, self.writes) = (Writes::new(), Writes::new());
-                return Err(error);
+                return Err(error.into());
             }
             match then {
                 Then::Nothing => {}
@@ -311,10 +311,11 @@ impl Connection {
             self.stage_window(Then::SendHeld);
         }
         self.output.send(&self.client);
-        self.held.send(&self.account.store.requester).await;
-        self.writes.send(&self.account.store.requester).await;
+        let streams = &self.account.store.streams;
+        self.held.send(|message| streams.append(message)).await;
+        self.writes.send(|message| streams.append(message)).await;
         if let Some(feed) = &mut self.feed {
-            feed.send_acks(&self.account.store.requester).await;
+            feed.send_acks(streams.requester()).await;
         }
         OptionFuture::from(backpressure).await;
     }

@@ -24,7 +24,7 @@ use crate::headers::{self, Flags};
 use crate::message::{self, Message};
 use crate::packet::publish::{Property, Publish};
 use crate::packet::{Ack, Frame, Version, kind, reason};
-use crate::store::{self, StoreError};
+use crate::store::StoreError;
 use crate::topic;
 use crate::writes::Writes;
 
@@ -179,9 +179,9 @@ impl Connection {
         // All are taken before the first is published, which refreshes the routes: these must be newer than the commits.
         let done: Vec<_> = std::iter::from_fn(|| self.held.take_done()).collect();
         for (outcome, held) in done {
-            if let Some(Err(error)) = outcome.map(store::stored_seq) {
+            if let Some(Err(error)) = outcome {
                 self.held = Writes::new();
-                return Err(error);
+                return Err(error.into());
             }
             match held {
                 Held::Publish(message, reservation) => {

@@ -6,13 +6,16 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::try_join_all;
+use levee_protocol::ids::Seq;
+use levee_protocol::record::Record;
 use levee_protocol::subject;
+use levee_router::local_client::Received;
+use levee_streams::Page;
 
 use super::Connection;
 use super::deliver::Origin;
-use crate::store::{Page, RETAINED, Store, StoreError};
+use crate::store::{RETAINED, Store, StoreError};
 use crate::subscriptions::Subscription;
 
 /// The next pages are read when less than this is queued.
@@ -35,7 +38,7 @@ struct Read {
     number: u64,
     /// In the stream.
     filter: String,
-    from: u64,
+    from: Seq,
 }
 
 impl Read {
@@ -43,7 +46,7 @@ impl Read {
         if subject::has_wildcard(self.filter.as_bytes()) {
             return store.latest(&RETAINED, &self.filter, self.from).await;
         }
-        Ok(Page { messages: Vec::from_iter(store.last(&RETAINED, &self.filter).await?), next: None })
+        Ok(Page { records: Vec::from_iter(store.last(&RETAINED, &self.filter).await?), next: None })
     }
 }
 
@@ -58,7 +61,8 @@ impl Connection {
         }
         for (number, _) in wanted {
             let subjects = self.subscriptions.get(number).into_iter().flat_map(Subscription::subjects);
-            let read = |subject| Read { number, filter: format!("{}{subject}", RETAINED.prefix), from: 1 };
+            let read =
+                |subject| Read { number, filter: format!("{}{subject}", RETAINED.prefix), from: Seq(1) };
             self.retained.reads.extend(subjects.map(read));
             self.retained.needs_flush = true;
         }
@@ -80,10 +84,10 @@ impl Connection {
         let pages: Vec<_> = begun.iter().map(|read| read.page(store)).collect();
         let pages = try_join_all(pages).await?;
         for (read, page) in begun.into_iter().zip(pages) {
-            for mut message in page.messages.into_iter().map(|stored| stored.message) {
-                if !message.payload.is_empty() && message.subject.starts_with(RETAINED.prefix.as_bytes()) {
-                    (message.subject, message.reply) =
-                        (message.subject.slice(RETAINED.prefix.len()..), Bytes::new());
+            for Record { subject, header, payload, .. } in page.records {
+                if !payload.is_empty() && subject.starts_with(RETAINED.prefix.as_bytes()) {
+                    let subject = subject.slice(RETAINED.prefix.len()..);
+                    let message = Received { subject, header, payload, ..Received::default() };
                     self.queue.push(Origin::Retained(read.number), message);
                 }
             }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use levee_protocol::ids::Seq;
 use levee_runtime::nuid;
 use prost::Message as _;
 
@@ -72,12 +73,12 @@ impl Session {
         }
         let keyed = |subscription: Subscription| (subscription.filter.clone(), subscription);
         let mut by_filter: BTreeMap<_, _> = self.record.subscriptions.iter().cloned().map(keyed).collect();
-        let (filter, mut next) = (self.state_subject(&format!("{}.*", self.record.journal)), Some(1));
+        let (filter, mut next) = (self.state_subject(&format!("{}.*", self.record.journal)), Some(Seq(1)));
         while let Some(from) = next {
             let page = store.page(&SESSIONS, &filter, from).await?;
             next = page.next;
-            for stored in page.messages {
-                let Changes { removed, added } = decode(&stored.message.payload, &filter)?;
+            for stored in page.records {
+                let Changes { removed, added } = decode(&stored.payload, &filter)?;
                 for filter in &removed {
                     by_filter.remove(filter);
                 }
