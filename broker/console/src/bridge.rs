@@ -1,4 +1,4 @@
-//! Requests that the pages send to the broker's own APIs. They are published as the user, so its account and permissions
+//! Requests that the pages send to the broker's own APIs. They are made as the user, so its account and permissions
 //! apply as they do to any NATS client.
 
 use std::sync::Arc;
@@ -8,16 +8,18 @@ use axum::body::Body;
 use axum::extract::State;
 use http::{StatusCode, Uri};
 use levee_auth::users::Identity;
-use levee_gateway::{Client, Problem, over_nats};
+use levee_gateway::Problem;
+use levee_gateway::over_nats::Management;
 use levee_protocol::api::Endpoint;
+use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoint::Caller;
-use levee_router::local_client::Request;
+use levee_router::local_client::RequestError;
+use levee_streams::{Error, Message};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::access::User;
-use crate::console::{Console, forbidden};
-use crate::content::request;
+use crate::console::{Console, forbidden, no_response};
 use crate::input;
 
 const BODY_BYTES_MAX: usize = 256 << 10;
@@ -72,7 +74,7 @@ pub(crate) async fn jetstream(
     body: Body,
 ) -> Result<Json<Value>, Problem> {
     let call: ApiCall = input::json(body, BODY_BYTES_MAX).await?;
-    let subject = format!("$JS.API.{}", call.endpoint);
+    let subject = format!("{SUBJECT_START}{}", call.endpoint);
     let endpoint = Endpoint::parse(&subject, None).map(|request| request.endpoint);
     let endpoint = endpoint.filter(|endpoint| READS.contains(endpoint) || WRITES.contains(endpoint));
     let endpoint = endpoint.ok_or_else(|| forbidden("the console does not use this endpoint"))?;
@@ -100,15 +102,9 @@ pub(crate) async fn gateway(
     if console.config().levee.event_gateway.is_none() {
         return Err(Problem::new(StatusCode::NOT_FOUND, "this server has no event gateway"));
     }
-    let path = uri.path().strip_prefix("/gateway").unwrap_or_default().to_owned();
-    let get = over_nats::Request { method: "GET".to_owned(), path, body: Value::Null };
-    let response = call(&client, over_nats::SUBJECT.to_owned(), &json!(get)).await?;
-    let over_nats::Response { status, body } =
-        serde_json::from_value(response).map_err(Problem::unavailable)?;
-    match StatusCode::from_u16(status).map_err(Problem::unavailable)? {
-        status if status.is_success() => Ok(Json(body)),
-        status => Err(Problem::new(status, body["detail"].as_str().unwrap_or_default())),
-    }
+    let management =
+        console.monitor.sessions.router().find_services::<Management>().ok_or_else(not_running)?;
+    management.get(&client, uri.path().strip_prefix("/gateway").unwrap_or_default()).await.map(Json)
 }
 
 pub(crate) async fn disconnect(
@@ -128,7 +124,14 @@ pub(crate) async fn disconnect(
     if !policy.is_system(client.account()) {
         client = policy.connect(Identity::unrestricted(policy.accounts.system().clone(), ""));
     }
-    let response = call(&client, format!("$SYS.REQ.SERVER.{server_id}.KICK"), &json!({ "cid": cid })).await?;
+    let (subject, payload) = (format!("$SYS.REQ.SERVER.{server_id}.KICK"), json!({ "cid": cid }).to_string());
+    let kick = Message { subject: subject.into(), payload: payload.into(), ..Message::default() };
+    let response: Value = match client.streams.request(kick).await {
+        Ok(response) => serde_json::from_slice(&response.payload).map_err(Problem::unavailable)?,
+        Err(Error::Request(RequestError::NoResponders)) => return Err(not_running()),
+        Err(Error::Timeout) => return Err(no_response()),
+        Err(error) => return Err(error.into()),
+    };
     match &response["error"] {
         Value::Null => Ok(StatusCode::NO_CONTENT),
         error => {
@@ -140,12 +143,8 @@ pub(crate) async fn disconnect(
     }
 }
 
-async fn call(client: &Client, subject: String, body: &Value) -> Result<Value, Problem> {
-    client.require(&subject)?;
-    let message = Request { subject: subject.into(), payload: body.to_string().into(), ..Request::default() };
-    let response = request(client, message).await?;
-    let response = response.ok_or_else(|| Problem::unavailable("the server is starting or stopping"))?;
-    serde_json::from_slice(&response).map_err(Problem::unavailable)
+fn not_running() -> Problem {
+    Problem::unavailable("the server is starting or stopping")
 }
 
 fn needs_system_account() -> Problem {

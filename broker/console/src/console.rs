@@ -74,6 +74,10 @@ pub(crate) fn forbidden(detail: &str) -> Problem {
     Problem::new(http::StatusCode::FORBIDDEN, detail)
 }
 
+pub(crate) fn no_response() -> Problem {
+    Problem::unavailable("there was no response in time; the request may have had its effect")
+}
+
 /// Runs slow work on a blocking thread.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,

@@ -5,7 +5,6 @@ pub(crate) mod author;
 pub(crate) mod token;
 
 use std::collections::HashMap;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,11 +20,13 @@ use levee_config::Config;
 use levee_config::levee::EventGateway;
 use levee_frontend::nats::Sessions;
 use levee_frontend::settings;
-use levee_protocol::api::ApiError;
+use levee_protocol::api::Endpoint;
+use levee_protocol::api::call::{self, SUBJECT_START};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
-use levee_router::local_client::{LocalUser, Request, Requester};
+use levee_router::local_client::{LocalUser, Requester};
 use levee_router::{ClientInfo, ConnectionKind};
+use levee_streams::{Error, Message, Options, Streams};
 use parking_lot::RwLock;
 use serde_json::Value;
 
@@ -152,7 +153,7 @@ impl Access {
 
     fn client(&self, key: (AccountName, Option<String>), identity: Identity) -> Arc<Client> {
         // Two JWTs of one user may grant different rights.
-        let is_usable = |client: &&Arc<Client>| !client.requester.is_closed() && client.identity == identity;
+        let is_usable = |client: &&Arc<Client>| !client.streams.is_closed() && client.identity == identity;
         if let Some(client) = self.clients.read().get(&key).filter(is_usable) {
             return Arc::clone(client);
         }
@@ -174,7 +175,9 @@ fn unauthorized(detail: &str) -> Problem {
 pub struct Client {
     /// The user.
     pub identity: Identity,
-    /// Publishes with the user's permissions.
+    /// The account's streams, with the user's permissions.
+    pub streams: Streams,
+    /// The queue of `streams`.
     pub requester: Requester,
     /// The rate limits of the user and its account.
     pub throttle: Throttle,
@@ -209,8 +212,11 @@ impl Client {
         let mut user = local_user(sessions, &identity, max_payload + ANNOTATION_BYTES_MAX);
         name.clone_into(&mut user.client.name);
         let throttle = sessions.rate_limits().of(&identity.account, &identity.user);
+        let streams =
+            Streams::start(sessions.router(), user, Options { timeout: TIMEOUT, ..Options::default() });
         Arc::new(Self {
-            requester: Requester::start(sessions.router(), user),
+            requester: streams.requester().clone(),
+            streams,
             identity,
             throttle,
             max_payload,
@@ -244,10 +250,12 @@ impl Client {
         if self.may_publish(subject) {
             return Ok(());
         }
-        Err(Problem::new(
-            StatusCode::FORBIDDEN,
-            format_args!("this needs the permission to publish to {subject:?}"),
-        ))
+        Err(Error::Forbidden(subject.to_owned()).into())
+    }
+
+    /// Fails unless the user may send this request to the JetStream API.
+    pub fn require_api(&self, endpoint: Endpoint, arguments: &[&str]) -> Result<(), Problem> {
+        self.require(&endpoint.target(arguments).subject())
     }
 
     /// Fails unless the user may create this consumer, in either form of the request.
@@ -257,30 +265,21 @@ impl Client {
         name: &str,
         filter: Option<&str>,
     ) -> Result<(), Problem> {
-        let create = format!("$JS.API.CONSUMER.CREATE.{stream}.{name}");
+        let create = Endpoint::ConsumerCreate.target(&[stream, name]).subject();
         if filter.is_some_and(|filter| self.may_publish(&format!("{create}.{filter}"))) {
             return Ok(());
         }
         self.require(&create)
     }
 
-    /// Sends a request to `$JS.API.<endpoint>`. A body of `null` is none.
+    /// Passes JSON to `$JS.API.<endpoint>` and back. A body of `null` is none. [`Self::streams`] has the typed calls.
     pub async fn api(&self, endpoint: &str, body: &Value) -> Result<Value, Problem> {
         let payload = if body.is_null() { String::new() } else { body.to_string() };
-        let request = Request {
-            subject: format!("$JS.API.{endpoint}").into(),
-            payload: payload.into(),
-            ..Request::default()
-        };
-        let response = tokio::time::timeout(TIMEOUT, self.requester.request(request)).await;
-        let response = response.map_err(|_| Problem::unavailable("JetStream did not respond in time"))??;
-        let mut response: Value = serde_json::from_slice(&response.payload).map_err(Problem::unavailable)?;
-        match response.get_mut("error") {
-            Some(error) => {
-                Err(serde_json::from_value::<ApiError>(error.take()).map_err(Problem::unavailable)?.into())
-            }
-            None => Ok(response),
-        }
+        let subject = format!("{SUBJECT_START}{endpoint}").into();
+        let response =
+            self.streams.request(Message { subject, payload: payload.into(), ..Message::default() }).await?;
+        call::check(&response.payload).map_err(Error::from)?;
+        serde_json::from_slice(&response.payload).map_err(Problem::unavailable)
     }
 
     /// Like [`Self::api`] without a body, for a stream or consumer that may not exist.
@@ -295,12 +294,11 @@ impl Client {
 /// A user as the router sees it. Its requests have many addresses, so it shows none.
 pub(crate) fn local_user(sessions: &Sessions, identity: &Identity, max_payload: usize) -> LocalUser {
     let client = ClientInfo {
-        account: identity.account.clone(),
         kind: ConnectionKind::Http,
         user: identity.user.clone(),
         permissions: identity.permissions.clone(),
         name: CLIENT_NAME.to_owned(),
-        ..ClientInfo::unnamed(0, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)))
+        ..ClientInfo::internal(identity.account.clone())
     };
     LocalUser { client, domain_prefix: sessions.domain_prefix().map(Into::into), max_payload }
 }
@@ -313,7 +311,7 @@ impl FromRequestParts<Arc<Gateway>> for Caller {
     type Rejection = Problem;
 
     async fn from_request_parts(request: &mut Parts, gateway: &Arc<Gateway>) -> Result<Self, Problem> {
-        // A request that came over NATS has its client already.
+        // A request that came over NATS or from the console has its client already.
         if let Some(caller) = request.extensions.remove::<Self>() {
             return Ok(caller);
         }

@@ -15,7 +15,7 @@
 //! | `programs`, `filters`, `turns` | where users' transforms, schemas and filters run, and each account's share of that |
 //! | `trigger` | delivery to sinks, on the leader of a bus's stream |
 //!
-//! The web console shares [`policy`], [`Client`], [`Problem`] and [`Source`].
+//! The web console shares [`policy`], [`Client`], [`Problem`] and [`Source`], and calls [`over_nats::Management`].
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod access;

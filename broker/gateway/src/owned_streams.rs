@@ -1,8 +1,10 @@
 //! Which streams belong to a bus. A stream of the right name may be another user's, so a bus marks those that it creates.
 
+use std::collections::BTreeMap;
+
+use levee_protocol::api::{Endpoint, StreamConfig};
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
-use serde_json::{Value, json};
 
 use crate::access::Client;
 use crate::catalog::BusNode;
@@ -14,12 +16,12 @@ use crate::trigger::consumer::dead_letter_filter;
 const MARK: &str = "io.levee.bus";
 
 /// The metadata of a stream that a bus creates.
-pub(crate) fn mark(bus: &str) -> Value {
-    json!({ MARK: bus })
+pub(crate) fn mark(bus: &str) -> BTreeMap<String, String> {
+    BTreeMap::from([(MARK.to_owned(), bus.to_owned())])
 }
 
-pub(crate) fn is_marked(config: &Value, bus: &str) -> bool {
-    config["metadata"][MARK] == bus
+pub(crate) fn is_marked(config: &StreamConfig, bus: &str) -> bool {
+    config.metadata.get(MARK).is_some_and(|owner| owner == bus)
 }
 
 /// The streams that a bus created, for `user` to delete.
@@ -29,11 +31,11 @@ pub(crate) fn created_by(gateway: &Gateway, node: &BusNode, user: &Client) -> Ve
     let events = find(gateway, user.account(), &bus.stream);
     let dead_letters = find(gateway, user.account(), &bus.dead_letter_stream);
     // Release 0.2 marked nothing, so the circumstances decide, and the user must be able to delete the stream anyway.
-    let has_likely_created = |config: &Value, created: Timestamp| {
-        config["subjects"] == json!([dead_letter_filter(bus)])
+    let has_likely_created = |config: &StreamConfig, created: Timestamp| {
+        config.subjects == [dead_letter_filter(bus)]
             && node.triggers.values().any(|trigger| trigger.value.dead_letter_sink.is_none())
             && events.as_ref().is_none_or(|(_, first)| *first <= created)
-            && user.may_publish(&format!("$JS.API.STREAM.DELETE.{}", bus.dead_letter_stream))
+            && user.require_api(Endpoint::StreamDelete, &[&bus.dead_letter_stream]).is_ok()
     };
     let owns_dead_letters = dead_letters.is_some_and(|(config, created)| {
         is_marked(&config, name) || (predates_marks && has_likely_created(&config, created))
@@ -64,10 +66,10 @@ pub(crate) fn check_dead_letters(
 }
 
 /// The configuration of a stream, and when it was created. The meta state has them also while the stream has no leader.
-fn find(gateway: &Gateway, account: &AccountName, stream: &str) -> Option<(Value, Timestamp)> {
+fn find(gateway: &Gateway, account: &AccountName, stream: &str) -> Option<(StreamConfig, Timestamp)> {
     let name = StreamName::parse(stream).ok()?;
     gateway
         .jetstream
         .meta()
-        .read(|meta| meta.stream(account, &name).map(|one| (json!(one.config), one.created)))
+        .read(|meta| meta.stream(account, &name).map(|one| (StreamConfig::clone(&one.config), one.created)))
 }

@@ -8,8 +8,9 @@ use http::{HeaderValue, StatusCode, header};
 use levee_auth::rate_limits::Throttled;
 use levee_events::Invalid;
 use levee_events::codec::DecodeError;
-use levee_protocol::api::ApiError;
+use levee_protocol::api::{ApiError, code};
 use levee_router::local_client::{Refusal, RequestError};
+use levee_streams::Error;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -84,8 +85,7 @@ impl Problem {
 
     /// Whether the stream is fenced or a standby, as it is for a moment during a switchover.
     pub(crate) fn is_elsewhere(&self) -> bool {
-        let codes = [ApiError::stream_fenced("", 0).err_code, ApiError::stream_is_standby("").err_code];
-        self.err_code.is_some_and(|code| codes.contains(&code))
+        matches!(self.err_code, Some(code::STREAM_FENCED | code::STREAM_IS_STANDBY))
     }
 
     /// Whether it has this status.
@@ -139,20 +139,33 @@ impl From<RequestError> for Problem {
     }
 }
 
+impl From<Error> for Problem {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Forbidden(_) => Self::new(StatusCode::FORBIDDEN, error),
+            Error::Request(error) => error.into(),
+            Error::Api(error) => error.into(),
+            Error::Status { .. } | Error::Timeout | Error::Malformed(_) => Self::unavailable(error),
+        }
+    }
+}
+
 impl From<ApiError> for Problem {
     fn from(error: ApiError) -> Self {
         let status = match error.err_code {
-            // An expected sequence is wrong.
-            10071 | 10164 => StatusCode::PRECONDITION_FAILED,
-            // The message, or the batch, is too large.
-            10054 | 10199 => StatusCode::PAYLOAD_TOO_LARGE,
-            10097 => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
-            // The account is full; a batch was cut by a leader change, or too many are open; the same id is in flight.
-            10002 | 10176 | 10210 | 10158 => StatusCode::SERVICE_UNAVAILABLE,
-            // The stream is sealed, or its subjects overlap another's.
-            10109 | 10065 => StatusCode::CONFLICT,
-            // An invalid stream or consumer configuration, which JetStream reports as 500.
-            10052 | 10012 | 10074 => StatusCode::BAD_REQUEST,
+            code::WRONG_LAST_SEQUENCE | code::WRONG_LAST_SEQUENCE_CONSTANT => StatusCode::PRECONDITION_FAILED,
+            code::MESSAGE_EXCEEDS_MAXIMUM | code::ATOMIC_TOO_LARGE => StatusCode::PAYLOAD_TOO_LARGE,
+            code::HEADER_EXCEEDS_MAXIMUM => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+            // A retry can succeed. A leader change leaves a batch incomplete.
+            code::ACCOUNT_RESOURCES_EXCEEDED
+            | code::ATOMIC_INCOMPLETE
+            | code::ATOMIC_TOO_MANY_INFLIGHT
+            | code::MSG_ID_IN_PROCESS => StatusCode::SERVICE_UNAVAILABLE,
+            code::STREAM_SEALED | code::STREAM_SUBJECT_OVERLAP => StatusCode::CONFLICT,
+            // JetStream reports an invalid configuration as 500.
+            code::STREAM_INVALID_CONFIG | code::CONSUMER_CREATE_FAILED | code::REPLICAS_NOT_SUPPORTED => {
+                StatusCode::BAD_REQUEST
+            }
             _ => StatusCode::from_u16(error.code)
                 .ok()
                 .filter(StatusCode::is_client_error)

@@ -81,7 +81,7 @@ impl Policy {
     pub(super) fn guest(&self) -> Option<Arc<Client>> {
         let identity = self.authenticator.config().anonymous()?;
         let mut guest = self.guest.lock();
-        guest.take_if(|client| client.requester.is_closed());
+        guest.take_if(|client| client.streams.is_closed());
         Some(Arc::clone(guest.get_or_insert_with(|| self.connect(identity))))
     }
 

@@ -88,7 +88,7 @@ impl Sessions {
         let session = self.0.lock().get(&key).cloned();
         let session = session.filter(|session| is_current(session.began, session.used, now));
         let Session { login, address, policy: accepted_by, mut client, .. } = session.ok_or_else(ended)?;
-        if accepted_by.as_ptr() != Arc::as_ptr(policy) || client.requester.is_closed() {
+        if accepted_by.as_ptr() != Arc::as_ptr(policy) || client.streams.is_closed() {
             let outcome = policy.authenticate(&login, address, Some(&client.identity)).await?;
             client = policy.connect(outcome.map_err(|_| ended())?);
         }

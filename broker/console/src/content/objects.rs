@@ -14,21 +14,22 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, StatusCode, header};
 use levee_gateway::{Client, Problem, Source};
+use levee_protocol::api::{Endpoint, MessageSelector, PurgeRequest, call};
 use levee_protocol::ids::StreamName;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBuilder;
-use levee_router::local_client::Request;
 use levee_runtime::{nuid, tasks};
+use levee_streams::Message;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
 use super::keys::Bucket;
 use super::publish::store;
+use super::source;
 use super::subjects::{Names, Subjects};
-use super::{api, get_message, source};
 use crate::access::User;
 use crate::console::{Console, forbidden};
 use crate::input::{self, Paging, Params};
@@ -181,8 +182,7 @@ impl Object {
     }
 
     async fn info(&self, client: &Client) -> Result<Option<Info>, Problem> {
-        let newest =
-            get_message(client, &self.stream(), &json!({ "last_by_subj": self.info_subject()? })).await?;
+        let newest = client.streams.get(&self.stream(), MessageSelector::Last(&self.info_subject()?)).await?;
         Ok(newest.as_ref().and_then(Info::of).filter(|info| !info.deleted))
     }
 
@@ -192,7 +192,7 @@ impl Object {
 
     /// Checked before a change, which would otherwise leave chunks behind.
     fn require_purge(&self, client: &Client) -> Result<(), Problem> {
-        client.require(&format!("$JS.API.STREAM.PURGE.{}", self.stream()))
+        client.require_api(Endpoint::StreamPurge, &[&self.stream()])
     }
 
     async fn replace(&self, console: &Console, client: &Client, body: Body) -> Result<Info, Problem> {
@@ -240,7 +240,7 @@ impl Object {
                 return Err(input::too_large("the object", UPLOAD_BYTES_MAX));
             }
             digest.update(&payload);
-            store(client, Request { subject: subject.clone().into(), payload, ..Request::default() }).await?;
+            store(client, Message { subject: subject.clone().into(), payload, ..Message::default() }).await?;
         }
         info.digest = format!("{DIGEST_PREFIX}{}", URL_SAFE.encode(digest.finalize()));
         info.other.insert("options".to_owned(), json!({ "max_chunk_size": chunk_bytes }));
@@ -251,7 +251,7 @@ impl Object {
         let mut header = HeaderBuilder::new();
         header.push("Nats-Rollup", "sub");
         let (subject, payload) = (self.info_subject()?.into(), json!(info).to_string().into());
-        store(client, Request { subject, header: header.finish().into(), payload }).await.map(drop)
+        store(client, Message { subject, header: header.finish().into(), payload }).await.map(drop)
     }
 
     async fn purge_chunks(&self, client: &Client, nuid: &str) -> Result<(), Problem> {
@@ -259,8 +259,9 @@ impl Object {
         if nuid.is_empty() {
             return Ok(());
         }
-        let purge = json!({ "filter": self.chunk_subject(nuid)? });
-        api(client, &format!("STREAM.PURGE.{}", self.stream()), &purge).await.map(drop)
+        let purge = PurgeRequest { filter: self.chunk_subject(nuid)?, ..PurgeRequest::default() };
+        client.streams.call(&call::stream_purge(&self.stream(), &purge)).await?;
+        Ok(())
     }
 }
 

@@ -6,15 +6,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use http::StatusCode;
 use levee_gateway::{Client, Problem};
-use levee_protocol::api::ApiError;
 use levee_protocol::subject::Subject;
 use levee_protocol::wire::headers::HeaderBuilder;
-use levee_router::local_client::Request;
+use levee_router::local_client::RequestError;
+use levee_streams::{Appended, Error, Message};
 use serde::{Deserialize, Serialize};
 
-use super::request;
 use crate::access::User;
-use crate::console::forbidden;
+use crate::console::{forbidden, no_response};
 use crate::input;
 
 const HEADERS_MAX: usize = 100;
@@ -32,17 +31,14 @@ struct Draft {
 }
 
 /// A stream's acknowledgment. Nothing else of a response is passed on.
-#[derive(Default, Deserialize, Serialize)]
-#[serde(default)]
-pub(crate) struct PubAck {
+#[derive(Serialize)]
+pub(crate) struct Stored {
     stream: String,
     seq: u64,
-    pub(super) duplicate: bool,
-    #[serde(skip_serializing)]
-    error: Option<ApiError>,
+    duplicate: bool,
 }
 
-pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<PubAck>, Problem> {
+pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Stored>, Problem> {
     // Base64 and JSON's escapes make the body larger than the message.
     let draft: Draft =
         input::json(body, client.max_payload.saturating_mul(2).saturating_add(64 << 10)).await?;
@@ -56,7 +52,9 @@ pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<PubAck>,
         }
     };
     let header = header_block(&draft.headers)?.into();
-    store(&client, Request { subject: draft.subject.into(), header, payload: payload.into() }).await.map(Json)
+    let ack =
+        store(&client, Message { subject: draft.subject.into(), header, payload: payload.into() }).await?;
+    Ok(Json(Stored { stream: ack.stream().to_owned(), seq: ack.seq.0, duplicate: ack.duplicate }))
 }
 
 fn header_block(headers: &[(String, String)]) -> Result<Vec<u8>, Problem> {
@@ -82,7 +80,7 @@ fn header_block(headers: &[(String, String)]) -> Result<Vec<u8>, Problem> {
 }
 
 /// Publishes a message as the user, and waits until a stream has stored it. Fails with 404 if no stream responds.
-pub(super) async fn store(client: &Client, message: Request) -> Result<PubAck, Problem> {
+pub(super) async fn store(client: &Client, message: Message) -> Result<Appended, Problem> {
     let subject = Subject::parse(&message.subject[..])
         .map_err(|error| Problem::bad_request(format_args!("subject: {error}")))?;
     let subject = subject.as_str();
@@ -95,14 +93,14 @@ pub(super) async fn store(client: &Client, message: Request) -> Result<PubAck, P
         return Err(input::too_large("the message", client.max_payload));
     }
     client.throttle.try_take(1, size as u64)?;
-    let response = request(client, message).await?.ok_or_else(|| {
-        Problem::new(StatusCode::NOT_FOUND, format_args!("no stream with a leader captures {subject:?}"))
-    })?;
-    match serde_json::from_slice(&response) {
-        Ok(PubAck { error: Some(error), .. }) => Err(error.into()),
-        Ok(ack) if !ack.stream.is_empty() => Ok(ack),
-        Ok(_) | Err(_) => {
-            Err(Problem::new(StatusCode::BAD_GATEWAY, "a subscriber responded, and not a stream"))
+    client.streams.store(message).await.map_err(|error| match error {
+        Error::Request(RequestError::NoResponders) => {
+            Problem::new(StatusCode::NOT_FOUND, format_args!("no stream with a leader captures {subject:?}"))
         }
-    }
+        Error::Malformed(_) => {
+            Problem::new(StatusCode::BAD_GATEWAY, "a subscriber responded, and not a stream")
+        }
+        Error::Timeout => no_response(),
+        error => error.into(),
+    })
 }

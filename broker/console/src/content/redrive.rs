@@ -7,22 +7,20 @@ use axum::Json;
 use axum::body::Body;
 use http::StatusCode;
 use levee_gateway::{Client, Problem};
-use levee_protocol::ids::{ConsumerName, StreamName};
-use levee_protocol::time::Timestamp;
+use levee_protocol::api::{Endpoint, MessageDeleteRequest, MessageSelector, RetentionPolicy, call, code};
+use levee_protocol::ids::{ConsumerName, Seq, StreamName};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
-use levee_router::local_client::Request;
+use levee_streams::Message;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::publish::store;
-use super::{api, get_message};
 use crate::access::User;
 use crate::input::{self, LIMIT_MAX};
 
 const BODY_BYTES_MAX: usize = 16 << 10;
 /// Prefixes of the headers that a dead letter adds to the original message.
 const NOT_KEPT: [&str; 2] = ["levee-dead-", "nats-"];
-const STREAM_NOT_MATCH: u16 = 10060;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -47,9 +45,8 @@ pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Value>, 
     if seqs.len() > LIMIT_MAX {
         return Err(Problem::bad_request(format_args!("a request has at most {LIMIT_MAX} sequences")));
     }
-    client.require(&format!("$JS.API.STREAM.MSG.DELETE.{stream}"))?;
-    let info = api(&client, &format!("STREAM.INFO.{stream}"), &Value::Null).await?;
-    let created = Timestamp::deserialize(&info["created"]).map_err(Problem::unavailable)?;
+    client.require_api(Endpoint::MessageDelete, &[stream.as_str()])?;
+    let created = client.streams.call(&call::stream_info(stream.as_str())).await?.created;
     let mut results = Vec::new();
     for seq in seqs {
         let id = format!("levee.redrive.{stream}.{}.{seq}", created.0);
@@ -68,7 +65,7 @@ pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Value>, 
 }
 
 async fn redrive(client: &Client, stream: &StreamName, seq: u64, id: &str) -> Result<Outcome, Problem> {
-    let Some(letter) = get_message(client, stream.as_str(), &json!({ "seq": seq })).await? else {
+    let Some(letter) = client.streams.get(stream.as_str(), MessageSelector::Seq(Seq(seq))).await? else {
         return Ok(Outcome::Skipped("there is no such message".to_owned()));
     };
     let headers = HeaderBlock(&letter.header);
@@ -78,11 +75,15 @@ async fn redrive(client: &Client, stream: &StreamName, seq: u64, id: &str) -> Re
     let mut header = original_headers(headers);
     header.push("Nats-Msg-Id", id);
     if let Some(home) = headers.get_str("Levee-Dead-Stream").and_then(|name| StreamName::parse(name).ok())
-        && let Some(info) = info(client, &format!("STREAM.INFO.{home}")).await?
+        && let Some(info) = client.streams.call_if_exists(&call::stream_info(home.as_str())).await?
     {
         let consumer = headers.get_str("Levee-Dead-Consumer").and_then(|name| ConsumerName::parse(name).ok());
-        if let Some(consumer) = consumer.filter(|_| info["config"]["retention"] == "interest")
-            && self::info(client, &format!("CONSUMER.INFO.{home}.{consumer}")).await?.is_none()
+        if let Some(consumer) = consumer.filter(|_| info.config.retention == RetentionPolicy::Interest)
+            && client
+                .streams
+                .call_if_exists(&call::consumer_info(home.as_str(), consumer.as_str()))
+                .await?
+                .is_none()
         {
             return Ok(Outcome::Skipped(format!(
                 "its stream would not keep it without consumer {consumer:?}"
@@ -91,26 +92,23 @@ async fn redrive(client: &Client, stream: &StreamName, seq: u64, id: &str) -> Re
         // Its subject there may have been made by a transform, or be that of a stream from which it was copied.
         header.push("Nats-Expected-Stream", home.as_str());
     }
-    let message = Request {
+    let message = Message {
         subject: subject.to_owned().into(),
         header: header.finish().into(),
         payload: letter.payload.clone(),
     };
     let ack = match store(client, message).await {
-        Err(problem) if problem.err_code == Some(STREAM_NOT_MATCH) => {
+        Err(problem) if problem.err_code == Some(code::STREAM_NOT_MATCH) => {
             return Ok(Outcome::Skipped(format!("another stream than its own captures {subject:?}")));
         }
         Err(problem) if problem.is(StatusCode::NOT_FOUND) => return Ok(Outcome::Skipped(problem.detail)),
         ack => ack?,
     };
-    api(client, &format!("STREAM.MSG.DELETE.{stream}"), &json!({ "seq": seq })).await?;
+    client
+        .streams
+        .call(&call::message_delete(stream.as_str(), &MessageDeleteRequest { seq, no_erase: false }))
+        .await?;
     Ok(if ack.duplicate { Outcome::Duplicate } else { Outcome::Redriven })
-}
-
-/// The info of a stream or consumer, if it exists.
-async fn info(client: &Client, endpoint: &str) -> Result<Option<Value>, Problem> {
-    client.require(&format!("$JS.API.{endpoint}"))?;
-    client.api_if_exists(endpoint).await
 }
 
 fn original_headers(letter: HeaderBlock<'_>) -> HeaderBuilder {

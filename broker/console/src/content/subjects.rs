@@ -1,14 +1,12 @@
 //! A page of a stream's subjects with the newest message of each, which is what keys and objects are.
 
-use std::collections::BTreeMap;
-
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use levee_gateway::{Client, Problem};
+use levee_protocol::api::{MessageSelector, StreamInfoRequest, call};
 use levee_protocol::record::Record;
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use levee_streams::{Error, Message};
+use serde::Serialize;
 
-use super::{api, get_message};
 use crate::console::blocking;
 use crate::input::{Listing, Paging, Search};
 
@@ -39,19 +37,6 @@ pub(crate) struct Names<T> {
     partial: bool,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Info {
-    total: usize,
-    state: InfoState,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct InfoState {
-    subjects: BTreeMap<String, u64>,
-}
-
 impl Subjects {
     /// The page, with `show` applied to each subject's newest message. A subject whose messages are gone by then is omitted.
     pub(super) async fn list<T>(
@@ -61,11 +46,17 @@ impl Subjects {
         show: fn(Named, &Record) -> Option<T>,
     ) -> Result<Names<T>, Problem> {
         let Self { stream, filter, search, name_of } = self;
-        let info =
-            api(client, &format!("STREAM.INFO.{stream}"), &json!({ "subjects_filter": filter })).await?;
+        let details = call::stream_details(
+            &stream,
+            &StreamInfoRequest { subjects_filter: filter, ..Default::default() },
+        );
+        let (subject, payload) = (details.target.subject().into(), details.body.clone().into());
+        let response = client.streams.request(Message { subject, payload, ..Message::default() }).await?;
+        // The response has up to 100,000 subjects, so it is decoded on the blocking thread too.
         let sorted = blocking(move || {
-            let Info { total, state } = serde_json::from_value(info).map_err(Problem::unavailable)?;
-            let partial = total > state.subjects.len();
+            let details = details.decode(&response.payload).map_err(Error::from)?;
+            let state = details.info.state;
+            let partial = details.total > state.subjects.len();
             let named = state.subjects.into_iter().filter_map(|(subject, messages)| {
                 Some(Named {
                     name: name_of(&subject).filter(|name| search.matches(name))?,
@@ -82,7 +73,7 @@ impl Subjects {
 
         let (Listing { total, items }, stream) = (paging.page(named), stream.as_str());
         let shown = stream::iter(items).map(|named| async move {
-            let newest = get_message(client, stream, &json!({ "last_by_subj": named.subject })).await?;
+            let newest = client.streams.get(stream, MessageSelector::Last(&named.subject)).await?;
             Ok::<_, Problem>(newest.and_then(|record| show(named, &record)))
         });
         let items: Vec<Option<T>> = shown.buffered(CONCURRENT_GETS).try_collect().await?;

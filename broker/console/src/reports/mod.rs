@@ -19,6 +19,7 @@ use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_gateway::{Client, Problem};
 use levee_node::monitor::Monitor;
+use levee_protocol::api::Endpoint;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use serde::de::DeserializeOwned;
@@ -65,20 +66,20 @@ impl Scope {
     }
 
     /// Whether the viewer sees something in `account` that any of these JetStream endpoints would show it.
-    fn shows(&self, account: &str, endpoints: &[std::fmt::Arguments<'_>]) -> bool {
+    fn shows(&self, account: &str, endpoints: &[(Endpoint, &[&str])]) -> bool {
         let Self::Account(client) = self else { return true };
         client.account().as_str() == account
-            && endpoints.iter().any(|endpoint| client.may_publish(&format!("$JS.API.{endpoint}")))
+            && endpoints.iter().any(|(endpoint, names)| client.may_publish(&endpoint.target(names).subject()))
     }
 
     fn shows_stream(&self, account: &str, stream: &str) -> bool {
-        self.shows(account, &[format_args!("STREAM.LIST"), format_args!("STREAM.INFO.{stream}")])
+        self.shows(account, &[(Endpoint::StreamList, &[]), (Endpoint::StreamInfo, &[stream])])
     }
 
     fn shows_consumer(&self, account: &str, stream: &str, consumer: &str) -> bool {
         self.shows(
             account,
-            &[format_args!("CONSUMER.LIST.{stream}"), format_args!("CONSUMER.INFO.{stream}.{consumer}")],
+            &[(Endpoint::ConsumerList, &[stream]), (Endpoint::ConsumerInfo, &[stream, consumer])],
         )
     }
 }

@@ -26,7 +26,7 @@ impl Access {
     ) -> Result<Arc<Author>, Rejection> {
         let is_usable = |author: &&Arc<Author>| {
             self.users.holds(&author.standing)
-                && author.client.as_ref().is_none_or(|client| !client.requester.is_closed())
+                && author.client.as_ref().is_none_or(|client| !client.streams.is_closed())
         };
         let known = self.authors.read().get(&resource.revision).filter(is_usable).cloned();
         if let Some(author) = known {

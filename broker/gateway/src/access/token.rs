@@ -16,7 +16,7 @@ use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode, Uri, header};
 use levee_auth::{ClientDetails, LoginRecord, RecordedUsers};
 use levee_jetstream::resources;
-use levee_protocol::api::ApiError;
+use levee_protocol::api::code;
 use levee_protocol::command::meta::ResourceChange;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
@@ -193,7 +193,7 @@ async fn provide_key(gateway: &Arc<Gateway>, account: &AccountName) -> Result<Le
     let change = ResourceChange { account: account.clone(), path: key_path(), revision: 0, body: Some(body) };
     match resources::change(&gateway.jetstream, change).await {
         // Another request has created it.
-        Err(error) if error.err_code == ApiError::resource_changed().err_code => {
+        Err(error) if error.err_code == code::RESOURCE_CHANGED => {
             resources::catch_up(&gateway.jetstream).await?;
         }
         created => created?,

@@ -10,9 +10,10 @@ use levee_events::codec::stored;
 use levee_events::resource::SchemaMode;
 use levee_events::{Event, Invalid};
 use levee_runtime::clock;
+use levee_streams::Draft;
 
 use super::BATCH_BYTES_MAX;
-use super::store::{self, Carried, Draft, Stored};
+use super::store::{self, Carried, Stored};
 use crate::access::Client;
 use crate::catalog::{BusNode, LiveBus};
 use crate::problem::Problem;
@@ -90,7 +91,7 @@ async fn drafts(
     })?;
     // The id is of the event as it was sent, so that a resend is recognized whatever the transform does.
     let draft = |sent: &Event, event: &Event| {
-        Draft::of_event(bus.rules.template.subject(event), event, &carried.id_or(|| stored::message_id(sent)))
+        store::draft(bus.rules.template.subject(event), event, &carried.id_or(|| stored::message_id(sent)))
     };
     let Some(transform) = &node.bus.program else {
         return Ok(events.iter().map(|event| Some(draft(event, event))).collect());

@@ -19,8 +19,8 @@ use levee_jetstream::resources;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::is_valid_literal;
 use levee_protocol::wire::headers::HeaderBuilder;
-use levee_router::local_client;
 use levee_runtime::nuid;
+use levee_streams::Message;
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -179,11 +179,8 @@ pub(crate) async fn to_subject(
         header.push(store::MESSAGE_ID, id);
     }
     carried.add_to(&mut header, true);
-    let message = local_client::Request {
-        subject: subject.into(),
-        header: header.finish().into(),
-        payload: body.bytes.clone(),
-    };
+    let message =
+        Message { subject: subject.into(), header: header.finish().into(), payload: body.bytes.clone() };
     store::check_size(&client, &message)?;
     client.throttle.try_take(1, message.payload.len() as u64)?;
     let stored = store::one(&client, message).await?;

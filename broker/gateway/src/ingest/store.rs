@@ -1,16 +1,15 @@
 //! Publishes messages to their stream, singly or as an atomic batch, and reads the PubAcks.
 
-use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
 use levee_events::Event;
 use levee_events::codec::stored;
-use levee_protocol::api::ApiError;
+use levee_protocol::api::code;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
-use levee_router::local_client::{Request, Response};
-use serde::{Deserialize, Serialize};
+use levee_streams::{Appended, AtomicBatch, Draft, Error, Message};
+use serde::Serialize;
 use utoipa::ToSchema;
 
-use super::{fresh_id, text};
+use super::text;
 use crate::access::{Client, TIMEOUT};
 use crate::problem::Problem;
 
@@ -90,26 +89,14 @@ impl Carried {
     }
 }
 
-/// A message whose headers are not complete.
-pub(crate) struct Draft {
-    subject: Bytes,
-    pub(crate) header: HeaderBuilder,
-    payload: Bytes,
+/// The message of an event, with this message id.
+pub(crate) fn draft(subject: String, event: &Event, id: &str) -> Draft {
+    let mut header = stored::headers(event);
+    header.push(MESSAGE_ID, id);
+    Draft { subject: subject.into(), header, payload: event.data.clone() }
 }
 
-impl Draft {
-    pub(crate) fn of_event(subject: String, event: &Event, id: &str) -> Self {
-        let mut header = stored::headers(event);
-        header.push(MESSAGE_ID, id);
-        Self { subject: subject.into(), header, payload: event.data.clone() }
-    }
-
-    pub(crate) fn finish(self) -> Request {
-        Request { subject: self.subject, header: self.header.finish().into(), payload: self.payload }
-    }
-}
-
-pub(crate) fn check_size(client: &Client, message: &Request) -> Result<(), Problem> {
+pub(crate) fn check_size(client: &Client, message: &Message) -> Result<(), Problem> {
     let (size, max) = (message.header.len() + message.payload.len(), client.max_payload);
     if size > max {
         let detail = format!("the message has {size} bytes with its headers, and max_payload is {max}");
@@ -118,8 +105,8 @@ pub(crate) fn check_size(client: &Client, message: &Request) -> Result<(), Probl
     Ok(())
 }
 
-pub(crate) async fn one(client: &Client, message: Request) -> Result<Stored, Problem> {
-    in_time(async { acknowledged(client.requester.send(Vec::new(), message).await).await }).await
+pub(crate) async fn one(client: &Client, message: Message) -> Result<Stored, Problem> {
+    in_time(async { acknowledged(client.streams.append(message).await.await) }).await
 }
 
 /// Stores all messages or none. If some are duplicates, which an atomic batch can not have, they are published singly.
@@ -132,27 +119,23 @@ pub(crate) async fn all(
         carried.add_to(&mut draft.header, at == 0);
     }
     if drafts.len() > 1 {
-        let duplicate = ApiError::atomic_duplicate_msg_id().err_code;
         match in_time(atomically(client, &drafts)).await {
-            Err(problem) if problem.err_code == Some(duplicate) => {}
+            Err(problem) if problem.err_code == Some(code::ATOMIC_DUPLICATE_MSG_ID) => {}
             outcome => return outcome,
         }
     }
-    let messages: Vec<Request> = drafts.into_iter().map(Draft::finish).collect();
+    let mut messages: Vec<Message> = drafts.into_iter().map(Draft::finish).collect();
     messages.iter().try_for_each(|message| check_size(client, message))?;
     in_time(async {
-        let (mut responses, mut stored) = (Vec::new(), Vec::new());
-        for (at, message) in messages.into_iter().enumerate() {
-            let response = client.requester.send(Vec::new(), message).await;
-            if at == 0 && !carried.expectations.is_empty() {
-                // The others must not be stored if the expectation fails.
-                stored.push(acknowledged(response).await?);
-            } else {
-                responses.push(response);
-            }
+        let mut stored = Vec::with_capacity(messages.len());
+        // The others must not be stored if an expectation fails.
+        if messages.len() == 1 || (!messages.is_empty() && !carried.expectations.is_empty()) {
+            stored.push(acknowledged(client.streams.append(messages.remove(0)).await.await)?);
         }
-        for response in responses {
-            stored.push(acknowledged(response).await?);
+        if !messages.is_empty() {
+            for outcome in client.streams.append_batch(messages).await.await {
+                stored.push(acknowledged(outcome)?);
+            }
         }
         Ok(stored)
     })
@@ -160,24 +143,10 @@ pub(crate) async fn all(
 }
 
 async fn atomically(client: &Client, drafts: &[Draft]) -> Result<Vec<Stored>, Problem> {
-    let (id, count) = (fresh_id(), drafts.len() as u64);
-    let mut messages = Vec::with_capacity(drafts.len());
-    for (seq, draft) in (1..).zip(drafts) {
-        let mut header = draft.header.clone();
-        header.push("Nats-Batch-Id", &id).push_number("Nats-Batch-Sequence", seq);
-        if seq == count {
-            header.push("Nats-Batch-Commit", "1");
-        }
-        let message =
-            Draft { subject: draft.subject.clone(), header, payload: draft.payload.clone() }.finish();
-        // A refusal in the middle would leave the batch open on the leader.
-        check_size(client, &message)?;
-        client.require(&String::from_utf8_lossy(&message.subject))?;
-        messages.push(message);
-    }
-    let commit = messages.pop().unwrap_or_default();
-    let last = acknowledged(client.requester.send(messages, commit).await).await?;
-    Ok((0..count)
+    let Some(batch) = AtomicBatch::new(drafts.iter().cloned()) else { return Ok(Vec::new()) };
+    batch.messages().iter().try_for_each(|message| check_size(client, message))?;
+    let last = acknowledged(client.streams.append_atomic(batch).await?.await)?;
+    Ok((0..drafts.len() as u64)
         .rev()
         .map(|before| Stored { seq: last.seq.saturating_sub(before), ..last.clone() })
         .collect())
@@ -190,21 +159,17 @@ async fn in_time<T>(work: impl Future<Output = Result<T, Problem>>) -> Result<T,
     tokio::time::timeout(TIMEOUT, work).await.map_err(timed_out)?
 }
 
-async fn acknowledged(response: Response) -> Result<Stored, Problem> {
-    #[derive(Deserialize)]
-    struct PubAck {
-        error: Option<ApiError>,
-        stream: String,
-        #[serde(default)]
-        seq: u64,
-        #[serde(default)]
-        duplicate: bool,
-    }
-    let response = response.wait().await?;
-    let ack: PubAck = serde_json::from_slice(&response.payload)
-        .map_err(|_| Problem::unavailable("a subscriber of the subject responded before the stream did"))?;
-    match ack.error {
-        Some(error) => Err(error.into()),
-        None => Ok(Stored { stream: ack.stream, seq: ack.seq, duplicate: ack.duplicate, dropped: false }),
+fn acknowledged(outcome: Result<Appended, Error>) -> Result<Stored, Problem> {
+    match outcome {
+        Ok(ack) => Ok(Stored {
+            stream: ack.stream().to_owned(),
+            seq: ack.seq.0,
+            duplicate: ack.duplicate,
+            dropped: false,
+        }),
+        Err(Error::Malformed(_)) => {
+            Err(Problem::unavailable("a subscriber of the subject responded before the stream did"))
+        }
+        Err(error) => Err(error.into()),
     }
 }

@@ -9,10 +9,12 @@ use http::HeaderMap;
 use levee_events::Invalid;
 use levee_events::json::convert;
 use levee_events::resource::{Bus, BusSpec, check_name};
+use levee_protocol::api::{Endpoint, StreamConfig, call};
 use levee_protocol::subject::is_subset;
-use serde_json::{Value, json};
+use levee_protocol::time::Nanos;
+use serde_json::json;
 
-use super::{Change, check_transform, listed, read_spec, shown_with_failure, stream_api};
+use super::{Change, check_transform, listed, read_spec, shown_with_failure};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode};
 use crate::gateway::Gateway;
@@ -33,7 +35,7 @@ pub(crate) async fn list(
     let buses = catalog.0.get(client.account()).into_iter().flat_map(|resources| &resources.buses);
     Ok(listed(
         buses
-            .filter(|(_, node)| require(&client, "INFO", node).is_ok())
+            .filter(|(_, node)| require(&client, Endpoint::StreamInfo, node).is_ok())
             .map(|(name, node)| (name, &node.bus)),
     ))
 }
@@ -50,7 +52,7 @@ pub(crate) async fn get(
 ) -> Result<Response, Problem> {
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &name)?;
-    require(&client, "INFO", node)?;
+    require(&client, Endpoint::StreamInfo, node)?;
     Ok(shown_with_failure(&node.bus).await)
 }
 
@@ -74,7 +76,8 @@ pub(crate) async fn put(
     let catalog = catalog::current(&gateway).await?;
     let existing = catalog.find_bus(client.account(), &name);
     let creates_stream = existing.is_none() && bus.spec.stream.is_none();
-    client.require(&stream_api(if creates_stream { "CREATE" } else { "UPDATE" }, &bus.stream))?;
+    let operation = if creates_stream { Endpoint::StreamCreate } else { Endpoint::StreamUpdate };
+    client.require_api(operation, &[&bus.stream])?;
     check_transform(&gateway, &client, bus.spec.transform.as_deref()).await?;
     let path = [BUSES, &name];
     let change = Change::begin(&gateway, &client, &path, existing.map(|node| &node.bus), &headers)?;
@@ -82,19 +85,14 @@ pub(crate) async fn put(
     if let Some(node) = existing {
         check_change(node, &bus)?;
     }
-    let info = gateway
-        .settings()
-        .access
-        .own_client(client.account())
-        .api_if_exists(&format!("STREAM.INFO.{}", bus.stream))
-        .await?;
-    let config = info.map(|mut info| info["config"].take());
+    let own = gateway.settings().access.own_client(client.account());
+    let config = own.streams.call_if_exists(&call::stream_info(&bus.stream)).await?.map(|info| info.config);
     match (&bus.spec.stream, config) {
         (Some(_), Some(config)) => check_stream(&bus, &config)?,
         (Some(_), None) => return Err(Invalid::at("stream", "there is no such stream").into()),
         (None, config) => {
             if config.as_ref().is_some_and(|config| !owned_streams::is_marked(config, &name)) {
-                client.require(&stream_api("UPDATE", &bus.stream))?;
+                client.require_api(Endpoint::StreamUpdate, &[&bus.stream])?;
             }
             provide_stream(&gateway, &client, (&name, &bus), existing, config).await?;
         }
@@ -116,7 +114,7 @@ pub(crate) async fn delete(
 ) -> Result<Response, Problem> {
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &name)?;
-    require(&client, "DELETE", node)?;
+    require(&client, Endpoint::StreamDelete, node)?;
     let (bus, path) = (&node.bus.value.rules, [BUSES, &name]);
     let change = Change::begin(&gateway, &client, &path, Some(&node.bus), &headers)?;
     if node.has_as_conflict(&node.bus) {
@@ -132,14 +130,14 @@ pub(crate) async fn delete(
         }
     }
     for stream in streams {
-        own.api_if_exists(&format!("STREAM.DELETE.{stream}")).await?;
+        own.streams.call_if_exists(&call::stream_delete(&stream)).await?;
     }
     change.delete().await
 }
 
 /// Fails unless the user may do this to the bus's stream.
-pub(super) fn require(client: &Client, operation: &str, node: &BusNode) -> Result<(), Problem> {
-    client.require(&stream_api(operation, &node.bus.value.rules.stream))
+pub(super) fn require(client: &Client, operation: Endpoint, node: &BusNode) -> Result<(), Problem> {
+    client.require_api(operation, &[&node.bus.value.rules.stream])
 }
 
 /// The consumers of triggers depend on the stream and on the subjects.
@@ -157,16 +155,15 @@ fn check_change(node: &BusNode, new: &Bus) -> Result<(), Problem> {
     Ok(())
 }
 
-fn check_stream(bus: &Bus, config: &Value) -> Result<(), Invalid> {
+fn check_stream(bus: &Bus, config: &StreamConfig) -> Result<(), Invalid> {
     let filter = bus.template.filter();
-    let mut subjects = config["subjects"].as_array().into_iter().flatten().filter_map(Value::as_str);
-    if !subjects.any(|captured| is_subset(filter.as_bytes(), captured.as_bytes())) {
+    if !config.subjects.iter().any(|captured| is_subset(filter.as_bytes(), captured.as_bytes())) {
         return Err(Invalid::at(
             "subject",
-            format_args!("the stream captures {}, which does not cover {filter:?}", config["subjects"]),
+            format_args!("the stream captures {}, which does not cover {filter:?}", json!(config.subjects)),
         ));
     }
-    if config["no_ack"] == true {
+    if config.no_ack {
         return Err(Invalid::at(
             "stream",
             "the stream has no_ack, so the gateway could not tell that an event is stored",
@@ -181,32 +178,35 @@ async fn provide_stream(
     client: &Client,
     (name, bus): (&str, &Bus),
     before: Option<&Arc<BusNode>>,
-    existing: Option<Value>,
+    existing: Option<StreamConfig>,
 ) -> Result<(), Problem> {
     // The servers of a new cluster are connected before they are registered.
     let registered = gateway.jetstream.meta().read(|meta| meta.nodes().count());
     let servers = registered.max(gateway.jetstream.nodes().reachable().len());
     let replicas = if servers >= 3 { 3 } else { 1 };
-    let mut config = existing.clone().unwrap_or_else(|| {
-        let metadata = owned_streams::mark(name);
-        json!({"name": bus.stream, "num_replicas": replicas, "allow_direct": true, "metadata": metadata})
+    let mut config = existing.clone().unwrap_or_else(|| StreamConfig {
+        name: bus.stream.clone(),
+        num_replicas: replicas,
+        allow_direct: true,
+        metadata: owned_streams::mark(name),
+        ..StreamConfig::default()
     });
-    let max_age = bus.max_age.map_or(0, |age| i64::try_from(age.as_nanos()).unwrap_or(i64::MAX));
-    let own = [Some(bus), before.map(|node| &node.bus.value.rules)]
-        .map(|bus| json!(bus.map(|bus| bus.template.filter())));
-    let others = config["subjects"].as_array().into_iter().flatten().filter(|subject| !own.contains(subject));
-    config["subjects"] = own[..1].iter().chain(others).cloned().collect();
-    config["max_age"] = max_age.into();
-    config["allow_atomic"] = true.into();
+    let (own, former) = (bus.template.filter(), before.map(|node| node.bus.value.rules.template.filter()));
+    config.subjects.retain(|subject| *subject != own && Some(subject) != former.as_ref());
+    config.subjects.insert(0, own);
+    config.max_age = Nanos(bus.max_age.map_or(0, |age| i64::try_from(age.as_nanos()).unwrap_or(i64::MAX)));
+    config.allow_atomic = true;
     if let Some(replicas) = bus.spec.replicas {
-        config["num_replicas"] = replicas.get().into();
+        config.num_replicas = replicas.get().into();
     }
-    if max_age > 0 && config["duplicate_window"].as_i64() > Some(max_age) {
-        config["duplicate_window"] = max_age.into();
+    if config.max_age > Nanos::ZERO {
+        config.duplicate_window = config.duplicate_window.min(config.max_age);
     }
-    match existing {
-        Some(existing) if existing == config => Ok(()),
-        Some(_) => client.api(&format!("STREAM.UPDATE.{}", bus.stream), &config).await.map(drop),
-        None => client.api(&format!("STREAM.CREATE.{}", bus.stream), &config).await.map(drop),
-    }
+    let change = match existing {
+        Some(existing) if existing == config => return Ok(()),
+        Some(_) => call::stream_update(&config),
+        None => call::stream_create(&config),
+    };
+    client.streams.call(&change).await?;
+    Ok(())
 }

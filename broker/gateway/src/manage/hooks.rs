@@ -9,9 +9,10 @@ use http::HeaderMap;
 use levee_events::Invalid;
 use levee_events::json::convert;
 use levee_events::resource::{HookSpec, check_name, secrets};
+use levee_protocol::api::Endpoint;
 use serde_json::json;
 
-use super::{Change, buses, listed, read_spec, stream_api, with_etag};
+use super::{Change, buses, listed, read_spec, with_etag};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, Entry, HOOKS, Snapshot};
 use crate::gateway::Gateway;
@@ -28,7 +29,9 @@ pub(crate) async fn list(
 ) -> Result<Response, Problem> {
     let catalog = catalog::current(&gateway).await?;
     let hooks = catalog.0.get(client.account()).into_iter().flat_map(|resources| &resources.hooks);
-    Ok(listed(hooks.filter(|(_, hook)| require(&client, &catalog, "INFO", &hook.value).is_ok())))
+    Ok(listed(
+        hooks.filter(|(_, hook)| require(&client, &catalog, Endpoint::StreamInfo, &hook.value).is_ok()),
+    ))
 }
 
 /// Read a hook. Its secrets are redacted, and its `status` has the `state`, the `author`, and the `reason` of a suspension.
@@ -43,7 +46,7 @@ pub(crate) async fn get(
 ) -> Result<Response, Problem> {
     let catalog = catalog::current(&gateway).await?;
     let hook = find(&catalog, &client, &name).ok_or_else(|| Problem::not_found("hook", &name))?;
-    require(&client, &catalog, "INFO", &hook.value)?;
+    require(&client, &catalog, Endpoint::StreamInfo, &hook.value)?;
     let mut body = secrets::redacted(&hook.document.spec);
     let author = &hook.document.user;
     body["status"] = match gateway.settings().access.on_behalf_of(client.account(), hook).await {
@@ -71,7 +74,9 @@ pub(crate) async fn put(
     let mut spec = read_spec(&gateway, &client, &headers, body).await?;
     let catalog = catalog::current(&gateway).await?;
     let (path, existing) = ([HOOKS, &name], find(&catalog, &client, &name));
-    existing.iter().try_for_each(|existing| require(&client, &catalog, "UPDATE", &existing.value))?;
+    existing
+        .iter()
+        .try_for_each(|existing| require(&client, &catalog, Endpoint::StreamUpdate, &existing.value))?;
     let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
     secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
     let hook = convert::<HookSpec>(&spec)?.validated()?;
@@ -79,7 +84,7 @@ pub(crate) async fn put(
     let node = catalog
         .find_bus(client.account(), &hook.bus)
         .ok_or_else(|| Invalid::at("bus", "there is no such bus"))?;
-    buses::require(&client, "UPDATE", node)?;
+    buses::require(&client, Endpoint::StreamUpdate, node)?;
     change.write(spec).await
 }
 
@@ -97,7 +102,7 @@ pub(crate) async fn delete(
 ) -> Result<Response, Problem> {
     let catalog = catalog::current(&gateway).await?;
     let hook = find(&catalog, &client, &name).ok_or_else(|| Problem::not_found("hook", &name))?;
-    require(&client, &catalog, "UPDATE", &hook.value)?;
+    require(&client, &catalog, Endpoint::StreamUpdate, &hook.value)?;
     Change::begin(&gateway, &client, &[HOOKS, &name], Some(hook), &headers)?.delete().await
 }
 
@@ -106,9 +111,9 @@ fn find<'a>(catalog: &'a Snapshot, client: &Client, name: &str) -> Option<&'a Ar
 }
 
 /// A hook outlives its bus. Then the stream that such a bus would create decides.
-fn require(client: &Client, catalog: &Snapshot, operation: &str, hook: &HookSpec) -> Result<(), Problem> {
+fn require(client: &Client, catalog: &Snapshot, operation: Endpoint, hook: &HookSpec) -> Result<(), Problem> {
     match catalog.find_bus(client.account(), &hook.bus) {
         Some(node) => buses::require(client, operation, node),
-        None => client.require(&stream_api(operation, &format!("BUS_{}", hook.bus))),
+        None => client.require_api(operation, &[&format!("BUS_{}", hook.bus)]),
     }
 }

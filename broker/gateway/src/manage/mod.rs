@@ -173,8 +173,3 @@ fn listed<'a, T: 'a>(entries: impl Iterator<Item = (&'a String, &'a Arc<Entry<T>
     let members = entries.map(|(name, entry)| (name.clone(), secrets::redacted(&entry.document.spec)));
     Json(members.collect::<Map<String, Value>>()).into_response()
 }
-
-/// The subject of the JetStream request whose permission stands for an operation on a bus.
-fn stream_api(operation: &str, stream: &str) -> String {
-    format!("$JS.API.STREAM.{operation}.{stream}")
-}

@@ -1,4 +1,5 @@
-//! The management routes for NATS clients, so that `levee apply` needs one connection and one set of credentials.
+//! The management routes for NATS clients, so that `levee apply` needs one connection and one set of credentials. The web
+//! console calls the same routes directly.
 
 use std::sync::Arc;
 
@@ -45,17 +46,31 @@ pub struct Response {
 
 pub(crate) fn register(gateway: &Arc<Gateway>, routes: Router) {
     let bridge = Arc::new(Bridge { gateway: Arc::clone(gateway), routes });
-    gateway.sessions.router().register_services(None, SUBJECT.as_bytes(), Arc::new(Service(bridge)));
+    gateway.sessions.router().register_services(None, SUBJECT.as_bytes(), Arc::new(Management(bridge)));
 }
 
-struct Service(Arc<dyn Sink>);
+/// The routes that manage resources, for callers inside the server. The router has it once the gateway has started.
+pub struct Management(Arc<Bridge>);
 
-impl Services for Service {
+impl Management {
+    /// Reads a resource, or a list of them, with the permissions that a NATS client would need.
+    pub async fn get(&self, client: &Arc<Client>, path: &str) -> Result<Value, Problem> {
+        client.require(SUBJECT)?;
+        let Response { status, body } =
+            self.0.call(client, Method::GET.as_str(), path, Body::empty()).await?;
+        match StatusCode::from_u16(status).map_err(Problem::unavailable)? {
+            status if status.is_success() => Ok(body),
+            status => Err(Problem::new(status, body["detail"].as_str().unwrap_or_default())),
+        }
+    }
+}
+
+impl Services for Management {
     fn resolve(&self, _: &AccountName, subject: &[u8]) -> Resolved {
         if subject != SUBJECT.as_bytes() {
             return Resolved::default();
         }
-        Resolved { sinks: vec![Arc::clone(&self.0)], responders: true }
+        Resolved { sinks: vec![Arc::clone(&self.0) as Arc<dyn Sink>], responders: true }
     }
 }
 
@@ -69,7 +84,9 @@ impl Sink for Bridge {
     /// The client's socket is not read until its requests are answered, which bounds them.
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
         // The server's own publishes have subjects that a client chose without a permission check.
-        from.remote?;
+        if !from.may_request() {
+            return None;
+        }
         // Only the session knows the JWT that a trigger's author is checked by. A request through an import has the
         // importer's connection, and another account.
         let session = self.gateway.sessions.identity(from.cid);
@@ -79,7 +96,7 @@ impl Sink for Bridge {
             issued: session.and_then(|own| own.issued.clone()),
             ..Identity::unrestricted(from.account.clone(), from.user.clone())
         };
-        let mut bridge = self.clone();
+        let bridge = self.clone();
         let task = tasks::spawn("gateway request", async move {
             let client = Client::new(&bridge.gateway.sessions, identity);
             for item in batch.items.iter().filter(|item| !batch.reply(item).is_empty()) {
@@ -95,11 +112,20 @@ impl Sink for Bridge {
 }
 
 impl Bridge {
-    async fn respond(&mut self, client: &Arc<Client>, request: &[u8]) -> Result<Response, Problem> {
+    async fn respond(&self, client: &Arc<Client>, request: &[u8]) -> Result<Response, Problem> {
         let Request { method, path, body } = serde_json::from_slice(request).map_err(Problem::bad_request)?;
-        let request =
-            http::Request::builder().method(method.as_str()).uri(path).extension(Caller(Arc::clone(client)));
-        let request = request.body(Body::from(body.to_string())).map_err(Problem::bad_request)?;
+        self.call(client, &method, &path, Body::from(body.to_string())).await
+    }
+
+    async fn call(
+        &self,
+        client: &Arc<Client>,
+        method: &str,
+        path: &str,
+        body: Body,
+    ) -> Result<Response, Problem> {
+        let request = http::Request::builder().method(method).uri(path).extension(Caller(Arc::clone(client)));
+        let request = request.body(body).map_err(Problem::bad_request)?;
         let is_management = matches!(
             request.uri().path().split('/').collect::<Vec<_>>()[..],
             ["", "v1", "buses" | "hooks"]
@@ -112,7 +138,7 @@ impl Bridge {
                 "only the routes that manage resources are served over NATS",
             ));
         }
-        let Ok(response) = self.routes.call(request).await;
+        let Ok(response) = self.routes.clone().call(request).await;
         let status = response.status().as_u16();
         let body =
             axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(Problem::unavailable)?;

@@ -9,6 +9,7 @@ use http::HeaderMap;
 use levee_events::Invalid;
 use levee_events::json::convert;
 use levee_events::resource::{EventType, TypeSpec};
+use levee_protocol::api::Endpoint;
 use serde::Deserialize;
 
 use super::buses::require;
@@ -40,7 +41,7 @@ pub(crate) async fn list(
 ) -> Result<Response, Problem> {
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &bus)?;
-    require(&client, "INFO", node)?;
+    require(&client, Endpoint::StreamInfo, node)?;
     Ok(listed(node.types.iter()))
 }
 
@@ -57,7 +58,7 @@ pub(crate) async fn get(
 ) -> Result<Response, Problem> {
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &bus)?;
-    require(&client, "INFO", node)?;
+    require(&client, Endpoint::StreamInfo, node)?;
     let kind = node.types.get(&name).ok_or_else(|| Problem::not_found("event type", &name))?;
     Ok(shown_with_failure(kind).await)
 }
@@ -81,7 +82,7 @@ pub(crate) async fn put(
     let spec = read_spec(&gateway, &client, &headers, body).await?;
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &bus)?;
-    require(&client, "UPDATE", node)?;
+    require(&client, Endpoint::StreamUpdate, node)?;
     let (path, existing) = ([BUSES, &bus, TYPES, &name], node.types.get(&name));
     let change = Change::begin(&gateway, &client, &path, existing, &headers)?;
     if let Some(schema) = convert::<TypeSpec>(&spec)?.schema {
@@ -115,7 +116,7 @@ pub(crate) async fn delete(
 ) -> Result<Response, Problem> {
     let catalog = catalog::current(&gateway).await?;
     let node = catalog.bus(client.account(), &bus)?;
-    require(&client, "UPDATE", node)?;
+    require(&client, Endpoint::StreamUpdate, node)?;
     let existing = node.types.get(&name).ok_or_else(|| Problem::not_found("event type", &name))?;
     Change::begin(&gateway, &client, &[BUSES, &bus, TYPES, &name], Some(existing), &headers)?.delete().await
 }

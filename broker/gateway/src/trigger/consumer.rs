@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use levee_events::Invalid;
 use levee_events::resource::{Bus, Order, Start, Trigger};
-use levee_protocol::api::ConsumerInfo;
-use serde_json::{Value, json};
+use levee_protocol::api::{
+    AckPolicy, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, StreamConfig, call,
+};
+use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::access::Client;
 use crate::catalog::LiveBus;
@@ -20,6 +22,8 @@ pub(super) const ACK_WAIT: Duration = Duration::from_secs(5);
 /// Messages that a trigger may hold beyond `max_in_flight`: those that wait for a retry, and those next in line. So a sink
 /// that is down uses up the retries of only that many events at a time, and the rest wait in the stream.
 const PREFETCH: u32 = 256;
+/// The start of the year 2200.
+const PAUSED_UNTIL: Timestamp = Timestamp(Nanos::from_secs(7_258_118_400).0);
 const KEY: (&str, &str) = ("levee.key", "header:ce-partitionkey");
 
 /// Names of buses and triggers have no colons, so no two triggers share a name.
@@ -40,91 +44,91 @@ pub(crate) async fn provide(
         provide_dead_letters(client, bus).await?;
     }
     let is_keyed = trigger.spec.order == Order::Key;
-    let existing = client.api_if_exists(&format!("CONSUMER.INFO.{stream}.{consumer}")).await?;
+    let info = client.streams.call_if_exists(&call::consumer_info(stream, &consumer)).await?;
+    let is_paused = info.as_ref().is_some_and(|info| info.paused);
+    let existing = info.map(config_of).transpose()?;
     let mut config = match &existing {
-        Some(info) if info["config"]["metadata"][KEY.0].is_string() != is_keyed => {
+        Some(config) if config.metadata.contains_key(KEY.0) != is_keyed => {
             return Err(Problem::conflict(Invalid::at(
                 "order",
                 "the order can not be changed; delete the trigger and create it again",
             )));
         }
-        Some(info) => info["config"].clone(),
+        Some(config) => config.clone(),
         None => {
-            let mut config = json!({
-                "durable_name": consumer, "description": "A trigger of the event gateway", "ack_policy": "explicit",
-                "ack_wait": ACK_WAIT.as_nanos() as u64, "filter_subject": bus.rules.template.filter(), "deliver_policy": "all",
-            });
+            let mut config = ConsumerConfig {
+                durable_name: consumer,
+                description: "A trigger of the event gateway".to_owned(),
+                ack_policy: AckPolicy::Explicit,
+                ack_wait: Nanos(ACK_WAIT.as_nanos() as i64),
+                filter_subject: bus.rules.template.filter(),
+                metadata: is_keyed.then(|| (KEY.0.to_owned(), KEY.1.to_owned())).into_iter().collect(),
+                ..ConsumerConfig::default()
+            };
             if trigger.start != Start::All {
                 let source = Source {
                     jetstream: Arc::clone(&gateway.jetstream),
                     account: client.account().clone(),
                     stream: stream.clone(),
                 };
-                config["deliver_policy"] = "by_start_sequence".into();
-                config["opt_start_seq"] = source.resolve(trigger.start).await?.into();
-            }
-            if is_keyed {
-                config["metadata"] = json!({ KEY.0: KEY.1 });
+                config.deliver_policy = DeliverPolicy::ByStartSequence;
+                config.opt_start_seq = source.resolve(trigger.start).await?;
             }
             config
         }
     };
-    config["max_ack_pending"] = (trigger.max_in_flight + PREFETCH).into();
-    if existing.as_ref().is_none_or(|info| info["config"] != config) {
-        client
-            .api(
-                &format!("CONSUMER.CREATE.{stream}.{consumer}"),
-                &json!({"stream_name": stream, "config": config}),
-            )
-            .await?;
+    config.max_ack_pending = (trigger.max_in_flight + PREFETCH).into();
+    if existing.as_ref() != Some(&config) {
+        let request = ConsumerCreateRequest { stream_name: stream.clone(), config, ..Default::default() };
+        client.streams.call(&call::consumer_create(&request)).await?;
     }
-    Ok(existing.is_some_and(|info| info["paused"] == true))
+    Ok(is_paused)
 }
 
 pub(crate) async fn resume(client: &Client, bus: &LiveBus, trigger: &str) -> Result<(), Problem> {
-    client
-        .api(&format!("CONSUMER.PAUSE.{}.{}", bus.rules.stream, name(bus, trigger)), &Value::Null)
-        .await
-        .map(drop)
+    client.streams.call(&call::consumer_pause(&bus.rules.stream, &name(bus, trigger), None)).await?;
+    Ok(())
 }
 
 pub(crate) async fn delete(client: &Client, bus: &LiveBus, trigger: &str) -> Result<(), Problem> {
-    client
-        .api_if_exists(&format!("CONSUMER.DELETE.{}.{}", bus.rules.stream, name(bus, trigger)))
-        .await
-        .map(drop)
+    client.streams.call_if_exists(&call::consumer_delete(&bus.rules.stream, &name(bus, trigger))).await?;
+    Ok(())
 }
 
 pub(super) async fn info(client: &Client, stream: &str, consumer: &str) -> Result<ConsumerInfo, Problem> {
-    let info = client.api(&format!("CONSUMER.INFO.{stream}.{consumer}"), &Value::Null).await?;
-    serde_json::from_value(info).map_err(Problem::unavailable)
+    Ok(client.streams.call(&call::consumer_info(stream, consumer)).await?)
+}
+
+pub(super) fn config_of(info: ConsumerInfo) -> Result<ConsumerConfig, Problem> {
+    info.config.ok_or_else(|| Problem::unavailable("the consumer's info has no configuration"))
 }
 
 /// Pauses a consumer until a user resumes it.
 pub(super) async fn pause(client: &Client, stream: &str, consumer: &str) -> Result<(), Problem> {
-    client
-        .api(&format!("CONSUMER.PAUSE.{stream}.{consumer}"), &json!({"pause_until": "2200-01-01T00:00:00Z"}))
-        .await
-        .map(drop)
+    client.streams.call(&call::consumer_pause(stream, consumer, Some(PAUSED_UNTIL))).await?;
+    Ok(())
 }
 
 /// Moves a consumer that has no unacknowledged message forward.
 pub(super) async fn skip_to(client: &Client, stream: &str, consumer: &str, seq: u64) -> Result<(), Problem> {
-    client.api(&format!("CONSUMER.RESET.{stream}.{consumer}"), &json!({"seq": seq})).await.map(drop)
+    client.streams.call(&call::consumer_reset(stream, consumer, seq)).await?;
+    Ok(())
 }
 
 /// Creates the dead-letter stream unless it exists, with the replicas of the bus's stream. It has no limits.
 pub(super) async fn provide_dead_letters(client: &Client, bus: &LiveBus) -> Result<(), Problem> {
     let (metadata, bus) = (owned_streams::mark(&bus.name), &bus.rules);
     let name = &bus.dead_letter_stream;
-    if client.api_if_exists(&format!("STREAM.INFO.{name}")).await?.is_some() {
+    if client.streams.call_if_exists(&call::stream_info(name)).await?.is_some() {
         return Ok(());
     }
-    let info = client.api(&format!("STREAM.INFO.{}", bus.stream), &Value::Null).await?;
-    let (subjects, replicas) = ([dead_letter_filter(bus)], &info["config"]["num_replicas"]);
-    let config = json!({"name": name, "subjects": subjects, "num_replicas": replicas, "metadata": metadata});
-    let created = client.api(&format!("STREAM.CREATE.{name}"), &config).await;
-    created.map(drop).map_err(|mut problem| {
+    let num_replicas = client.streams.call(&call::stream_info(&bus.stream)).await?.config.num_replicas;
+    let subjects = vec![dead_letter_filter(bus)];
+    let config =
+        StreamConfig { name: name.clone(), subjects, num_replicas, metadata, ..StreamConfig::default() };
+    let created = client.streams.call(&call::stream_create(&config)).await;
+    created.map(drop).map_err(|error| {
+        let mut problem = Problem::from(error);
         problem.detail = format!("the dead-letter stream {name} can not be created: {}", problem.detail);
         problem
     })

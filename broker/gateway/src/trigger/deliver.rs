@@ -22,7 +22,7 @@ use super::status::Progress;
 use super::webhook::Webhook;
 use super::{REDRIVEN_TO, Route, consumer, selection};
 use crate::gateway::Gateway;
-use crate::ingest::store::{self, Carried, Draft, Stored};
+use crate::ingest::store::{self, Carried, Stored};
 use crate::ingest::{admit, standby_capturing};
 use crate::problem::Problem;
 use crate::{catalog, programs, shares};
@@ -417,7 +417,7 @@ impl Attempt<'_> {
         let account = &self.route.account;
         let client = self.route.settings.access.on_behalf_of(account, &self.route.trigger).await?;
         client.require(subject)?;
-        let mut draft = Draft::of_event(subject.to_owned(), &event, &how.id(self.route, self.delivery));
+        let mut draft = store::draft(subject.to_owned(), &event, &how.id(self.route, self.delivery));
         self.carried.add_to(&mut draft.header, false);
         let message = draft.finish();
         let publish = || async {
@@ -490,7 +490,7 @@ impl Attempt<'_> {
             consumer::provide_dead_letters(&client, &route.bus.value).await?;
         }
         let mut draft =
-            Draft::of_event(subject.clone(), event, &Derivation::DeadLetter.id(route, self.delivery));
+            store::draft(subject.clone(), event, &Derivation::DeadLetter.id(route, self.delivery));
         self.carried.add_to(&mut draft.header, false);
         draft.header.push(REDRIVEN_TO, &route.consumer).push("Levee-Dead-Consumer", &route.consumer);
         draft

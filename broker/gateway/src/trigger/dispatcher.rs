@@ -17,7 +17,7 @@ use http::StatusCode;
 use levee_auth::users::Identity;
 use levee_events::budget::Exhausted;
 use levee_events::codec::stored;
-use levee_protocol::api::{AckReply, ConsumerInfo};
+use levee_protocol::api::{AckReply, ConsumerInfo, Endpoint};
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_router::MessageRef;
 use levee_router::local_client::{LocalClient, Received};
@@ -166,7 +166,7 @@ impl Dispatcher {
             return self.pulls.pause(wait.min(RETRY_INTERVAL));
         }
         let payload = self.pulls.open(reserved);
-        let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{}.{}", self.route.stream(), self.route.consumer);
+        let subject = Endpoint::ConsumerNext.target(&[self.route.stream(), &self.route.consumer]).subject();
         let request = MessageRef {
             subject: subject.as_bytes(),
             reply: self.inbox.as_bytes(),

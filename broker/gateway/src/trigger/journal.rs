@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::StatusCode;
-use levee_protocol::api::ConsumerInfo;
+use levee_protocol::api::{ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, call};
 use levee_protocol::time::{Nanos, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::sync::watch;
 
-use super::Route;
 use super::status::Progress;
+use super::{Route, consumer};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 
@@ -159,18 +159,18 @@ impl Journal {
 }
 
 async fn write(route: &Route, document: Document) -> Result<(), Problem> {
-    let (client, stream, consumer) =
-        (route.settings.access.own_client(&route.account), route.stream(), &route.consumer);
-    let mut config =
-        client.api(&format!("CONSUMER.INFO.{stream}.{consumer}"), &Value::Null).await?["config"].take();
+    let (client, stream) = (route.settings.access.own_client(&route.account), route.stream());
+    let mut config = consumer::config_of(consumer::info(&client, stream, &route.consumer).await?)?;
     if document != Document::default() {
-        config["metadata"][KEY] = json!(document).to_string().into();
-    } else if config["metadata"].as_object_mut().and_then(|metadata| metadata.shift_remove(KEY)).is_none() {
+        config.metadata.insert(KEY.to_owned(), json!(document).to_string());
+    } else if config.metadata.remove(KEY).is_none() {
         return Ok(());
     }
     // Only an update, so that the consumer of a deleted trigger is not created again.
-    let request = json!({"stream_name": stream, "config": config, "action": "update"});
-    client.api(&format!("CONSUMER.CREATE.{stream}.{consumer}"), &request).await.map(drop)
+    let action = ConsumerCreateAction::Update;
+    let request = ConsumerCreateRequest { stream_name: stream.to_owned(), config, action, pedantic: false };
+    client.streams.call(&call::consumer_create(&request)).await?;
+    Ok(())
 }
 
 /// The time for which a sink has asked to get no requests.
