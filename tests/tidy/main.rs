@@ -3,6 +3,7 @@
 //!
 //! A rule is a function from text to findings, so that each is shown to find what it is for.
 
+mod endpoints;
 mod layers;
 
 use std::collections::BTreeMap;
@@ -45,9 +46,10 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-config", &["levee-runtime", "levee-broker-core", "levee-raft", "levee-tier"]),
     ("levee-auth", &["levee-config"]),
     ("levee-router", &["levee-auth"]),
+    ("levee-streams", &["levee-router"]),
     ("levee-cluster", &["levee-router"]),
     ("levee-frontend", &["levee-reports", "levee-cluster"]),
-    ("levee-jetstream", &["levee-cluster"]),
+    ("levee-jetstream", &["levee-streams", "levee-cluster"]),
     ("levee-node", &["levee-frontend", "levee-jetstream"]),
     ("levee-broker", &["levee-node"]),
     ("levee-gateway", &["levee-events", "levee-node"]),
