@@ -44,6 +44,14 @@ pub struct ConnectionTypes {
     pub mqtt_ws: bool,
 }
 
+impl ConnectionTypes {
+    /// Whether any of them uses the WebSocket port.
+    #[must_use]
+    pub fn has_websocket(self) -> bool {
+        self.websocket || self.leafnode_ws || self.mqtt_ws
+    }
+}
+
 impl Default for ConnectionTypes {
     fn default() -> Self {
         Self { standard: true, websocket: true, leafnode: true, leafnode_ws: true, mqtt: true, mqtt_ws: true }

@@ -20,6 +20,7 @@ pub use self::metrics::Metrics;
 pub use self::opentelemetry::OpenTelemetry;
 pub use self::rate_limits::{Rate, RateLimit};
 pub use self::scrub::Scrub;
+use super::frontends::BlockReader;
 use super::grammar::{Entry, Problem};
 use super::options::{all_or_problems, block_of, boolean, duration, each, other, text};
 use super::{Config, Source};
@@ -70,9 +71,6 @@ impl Default for Levee {
 impl Levee {
     /// Checks what depends on other blocks of the configuration.
     pub(super) fn validate(&self, config: &Config) -> Result<(), String> {
-        if self.event_gateway.is_some() && config.jetstream.is_none() {
-            return Err("levee.event_gateway needs JetStream on this server: add `jetstream {}`".to_owned());
-        }
         if self.tiering.is_some() && config.jetstream.is_none() {
             return Err("levee.tiering needs JetStream on this server: add `jetstream {}`".to_owned());
         }
@@ -82,15 +80,11 @@ impl Levee {
 
     /// Checks that the certificate files can be read and used.
     pub(super) fn check_files(&self, source: &dyn Source) -> Result<(), String> {
-        if let Some(tls) = self.event_gateway.as_ref().and_then(|gateway| gateway.tls.as_ref()) {
-            let keys = tls.read(source).and_then(|files| tls.keys(&files));
-            keys.map_err(|reason| format!("levee.event_gateway.tls: {reason}"))?;
-        }
         self.links.iter().try_for_each(|links| links.check_files(source))
     }
 }
 
-pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem>> {
+pub(super) fn read(config: &mut Config, entry: &Entry, readers: &[BlockReader]) -> Result<(), Vec<Problem>> {
     let mut levee = Levee::default();
     all_or_problems(each(block_of(entry, "levee")?, |entry, key| {
         let done = match key {
@@ -113,7 +107,10 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
             }
             "rate_limits" => return rate_limits::read(config, entry).map(|read| levee.rate_limits = read),
             "tiering" => return tiering::read(config, entry).map(|read| levee.tiering = Some(read)),
-            _ => other(config, entry, key, &[], &[], "levee."),
+            _ => match readers.iter().find(|reader| reader.key.strip_prefix("levee.") == Some(key)) {
+                Some(reader) => return (reader.read)(config, entry),
+                None => other(config, entry, key, &[], &[], "levee."),
+            },
         };
         done.map_err(|problem| vec![problem])
     }))?;

@@ -19,9 +19,11 @@ mod accounts;
 mod callout;
 pub mod connection_limits;
 mod digest;
+mod draft;
 mod duration;
 mod encryption;
 pub mod flags;
+pub mod frontends;
 pub mod grammar;
 pub mod jwt;
 mod leafnodes;
@@ -49,9 +51,10 @@ pub use levee_storage::{Cipher, Encryption, KeyMatch, match_key};
 
 pub use self::accounts::{Account, ConnectionTypes, Login};
 pub use self::callout::AuthCallout;
+use self::draft::{Draft, DraftCluster};
 pub use self::duration::{InvalidDuration, format_duration, parse_duration};
 pub use self::flags::{Flags, Signal, SignalTarget};
-use self::grammar::Position;
+use self::frontends::{BlockReader, FrontendBlocks};
 pub use self::grammar::{Problem, Source};
 pub use self::leafnodes::{LeafNodes, LeafRemote, LeafUrl, Version};
 use self::levee::Levee;
@@ -163,6 +166,8 @@ pub struct Config {
     pub jetstream: Option<JetStream>,
     /// Options that nats-server does not have.
     pub levee: Levee,
+    /// The blocks of frontends that have no field here; see [`Self::frontend`]. Default: none.
+    pub frontends: FrontendBlocks,
     /// Logging options.
     pub log: Log,
     /// File for the process id. Default: none.
@@ -448,6 +453,7 @@ impl Default for Config {
             leafnodes: LeafNodes::default(),
             jetstream: None,
             levee: Levee::default(),
+            frontends: FrontendBlocks::default(),
             log: Log::default(),
             pid_file: None,
             ports_file_dir: None,
@@ -490,128 +496,21 @@ impl Source for Disk {
     }
 }
 
-/// A configuration being built, with the parts that are only final once both file and flags are applied.
-struct Draft {
-    config: Config,
-    cluster: DraftCluster,
-    operator: operator::parse::OperatorDraft,
-    /// Kept apart from JetStream, which a later flag may turn on.
-    store_dir: Option<PathBuf>,
-    /// Only set if explicit: the default depends on `tls`, which a later flag may also enable.
-    auth_timeout: Option<Duration>,
-    /// Whether monitoring was given as a port alone, and listens where clients do.
-    http_host_follows: bool,
-    /// The position of `tls` in the file, unless flags replaced its certificates.
-    tls_at: Option<Position>,
-    /// The position of `websocket.tls` in the file.
-    websocket_tls_at: Option<Position>,
-    /// The position of `mqtt.tls` in the file.
-    mqtt_tls_at: Option<Position>,
-}
-
-#[derive(Default)]
-struct DraftCluster {
-    name: Option<String>,
-    host: Option<String>,
-    port: Option<u16>,
-    routes: Vec<Route>,
-    authorization: Option<Login>,
-    auth_timeout: Option<Duration>,
-    advertise: Option<String>,
-    no_advertise: bool,
-    tls: Option<Box<ClusterTls>>,
-    tls_at: Option<Position>,
-}
-
-impl DraftCluster {
-    fn listen(&mut self, (host, port): (String, Option<u16>)) {
-        self.host = Some(host);
-        self.port = port;
-    }
-
-    /// None without a port: as in nats-server, a name alone makes no cluster.
-    fn finish(self) -> Result<Option<Cluster>, ConfigError> {
-        let Some(port) = self.port else {
-            if self.routes.is_empty() {
-                return Ok(None);
-            }
-            let message = "solicited routes require cluster capabilities, e.g. --cluster or cluster.listen";
-            return Err(ConfigError::Invalid(message.to_owned()));
-        };
-        let host = self.host.unwrap_or_else(|| "0.0.0.0".to_owned());
-        Ok(Some(Cluster {
-            name: self.name,
-            listen: Listen { host, port },
-            routes: self.routes,
-            authorization: self.authorization,
-            auth_timeout: self.auth_timeout.unwrap_or_else(|| Config::default().auth_timeout),
-            advertise: self.advertise,
-            no_advertise: self.no_advertise,
-            tls: self.tls,
-        }))
-    }
-}
-
-impl Draft {
-    fn new(mut config: Config) -> Self {
-        let cluster = config.cluster.take().map_or_else(DraftCluster::default, |cluster| DraftCluster {
-            name: cluster.name,
-            host: Some(cluster.listen.host),
-            port: Some(cluster.listen.port),
-            routes: cluster.routes,
-            authorization: cluster.authorization,
-            auth_timeout: Some(cluster.auth_timeout),
-            advertise: cluster.advertise,
-            no_advertise: cluster.no_advertise,
-            tls: cluster.tls,
-            tls_at: None,
-        });
-        let store_dir = config.jetstream.as_ref().and_then(|jetstream| jetstream.store_dir.clone());
-        Self {
-            config,
-            cluster,
-            operator: operator::parse::OperatorDraft::default(),
-            store_dir,
-            auth_timeout: None,
-            http_host_follows: false,
-            tls_at: None,
-            websocket_tls_at: None,
-            mqtt_tls_at: None,
-        }
-    }
-
-    /// An empty name changes nothing: streams do not go to the temporary directory because a variable was not
-    /// set.
-    fn store_in(&mut self, dir: &str) {
-        if !dir.is_empty() {
-            self.store_dir = Some(dir.into());
-        }
-    }
-
-    fn finish(self) -> Result<Config, ConfigError> {
-        let mut config = self.config;
-        if let Some(jetstream) = &mut config.jetstream {
-            jetstream.store_dir = self.store_dir;
-        }
-        if self.http_host_follows {
-            for monitoring in config.http.iter_mut().chain(&mut config.https) {
-                monitoring.host.clone_from(&config.listen.host);
-            }
-        }
-        let auth_timeout =
-            config.tls.as_ref().map_or(config.auth_timeout, |tls| tls.timeout + Duration::from_secs(1));
-        config.auth_timeout = self.auth_timeout.unwrap_or(auth_timeout);
-        config.cluster = self.cluster.finish()?;
-        config.validate()?;
-        Ok(config)
-    }
-}
-
 impl Config {
     /// Loads the configuration: `base` (the defaults for the program's name), overridden by the file that the
     /// flags name, overridden by the flags.
     pub fn load(base: Self, flags: &Flags, source: &dyn Source) -> Result<Self, ConfigError> {
-        let mut draft = Draft::new(base);
+        Self::load_with(base, flags, source, Vec::new())
+    }
+
+    /// Like [`Self::load`], for a program with frontends that parse their own blocks.
+    pub fn load_with(
+        base: Self,
+        flags: &Flags,
+        source: &dyn Source,
+        readers: Vec<BlockReader>,
+    ) -> Result<Self, ConfigError> {
+        let mut draft = Draft { readers, ..Draft::new(base) };
         if let Some(path) = &flags.config {
             let block =
                 grammar::parse_file(path, source).map_err(|problem| ConfigError::File(vec![problem]))?;
@@ -630,13 +529,12 @@ impl Config {
             draft.tls_at.take(),
             draft.websocket_tls_at.take(),
             draft.cluster.tls_at.take(),
-            draft.mqtt_tls_at.take(),
         ];
+        let frontend_places = std::mem::take(&mut draft.frontend_tls_at);
         let config = draft.finish()?;
         let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
         let of_cluster = config.cluster.as_ref().and_then(|cluster| Some(&cluster.tls.as_ref()?.common));
-        let of_mqtt = config.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
-        for (tls, at) in [config.tls.as_ref(), of_websocket, of_cluster, of_mqtt].into_iter().zip(places) {
+        for (tls, at) in [config.tls.as_ref(), of_websocket, of_cluster].into_iter().zip(places) {
             let Some(tls) = tls else { continue };
             // Reports unusable certificates before anything starts, and with `-t`.
             tls.read(source).and_then(|files| tls.keys(&files)).map_err(|message| match at {
@@ -644,6 +542,7 @@ impl Config {
                 None => ConfigError::Invalid(message),
             })?;
         }
+        config.check_frontend_files(&frontend_places, source)?;
         config.leafnodes.check_files(source).map_err(ConfigError::Invalid)?;
         config.levee.check_files(source).map_err(ConfigError::Invalid)?;
         Ok(config)
@@ -704,6 +603,7 @@ impl Config {
         }
         self.auth_callout.iter().try_for_each(|callout| callout.validate(self))?;
         self.leafnodes.validate(self).map_err(ConfigError::Invalid)?;
+        self.validate_frontends()?;
         self.levee.validate(self).map_err(ConfigError::Invalid)?;
         if self.lame_duck_grace_period >= self.lame_duck_duration {
             return refuse(format!(
@@ -759,7 +659,6 @@ impl Config {
         {
             return refuse(format!("clients and WebSocket can not both listen on {}", self.listen));
         }
-        mqtt::validate(self).map_err(ConfigError::Invalid)?;
         let Some(cluster) = &self.cluster else { return Ok(()) };
         if let Some(name) = &cluster.name
             && name.contains(char::is_whitespace)

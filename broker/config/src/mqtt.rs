@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use super::frontends::{FrontendBlock, require_equal, require_same_text};
 use super::grammar::{Entry, Problem};
 use super::options::{self, Read, all_or_problems, block_of, boolean, each, integer, optional};
 use super::tls::{self, Tls};
-use super::{Authorization, Config, Draft, Listen, websocket};
+use super::{Authorization, Config, ConfigError, ConnectionTypes, Draft, Listen, websocket};
 
 /// Settings of the MQTT listener. They also apply to MQTT clients of the WebSocket port.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -58,6 +59,35 @@ impl Default for Mqtt {
             reject_qos2_publish: false,
             downgrade_qos2_subscribe: false,
         }
+    }
+}
+
+impl FrontendBlock for Mqtt {
+    const KEY: &'static str = "mqtt";
+    const NAME: &'static str = "MQTT";
+    const PURPOSE: &'static str = "MQTT clients";
+    const RELOAD_NAME: &'static str = "MQTT";
+
+    fn listen(&self) -> &Listen {
+        &self.listen
+    }
+
+    fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
+    }
+
+    fn admits(types: ConnectionTypes) -> bool {
+        types.mqtt
+    }
+
+    fn validate(&self, config: &Config) -> Result<(), ConfigError> {
+        validate(self, config).map_err(ConfigError::Invalid)
+    }
+
+    /// The errors have nats-server's names.
+    fn check_reload(&self, new: &Self) -> Result<(), ConfigError> {
+        require_same_text("MQTT listen", &self.listen, &new.listen)?;
+        require_equal("MQTT TLSConfig", &self.tls, &new.tls)
     }
 }
 
@@ -117,7 +147,8 @@ pub(super) fn read(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>>
         return Ok(());
     };
     mqtt.listen.port = port;
-    (draft.config.mqtt, draft.mqtt_tls_at) = (Some(mqtt), tls_at);
+    draft.config.mqtt = Some(mqtt);
+    draft.frontend_tls_at.extend(tls_at.map(|at| (Mqtt::KEY, at)));
     Ok(())
 }
 
@@ -129,8 +160,7 @@ fn up_to(entry: &Entry, max: usize) -> Read<Option<usize>> {
 }
 
 /// Checks the block against the rest of the configuration.
-pub(super) fn validate(config: &Config) -> Result<(), String> {
-    let Some(mqtt) = &config.mqtt else { return Ok(()) };
+fn validate(mqtt: &Mqtt, config: &Config) -> Result<(), String> {
     if config.cluster.is_none() && config.jetstream.is_none() {
         return Err("mqtt requires JetStream to be enabled if running in standalone mode".to_owned());
     }

@@ -100,7 +100,7 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
             return super::sharing::parse::mappings(entry).map(|mappings| draft.config.mappings = mappings);
         }
         "default_js_domain" => return leafnodes::read_default_domains(&mut draft.config, entry),
-        "levee" => return levee::read(&mut draft.config, entry),
+        "levee" => return levee::read(&mut draft.config, entry, &draft.readers),
         "mqtt" => return super::mqtt::read(draft, entry),
         "websocket" | "ws" => return websocket::read(draft, entry),
         "tls" => {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use levee_protocol::time::Timestamp;
 
-use super::levee::{EventGateway, Links};
+use super::levee::Links;
 use super::{
     Authorization, Cluster, Config, ConfigError, Encryption, JetStream, Listen, Log, WebSocket,
     format_duration,
@@ -39,7 +39,7 @@ impl Config {
             tls,
             allow_non_tls,
             websocket,
-            mqtt,
+            mqtt: _,
             authorization: _,
             has_authorization: _,
             accounts: _,
@@ -65,6 +65,7 @@ impl Config {
             leafnodes,
             jetstream,
             levee,
+            frontends: _,
             log: _,
             pid_file,
             ports_file_dir,
@@ -83,7 +84,7 @@ impl Config {
         require_equal("TLSConfig", tls, &new.tls)?;
         require_same_text("AllowNonTLS", allow_non_tls, new.allow_non_tls)?;
         require_equal("Websocket", &without_users(websocket), &without_users(&new.websocket))?;
-        check_mqtt_reload(mqtt.as_ref(), new.mqtt.as_ref())?;
+        self.check_frontend_reload(new)?;
         require_same_text("SystemAccount", text(system_account), text(&new.system_account))?;
         let [old_operator, new_operator] =
             [operator, &new.operator].map(|mode| mode.as_ref().map(|mode| (&mode.trust, &mode.resolver)));
@@ -95,7 +96,6 @@ impl Config {
         let [old_timeout, new_timeout] =
             [levee, &new.levee].map(|levee| format_duration(levee.failure_timeout));
         require_same_text("levee.failure_timeout", old_timeout, new_timeout)?;
-        check_gateway_reload(levee.event_gateway.as_ref(), new.levee.event_gateway.as_ref())?;
         require_equal("levee.opentelemetry", &levee.opentelemetry, &new.levee.opentelemetry)?;
         require_equal("levee.tiering", &levee.tiering, &new.levee.tiering)?;
         require_same_text("PidFile", path(pid_file), path(&new.pid_file))?;
@@ -144,12 +144,12 @@ impl Config {
             ("auth_callout", self.auth_callout != new.auth_callout),
             ("accounts", self.accounts != new.accounts),
             ("mappings", self.mappings != new.mappings),
-            ("mqtt", self.mqtt != new.mqtt),
             ("cluster", self.cluster != new.cluster),
             ("leafnodes", self.leafnodes != new.leafnodes),
             ("levee.links", self.levee.links != new.levee.links),
         ];
         changes.extend(blocks.iter().filter(|(_, is)| *is).map(|(name, _)| (*name).to_owned()));
+        changes.extend(self.changed_frontends(new).map(str::to_owned));
         changes
     }
 }
@@ -210,31 +210,6 @@ fn check_encryption_reload(old: Option<&Encryption>, new: Option<&Encryption>) -
     old.zip(new).map_or(Ok(()), |(old, new)| require_same_text("JetStreamCipher", old.cipher, new.cipher))
 }
 
-fn check_mqtt_reload(old: Option<&super::Mqtt>, new: Option<&super::Mqtt>) -> Result<(), ConfigError> {
-    require_same_text("MQTT", old.is_some(), new.is_some())?;
-    let Some((old, new)) = old.zip(new) else { return Ok(()) };
-    require_same_text("MQTT listen", &old.listen, &new.listen)?;
-    require_equal("MQTT TLSConfig", &old.tls, &new.tls)
-}
-
-fn check_gateway_reload(old: Option<&EventGateway>, new: Option<&EventGateway>) -> Result<(), ConfigError> {
-    require_same_text("levee.event_gateway", old.is_some(), new.is_some())?;
-    let Some((old, new)) = old.zip(new) else { return Ok(()) };
-    let EventGateway {
-        listen,
-        tls,
-        allowed_origins: _,
-        allowed_hosts: _,
-        allow_sinks: _,
-        max_connections,
-        max_open_streams,
-    } = old;
-    require_same_text("levee.event_gateway.listen", listen, &new.listen)?;
-    require_same_text("levee.event_gateway.max_connections", *max_connections, new.max_connections)?;
-    require_same_text("levee.event_gateway.max_open_streams", *max_open_streams, new.max_open_streams)?;
-    require_equal("levee.event_gateway.tls", tls, &new.tls)
-}
-
 fn check_links_reload(old: Option<&Links>, new: Option<&Links>) -> Result<(), ConfigError> {
     require_same_text("levee.links", old.is_some(), new.is_some())?;
     let Some((old, new)) = old.zip(new) else { return Ok(()) };
@@ -256,13 +231,13 @@ fn without_users(websocket: &Option<WebSocket>) -> Option<WebSocket> {
 }
 
 /// Requires an unchanged value, compared by its displayed form.
-fn require_same_text(field: &str, old: impl Display, new: impl Display) -> Result<(), ConfigError> {
+pub fn require_same_text(field: &str, old: impl Display, new: impl Display) -> Result<(), ConfigError> {
     let (old, new) = (old.to_string(), new.to_string());
     if old == new { Ok(()) } else { Err(refused(field, &old, &new)) }
 }
 
 /// Requires an unchanged value, compared with `PartialEq` because its displayed form is incomplete.
-fn require_equal<T: Debug + PartialEq>(field: &str, old: &T, new: &T) -> Result<(), ConfigError> {
+pub fn require_equal<T: Debug + PartialEq>(field: &str, old: &T, new: &T) -> Result<(), ConfigError> {
     if old == new { Ok(()) } else { Err(refused(field, &format!("{old:?}"), &format!("{new:?}"))) }
 }
 

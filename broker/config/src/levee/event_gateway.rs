@@ -5,10 +5,11 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use super::rate_limits::positive;
+use crate::frontends::{FrontendBlock, require_same_text};
 use crate::grammar::{Entry, Problem};
 use crate::options::{Read, all_or_problems, block_of, each, listen, other, texts};
 use crate::tls::{self, Tls};
-use crate::{Config, Listen, Origin};
+use crate::{Config, ConfigError, Listen, Origin};
 
 const DEFAULT_PORT: u16 = 8080;
 
@@ -42,6 +43,40 @@ impl Default for EventGateway {
             max_connections: 8192,
             max_open_streams: 4096,
         }
+    }
+}
+
+impl FrontendBlock for EventGateway {
+    const KEY: &'static str = "levee.event_gateway";
+    const NAME: &'static str = "the event gateway";
+    const LOGS_CHANGES: bool = false;
+
+    fn listen(&self) -> &Listen {
+        &self.listen
+    }
+
+    fn tls(&self) -> Option<&Tls> {
+        self.tls.as_ref()
+    }
+
+    fn validate(&self, config: &Config) -> Result<(), ConfigError> {
+        let message = "levee.event_gateway needs JetStream on this server: add `jetstream {}`";
+        config.jetstream.as_ref().map(drop).ok_or_else(|| ConfigError::Invalid(message.to_owned()))
+    }
+
+    fn check_reload(&self, new: &Self) -> Result<(), ConfigError> {
+        // Every field is named, so that adding one forces a decision here.
+        let Self {
+            listen: _,
+            tls: _,
+            allowed_origins: _,
+            allowed_hosts: _,
+            allow_sinks: _,
+            max_connections,
+            max_open_streams,
+        } = self;
+        require_same_text("levee.event_gateway.max_connections", *max_connections, new.max_connections)?;
+        require_same_text("levee.event_gateway.max_open_streams", *max_open_streams, new.max_open_streams)
     }
 }
 

@@ -1,0 +1,196 @@
+//! The configuration blocks of frontends. A protocol's crate defines its block, and this module gives it what every block
+//! needs: parsing, validation with `-t`, and the rules of a reload.
+
+mod read;
+mod released;
+
+use std::any::Any;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+pub use self::read::{BlockReader, Field, ReadBlock};
+use crate::grammar::{Position, Problem};
+pub use crate::reload::{require_equal, require_same_text};
+use crate::tls::Tls;
+use crate::{Config, ConfigError, ConnectionTypes, Listen, Source};
+
+/// The settings of a frontend, which has one TCP port.
+pub trait FrontendBlock: Any + Debug + Eq + Send + Sync {
+    /// The block's place in the file, such as `levee.line`.
+    const KEY: &'static str;
+    /// The frontend's name in a sentence.
+    const NAME: &'static str;
+    /// What its port is for, in "listening for ...".
+    const PURPOSE: &'static str = Self::NAME;
+    /// Its name in the error of a reload that adds or removes the block.
+    const RELOAD_NAME: &'static str = Self::KEY;
+    /// Whether a reload that changes the block names it in the log.
+    const LOGS_CHANGES: bool = true;
+
+    /// The address of the port. A reload can't change it.
+    fn listen(&self) -> &Listen;
+
+    /// The certificates of the port. A reload can't change them, but the files are watched.
+    fn tls(&self) -> Option<&Tls>;
+
+    /// Whether a user with these `allowed_connection_types` may use the port.
+    fn admits(types: ConnectionTypes) -> bool {
+        types.standard
+    }
+
+    /// Checks the block against the rest of the configuration.
+    fn validate(&self, _config: &Config) -> Result<(), ConfigError> {
+        Ok(())
+    }
+
+    /// Refuses changes of further settings that are not reloadable.
+    fn check_reload(&self, _new: &Self) -> Result<(), ConfigError> {
+        Ok(())
+    }
+}
+
+/// The port of a configured frontend. The fields are those of its [`FrontendBlock`].
+#[derive(Clone, Copy, Debug)]
+pub struct FrontendPort<'a> {
+    /// The block's place in the file.
+    pub key: &'static str,
+    /// The frontend's name.
+    pub name: &'static str,
+    /// What the port is for.
+    pub purpose: &'static str,
+    /// Its address.
+    pub listen: &'a Listen,
+    /// Its certificates.
+    pub tls: Option<&'a Tls>,
+    /// Whether a user with these connection types may use it.
+    pub admits: fn(ConnectionTypes) -> bool,
+}
+
+/// The blocks whose types this crate does not know.
+#[derive(Clone, Debug, Default)]
+pub struct FrontendBlocks(Vec<Arc<dyn AnyBlock>>);
+
+impl FrontendBlocks {
+    /// Adds a block, in place of an earlier one with its key.
+    pub fn insert<B: FrontendBlock>(&mut self, block: B) {
+        self.0.retain(|known| known.port().key != B::KEY);
+        self.0.push(Arc::new(block));
+        self.0.sort_by_key(|block| block.port().key);
+    }
+}
+
+impl PartialEq for FrontendBlocks {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.len() == other.0.len() && self.0.iter().zip(&other.0).all(|(one, other)| one.equals(&**other))
+    }
+}
+
+impl Eq for FrontendBlocks {}
+
+impl Config {
+    /// A frontend's block, if the configuration has it.
+    #[must_use]
+    pub fn frontend<B: FrontendBlock>(&self) -> Option<&B> {
+        self.frontend_blocks().find_map(downcast)
+    }
+
+    /// The ports of the configured frontends.
+    pub fn frontend_ports(&self) -> impl Iterator<Item = FrontendPort<'_>> {
+        self.frontend_blocks().map(AnyBlock::port)
+    }
+
+    fn frontend_blocks(&self) -> impl Iterator<Item = &dyn AnyBlock> {
+        released::blocks(self).chain(self.frontends.0.iter().map(|block| &**block))
+    }
+
+    fn frontend_block(&self, key: &str) -> Option<&dyn AnyBlock> {
+        self.frontend_blocks().find(|block| block.port().key == key)
+    }
+
+    pub(crate) fn validate_frontends(&self) -> Result<(), ConfigError> {
+        for block in self.frontend_blocks() {
+            block.check(self)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the certificates can be used. `positions` has the places of `tls` blocks in the file, by key.
+    pub(crate) fn check_frontend_files(
+        &self,
+        positions: &[(&str, Position)],
+        source: &dyn Source,
+    ) -> Result<(), ConfigError> {
+        for FrontendPort { key, tls, .. } in self.frontend_ports() {
+            if let Some(Err(message)) = tls.map(|tls| tls.read(source).and_then(|files| tls.keys(&files))) {
+                return Err(match positions.iter().rfind(|(known, _)| *known == key) {
+                    Some((_, at)) => ConfigError::File(vec![Problem { at: at.clone(), message }]),
+                    None => ConfigError::Invalid(format!("{key}.tls: {message}")),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_frontend_reload(&self, new: &Self) -> Result<(), ConfigError> {
+        for block in self.frontend_blocks().chain(new.frontend_blocks()) {
+            let [old, new] = [self, new].map(|config| config.frontend_block(block.port().key));
+            require_same_text(block.reload_name(), old.is_some(), new.is_some())?;
+            old.zip(new).map_or(Ok(()), |(old, new)| old.may_become(new))?;
+        }
+        Ok(())
+    }
+
+    /// The keys of the blocks that differ in `new`, for the log.
+    pub(crate) fn changed_frontends(&self, new: &Self) -> impl Iterator<Item = &'static str> {
+        let logged = self.frontend_blocks().filter(|block| block.logs_changes());
+        logged.filter_map(|block| {
+            let key = block.port().key;
+            (!new.frontend_block(key).is_some_and(|new| block.equals(new))).then_some(key)
+        })
+    }
+}
+
+/// A [`FrontendBlock`] of any type.
+trait AnyBlock: Any + Debug + Send + Sync {
+    fn port(&self) -> FrontendPort<'_>;
+    fn reload_name(&self) -> &'static str;
+    fn logs_changes(&self) -> bool;
+    fn equals(&self, other: &dyn AnyBlock) -> bool;
+    fn check(&self, config: &Config) -> Result<(), ConfigError>;
+    fn may_become(&self, new: &dyn AnyBlock) -> Result<(), ConfigError>;
+}
+
+impl<B: FrontendBlock> AnyBlock for B {
+    fn port(&self) -> FrontendPort<'_> {
+        let (listen, tls) = (self.listen(), self.tls());
+        FrontendPort { key: B::KEY, name: B::NAME, purpose: B::PURPOSE, listen, tls, admits: B::admits }
+    }
+
+    fn reload_name(&self) -> &'static str {
+        B::RELOAD_NAME
+    }
+
+    fn logs_changes(&self) -> bool {
+        B::LOGS_CHANGES
+    }
+
+    fn equals(&self, other: &dyn AnyBlock) -> bool {
+        downcast::<B>(other) == Some(self)
+    }
+
+    fn check(&self, config: &Config) -> Result<(), ConfigError> {
+        self.validate(config)
+    }
+
+    fn may_become(&self, new: &dyn AnyBlock) -> Result<(), ConfigError> {
+        downcast(new).map_or(Ok(()), |new| self.check_reload(new))?;
+        let FrontendPort { listen, tls, .. } = new.port();
+        require_same_text(&format!("{}.listen", B::KEY), self.listen(), listen)?;
+        require_equal(&format!("{}.tls", B::KEY), &self.tls(), &tls)
+    }
+}
+
+fn downcast<B: FrontendBlock>(block: &dyn AnyBlock) -> Option<&B> {
+    let block: &dyn Any = block;
+    block.downcast_ref()
+}
