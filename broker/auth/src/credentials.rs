@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use levee_config::ConnectionTypes;
 use levee_runtime::net::certificate::Certificate;
 
 /// The credentials that a client presents. Those that it omits are empty.
@@ -48,6 +49,17 @@ pub struct ClientDetails<'a> {
     pub tls: Option<TlsDetails<'a>>,
 }
 
+impl<'a> ClientDetails<'a> {
+    /// Sets the client's own name for itself, in the field that its protocol has for that.
+    #[must_use]
+    pub fn named(self, name: &'a str) -> Self {
+        match self.connection {
+            ConnectionType::Mqtt | ConnectionType::MqttWs => Self { mqtt_id: name, ..self },
+            _ => Self { name, ..self },
+        }
+    }
+}
+
 /// A client's TLS session.
 #[derive(Clone, Copy, Debug)]
 pub struct TlsDetails<'a> {
@@ -62,7 +74,7 @@ pub struct TlsDetails<'a> {
 /// The values of `allowed_connection_types`.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub enum ConnectionType {
-    /// A NATS client on the client port, or a client of the event gateway.
+    /// A NATS client on the client port, or a client of a protocol that has no type of its own.
     #[default]
     Standard,
     /// A NATS client over WebSocket.
@@ -78,6 +90,19 @@ pub enum ConnectionType {
 }
 
 impl ConnectionType {
+    /// The test of whether a user's connection types include this one.
+    #[must_use]
+    pub fn filter(self) -> fn(ConnectionTypes) -> bool {
+        match self {
+            Self::Standard => |types| types.standard,
+            Self::WebSocket => |types| types.websocket,
+            Self::LeafNode => |types| types.leafnode,
+            Self::LeafNodeWs => |types| types.leafnode_ws,
+            Self::Mqtt => |types| types.mqtt,
+            Self::MqttWs => |types| types.mqtt_ws,
+        }
+    }
+
     /// Its name in configurations and JWTs.
     #[must_use]
     pub fn name(self) -> &'static str {

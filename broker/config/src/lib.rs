@@ -525,11 +525,7 @@ impl Config {
         }
         flags::apply(&mut draft, flags)?;
         std::mem::take(&mut draft.operator).finish(&mut draft.config, source)?;
-        let places = [
-            draft.tls_at.take(),
-            draft.websocket_tls_at.take(),
-            draft.cluster.tls_at.take(),
-        ];
+        let places = [draft.tls_at.take(), draft.websocket_tls_at.take(), draft.cluster.tls_at.take()];
         let frontend_places = std::mem::take(&mut draft.frontend_tls_at);
         let config = draft.finish()?;
         let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());

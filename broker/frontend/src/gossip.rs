@@ -9,8 +9,8 @@ use levee_cluster::{PeerEvent, Peers};
 use levee_protocol::ids::NodeId;
 use tokio::sync::broadcast::error::RecvError;
 
+use crate::admission::quota::Connected;
 use crate::nats::Sessions;
-use crate::nats::quota::Connected;
 
 /// Updates clients with the addresses of all nodes and the agreed cluster name as nodes join and leave. Runs
 /// until dropped.

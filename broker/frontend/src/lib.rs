@@ -3,17 +3,19 @@
 //! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod admission;
 pub mod callout;
+pub mod client;
 pub mod encrypted;
 mod gossip;
 pub mod leaf;
 pub mod listener;
-pub mod mqtt;
 pub mod nats;
 pub mod nats_ports;
 pub mod settings;
 pub mod websocket;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -21,12 +23,22 @@ use levee_config::Config;
 use levee_runtime::tasks;
 
 pub use self::gossip::{gossip_connect_urls, gossip_connected};
+use self::websocket::WebSocketAcceptor;
 
 /// The lifecycle of a frontend. Its ports are open before the node's store is, so that a taken port changes nothing.
 #[async_trait]
 pub trait Frontend: Send + Sync {
     /// Starts accepting clients. Called once, when the node is ready.
     fn start(&mut self, tasks: &tasks::Scope);
+
+    /// Takes the connections to its path on the WebSocket port, if it has one.
+    fn websocket_acceptor(&self) -> Option<Arc<dyn WebSocketAcceptor>> {
+        None
+    }
+
+    /// Stores the settings with which its sessions reauthorize. Called before any frontend's [`Self::reload`], because that of
+    /// the NATS ports signals the sessions of all protocols.
+    fn prepare_reload(&self, _config: &Config) {}
 
     /// Applies a validated configuration, and disconnects clients that it no longer authorizes.
     fn reload(&self, config: &Config);

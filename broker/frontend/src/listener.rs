@@ -1,14 +1,23 @@
-//! The ports of NATS clients.
+//! Open ports, and the gate that decides whether they accept clients.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use levee_auth::keyring::Keyring;
 use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
 
 use crate::encrypted::ClientTlsAcceptor;
 use crate::nats::Sessions;
 use crate::websocket::Upgrades;
+
+/// An open port and its certificates.
+pub struct Port {
+    /// Its socket.
+    pub listener: TcpListener,
+    /// Its certificates, if it has TLS.
+    pub keyring: Option<Arc<Keyring>>,
+}
 
 /// The handshake that precedes a session.
 pub enum Handshake {

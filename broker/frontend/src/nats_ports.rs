@@ -4,24 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use levee_auth::keyring::Keyring;
 use levee_config::{Addresses, Config};
 use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
 
 use crate::encrypted::ClientTlsAcceptor;
 use crate::leaf::LeafLinks;
-use crate::listener::{AcceptGate, Handshake};
-use crate::mqtt::MqttAcceptor;
+use crate::listener::{AcceptGate, Handshake, Port};
 use crate::nats::Sessions;
-use crate::websocket::Upgrades;
+use crate::websocket::{Upgrades, WebSocketAcceptor};
 use crate::{Frontend, settings};
-
-/// An open port and its certificates.
-pub struct Port {
-    pub listener: TcpListener,
-    pub keyring: Option<Arc<Keyring>>,
-}
 
 /// The ports of NATS clients.
 pub struct NatsPorts {
@@ -69,10 +61,10 @@ impl NatsPorts {
         self.upgrades.iter().for_each(|upgrades| upgrades.accept_leaves(links));
     }
 
-    /// Passes the WebSocket port's connections to `/mqtt` on.
-    pub fn serve_mqtt(&self, acceptor: &Arc<MqttAcceptor>) {
+    /// Reserves `/<name>` and the subprotocol `name` on the WebSocket port. Without an acceptor, the path is not found.
+    pub fn route_websocket(&self, name: &'static str, acceptor: Option<Arc<dyn WebSocketAcceptor>>) {
         if let Some(upgrades) = &self.upgrades {
-            upgrades.mqtt.get_or_init(|| Arc::clone(acceptor));
+            upgrades.route(name, acceptor);
         }
     }
 }

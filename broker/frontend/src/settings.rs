@@ -84,18 +84,28 @@ pub(crate) fn websocket_listener_config(
 ) -> Option<ListenerConfig> {
     let websocket = config.websocket.as_ref()?;
     let listen = addresses.ws.as_ref().or(addresses.wss.as_ref())?.clone();
-    let mut own = config.clone();
-    if websocket.authorization != Authorization::Open || websocket.no_auth_user.is_some() {
-        own.no_auth_user.clone_from(&websocket.no_auth_user);
-    }
-    if websocket.authorization != Authorization::Open {
-        own.authorization = websocket.authorization.clone();
-    }
+    let own = with_authorization(config, &websocket.authorization, websocket.no_auth_user.as_deref());
     let auth_timeout = websocket.auth_timeout.unwrap_or(config.auth_timeout);
     let ping_interval = websocket.ping_interval.unwrap_or(config.ping_interval);
     let auth = auth(&own, websocket.tls.as_ref(), |types| types.websocket);
     let listener = ListenerConfig::new(sessions.authenticator(auth), auth_timeout, ping_interval);
     Some(listener.by_websocket(WebSocketPort { listen, is_encrypted: websocket.tls.is_some() }))
+}
+
+/// The configuration as a port sees it that may have users and a guest of its own.
+pub(crate) fn with_authorization(
+    config: &Config,
+    authorization: &Authorization,
+    guest: Option<&str>,
+) -> Config {
+    let mut own = config.clone();
+    if *authorization != Authorization::Open || guest.is_some() {
+        own.no_auth_user = guest.map(str::to_owned);
+    }
+    if *authorization != Authorization::Open {
+        own.authorization = authorization.clone();
+    }
+    own
 }
 
 /// The authentication settings for a port with this `tls`, limited to users whose connection types pass
@@ -144,13 +154,11 @@ fn needs_certificate(config: &Config, login: &Login) -> bool {
     let maps = |tls: Option<&Tls>| tls.is_some_and(|tls| tls.verify_and_map);
     let of_websocket = config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
     let types = login.connection_types;
-    let of_gateway = config.levee.event_gateway.as_ref().and_then(|gateway| gateway.tls.as_ref());
-    let of_mqtt = config.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
     login.password.is_empty()
         && !login.is_nkey
-        && (types.standard && (maps(config.tls.as_ref()) || maps(of_gateway))
-            || types.mqtt && maps(of_mqtt)
-            || (types.websocket || types.leafnode_ws || types.mqtt_ws) && maps(of_websocket)
+        && (types.standard && maps(config.tls.as_ref())
+            || config.frontend_ports().any(|port| (port.admits)(types) && maps(port.tls))
+            || types.has_websocket() && maps(of_websocket)
             || types.leafnode && maps(config.leafnodes.tls.as_ref()))
 }
 

@@ -10,18 +10,19 @@ use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::BytesMut;
 use http::StatusCode;
 use levee_config::{Origin, WebSocket};
+use levee_router::ConnectionKind;
 use levee_runtime::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
 use levee_runtime::net::websocket::Compression;
 use levee_runtime::{clock, tasks};
+use parking_lot::RwLock;
 use sha1_smol::Sha1;
 use tokio::time::timeout_at;
 
 use crate::encrypted::{ClientTlsAcceptor, Halves};
 use crate::leaf::LeafLinks;
 use crate::listener::AcceptGate;
-use crate::mqtt::MqttAcceptor;
 use crate::nats::listener_config::{Cookies, WebSocketInfo};
-use crate::nats::{ListenerConfig, Sessions};
+use crate::nats::{ListenerConfig, SessionHandle, Sessions};
 
 /// Maximum bytes of a request, including cookies.
 const REQUEST_MAX: usize = 32 << 10;
@@ -42,8 +43,25 @@ pub struct Upgrades {
     handshakes: Arc<()>,
     /// Handshakes allowed beyond `max_connections`, so that a client over the limit gets an error message.
     handshakes_max: usize,
-    /// Set if the node serves MQTT.
-    pub(super) mqtt: OnceLock<Arc<MqttAcceptor>>,
+    /// The paths of other protocols.
+    routes: RwLock<Vec<Route>>,
+}
+
+/// Takes another protocol's connections from the WebSocket port.
+pub trait WebSocketAcceptor: Send + Sync {
+    /// How monitoring shows them.
+    fn kind(&self) -> ConnectionKind;
+
+    /// Serves a connection after its upgrade. Must not block.
+    fn accept(&self, handle: Arc<SessionHandle>, reader: ReadHalf);
+}
+
+/// The path and the subprotocol of another protocol.
+#[derive(Clone)]
+struct Route {
+    name: &'static str,
+    /// `None` if the protocol is not configured.
+    acceptor: Option<Arc<dyn WebSocketAcceptor>>,
 }
 
 /// The result of a valid upgrade request.
@@ -54,8 +72,8 @@ struct Upgrade {
     cookies: Cookies,
     /// The client address that a proxy reported.
     forwarded_for: Option<IpAddr>,
-    /// Set if the request is for MQTT.
-    mqtt: Option<Arc<MqttAcceptor>>,
+    /// Set if the request is for another protocol.
+    acceptor: Option<Arc<dyn WebSocketAcceptor>>,
 }
 
 /// A rejected upgrade request. The reason is logged.
@@ -82,7 +100,7 @@ impl Upgrades {
             leaves: OnceLock::new(),
             handshakes: Arc::default(),
             handshakes_max: tcp::handshakes_max(),
-            mqtt: OnceLock::new(),
+            routes: RwLock::default(),
         })
     }
 
@@ -97,6 +115,11 @@ impl Upgrades {
         if links.accepts_leaves() {
             let _ = self.leaves.set(Arc::clone(links));
         }
+    }
+
+    /// Reserves a path for another protocol.
+    pub(crate) fn route(&self, name: &'static str, acceptor: Option<Arc<dyn WebSocketAcceptor>>) {
+        self.routes.write().push(Route { name, acceptor });
     }
 
     /// Serves a newly accepted connection. Stalled handshakes do not delay it: beyond `handshakes_max` they
@@ -138,18 +161,21 @@ impl Upgrades {
             return leaves.accept_websocket((reader, writer), remote, encryption);
         }
         let handle = sessions.new_handle(Some(writer), remote);
-        let handle = if upgrade.mqtt.is_some() { handle.into_mqtt() } else { handle };
+        let handle = match &upgrade.acceptor {
+            Some(acceptor) => handle.with_inbox(acceptor.kind()),
+            None => handle,
+        };
         if let Some(encryption) = encryption {
             handle.set_encryption(encryption);
         }
-        let Upgrade { cookies, forwarded_for, mqtt, .. } = upgrade;
+        let Upgrade { cookies, forwarded_for, acceptor, .. } = upgrade;
         handle.set_websocket(WebSocketInfo {
             listener: Arc::clone(&self.listener_config),
             cookies,
             forwarded_for,
         });
-        match mqtt {
-            Some(mqtt) => mqtt.accept_websocket(handle, reader),
+        match acceptor {
+            Some(acceptor) => acceptor.accept(handle, reader),
             None => sessions.start_session(handle, reader),
         }
     }
@@ -212,9 +238,11 @@ impl Upgrades {
         }
         let path = request.path.unwrap_or_default();
         let path = path.split('?').next().unwrap_or_default();
-        let mqtt = self.mqtt.get().filter(|_| path.ends_with("/mqtt")).cloned();
+        let last_segment = path.rsplit_once('/').map(|(_, last)| last);
+        let route = self.routes.read().iter().find(|route| Some(route.name) == last_segment).cloned();
+        let is_unserved = route.as_ref().is_some_and(|route| route.acceptor.is_none());
         let is_leaf = path.ends_with("/leafnode");
-        if (path.ends_with("/mqtt") && mqtt.is_none()) || (is_leaf && self.leaves.get().is_none()) {
+        if is_unserved || (is_leaf && self.leaves.get().is_none()) {
             return refuse(StatusCode::NOT_FOUND, &format!("{path} is not for clients of NATS"));
         }
         let Some(host) = all("Host").next().filter(|host| !host.is_empty()) else {
@@ -245,10 +273,11 @@ impl Upgrades {
         let compression = if is_compressed { Compression::On } else { Compression::Off };
         let cookies = all("Cookie").flat_map(|value| value.split(';'));
         let forwarded_for = all("X-Forwarded-For").next().and_then(|address| address.trim().parse().ok());
-        let protocol = (mqtt.is_some() && has("Sec-WebSocket-Protocol", "mqtt")).then_some("mqtt");
+        let protocol =
+            route.as_ref().map(|route| route.name).filter(|name| has("Sec-WebSocket-Protocol", name));
         Ok(Some(Upgrade {
             response: self.response(key, compression, protocol),
-            mqtt,
+            acceptor: route.and_then(|route| route.acceptor),
             is_leaf,
             compression,
             cookies: self.credentials(cookies),
@@ -393,7 +422,9 @@ mod tests {
 
     /// The status and reason with which a request is rejected.
     fn refusal(settings: &WebSocket, request: &str) -> Option<(u16, String)> {
-        let validated = upgrades(settings, AcceptGate::default()).validate(request.as_bytes());
+        let upgrades = upgrades(settings, AcceptGate::default());
+        upgrades.route("mqtt", None);
+        let validated = upgrades.validate(request.as_bytes());
         validated.err().map(|refusal| (refusal.status.as_u16(), refusal.reason))
     }
 

@@ -171,6 +171,8 @@ pub enum ConnectionKind {
     Http,
     /// MQTT, over any transport.
     Mqtt,
+    /// Another protocol, with its name in monitoring.
+    Other(&'static str),
 }
 
 impl ConnectionKind {
@@ -182,6 +184,7 @@ impl ConnectionKind {
             Self::WebSocket => "websocket",
             Self::Http => "http",
             Self::Mqtt => "mqtt",
+            Self::Other(name) => name,
         }
     }
 }

@@ -13,7 +13,6 @@ use levee_config::tls::HandshakeFirst;
 use levee_protocol::wire::encode;
 use levee_router::closing::CloseReason;
 use levee_router::leaf::Role;
-use levee_router::leaf::rules::allow_stored_mqtt;
 use levee_runtime::net::certificate::Certificate;
 use levee_runtime::net::tcp::{self, HANDSHAKE_TIMEOUT, TcpListener, TcpStream};
 use levee_runtime::{clock, tasks};
@@ -26,6 +25,7 @@ use super::documents::{self, Connect, Info, LinkPermissions, SubjectLists};
 use super::link::{Ending, Link, Terms};
 use super::registry::{Counterpart, LeafLinks, label};
 use super::settings::{PortSettings, Settings};
+use crate::admission::Admission;
 use crate::encrypted::{Halves, first_byte};
 use crate::nats::Encryption;
 
@@ -169,24 +169,25 @@ impl Applicant {
     async fn serve(mut self, mut connection: Connection, handshake_permit: impl Sized) {
         let admitted = self.admit(&mut connection).await.and_then(|identity| {
             let terms = self.terms(&identity)?;
-            let permit = self.links.quota.take(&identity.account).map_err(|_| {
-                let error = "maximum account active connections exceeded";
-                Ending::error(CloseReason::MaximumAccountConnectionsExceeded, error)
-                    .because(format!("account {} has its max_leafnodes", identity.account))
-            })?;
+            let admission =
+                Admission::within(&self.links.quota, &self.links.sessions, &identity).map_err(|_| {
+                    let error = "maximum account active connections exceeded";
+                    Ending::error(CloseReason::MaximumAccountConnectionsExceeded, error)
+                        .because(format!("account {} has its max_leafnodes", identity.account))
+                })?;
             let descriptor = self.links.sessions.descriptor().ok_or_else(|| {
                 Ending::error(CloseReason::MaximumConnectionsExceeded, "maximum connections exceeded")
                     .because("all file descriptors for connections are in use".to_owned())
             })?;
-            Ok((identity, terms, (permit, descriptor)))
+            Ok((identity, terms, admission, descriptor))
         });
-        let (identity, terms, _permit) = match admitted {
+        let (identity, terms, admission, _descriptor) = match admitted {
             Ok(admitted) => admitted,
             Err(ending) => return self.refuse(connection, ending).await,
         };
         drop(handshake_permit);
         let mut import = identity.permissions.as_ref().map(|own| own.grant().subscribe.clone());
-        import.iter_mut().for_each(allow_stored_mqtt);
+        import.iter_mut().for_each(|import| self.links.frontend_subjects.load().allow_stored(import));
         let welcome = Info {
             connect_info: true,
             remote_account: identity.account.to_string(),
@@ -196,7 +197,8 @@ impl Applicant {
             },
             ..info(&self.links, &self.settings, self.id)
         };
-        let mut link = Link::open(&self.links, connection, terms, documents::line("INFO", &welcome));
+        let mut link =
+            Link::open(&self.links, connection, terms, admission, documents::line("INFO", &welcome));
         link.run(self.reauthenticate(identity)).await;
     }
 
@@ -300,8 +302,9 @@ impl Applicant {
             // The leaf can't know which responses are allowed, so it sends all, and this node filters them.
             inbound.allow.clear();
         }
-        allow_stored_mqtt(&mut inbound);
-        allow_stored_mqtt(&mut outbound);
+        let frontends = self.links.frontend_subjects.load();
+        frontends.allow_stored(&mut inbound);
+        frontends.allow_stored(&mut outbound);
         Ok(Terms {
             id: self.id,
             identity: identity.clone(),

@@ -27,6 +27,7 @@ use super::documents::{self, Connect, Info, SubjectLists};
 use super::link::{Ending, Link, Terms};
 use super::registry::{Counterpart, LeafLinks};
 use super::{credentials, websocket};
+use crate::admission::Admission;
 use crate::encrypted::Halves;
 use crate::settings::host_and_port;
 
@@ -109,7 +110,7 @@ impl Dialer {
         let welcome = welcome.map_err(|_| "the hub did not answer CONNECT in time")??;
         self.discover(url, &welcome);
         let terms = self.terms(hello, welcome)?;
-        Ok(Link::open(&self.links, connection, terms, Vec::new()))
+        Ok(Link::open(&self.links, connection, terms, Admission::default(), Vec::new()))
     }
 
     /// Gets the hub's first INFO, with TLS and WebSocket before or after it.

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::{LeafLinks, accept, documents};
-use crate::nats::quota::Connected;
+use crate::admission::quota::Connected;
 
 /// Reports are repeated, so a peer that has restarted or missed one catches up.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -9,13 +9,11 @@ use bytes::{Buf as _, BytesMut};
 use futures::future::BoxFuture;
 use levee_auth::Identity;
 use levee_auth::permissions::{PermissionChecker, Verdict};
-use levee_auth::rate_limits::Throttle;
 use levee_broker_core::permission::SubscribeGrant;
-use levee_config::connection_limits::ConnectionLimits;
 use levee_protocol::subject::is_valid_filter;
 use levee_protocol::wire::{PublishOp, Span, encode, quoted};
 use levee_router::closing::CloseReason;
-use levee_router::leaf::rules::{SubjectRules, published_mqtt_topic};
+use levee_router::leaf::rules::SubjectRules;
 use levee_router::leaf::subscriptions::LeafSubscriptions;
 use levee_router::leaf::{self, LOOP_PREFIX, LeafEnd, LinkRules, Origin, Role};
 use levee_router::outbound::{Outbound, TrafficCount};
@@ -32,6 +30,7 @@ use super::decode::{self, DecodeError, Decoded, Op};
 use super::dial::{parse_info, remote_error};
 use super::documents::{Info, LinkPermissions};
 use super::registry::{Counterpart, LeafLinks, LinkHandle};
+use crate::admission::{self, Admission};
 use crate::nats::{tail, without_domain};
 
 const READ_MAX: usize = 256 << 10;
@@ -102,7 +101,8 @@ pub(super) struct Link {
     end: Arc<LeafEnd>,
     client: Arc<ClientInfo>,
     hub_permissions: Option<LinkPermissions>,
-    user_limits: ConnectionLimits,
+    identity: Identity,
+    admission: Admission,
     loop_subject: Vec<u8>,
     /// `None` once the link has ended.
     subscriptions: Option<LeafSubscriptions>,
@@ -111,11 +111,6 @@ pub(super) struct Link {
     buf: BytesMut,
     at: usize,
     read_size: usize,
-    max_payload: usize,
-    max_subscriptions: usize,
-    /// The rate limits of the leaf's account and user, and the messages and bytes after which it waits for them.
-    throttle: Throttle,
-    throttle_slice: Option<(u64, u64)>,
     received: TrafficCount,
 }
 
@@ -133,6 +128,7 @@ impl Link {
         links: &Arc<LeafLinks>,
         connection: Connection,
         terms: Terms,
+        admission: Admission,
         mut welcome: Vec<u8>,
     ) -> Self {
         let Connection { reader, writer, buf, address } = connection;
@@ -142,13 +138,11 @@ impl Link {
         let outbound = Arc::new(Outbound::new(Some(writer), max_pending, links.settings().write_deadline));
         tasks::spawn("leaf link write", Arc::clone(&outbound).write_when_needed());
         let client = ClientInfo {
-            account: account.clone(),
-            user: terms.identity.user,
-            permissions: terms.identity.permissions,
             name: terms.counterpart.name.clone(),
             ..ClientInfo::unnamed(local_client::next_cid(), address)
         };
-        let subscriber = Subscriber::for_leaf(client, outbound, Arc::clone(&end));
+        let subscriber =
+            Subscriber::for_leaf(admission::client_info(&terms.identity, client), outbound, Arc::clone(&end));
         subscriber.headers.store(terms.takes_headers, Ordering::Relaxed);
         let handle = Arc::new(LinkHandle {
             id: terms.id,
@@ -186,7 +180,8 @@ impl Link {
             end,
             client: subscriber.client(),
             hub_permissions: terms.hub_permissions,
-            user_limits: terms.identity.limits,
+            identity: terms.identity,
+            admission,
             loop_subject,
             subscriptions,
             publisher,
@@ -194,10 +189,6 @@ impl Link {
             buf,
             at: 0,
             read_size: READ_MIN,
-            max_payload: 0,
-            max_subscriptions: 0,
-            throttle: Throttle::default(),
-            throttle_slice: None,
             received: TrafficCount::default(),
         }
     }
@@ -270,14 +261,10 @@ impl Link {
 
     /// The limits of the account's clients apply to links too, but a hub is bound only by `max_payload`.
     fn load_limits(&mut self) {
-        let limits = self.links.sessions.limits().of(&self.handle.account).within(self.user_limits);
-        let bound =
-            |limit: Option<u64>| limit.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX);
-        self.max_payload = bound(limits.max_payload);
-        self.max_subscriptions = bound(limits.max_subscriptions.filter(|_| self.handle.is_accepted));
         if self.handle.is_accepted {
-            self.throttle = self.links.sessions.rate_limits().of(&self.handle.account, &self.client.user);
-            self.throttle_slice = self.throttle.slice();
+            self.admission.reload_limits(&self.links.sessions, &self.identity);
+        } else {
+            self.admission.reload_payload_limit(&self.links.sessions, &self.identity);
         }
     }
 
@@ -308,16 +295,15 @@ impl Link {
     fn process(&mut self, buf: &[u8]) -> Result<Step, Ending> {
         let mut budget = YieldBudget::default();
         loop {
-            let (op, next) = match decode::decode(buf, self.at, self.max_payload)? {
+            let (op, next) = match decode::decode(buf, self.at, self.admission.max_payload())? {
                 Decoded::Op(op, next) => (op, next),
                 Decoded::NeedMore(missing) => return Ok(Step::NeedMore(missing)),
             };
             let should_yield = if let Op::Message { publish, queues } = op {
                 let work = self.message(&publish, queues, buf)? + self.publisher.take_looked_up();
-                let TrafficCount { msgs, bytes } = self.received;
-                let is_throttled =
-                    self.throttle_slice.is_some_and(|slice| msgs >= slice.0 || bytes >= slice.1);
-                is_throttled || self.publisher.stage.staged() > STAGED_MAX || budget.should_yield_after(work)
+                self.admission.is_charge_due(self.received)
+                    || self.publisher.stage.staged() > STAGED_MAX
+                    || budget.should_yield_after(work)
             } else {
                 self.operate(op, buf)?;
                 budget.is_time_up()
@@ -371,13 +357,14 @@ impl Link {
     fn admits(&self, subject: &[u8]) -> Result<bool, Ending> {
         let LeafEnd { rules, responses, .. } = &*self.end;
         // The other server may not know that a topic counts, so such a message does not close the link.
-        if rules.is_local_jetstream(subject) || !rules.inbound.permits_mqtt_topic(subject) {
+        if rules.is_local_jetstream(subject) || !rules.inbound.permits_topic(subject, &rules.frontends) {
             return Ok(false);
         }
         // Both are answers to something that this side has sent.
         let is_exempt = || subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"_R_.");
         if let Some(user) = responses {
-            let topic = published_mqtt_topic(subject).filter(|_| rules.inbound.permits(subject, b""));
+            let topic =
+                rules.frontends.published_topic(subject).filter(|_| rules.inbound.permits(subject, b""));
             return Ok(user.authorize_publish(topic.unwrap_or(subject)) == Verdict::Allowed
                 || is_exempt()
                 || user.take_response(subject));
@@ -459,7 +446,7 @@ impl Link {
         if let Some(peer) = subscriptions.set(filter, queue, weight) {
             self.publisher.stage.note_link(peer);
         }
-        if subscriptions.len() > self.max_subscriptions {
+        if self.admission.max_subscriptions().is_some_and(|max| subscriptions.len() as u64 > max) {
             return Err(Ending::error(CloseReason::ProtocolViolation, "maximum subscriptions exceeded"));
         }
         Ok(())
@@ -479,8 +466,8 @@ impl Link {
         }
         self.publisher.stage.flush_own();
         if self.received.msgs > 0 {
-            if self.throttle_slice.is_some() {
-                full.push(Box::pin(self.throttle.clone().take(self.received.msgs, self.received.bytes)));
+            if let Some(throttled) = self.admission.charge(self.received) {
+                full.push(throttled);
             }
             *self.handle.received.lock() += std::mem::take(&mut self.received);
         }
@@ -512,6 +499,7 @@ impl Terms {
                 inbound: SubjectRules::new(self.inbound.clone()),
                 domain_prefix: links.sessions.domain_prefix().map(Into::into),
                 shares_jetstream: settings.shares_jetstream(account),
+                frontends: links.frontend_subjects.load_full(),
             },
             responses: self.responses.clone(),
         }

@@ -33,6 +33,7 @@ use async_trait::async_trait;
 use futures::future::join_all;
 use levee_config::{Config, LeafRemote};
 use levee_router::closing::CloseReason;
+use levee_router::leaf::rules::FrontendSubjects;
 use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
@@ -50,7 +51,8 @@ pub struct LeafFrontend {
 }
 
 impl LeafFrontend {
-    pub fn new(links: Arc<LeafLinks>, listener: Option<TcpListener>) -> Self {
+    pub fn new(links: Arc<LeafLinks>, listener: Option<TcpListener>, subjects: FrontendSubjects) -> Self {
+        links.frontend_subjects.store(Arc::new(subjects));
         Self { links, listener, dialers: Mutex::default() }
     }
 

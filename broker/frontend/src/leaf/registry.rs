@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use levee_cluster::Peers;
 use levee_config::{Config, Listen};
 use levee_protocol::ids::AccountName;
@@ -13,6 +14,7 @@ use levee_protocol::time::Timestamp;
 use levee_protocol::wire::encode;
 use levee_router::Subscriber;
 use levee_router::closing::CloseReason;
+use levee_router::leaf::rules::FrontendSubjects;
 use levee_router::leaf::{LOOP_PREFIX, Origin, Role};
 use levee_router::outbound::{Delivery, TrafficCount};
 use levee_runtime::net::descriptors;
@@ -21,9 +23,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use super::settings::{PortTls, Settings};
+use crate::admission::quota::ConnectionQuota;
 use crate::listener::AcceptGate;
 use crate::nats::Sessions;
-use crate::nats::quota::ConnectionQuota;
 
 /// Leaves in their handshake at one time; fewer under a small limit of open files. Further ones wait in the listen backlog.
 const HANDSHAKES_MAX: usize = 1024;
@@ -39,6 +41,8 @@ pub struct LeafLinks {
     pub(super) handshakes: Arc<Semaphore>,
     /// The leaf ports of the cluster, as they are advertised.
     pub(super) urls: Mutex<Vec<String>>,
+    /// Set before the first link opens.
+    pub(super) frontend_subjects: ArcSwap<FrontendSubjects>,
     state: Mutex<State>,
     next_id: AtomicU64,
     loop_id: String,
@@ -138,6 +142,7 @@ impl LeafLinks {
             settings: watch::Sender::new(Arc::new(settings)),
             quota: ConnectionQuota::new(quotas(config)),
             handshakes: Arc::new(Semaphore::new((descriptors::budget() / 8).clamp(8, HANDSHAKES_MAX))),
+            frontend_subjects: ArcSwap::default(),
             state: Mutex::default(),
             next_id: AtomicU64::new(1),
             loop_id: nuid::generate(12),

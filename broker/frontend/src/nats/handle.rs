@@ -16,6 +16,7 @@ use levee_router::{ClientInfo, ConnectionKind, Subscriber};
 use levee_runtime::clock;
 use levee_runtime::net::certificate::Certificate;
 
+use crate::admission;
 use crate::nats::listener_config::WebSocketInfo;
 use crate::nats::reload_signal::ReloadSignal;
 
@@ -102,20 +103,29 @@ impl SessionHandle {
         })
     }
 
-    /// Turns a new handle into that of an MQTT connection, whose messages arrive in an inbox and not at its socket.
-    pub(crate) fn into_mqtt(self: Arc<Self>) -> Arc<Self> {
+    /// Turns a new handle into that of another protocol's connection, whose messages arrive in an inbox and not at its socket.
+    pub(crate) fn with_inbox(self: Arc<Self>, protocol: ConnectionKind) -> Arc<Self> {
         let handle = Arc::into_inner(self).expect("a new handle is not shared");
         let inbox = Arc::new(Outbound::without_socket(handle.outbound.pending_limit()));
         let client = ClientInfo::unnamed(handle.cid, handle.remote);
         let subscriber = Subscriber::new(client, inbox, Encoding::Structured);
         subscriber.headers.store(true, Ordering::Relaxed);
-        Arc::new(Self { subscriber, protocol: ConnectionKind::Mqtt, ..handle })
+        Arc::new(Self { subscriber, protocol, ..handle })
     }
 
-    /// Turns a new handle into that of an event stream of the gateway.
+    /// Turns a new handle into that of an [`HttpReader`](crate::admission::HttpReader).
     pub(crate) fn into_http(self: Arc<Self>) -> Arc<Self> {
         let handle = Arc::into_inner(self).expect("a new handle is not shared");
         Arc::new(Self { protocol: ConnectionKind::Http, ..handle })
+    }
+
+    /// Publishes the identity with which the client was admitted, and its own description.
+    pub(crate) fn set_user(&self, identity: Identity, described: ClientInfo) -> Arc<ClientInfo> {
+        let client =
+            Arc::new(ClientInfo { kind: self.kind(), ..admission::client_info(&identity, described) });
+        self.identity.store(Some(Arc::new(identity)));
+        self.subscriber.set_client(Arc::clone(&client));
+        client
     }
 
     /// The prefix of log lines about this connection.
@@ -164,6 +174,7 @@ impl SessionHandle {
     }
 
     /// Counts the messages of one read. Only the session itself calls it, so loads and stores need no lock.
+    #[inline]
     pub(crate) fn count_received(&self, tally: TrafficCount) {
         let [msgs, bytes] = &self.received;
         msgs.store(msgs.load(Ordering::Relaxed) + tally.msgs, Ordering::Relaxed);

@@ -9,8 +9,6 @@
 //! | [`message_trace`] | message tracing |
 //! | [`user_info`] | `$SYS.REQ.USER.INFO` |
 //! | [`handle`] | the shared part of a session |
-//! | [`http_reader`] | an open event stream of the gateway as a session |
-//! | [`quota`] | connection quotas of accounts |
 //! | [`registry`] | all sessions of the node: admission, keep-alive, lame duck, listings |
 //! | [`observer`] | connection events, and system requests about one client |
 //! | [`listener_config`] | the settings of each client listener |
@@ -23,14 +21,12 @@ mod authenticate;
 #[cfg(test)]
 mod cluster_tests;
 pub mod handle;
-mod http_reader;
 pub mod listener_config;
 mod message_trace;
 mod observer;
 mod ops;
 #[cfg(test)]
 mod permission_tests;
-pub mod quota;
 mod reauthorize;
 pub mod registry;
 pub(crate) mod reload_signal;
@@ -47,7 +43,6 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures::future::BoxFuture;
-use levee_auth::rate_limits::Throttle;
 use levee_config::connection_limits::SessionLimits;
 use levee_protocol::wire::parse::Limits;
 use levee_protocol::wire::{ClientOp, ConnectOptions, Parser, ProtocolError, encode};
@@ -61,12 +56,12 @@ use levee_runtime::net::tcp::ReadHalf;
 use tokio::time::Sleep;
 
 pub use self::handle::{ConnectionView, Encryption, SessionHandle, SubscriptionView};
-pub use self::http_reader::HttpReader;
 pub use self::listener_config::{ListenerConfig, WebSocketPort};
 pub use self::observer::{ClientControlError, ConnectionObserver};
 pub(crate) use self::ops::{tail, without_domain};
 pub use self::registry::{Sessions, Totals};
-use crate::nats::quota::ConnectionPermit;
+use crate::admission::Admission;
+pub use crate::admission::quota;
 
 /// The task's half of a session.
 pub(crate) struct Session {
@@ -82,12 +77,7 @@ pub(crate) struct Session {
     connected: bool,
     ponged: bool,
     client: Arc<ClientInfo>,
-    /// Its permit in the account's connection quota, if there is one.
-    permit: Option<ConnectionPermit>,
-    max_subscriptions: Option<u64>,
-    /// Its rate limits, and the messages and bytes after which it waits for them.
-    throttle: Throttle,
-    throttle_slice: Option<(u64, u64)>,
+    admission: Admission,
     violations: Violations,
     /// The limits and listener settings in effect until the next reload signal.
     limits: Arc<SessionLimits>,
@@ -191,10 +181,7 @@ impl Session {
             options: ConnectOptions::default(),
             connected: false,
             ponged: false,
-            permit: None,
-            max_subscriptions: None,
-            throttle: Throttle::default(),
-            throttle_slice: None,
+            admission: Admission::default(),
             violations: Violations::default(),
             trace_backpressure: Vec::new(),
             pause: None,
@@ -215,7 +202,7 @@ impl Session {
         }
         self.handle.outbound.end(ending.reason, &last_words);
         self.drop_subscriptions();
-        self.permit = None;
+        self.admission = Admission::default();
         self.sessions.on_closed(&self.handle);
         self.reader.discard().await;
     }
@@ -371,10 +358,7 @@ impl Session {
                 if self.publisher.stage.staged() > STAGED_MAX || turn.should_yield_after(copies + looked_up) {
                     return Step::Pause;
                 }
-                if self
-                    .throttle_slice
-                    .is_some_and(|(msgs, bytes)| self.received.msgs >= msgs || self.received.bytes >= bytes)
-                {
+                if self.admission.is_charge_due(self.received) {
                     return Step::Pause;
                 }
                 continue;
@@ -436,8 +420,8 @@ impl Session {
             self.at = 0;
         }
         self.publisher.stage.flush_own();
-        if self.throttle_slice.is_some() && self.received.msgs > 0 {
-            full.push(Box::pin(self.throttle.clone().take(self.received.msgs, self.received.bytes)));
+        if let Some(throttled) = self.admission.charge(self.received) {
+            full.push(throttled);
         }
         if self.received.msgs > 0 || self.is_active {
             self.is_active = false;

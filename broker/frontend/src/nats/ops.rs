@@ -5,7 +5,6 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use levee_auth::permissions::PermissionChecker;
 use levee_auth::{Identity, Rejection};
 use levee_broker_core::permission::Permissions;
 use levee_protocol::subject;
@@ -18,6 +17,7 @@ use levee_router::table::unsubscribe_all;
 use levee_router::{ClientInfo, InboundItem, MessageRef, Subscription};
 use levee_runtime::clock;
 
+use crate::admission::{self, Admission};
 use crate::nats::authenticate;
 use crate::nats::message_trace::Trace;
 use crate::nats::{Ending, READ_MAX, READ_MIN, Session};
@@ -156,7 +156,7 @@ impl Session {
             if owned.contains_key(sid) {
                 // A sid that is in use stays with its subscription.
                 None
-            } else if self.max_subscriptions.is_some_and(|max| owned.len() as u64 >= max) {
+            } else if self.admission.max_subscriptions().is_some_and(|max| owned.len() as u64 >= max) {
                 drop(owned);
                 self.err("maximum subscriptions exceeded");
                 return;
@@ -333,13 +333,10 @@ impl Session {
 
     /// Fails if the account is at its connection limit.
     fn become_user(&mut self, identity: Identity) -> Result<(), Ending> {
-        self.permit = None;
-        let Ok(place) = self.sessions.quota().take(&identity.account) else {
-            let (label, account) = (self.handle.label(), &identity.account);
-            tracing::warn!("{label} - maximum connections of account {account} exceeded");
-            return Err(Ending::account_full());
-        };
-        self.permit = place;
+        // A second CONNECT gives up the place of the first.
+        self.admission = Admission::default();
+        self.admission = Admission::of_client(&self.sessions, &self.handle, &identity)
+            .map_err(|_| Ending::account_full())?;
         let permissions = identity.permissions.clone();
         self.join_account(identity);
         self.set_permissions(permissions);
@@ -348,36 +345,20 @@ impl Session {
 
     /// Sets the user's permissions. Existing subscriptions and routes are not updated.
     pub(super) fn set_permissions(&mut self, permissions: Option<Arc<Permissions>>) {
-        let domain_prefix = self.sessions.domain_prefix();
-        let guard =
-            permissions.map(|permissions| Arc::new(PermissionChecker::new(permissions, domain_prefix)));
-        self.publisher.set_guard(guard);
+        self.publisher.set_guard(self.sessions.permission_checker(permissions));
     }
 
-    /// Applies the limits of the user and its account, and publishes the client's identity.
+    /// Applies the limits of its admission, and publishes the client's identity.
     pub(super) fn join_account(&mut self, identity: Identity) {
-        self.throttle = self.sessions.rate_limits().of(&identity.account, &identity.user);
-        self.throttle_slice = self.throttle.slice();
-        let limits = self.limits.of(&identity.account).within(identity.limits);
-        self.handle.identity.store(Some(Arc::new(identity.clone())));
-        self.max_subscriptions = limits.max_subscriptions;
-        if let Some(max) = limits.max_payload {
-            self.parser.set_max_payload(usize::try_from(max).unwrap_or(usize::MAX));
-        }
-        let client = Arc::new(ClientInfo {
-            account: identity.account.clone(),
-            cid: self.handle.cid,
-            remote: Some(self.handle.remote),
-            kind: self.handle.kind(),
-            user: identity.user,
-            permissions: identity.permissions,
+        self.parser.set_max_payload(self.admission.max_payload());
+        let described = ClientInfo {
             name: self.options.name.clone(),
             lang: self.options.lang.clone(),
             version: self.options.version.clone(),
-        });
-        self.client = Arc::clone(&client);
-        self.handle.subscriber.set_client(client);
-        self.publisher.account = Some(self.sessions.router().account(&identity.account));
+            ..ClientInfo::unnamed(self.handle.cid, self.handle.remote)
+        };
+        self.client =
+            admission::join_account(&self.sessions, &self.handle, &mut self.publisher, identity, described);
     }
 
     pub(super) fn drop_subscriptions(&mut self) {

@@ -81,7 +81,7 @@ impl Session {
     }
 
     fn update_identity(&mut self, identity: Identity) {
-        self.permit = self.sessions.quota().renew(&identity.account);
+        self.admission.renew(&self.sessions, &identity);
         let permissions = identity.permissions.clone();
         self.join_account(identity);
         if self.publisher.guard().map(|guard| guard.permissions()) != permissions.as_deref() {

@@ -10,9 +10,11 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use foldhash::HashMap;
 use levee_auth::hashing::Hashing;
+use levee_auth::permissions::PermissionChecker;
 use levee_auth::rate_limits::RateLimits;
 use levee_auth::users::AuthConfig;
 use levee_auth::{Authenticator, ExternalAuth, nkey};
+use levee_broker_core::permission::Permissions;
 use levee_cluster::Peers;
 use levee_config::connection_limits::SessionLimits;
 use levee_protocol::api::call;
@@ -30,9 +32,10 @@ use levee_runtime::rng::Rng;
 use levee_runtime::tasks;
 use parking_lot::{Mutex, RwLock};
 
+use crate::admission::Admission;
+use crate::admission::quota::ConnectionQuota;
 use crate::nats::listener_config::ListenerConfig;
 use crate::nats::observer::ConnectionObserver;
-use crate::nats::quota::{ConnectionPermit, ConnectionQuota};
 use crate::nats::{ConnectionView, Session, SessionHandle, SubscriptionView, user_info};
 
 /// The sessions of a node.
@@ -51,9 +54,8 @@ pub struct Sessions {
     other_urls: RwLock<Vec<String>>,
     other_websocket_urls: RwLock<Vec<String>>,
     alive: RwLock<HashMap<u64, Arc<SessionHandle>>>,
-    /// Those of `alive` that are event streams of the gateway, with their places in their accounts' quotas. The gateway
-    /// counts their sockets.
-    readers: Mutex<HashMap<u64, Option<ConnectionPermit>>>,
+    /// Those of `alive` that are HTTP readers. Their frontend counts their sockets.
+    readers: Mutex<HashMap<u64, Admission>>,
     closed: Mutex<Closed>,
     next_cid: AtomicU64,
     slow_consumers: AtomicU64,
@@ -178,8 +180,8 @@ impl Sessions {
         handle
     }
 
-    /// Creates the handle of an event stream of the gateway. Nothing is written to it.
-    pub(super) fn new_http_handle(&self, remote: SocketAddr) -> Arc<SessionHandle> {
+    /// Creates the handle of an HTTP reader. Nothing is written to it.
+    pub(crate) fn new_http_handle(&self, remote: SocketAddr) -> Arc<SessionHandle> {
         let (cid, outbound) = (self.next_cid.fetch_add(1, Ordering::Relaxed), Outbound::without_socket(0));
         outbound.open(None);
         let handle = SessionHandle::new(cid, Arc::new(outbound), remote, self.clock.now()).into_http();
@@ -210,9 +212,9 @@ impl Sessions {
         true
     }
 
-    /// Registers an event stream of the gateway.
-    pub(super) fn admit_reader(&self, handle: &Arc<SessionHandle>, permit: Option<ConnectionPermit>) {
-        self.readers.lock().insert(handle.cid, permit);
+    /// Registers an HTTP reader.
+    pub(crate) fn admit_reader(&self, handle: &Arc<SessionHandle>, admission: Admission) {
+        self.readers.lock().insert(handle.cid, admission);
         self.alive.write().insert(handle.cid, Arc::clone(handle));
     }
 
@@ -448,8 +450,10 @@ impl Sessions {
         let mut handles = self.handles();
         self.close_over_quota(&handles);
         for reader in handles.extract_if(.., |handle| handle.kind() == ConnectionKind::Http) {
-            if let Some(permit) = self.readers.lock().get_mut(&reader.cid) {
-                *permit = self.quota.renew(&reader.client().account);
+            if let Some(identity) = reader.identity.load_full()
+                && let Some(admission) = self.readers.lock().get_mut(&reader.cid)
+            {
+                admission.renew(self, &identity);
             }
         }
         for handle in &handles {
@@ -531,6 +535,14 @@ impl Sessions {
     #[must_use]
     pub fn domain_prefix(&self) -> Option<&[u8]> {
         self.domain_prefix.as_deref()
+    }
+
+    /// The checker of a user's permissions, unless it has no restrictions.
+    pub(crate) fn permission_checker(
+        &self,
+        permissions: Option<Arc<Permissions>>,
+    ) -> Option<Arc<PermissionChecker>> {
+        permissions.map(|permissions| Arc::new(PermissionChecker::new(permissions, self.domain_prefix())))
     }
 
     /// The node's router.
@@ -684,7 +696,7 @@ pub(super) fn until_first_ping(listener: &ListenerConfig) -> u64 {
 
 fn close_with(handle: &SessionHandle, reason: CloseReason, error: &str) {
     let mut final_error = Vec::new();
-    if handle.kind() != ConnectionKind::Mqtt {
+    if matches!(handle.kind(), ConnectionKind::Nats | ConnectionKind::WebSocket) {
         encode::err(&mut final_error, error);
     }
     handle.outbound.end(reason, &final_error);

@@ -1,50 +1,50 @@
 //! Which subjects may cross a link, in each direction.
 
+use std::sync::Arc;
+
 use levee_broker_core::permission::{Grant, GroupFilter, Permissions, SubscribeGrant};
 use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::subject::{Filter, collides, has_wildcard, is_subset};
 
 use super::LOOP_PREFIX;
 
-/// Each side has a JetStream of its own, which the other side reaches only by its domain. So it has MQTT sessions of
-/// its own too. Stored and retained MQTT messages cross, but only the publisher's side acknowledges them.
-const JETSTREAM_PREFIXES: [&[u8]; 8] = [
-    SUBJECT_START.as_bytes(),
-    b"$KV.",
-    b"$OBJ.",
-    b"$MQTT.session.",
-    b"$MQTT.inbox.",
-    b"$MQTT.deliver.",
-    b"$MQTT.evict.",
-    b"$JS.ACK.$MQTT_messages.",
-];
+/// Each side has a JetStream of its own, which the other side reaches only by its domain.
+const JETSTREAM_PREFIXES: [&[u8]; 3] = [SUBJECT_START.as_bytes(), b"$KV.", b"$OBJ."];
 
-/// The subjects under which MQTT stores messages with QoS 1 and 2, and retained ones. The topic follows.
-const MQTT_STORED_PREFIXES: [&str; 2] = ["$MQTT.message.", "$MQTT.retained."];
-/// The topic of a retained copy of a Sparkplug birth message. The original topic follows.
-const SPARKPLUG_COPY_PREFIX: &[u8] = b"$sparkplug.certificates.";
-
-/// The topic of a stored MQTT message, as a subject.
-#[inline]
-fn stored_mqtt_topic(subject: &[u8]) -> Option<&[u8]> {
-    MQTT_STORED_PREFIXES.iter().find_map(|prefix| subject.strip_prefix(prefix.as_bytes()))
+/// The subjects under which frontends keep their state in streams. Each list has prefixes that end with a dot.
+#[derive(Debug, Default)]
+pub struct FrontendSubjects {
+    /// Those that stay on their side of a link, like JetStream's own. They start with `$`.
+    pub local: Vec<&'static str>,
+    /// Those of stored messages that cross. A message's topic follows, and permissions apply to that.
+    pub stored: Vec<&'static str>,
+    /// Those of the topics of stored messages that are copies. The original's topic follows.
+    pub copies: Vec<&'static str>,
 }
 
-/// The topic on which a stored MQTT message was published.
-#[inline]
-pub fn published_mqtt_topic(subject: &[u8]) -> Option<&[u8]> {
-    stored_mqtt_topic(subject).map(|topic| topic.strip_prefix(SPARKPLUG_COPY_PREFIX).unwrap_or(topic))
-}
-
-/// Adds stored MQTT messages to a list of allowed subjects, so that an allowed topic crosses with any QoS. Each message
-/// is checked by its topic.
-pub fn allow_stored_mqtt(grant: &mut SubscribeGrant) {
-    if !grant.allow.is_empty() {
-        grant.allow.extend(MQTT_STORED_PREFIXES.map(|prefix| GroupFilter {
-            filter: Filter::parse(&format!("{prefix}>")).expect("the prefixes are subjects"),
-            queue: None,
-        }));
+impl FrontendSubjects {
+    /// The topic on which a stored message was published.
+    #[inline]
+    #[must_use]
+    pub fn published_topic<'a>(&self, subject: &'a [u8]) -> Option<&'a [u8]> {
+        strip_any(&self.stored, subject).map(|topic| strip_any(&self.copies, topic).unwrap_or(topic))
     }
+
+    /// Adds stored messages to a list of allowed subjects, so that an allowed topic crosses whether it is stored or not. Each
+    /// message is checked by its topic.
+    pub fn allow_stored(&self, grant: &mut SubscribeGrant) {
+        if !grant.allow.is_empty() {
+            grant.allow.extend(self.stored.iter().map(|prefix| GroupFilter {
+                filter: Filter::parse(&format!("{prefix}>")).expect("the prefixes are subjects"),
+                queue: None,
+            }));
+        }
+    }
+}
+
+#[inline]
+fn strip_any<'a>(prefixes: &[&str], subject: &'a [u8]) -> Option<&'a [u8]> {
+    prefixes.iter().find_map(|prefix| subject.strip_prefix(prefix.as_bytes()))
 }
 
 /// The restrictions of one link.
@@ -58,6 +58,8 @@ pub struct LinkRules {
     pub domain_prefix: Option<Box<[u8]>>,
     /// Whether JetStream's subjects cross without a domain, by an empty `default_js_domain`.
     pub shares_jetstream: bool,
+    /// The subjects of this node's frontends.
+    pub frontends: Arc<FrontendSubjects>,
 }
 
 impl LinkRules {
@@ -67,7 +69,7 @@ impl LinkRules {
         !is_own_domain
             && !self.is_local_jetstream(subject)
             && self.outbound.permits(subject, queue)
-            && self.outbound.permits_mqtt_topic(subject)
+            && self.outbound.permits_topic(subject, &self.frontends)
     }
 
     /// Whether interest is announced: whether any message that matches it would be accepted.
@@ -80,7 +82,8 @@ impl LinkRules {
     pub fn is_local_jetstream(&self, subject: &[u8]) -> bool {
         subject.first() == Some(&b'$')
             && !self.shares_jetstream
-            && JETSTREAM_PREFIXES.iter().any(|prefix| subject.starts_with(prefix))
+            && (JETSTREAM_PREFIXES.iter().any(|prefix| subject.starts_with(prefix))
+                || strip_any(&self.frontends.local, subject).is_some())
     }
 }
 
@@ -101,12 +104,12 @@ impl SubjectRules {
         self.0.as_ref().is_none_or(|rules| rules.may_subscribe(subject, queue))
     }
 
-    /// Whether the topic of a stored MQTT message passes. Other subjects do.
+    /// Whether the topic of a stored message passes. Other subjects do.
     #[inline]
-    pub fn permits_mqtt_topic(&self, subject: &[u8]) -> bool {
+    pub fn permits_topic(&self, subject: &[u8], frontends: &FrontendSubjects) -> bool {
         let Some(rules) = &self.0 else { return true };
-        published_mqtt_topic(subject).is_none_or(|topic| rules.may_subscribe(topic, b""))
-            && stored_mqtt_topic(subject).is_none_or(|topic| !rules.denies_delivery(topic, b""))
+        frontends.published_topic(subject).is_none_or(|topic| rules.may_subscribe(topic, b""))
+            && strip_any(&frontends.stored, subject).is_none_or(|topic| !rules.denies_delivery(topic, b""))
     }
 
     /// Whether a subject that plain subscribers may not get passes for some queue group.

@@ -1,19 +1,16 @@
-//! Hot path: an MQTT connection as the rest of the node sees it. It is one of the [`Sessions`](crate::nats::Sessions),
-//! with their limits, permissions and monitoring. The router delivers to its inbox, and the protocol writes to its socket.
+//! Hot path: a connection of another protocol than NATS, as the rest of the node sees it. It is one of the
+//! [`Sessions`](crate::nats::Sessions), with their limits, permissions and monitoring. The router delivers to its inbox, and the
+//! protocol writes to its socket.
+
+mod port;
 
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, FutureExt, join_all};
-use levee_auth::permissions::PermissionChecker;
-use levee_auth::rate_limits::Throttle;
-use levee_auth::{
-    Authenticator, ClientDetails, ConnectionType, Credentials, Identity, Rejection, TlsDetails,
-};
-use levee_config::Mqtt;
-use levee_protocol::ids::AccountName;
+use futures::future::{BoxFuture, join_all};
+use levee_auth::{ClientDetails, ConnectionType, Credentials, Identity, Rejection, TlsDetails};
 use levee_protocol::subject;
 use levee_protocol::wire::quoted;
 use levee_router::closing::CloseReason;
@@ -27,9 +24,10 @@ use levee_router::{ClientInfo, InboundItem, MessageRef, Subscription};
 use levee_runtime::clock;
 use levee_runtime::net::tcp;
 
-use super::{MqttAcceptor, MqttAuth};
+use self::port::PortState;
+pub use self::port::{AuthOverrides, ClientHandler, ClientPort};
+use crate::admission::{self, Admission};
 use crate::nats::SessionHandle;
-use crate::nats::quota::ConnectionPermit;
 
 /// Staged bytes after which a flush is due.
 const STAGED_MAX: usize = 1 << 20;
@@ -39,16 +37,16 @@ const SOCKET_PENDING_MAX: usize = 1 << 20;
 const SUBJECT_BYTES_MAX: usize = 32 << 10;
 const VIOLATION_LOG_PAUSE: Duration = Duration::from_secs(1);
 
-/// An admitted connection. It is closed when it is dropped.
-pub struct Client {
-    acceptor: Arc<MqttAcceptor>,
+/// A connection to a [`ClientPort`] whose block has the type `S`. It is closed when it is dropped.
+pub struct Client<S> {
+    port: Arc<PortState<S>>,
     handle: Arc<SessionHandle>,
-    settings: Arc<Mqtt>,
+    settings: Arc<S>,
     info: Arc<ClientInfo>,
     limits: ClientLimits,
     /// The user name and password, for a reload.
     login: [String; 2],
-    permit: Option<ConnectionPermit>,
+    admission: Admission,
     publisher: Publisher,
     /// The messages since the last flush, for streams.
     chunk: Vec<u8>,
@@ -56,8 +54,6 @@ pub struct Client {
     received: TrafficCount,
     budget: YieldBudget,
     should_flush: bool,
-    throttle: Throttle,
-    throttle_slice: Option<(u64, u64)>,
     was_congested: bool,
     /// [`clock::ticks`] of the last violation that was logged.
     violation_logged: Option<u64>,
@@ -103,23 +99,21 @@ pub enum Event {
     Closed(CloseReason),
 }
 
-impl Client {
-    pub(super) fn new(acceptor: &Arc<MqttAcceptor>, handle: Arc<SessionHandle>) -> Self {
+impl<S> Client<S> {
+    fn new(port: &Arc<PortState<S>>, handle: Arc<SessionHandle>) -> Self {
         Self {
-            acceptor: Arc::clone(acceptor),
-            settings: acceptor.settings.load_full(),
+            port: Arc::clone(port),
+            settings: port.settings.load_full(),
             info: handle.client(),
             limits: ClientLimits::default(),
             login: Default::default(),
-            permit: None,
-            publisher: Publisher::new(Arc::clone(acceptor.sessions.router()), Arc::clone(&handle.subscriber)),
+            admission: Admission::default(),
+            publisher: Publisher::new(Arc::clone(port.sessions.router()), Arc::clone(&handle.subscriber)),
             chunk: Vec::new(),
             destination: Vec::new(),
             received: TrafficCount::default(),
             budget: YieldBudget::default(),
             should_flush: false,
-            throttle: Throttle::default(),
-            throttle_slice: None,
             was_congested: false,
             violation_logged: None,
             handle,
@@ -138,10 +132,10 @@ impl Client {
         &self.info
     }
 
-    /// The `mqtt` block, as of the last authentication.
+    /// The protocol's block, as of the last authentication.
     #[inline]
     #[must_use]
-    pub fn settings(&self) -> &Mqtt {
+    pub fn settings(&self) -> &S {
         &self.settings
     }
 
@@ -152,15 +146,15 @@ impl Client {
         self.limits
     }
 
-    /// How long the client may take to send CONNECT.
+    /// How long the client may take to log in.
     #[must_use]
     pub fn connect_timeout(&self) -> Duration {
-        let auth = self.acceptor.auth.load();
-        let needs_credentials = self.authenticator(&auth).config().rejects_anonymous();
+        let auth = self.port.auth.load();
+        let needs_credentials = auth.of(&self.handle).0.config().rejects_anonymous();
         if needs_credentials { auth.timeout } else { auth.timeout.max(tcp::HANDSHAKE_TIMEOUT) }
     }
 
-    /// Checks the credentials of CONNECT, and joins the user's account. Must be called on the connection's task.
+    /// Checks the credentials, and joins the user's account. Must be called on the connection's task.
     pub async fn authenticate(&mut self, client_id: &str, user: &str, password: &str) -> Result<(), Denial> {
         self.handle.reload_signal.register_task().await;
         self.info = Arc::new(ClientInfo {
@@ -170,7 +164,7 @@ impl Client {
         });
         self.login = [user, password].map(str::to_owned);
         self.reauthenticate().await?;
-        self.acceptor.sessions.announce_connect(&self.handle);
+        self.port.sessions.announce_connect(&self.handle);
         Ok(())
     }
 
@@ -183,41 +177,39 @@ impl Client {
     /// Checks the credentials against the current configuration, and applies its permissions and limits. The caller removes
     /// the subscriptions that are no longer allowed.
     pub async fn reauthenticate(&mut self) -> Result<(), Denial> {
-        self.settings = self.acceptor.settings.load_full();
-        let auth = self.acceptor.auth.load_full();
-        let (authenticator, certificate) = (self.authenticator(&auth), self.handle.certificate());
+        self.settings = self.port.settings.load_full();
+        let auth = self.port.auth.load_full();
+        let ((authenticator, connection), certificate) = (auth.of(&self.handle), self.handle.certificate());
+        let given = self.credentials(*connection);
         let identity = match self.handle.identity.load_full() {
-            Some(before) => authenticator.reauthenticate(&before, self.credentials(), certificate).await,
-            None => authenticator.authenticate(self.credentials(), certificate).await,
+            Some(before) => authenticator.reauthenticate(&before, given, certificate).await,
+            None => authenticator.authenticate(given, certificate).await,
         };
         let identity = identity.map_err(|rejection| self.report_rejection(&rejection))?;
-        self.take_permit(&identity.account)?;
+        if self.publisher.account.is_some() {
+            self.admission.renew(&self.port.sessions, &identity);
+        } else {
+            let admitted = Admission::of_client(&self.port.sessions, &self.handle, &identity);
+            self.admission = admitted.map_err(|_| Denial::AccountFull)?;
+        }
         self.join_account(identity);
         Ok(())
     }
 
-    fn authenticator<'a>(&self, auth: &'a MqttAuth) -> &'a Authenticator {
-        if self.handle.websocket().is_some() { &auth.websocket } else { &auth.tcp }
-    }
-
-    fn credentials(&self) -> Credentials<'_> {
+    fn credentials(&self, connection: ConnectionType) -> Credentials<'_> {
         let (handle, [user, password]) = (&self.handle, &self.login);
         let client = ClientDetails {
-            connection: if handle.websocket().is_some() {
-                ConnectionType::MqttWs
-            } else {
-                ConnectionType::Mqtt
-            },
+            connection,
             address: Some(handle.remote.ip().to_canonical()),
             id: handle.cid,
-            mqtt_id: &self.info.name,
             tls: handle.encryption().map(|tls| TlsDetails {
                 version: tls.version,
                 cipher_suite: &tls.cipher_suite,
                 certificates: &tls.certificates,
             }),
             ..ClientDetails::default()
-        };
+        }
+        .named(&self.info.name);
         Credentials { user, password, token: password, client, ..Credentials::default() }
     }
 
@@ -228,49 +220,28 @@ impl Client {
         Denial::Unauthorized
     }
 
-    /// After a reload, the sessions decide which clients of a full account are closed.
-    fn take_permit(&mut self, account: &AccountName) -> Result<(), Denial> {
-        let quota = self.acceptor.sessions.quota();
-        let taken =
-            if self.publisher.account.is_some() { Ok(quota.renew(account)) } else { quota.take(account) };
-        self.permit = taken.map_err(|_| {
-            tracing::warn!("{} - maximum connections of account {account} exceeded", self.label());
-            Denial::AccountFull
-        })?;
-        Ok(())
-    }
-
     fn join_account(&mut self, identity: Identity) {
-        let sessions = Arc::clone(&self.acceptor.sessions);
-        self.throttle = sessions.rate_limits().of(&identity.account, &identity.user);
-        self.throttle_slice = self.throttle.slice();
+        let sessions = Arc::clone(&self.port.sessions);
         let of_node = sessions.limits();
-        let own = of_node.of(&identity.account).within(identity.limits);
         self.limits = ClientLimits {
-            max_payload: own
-                .max_payload
-                .and_then(|max| usize::try_from(max).ok())
-                .unwrap_or(of_node.max_payload),
+            max_payload: self.admission.max_payload(),
             max_subject: of_node.max_control_line.min(SUBJECT_BYTES_MAX),
             max_pending: of_node.max_pending,
-            max_subscriptions: own.max_subscriptions,
+            max_subscriptions: self.admission.max_subscriptions(),
             max_subscription_tokens: Some(of_node.max_subscription_tokens).filter(|max| *max > 0),
         };
         if self.info.permissions != identity.permissions {
             self.set_permissions(&identity);
         }
-        let Identity { account, user, permissions, .. } = identity.clone();
-        self.publisher.account = Some(sessions.router().account(&account));
+        let described = ClientInfo::clone(&self.info);
+        self.info =
+            admission::join_account(&sessions, &self.handle, &mut self.publisher, identity, described);
         self.publisher.clear_routes();
-        self.info = Arc::new(ClientInfo { account, user, permissions, ..(*self.info).clone() });
-        self.handle.subscriber.set_client(Arc::clone(&self.info));
-        self.handle.identity.store(Some(Arc::new(identity)));
     }
 
     fn set_permissions(&mut self, identity: &Identity) {
-        let (sessions, subscriber) = (&self.acceptor.sessions, &self.handle.subscriber);
-        let guard = |permissions| Arc::new(PermissionChecker::new(permissions, sessions.domain_prefix()));
-        self.publisher.set_guard(identity.permissions.clone().map(guard));
+        let (sessions, subscriber) = (&self.port.sessions, &self.handle.subscriber);
+        self.publisher.set_guard(sessions.permission_checker(identity.permissions.clone()));
         let subscriptions = subscriber.subscriptions.lock();
         if subscriptions.is_empty() {
             return;
@@ -336,9 +307,7 @@ impl Client {
             self.publisher.publish(route, &staged, item, false).copies + self.publisher.take_looked_up();
         self.should_flush = self.budget.should_yield_after(work)
             || self.publisher.stage.staged() > STAGED_MAX
-            || self
-                .throttle_slice
-                .is_some_and(|(msgs, bytes)| self.received.msgs >= msgs || self.received.bytes >= bytes);
+            || self.admission.is_charge_due(self.received);
     }
 
     /// The subject of the last message that was published or checked, after the account's mappings. Empty if one drops it.
@@ -404,8 +373,8 @@ impl Client {
         self.publisher.stage.flush_own();
         full.extend(self.publisher.stage.take_drain());
         let received = std::mem::take(&mut self.received);
-        if self.throttle_slice.is_some() {
-            full.push(self.throttle.clone().take(received.msgs, received.bytes).boxed());
+        if let Some(throttled) = self.admission.charge(received) {
+            full.push(throttled);
         }
         self.handle.count_received(received);
         self.handle.liveness.last_received.store(clock::ticks(), Ordering::Relaxed);
@@ -442,7 +411,7 @@ impl Client {
     /// Subscribes to those of at most two valid filters that the user may have. Their messages carry `number`. Requires that
     /// nothing is staged.
     pub fn subscribe<'a>(&mut self, number: u64, filters: impl Iterator<Item = &'a [u8]>, queue: &[u8]) {
-        let (Some(account), router) = (&self.publisher.account, self.acceptor.sessions.router()) else {
+        let (Some(account), router) = (&self.publisher.account, self.port.sessions.router()) else {
             return;
         };
         for (filter, sid) in filters.zip(sids(number)).filter(|(filter, _)| self.may_subscribe(filter, queue))
@@ -460,7 +429,7 @@ impl Client {
     /// Ends the subscriptions with this number.
     pub fn unsubscribe(&mut self, number: u64) {
         let removed = sids(number).map(|sid| self.handle.subscriber.subscriptions.lock().remove(&sid));
-        unsubscribe_all(self.acceptor.sessions.router(), removed.into_iter().flatten().collect());
+        unsubscribe_all(self.port.sessions.router(), removed.into_iter().flatten().collect());
     }
 
     /// Takes the messages in the inbox, each with the number of its subscription.
@@ -529,13 +498,13 @@ impl Client {
         // An abrupt reason frees the queued messages.
         handle.subscriber.outbound.end(CloseReason::ReadError, &[]);
         let subscriptions = std::mem::take(&mut *handle.subscriber.subscriptions.lock());
-        unsubscribe_all(self.acceptor.sessions.router(), subscriptions.into_values().collect());
-        self.permit = None;
-        self.acceptor.sessions.on_closed(handle);
+        unsubscribe_all(self.port.sessions.router(), subscriptions.into_values().collect());
+        self.admission = Admission::default();
+        self.port.sessions.on_closed(handle);
     }
 }
 
-impl Drop for Client {
+impl<S> Drop for Client<S> {
     fn drop(&mut self) {
         self.close(CloseReason::ClientClosed, &[]);
     }

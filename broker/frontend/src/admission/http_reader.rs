@@ -1,14 +1,15 @@
-//! An open event stream of the gateway as one of the node's sessions. It counts against its account's `max_connections`,
-//! monitoring lists it, and the system account can kick it. The gateway owns its socket, which other readers may share.
+//! An open event stream over HTTP as one of the node's sessions. It counts against its account's `max_connections`,
+//! monitoring lists it, and the system account can kick it. Its frontend owns its socket, which other readers may share.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use levee_auth::Identity;
+use levee_router::ClientInfo;
 use levee_router::closing::CloseReason;
 use levee_router::outbound::TrafficCount;
-use levee_router::{ClientInfo, ConnectionKind};
 
+use super::Admission;
 use crate::nats::{SessionHandle, Sessions};
 
 /// The session of an open event stream. It is closed when it is dropped.
@@ -26,17 +27,10 @@ impl HttpReader {
         remote: SocketAddr,
         name: String,
     ) -> Option<Self> {
-        let permit = sessions.quota().take(&identity.account).ok()?;
+        let admission = Admission::within(sessions.quota(), sessions, identity).ok()?;
         let handle = sessions.new_http_handle(remote);
-        handle.subscriber.set_client(Arc::new(ClientInfo {
-            account: identity.account.clone(),
-            kind: ConnectionKind::Http,
-            user: identity.user.clone(),
-            name,
-            ..ClientInfo::unnamed(handle.cid, remote)
-        }));
-        handle.identity.store(Some(Arc::new(identity.clone())));
-        sessions.admit_reader(&handle, permit);
+        handle.set_user(identity.clone(), ClientInfo { name, ..ClientInfo::clone(&handle.client()) });
+        sessions.admit_reader(&handle, admission);
         sessions.announce_connect(&handle);
         Some(Self { sessions: Arc::clone(sessions), handle })
     }

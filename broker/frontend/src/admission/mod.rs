@@ -1,0 +1,138 @@
+//! Hot path: what a connection of any protocol holds once it is admitted to an account.
+
+mod http_reader;
+pub mod quota;
+
+use std::sync::Arc;
+
+use futures::future::{BoxFuture, FutureExt as _};
+use levee_auth::Identity;
+use levee_auth::rate_limits::Throttle;
+use levee_config::connection_limits::ConnectionLimits;
+use levee_router::ClientInfo;
+use levee_router::outbound::TrafficCount;
+use levee_router::publisher::Publisher;
+
+pub use self::http_reader::HttpReader;
+use self::quota::{ConnectionPermit, ConnectionQuota, Full};
+use crate::nats::{SessionHandle, Sessions};
+
+/// A connection's place in its account's quota, and the limits of the server, the account and the user together. Dropping it
+/// frees the place. The default has no place and no limits.
+#[derive(Debug, Default)]
+pub struct Admission {
+    permit: Option<ConnectionPermit>,
+    limits: ConnectionLimits,
+    throttle: Throttle,
+    /// The messages and bytes after which the connection waits for its rate limits.
+    slice: Option<(u64, u64)>,
+}
+
+impl Admission {
+    /// Admits a user without a place in the quota, for requests that do not keep a connection open.
+    #[must_use]
+    pub fn uncounted(sessions: &Sessions, identity: &Identity) -> Self {
+        let mut admission = Self::default();
+        admission.reload_limits(sessions, identity);
+        admission
+    }
+
+    /// Admits a connection, unless its account has no place left in `quota`.
+    pub(crate) fn within(
+        quota: &ConnectionQuota,
+        sessions: &Sessions,
+        identity: &Identity,
+    ) -> Result<Self, Full> {
+        let permit = quota.take(&identity.account)?;
+        Ok(Self { permit, ..Self::uncounted(sessions, identity) })
+    }
+
+    /// Admits a client, or logs that its account is full.
+    pub(crate) fn of_client(
+        sessions: &Sessions,
+        handle: &SessionHandle,
+        identity: &Identity,
+    ) -> Result<Self, Full> {
+        Self::within(sessions.quota(), sessions, identity).inspect_err(|_| {
+            tracing::warn!(
+                "{} - maximum connections of account {} exceeded",
+                handle.label(),
+                identity.account
+            );
+        })
+    }
+
+    /// Keeps a client admitted after a reload, even to a full account: the sessions decide which of its clients are closed.
+    pub(crate) fn renew(&mut self, sessions: &Sessions, identity: &Identity) {
+        self.permit = sessions.quota().renew(&identity.account);
+        self.reload_limits(sessions, identity);
+    }
+
+    /// Takes the limits of the current configuration.
+    pub(crate) fn reload_limits(&mut self, sessions: &Sessions, identity: &Identity) {
+        self.limits = sessions.limits().of(&identity.account).within(identity.limits);
+        self.throttle = sessions.rate_limits().of(&identity.account, &identity.user);
+        self.slice = self.throttle.slice();
+    }
+
+    /// Takes only the current `max_payload`, for a hub that this node has dialed.
+    pub(crate) fn reload_payload_limit(&mut self, sessions: &Sessions, identity: &Identity) {
+        self.limits.max_payload = sessions.limits().of(&identity.account).within(identity.limits).max_payload;
+    }
+
+    /// Bytes of a message's header and payload.
+    #[inline]
+    #[must_use]
+    pub fn max_payload(&self) -> usize {
+        self.limits.max_payload.and_then(|max| usize::try_from(max).ok()).unwrap_or(usize::MAX)
+    }
+
+    /// Subscriptions of the connection.
+    #[inline]
+    #[must_use]
+    pub fn max_subscriptions(&self) -> Option<u64> {
+        self.limits.max_subscriptions
+    }
+
+    /// The rate limits of the user and its account.
+    #[must_use]
+    pub fn throttle(&self) -> &Throttle {
+        &self.throttle
+    }
+
+    /// Whether the messages since the last flush must be [charged](Self::charge) before more are read.
+    #[inline]
+    pub(crate) fn is_charge_due(&self, received: TrafficCount) -> bool {
+        self.slice.is_some_and(|(msgs, bytes)| received.msgs >= msgs || received.bytes >= bytes)
+    }
+
+    /// Counts messages against the rate limits, if there are any. The future resolves when those allow more.
+    #[inline]
+    pub(crate) fn charge(&self, received: TrafficCount) -> Option<BoxFuture<'static, ()>> {
+        (self.slice.is_some() && received.msgs > 0)
+            .then(|| self.throttle.clone().take(received.msgs, received.bytes).boxed())
+    }
+}
+
+/// A connection as routing and monitoring see it: its own description, with its user's account and permissions.
+#[must_use]
+pub fn client_info(identity: &Identity, described: ClientInfo) -> ClientInfo {
+    ClientInfo {
+        account: identity.account.clone(),
+        user: identity.user.clone(),
+        permissions: identity.permissions.clone(),
+        ..described
+    }
+}
+
+/// Moves an admitted client into its account: it publishes there, and monitoring lists it there.
+pub(crate) fn join_account(
+    sessions: &Sessions,
+    handle: &SessionHandle,
+    publisher: &mut Publisher,
+    identity: Identity,
+    described: ClientInfo,
+) -> Arc<ClientInfo> {
+    publisher.account = Some(sessions.router().account(&identity.account));
+    handle.set_user(identity, described)
+}
