@@ -93,7 +93,9 @@ impl Check {
     async fn findings(&self) -> Vec<Finding> {
         let file = self.config.iter().map(|path| format!("--config={path}"));
         let flags = Flags::parse(file.chain(self.flags.iter().cloned()));
-        let config = match flags.and_then(|flags| Config::load(Config::levee_defaults(), &flags, &Disk)) {
+        let config = match flags
+            .and_then(|flags| crate::protocols::all().load_config(Config::levee_defaults(), &flags, &Disk))
+        {
             Ok(config) => config,
             // The other checks need the configuration.
             Err(error) => {

@@ -15,6 +15,7 @@ mod logging;
 mod manual;
 mod migrate;
 mod progress;
+mod protocols;
 mod rebalance;
 mod recover;
 mod redrive;

@@ -9,20 +9,14 @@ use anyhow::{Context as _, bail};
 use levee_broker::config::{
     Addresses, Config, ConfigError, Disk, Flags, LEVEE_VERSION, Listen, NATS_VERSION, Signal, SignalTarget,
 };
-use levee_broker::node::{Extensions, Node, Stopped, unmigrated_streams};
+use levee_broker::node::{Node, Stopped, unmigrated_streams};
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::signal::unix::{self, SignalKind, signal};
 
 use crate::logging::{FATAL, Logging};
-use crate::systemd;
 use crate::tuning::{self, Files};
-
-const EXTENSIONS: Extensions = Extensions {
-    gateway: Some(levee_gateway::frontend),
-    mqtt: Some(levee_mqtt::protocol),
-    console: Some(levee_console::routes),
-};
+use crate::{protocols, systemd};
 
 /// The name the program was started under, which selects its defaults and how it identifies itself.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -77,7 +71,7 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
             Name::Levee => Config::levee_defaults(),
             Name::NatsServer => Config::default(),
         };
-        Config::load(base, flags, &Disk)
+        protocols::all().load_config(base, flags, &Disk)
     };
     let mut config = read()?;
     if flags.test {
@@ -165,15 +159,14 @@ async fn run_node(
     let lame_duck_duration = config.lame_duck_duration;
     let starting = systemd::Starting::watch();
     let node = tokio::select! {
-        started = Node::start_with_extensions(config, EXTENSIONS) => started?,
+        started = Node::start_with_protocols(config, protocols::all(), Some(levee_console::routes)) => started?,
         _ = interrupt.recv() => return Ok(()),
         _ = terminate.recv() => return Ok(()),
         // There are no clients to move yet.
         _ = lame_duck.recv() => return Ok(()),
     };
     drop(starting);
-    let ports_file =
-        ports_file_dir.map(|dir| TemporaryFile::ports(&dir, program, &node.addresses())).transpose();
+    let ports_file = ports_file_dir.map(|dir| TemporaryFile::ports(&dir, program, &node)).transpose();
     let ports_file = match ports_file {
         Ok(file) => file,
         Err(error) => {
@@ -301,12 +294,13 @@ impl TemporaryFile {
         Ok(Self(path))
     }
 
-    fn ports(dir: &Path, program: &str, addresses: &Addresses) -> anyhow::Result<Self> {
+    fn ports(dir: &Path, program: &str, node: &Node) -> anyhow::Result<Self> {
+        let document = ports_document(&node.addresses(), &node.protocol_addresses());
         let path = dir.join(format!("{program}_{}.ports", std::process::id()));
         // Renamed into place, so that a reader never sees a partial file.
         let unfinished = path.with_extension("ports.tmp");
         let written = std::fs::File::create(&unfinished)
-            .and_then(|mut file| file.write_all(ports_document(addresses).as_bytes()))
+            .and_then(|mut file| file.write_all(document.as_bytes()))
             .and_then(|()| std::fs::rename(&unfinished, &path));
         written.with_context(|| format!("can not write the ports file {}", path.display()))?;
         Ok(Self(path))
@@ -320,7 +314,7 @@ impl Drop for TemporaryFile {
     }
 }
 
-fn ports_document(addresses: &Addresses) -> String {
+fn ports_document(addresses: &Addresses, protocols: &[(&str, Listen)]) -> String {
     let mut document = serde_json::Map::new();
     let mut put = |name: &str, scheme: &str, listen: Option<&Listen>| {
         if let Some(listen) = listen {
@@ -332,7 +326,9 @@ fn ports_document(addresses: &Addresses) -> String {
     put("monitoring", "https", addresses.https.as_ref());
     put("cluster", "nats", addresses.cluster.as_ref());
     put("leafnodes", "nats", addresses.leafnodes.as_ref());
-    put("mqtt", "mqtt", addresses.mqtt.as_ref());
+    for (scheme, listen) in protocols {
+        put(scheme, scheme, Some(listen));
+    }
     put("websocket", "ws", addresses.ws.as_ref());
     put("websocket", "wss", addresses.wss.as_ref());
     serde_json::Value::Object(document).to_string()
@@ -483,8 +479,8 @@ mod tests {
         };
 
         assert_eq!(
-            ports_document(&addresses),
-            r#"{"nats":["nats://127.0.0.1:4222"],"monitoring":["http://[::1]:8222"],"cluster":["nats://10.0.0.1:6222"],"websocket":["wss://127.0.0.1:443"]}"#
+            ports_document(&addresses, &[("mqtt", listen("0.0.0.0", 1883))]),
+            r#"{"nats":["nats://127.0.0.1:4222"],"monitoring":["http://[::1]:8222"],"cluster":["nats://10.0.0.1:6222"],"mqtt":["mqtt://127.0.0.1:1883"],"websocket":["wss://127.0.0.1:443"]}"#
         );
     }
 

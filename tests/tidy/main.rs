@@ -51,10 +51,10 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-frontend", &["levee-reports", "levee-cluster"]),
     ("levee-jetstream", &["levee-streams", "levee-cluster"]),
     ("levee-node", &["levee-frontend", "levee-jetstream"]),
-    ("levee-broker", &["levee-node"]),
     ("levee-gateway", &["levee-events", "levee-node"]),
     ("levee-console", &["levee-gateway"]),
     ("levee-mqtt", &["levee-node"]),
+    ("levee-broker", &["levee-gateway", "levee-mqtt"]),
     ("levee-connect", &["levee-events"]),
     ("levee-cli", &["levee-broker", "levee-console", "levee-mqtt", "levee-connect"]),
 ];

@@ -3,6 +3,7 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `protocol` | what the node needs to know of the gateway |
 //! | `server`, `routes` | connections; the routes, their OpenAPI document, and cross-origin rules |
 //! | `access` | authentication, and each user's client inside the broker; authors, and tokens for browsers |
 //! | [`policy`] | what a request without credentials may do |
@@ -30,6 +31,7 @@ mod owned_streams;
 pub mod policy;
 mod problem;
 mod programs;
+mod protocol;
 mod read;
 mod routes;
 mod server;
@@ -41,10 +43,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use levee_auth::keyring;
 use levee_config::Config;
 use levee_frontend::Frontend;
-use levee_node::{GatewayParts, GatewayPort};
 use levee_runtime::tasks;
 
 pub use self::access::Client;
@@ -52,10 +52,11 @@ use self::gateway::Gateway;
 pub use self::manage::over_nats;
 pub use self::problem::Problem;
 pub use self::programs::run_if_worker;
+pub use self::protocol::{EventGateway, GatewayFactory, GatewayParts, GatewayPort};
 pub use self::read::page::{Entry, Page, Source};
 use self::server::Server;
 
-/// Builds the gateway of a node. Pass it to `Node::start_with`.
+/// Builds the gateway of a node.
 #[must_use]
 pub fn frontend(parts: GatewayParts) -> Box<dyn Frontend> {
     metrics::describe();
@@ -79,9 +80,6 @@ impl Frontend for GatewayFrontend {
         if let Ok(address) = port.listener.local_addr() {
             let scheme = if port.keyring.is_some() { "https" } else { "http" };
             tracing::info!("Listening for events on {scheme}://{address}");
-        }
-        if let Some(keyring) = &port.keyring {
-            tasks.spawn("certificates", Arc::clone(keyring).watch_files(keyring::POLL_INTERVAL));
         }
         over_nats::register(&self.gateway, self.server.router());
         tasks.spawn("gateway catalog", catalog::follow(Arc::clone(&self.gateway)));

@@ -11,7 +11,6 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use levee_auth::keyring::Keyring;
-use levee_node::GatewayPort;
 use levee_runtime::clock;
 use levee_runtime::net::admission::{CappedListener, CappedStream, Slot};
 use levee_runtime::net::certificate::Certificate;
@@ -22,6 +21,7 @@ use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
 use crate::gateway::Gateway;
+use crate::protocol::GatewayPort;
 use crate::shares::budget::Permit;
 use crate::shares::{self, Shares};
 

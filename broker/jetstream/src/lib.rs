@@ -21,7 +21,6 @@ mod leader_wait;
 mod leaf_interest;
 pub mod meta;
 pub mod mirror;
-pub mod mqtt_streams;
 pub mod nodes;
 mod peer_frames;
 mod permits;
@@ -60,6 +59,7 @@ use levee_tier::Tier;
 
 pub use self::api_stats::ApiCalls;
 pub use self::identity::Identity;
+use crate::api::frontends::FrontendEndpoints;
 use crate::api_stats::ApiStats;
 use crate::backup::Transfers;
 use crate::balance::Balancer;
@@ -107,6 +107,7 @@ pub struct JetStream {
     scrubber: Scrubber,
     permits: Permits,
     api_stats: ApiStats,
+    frontend_endpoints: FrontendEndpoints,
 }
 
 impl JetStream {
@@ -158,6 +159,7 @@ impl JetStream {
             replicas: Replicas::default(),
             rebuilds: Rebuilds::default(),
             api_stats: ApiStats::default(),
+            frontend_endpoints: FrontendEndpoints::default(),
         });
         jetstream.peers().set_clock(jetstream.clock.clone());
         jetstream.listen_to_peers();
@@ -178,6 +180,12 @@ impl JetStream {
     #[must_use]
     pub fn tier(&self) -> Option<&Arc<Tier>> {
         self.tier.get()
+    }
+
+    /// The endpoints that frontends serve.
+    #[must_use]
+    pub fn frontend_endpoints(&self) -> &FrontendEndpoints {
+        &self.frontend_endpoints
     }
 
     /// The node's fixed settings.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use levee_frontend::mqtt::MqttParts;
 use levee_protocol::ids::AccountName;
 use levee_router::MessageRef;
 use levee_router::local_client::{LocalClient, Request};
@@ -14,6 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use crate::ending::Ending;
+use crate::frontend::MqttParts;
 use crate::store::{Store, StoreError};
 use crate::{site, sweep};
 

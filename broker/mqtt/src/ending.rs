@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use levee_frontend::mqtt::Denial;
+use levee_frontend::client::Denial;
 use levee_router::closing::CloseReason;
 
 use crate::packet::reason;

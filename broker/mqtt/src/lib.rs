@@ -3,6 +3,7 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `frontend` | what the node needs to know of MQTT |
 //! | `packet`, `ending` | the wire format; why a connection ends |
 //! | `topic`, `headers` | topics as subjects; properties as headers |
 //! | `connection` | one client's task: handshake, publishes, subscriptions, deliveries |
@@ -13,6 +14,7 @@
 //! | `session` | the stored session: ownership, expiry, the will and changes of its filters |
 //! | `account`, `sweep` | this server's connections of an account; sessions that have lost their server |
 //! | `site`, `history` | which of two linked sites serves an account; what a promotion does to a session's sequences |
+//! | `unused_streams` | making room for the standbys of another site's streams |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod account;
@@ -20,6 +22,7 @@ mod connection;
 mod consumer;
 mod cover;
 mod ending;
+mod frontend;
 mod handover;
 mod headers;
 mod history;
@@ -31,19 +34,20 @@ mod store;
 mod subscriptions;
 mod sweep;
 mod topic;
+mod unused_streams;
 mod window;
 mod writes;
 
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use levee_frontend::mqtt::{Client, MqttParts, MqttProtocol};
 use levee_runtime::net::tcp::ReadHalf;
 use levee_runtime::tasks;
 
 use self::account::Accounts;
+pub use self::frontend::{Client, Mqtt, MqttFactory, MqttParts, MqttProtocol};
 
-/// Builds the MQTT protocol of a node. Pass it to `Node::start_with`.
+/// Builds the MQTT protocol of a node.
 #[must_use]
 pub fn protocol(parts: MqttParts) -> Arc<dyn MqttProtocol> {
     Arc::new(Protocol(Arc::new(Accounts::new(parts))))

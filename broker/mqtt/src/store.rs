@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use levee_frontend::mqtt::MqttParts;
 use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
 use levee_protocol::api::{
     ApiError, Call, DiscardPolicy, GetRequest, MessageSelector, RetentionPolicy, StreamConfig, call, code,
@@ -20,6 +19,7 @@ use levee_runtime::clock;
 use levee_streams::{Error, Message, Options, Page, Read, Start, Streams};
 use tokio::time::timeout;
 
+use crate::frontend::MqttParts;
 use crate::site::{self, Roles};
 
 pub(crate) const MSG_ID: &str = "Nats-Msg-Id";

@@ -8,7 +8,6 @@ use levee_cluster::Peers;
 use levee_config::account::Accounts;
 use levee_config::jwt::KeyKind;
 use levee_config::{ActiveConfig, Config};
-use levee_frontend::Frontend;
 use levee_frontend::nats::Sessions;
 use levee_jetstream::JetStream;
 use levee_protocol::ids::AccountName;
@@ -17,6 +16,7 @@ use levee_runtime::tasks;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::StartError;
+use crate::protocols::Frontends;
 use crate::resolver::{ActiveAccounts, Resolver, RunningResolver, Store};
 
 /// Opens the resolver, if there is an operator, and puts its accounts into the configuration.
@@ -42,7 +42,7 @@ pub(super) struct AccountUpdates {
     sessions: Arc<Sessions>,
     jetstream: Option<Arc<JetStream>>,
     /// Set once they have started.
-    frontends: OnceLock<Arc<[Box<dyn Frontend>]>>,
+    frontends: OnceLock<Frontends>,
     /// Keeps updates and reloads from interleaving.
     applying: Mutex<()>,
 }
@@ -93,8 +93,8 @@ impl AccountUpdates {
     }
 
     /// Includes the started frontends in updates, beginning with those since the node's start.
-    pub(super) fn attach(&self, frontends: &Arc<[Box<dyn Frontend>]>) {
-        let _ = self.frontends.set(Arc::clone(frontends));
+    pub(super) fn attach(&self, frontends: Frontends) {
+        let _ = self.frontends.set(frontends);
         self.apply();
     }
 
@@ -140,8 +140,8 @@ impl AccountUpdates {
         // After routing and JetStream, which a new account's first client may use at once, and before the frontends,
         // which check their clients against these.
         self.sessions.external_auth().set_accounts(tokens);
-        for frontend in self.frontends.get().into_iter().flat_map(|frontends| frontends.iter()) {
-            frontend.reload(&config);
+        if let Some(frontends) = self.frontends.get() {
+            frontends.reload(&config);
         }
         valid_until
     }

@@ -16,8 +16,7 @@ use levee_jetstream::quota::{self, Quota};
 use levee_jetstream::services::StreamServices;
 use levee_jetstream::tiering::directories;
 use levee_jetstream::{
-    Identity, JetStream, balance, mqtt_streams, rebuild, recovery, replication, resources, rpcs, scrub,
-    upgrade,
+    Identity, JetStream, balance, rebuild, recovery, replication, resources, rpcs, scrub, upgrade,
 };
 use levee_protocol::ids::NodeId;
 use levee_raft::{Groups, GrpcTransport, JoinMode};
@@ -98,7 +97,6 @@ pub(super) async fn start(
     rpcs::register(&jetstream, &bootstrap);
     replication::start(&jetstream);
     tasks.spawn("copy resources", resources::copier::run(Arc::downgrade(&jetstream)));
-    tasks.spawn("replace unused MQTT streams", mqtt_streams::run(Arc::downgrade(&jetstream)));
     membership::register_leave_rpc(&jetstream, leaving, stop);
     membership::log_join_refusals(peers, jetstream.identity().name.clone());
     recovery::resume_fence(&jetstream, transport);

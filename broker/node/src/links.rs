@@ -26,10 +26,10 @@ pub(super) fn open(config: &Config) -> Result<Option<Transport>, StartError> {
 pub(super) fn start(
     config: &Config,
     transport: Option<Transport>,
-    jetstream: Option<&JetStream>,
+    jetstream: &JetStream,
     tasks: &tasks::Scope,
 ) {
-    if let (Some(links), Some(transport), Some(jetstream)) = (&config.levee.links, transport, jetstream) {
+    if let (Some(links), Some(transport)) = (&config.levee.links, transport) {
         tasks.spawn("site links", jetstream.links().start(transport, links));
     }
 }

@@ -1,76 +1,132 @@
-//! The node's TCP ports.
+//! The node's ports, which are opened before its store.
 
+use std::collections::BTreeMap;
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::Arc;
 
-use levee_config::{Addresses, Config, Listen};
+use arc_swap::ArcSwap;
+use levee_auth::keyring::Keyring;
+use levee_cluster::RouteTls;
+use levee_cluster::site::Transport;
+use levee_config::tls::Tls;
+use levee_config::{ActiveConfig, Addresses, Config, Listen};
+use levee_frontend::listener::Port;
 use levee_runtime::net::tcp;
 
-use super::StartError;
+use super::monitor::Monitor;
+use super::protocols::BoundProtocols;
+use super::{StartError, cluster_port, links};
 
 /// The open ports.
 pub(super) struct Listeners {
-    pub(super) client: tcp::TcpListener,
-    pub(super) websocket: Option<tcp::TcpListener>,
-    pub(super) mqtt: Option<tcp::TcpListener>,
-    pub(super) cluster: Option<tcp::TcpListener>,
-    pub(super) leafnodes: Option<tcp::TcpListener>,
+    pub(super) clients: ClientPorts,
+    pub(super) cluster: Option<ClusterPort>,
     pub(super) monitoring: Option<tcp::TcpListener>,
+    pub(super) sites: Option<Transport>,
+}
+
+/// The ports that frontends serve.
+pub(super) struct ClientPorts {
+    pub(super) nats: Port,
+    pub(super) websocket: Option<Port>,
+    pub(super) leafnodes: Option<tcp::TcpListener>,
+    /// By the key of their block.
+    pub(super) protocols: BTreeMap<&'static str, Port>,
+}
+
+pub(super) struct ClusterPort {
+    pub(super) listener: tcp::TcpListener,
+    pub(super) tls: Option<Arc<RouteTls>>,
 }
 
 impl Listeners {
-    pub(super) fn open(config: &Config) -> Result<Self, StartError> {
-        let websocket = config.websocket.as_ref().map(|websocket| &websocket.listen);
-        let cluster = config.cluster.as_ref().map(|cluster| &cluster.listen);
+    pub(super) fn open(active_config: &Arc<ArcSwap<ActiveConfig>>) -> Result<Self, StartError> {
+        let config = Arc::clone(&active_config.load().config);
+        let clients = ClientPorts::open(&config)?;
+        let tls = cluster_port::open_tls(active_config)?;
+        let cluster = config.cluster.as_ref().map(|cluster| listen(&cluster.listen, "other servers"));
         let monitoring = config.http.as_ref().or(config.https.as_ref());
         Ok(Self {
-            client: listen(&config.listen, "clients")?,
-            websocket: websocket.map(|at| listen(at, "clients by WebSocket")).transpose()?,
-            mqtt: config.mqtt.as_ref().map(|mqtt| listen(&mqtt.listen, "MQTT clients")).transpose()?,
-            cluster: cluster.map(|at| listen(at, "other servers")).transpose()?,
-            leafnodes: config.leafnodes.listen.as_ref().map(|at| listen(at, "leaf nodes")).transpose()?,
+            clients,
+            cluster: cluster.transpose()?.map(|listener| ClusterPort { listener, tls }),
             monitoring: monitoring.map(|at| listen(at, "monitoring")).transpose()?,
+            sites: links::open(&config)?,
         })
     }
 
-    /// The addresses that they are bound to.
+    /// The addresses that the TCP ports are bound to.
     pub(super) fn bound(&self) -> impl Iterator<Item = SocketAddr> {
-        let optional = [&self.websocket, &self.mqtt, &self.cluster, &self.leafnodes, &self.monitoring]
-            .into_iter()
-            .flatten();
-        optional.chain([&self.client]).filter_map(|listener| listener.local_addr().ok())
+        let cluster = self.cluster.as_ref().map(|port| &port.listener);
+        let others = cluster.into_iter().chain(&self.clients.leafnodes).chain(&self.monitoring);
+        let all = self.clients.with_keyrings().map(|port| &port.listener).chain(others);
+        all.filter_map(|listener| listener.local_addr().ok())
+    }
+
+    /// The addresses of the protocols' ports, by the key of their block.
+    pub(super) fn protocol_addresses(&self, config: &Config) -> Vec<(&'static str, Listen)> {
+        let ports =
+            config.frontend_ports().filter_map(|port| Some((port, self.clients.protocols.get(port.key)?)));
+        ports.map(|(port, open)| (port.key, bound(port.listen, &open.listener))).collect()
     }
 
     /// The configured addresses with the ports actually bound.
-    pub(super) fn addresses(&self, config: &Config) -> Addresses {
-        let got = |at: &Listen, listener: &tcp::TcpListener| {
-            let port = listener.local_addr().map_or(at.port, |address| address.port());
-            Listen { host: at.host.clone(), port }
-        };
-        let monitoring = |at: &Option<Listen>| Some(got(at.as_ref()?, self.monitoring.as_ref()?));
+    pub(super) fn addresses(&self, config: &Config, protocols: &BoundProtocols) -> Addresses {
+        let monitoring = |at: &Option<Listen>| Some(bound(at.as_ref()?, self.monitoring.as_ref()?));
         let websocket = |is_encrypted| {
             let websocket = config.websocket.as_ref().filter(|port| port.tls.is_some() == is_encrypted)?;
-            Some(got(&websocket.listen, self.websocket.as_ref()?))
+            Some(bound(&websocket.listen, &self.clients.websocket.as_ref()?.listener))
         };
         let cluster = config.cluster.as_ref().zip(self.cluster.as_ref());
+        let leafnodes = config.leafnodes.listen.as_ref().zip(self.clients.leafnodes.as_ref());
+        let client = bound(&config.listen, &self.clients.nats.listener);
         Addresses {
-            client: got(&config.listen, &self.client),
             http: monitoring(&config.http),
             https: monitoring(&config.https),
             ws: websocket(false),
             wss: websocket(true),
-            mqtt: config.mqtt.as_ref().zip(self.mqtt.as_ref()).map(|(mqtt, port)| got(&mqtt.listen, port)),
-            cluster: cluster.map(|(cluster, listener)| got(&cluster.listen, listener)),
-            leafnodes: config
-                .leafnodes
-                .listen
-                .as_ref()
-                .zip(self.leafnodes.as_ref())
-                .map(|(at, listener)| got(at, listener)),
+            cluster: cluster.map(|(cluster, port)| bound(&cluster.listen, &port.listener)),
+            leafnodes: leafnodes.map(|(at, listener)| bound(at, listener)),
+            ..Addresses::new(client, |key| protocols.address(key).cloned())
         }
     }
 }
 
-pub(super) fn listen(at: &Listen, purpose: &'static str) -> Result<tcp::TcpListener, StartError> {
+impl ClientPorts {
+    fn open(config: &Config) -> Result<Self, StartError> {
+        let nats = open(&config.listen, config.tls.as_ref(), "clients")?;
+        let websocket = config
+            .websocket
+            .as_ref()
+            .map(|port| open(&port.listen, port.tls.as_ref(), "clients by WebSocket"));
+        let mut protocols = BTreeMap::new();
+        for port in config.frontend_ports() {
+            protocols.insert(port.key, open(port.listen, port.tls, port.purpose)?);
+        }
+        let leafnodes = config.leafnodes.listen.as_ref().map(|at| listen(at, "leaf nodes")).transpose()?;
+        Ok(Self { nats, websocket: websocket.transpose()?, leafnodes, protocols })
+    }
+
+    /// The certificates whose files the node watches. Those of the leaf port are reloadable, so its frontend has them.
+    pub(super) fn keyrings(&self) -> impl Iterator<Item = &Arc<Keyring>> {
+        self.with_keyrings().filter_map(|port| port.keyring.as_ref())
+    }
+
+    fn with_keyrings(&self) -> impl Iterator<Item = &Port> {
+        std::iter::once(&self.nats).chain(&self.websocket).chain(self.protocols.values())
+    }
+}
+
+fn open(at: &Listen, tls: Option<&Tls>, purpose: &'static str) -> Result<Port, StartError> {
+    let keyring = tls.map(Keyring::open).transpose().map_err(StartError::Tls)?;
+    Ok(Port { listener: listen(at, purpose)?, keyring })
+}
+
+/// A configured address with the port that was bound.
+fn bound(at: &Listen, listener: &tcp::TcpListener) -> Listen {
+    Listen { host: at.host.clone(), port: listener.local_addr().map_or(at.port, |address| address.port()) }
+}
+
+fn listen(at: &Listen, purpose: &'static str) -> Result<tcp::TcpListener, StartError> {
     tcp::listen(resolve(at, purpose)?).map_err(|error| refused(at, purpose, &error))
 }
 
@@ -88,18 +144,13 @@ fn preferred(found: impl IntoIterator<Item = SocketAddr>) -> Option<SocketAddr> 
     found.into_iter().min_by_key(SocketAddr::is_ipv6)
 }
 
-pub(super) fn refused(listen: &Listen, purpose: &'static str, error: &std::io::Error) -> StartError {
+fn refused(listen: &Listen, purpose: &'static str, error: &std::io::Error) -> StartError {
     StartError::Listen { address: listen.to_string(), purpose, reason: error.to_string() }
 }
 
 /// Logs the server's identity and ports, in nats-server's words.
-pub(super) fn announce(
-    config: &Config,
-    max_storage: u64,
-    addresses: &Addresses,
-    server_id: &str,
-    name: &str,
-) {
+pub(super) fn announce(config: &Config, monitor: &Monitor, protocols: &BoundProtocols) {
+    let Monitor { id: server_id, name, addresses, max_storage, .. } = monitor;
     tracing::info!("  Name:     {name}");
     tracing::info!("  ID:       {server_id}");
     if let Some(jetstream) = &config.jetstream {
@@ -130,9 +181,11 @@ pub(super) fn announce(
     if let Some(leafnodes) = &addresses.leafnodes {
         tracing::info!("Listening for leafnode connections on {leafnodes}");
     }
-    if let Some((mqtt, listen)) = config.mqtt.as_ref().zip(addresses.mqtt.as_ref()) {
-        let scheme = if mqtt.tls.is_some() { "tls" } else { "mqtt" };
-        tracing::info!("Listening for MQTT clients on {scheme}://{listen}");
+    for port in config.frontend_ports() {
+        if let Some((scheme, listen)) = protocols.url(port.key) {
+            let scheme = if port.tls.is_some() { "tls" } else { scheme };
+            tracing::info!("Listening for {} on {scheme}://{listen}", port.purpose);
+        }
     }
     if let Some(cluster) = &addresses.cluster {
         tracing::info!("Listening for route connections on {cluster}");

@@ -51,9 +51,7 @@ impl Reload<'_> {
             jetstream.balancer().configure(&config);
             jetstream.scrubber().configure(&config);
         }
-        for frontend in node.frontends.iter() {
-            frontend.reload(&config);
-        }
+        node.frontends.reload(&config);
         if let Some(cluster) = config.cluster.as_ref().filter(|_| before.cluster != config.cluster) {
             node.peers.set_credentials(Credentials::new(cluster.authorization.as_ref(), &cluster.routes));
             node.peers.set_routes(routes(&config));
@@ -73,7 +71,7 @@ mod tests {
     async fn a_node_applies_reloadable_settings_and_rejects_the_rest() {
         let listen = Listen { host: "127.0.0.1".to_owned(), port: 0 };
         let config = Config { listen, ..Config::default() };
-        let node = Node::start(config.clone()).await.unwrap();
+        let node = Node::start(config.clone(), crate::Protocols::default(), None).await.unwrap();
 
         let renamed = Config { server_name: Some("other".to_owned()), max_payload: 9, ..config.clone() };
         assert!(node.reload(renamed).is_err());

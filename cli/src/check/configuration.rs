@@ -55,13 +55,12 @@ fn tls_blocks(config: &Config) -> impl Iterator<Item = (&'static str, &Tls)> {
     let blocks = [
         ("clients", config.tls.as_ref()),
         ("WebSocket", config.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref())),
-        ("MQTT", config.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref())),
         ("routes", config.cluster.as_ref().and_then(|cluster| Some(&cluster.tls.as_ref()?.common))),
         ("leaf nodes", config.leafnodes.tls.as_ref()),
         ("links", config.levee.links.as_ref().map(|links| &links.tls)),
-        ("the event gateway", config.levee.event_gateway.as_ref().and_then(|gateway| gateway.tls.as_ref())),
     ];
-    blocks.into_iter().filter_map(|(purpose, tls)| Some((purpose, tls?)))
+    let of_frontends = config.frontend_ports().map(|port| (port.name, port.tls));
+    blocks.into_iter().chain(of_frontends).filter_map(|(purpose, tls)| Some((purpose, tls?)))
 }
 
 fn expiry(purpose: &str, not_after: Timestamp, now: Timestamp) -> Finding {

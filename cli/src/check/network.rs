@@ -35,10 +35,9 @@ fn tcp_ports(config: &Config) -> impl Iterator<Item = (&'static str, &Listen)> {
         ("other servers", config.cluster.as_ref().map(|cluster| &cluster.listen)),
         ("leaf nodes", config.leafnodes.listen.as_ref()),
         ("WebSocket", config.websocket.as_ref().map(|websocket| &websocket.listen)),
-        ("MQTT", config.mqtt.as_ref().map(|mqtt| &mqtt.listen)),
-        ("the event gateway", config.levee.event_gateway.as_ref().map(|gateway| &gateway.listen)),
     ];
-    ports.into_iter().filter_map(|(purpose, listen)| Some((purpose, listen?)))
+    let of_frontends = config.frontend_ports().map(|port| (port.name, port.listen));
+    ports.into_iter().filter_map(|(purpose, listen)| Some((purpose, listen?))).chain(of_frontends)
 }
 
 /// The first IPv4 address, or else the first, as the server chooses.

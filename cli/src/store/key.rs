@@ -27,7 +27,7 @@ impl KeySource {
     pub(super) fn read(&self) -> anyhow::Result<(Option<Encryption>, Option<Tiering>)> {
         if let Some(path) = &self.config {
             let flags = Flags::parse([format!("--config={path}")])?;
-            let config = Config::load(Config::levee_defaults(), &flags, &Disk)?;
+            let config = crate::protocols::all().load_config(Config::levee_defaults(), &flags, &Disk)?;
             return Ok((config.jetstream.and_then(|jetstream| jetstream.encryption), config.levee.tiering));
         }
         let key = match &self.key_file {

@@ -41,10 +41,11 @@ pub(super) fn read(path: &str, mask: &mut Mask) -> anyhow::Result<Configuration>
         }
     };
     let flags = Flags::parse([format!("--config={path}")])?;
-    let rejected: Vec<Position> = match Config::load(Config::levee_defaults(), &flags, &OptionalVariables) {
-        Err(ConfigError::File(problems)) => problems.into_iter().map(|problem| problem.at).collect(),
-        _ => Vec::new(),
-    };
+    let rejected: Vec<Position> =
+        match crate::protocols::all().load_config(Config::levee_defaults(), &flags, &OptionalVariables) {
+            Err(ConfigError::File(problems)) => problems.into_iter().map(|problem| problem.at).collect(),
+            _ => Vec::new(),
+        };
     let values = Converter { rejected: &rejected, mask }.block(&block);
     mask.learn_from(&values);
     let log_file = ["log_file", "logfile"].iter().find_map(|key| values[key].as_str()).map(PathBuf::from);

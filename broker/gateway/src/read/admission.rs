@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use http::Extensions;
-use levee_frontend::nats::HttpReader;
+use levee_frontend::admission::HttpReader;
 
 use crate::access::Client;
 use crate::gateway::Gateway;

@@ -21,7 +21,7 @@ struct Failure {
 }
 
 /// Sends a request for a stream of this site. A body of `()` is none. Boxed, because handlers call it.
-pub(crate) fn request<'a, T: DeserializeOwned>(
+pub fn request<'a, T: DeserializeOwned>(
     jetstream: &'a Arc<JetStream>,
     account: &'a AccountName,
     (endpoint, stream): (Endpoint, &str),

@@ -20,6 +20,7 @@ pub(crate) mod consumer_tiers;
 mod consumer_unpin;
 pub mod context;
 mod direct_get;
+pub mod frontends;
 mod get_pacing;
 pub(crate) mod internal;
 mod message;

@@ -105,7 +105,7 @@ pub(crate) fn subject(endpoint: Endpoint, stream: &str) -> String {
 }
 
 /// Sends an API request to another site.
-pub(crate) async fn request_at<T: DeserializeOwned>(
+pub async fn request_at<T: DeserializeOwned>(
     jetstream: &Arc<JetStream>,
     (site, account): (&str, &AccountName),
     (endpoint, stream): (Endpoint, &str),

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
-use levee_frontend::mqtt::Client;
 use levee_router::closing::CloseReason;
 use levee_runtime::net::tcp::ReadHalf;
 use levee_runtime::nuid;
@@ -21,6 +20,7 @@ use super::retained::RetainedReads;
 use super::{Connection, READ_MIN, close};
 use crate::account::Accounts;
 use crate::ending::Ending;
+use crate::frontend::Client;
 use crate::headers::{self, Flags};
 use crate::packet::publish::Property;
 use crate::packet::{Frame, Version, control, is_text, kind, reason};

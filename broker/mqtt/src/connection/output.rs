@@ -4,11 +4,11 @@
 //! crash, the next server has to repeat exactly that packet id. Such packets are held, with the stored messages after them.
 //! One save is in flight at a time, and covers all packets that were held before it began.
 
-use levee_frontend::mqtt::Client;
 use levee_protocol::time::Timestamp;
 use levee_router::MessageRef;
 use levee_router::outbound::TrafficCount;
 
+use crate::frontend::Client;
 use crate::headers::{self, Flags, Source};
 use crate::packet::Version;
 use crate::packet::publish::{Property, Publish};

@@ -12,7 +12,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
-use levee_frontend::mqtt::{Client, Reservation};
+use levee_frontend::client::Reservation;
 use levee_protocol::time::Nanos;
 use levee_router::MessageRef;
 use levee_router::local_client::Request;
@@ -20,6 +20,7 @@ use prost::Message as _;
 
 use super::{Connection, Then};
 use crate::ending::Ending;
+use crate::frontend::Client;
 use crate::headers::{self, Flags};
 use crate::message::{self, Message};
 use crate::packet::publish::{Property, Publish};

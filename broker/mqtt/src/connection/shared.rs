@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_frontend::mqtt::Client;
 use levee_router::MessageRef;
 use levee_router::local_client::{LocalSubscription, Received};
 use levee_runtime::{clock, tasks};
@@ -15,6 +14,7 @@ use super::deliver::Origin;
 use super::feed::Feed;
 use crate::account::Account;
 use crate::consumer::{self, DELIVER_GROUP};
+use crate::frontend::Client;
 use crate::handover;
 use crate::session::digest;
 use crate::store::StoreError;

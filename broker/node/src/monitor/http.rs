@@ -61,6 +61,7 @@ use super::http_port::ConnectionSlot;
 use crate::monitor::groups::{GroupFacts, QueueFacts};
 use crate::monitor::http_port::{HttpPort, track_request};
 use crate::monitor::offline_streams::OfflineStream;
+use crate::protocols::BoundProtocols;
 
 /// The node's data for monitoring. Except for stream details, all calls are cheap enough to make every
 /// second: they hold locks only to copy counters.
@@ -363,6 +364,8 @@ pub struct Monitoring {
     requests: BTreeMap<&'static str, AtomicU64>,
     /// The routes of the web console; none if the program has no console.
     console: Router,
+    /// They add members to `/varz`.
+    protocols: BoundProtocols,
 }
 
 impl Monitoring {
@@ -375,9 +378,17 @@ impl Monitoring {
     /// Like [`Self::new`], with the routes of the web console.
     #[must_use]
     pub fn with_console(source: Arc<dyn MonitoringSource>, console: Router) -> Arc<Self> {
+        Self::with_protocols(source, console, BoundProtocols::default())
+    }
+
+    pub(crate) fn with_protocols(
+        source: Arc<dyn MonitoringSource>,
+        console: Router,
+        protocols: BoundProtocols,
+    ) -> Arc<Self> {
         let paths = PATHS.iter().map(|(path, _)| *path).chain(["/"]);
         let requests = paths.map(|path| (path, AtomicU64::new(0))).collect();
-        Arc::new(Self { source, process: process::Process::default(), requests, console })
+        Arc::new(Self { source, process: process::Process::default(), requests, console, protocols })
     }
 
     fn count(&self, path: &str) {

@@ -38,7 +38,6 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::SiteAccounts => accounts::list(cx),
         Endpoint::SiteAccount => accounts::request(cx).await,
         Endpoint::SiteResources => resources::resources(cx).await,
-        Endpoint::SiteMqtt => resources::mqtt(cx).await,
         Endpoint::SitePromote => promote::handle(cx).await,
         Endpoint::SiteRejoin => rejoin::handle(cx).await,
         Endpoint::SiteRefresh => refresh::handle(cx).await,
@@ -47,7 +46,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::SiteReclaim => stream::reclaim(cx).await,
         Endpoint::SiteLeader => stream::leader(cx),
         Endpoint::SiteImport => stream::import(cx).await,
-        _ => Err(ApiError::bad_request()),
+        _ => cx.jetstream.frontend_endpoints().handle(cx).await,
     }
 }
 
@@ -75,7 +74,8 @@ fn require_level(cx: &Context<'_>) -> Result<(), ApiError> {
     cx.jetstream.meta().read(|meta| meta.require_level("replication between sites", FeatureLevel::V2))
 }
 
-fn require_link(cx: &Context<'_>, site: &str) -> Result<(), ApiError> {
+/// Fails unless this site has a link to `site`.
+pub fn require_link(cx: &Context<'_>, site: &str) -> Result<(), ApiError> {
     if cx.jetstream.links().is_remote(site) {
         return Ok(());
     }

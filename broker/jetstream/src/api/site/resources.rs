@@ -1,12 +1,9 @@
-//! `LEVEE.SITE.RESOURCES` and `LEVEE.SITE.MQTT`, from the meta leader.
+//! `LEVEE.SITE.RESOURCES`, from the meta leader.
 
-use levee_protocol::api::site::resources::{
-    RESOURCE_PAGE, ReplaceMqttRequest, ResourcePage, ResourcesRequest,
-};
+use levee_protocol::api::site::resources::{RESOURCE_PAGE, ResourcePage, ResourcesRequest};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{body, require_link};
-use crate::mqtt_streams::{self, Mode};
 use crate::resources::copier::{self, Report};
 use crate::resources::export::Unfetched;
 
@@ -29,11 +26,4 @@ pub(super) async fn resources(cx: &Context<'_>) -> ApiResult {
     let resources = report.statuses.iter().skip(offset).take(RESOURCE_PAGE).cloned().collect();
     let page = ResourcePage { total: report.statuses.len(), resources, warning, is_copying };
     Ok(cx.request.endpoint.success(&page))
-}
-
-pub(super) async fn mqtt(cx: &Context<'_>) -> ApiResult {
-    let ReplaceMqttRequest { from, dry_run } = body(cx)?;
-    require_link(cx, &from)?;
-    let mode = if dry_run { Mode::DryRun } else { Mode::Delete };
-    Ok(cx.request.endpoint.success(&mqtt_streams::replace(cx.jetstream, cx.account, &from, mode).await?))
 }

@@ -100,7 +100,9 @@ impl Monitoring {
             Report::Statsz => Document::Statsz(self.statsz().into()),
             Report::Subsz => Document::Subsz(subsz::document(source, parameters)?),
             Report::Varz => {
-                Document::Varz(varz::document(source, &self.process, self.request_counts()).into())
+                let mut varz = varz::document(source, &self.process, self.request_counts());
+                varz.frontends = self.protocols.varz(&source.server().config);
+                Document::Varz(varz.into())
             }
         })
     }

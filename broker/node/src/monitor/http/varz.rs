@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use levee_config::tls::Tls;
 use levee_config::{LEVEE_VERSION, NATS_VERSION};
 use levee_reports::varz::{ByKind, Cluster, Gateway, JetStream, Varz, WebSocket};
-use serde_json::{Map, Value, json};
+use serde_json::Map;
 
 use super::process::Process;
 use super::{MonitoringSource, ServerFacts, StreamDetail, jsz, nanos, signed, uptime};
@@ -48,7 +48,7 @@ pub(super) fn document(
         cluster: cluster(&server).unwrap_or_default(),
         leaf: leaves.settings(&config.leafnodes),
         gateway: Gateway {},
-        frontends: Map::from_iter([("mqtt".to_owned(), mqtt(&server))]),
+        frontends: Map::new(),
         websocket: websocket(&server).unwrap_or_default(),
         jetstream: jetstream(source, &server).unwrap_or_default(),
         tls_timeout: tls.map_or_else(|| Tls::default().timeout, |tls| tls.timeout).as_secs_f64(),
@@ -107,23 +107,6 @@ fn cluster(server: &ServerFacts) -> Option<Cluster> {
         tls_verify: cluster.tls.is_some(),
         urls: cluster.routes.iter().map(ToString::to_string).collect(),
     })
-}
-
-fn mqtt(server: &ServerFacts) -> Value {
-    let (Some(mqtt), Some(listen)) = (&server.config.mqtt, &server.mqtt) else { return json!({}) };
-    let tls = mqtt.tls.as_ref();
-    let fields = [
-        ("host", json!(listen.host)),
-        ("port", json!(listen.port)),
-        ("no_auth_user", json!(mqtt.no_auth_user)),
-        ("auth_timeout", json!(mqtt.auth_timeout.map(|timeout| timeout.as_secs_f64()))),
-        ("tls_map", json!(tls.is_some_and(|tls| tls.verify_and_map).then_some(true))),
-        ("tls_timeout", json!(tls.map(|tls| tls.timeout.as_secs_f64()))),
-        ("js_domain", json!(mqtt.js_domain)),
-        ("ack_wait", json!(nanos(mqtt.ack_wait))),
-        ("max_ack_pending", json!(mqtt.max_ack_pending)),
-    ];
-    fields.into_iter().filter(|(_, value)| !value.is_null()).collect()
 }
 
 fn websocket(server: &ServerFacts) -> Option<WebSocket> {

@@ -5,16 +5,20 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS, MqttReplaced};
+use futures::future::BoxFuture;
+use levee_jetstream::JetStream;
+use levee_jetstream::api::context::{ApiResult, Context};
+use levee_jetstream::api::frontends::{request, request_at, require_link};
+use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::site::resources::{
+    MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS, MqttReplaced, ReplaceMqttRequest,
+};
 use levee_protocol::api::site::{Replication, Role};
 use levee_protocol::api::{ApiError, Endpoint, StreamInfo};
 use levee_protocol::ids::{AccountName, StreamName};
+use levee_runtime::tasks;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-
-use crate::JetStream;
-use crate::api::internal;
-use crate::replication::request_at;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Without its sessions no client can connect, so that stream is deleted first.
@@ -22,8 +26,23 @@ const STREAMS: [&str; 3] = [MQTT_SESSIONS, MQTT_MESSAGES, MQTT_RETAINED];
 /// A stream with more deletion markers than this counts as in use. They expire within a minute.
 const MARKERS_MAX: u64 = 512;
 
+pub(crate) fn start(jetstream: &Arc<JetStream>, tasks: &tasks::Scope) {
+    jetstream.frontend_endpoints().register(Endpoint::SiteMqtt, handle);
+    tasks.spawn("replace unused MQTT streams", run(Arc::downgrade(jetstream)));
+}
+
+/// `LEVEE.SITE.MQTT`, on the meta leader.
+fn handle<'a>(cx: &'a Context<'a>) -> BoxFuture<'a, ApiResult> {
+    Box::pin(async move {
+        let ReplaceMqttRequest { from, dry_run } = envelope::parse_request(cx.body, Strictness::Lenient)?;
+        require_link(cx, &from)?;
+        let mode = if dry_run { Mode::DryRun } else { Mode::Delete };
+        Ok(cx.request.endpoint.success(&replace(cx.jetstream, cx.account, &from, mode).await?))
+    })
+}
+
 /// Runs for as long as the server does. While it leads the meta group, it makes room for the sites of the protect rules.
-pub async fn run(jetstream: Weak<JetStream>) {
+async fn run(jetstream: Weak<JetStream>) {
     let mut logged: BTreeMap<(AccountName, String), Vec<String>> = BTreeMap::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -52,13 +71,13 @@ pub async fn run(jetstream: Weak<JetStream>) {
 
 /// Whether [`replace`] changes anything.
 #[derive(Clone, Copy, Eq, PartialEq)]
-pub(crate) enum Mode {
+enum Mode {
     Delete,
     DryRun,
 }
 
 /// Deletes this site's own MQTT streams that have namesakes in `site`, unless any of its own holds something.
-pub(crate) async fn replace(
+async fn replace(
     jetstream: &Arc<JetStream>,
     account: &AccountName,
     site: &str,
@@ -90,8 +109,7 @@ pub(crate) async fn replace(
         }
         let stream = replaced.kept.remove(0);
         if mode == Mode::Delete {
-            internal::request::<IgnoredAny>(jetstream, account, (Endpoint::StreamDelete, &stream), &())
-                .await?;
+            request::<IgnoredAny>(jetstream, account, (Endpoint::StreamDelete, &stream), &()).await?;
             tracing::info!("deleted the unused stream '{stream}' to make room for a standby of site {site}");
         }
         replaced.deleted.push(stream);
@@ -114,7 +132,7 @@ async fn is_in_the_way(
     if other.role != Role::Origin {
         return Ok(false);
     }
-    let own: Replication = internal::request(jetstream, account, endpoint, &()).await?;
+    let own: Replication = request(jetstream, account, endpoint, &()).await?;
     let identity = |stream: Replication| stream.lineage.map(|lineage| lineage.identity);
     Ok(identity(own) != identity(other))
 }
@@ -125,8 +143,8 @@ async fn contents(
     account: &AccountName,
     stream: &str,
 ) -> Result<Option<&'static str>, ApiError> {
-    let own: Replication = internal::request(jetstream, account, (Endpoint::SiteInfo, stream), &()).await?;
-    let info: StreamInfo = internal::request(jetstream, account, (Endpoint::StreamInfo, stream), &()).await?;
+    let own: Replication = request(jetstream, account, (Endpoint::SiteInfo, stream), &()).await?;
+    let info: StreamInfo = request(jetstream, account, (Endpoint::StreamInfo, stream), &()).await?;
     let what = match stream {
         _ if !own.standbys.is_empty() => return Ok(Some("a standby")),
         _ if info.state.consumer_count > 0 => return Ok(Some("consumers")),
@@ -138,7 +156,7 @@ async fn contents(
     let mut seq = 1;
     for _ in 0..=MARKERS_MAX {
         let next = json!({ "seq": seq, "next_by_subj": ">" });
-        match internal::request::<Value>(jetstream, account, (Endpoint::MessageGet, stream), &next).await {
+        match request::<Value>(jetstream, account, (Endpoint::MessageGet, stream), &next).await {
             Err(error) if error == ApiError::no_message_found() => return Ok(None),
             Err(error) => return Err(error),
             Ok(found) => match found["message"]["seq"].as_u64() {

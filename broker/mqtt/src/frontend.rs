@@ -1,0 +1,185 @@
+//! MQTT as one of a node's protocols: its port, its entry in monitoring, and its subjects on leaf links.
+
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use async_trait::async_trait;
+use levee_auth::ConnectionType;
+use levee_cluster::Peers;
+use levee_config::frontends::{BlockReader, FrontendBlock as _};
+use levee_config::{Config, Listen, Mqtt as Settings};
+use levee_frontend::Frontend;
+use levee_frontend::client::{self, AuthOverrides, ClientHandler, ClientPort};
+use levee_frontend::nats::Sessions;
+use levee_jetstream::JetStream;
+use levee_node::{FrontendParts, Protocol};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_router::ConnectionKind;
+use levee_router::leaf::rules::FrontendSubjects;
+use levee_runtime::net::tcp::ReadHalf;
+use levee_runtime::tasks;
+use serde_json::{Value, json};
+
+use crate::unused_streams;
+
+/// An MQTT connection as the rest of the node sees it.
+pub type Client = client::Client<Settings>;
+
+/// Builds the protocol for `mqtt {}`.
+pub type MqttFactory = fn(MqttParts) -> Arc<dyn MqttProtocol>;
+
+/// MQTT, for a program's list of protocols. The default speaks this crate's [`protocol`](crate::protocol).
+#[derive(Clone, Copy, Debug)]
+pub struct Mqtt(pub MqttFactory);
+
+impl Default for Mqtt {
+    fn default() -> Self {
+        Self(crate::protocol)
+    }
+}
+
+impl Protocol for Mqtt {
+    fn key(&self) -> &'static str {
+        Settings::KEY
+    }
+
+    fn block_reader(&self) -> Option<BlockReader> {
+        None
+    }
+
+    fn frontend(&self, parts: FrontendParts) -> Option<Box<dyn Frontend>> {
+        let FrontendParts { config, port, gate, sessions, peers, jetstream, .. } = parts;
+        let port = ClientPort::<Handler>::new(&config, &sessions, port, gate, |settings| {
+            Handler((self.0)(MqttParts::new(settings, &sessions, peers, jetstream)))
+        })?;
+        Some(Box::new(port))
+    }
+
+    fn scheme(&self) -> Option<&'static str> {
+        Some("mqtt")
+    }
+
+    fn websocket_path(&self) -> Option<&'static str> {
+        Some("mqtt")
+    }
+
+    /// As on nats-server, the member is there without the block too.
+    fn varz(&self, config: &Config, bound: Option<&Listen>) -> Option<(&'static str, Value)> {
+        let settings = config.mqtt.as_ref().zip(bound).map(|(settings, bound)| describe(settings, bound));
+        Some(("mqtt", settings.unwrap_or_else(|| json!({}))))
+    }
+
+    /// Each side of a link has sessions of its own. Stored and retained messages cross, but only the publisher's side
+    /// acknowledges them.
+    fn leaf_subjects(&self, subjects: &mut FrontendSubjects) {
+        subjects.local.extend([
+            "$MQTT.session.",
+            "$MQTT.inbox.",
+            "$MQTT.deliver.",
+            "$MQTT.evict.",
+            "$JS.ACK.$MQTT_messages.",
+        ]);
+        subjects.stored.extend(["$MQTT.message.", "$MQTT.retained."]);
+        // The retained copy of a Sparkplug birth message.
+        subjects.copies.push("$sparkplug.certificates.");
+    }
+
+    fn attach(&self, jetstream: &Arc<JetStream>, tasks: &tasks::Scope) {
+        unused_streams::start(jetstream, tasks);
+    }
+}
+
+/// The settings in `/varz`. Unset ones are omitted.
+fn describe(settings: &Settings, bound: &Listen) -> Value {
+    let tls = settings.tls.as_ref();
+    let fields = [
+        ("host", json!(bound.host)),
+        ("port", json!(bound.port)),
+        ("no_auth_user", json!(settings.no_auth_user)),
+        ("auth_timeout", json!(settings.auth_timeout.map(|timeout| timeout.as_secs_f64()))),
+        ("tls_map", json!(tls.is_some_and(|tls| tls.verify_and_map).then_some(true))),
+        ("tls_timeout", json!(tls.map(|tls| tls.timeout.as_secs_f64()))),
+        ("js_domain", json!(settings.js_domain)),
+        ("ack_wait", json!(u64::try_from(settings.ack_wait.as_nanos()).unwrap_or(u64::MAX))),
+        ("max_ack_pending", json!(settings.max_ack_pending)),
+    ];
+    fields.into_iter().filter(|(_, value)| !value.is_null()).collect()
+}
+
+/// What a node gives the MQTT protocol.
+pub struct MqttParts {
+    /// The router and the clock.
+    pub sessions: Arc<Sessions>,
+    /// The settings in force.
+    pub settings: Arc<ArcSwap<Settings>>,
+    /// The number of the cluster's servers that can hold replicas.
+    pub jetstream_servers: Box<dyn Fn() -> usize + Send + Sync>,
+    /// False if this site has no link to another, so that its streams are neither standbys nor fenced.
+    pub may_be_linked: Box<dyn Fn() -> bool + Send + Sync>,
+    /// The cluster's feature level. A server without JetStream does not know it.
+    pub level: Box<dyn Fn() -> Option<FeatureLevel> + Send + Sync>,
+    /// The other servers of the cluster.
+    pub peers: Arc<Peers>,
+}
+
+impl MqttParts {
+    fn new(
+        settings: &Arc<ArcSwap<Settings>>,
+        sessions: &Arc<Sessions>,
+        peers: Arc<Peers>,
+        jetstream: Option<Arc<JetStream>>,
+    ) -> Self {
+        let own = jetstream.clone();
+        let level = Box::new(move || own.as_ref().map(|own| own.meta().read(|machine| machine.level())));
+        // A server without JetStream does not know the links of its site.
+        let links = jetstream.as_ref().map(|own| Arc::clone(own.links()));
+        let may_be_linked = Box::new(move || links.as_ref().is_none_or(|links| links.has_remotes()));
+        // A server that is down counts, and so does one that is still joining: the streams keep their replicas for good.
+        let counted = Arc::clone(&peers);
+        let jetstream_servers = Box::new(move || {
+            let registered =
+                jetstream.as_ref().map_or(0, |own| own.meta().read(|machine| machine.nodes().count()));
+            let connected = counted.peers().iter().filter(|peer| peer.jetstream).count();
+            registered.max(connected + usize::from(jetstream.is_some()))
+        });
+        let (sessions, settings) = (Arc::clone(sessions), Arc::clone(settings));
+        Self { sessions, settings, jetstream_servers, may_be_linked, level, peers }
+    }
+}
+
+/// The MQTT protocol of a node.
+#[async_trait]
+pub trait MqttProtocol: Send + Sync {
+    /// Serves an admitted connection from its first MQTT byte. Must not block.
+    fn serve(&self, client: Client, reader: ReadHalf);
+
+    /// Closes all connections, and waits until their sessions are saved.
+    async fn disconnect_all(&self);
+}
+
+struct Handler(Arc<dyn MqttProtocol>);
+
+#[async_trait]
+impl ClientHandler for Handler {
+    type Settings = Settings;
+
+    const KIND: ConnectionKind = ConnectionKind::Mqtt;
+    const CONNECTION_TYPE: ConnectionType = ConnectionType::Mqtt;
+    const WEBSOCKET_TYPE: ConnectionType = ConnectionType::MqttWs;
+
+    fn auth_overrides(settings: &Settings) -> AuthOverrides {
+        AuthOverrides {
+            authorization: settings.authorization.clone(),
+            no_auth_user: settings.no_auth_user.clone(),
+            timeout: settings.auth_timeout,
+        }
+    }
+
+    fn serve(&self, client: Client, reader: ReadHalf) {
+        self.0.serve(client, reader);
+    }
+
+    async fn save(&self) {
+        self.0.disconnect_all().await;
+    }
+}

@@ -1,0 +1,43 @@
+//! The errors of a start.
+
+/// Why a node does not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A port can't be opened.
+    #[error("can not listen on {address} for {purpose}: {reason}")]
+    Listen {
+        /// The configured address.
+        address: String,
+        /// The port's purpose.
+        purpose: &'static str,
+        /// The operating system's error.
+        reason: String,
+    },
+    /// The certificates can't be used.
+    #[error("tls: {0}")]
+    Tls(String),
+    /// The configuration has an event gateway, and the program that embeds the node has none.
+    #[error("levee.event_gateway is set, but this program has no event gateway")]
+    NoGateway,
+    /// The configuration has an `mqtt` block, and the program that embeds the node has no MQTT.
+    #[error("mqtt is set, but this program has no MQTT")]
+    NoMqtt,
+    /// The exporter of spans can't be built, for example from its environment variables.
+    #[error("levee.opentelemetry: {0}")]
+    OpenTelemetry(String),
+    /// The settings of the object store can't be used.
+    #[error("levee.tiering: {0}")]
+    Tiering(#[from] levee_tier::InvalidSettings),
+    /// The account resolver can't be opened.
+    #[error("resolver: {0}")]
+    Resolver(String),
+    /// The store directory can't be used.
+    #[error(transparent)]
+    Storage(#[from] levee_storage::Error),
+    /// The meta group can't be opened.
+    #[error("JetStream can not start: {0}")]
+    Raft(#[from] levee_raft::Error),
+    /// The store directory holds an invalid node id.
+    #[error("store directory {0} holds an invalid server id; it was not written by Levee or is corrupt")]
+    NodeId(String),
+}

@@ -1,0 +1,409 @@
+//! The steps of a node's start, in order.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use arc_swap::ArcSwap;
+use futures::future::OptionFuture;
+use levee_auth::keyring::{self, Keyring};
+use levee_cluster::site::Transport;
+use levee_cluster::{Credentials, Peers, PeersConfig};
+use levee_config::{ActiveConfig, Addresses, Config, LEVEE_VERSION};
+use levee_frontend::leaf::{LeafFrontend, LeafLinks};
+use levee_frontend::listener::{AcceptGate, Port};
+use levee_frontend::nats::Sessions;
+use levee_frontend::nats_ports::NatsPorts;
+use levee_frontend::{Frontend, settings};
+use levee_jetstream::meta::membership::Leaving;
+use levee_jetstream::proxy::Proxy;
+use levee_jetstream::{JetStream, readiness};
+use levee_protocol::ids::NodeId;
+use levee_protocol::time::Timestamp;
+use levee_raft::GrpcTransport;
+use levee_router::{Router, peer_frames};
+use levee_runtime::clock::Clock;
+use levee_runtime::net::tcp::TcpListener;
+use levee_runtime::tasks;
+use levee_storage::Storage;
+use levee_tier::Tier;
+use nkeys::KeyPair;
+
+use super::accounts::{self, AccountUpdates};
+use super::listeners::{self, ClientPorts, ClusterPort, Listeners};
+use super::monitor::system::System;
+use super::monitor::{self, Monitor, http};
+use super::protocols::{BoundProtocols, Frontends};
+use super::{
+    ConsoleFactory, FrontendParts, Node, Protocols, StartError, advertised, cluster_port, jetstream, links,
+    node_id, routes, store,
+};
+
+impl Node {
+    /// Opens the ports and the store, and starts accepting clients.
+    pub async fn start(
+        mut config: Config,
+        protocols: Protocols,
+        console: Option<ConsoleFactory>,
+    ) -> Result<Self, StartError> {
+        protocols.require_configured(&config)?;
+        monitor::prometheus::install();
+        let clock = Clock::system();
+        let started = clock.now();
+        let resolver = accounts::open_resolver(&mut config, started)?;
+        let config = Arc::new(config);
+        let verified = store::verify(&config).await?;
+        let active_config = Arc::new(ArcSwap::from_pointee(ActiveConfig { config, since: started }));
+        let listeners = Listeners::open(&active_config)?;
+        let server_key = KeyPair::new_server();
+        let base = Base::new(active_config, clock, server_key.public_key(), &listeners, protocols);
+        base.export_spans()?;
+        let tier = base.config.levee.tiering.as_ref().map(Tier::open).transpose()?.map(Arc::new);
+        // Last, because it writes: a start that is refused above leaves the store unchanged.
+        let storage = store::open(verified).await?;
+
+        let Listeners { clients, cluster, monitoring, sites } = listeners;
+        let core = base.start_core(storage.as_deref(), cluster)?;
+        let streams = base.start_streams(&core, storage, tier, sites).await?;
+        levee_frontend::callout::start(&base.config, &core.sessions, server_key);
+        let account_updates = resolver.map(|resolver| {
+            let Core { sessions, peers, .. } = &core;
+            AccountUpdates::start(
+                resolver,
+                &base.active_config,
+                sessions,
+                peers,
+                streams.jetstream.clone(),
+                &base.tasks,
+            )
+        });
+        base.dial_peers(&core);
+        let monitor = base.monitor(&core, &streams, &clients)?;
+        let system = base.start_monitoring(&monitor, console, monitoring);
+        listeners::announce(&base.config, &monitor, &base.protocols);
+
+        base.wait_for_streams(&streams).await;
+        if let Some(updates) = &account_updates {
+            updates.catch_up(&base.tasks).await;
+        }
+        let frontends = base.start_frontends(&monitor, clients);
+        if let Some(updates) = &account_updates {
+            updates.attach(frontends.clone());
+        }
+        tracing::info!("Server is ready");
+
+        let Base { addresses, protocols, accept_gate, stop, leaving, active_config, tasks, .. } = base;
+        let (Core { sessions, peers, .. }, Streams { jetstream, proxy }) = (core, streams);
+        Ok(Self {
+            addresses,
+            protocols,
+            sessions,
+            peers,
+            jetstream,
+            proxy,
+            system,
+            accept_gate,
+            stop,
+            leaving,
+            active_config,
+            frontends,
+            account_updates,
+            tasks,
+        })
+    }
+}
+
+/// What is known once the ports are open, and what every later step needs.
+struct Base {
+    /// As of the start.
+    config: Arc<Config>,
+    active_config: Arc<ArcSwap<ActiveConfig>>,
+    clock: Clock,
+    started: Timestamp,
+    server_id: String,
+    name: String,
+    max_storage: u64,
+    addresses: Addresses,
+    /// Those of all TCP ports.
+    own_addresses: Vec<SocketAddr>,
+    protocols: BoundProtocols,
+    accept_gate: AcceptGate,
+    stop: tasks::Stop,
+    leaving: Arc<Leaving>,
+    tasks: tasks::Scope,
+}
+
+/// The parts that carry core messages.
+struct Core {
+    node: NodeId,
+    peers: Arc<Peers>,
+    sessions: Arc<Sessions>,
+    transport: Arc<GrpcTransport>,
+}
+
+/// The node's way to streams: its own JetStream, or in a cluster a proxy.
+struct Streams {
+    jetstream: Option<Arc<JetStream>>,
+    proxy: Option<Arc<Proxy>>,
+}
+
+impl Base {
+    fn new(
+        active_config: Arc<ArcSwap<ActiveConfig>>,
+        clock: Clock,
+        server_id: String,
+        listeners: &Listeners,
+        protocols: Protocols,
+    ) -> Self {
+        let active = active_config.load_full();
+        let config = Arc::clone(&active.config);
+        let protocols = BoundProtocols { protocols, addresses: listeners.protocol_addresses(&config) };
+        Self {
+            started: active.since,
+            name: config.server_name.clone().unwrap_or_else(|| server_id.clone()),
+            max_storage: config.jetstream.as_ref().map_or(0, levee_config::JetStream::max_storage_bytes),
+            addresses: listeners.addresses(&config, &protocols),
+            own_addresses: listeners.bound().collect(),
+            accept_gate: AcceptGate::default(),
+            stop: tasks::Stop::new(),
+            leaving: Arc::default(),
+            tasks: tasks::Scope::default(),
+            config,
+            active_config,
+            clock,
+            server_id,
+            protocols,
+        }
+    }
+
+    /// A cluster without a name takes that of the server.
+    fn cluster_name(&self) -> Option<&str> {
+        self.config.cluster.as_ref().map(|cluster| cluster.name.as_deref().unwrap_or(&self.name))
+    }
+
+    fn export_spans(&self) -> Result<(), StartError> {
+        let Some(export) = &self.config.levee.opentelemetry else { return Ok(()) };
+        monitor::otlp::start(export, &self.name, &self.tasks)
+            .map_err(|error| StartError::OpenTelemetry(error.to_string()))
+    }
+
+    /// Builds the router, the peers and the sessions, and serves the cluster port.
+    fn start_core(&self, storage: Option<&Storage>, port: Option<ClusterPort>) -> Result<Core, StartError> {
+        let (config, tasks, has_store) = (&self.config, &self.tasks, storage.is_some());
+        let node = node_id(storage, config)?;
+        let router = Router::new();
+        router.set_sharing(config, &self.name);
+        tasks.spawn("imports", Arc::clone(&router).run_imports(self.clock.clone()));
+        let peers = self.peers(&router, node, has_store);
+        let sessions = Sessions::new(
+            router,
+            self.clock.clone(),
+            settings::session_limits(config),
+            settings::auth(config, config.tls.as_ref(), |types| types.standard),
+            settings::server_info(
+                config,
+                &self.addresses,
+                &self.server_id,
+                &self.name,
+                self.cluster_name(),
+                has_store,
+            ),
+        );
+        tasks.spawn("metrics", monitor::prometheus::run_upkeep());
+        let memory = storage.map(|storage| Arc::clone(storage.buffer_pool())).unwrap_or_default();
+        let addresses_of_peers = Arc::<Peers>::clone(&peers);
+        let transport =
+            GrpcTransport::new(node, peer_frames::FORMAT, String::new(), addresses_of_peers, memory);
+        if let Some(ClusterPort { listener, tls }) = port {
+            tasks.spawn("round trips", peers.measure_round_trips());
+            cluster_port::serve(listener, tls, &self.active_config, &peers, &transport, tasks);
+        }
+        Ok(Core { node, peers, sessions, transport })
+    }
+
+    fn peers(&self, router: &Arc<Router>, node: NodeId, has_store: bool) -> Arc<Peers> {
+        let (config, addresses) = (&self.config, &self.addresses);
+        let peers = Peers::new(
+            Arc::clone(router),
+            PeersConfig {
+                node,
+                server_name: self.name.clone(),
+                cluster_name: config.cluster.as_ref().and_then(|cluster| cluster.name.clone()),
+                version: LEVEE_VERSION.to_owned(),
+                cluster_address: advertised(config, addresses),
+                routes: routes(config),
+                client_urls: settings::client_urls(config, addresses),
+                jetstream: has_store,
+            },
+        );
+        peers.set_server_id(&self.server_id);
+        peers.set_websocket_urls(settings::websocket_urls(config, addresses));
+        if let Some(cluster) = &config.cluster {
+            peers.set_credentials(Credentials::new(cluster.authorization.as_ref(), &cluster.routes));
+        }
+        peers
+    }
+
+    async fn start_streams(
+        &self,
+        Core { node, peers, sessions, transport }: &Core,
+        storage: Option<Arc<Storage>>,
+        tier: Option<Arc<Tier>>,
+        sites: Option<Transport>,
+    ) -> Result<Streams, StartError> {
+        let (config, router, tasks) = (&self.config, sessions.router(), &self.tasks);
+        let Some(storage) = storage else {
+            let proxy = config.cluster.is_some().then(|| Proxy::start(*node, router, peers, tasks));
+            return Ok(Streams { jetstream: None, proxy });
+        };
+        let identity = jetstream::identity(
+            config,
+            &self.addresses,
+            *node,
+            &self.server_id,
+            &self.name,
+            self.cluster_name(),
+        );
+        let jetstream = jetstream::start(
+            config,
+            &self.clock,
+            storage,
+            tier,
+            router,
+            peers,
+            identity,
+            transport,
+            tasks,
+            &self.stop,
+            &self.leaving,
+        )
+        .await?;
+        self.protocols.protocols.iter().for_each(|protocol| protocol.attach(&jetstream, tasks));
+        links::start(config, sites, &jetstream, tasks);
+        Ok(Streams { jetstream: Some(jetstream), proxy: None })
+    }
+
+    /// Must follow the registration of every RPC that a peer may call at once.
+    fn dial_peers(&self, Core { peers, sessions, .. }: &Core) {
+        sessions.trace_across(peers);
+        peers.start();
+        let urls = levee_frontend::gossip_connect_urls(Arc::clone(peers), Arc::clone(sessions));
+        self.tasks.spawn("connect urls", urls);
+        let connected = levee_frontend::gossip_connected(Arc::clone(peers), Arc::clone(sessions));
+        self.tasks.spawn("connected clients", connected);
+    }
+
+    fn monitor(
+        &self,
+        Core { peers, sessions, .. }: &Core,
+        streams: &Streams,
+        ports: &ClientPorts,
+    ) -> Result<Arc<Monitor>, StartError> {
+        for keyring in ports.keyrings() {
+            self.tasks
+                .spawn("certificates", Arc::<Keyring>::clone(keyring).watch_files(keyring::POLL_INTERVAL));
+        }
+        let leaves = LeafLinks::new(
+            &self.config,
+            self.addresses.leafnodes.clone(),
+            sessions,
+            peers,
+            &self.accept_gate,
+        );
+        Ok(Arc::new(Monitor {
+            id: self.server_id.clone(),
+            name: self.name.clone(),
+            active_config: Arc::clone(&self.active_config),
+            addresses: self.addresses.clone(),
+            keyring: ports.nats.keyring.clone(),
+            websocket_keyring: ports.websocket.as_ref().and_then(|port| port.keyring.clone()),
+            max_storage: self.max_storage,
+            accept_gate: self.accept_gate.clone(),
+            started: self.started,
+            clock: self.clock.clone(),
+            sessions: Arc::clone(sessions),
+            leaves: leaves.map_err(StartError::Tls)?,
+            peers: Arc::clone(peers),
+            jetstream: streams.jetstream.clone(),
+            scraper: monitor::prometheus::Scraper::default(),
+        }))
+    }
+
+    /// Serves the system account and the monitoring port.
+    fn start_monitoring(
+        &self,
+        monitor: &Arc<Monitor>,
+        console: Option<ConsoleFactory>,
+        listener: Option<TcpListener>,
+    ) -> Arc<System> {
+        let console = console.map(|build| build(Arc::clone(monitor))).unwrap_or_default();
+        let reports =
+            http::Monitoring::with_protocols(Arc::<Monitor>::clone(monitor), console, self.protocols.clone());
+        let system = System::start(Arc::clone(monitor), Arc::clone(&reports), &self.tasks);
+        if let Some(listener) = listener {
+            let (stopped, keyring) =
+                (self.stop.clone(), monitor.keyring.clone().filter(|_| self.config.https.is_some()));
+            self.tasks.spawn("monitoring", async move {
+                let until = async move { stopped.stopped().await };
+                if let Err(error) = http::serve(listener, keyring, reports, until).await {
+                    tracing::error!("monitoring stopped: {error}");
+                }
+            });
+        }
+        system
+    }
+
+    async fn wait_for_streams(&self, Streams { jetstream, proxy }: &Streams) {
+        let Some(jetstream) = jetstream else {
+            return OptionFuture::from(proxy.as_deref().map(Proxy::ready)).await.unwrap_or(());
+        };
+        // Cancel safe: both only wait. A stopping node need not become ready.
+        tokio::select! {
+            () = readiness::wait(jetstream) => {}
+            () = self.stop.stopped() => {}
+        }
+        store::report_unmigrated_streams(&self.config, jetstream);
+    }
+
+    fn start_frontends(&self, monitor: &Monitor, ports: ClientPorts) -> Frontends {
+        let ClientPorts { nats, websocket, leafnodes, protocols: mut ports } = ports;
+        let protocols = &self.protocols.protocols;
+        let nats = NatsPorts::new(
+            &self.config,
+            &self.addresses,
+            &monitor.sessions,
+            &self.accept_gate,
+            nats,
+            websocket,
+        );
+        nats.accept_leaves(&monitor.leaves);
+        let mut others = Vec::new();
+        for protocol in protocols.iter() {
+            let frontend =
+                ports.remove(protocol.key()).and_then(|port| protocol.frontend(self.parts(monitor, port)));
+            if let Some(path) = protocol.websocket_path() {
+                nats.route_websocket(
+                    path,
+                    frontend.as_ref().and_then(|frontend| frontend.websocket_acceptor()),
+                );
+            }
+            others.extend(frontend);
+        }
+        let leaves = LeafFrontend::new(Arc::clone(&monitor.leaves), leafnodes, protocols.leaf_subjects());
+        // NATS is first, because its reload changes the limits that the others read.
+        let mut frontends: Vec<Box<dyn Frontend>> = vec![Box::new(nats), Box::new(leaves)];
+        frontends.append(&mut others);
+        Frontends::start(frontends, &self.tasks)
+    }
+
+    fn parts(&self, monitor: &Monitor, port: Port) -> FrontendParts {
+        FrontendParts {
+            config: Arc::clone(&self.config),
+            port,
+            own_addresses: self.own_addresses.clone(),
+            gate: self.accept_gate.clone(),
+            sessions: Arc::clone(&monitor.sessions),
+            peers: Arc::clone(&monitor.peers),
+            jetstream: monitor.jetstream.clone(),
+        }
+    }
+}
