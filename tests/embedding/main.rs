@@ -1,6 +1,7 @@
 //! A program that embeds a server, written against the public items of commit 5e52818.
 #![allow(clippy::unwrap_used)]
 
+mod line;
 mod released_paths;
 
 use async_nats::jetstream::{self, stream};

@@ -4,6 +4,7 @@
 //! A rule is a function from text to findings, so that each is shown to find what it is for.
 
 mod endpoints;
+mod frontends;
 mod layers;
 
 use std::collections::BTreeMap;

@@ -26,6 +26,16 @@ pub struct Credentials<'a> {
     pub client: ClientDetails<'a>,
 }
 
+impl<'a> Credentials<'a> {
+    /// The field that may hold a JWT in a protocol that has none for it.
+    pub(crate) fn bearer(&self) -> &'a str {
+        match self.client.connection {
+            ConnectionType::Mqtt | ConnectionType::MqttWs => self.password,
+            _ => self.token,
+        }
+    }
+}
+
 /// A client's connection, which a JWT may restrict and an auth callout service sees.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClientDetails<'a> {

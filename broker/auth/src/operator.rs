@@ -10,7 +10,7 @@ use levee_config::operator::{AccountToken, Sentinel};
 use levee_protocol::time::Timestamp;
 
 use crate::callout::{self, Service};
-use crate::{ConnectionType, Credentials, ExternalAuth, Identity, Issued, Rejection, nkey};
+use crate::{Credentials, ExternalAuth, Identity, Issued, Rejection, nkey};
 
 /// How a port authenticates in operator mode.
 #[derive(Clone, Debug)]
@@ -82,9 +82,7 @@ impl OperatorAuth {
         if !given.jwt.is_empty() {
             return Some(given.jwt);
         }
-        let is_mqtt = matches!(given.client.connection, ConnectionType::Mqtt | ConnectionType::MqttWs);
-        let other = Some(if is_mqtt { given.password } else { given.token })
-            .filter(|text| jwt::has_nats_header(text));
+        let other = Some(given.bearer()).filter(|text| jwt::has_nats_header(text));
         other.or_else(|| self.default_sentinel.as_ref().map(|sentinel| sentinel.0.as_str()))
     }
 

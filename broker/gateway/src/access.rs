@@ -18,6 +18,7 @@ use levee_auth::users::{Credentials, Identity};
 use levee_auth::{Authenticator, ClientDetails, RecordedUsers, Rejection};
 use levee_config::Config;
 use levee_config::levee::EventGateway;
+use levee_frontend::admission::Admission;
 use levee_frontend::nats::Sessions;
 use levee_frontend::settings;
 use levee_protocol::api::Endpoint;
@@ -207,11 +208,11 @@ impl Client {
         name: &str,
         token_expires: Option<Timestamp>,
     ) -> Arc<Self> {
-        let limit = sessions.limits().of(&identity.account).within(identity.limits).max_payload;
-        let max_payload = limit.and_then(|max| usize::try_from(max).ok()).unwrap_or(1 << 20);
+        let admission = Admission::uncounted(sessions, &identity);
+        let max_payload = admission.max_payload();
         let mut user = local_user(sessions, &identity, max_payload + ANNOTATION_BYTES_MAX);
         name.clone_into(&mut user.client.name);
-        let throttle = sessions.rate_limits().of(&identity.account, &identity.user);
+        let throttle = admission.throttle().clone();
         let streams =
             Streams::start(sessions.router(), user, Options { timeout: TIMEOUT, ..Options::default() });
         Arc::new(Self {

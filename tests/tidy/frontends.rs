@@ -1,0 +1,85 @@
+//! A protocol is one crate: the code of the broker's other crates does not name it. Comments and tests are exempt.
+
+use crate::{SourceFile, code, demand_none, product_sources};
+
+/// In lowercase, without spaces and underscores. A plain "gateway" is a different feature of nats-server.
+const NAMES: &[&str] = &["mqtt", "sparkplug", "kafka", "eventgateway", "leveegateway"];
+
+/// The crates in `broker/` that are frontends, or that only those use or build on.
+const ABOVE: &[&str] = &["src/", "console/", "events/", "gateway/", "mqtt/"];
+
+/// Files in `broker/`, and why each may name a frontend. A new protocol needs none of these.
+const EXEMPT: &[(&str, &str)] = &[
+    ("config/src/mqtt.rs", "`Config::load` fills the released field"),
+    ("config/src/levee/event_gateway.rs", "`Config::load` fills the released field"),
+    ("config/src/lib.rs", "declares the released fields of `Config` and `Addresses`"),
+    ("config/src/levee.rs", "declares and fills the released field of `Levee`"),
+    ("config/src/options.rs", "passes the `mqtt` block to its parser"),
+    ("config/src/reload.rs", "lists every field of `Config`"),
+    ("config/src/frontends/released.rs", "presents the released fields as blocks"),
+    ("config/src/accounts.rs", "nats-server's `allowed_connection_types`"),
+    ("auth/src/credentials.rs", "nats-server's connection types, and what differs by them"),
+    ("auth/src/callout.rs", "nats-server's claims of an authorization request"),
+    ("router/src/sink.rs", "a released variant of `ConnectionKind`"),
+    ("jetstream/src/api/mod.rs", "lists every variant of `Endpoint`"),
+    ("jetstream/src/resources.rs", "a released error message"),
+    ("node/src/error.rs", "released variants of `StartError`"),
+    ("node/src/monitor/http.rs", "a released field of `ServerFacts`"),
+    ("node/src/monitor/mod.rs", "fills that field"),
+    ("node/src/monitor/http/connz.rs", "nats-server's `mqtt_client` field and filter"),
+    ("node/src/monitor/system/options.rs", "the same filter in a system request"),
+];
+
+fn named_frontends(file: &SourceFile) -> Vec<String> {
+    let Some(path) = file.path.strip_prefix("broker/") else { return Vec::new() };
+    if ABOVE.iter().any(|above| path.starts_with(above)) {
+        return Vec::new();
+    }
+    let findings = code(&file.text).into_iter().enumerate().filter_map(|(at, line)| {
+        let line = line.to_lowercase().replace([' ', '_'], "");
+        let name = NAMES.iter().find(|name| line.contains(**name))?;
+        Some(format!(
+            "{}:{}: only its own crate may name {name}; use a hook of `Protocol`",
+            file.path,
+            at + 1
+        ))
+    });
+    findings.collect()
+}
+
+#[test]
+fn the_broker_does_not_name_a_frontend() {
+    let is_exempt = |file: &SourceFile| EXEMPT.iter().any(|(path, _)| file.path == format!("broker/{path}"));
+
+    let sources = product_sources();
+    demand_none(
+        &sources.iter().filter(|file| !is_exempt(file)).flat_map(named_frontends).collect::<Vec<_>>(),
+    );
+}
+
+#[test]
+fn every_exemption_is_needed() {
+    let sources = product_sources();
+    let is_needed = |path: &str| {
+        sources.iter().any(|file| file.path == format!("broker/{path}") && !named_frontends(file).is_empty())
+    };
+
+    let needless = EXEMPT.iter().filter(|(path, _)| !is_needed(path));
+    demand_none(
+        &needless
+            .map(|(path, reason)| format!("{path} no longer needs its exemption: {reason}"))
+            .collect::<Vec<_>>(),
+    );
+}
+
+#[test]
+fn the_frontend_rule_finds_what_it_is_for() {
+    let findings = |path: &str, text: &str| {
+        named_frontends(&SourceFile { path: format!("broker/{path}"), text: text.to_owned() }).len()
+    };
+
+    assert_eq!(findings("node/src/a.rs", "let port = MqttPort::new();\nconfig.levee.event_gateway;\n"), 2);
+    assert_eq!(findings("router/src/a.rs", "const PREFIX: &str = \"$KAFKA.\";\n"), 1);
+    assert_eq!(findings("node/src/a.rs", "// MQTT does this.\nReport::Gatewayz\n"), 0);
+    assert_eq!(findings("mqtt/src/a.rs", "pub struct Mqtt;\n"), 0);
+}
