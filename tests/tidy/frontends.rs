@@ -28,6 +28,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("node/src/monitor/mod.rs", "fills that field"),
     ("node/src/monitor/http/connz.rs", "nats-server's `mqtt_client` field and filter"),
     ("node/src/monitor/system/options.rs", "the same filter in a system request"),
+    ("reports/src/connz.rs", "the same field in the report"),
 ];
 
 fn named_frontends(file: &SourceFile) -> Vec<String> {
