@@ -5,15 +5,21 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::{AbortHandle, JoinHandle};
 
 /// Spawns a task that lives until it ends, or the process does. `name` is what it does, for the log.
-#[allow(clippy::disallowed_methods, reason = "this is the door that the lint points to")]
 pub fn spawn<T: Send + 'static>(
     name: &'static str,
     task: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<Option<T>> {
+    spawn_boxed(name, Box::pin(task))
+}
+
+/// Takes a boxed future, because tokio's task code and several copies of the drop glue are compiled for each type of future.
+#[allow(clippy::disallowed_methods, reason = "this is the door that the lint points to")]
+fn spawn_boxed<T: Send + 'static>(name: &'static str, task: BoxFuture<'static, T>) -> JoinHandle<Option<T>> {
     tokio::spawn(async move {
         let ended = AssertUnwindSafe(task).catch_unwind().await;
         if let Err(panic) = &ended {
