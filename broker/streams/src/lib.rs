@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `append` | pipelined, ordered appends: of one message, of a batch, and of an atomic batch |
 //! | `read` | reads from a sequence or a time, single messages, and a stream's tail |
+//! | [`redrive`] | the rules by which a dead letter returns to its subject, which `levee redrive` shares |
 //! | `exchange` | a request with a reply subject of its own: for several responses, or under another API prefix |
 //!
 //! Management requests are the [`Call`]s of `levee_protocol::api::call`. The handle does not retry, because only the caller
@@ -18,6 +19,7 @@ mod append;
 mod error;
 mod exchange;
 mod read;
+pub mod redrive;
 #[cfg(test)]
 mod tests;
 

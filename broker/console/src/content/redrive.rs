@@ -1,16 +1,15 @@
 //! `/redrive`: publishes dead letters to their original subjects, and deletes them.
 //!
-//! It follows the rules of `levee redrive` and gives a message the same id, so a letter that one of them has published but not
-//! deleted is not stored twice.
+//! It follows [`levee_streams::redrive`], as `levee redrive` does.
 
 use axum::Json;
 use axum::body::Body;
 use http::StatusCode;
 use levee_gateway::{Client, Problem};
-use levee_protocol::api::{Endpoint, MessageDeleteRequest, MessageSelector, RetentionPolicy, call, code};
-use levee_protocol::ids::{ConsumerName, Seq, StreamName};
-use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
+use levee_protocol::api::{Endpoint, MessageDeleteRequest, MessageSelector, call};
+use levee_protocol::ids::{Seq, StreamName};
 use levee_streams::Message;
+use levee_streams::redrive::{DeadLetter, message_id};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -19,8 +18,6 @@ use crate::access::User;
 use crate::input::{self, LIMIT_MAX};
 
 const BODY_BYTES_MAX: usize = 16 << 10;
-/// Prefixes of the headers that a dead letter adds to the original message.
-const NOT_KEPT: [&str; 2] = ["levee-dead-", "nats-"];
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -49,7 +46,7 @@ pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Value>, 
     let created = client.streams.call(&call::stream_info(stream.as_str())).await?.created;
     let mut results = Vec::new();
     for seq in seqs {
-        let id = format!("levee.redrive.{stream}.{}.{seq}", created.0);
+        let id = message_id(stream.as_str(), created, Seq(seq));
         let outcome = match redrive(&client, &stream, seq, &id).await {
             Err(problem) if results.is_empty() => return Err(problem),
             outcome => outcome.unwrap_or_else(|problem| Outcome::Failed(problem.detail)),
@@ -65,59 +62,41 @@ pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Value>, 
 }
 
 async fn redrive(client: &Client, stream: &StreamName, seq: u64, id: &str) -> Result<Outcome, Problem> {
-    let Some(letter) = client.streams.get(stream.as_str(), MessageSelector::Seq(Seq(seq))).await? else {
+    let Some(stored) = client.streams.get(stream.as_str(), MessageSelector::Seq(Seq(seq))).await? else {
         return Ok(Outcome::Skipped("there is no such message".to_owned()));
     };
-    let headers = HeaderBlock(&letter.header);
-    let Some(subject) = headers.get_str("Levee-Dead-Subject") else {
-        return Ok(Outcome::Skipped("it has no Levee-Dead-Subject".to_owned()));
+    let letter = match DeadLetter::parse(&stored.header) {
+        Ok(letter) => letter,
+        Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
     };
-    let mut header = original_headers(headers);
-    header.push("Nats-Msg-Id", id);
-    if let Some(home) = headers.get_str("Levee-Dead-Stream").and_then(|name| StreamName::parse(name).ok())
-        && let Some(info) = client.streams.call_if_exists(&call::stream_info(home.as_str())).await?
+    let mut origin = None;
+    if let Some(name) = letter.origin()
+        && let Some(info) = client.streams.call_if_exists(&call::stream_info(name.as_str())).await?
     {
-        let consumer = headers.get_str("Levee-Dead-Consumer").and_then(|name| ConsumerName::parse(name).ok());
-        if let Some(consumer) = consumer.filter(|_| info.config.retention == RetentionPolicy::Interest)
-            && client
-                .streams
-                .call_if_exists(&call::consumer_info(home.as_str(), consumer.as_str()))
-                .await?
-                .is_none()
-        {
-            return Ok(Outcome::Skipped(format!(
-                "its stream would not keep it without consumer {consumer:?}"
-            )));
+        if let Some((consumer, reason)) = letter.required_consumer(info.config.retention) {
+            let request = call::consumer_info(name.as_str(), consumer.as_str());
+            if client.streams.call_if_exists(&request).await?.is_none() {
+                return Ok(Outcome::Skipped(reason.to_string()));
+            }
         }
-        // Its subject there may have been made by a transform, or be that of a stream from which it was copied.
-        header.push("Nats-Expected-Stream", home.as_str());
+        origin = Some(name);
     }
     let message = Message {
-        subject: subject.to_owned().into(),
-        header: header.finish().into(),
-        payload: letter.payload.clone(),
+        subject: letter.subject().to_vec().into(),
+        header: letter.header(id, origin.as_ref()).into(),
+        payload: stored.payload.clone(),
     };
     let ack = match store(client, message).await {
-        Err(problem) if problem.err_code == Some(code::STREAM_NOT_MATCH) => {
-            return Ok(Outcome::Skipped(format!("another stream than its own captures {subject:?}")));
-        }
+        Ok(ack) => ack,
         Err(problem) if problem.is(StatusCode::NOT_FOUND) => return Ok(Outcome::Skipped(problem.detail)),
-        ack => ack?,
+        Err(problem) => {
+            let reason = problem.err_code.and_then(|err_code| letter.skip_after(err_code));
+            return reason.map(|reason| Outcome::Skipped(reason.to_string())).ok_or(problem);
+        }
     };
     client
         .streams
         .call(&call::message_delete(stream.as_str(), &MessageDeleteRequest { seq, no_erase: false }))
         .await?;
     Ok(if ack.duplicate { Outcome::Duplicate } else { Outcome::Redriven })
-}
-
-fn original_headers(letter: HeaderBlock<'_>) -> HeaderBuilder {
-    let mut headers = HeaderBuilder::new();
-    for (name, value) in letter.iter() {
-        let name = String::from_utf8_lossy(name);
-        if !NOT_KEPT.iter().any(|prefix| name.to_ascii_lowercase().starts_with(prefix)) {
-            headers.push(&name, value);
-        }
-    }
-    headers
 }

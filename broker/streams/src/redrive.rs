@@ -1,0 +1,216 @@
+//! The rules by which a dead letter returns to its original subject. `levee redrive` and the web console both follow them.
+//!
+//! A redrive publishes the message, waits for the PubAck, and then deletes the dead letter. The message's id depends only on the
+//! dead letter, so a redrive that was interrupted before the deletion may be repeated, by any program.
+
+use levee_protocol::api::{RetentionPolicy, code};
+use levee_protocol::ids::{ConsumerName, Seq, StreamName};
+use levee_protocol::time::Timestamp;
+use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
+
+const CRLF: &[u8] = b"\r\n";
+const SUBJECT: &str = "Levee-Dead-Subject";
+const STREAM: &str = "Levee-Dead-Stream";
+const CONSUMER: &str = "Levee-Dead-Consumer";
+/// Marks a trigger's dead letter. No other trigger takes such a message.
+const TRIGGER: &str = "Levee-Trigger";
+/// The starts of the names of the headers that a dead letter adds to the original message, in any case.
+const ADDED: [&str; 2] = ["Levee-Dead-", "Nats-"];
+
+/// A stored message that names its original subject.
+#[derive(Clone, Copy, Debug)]
+pub struct DeadLetter<'a> {
+    header: HeaderBlock<'a>,
+    subject: &'a [u8],
+}
+
+/// Why a dead letter stays in its stream. The redrive continues with the next one.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+pub enum Skip {
+    /// The message is not a dead letter, or is a truncated one.
+    #[error("it has no {SUBJECT}")]
+    NoSubject,
+    /// No stream can have stored a message on this subject.
+    #[error("its {SUBJECT} is not a subject that a stream stores: '{0}'")]
+    InvalidSubject(String),
+    /// The stream has interest retention, so it would acknowledge the message and drop it.
+    #[error("its stream would not keep it without consumer '{0}'")]
+    ConsumerDeleted(ConsumerName),
+    /// Other triggers would pass over the event.
+    #[error("only its trigger would take it, and consumer '{0}' does not exist")]
+    TriggerDeleted(ConsumerName),
+    /// The subject belongs to a stream other than the original one.
+    #[error("another stream captures '{0}'")]
+    OtherStream(String),
+    /// The subject belongs to no stream.
+    #[error("no stream captures '{0}'")]
+    NoStream(String),
+}
+
+/// The `Nats-Msg-Id` of the redriven message. `created` is that of the stream of dead letters, because a stream that is created
+/// again uses the same sequences.
+#[must_use]
+pub fn message_id(stream: &str, created: Timestamp, seq: Seq) -> String {
+    format!("levee.redrive.{stream}.{}.{}", created.0, seq.0)
+}
+
+impl<'a> DeadLetter<'a> {
+    /// Reads the header block of a stored message.
+    pub fn parse(header: &'a [u8]) -> Result<Self, Skip> {
+        let header = HeaderBlock(header);
+        let letter = Self { header, subject: header.get(SUBJECT).ok_or(Skip::NoSubject)? };
+        if is_storable(letter.subject) {
+            Ok(letter)
+        } else {
+            Err(Skip::InvalidSubject(letter.subject_text()))
+        }
+    }
+
+    /// The subject to publish to. It has no white space.
+    #[must_use]
+    pub const fn subject(&self) -> &'a [u8] {
+        self.subject
+    }
+
+    /// The subject for display.
+    #[must_use]
+    pub fn subject_text(&self) -> String {
+        String::from_utf8_lossy(self.subject).replace(char::is_control, "\u{fffd}")
+    }
+
+    /// The stream that had the message. It may have been deleted since.
+    #[must_use]
+    pub fn origin(&self) -> Option<StreamName> {
+        StreamName::parse(self.header.get_str(STREAM)?).ok()
+    }
+
+    /// The consumer without which the message would be lost, given the retention of its [origin](Self::origin), and the reason
+    /// to report if that consumer does not exist.
+    #[must_use]
+    pub fn required_consumer(&self, retention: RetentionPolicy) -> Option<(ConsumerName, Skip)> {
+        let consumer = ConsumerName::parse(self.header.get_str(CONSUMER)?).ok()?;
+        if self.header.get(TRIGGER).is_some() {
+            return Some((consumer.clone(), Skip::TriggerDeleted(consumer)));
+        }
+        (retention == RetentionPolicy::Interest).then(|| (consumer.clone(), Skip::ConsumerDeleted(consumer)))
+    }
+
+    /// The header block to publish: the id, and then the original header lines, byte for byte and in their order.
+    ///
+    /// `origin` is the original stream if it still exists. No other stream then accepts the message: its subject may have been
+    /// made by a transform, or be that of a stream from which it was copied.
+    #[must_use]
+    pub fn header(&self, id: &str, origin: Option<&StreamName>) -> Vec<u8> {
+        let mut header = HeaderBuilder::new();
+        header.push("Nats-Msg-Id", id);
+        if let Some(origin) = origin {
+            header.push("Nats-Expected-Stream", origin.as_str());
+        }
+        let mut block = header.finish();
+        // The empty line that ends the block moves behind the original lines.
+        block.truncate(block.len() - CRLF.len());
+        for line in lines(self.header.0).skip(1).filter(|line| !line.is_empty() && !is_added(line)) {
+            block.extend_from_slice(line);
+            block.extend_from_slice(CRLF);
+        }
+        block.extend_from_slice(CRLF);
+        block
+    }
+
+    /// The reason to skip this dead letter if a stream has rejected it with this error. Other errors may affect all dead letters.
+    #[must_use]
+    pub fn skip_after(&self, err_code: u16) -> Option<Skip> {
+        (err_code == code::STREAM_NOT_MATCH).then(|| Skip::OtherStream(self.subject_text()))
+    }
+}
+
+/// The lines of a header block, without their ends.
+fn lines(block: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut start = 0;
+    memchr::memmem::find_iter(block, CRLF).map(move |end| {
+        let line = &block[start..end];
+        start = end + CRLF.len();
+        line
+    })
+}
+
+fn is_added(line: &[u8]) -> bool {
+    ADDED.iter().any(|start| {
+        line.get(..start.len()).is_some_and(|found| found.eq_ignore_ascii_case(start.as_bytes()))
+    })
+}
+
+/// Any client that may publish to the stream of dead letters can write the header. It must not make the user who redrives send a
+/// request to a server's API.
+fn is_storable(subject: &[u8]) -> bool {
+    let starts_with = |start: &str| subject.starts_with(start.as_bytes());
+    let is_request = starts_with("$SYS.REQ.")
+        || starts_with("$LEVEE.API.")
+        || (starts_with("$JS.") && !starts_with("$JS.EVENT."));
+    !subject.is_empty() && !is_request && !subject.iter().any(|byte| byte.is_ascii_whitespace() || *byte == 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn block(lines: &[u8]) -> Vec<u8> {
+        [b"NATS/1.0\r\n", lines, b"\r\n"].concat()
+    }
+
+    #[test]
+    fn a_message_returns_with_its_header_lines_unchanged_and_in_order() {
+        let stored = block(
+            b"Z: 1\r\nLevee-Dead-Subject: a\r\nN\xe4me:Jos\xe9 \r\nnats-rollup: all\r\nZ:  2\r\n\
+              levee-dead-Nats-Msg-Id: mine\r\nNats-Msg-Id: levee.dead.x\r\n",
+        );
+        let origin = StreamName::parse("S").unwrap();
+
+        let header = DeadLetter::parse(&stored).unwrap().header("id", Some(&origin));
+
+        let expected = b"Nats-Msg-Id: id\r\nNats-Expected-Stream: S\r\nZ: 1\r\nN\xe4me:Jos\xe9 \r\nZ:  2\r\n";
+        assert_eq!(header, block(expected));
+    }
+
+    #[test]
+    fn only_a_subject_that_a_stream_can_store_is_published_to() {
+        let parse = |subject: &str| {
+            DeadLetter::parse(&block(format!("{SUBJECT}: {subject}\r\n").as_bytes())).map(drop)
+        };
+
+        for subject in ["a.b", "$KV.B.k", "$JS.EVENT.ADVISORY.API"] {
+            assert_eq!(parse(subject), Ok(()));
+        }
+        for subject in
+            ["", "a b", "a\nPUB", "$JS.API.STREAM.DELETE.S", "$JS.hub.API.INFO", "$SYS.REQ.SERVER.PING"]
+        {
+            assert!(matches!(parse(subject), Err(Skip::InvalidSubject(_))), "{subject:?}");
+        }
+        assert_eq!(DeadLetter::parse(b"").map(drop), Err(Skip::NoSubject));
+    }
+
+    #[test]
+    fn the_consumer_is_required_by_interest_retention_and_by_triggers() {
+        let reason = |lines: &str, retention| {
+            let stored = block(format!("{SUBJECT}: a\r\n{CONSUMER}: c\r\n{lines}").as_bytes());
+            DeadLetter::parse(&stored).unwrap().required_consumer(retention).map(|(_, reason)| reason)
+        };
+        let name = || ConsumerName::parse("c").unwrap();
+
+        assert_eq!(reason("", RetentionPolicy::Limits), None);
+        assert_eq!(reason("", RetentionPolicy::Interest), Some(Skip::ConsumerDeleted(name())));
+        assert_eq!(
+            reason("Levee-Trigger: c\r\n", RetentionPolicy::Limits),
+            Some(Skip::TriggerDeleted(name()))
+        );
+    }
+
+    #[test]
+    fn only_a_rejection_by_another_stream_is_a_reason_to_skip() {
+        let stored = block(b"Levee-Dead-Subject: a\r\n");
+        let letter = DeadLetter::parse(&stored).unwrap();
+
+        assert_eq!(letter.skip_after(code::STREAM_NOT_MATCH), Some(Skip::OtherStream("a".to_owned())));
+        assert_eq!(letter.skip_after(code::WRONG_LAST_SEQUENCE), None);
+    }
+}
