@@ -56,7 +56,8 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-console", &["levee-gateway"]),
     ("levee-mqtt", &["levee-node"]),
     ("levee-broker", &["levee-gateway", "levee-mqtt"]),
-    ("levee-connect", &["levee-events"]),
+    ("levee-client", &["levee-protocol"]),
+    ("levee-connect", &["levee-client", "levee-events"]),
     ("levee-cli", &["levee-broker", "levee-console", "levee-mqtt", "levee-connect"]),
 ];
 

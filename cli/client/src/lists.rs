@@ -1,0 +1,66 @@
+//! Lists that take several pages.
+
+use levee_protocol::api::{Call, ConsumerInfo, NamesRequest, StreamInfo, call};
+
+use crate::{Client, Error};
+
+/// One response to a list request.
+pub(crate) struct Page<T> {
+    pub(crate) total: usize,
+    pub(crate) items: Vec<T>,
+    /// The names of the items that did not respond.
+    pub(crate) missing: Vec<String>,
+}
+
+impl Client {
+    /// The names of all streams, or of those whose subjects overlap `subject`.
+    pub async fn stream_names(&self, subject: Option<&str>) -> Result<Vec<String>, Error> {
+        let subject = subject.unwrap_or_default();
+        let request = |page| call::stream_names(&NamesRequest { subject: subject.to_owned(), ..page });
+        self.list(request, |names| Ok(Page { total: names.total, items: names.streams, missing: Vec::new() }))
+            .await
+    }
+
+    /// All streams. Fails if one of them has no leader.
+    pub async fn streams(&self) -> Result<Vec<StreamInfo>, Error> {
+        self.list(
+            |page| call::stream_list(&page),
+            |list| Ok(Page { total: list.total, items: list.streams, missing: list.missing }),
+        )
+        .await
+    }
+
+    /// All consumers of a stream, sorted by name. Fails if one of them has no leader.
+    pub async fn consumers(&self, stream: &str) -> Result<Vec<ConsumerInfo>, Error> {
+        let listed = self.list(
+            |page| call::consumer_list(stream, &page),
+            |list| Ok(Page { total: list.total, items: list.consumers, missing: list.missing }),
+        );
+        let mut consumers = listed.await?;
+        consumers.sort_by(|one, other| one.name.cmp(&other.name));
+        // A consumer that is created meanwhile moves another one to the next page.
+        consumers.dedup_by(|one, other| one.name == other.name);
+        Ok(consumers)
+    }
+
+    pub(crate) async fn list<R, T>(
+        &self,
+        request: impl Fn(NamesRequest) -> Call<R>,
+        read: impl Fn(R) -> Result<Page<T>, Error>,
+    ) -> Result<Vec<T>, Error> {
+        let mut all = Vec::new();
+        loop {
+            let next = request(NamesRequest { offset: all.len() as i64, ..NamesRequest::default() });
+            let response = self.call(next).await?;
+            let Page { total, items, missing } = read(response)?;
+            if !missing.is_empty() {
+                return Err(Error::Incomplete(missing));
+            }
+            let is_last = items.is_empty() || all.len() + items.len() >= total;
+            all.extend(items);
+            if is_last {
+                return Ok(all);
+            }
+        }
+    }
+}
