@@ -3,6 +3,7 @@
 use anyhow::{Context as _, bail};
 use async_nats::jetstream::{self, kv};
 use bytes::Bytes;
+use levee_client::Client;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -12,18 +13,26 @@ use crate::nats;
 const WRITE_ATTEMPTS: usize = 3;
 
 /// Opens the bucket, and creates it if it does not exist.
-pub(crate) async fn open(jetstream: &jetstream::Context, settings: &Settings) -> anyhow::Result<kv::Store> {
-    if let Ok(store) = jetstream.get_key_value(settings.bucket.clone()).await {
+pub(crate) async fn open(client: &Client, settings: &Settings) -> anyhow::Result<kv::Store> {
+    if let Ok(store) = open_existing(client, &settings.bucket).await {
         return Ok(store);
     }
     let config = kv::Config {
         bucket: settings.bucket.clone(),
         description: "Leases and positions of levee connect".to_owned(),
         history: 1,
-        num_replicas: nats::replicas(jetstream, settings.replicas),
+        num_replicas: nats::replicas(client, settings.replicas),
         ..kv::Config::default()
     };
-    jetstream.create_key_value(config).await.with_context(|| format!("open bucket {}", settings.bucket))
+    context(client).create_key_value(config).await.with_context(|| format!("open bucket {}", settings.bucket))
+}
+
+pub(crate) async fn open_existing(client: &Client, bucket: &str) -> anyhow::Result<kv::Store> {
+    context(client).get_key_value(bucket).await.with_context(|| format!("open bucket {bucket}"))
+}
+
+fn context(client: &Client) -> jetstream::Context {
+    jetstream::with_prefix(client.nats().clone(), client.prefix())
 }
 
 /// A key with a JSON value, and the revision that this instance last read or wrote.

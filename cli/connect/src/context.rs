@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use async_nats::jetstream;
+use levee_client::Client;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -18,8 +18,7 @@ pub(crate) struct Context<'a> {
     pub(crate) status: &'a Status,
     /// A connection of this run alone. A server stops reading from a client whose stream is overloaded, which must not
     /// delay the lease or other connectors.
-    pub(crate) jetstream: jetstream::Context,
-    pub(crate) api_prefix: &'a str,
+    pub(crate) client: Client,
     pub(crate) open_inbox: Option<&'a OpenInbox>,
     pub(crate) stopping: watch::Receiver<bool>,
     pub(crate) lease_expiry: watch::Receiver<Instant>,

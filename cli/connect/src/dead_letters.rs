@@ -1,9 +1,8 @@
 //! Stores a record that its destination will never accept. The connector does not continue until that has succeeded.
 
 use anyhow::{Context as _, anyhow};
-use async_nats::jetstream::stream;
-use async_nats::{Request, RequestErrorKind};
 use bytes::Bytes;
+use levee_protocol::api::{StreamConfig, call};
 use tokio::time::sleep;
 
 use crate::backoff::Backoff;
@@ -95,27 +94,24 @@ fn letter(connector: &str, message: &Message, reason: &str, extent: Extent) -> (
 }
 
 async fn publish(cx: &Context<'_>, subject: &str, id: &str, (headers, payload): (Headers, Bytes)) -> Outcome {
-    let client = cx.jetstream.client();
-    let (headers, header_bytes) = headers.for_publish(id, None);
-    if header_bytes + payload.len() > client.max_payload() {
+    let header = headers.for_publish(id, None);
+    if header.len() + payload.len() > cx.client.nats().max_payload() {
         return Outcome::TooLarge("it exceeds max_payload".to_owned());
     }
-    let request = Request::new().headers(headers).payload(payload).timeout(Some(ACK_TIMEOUT));
-    match client.send_request(subject.to_owned(), request).await {
-        Ok(reply) => Outcome::of(&reply),
-        Err(error) if error.kind() == RequestErrorKind::NoResponders => Outcome::no_responders(),
-        Err(error) => Outcome::Failed(error.to_string()),
-    }
+    Outcome::of(cx.client.with_timeout(ACK_TIMEOUT).publish(subject.to_owned(), header, payload).await)
 }
 
 async fn create_default_stream(cx: &Context<'_>) -> anyhow::Result<()> {
-    let config = stream::Config {
+    let what = || format!("create stream {DEFAULT_STREAM} for a dead letter");
+    if cx.client.find(call::stream_info(DEFAULT_STREAM)).await.with_context(what)?.is_some() {
+        return Ok(());
+    }
+    let config = StreamConfig {
         name: DEFAULT_STREAM.to_owned(),
-        description: Some("Dead letters of levee connect".to_owned()),
+        description: "Dead letters of levee connect".to_owned(),
         subjects: vec![format!("{DEFAULT_PREFIX}.>")],
-        num_replicas: nats::replicas(&cx.jetstream, cx.settings.replicas),
-        ..stream::Config::default()
+        num_replicas: nats::replicas(&cx.client, cx.settings.replicas).try_into()?,
+        ..StreamConfig::default()
     };
-    let created = cx.jetstream.get_or_create_stream(config).await;
-    created.map(drop).with_context(|| format!("create stream {DEFAULT_STREAM} for a dead letter"))
+    cx.client.call(call::stream_create(&config)).await.map(drop).with_context(what)
 }

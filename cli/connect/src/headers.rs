@@ -2,12 +2,9 @@
 
 use std::borrow::Cow;
 
-use async_nats::{HeaderMap, HeaderValue, header};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
-use serde::Deserialize as _;
-use serde::de::value::{Error, StringDeserializer};
 
 /// Marks a value that is not a line of text.
 const BINARY: &str = "base64:";
@@ -18,7 +15,7 @@ const NOT_IN_NAMES: &AsciiSet = &CONTROLS.add(b' ').add(b':');
 const RESERVED: [&str; 3] = ["nats-", "levee-", "kafka-"];
 const RENAMED: &str = "Source-";
 
-/// Headers in their order, which a [`HeaderMap`] does not keep. Each is a line break, a name, a colon, a space and a value.
+/// Headers in their order, which the map of async-nats does not keep. Each is a line break, a name, a colon, a space and a value.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Headers(String);
 
@@ -53,19 +50,15 @@ impl Headers {
         self.0.len()
     }
 
-    /// The headers of a publish, and the size of their block, which counts toward `max_payload`.
-    pub(crate) fn for_publish(&self, id: &str, previous_id: Option<&str>) -> (HeaderMap, usize) {
+    /// The header block of a publish. Its size counts toward `max_payload`.
+    pub(crate) fn for_publish(&self, id: &str, previous_id: Option<&str>) -> Vec<u8> {
         let mut lines = Self(String::with_capacity(self.0.len() + 2 * id.len() + 64));
-        lines.0.extend([id, &self.0]);
+        lines.0.extend(["NATS/1.0\r\nNats-Msg-Id: ", id, &self.0]);
         if let Some(previous_id) = previous_id {
             lines.append("Nats-Expected-Last-Msg-Id", previous_id);
         }
-        let bytes = "NATS/1.0\r\nNats-Msg-Id: \r\n\r\n".len() + lines.bytes();
-        // async-nats writes a map in random order, so all lines go into its only value. Deserializing is the one way to make
-        // a value with line breaks; `append` has checked each line.
-        let value = HeaderValue::deserialize(StringDeserializer::<Error>::new(lines.0));
-        let value = value.expect("any string deserializes as a header value");
-        (HeaderMap::from_iter([(header::NATS_MESSAGE_ID, value)]), bytes)
+        lines.0.push_str("\r\n\r\n");
+        lines.0.into_bytes()
     }
 }
 

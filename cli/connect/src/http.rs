@@ -61,7 +61,11 @@ fn respond(path: &str, statuses: &Statuses) -> Response<Full<Bytes>> {
             (status, "application/json", format!("{body}\n"))
         }
         "/metrics" => (StatusCode::OK, "text/plain; version=0.0.4", statuses.metrics()),
-        _ => (StatusCode::NOT_FOUND, "text/plain", "there are /healthz and /metrics\n".to_owned()),
+        _ => (
+            StatusCode::NOT_FOUND,
+            "text/plain",
+            "not found; the paths are /healthz and /metrics\n".to_owned(),
+        ),
     };
     let mut response = Response::new(Full::from(body));
     *response.status_mut() = status;

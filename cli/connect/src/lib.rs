@@ -99,9 +99,8 @@ pub async fn run_with_inbox(
 /// Lets a connector that has stopped at a gap continue, in whichever instance holds its lease. Returns what was accepted.
 pub async fn accept_gap(config: &Config, nats: &Nats, connector: &str) -> anyhow::Result<String> {
     ensure!(config.names().any(|name| name == connector), "the file has no connector {connector:?}");
-    let (jetstream, bucket) = (nats.connect(connector, "accept").await?, &config.settings.bucket);
-    let store =
-        jetstream.get_key_value(bucket.clone()).await.with_context(|| format!("open bucket {bucket}"))?;
+    let client = nats.connect(connector, "accept").await?;
+    let store = bucket::open_existing(&client, &config.settings.bucket).await?;
     let mut position = Key::position(store, connector);
     let gap = Gap::read(&mut position).await?;
     gap.with_context(|| format!("connector {connector} has not stopped at a gap"))?

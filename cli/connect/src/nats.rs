@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
-use async_nats::{ConnectOptions, Event, ServerAddr, jetstream};
+use async_nats::{ConnectOptions, Event, ServerAddr};
 use futures::future::BoxFuture;
+use levee_client::Client;
 
 /// Three unanswered pings close a connection.
 const PING_INTERVAL: Duration = Duration::from_secs(3);
@@ -23,7 +24,7 @@ pub struct Nats {
 impl Nats {
     /// Opens a connection that fails over to another server, but closes if none is reachable. One that reconnected for
     /// ever would send its buffered publishes after any outage, when another instance may long have stored them.
-    pub(crate) async fn connect(&self, connector: &str, purpose: &str) -> anyhow::Result<jetstream::Context> {
+    pub(crate) async fn connect(&self, connector: &str, purpose: &str) -> anyhow::Result<Client> {
         let name = connector.to_owned();
         let options = (self.options)()
             .await?
@@ -37,12 +38,12 @@ impl Nats {
                 }
                 std::future::ready(())
             });
-        let client = options.connect(self.servers.clone()).await.context("connect to NATS")?;
-        Ok(jetstream::with_prefix(client, &self.api_prefix))
+        let nats = options.connect(self.servers.clone()).await.context("connect to NATS")?;
+        Ok(Client::new(nats, self.api_prefix.as_str()))
     }
 }
 
 /// The replicas of the bucket and of the dead-letter stream: as configured, or else three in a cluster.
-pub(crate) fn replicas(jetstream: &jetstream::Context, configured: Option<usize>) -> usize {
-    configured.unwrap_or_else(|| if jetstream.client().server_info().cluster.is_some() { 3 } else { 1 })
+pub(crate) fn replicas(client: &Client, configured: Option<usize>) -> usize {
+    configured.unwrap_or_else(|| if client.nats().server_info().cluster.is_some() { 3 } else { 1 })
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::jetstream::kv;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -36,8 +37,10 @@ pub(crate) struct Supervisor {
 
 impl Supervisor {
     /// Returns when the process is stopping.
-    pub(crate) async fn run(self) {
-        self.retry(|| self.hold_lease()).await;
+    ///
+    /// Boxed, because the body of an `async fn` is compiled in the crate that awaits it, and this one includes all connectors.
+    pub(crate) fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move { self.retry(|| self.hold_lease()).await })
     }
 
     async fn retry<F: Future<Output = anyhow::Result<()>>>(&self, attempt: impl Fn() -> F) {
@@ -83,8 +86,8 @@ impl Supervisor {
     }
 
     async fn acquire_lease(&self) -> anyhow::Result<(kv::Store, Lease)> {
-        let jetstream = self.nats.connect(&self.connector.name, "lease").await?;
-        let store = bucket::open(&jetstream, &self.settings).await?;
+        let client = self.nats.connect(&self.connector.name, "lease").await?;
+        let store = bucket::open(&client, &self.settings).await?;
         let key = Key::new(store.clone(), format!("lease.{}", self.connector.name));
         Ok((store, Lease::acquire(key, &self.instance, self.settings.lease, &self.status).await?))
     }
@@ -122,8 +125,7 @@ impl Supervisor {
             connector: &self.connector,
             settings: &self.settings,
             status: &self.status,
-            jetstream: self.nats.connect(&self.connector.name, "data").await?,
-            api_prefix: &self.nats.api_prefix,
+            client: self.nats.connect(&self.connector.name, "data").await?,
             open_inbox: self.open_inbox.as_deref(),
             stopping: self.stopping.clone(),
             lease_expiry: expiry.clone(),

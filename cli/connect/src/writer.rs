@@ -12,9 +12,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
-use async_nats::{Client, StatusCode, Subscriber};
+use async_nats::{Client, Subscriber};
 use futures::StreamExt as _;
-use serde::Deserialize;
+use levee_client::{Error, header_map, pub_ack};
+use levee_protocol::api::call::PubAckResponse;
+use levee_protocol::api::code;
+use levee_protocol::ids::Seq;
 use tokio::time::{sleep, timeout};
 
 use crate::backoff::Backoff;
@@ -30,7 +33,7 @@ pub(crate) const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 const RECONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 /// The JetStream errors for a message, and for its headers, that are too large.
-const TOO_LARGE: [u32; 2] = [10054, 10097];
+const TOO_LARGE: [u16; 2] = [code::MESSAGE_EXCEEDS_MAXIMUM, code::HEADER_EXCEEDS_MAXIMUM];
 
 type Partition = VecDeque<Message>;
 
@@ -67,7 +70,7 @@ pub(crate) struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub(crate) async fn new(cx: &'a Context<'a>) -> anyhow::Result<Self> {
-        let client = cx.jetstream.client();
+        let client = cx.client.nats().clone();
         let inbox = client.new_inbox();
         let replies = client.subscribe(format!("{inbox}.*")).await.context("subscribe to PubAcks")?;
         Ok(Self { cx, client, inbox, replies, sent: 0, chain_len_max: BATCH_MESSAGES_MAX })
@@ -116,7 +119,7 @@ impl<'a> Writer<'a> {
         let (first, mut chain_lens) = (self.sent, Vec::with_capacity(partitions.len()));
         for partition in partitions.iter_mut() {
             let sent = timeout(SEND_TIMEOUT, self.send_chain(partition)).await;
-            chain_lens.push(sent.ok().context("the NATS server does not read")??);
+            chain_lens.push(sent.ok().context("the NATS server has stopped reading from the connection")??);
         }
         let mut outcomes = self.receive(first, connects).await?.into_iter();
         let (mut failure, mut longest_broken) = (None, None);
@@ -150,8 +153,8 @@ impl<'a> Writer<'a> {
         let mut previous: Option<&str> = None;
         for message in partition.iter_mut().take(self.chain_len_max) {
             let (Some(subject), None) = (&message.subject, &message.defect) else { break };
-            let (headers, header_bytes) = message.headers.for_publish(&message.id, previous);
-            let bytes = header_bytes + message.payload.len();
+            let header = message.headers.for_publish(&message.id, previous);
+            let bytes = header.len() + message.payload.len();
             if bytes > max_payload {
                 if previous.is_none() {
                     message.defect =
@@ -161,7 +164,12 @@ impl<'a> Writer<'a> {
             }
             let reply = format!("{}.{}", self.inbox, self.sent);
             self.client
-                .publish_with_reply_and_headers(subject.clone(), reply, headers, message.payload.clone())
+                .publish_with_reply_and_headers(
+                    subject.clone(),
+                    reply,
+                    header_map(header)?,
+                    message.payload.clone(),
+                )
                 .await
                 .context("the connection to NATS is closed")?;
             self.sent += 1;
@@ -185,7 +193,7 @@ impl<'a> Writer<'a> {
             if let Some(outcome @ None) =
                 number.and_then(|number| outcomes.get_mut(number.checked_sub(first)?))
             {
-                *outcome = Some(Outcome::of(&reply));
+                *outcome = Some(Outcome::of(pub_ack(&reply)));
                 missing -= 1;
             }
         }
@@ -210,38 +218,19 @@ pub(crate) enum Outcome {
 }
 
 impl Outcome {
-    pub(crate) fn of(reply: &async_nats::Message) -> Self {
-        #[derive(Deserialize)]
-        struct PubAck {
-            error: Option<Rejection>,
-            #[serde(default)]
-            seq: u64,
-            #[serde(default)]
-            duplicate: bool,
-        }
-        #[derive(Deserialize)]
-        struct Rejection {
-            #[serde(default)]
-            err_code: u32,
-            description: String,
-        }
-
-        if reply.status == Some(StatusCode::NO_RESPONDERS) {
-            return Self::no_responders();
-        }
-        match serde_json::from_slice(&reply.payload) {
-            Ok(PubAck { error: Some(error), .. }) if TOO_LARGE.contains(&error.err_code) => {
+    pub(crate) fn of(response: Result<PubAckResponse<'_>, Error>) -> Self {
+        match response {
+            Err(Error::Api(error)) if TOO_LARGE.contains(&error.err_code) => {
                 Self::TooLarge(error.description)
             }
-            Ok(PubAck { error: Some(error), .. }) => Self::Failed(error.description),
-            Ok(PubAck { seq: 0, .. }) | Err(_) => Self::Failed("the response is not a PubAck".to_owned()),
-            Ok(PubAck { duplicate: true, .. }) => Self::Duplicate,
+            Err(Error::Api(error)) => Self::Failed(error.description),
+            Err(Error::Malformed(_)) | Ok(PubAckResponse { seq: Seq(0), .. }) => {
+                Self::Failed("the response is not a PubAck".to_owned())
+            }
+            Err(error) => Self::Failed(error.to_string()),
+            Ok(PubAckResponse { duplicate: true, .. }) => Self::Duplicate,
             Ok(_) => Self::Stored,
         }
-    }
-
-    pub(crate) fn no_responders() -> Self {
-        Self::Failed("no stream captures the subject, or the stream has no leader".to_owned())
     }
 
     fn is_stored(&self) -> bool {

@@ -118,7 +118,7 @@ async fn produce(cx: &Context<'_>, producer: &mut Producer<'_>, batch: &[Deliver
             let again: Vec<&Delivery> = failed.iter().map(|(message, _)| *message).collect();
             let (name, count) = (&cx.connector.name, again.len());
             tracing::warn!(
-                "connector {name}: the topic refuses a timestamp, so {count} records get the current time"
+                "connector {name}: the topic rejected a timestamp, so {count} records get the current time"
             );
             *producer = Producer::new(producer.spec)?;
             failed = producer.send(cx, &again, Time::Now).await?;
@@ -235,7 +235,8 @@ impl<'a> Producer<'a> {
                     }
                     Err(_) if Instant::now() < next_report => {}
                     Err(_) => {
-                        cx.status.fail(&self.errors.explain(anyhow!("Kafka does not acknowledge")));
+                        cx.status
+                            .fail(&self.errors.explain(anyhow!("Kafka has not acknowledged the records")));
                         next_report += REQUEST_TIMEOUT;
                     }
                 }

@@ -56,15 +56,15 @@ pub(super) fn fetch<C: ClientContext>(
         ))?;
         rd::rd_kafka_DescribeTopics(handle, collection.0, options.0, queue.0);
         let event = Owned(rd::rd_kafka_queue_poll(queue.0, 2 * timeout_ms), rd::rd_kafka_event_destroy);
-        ensure!(!event.0.is_null(), "Kafka does not describe its topics");
+        ensure!(!event.0.is_null(), "Kafka returned no topic descriptions");
         check(rd::rd_kafka_event_error(event.0))?;
         let result = rd::rd_kafka_event_DescribeTopics_result(event.0);
-        ensure!(!result.is_null(), "Kafka does not describe its topics");
+        ensure!(!result.is_null(), "Kafka returned no topic descriptions");
         let (mut count, mut ids) = (0, BTreeMap::new());
         let descriptions = rd::rd_kafka_DescribeTopics_result_topics(result, &raw mut count);
         for index in 0..count {
             let description = *descriptions.add(index);
-            ensure!(!description.is_null(), "Kafka does not describe all topics");
+            ensure!(!description.is_null(), "Kafka returned an incomplete list of topic descriptions");
             let topic = CStr::from_ptr(rd::rd_kafka_TopicDescription_name(description)).to_string_lossy();
             let error = rd::rd_kafka_TopicDescription_error(description);
             if !error.is_null() {

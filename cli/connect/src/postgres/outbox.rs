@@ -208,9 +208,7 @@ impl Progress<'_> {
         if new.reuses_ids {
             self.position.begin_history();
             let (name, suffix) = (self.name, &self.position.history);
-            tracing::warn!(
-                "connector {name}: the table uses ids again, so message ids now end with {suffix}"
-            );
+            tracing::warn!("connector {name}: the table reuses ids, so message ids now end with {suffix}");
         }
         let open = snapshot.open.into_iter().filter(|txid| *txid < end).collect();
         self.position.poll = Some(Poll {

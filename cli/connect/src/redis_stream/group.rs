@@ -220,7 +220,7 @@ fn array(value: Value) -> anyhow::Result<Vec<Value>> {
     match value {
         Value::Array(values) => Ok(values),
         Value::Nil => Ok(Vec::new()),
-        _ => bail!("Redis sent something else where an array was expected"),
+        _ => bail!("Redis sent an unexpected response: expected an array"),
     }
 }
 
@@ -228,14 +228,14 @@ fn bytes(value: Value) -> anyhow::Result<Bytes> {
     match value {
         Value::BulkString(bytes) => Ok(bytes.into()),
         Value::SimpleString(text) => Ok(text.into()),
-        _ => bail!("Redis sent something else where a string was expected"),
+        _ => bail!("Redis sent an unexpected response: expected a string"),
     }
 }
 
 fn number(value: &Value) -> anyhow::Result<u64> {
     match value {
         Value::Int(number) => Ok((*number).try_into()?),
-        _ => bail!("Redis sent something else where a number was expected"),
+        _ => bail!("Redis sent an unexpected response: expected a number"),
     }
 }
 

@@ -65,7 +65,7 @@ impl Position {
                 *self = Self { history: History::another(), ..self.at(last_delivered) };
                 let suffix = &self.history;
                 tracing::warn!(
-                    "connector {connector}: Redis went back in time, so message ids now end with {suffix}"
+                    "connector {connector}: Redis was reset to an earlier state, so message ids now end with {suffix}"
                 );
             }
             Ordering::Greater => {

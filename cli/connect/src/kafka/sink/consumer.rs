@@ -3,17 +3,15 @@
 //! A consumer redelivers unacknowledged messages behind newer ones, so every run begins by resetting it to its ack floor, and a
 //! missing or repeated delivery ends the run.
 
-use std::time::Duration;
-
 use anyhow::{Context as _, bail, ensure};
-use async_nats::jetstream::consumer::{AckPolicy, pull};
 use async_nats::{Client, Subject};
 use bytes::Bytes;
-use levee_protocol::api::AckReply;
-use levee_protocol::time::Timestamp;
+use levee_protocol::api::{
+    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, Endpoint, PullRequest, call,
+};
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBlock;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::Spec;
@@ -24,7 +22,7 @@ use crate::raw::{Inbox, ParsingInbox, Received};
 use crate::writer::{ACK_TIMEOUT, BATCH_BYTES_MAX};
 
 const BATCH_MESSAGES_MAX: usize = 1000;
-const PULL_TIMEOUT: Duration = Duration::from_secs(1);
+const PULL_TIMEOUT: Nanos = Nanos::from_secs(1);
 
 /// A message of the stream.
 pub(super) struct Delivery {
@@ -64,22 +62,22 @@ impl<'a> Consumer<'a> {
         let stream = &spec.stream.value;
         let name = spec.consumer.as_ref().map_or(&cx.connector.name, |name| &name.value);
         let what = || format!("consumer {name} of stream {stream}");
-        let config = pull::Config {
-            durable_name: Some(name.clone()),
+        let config = ConsumerConfig {
+            durable_name: name.clone(),
             ack_policy: AckPolicy::Explicit,
             filter_subjects: spec.filter_subjects.iter().map(|filter| filter.value.clone()).collect(),
             max_ack_pending: BATCH_MESSAGES_MAX as i64,
-            ..pull::Config::default()
+            ..ConsumerConfig::default()
         };
-        let mut consumer = cx.jetstream.create_consumer_on_stream(config, stream).await.with_context(what)?;
+        let request = ConsumerCreateRequest { stream_name: stream.clone(), config, ..Default::default() };
+        cx.client.call(call::consumer_create(&request)).await.with_context(what)?;
         cx.ensure_lease()?;
-        consumer.reset(None).await.with_context(what)?;
-        let created = Timestamp(consumer.cached_info().created.unix_timestamp_nanos().try_into()?);
+        let created = cx.client.call(call::consumer_reset(stream, name, 0)).await.with_context(what)?.created;
         let saved =
             key.read::<Position>().await?.filter(|saved| saved.stream == *stream && saved.consumer == *name);
         let sent = saved.as_ref().and_then(|saved| saved.sent);
 
-        let client = cx.jetstream.client();
+        let client = cx.client.nats().clone();
         let inbox_prefix = client.new_inbox();
         let subject = format!("{inbox_prefix}.*");
         let inbox = match cx.open_inbox {
@@ -93,7 +91,7 @@ impl<'a> Consumer<'a> {
             client,
             inbox,
             inbox_prefix,
-            next_subject: format!("{}.CONSUMER.MSG.NEXT.{stream}.{name}", cx.api_prefix),
+            next_subject: cx.client.subject(&Endpoint::ConsumerNext.target(&[stream, name])),
             requests: 0,
             delivered: 0,
             key,
@@ -106,11 +104,16 @@ impl<'a> Consumer<'a> {
     pub(super) async fn pull(&mut self) -> anyhow::Result<Vec<Delivery>> {
         let (mut batch, bytes_max) = (Vec::new(), BATCH_BYTES_MAX + self.client.max_payload());
         // Reaching `max_bytes` has a status too. Any other recurs in the next request.
-        self.request(json!({ "no_wait": true, "max_bytes": bytes_max }), BATCH_MESSAGES_MAX, &mut batch)
-            .await?;
+        let available = PullRequest {
+            batch: BATCH_MESSAGES_MAX as i64,
+            no_wait: true,
+            max_bytes: bytes_max as i64,
+            ..PullRequest::default()
+        };
+        self.request(&available, &mut batch).await?;
+        let next = PullRequest { batch: 1, expires: PULL_TIMEOUT, ..PullRequest::default() };
         if batch.is_empty()
-            && let Some(status) =
-                self.request(json!({ "expires": PULL_TIMEOUT.as_nanos() as u64 }), 1, &mut batch).await?
+            && let Some(status) = self.request(&next, &mut batch).await?
             && !matches!(HeaderBlock(&status).status(), Some((404 | 408, _)))
         {
             bail!("the pull request ended with {}", status.trim_ascii().escape_ascii());
@@ -126,20 +129,17 @@ impl<'a> Consumer<'a> {
     /// Adds the messages of one pull request to an empty batch. Returns the status that ended it, if any.
     async fn request(
         &mut self,
-        mut body: Value,
-        count: usize,
+        request: &PullRequest,
         batch: &mut Vec<Delivery>,
     ) -> anyhow::Result<Option<Bytes>> {
         self.requests += 1;
-        body["batch"] = count.into();
-        let (own, bytes_max) =
-            (format!("{}.{}", self.inbox_prefix, self.requests), body["max_bytes"].as_u64());
+        let own = format!("{}.{}", self.inbox_prefix, self.requests);
         self.inbox
-            .request(self.next_subject.clone(), own.clone(), body.to_string())
+            .request(self.next_subject.clone(), own.clone(), String::from_utf8(request.encode())?)
             .await
             .context("pull from NATS")?;
         let mut bytes = 0;
-        while batch.len() < count && bytes_max.is_none_or(|max| bytes < max) {
+        while (batch.len() as i64) < request.batch && (request.max_bytes == 0 || bytes < request.max_bytes) {
             let received = timeout(ACK_TIMEOUT, self.inbox.receive())
                 .await
                 .ok()
@@ -156,7 +156,7 @@ impl<'a> Consumer<'a> {
                 info.consumer_seq == self.delivered && info.attempt == 1,
                 "the consumer delivered out of order, so it is reset to its ack floor"
             );
-            bytes += (subject.len() + reply.len() + header.len() + payload.len()) as u64;
+            bytes += (subject.len() + reply.len() + header.len() + payload.len()) as i64;
             let (sequence, time) = (info.stream_seq.0, info.timestamp);
             let reply = String::from_utf8_lossy(&reply).into_owned().into();
             batch.push(Delivery { sequence, time, subject, header, payload, reply });
@@ -180,7 +180,7 @@ impl<'a> Consumer<'a> {
             )
         } else if batch.iter().any(reuses_sequence) {
             format!(
-                "stream {stream} uses sequences again that Kafka already has, as after a restore or a promotion"
+                "stream {stream} reuses sequences that Kafka already has, as after a restore or a promotion"
             )
         } else {
             return Ok(());
