@@ -94,10 +94,10 @@ impl Dev {
     async fn run_nodes(self) -> anyhow::Result<()> {
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
-        let (said, mut heard) = mpsc::channel(1024);
+        let (sender, mut log_events) = mpsc::channel(1024);
         // Resolved once, because the binary may be rebuilt while the nodes run.
         let program = std::env::current_exe().context("can not find this program")?;
-        let launcher = Launcher { program, debug: self.debug, log_events: said };
+        let launcher = Launcher { program, debug: self.debug, log_events: sender };
         let control = Control::listen(&self.dir).await?;
         let layout = if self.has_sites() { layout::two_sites } else { layout::one_cluster };
         let mut members = Vec::new();
@@ -106,13 +106,13 @@ impl Dev {
             members.push(Member { spec, process, was_removed: false, restart_at: None });
         }
         let result = tokio::select! {
-            result = self.watch(&launcher, &control, &mut members, &mut heard) => result,
+            result = self.watch(&launcher, &control, &mut members, &mut log_events) => result,
             _ = interrupt.recv() => Ok(()),
             _ = terminate.recv() => Ok(()),
         };
         drop(launcher);
         eprintln!("\nlevee dev: stopping");
-        stop(&mut members, &mut heard).await;
+        stop(&mut members, &mut log_events).await;
         result
     }
 
@@ -126,7 +126,7 @@ impl Dev {
         launcher: &Launcher,
         control: &Control,
         members: &mut [Member],
-        heard: &mut mpsc::Receiver<LogEvent>,
+        log_events: &mut mpsc::Receiver<LogEvent>,
     ) -> anyhow::Result<()> {
         let https: Vec<u16> = members.iter().map(|member| member.spec.ports.http).collect();
         let ready = timeout(READY_WITHIN, healthy(https));
@@ -136,7 +136,7 @@ impl Dev {
             let next_return =
                 members.iter().enumerate().filter_map(|(at, member)| Some((member.restart_at?, at))).min();
             tokio::select! {
-                said = heard.recv() => match said {
+                event = log_events.recv() => match event {
                     Some(LogEvent::Line(at, line)) => {
                         members[at].was_removed |= line.contains(REMOVED);
                         show(at, &members[at].spec.name, &line);
@@ -146,7 +146,7 @@ impl Dev {
                     Some(LogEvent::Closed(at, _)) => {
                         let status = members[at].end_status().await;
                         if waiting {
-                            bail!("node {} ended by itself ({status}); its last lines are above", members[at].spec.name);
+                            bail!("node {} exited unexpectedly ({status}); its last log lines are above", members[at].spec.name);
                         }
                         self.ended(&mut members[at], &status);
                     }
@@ -181,9 +181,12 @@ impl Dev {
         if member.was_removed {
             eprintln!("levee dev: node {name} has left the cluster ({status})");
         } else if self.has_sites() {
-            eprintln!("levee dev: node {name} ended ({status}); `levee dev start {name}` starts it again");
+            eprintln!("levee dev: node {name} exited ({status}); `levee dev start {name}` starts it again");
         } else {
-            eprintln!("levee dev: node {name} ended ({status}); it returns in {} s", RESTART_DELAY.as_secs());
+            eprintln!(
+                "levee dev: node {name} exited ({status}); it restarts in {} s",
+                RESTART_DELAY.as_secs()
+            );
             member.restart_at = Some(Instant::now() + RESTART_DELAY);
         }
     }
@@ -270,7 +273,7 @@ impl Launcher {
         member.restart_at = None;
         member.process = self.spawn(at, &member.spec)?;
         let pid = member.process.id().unwrap_or_default();
-        eprintln!("levee dev: node {} is started again, pid {pid}", member.spec.name);
+        eprintln!("levee dev: node {} was started again, pid {pid}", member.spec.name);
         Ok(())
     }
 }
@@ -284,17 +287,17 @@ async fn sleep_until(due: Option<Instant>) {
 
 /// Reads a node's log line by line until its end.
 #[allow(clippy::disallowed_methods, reason = "the named tasks are the broker's; these only copy lines")]
-fn listen(at: usize, pid: Option<u32>, stderr: tokio::process::ChildStderr, said: mpsc::Sender<LogEvent>) {
+fn listen(at: usize, pid: Option<u32>, stderr: tokio::process::ChildStderr, sender: mpsc::Sender<LogEvent>) {
     tokio::spawn(async move {
         let mut reader = BufReader::new(stderr);
         let mut line = Vec::new();
         // Send errors are ignored: the node is being stopped, and its log must not block it.
         while matches!(reader.read_until(b'\n', &mut line).await, Ok(1..)) {
             let text = String::from_utf8_lossy(&line).trim_end().to_owned();
-            said.send(LogEvent::Line(at, text)).await.ok();
+            sender.send(LogEvent::Line(at, text)).await.ok();
             line.clear();
         }
-        said.send(LogEvent::Closed(at, pid)).await.ok();
+        sender.send(LogEvent::Closed(at, pid)).await.ok();
     });
 }
 
@@ -324,7 +327,7 @@ async fn is_healthy(port: u16) -> std::io::Result<bool> {
     Ok(answer.ends_with(b" 200"))
 }
 
-async fn stop(members: &mut [Member], heard: &mut mpsc::Receiver<LogEvent>) {
+async fn stop(members: &mut [Member], log_events: &mut mpsc::Receiver<LogEvent>) {
     for member in members.iter() {
         let pid = member.process.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
         if let Some(pid) = pid {
@@ -334,8 +337,8 @@ async fn stop(members: &mut [Member], heard: &mut mpsc::Receiver<LogEvent>) {
     }
     let all_ended = async {
         // Their logs end when they do.
-        while let Some(said) = heard.recv().await {
-            if let LogEvent::Line(at, line) = said {
+        while let Some(event) = log_events.recv().await {
+            if let LogEvent::Line(at, line) = event {
                 show(at, &members[at].spec.name, &line);
             }
         }

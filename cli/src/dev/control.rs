@@ -96,12 +96,12 @@ impl Request {
         let connect = async { UnixStream::connect(Address::of(dir)?.path()).await };
         let mut stream = connect.await.with_context(|| {
             format!(
-                "no `levee dev` runs in {}; run this where it was started, or pass its --dir",
+                "no `levee dev` is running in {}; run this command where it was started, or pass its --dir",
                 dir.display()
             )
         })?;
         write(&mut stream, self).await?;
-        let response: Response = read(&mut stream).await.context("`levee dev` ended without a response")?;
+        let response: Response = read(&mut stream).await.context("`levee dev` exited without a response")?;
         response.map_err(anyhow::Error::msg)
     }
 }
@@ -112,7 +112,7 @@ async fn wait_until_healthy(dir: &Path, targets: &[String]) -> anyhow::Result<Ve
         let nodes = Request::Status.send(dir).await?;
         let mut is_ready = true;
         for node in nodes.iter().filter(|node| node.is_among(targets)) {
-            ensure!(node.pid.is_some(), "node {} ended; the output of `levee dev` says why", node.name);
+            ensure!(node.pid.is_some(), "node {} exited; the output of `levee dev` says why", node.name);
             let peers = || nodes.iter().filter(|peer| peer.cluster == node.cluster);
             let has_quorum = 2 * peers().filter(|peer| peer.pid.is_some()).count() > peers().count();
             is_ready &= !has_quorum || is_healthy(node.ports.http).await.unwrap_or(false);
@@ -137,7 +137,7 @@ impl Control {
         let address = std::fs::create_dir_all(dir).and_then(|()| Address::of(dir));
         let address = address.with_context(|| format!("can not create {}", dir.display()))?;
         if UnixStream::connect(address.path()).await.is_ok() {
-            bail!("another `levee dev` runs in {}; stop it, or choose another --dir", dir.display());
+            bail!("another `levee dev` is running in {}; stop it, or choose another --dir", dir.display());
         }
         // A process that was killed leaves its socket behind.
         let _ = std::fs::remove_file(address.path());

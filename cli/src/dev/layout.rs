@@ -45,7 +45,7 @@ pub(super) fn one_cluster(dir: &Path, first_port: u16) -> anyhow::Result<Vec<Nod
         std::fs::write(
             &file,
             format!(
-                "# `levee dev` writes this file anew at each start.\nlevee {{\n  {CONSOLE}\n  {}\n}}\n",
+                "# `levee dev` overwrites this file at each start.\nlevee {{\n  {CONSOLE}\n  {}\n}}\n",
                 gateway(&ports)
             ),
         )
@@ -106,7 +106,7 @@ impl SiteNode {
         let [route_tls, link_tls] =
             ["  ", "    "].map(|indent| tls_block(certificates, &self.subject(), indent));
         format!(
-            r#"# `levee dev --sites 2` writes this file anew at each start.
+            r#"# `levee dev --sites 2` overwrites this file at each start.
 server_name: {name}
 listen: "127.0.0.1:{client}"
 http: "127.0.0.1:{http}"
