@@ -113,7 +113,7 @@ fn open_inbox(connection: &Connection) -> anyhow::Result<Option<OpenInbox>> {
 
 impl Inbox for RawClient {
     fn request(&mut self, subject: String, reply: String, body: String) -> BoxFuture<'_, anyhow::Result<()>> {
-        Box::pin(async move { self.publish(&subject, &reply, &body).await })
+        Box::pin(async move { self.publish(&subject, &reply, body.as_bytes()).await })
     }
 
     fn receive(&mut self) -> BoxFuture<'_, anyhow::Result<Received>> {

@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use async_nats::{Client, ConnectOptions, ServerAddr, jetstream};
+use async_nats::{Client, ConnectOptions, ServerAddr};
+use futures::future::BoxFuture;
+use levee_protocol::api::call;
 use levee_protocol::api::duration_text::parse_duration;
 
 use self::context::Context;
@@ -76,6 +78,12 @@ impl Connection {
         Self { no_context: true, ..self.clone() }
     }
 
+    /// Like [`Self::connect`], for a command that uses the JetStream API.
+    pub(crate) async fn client(&self, name: &str) -> anyhow::Result<levee_client::Client> {
+        let prefix = self.api_prefix()?;
+        Ok(levee_client::Client::new(self.connect(name).await?, prefix))
+    }
+
     /// Connects to any of the servers. `name` is the client name that monitoring shows.
     pub(crate) async fn connect(&self, name: &str) -> anyhow::Result<Client> {
         self.connect_to(self.servers()?, name).await
@@ -89,27 +97,30 @@ impl Connection {
     }
 
     /// Connects to any of `servers`, with the credentials in the flags or the context.
-    pub(crate) async fn connect_to(&self, servers: Vec<ServerAddr>, name: &str) -> anyhow::Result<Client> {
-        let shown: Vec<String> =
-            servers.iter().map(|server| format!("{}:{}", server.host(), server.port())).collect();
-        let options = self.options().await?.name(name);
-        options.connect(servers).await.with_context(|| format!("connect to {}", shown.join(", ")))
+    ///
+    /// Boxed, because the future is large, and every command's future would contain it and its drop glue.
+    pub(crate) fn connect_to<'a>(
+        &'a self,
+        servers: Vec<ServerAddr>,
+        name: &'a str,
+    ) -> BoxFuture<'a, anyhow::Result<Client>> {
+        Box::pin(async move {
+            let shown: Vec<String> =
+                servers.iter().map(|server| format!("{}:{}", server.host(), server.port())).collect();
+            let options = self.options().await?.name(name);
+            options.connect(servers).await.with_context(|| format!("connect to {}", shown.join(", ")))
+        })
     }
 
     /// What the subjects of JetStream API requests start with, without the final dot: `$JS.API` by default.
     pub(crate) fn api_prefix(&self) -> anyhow::Result<String> {
         let context = self.load_context()?;
         let of = |domain: Option<&String>, prefix: Option<&String>| {
-            given(domain).map(|domain| format!("$JS.{domain}.API")).or_else(|| given(prefix))
+            given(domain).map(|domain| call::domain_prefix(&domain)).or_else(|| given(prefix))
         };
         let prefix = of(self.js_domain.as_ref(), self.js_api_prefix.as_ref())
             .or_else(|| of(Some(&context.jetstream_domain), Some(&context.jetstream_api_prefix)));
-        Ok(prefix.as_deref().unwrap_or("$JS.API").trim_end_matches('.').to_owned())
-    }
-
-    /// The JetStream API behind `client`, with the prefix of [`Self::api_prefix`].
-    pub(crate) fn jetstream(&self, client: Client) -> anyhow::Result<jetstream::Context> {
-        Ok(jetstream::with_prefix(client, &self.api_prefix()?))
+        Ok(prefix.as_deref().unwrap_or(call::DEFAULT_PREFIX).trim_end_matches('.').to_owned())
     }
 
     /// How long to wait for a response.

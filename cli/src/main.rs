@@ -2,7 +2,7 @@
 //! rolling upgrades, and, under the name `nats-server`, stands in for that server.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-mod api;
+mod api_error;
 mod apply;
 mod certs;
 mod check;
@@ -39,6 +39,7 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
+use futures::future::LocalBoxFuture;
 use levee_broker::config::{LEVEE_VERSION, NATS_VERSION};
 
 // Many threads allocate and free buffers of many sizes, and the system allocator does not return that memory.
@@ -111,6 +112,11 @@ fn run(command: &str, work: impl Future<Output = anyhow::Result<()>>) -> ExitCod
 
 /// Like [`run`], for a command whose result is its exit code.
 fn run_with_exit_code(command: &str, work: impl Future<Output = anyhow::Result<ExitCode>>) -> ExitCode {
+    block_on(command, Box::pin(work))
+}
+
+/// Takes a boxed future, so that the runtime's loop is compiled once and not for each command.
+fn block_on(command: &str, work: LocalBoxFuture<'_, anyhow::Result<ExitCode>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.context("can not start").and_then(|runtime| runtime.block_on(work)) {
         Ok(exit_code) => exit_code,

@@ -1,7 +1,7 @@
 //! `levee migrate`: copies the streams of an account from a running nats-server, follows it, and cuts over.
 //!
 //! Each stream is copied into a standby that this command feeds through the import endpoint, and the cut-over promotes the
-//! standbys. The command keeps no state of its own: a standby's last sequence and lineage say where a new run goes on.
+//! standbys. The command keeps no state of its own: a standby's last sequence and lineage say where a new run continues.
 //!
 //! | file | job |
 //! |---|---|
@@ -10,11 +10,11 @@
 //! | [`copy`] | brings one standby up to date |
 //! | [`observation`] | reads a stream's state on the source, and notices when clients change it |
 //! | [`reader`], [`pull`] | read messages from either side |
+//! | [`side`] | sends requests to the source or the target, and decides which failures to retry |
 //! | [`standby`] | sends updates to the target |
 //! | [`removals`], [`consumers`], [`sources`] | find out what a stream has removed, and where its consumers and sources are |
 //! | [`verify`] | compares both sides |
 
-mod api;
 mod consumers;
 mod copy;
 mod migration;
@@ -25,6 +25,7 @@ mod pull;
 mod reader;
 mod removals;
 mod report;
+mod side;
 mod sources;
 mod standby;
 mod verify;
@@ -34,10 +35,10 @@ use std::time::Duration;
 
 use levee_protocol::ids::StreamName;
 
-use self::api::Api;
 use self::migration::Migration;
 use self::operator::Operator;
 use self::report::{Report, State};
+use self::side::Side;
 use crate::connection::{Connection, duration};
 use crate::progress::confirm;
 
@@ -47,7 +48,7 @@ const SOURCE: &str = "Source";
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Without --once or --cutover, the command follows the source until you type `cutover` or send it SIGUSR1.\n\
-                        It can be stopped at any time, and a new run goes on where it was."
+                        It can be stopped at any time, and a new run continues where it stopped."
 )]
 pub(crate) struct Migrate {
     /// Migrate only this stream; may be repeated. Buckets are KV_<name> and OBJ_<name>.
@@ -163,8 +164,8 @@ impl Source {
 
 /// What all parts of a migration share.
 struct Sides {
-    source: Api,
-    target: Api,
+    source: Side,
+    target: Side,
     options: Migrate,
 }
 
@@ -186,8 +187,8 @@ impl Migrate {
     }
 
     async fn migrate_into(self, report: &mut Report) -> anyhow::Result<()> {
-        let source = Api::connect("source", self.source.connection(self.target.timeout)).await?;
-        let target = Api::connect("target", self.target.clone()).await?;
+        let source = Side::connect("source", self.source.connection(self.target.timeout)).await?;
+        let target = Side::connect("target", self.target.clone()).await?;
         let sides = Sides { source, target, options: self };
         let options = &sides.options;
         let names = plan::check(&sides, report).await?;

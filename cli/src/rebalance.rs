@@ -1,7 +1,7 @@
 //! `levee rebalance`: shows a plan that evens out the servers' replicas, and carries it out a few moves at a time.
 
-pub(crate) mod api;
 mod moves;
+pub(crate) mod placement;
 mod report;
 
 use std::process::ExitCode;
@@ -11,7 +11,6 @@ use levee_protocol::api::rebalance::{RebalancePlan, ReplicaMove};
 use serde::Serialize;
 
 use self::moves::{Mover, Skipped};
-use crate::api::Api;
 use crate::connection::Connection;
 use crate::progress::{self, Visibility};
 
@@ -53,12 +52,12 @@ impl Rebalance {
     }
 
     async fn rebalance(&self) -> anyhow::Result<()> {
-        let api = Api::connect(&self.connection, "levee rebalance").await?;
-        let mut mover = Mover::new(&api, self.concurrency.into(), Visibility::silent_if(self.json));
+        let client = self.connection.client("levee rebalance").await?;
+        let mut mover = Mover::new(&client, self.concurrency.into(), Visibility::silent_if(self.json));
         if !self.dry_run {
             mover.wait_for_earlier_moves().await?;
         }
-        let plan = api::plan(&api).await?;
+        let plan = placement::plan(&client).await?;
         if !self.json {
             print!("{}", report::plan(&plan));
         }
@@ -68,7 +67,7 @@ impl Rebalance {
             mover.perform(&next.moves).await?;
             // A move that was refused would be planned again and again.
             while next.truncated && mover.skipped.is_empty() {
-                next = api::plan(&api).await?;
+                next = placement::plan(&client).await?;
                 mover.perform(&next.moves).await?;
             }
             if !self.json {

@@ -6,11 +6,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use levee_protocol::api::Endpoint;
+use levee_client::Client;
+use levee_protocol::api::call;
 use levee_protocol::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use serde::Serialize;
 
-use crate::api::Api;
 use crate::connection::Connection;
 use crate::progress;
 use crate::table::{print, printable};
@@ -18,7 +18,7 @@ use crate::table::{print, printable};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RUN_AGAIN: &str = "the recovery is not complete; run the command again";
 
-/// Continue with the surviving servers after a quorum is lost for good.
+/// Continue with the surviving servers after a quorum is permanently lost.
 ///
 /// Start every server that still works, and connect to one of them. All others are removed from the cluster and can never
 /// return. If the recovery is interrupted, run the command again.
@@ -52,8 +52,8 @@ impl Recover {
     }
 
     async fn recover(&self) -> anyhow::Result<()> {
-        let api = Api::connect(&self.connection, "levee recover").await?;
-        let plan: RecoveryPlan = api.system(Endpoint::RecoverPlan).await?;
+        let client = self.connection.client("levee recover").await?;
+        let plan = client.call(call::recover_plan()).await?;
         if !self.json {
             print(&report::plan(&plan));
         }
@@ -63,8 +63,8 @@ impl Recover {
             }
             progress::confirm("Recover the cluster? This can't be undone.", self.yes)?;
             let request = RecoveryRequest { servers: plan.servers.clone() };
-            let status = api.system_with(Endpoint::RecoverStart, &request).await?;
-            self.follow(&api, status).await?;
+            let status = client.call(call::recover_start(&request)).await?;
+            self.follow(&client, status).await?;
         }
         if self.json {
             let outcome = Outcome { recovered: !self.dry_run, plan: &plan };
@@ -75,7 +75,7 @@ impl Recover {
         Ok(())
     }
 
-    async fn follow(&self, api: &Api, mut status: RecoveryStatus) -> anyhow::Result<()> {
+    async fn follow(&self, client: &Client, mut status: RecoveryStatus) -> anyhow::Result<()> {
         let mut shown = String::new();
         loop {
             match status {
@@ -89,7 +89,7 @@ impl Recover {
                 RecoveryStatus::Running { .. } => {}
             }
             tokio::time::sleep(POLL_INTERVAL).await;
-            let polled = api.system(Endpoint::RecoverStatus).await.ok();
+            let polled = client.call(call::recover_status()).await.ok();
             status = polled.context(
                 "the server stopped responding; run the command again to see whether it has finished",
             )?;

@@ -5,13 +5,12 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use async_nats::{Client, StatusCode};
 use futures::StreamExt as _;
+use levee_client::Error;
 use levee_reports::decode;
 use levee_reports::system::Response;
 use levee_reports::varz::Varz;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
-
-use crate::api::{Unanswered, send};
 
 /// A server that responded.
 pub(crate) struct Responder {
@@ -66,9 +65,9 @@ impl Responder {
     /// One report, such as `JSZ`, as it was sent.
     pub(crate) async fn report(&self, client: &Client, kind: &str, options: &Value) -> anyhow::Result<Value> {
         let subject = format!("$SYS.REQ.SERVER.{}.{kind}", self.id);
-        let payload = match send(client, subject, options.to_string().into()).await {
-            Err(error) if Unanswered::of(&error).is_some() => bail!("no response to {kind}"),
-            payload => payload?,
+        let payload = match client.request(subject, options.to_string().into()).await.map_err(Error::from) {
+            Err(error) if error.is_unanswered() => bail!("no response to {kind}"),
+            response => response?.payload,
         };
         let Response { data, error, .. } = response(&payload)?;
         if let Some(error) = error {

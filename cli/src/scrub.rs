@@ -5,12 +5,12 @@ mod report;
 
 use std::process::ExitCode;
 
-use levee_protocol::api::Endpoint;
-use levee_protocol::api::scrub::{ScrubRequest, ScrubStatus, ServerScrub};
+use levee_client::Client;
+use levee_protocol::api::call;
+use levee_protocol::api::scrub::{ScrubRequest, ServerScrub};
 use serde::Serialize;
 
 use self::report::Verdict;
-use crate::api::Api;
 use crate::connection::Connection;
 use crate::progress::Visibility;
 use crate::table;
@@ -56,13 +56,13 @@ impl Scrub {
     }
 
     async fn scrub(&self) -> anyhow::Result<ExitCode> {
-        let api = Api::connect(&self.connection, "levee scrub").await?;
+        let client = self.connection.client("levee scrub").await?;
         let (servers, text): (_, fn(&[ServerScrub]) -> String) = if self.stop {
-            (api.system::<ScrubStatus>(Endpoint::ScrubStop).await?.servers, report::status)
+            (client.call(call::scrub_stop()).await?.servers, report::status)
         } else if self.status {
-            (status(&api).await?, report::status)
+            (status(&client).await?, report::status)
         } else {
-            (self.run_pass(&api).await?, report::result)
+            (self.run_pass(&client).await?, report::result)
         };
         let result = Verdict::of(&servers);
         if self.json {
@@ -77,18 +77,18 @@ impl Scrub {
         Ok(result.exit_code())
     }
 
-    async fn run_pass(&self, api: &Api) -> anyhow::Result<Vec<ServerScrub>> {
+    async fn run_pass(&self, client: &Client) -> anyhow::Result<Vec<ServerScrub>> {
         let request = ScrubRequest {
             stream: self.stream.clone().unwrap_or_default(),
             account: self.account.clone().unwrap_or_default(),
         };
         // An unset shell variable must not start a pass over everything.
         anyhow::ensure!(self.stream.is_none() || !request.stream.is_empty(), "the stream's name is empty");
-        let started: ScrubStatus = api.system_with(Endpoint::ScrubStart, &request).await?;
-        follow::until_done(api, started.servers, Visibility::silent_if(self.json)).await
+        let started = client.call(call::scrub_start(&request)).await?;
+        follow::until_done(client, started.servers, Visibility::silent_if(self.json)).await
     }
 }
 
-async fn status(api: &Api) -> anyhow::Result<Vec<ServerScrub>> {
-    Ok(api.system::<ScrubStatus>(Endpoint::ScrubStatus).await?.servers)
+async fn status(client: &Client) -> anyhow::Result<Vec<ServerScrub>> {
+    Ok(client.call(call::scrub_status()).await?.servers)
 }

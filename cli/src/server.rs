@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use indicatif::HumanBytes;
+use levee_client::Client;
 use levee_protocol::api::rebalance::{MovingStream, ServerLoad};
-use levee_protocol::api::upgrade::UpgradeStatus;
-use levee_protocol::api::{Endpoint, ServerPeerRequest};
+use levee_protocol::api::{Call, ServerPeerRequest, call};
 use serde::Serialize;
-use serde::de::IgnoredAny;
 use tokio::time::Instant;
 
-use crate::api::{Api, explain_unavailable};
+use crate::api_error::explain_unavailable;
 use crate::connection::Connection;
 use crate::progress::{self, Progress, Unit, Visibility};
-use crate::rebalance::api as placement;
+use crate::rebalance::placement;
 use crate::table::{count, print, printable};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -31,7 +30,7 @@ pub(crate) enum Server {
     ///
     /// Give it the tag `!jetstream` first, or it may get new replicas. Fails if some replicas have no other server to go to.
     Drain(Target),
-    /// Remove a server from the cluster for good, whether it is lost or still running.
+    /// Remove a server from the cluster permanently, whether it is lost or still running.
     ///
     /// A running server hands over its replicas and exits. It can return only with an empty store directory.
     Remove(Target),
@@ -84,15 +83,16 @@ impl Server {
 
 impl Target {
     async fn drain(&self) -> anyhow::Result<()> {
-        let api = Api::connect(&self.connection, "levee server drain").await?;
-        let mut outcome = self.outcome(self.load(&api).await?);
+        let client = self.connection.client("levee server drain").await?;
+        let mut outcome = self.outcome(self.load(&client).await?);
         let name = printable(&self.name);
         self.show(&outcome.holdings());
         if self.dry_run {
             return self.finish(&outcome, "");
         }
-        self.change(&api, Endpoint::ServerEvacuate, &format!("Move the replicas off {name}?")).await?;
-        let remaining = self.load(&api).await?.replicas;
+        self.change(&client, call::server_evacuate(&self.peer()), &format!("Move the replicas off {name}?"))
+            .await?;
+        let remaining = self.load(&client).await?.replicas;
         outcome.remaining_replicas = Some(remaining);
         let moved = count(outcome.replicas.saturating_sub(remaining), "replica");
         self.finish(&outcome, &format!("{} {moved}.\n", if self.no_wait { "Moving" } else { "Moved" }))?;
@@ -105,9 +105,9 @@ impl Target {
     }
 
     async fn remove(&self) -> anyhow::Result<()> {
-        let api = Api::connect(&self.connection, "levee server remove").await?;
-        let mut outcome = self.outcome(self.load(&api).await?);
-        let builds = api.system::<UpgradeStatus>(Endpoint::UpgradeStatus).await?.servers;
+        let client = self.connection.client("levee server remove").await?;
+        let mut outcome = self.outcome(self.load(&client).await?);
+        let builds = client.call(call::upgrade_status()).await?.servers;
         let unreplicated =
             builds.iter().find(|build| build.name == self.name).map_or(0, |build| build.unreplicated_streams);
         outcome.unreplicated_streams = Some(unreplicated);
@@ -123,12 +123,12 @@ impl Target {
             return self.finish(&outcome, "");
         }
         let question = format!("Remove {name}? It can never rejoin with its store directory.");
-        self.change(&api, Endpoint::ServerRemove, &question).await?;
+        self.change(&client, call::server_remove(&self.peer()), &question).await?;
         self.finish(&outcome, &format!("Removed {name}. A replacement needs an empty store directory.\n"))
     }
 
-    async fn load(&self, api: &Api) -> anyhow::Result<ServerLoad> {
-        let servers = placement::plan(api).await?.servers;
+    async fn load(&self, client: &Client) -> anyhow::Result<ServerLoad> {
+        let servers = placement::plan(client).await?.servers;
         let names: Vec<&str> = servers.iter().map(|server| server.name.as_str()).collect();
         let found = servers.iter().find(|server| server.name == self.name).cloned();
         found.with_context(|| {
@@ -168,26 +168,29 @@ impl Target {
         Ok(())
     }
 
-    async fn change(&self, api: &Api, endpoint: Endpoint, question: &str) -> anyhow::Result<()> {
+    fn peer(&self) -> ServerPeerRequest {
+        ServerPeerRequest { peer: self.name.clone(), ..ServerPeerRequest::default() }
+    }
+
+    async fn change(&self, client: &Client, request: Call<()>, question: &str) -> anyhow::Result<()> {
         progress::confirm(question, self.yes)?;
-        let request = ServerPeerRequest { peer: self.name.clone(), ..ServerPeerRequest::default() };
-        let response = api.system_with::<IgnoredAny>(endpoint, &request).await;
+        let response = client.call(request).await;
         response.map_err(|error| explain_unavailable(error, "the cluster has no meta leader"))?;
         if self.no_wait {
             return Ok(());
         }
-        self.follow_moves(api)
+        self.follow_moves(client)
             .await
             .context("the change was made; its moves continue when the cluster recovers")
     }
 
     /// Waits until no stream is moving. Errors are retried, because a removed server may be the one that this command is
     /// connected to, or the meta leader.
-    async fn follow_moves(&self, api: &Api) -> anyhow::Result<()> {
+    async fn follow_moves(&self, client: &Client) -> anyhow::Result<()> {
         let progress = Progress::new("Moving", Unit::Count("streams"), 0, Visibility::silent_if(self.json));
         let (mut total, mut last_success) = (0, Instant::now());
         loop {
-            match placement::status(api).await.and_then(|status| self.active_moves(&status.moving)) {
+            match placement::status(client).await.and_then(|status| self.active_moves(&status.moving)) {
                 Ok(0) => return Ok(()),
                 Ok(left) => {
                     (total, last_success) = (total.max(left), Instant::now());

@@ -3,11 +3,12 @@
 use std::process::ExitCode;
 
 use anyhow::Context as _;
-use levee_protocol::api::Endpoint;
+use levee_client::Client;
+use levee_protocol::api::call;
 use levee_protocol::api::skip::{SkipRequest, SkipResponse};
 use levee_protocol::ids::StreamName;
 
-use crate::api::{Api, explain_unavailable};
+use crate::api_error::explain_unavailable;
 use crate::connection::Connection;
 use crate::progress::confirm;
 
@@ -38,8 +39,8 @@ impl Skip {
 
     async fn skip(&self) -> anyhow::Result<()> {
         StreamName::parse(&self.stream).with_context(|| format!("stream name {:?}", self.stream))?;
-        let api = Api::connect(&self.connection, "levee skip").await?;
-        let mut response = self.request(&api, &SkipRequest::default()).await?;
+        let client = self.connection.client("levee skip").await?;
+        let mut response = self.request(&client, &SkipRequest::default()).await?;
         if !self.json {
             print!("{}", self.describe(&response));
         }
@@ -47,11 +48,11 @@ impl Skip {
             if self.json && !self.yes {
                 eprint!("{}", self.describe(&response));
             }
-            confirm("Remove these messages for good?", self.yes)?;
-            response = self.request(&api, &SkipRequest { confirmed: response.lost }).await?;
+            confirm("Remove these messages permanently?", self.yes)?;
+            response = self.request(&client, &SkipRequest { confirmed: response.lost }).await?;
             match (self.json, response.skipped) {
                 (true, _) => {}
-                (false, true) => println!("Removed. Consumers go on with the next message."),
+                (false, true) => println!("Removed. Consumers continue with the next message."),
                 (false, false) => println!("No message is lost any more."),
             }
         }
@@ -77,9 +78,8 @@ impl Skip {
         lines.join("\n") + "\n"
     }
 
-    async fn request(&self, api: &Api, request: &SkipRequest) -> anyhow::Result<SkipResponse> {
-        let endpoint = format!("{}.{}", Endpoint::SkipLost.words(), self.stream);
-        api.request(&endpoint, serde_json::to_vec(request)?).await.map_err(|error| {
+    async fn request(&self, client: &Client, request: &SkipRequest) -> anyhow::Result<SkipResponse> {
+        client.call(call::skip_lost(&self.stream, request)).await.map_err(|error| {
             explain_unavailable(
                 error,
                 "the stream or the cluster has no leader; start the servers that are down",

@@ -14,12 +14,11 @@ use anyhow::{Context as _, ensure};
 use futures::future::join_all;
 use levee_broker::config::{LEVEE_VERSION, memory_total};
 use levee_broker::runtime::clock::Clock;
-use levee_protocol::api::Endpoint;
+use levee_protocol::api::call;
 use serde_json::{Value, json};
 
 use self::bundle::Bundle;
 use self::mask::Mask;
-use crate::api::Api;
 use crate::connection::Connection;
 use crate::reports::discover;
 use crate::status::{self, ALL_ACCOUNTS};
@@ -106,9 +105,9 @@ impl Support {
     }
 
     async fn add_cluster(&self, bundle: &mut Bundle) -> anyhow::Result<()> {
-        let api = Api::connect(&self.connection, "levee support").await?;
-        let servers = discover(&api.client, self.connection.timeout()).await?;
-        bundle.add_json("status.json", Ok(json!(status::summarize(&api.client, &servers).await)));
+        let client = self.connection.client("levee support").await?;
+        let servers = discover(client.nats(), self.connection.timeout()).await?;
+        bundle.add_json("status.json", Ok(json!(status::summarize(client.nats(), &servers).await)));
         for (number, server) in (1..).zip(&servers) {
             if !self.json {
                 eprintln!("collecting the reports of {}", printable(&server.name));
@@ -117,15 +116,17 @@ impl Support {
             bundle.add_json(&format!("{dir}/varz.json"), Ok(server.varz_json.clone()));
             let wanted = reports();
             let responses =
-                join_all(wanted.iter().map(|(kind, options)| server.report(&api.client, kind, options)));
+                join_all(wanted.iter().map(|(kind, options)| server.report(client.nats(), kind, options)));
             for ((kind, _), report) in wanted.iter().zip(responses.await) {
                 bundle.add_json(&format!("{dir}/{}.json", kind.to_ascii_lowercase()), report);
             }
         }
-        let (upgrade, scrub) =
-            tokio::join!(api.system(Endpoint::UpgradeStatus), api.system(Endpoint::ScrubStatus));
-        bundle.add_json("upgrade.json", upgrade);
-        bundle.add_json("scrub.json", scrub);
+        let (upgrade, scrub) = tokio::join!(
+            client.call(call::upgrade_status().untyped()),
+            client.call(call::scrub_status().untyped())
+        );
+        bundle.add_json("upgrade.json", upgrade.map_err(Into::into));
+        bundle.add_json("scrub.json", scrub.map_err(Into::into));
         Ok(())
     }
 }

@@ -8,12 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use async_nats::ServerAddr;
-use levee_protocol::api::Endpoint;
-use levee_protocol::api::upgrade::{ServerBuild, UpgradeFinalized, UpgradeStatus};
-use serde::de::DeserializeOwned;
+use levee_client::{Client, Error};
+use levee_protocol::api::upgrade::{ServerBuild, UpgradeStatus};
+use levee_protocol::api::{Call, call};
 use tokio::time::Instant;
 
-use crate::api::{Api, Unanswered};
 use crate::connection::{Connection, duration};
 use crate::progress::ask;
 
@@ -100,7 +99,7 @@ impl Status {
 impl Finalize {
     async fn run(&self) -> anyhow::Result<()> {
         // Checked here first: a meta leader that runs the first release would not respond at all.
-        let (api, status) = fetch_status(&self.connection).await?;
+        let (client, status) = fetch_status(&self.connection).await?;
         ensure!(
             status.finalize_blockers.is_empty(),
             "nothing was changed: {}",
@@ -109,8 +108,9 @@ impl Finalize {
         if status.level < status.latest_level && !self.yes && std::io::stdin().is_terminal() {
             ensure!(confirm(&status)?, "nothing was changed");
         }
-        let done: UpgradeFinalized =
-            request(&api, Endpoint::UpgradeFinalize).await?.context("the server was rolled back")?;
+        let done = call_if_supported(&client, call::upgrade_finalize())
+            .await?
+            .context("the server was rolled back")?;
         if self.json {
             println!("{}", serde_json::to_string_pretty(&done)?);
         } else if done.previous_level < done.level {
@@ -131,24 +131,24 @@ fn confirm(status: &UpgradeStatus) -> std::io::Result<bool> {
 
 /// The status from the first server that gives one, and a client of that server. The first release has no such endpoint, so the
 /// servers that it advertises are tried too.
-async fn fetch_status(connection: &Connection) -> anyhow::Result<(Api, UpgradeStatus)> {
+async fn fetch_status(connection: &Connection) -> anyhow::Result<(Client, UpgradeStatus)> {
     let connection = connection.without_selected_context();
     let prefix = connection.api_prefix()?;
     let mut known = connection.servers()?;
     let mut untried: VecDeque<ServerAddr> = known.iter().cloned().collect();
     let (mut has_first_release, mut failure) = (false, None);
     while let Some(server) = untried.pop_front() {
-        let asked = async {
-            let client = connection.connect_to(vec![server.clone()], "levee upgrade").await?;
-            let api = Api { client, prefix: prefix.clone() };
-            let status = request(&api, Endpoint::UpgradeStatus).await?;
-            anyhow::Ok((api, status))
+        let response = async {
+            let nats = connection.connect_to(vec![server.clone()], "levee upgrade").await?;
+            let client = Client::new(nats, prefix.as_str());
+            let status = call_if_supported(&client, call::upgrade_status()).await?;
+            anyhow::Ok((client, status))
         };
-        match asked.await {
-            Ok((api, Some(status))) => return Ok((api, with_newer_servers(status))),
-            Ok((api, None)) => {
+        match response.await {
+            Ok((client, Some(status))) => return Ok((client, with_newer_servers(status))),
+            Ok((client, None)) => {
                 has_first_release = true;
-                for url in api.client.server_info().connect_urls {
+                for url in client.nats().server_info().connect_urls {
                     let advertised = format!("{}://{url}", server.scheme()).parse();
                     if let Some(advertised) = advertised.ok().filter(|server| !known.contains(server)) {
                         untried.push_back(ServerAddr::clone(&advertised));
@@ -180,10 +180,10 @@ fn with_newer_servers(mut status: UpgradeStatus) -> UpgradeStatus {
     status
 }
 
-/// One API request. `None` if the server does not have the endpoint.
-async fn request<T: DeserializeOwned>(api: &Api, endpoint: Endpoint) -> anyhow::Result<Option<T>> {
-    match api.system(endpoint).await {
-        Err(error) if Unanswered::of(&error) == Some(Unanswered::NoResponders) => Ok(None),
+/// `None` if the server does not have the endpoint.
+async fn call_if_supported<R>(client: &Client, call: Call<R>) -> Result<Option<R>, Error> {
+    match client.call(call).await {
+        Err(Error::NoResponders) => Ok(None),
         response => response.map(Some),
     }
 }

@@ -3,7 +3,7 @@
 use crate::{SourceFile, code, demand_none, product_sources};
 
 /// The directories that the rule covers.
-const COVERED: &[&str] = &["broker/"];
+const COVERED: &[&str] = &["broker/", "cli/"];
 const TABLE: &str = "protocol/src/api/endpoint.rs";
 
 /// The API's prefix, and the fixed tokens of each endpoint. A single token such as `INFO` has other meanings too.

@@ -3,17 +3,17 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::bail;
+use levee_client::Client;
 use levee_events::Invalid;
 use levee_events::delivery::parse_duration;
 use levee_protocol::api::duration_text::format_duration;
-use levee_protocol::api::{ConsumerConfig, StreamConfig};
+use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig};
 use levee_protocol::ids::{ConsumerName, StreamName};
 use levee_protocol::time::Nanos;
 use serde_json::{Map, Value, json};
 
 use super::Target;
-use super::api::Api;
 
 /// The settings that are nanoseconds in the API. `backoff` is a list of them.
 const DURATIONS: [&str; 9] = [
@@ -108,19 +108,16 @@ fn initial(target: &Target) -> Value {
 
 /// Creates or updates the target unless `dry_run`. Returns its settings before and after, as a file has them.
 pub(super) async fn apply(
-    api: &Api,
+    client: &Client,
     target: &Target,
     spec: &Value,
     dry_run: bool,
 ) -> anyhow::Result<(Option<Value>, Value)> {
-    let (kind, path) = match target {
-        Target::Consumer { stream, name } => ("CONSUMER", format!("{stream}.{name}")),
-        _ => ("STREAM", stream_of(target)),
+    let stream = stream_of(target);
+    let existing = match target {
+        Target::Consumer { name, .. } => client.consumer_config(&stream, name).await?,
+        _ => client.stream_config(&stream).await?,
     };
-    let existing = api
-        .jetstream(&format!("{kind}.INFO.{path}"), &Value::Null)
-        .await?
-        .map(|mut info| info["config"].take());
     let mut config = existing.clone().unwrap_or_else(|| initial(target));
     for (name, value) in settings(target, spec)? {
         config[name] = value;
@@ -135,14 +132,17 @@ pub(super) async fn apply(
     let (before, after) = (existing.as_ref().map(|config| shown(target, config)), shown(target, &config));
     // A setting that is shown as absent may still differ, as 0 does from a default.
     if !dry_run && existing.as_ref() != Some(&config) {
-        let (verb, body) = match (target, &existing) {
-            (Target::Consumer { stream, .. }, _) => {
-                ("CREATE", json!({"stream_name": stream, "config": config}))
-            }
-            (_, None) => ("CREATE", config),
-            (_, Some(_)) => ("UPDATE", config),
+        let written = match (target, &existing) {
+            (Target::Consumer { name, .. }, _) => client.put_consumer(&stream, name, &config).await,
+            (_, None) => client.create_stream(&stream, &config).await,
+            (_, Some(_)) => client.update_stream(&stream, &config).await,
         };
-        api.jetstream(&format!("{kind}.{verb}.{path}"), &body).await?.context("its stream does not exist")?;
+        match written {
+            Err(error) if error.api().is_some_and(ApiError::is_not_found) => {
+                bail!("its stream does not exist")
+            }
+            written => written?,
+        }
     }
     Ok((before, after))
 }

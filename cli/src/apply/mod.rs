@@ -1,8 +1,8 @@
 //! `levee apply` and `levee export`: streams, consumers, buckets and the event gateway's resources as one file.
 
-mod api;
 mod export;
 mod file;
+pub(crate) mod gateway;
 mod jetstream;
 mod knative;
 mod schedule;
@@ -11,13 +11,17 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
+use levee_client::Client;
 use levee_events::resource::secrets;
 use serde_json::Value;
+use similar::algorithms::{Capture, Compact, Replace, myers};
 
-pub(crate) use self::api::Api;
 pub(crate) use self::export::Export;
 use self::schedule::Schedule;
 use crate::connection::Connection;
+
+/// The unchanged lines that a difference shows around a change.
+const CONTEXT_LINES: usize = 2;
 
 /// Create or update the streams, consumers, buckets, buses, triggers, event types and hooks of a file. It deletes nothing.
 #[derive(Debug, clap::Args)]
@@ -70,7 +74,7 @@ impl Target {
     fn path(&self) -> Option<String> {
         Some(match self {
             Self::Bus(name) => format!("/v1/buses/{name}"),
-            Self::Type { bus, name } => format!("/v1/buses/{bus}/types/{}", api::encode_segment(name)),
+            Self::Type { bus, name } => format!("/v1/buses/{bus}/types/{}", gateway::encode_segment(name)),
             Self::Trigger { bus, name } => format!("/v1/buses/{bus}/triggers/{name}"),
             Self::Hook(name) => format!("/v1/hooks/{name}"),
             Self::Stream(_) | Self::Bucket(_) | Self::Consumer { .. } | Self::Schedule { .. } => return None,
@@ -86,9 +90,10 @@ impl Apply {
     async fn apply(self) -> anyhow::Result<()> {
         // Everything is validated before anything is changed.
         let wanted = file::read(&self.files)?;
-        let api = Api::connect(&self.connection, "levee apply").await?;
+        let client = self.connection.client("levee apply").await?;
         for (target, spec) in &wanted {
-            let (before, after) = self.one(&api, target, spec).await.with_context(|| target.to_string())?;
+            let (before, after) =
+                self.one(&client, target, spec).await.with_context(|| target.to_string())?;
             let outcome = match (&before, self.dry_run) {
                 (Some(before), _) if *before == after && secrets::redacted(spec) != *spec => {
                     "unchanged, unless its secrets differ"
@@ -108,15 +113,20 @@ impl Apply {
     }
 
     /// Applies one target, and returns it as it was and as it is now, without secrets.
-    async fn one(&self, api: &Api, target: &Target, spec: &Value) -> anyhow::Result<(Option<Value>, Value)> {
+    async fn one(
+        &self,
+        client: &Client,
+        target: &Target,
+        spec: &Value,
+    ) -> anyhow::Result<(Option<Value>, Value)> {
         if let Target::Schedule { bus, name } = target {
             let schedule = Schedule::parse(spec)?;
-            return schedule::apply(api, (bus, name), &schedule, self.dry_run).await;
+            return schedule::apply(client, (bus, name), &schedule, self.dry_run).await;
         }
         let Some(path) = target.path() else {
-            return jetstream::apply(api, target, spec, self.dry_run).await;
+            return jetstream::apply(client, target, spec, self.dry_run).await;
         };
-        let mut before = api.get(&path).await?;
+        let mut before = gateway::get(client, &path).await?;
         let status = before.as_mut().and_then(|before| before.as_object_mut()?.shift_remove("status"));
         if let Some(status) = status.filter(|status| status["state"] == "suspended") {
             let (tense, reason) = (if self.dry_run { "is" } else { "was" }, status["reason"].as_str());
@@ -124,7 +134,7 @@ impl Apply {
         }
         if !self.dry_run {
             let query = if self.force && matches!(target, Target::Type { .. }) { "?force=true" } else { "" };
-            api.put(&format!("{path}{query}"), spec).await?;
+            gateway::put(client, &format!("{path}{query}"), spec).await?;
         }
         Ok((before, secrets::redacted(spec)))
     }
@@ -137,8 +147,30 @@ fn difference(before: Option<Value>, after: Value) -> anyhow::Result<String> {
         serde_saphyr::to_string(&value)
     };
     let (before, after) = (before.map(yaml).transpose()?.unwrap_or_default(), yaml(after)?);
-    let diff = similar::TextDiff::from_lines(&before, &after);
-    let changes =
-        diff.grouped_ops(2).into_iter().flatten().flat_map(|op| diff.iter_changes(&op).collect::<Vec<_>>());
-    Ok(changes.map(|change| format!("  {} {change}", change.tag())).collect())
+    let (before, after): (Vec<&str>, Vec<&str>) = (before.lines().collect(), after.lines().collect());
+    // `similar::TextDiff` would compile every algorithm of that crate, in many variants: more than a megabyte.
+    let mut edits = Compact::new(Replace::new(Capture::new()), &before, &after);
+    let Ok(()) = myers::diff_deadline_raw(&mut edits, &before, 0..before.len(), &after, 0..after.len(), None);
+    let edits = similar::group_diff_ops(edits.into_inner().into_inner().into_ops(), CONTEXT_LINES);
+    let changes = edits.iter().flatten().flat_map(|edit| edit.iter_changes(&before, &after));
+    Ok(changes.map(|change| format!("  {} {}\n", change.tag(), change.value())).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_difference_has_the_changed_lines_and_two_on_each_side() {
+        let before = json!({"a": 1, "b": 2, "c": 3, "d": 4, "e": 5});
+        let after = json!({"a": 1, "b": 2, "c": 3, "d": 0, "e": 5});
+
+        assert_eq!(
+            difference(Some(before), after).unwrap(),
+            "    b: 2\n    c: 3\n  - d: 4\n  + d: 0\n    e: 5\n"
+        );
+        assert_eq!(difference(None, json!({"a": 1})).unwrap(), "  + a: 1\n");
+    }
 }

@@ -1,20 +1,21 @@
 //! Events on a timer. Each is a message schedule in its bus's stream, on a subject outside the bus.
 
-use anyhow::Context as _;
-use async_nats::HeaderMap;
+use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use levee_client::Client;
 use levee_events::codec::stored;
 use levee_events::event::CONTENT_TYPE;
 use levee_events::json::convert;
 use levee_events::resource::Bus;
 use levee_events::{Event, Invalid};
+use levee_protocol::api::{MessageSelector, StoredMessage, StreamInfoRequest, call};
 use levee_protocol::wire::headers::HeaderBlock;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::api::Api;
+use super::gateway;
 
 const PATTERN: &str = "Nats-Schedule";
 const TIME_ZONE: &str = "Nats-Schedule-Time-Zone";
@@ -84,14 +85,10 @@ fn subject(bus: &str, name: &str) -> String {
     format!("schedules.{bus}.{name}")
 }
 
-async fn read(api: &Api, stream: &str, subject: &str) -> anyhow::Result<Option<Value>> {
-    let Some(response) =
-        api.jetstream(&format!("STREAM.MSG.GET.{stream}"), &json!({"last_by_subj": subject})).await?
-    else {
-        return Ok(None);
-    };
-    let part = |name: &str| STANDARD.decode(response["message"][name].as_str().unwrap_or_default());
-    let (header, data) = (part("hdrs")?, Bytes::from(part("data")?));
+async fn read(client: &Client, stream: &str, subject: &str) -> anyhow::Result<Option<Value>> {
+    let request = call::message_get(stream, &MessageSelector::Last(subject).into());
+    let Some(StoredMessage { header, payload, .. }) = client.find(request).await? else { return Ok(None) };
+    let data = Bytes::from(payload);
     let text = |name| HeaderBlock(&header).get_str(name).map(str::to_owned);
     Ok(text(PATTERN)
         .zip(stored::decode(&header, &data))
@@ -99,57 +96,52 @@ async fn read(api: &Api, stream: &str, subject: &str) -> anyhow::Result<Option<V
 }
 
 /// The schedules of a bus, by name.
-pub(super) async fn all(api: &Api, name: &str, bus: &Bus) -> anyhow::Result<Map<String, Value>> {
-    let info = api
-        .jetstream(&format!("STREAM.INFO.{}", bus.stream), &json!({"subjects_filter": subject(name, "*")}))
-        .await?;
+pub(super) async fn all(client: &Client, name: &str, bus: &Bus) -> anyhow::Result<Map<String, Value>> {
+    let request = StreamInfoRequest { subjects_filter: subject(name, "*"), ..StreamInfoRequest::default() };
+    let page = client.find(call::stream_details(&bus.stream, &request)).await?;
     let mut schedules = Map::new();
-    for subject in info.iter().filter_map(|info| info["state"]["subjects"].as_object()).flat_map(Map::keys) {
+    for subject in page.iter().flat_map(|page| page.info.state.subjects.keys()) {
         let name = subject.rsplit('.').next().unwrap_or_default().to_owned();
-        schedules.extend(read(api, &bus.stream, subject).await?.map(|schedule| (name, schedule)));
+        schedules.extend(read(client, &bus.stream, subject).await?.map(|schedule| (name, schedule)));
     }
     Ok(schedules)
 }
 
 /// Writes a schedule unless `dry_run`. Returns it as it was and as it is now.
 pub(super) async fn apply(
-    api: &Api,
+    client: &Client,
     (bus_name, name): (&str, &str),
     schedule: &Schedule,
     dry_run: bool,
 ) -> anyhow::Result<(Option<Value>, Value)> {
     let after = json!(schedule);
-    let spec = api.get(&format!("/v1/buses/{bus_name}")).await?;
+    let spec = gateway::get(client, &format!("/v1/buses/{bus_name}")).await?;
     if spec.is_none() && dry_run {
         return Ok((None, after));
     }
     let bus = Bus::new(bus_name, convert(&spec.context("its bus does not exist")?)?)?;
-    let before = read(api, &bus.stream, &subject(bus_name, name)).await?;
+    let before = read(client, &bus.stream, &subject(bus_name, name)).await?;
     if dry_run || before.as_ref() == Some(&after) {
         return Ok((before, after));
     }
-    allow_schedules(api, &bus.stream, subject(bus_name, "*")).await?;
-    let (event, mut headers) = (schedule.event(name)?, HeaderMap::new());
-    for (name, value) in HeaderBlock(&stored::headers(&event).finish()).iter() {
-        headers.insert(&*String::from_utf8_lossy(name), &*String::from_utf8_lossy(value));
-    }
-    headers.insert(PATTERN, schedule.schedule.as_str());
-    headers.insert("Nats-Schedule-Target", bus.template.subject(&event));
+    allow_schedules(client, &bus.stream, subject(bus_name, "*")).await?;
+    let event = schedule.event(name)?;
+    let mut header = stored::headers(&event);
+    header.set(PATTERN, schedule.schedule.as_str());
+    header.set("Nats-Schedule-Target", bus.template.subject(&event));
     // The schedule must outlive the bus's `max_age`.
-    headers.insert("Nats-TTL", "never");
+    header.set("Nats-TTL", "never");
     if let Some(zone) = &schedule.time_zone {
-        headers.insert(TIME_ZONE, zone.as_str());
+        header.set(TIME_ZONE, zone.as_str());
     }
-    api.publish(subject(bus_name, name), headers, event.data).await?;
+    let ack = client.publish(subject(bus_name, name), header.finish(), event.data).await?;
+    ensure!(!ack.duplicate, "its stream dropped the schedule as a duplicate");
     Ok((before, after))
 }
 
-async fn allow_schedules(api: &Api, stream: &str, filter: String) -> anyhow::Result<()> {
-    let info = api
-        .jetstream(&format!("STREAM.INFO.{stream}"), &Value::Null)
-        .await?
-        .context("the stream of its bus does not exist")?;
-    let mut config = info["config"].clone();
+async fn allow_schedules(client: &Client, stream: &str, filter: String) -> anyhow::Result<()> {
+    let existing = client.stream_config(stream).await?.context("the stream of its bus does not exist")?;
+    let mut config = existing.clone();
     for setting in ["allow_msg_schedules", "allow_msg_ttl", "allow_rollup_hdrs"] {
         config[setting] = true.into();
     }
@@ -162,8 +154,8 @@ async fn allow_schedules(api: &Api, stream: &str, filter: String) -> anyhow::Res
     {
         subjects.push(filter.clone().into());
     }
-    if config != info["config"] {
-        api.jetstream(&format!("STREAM.UPDATE.{stream}"), &config).await?;
+    if config != existing {
+        client.update_stream(stream, &config).await?;
     }
     Ok(())
 }

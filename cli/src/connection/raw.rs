@@ -1,4 +1,4 @@
-//! A minimal NATS client for reading messages in bulk, with their header blocks as they were stored.
+//! A minimal NATS client that reads and publishes messages with their header blocks as they were stored.
 //!
 //! async-nats parses headers into a hash map, which loses their order and spacing, and it drops the connection on a header that
 //! is not UTF-8. This client has one subscription and does not reconnect: after an error, the caller opens another.
@@ -155,8 +155,22 @@ impl RawClient {
     }
 
     /// Publishes a request.
-    pub(crate) async fn publish(&mut self, subject: &str, reply: &str, payload: &str) -> anyhow::Result<()> {
-        self.send(&format!("PUB {subject} {reply} {}\r\n{payload}\r\n", payload.len())).await
+    pub(crate) async fn publish(&mut self, subject: &str, reply: &str, payload: &[u8]) -> anyhow::Result<()> {
+        let line = format!("PUB {subject} {reply} {}\r\n", payload.len());
+        self.send_bytes(&[line.as_bytes(), payload, b"\r\n"].concat()).await
+    }
+
+    /// Publishes a request with a whole header block. The subject must have no white space.
+    pub(crate) async fn publish_with_header(
+        &mut self,
+        subject: &[u8],
+        reply: &str,
+        header: &[u8],
+        payload: &[u8],
+    ) -> anyhow::Result<()> {
+        let rest = format!(" {reply} {} {}\r\n", header.len(), header.len() + payload.len());
+        let parts: [&[u8]; 6] = [b"HPUB ", subject, rest.as_bytes(), header, payload, b"\r\n"];
+        self.send_bytes(&parts.concat()).await
     }
 
     /// The next message. Fails if the server sends nothing within the timeout.
@@ -175,7 +189,11 @@ impl RawClient {
     }
 
     async fn send(&mut self, text: &str) -> anyhow::Result<()> {
-        self.socket.write_all(text.as_bytes()).await?;
+        self.send_bytes(text.as_bytes()).await
+    }
+
+    async fn send_bytes(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+        self.socket.write_all(bytes).await?;
         Ok(self.socket.flush().await?)
     }
 

@@ -9,16 +9,15 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context as _, ensure};
 use futures::StreamExt as _;
-use levee_protocol::api::{ConsumerInfo, DeliverPolicy, SequenceInfo, StreamInfo};
+use levee_protocol::api::{ConsumerInfo, DeliverPolicy, SequenceInfo, SnapshotRequest, StreamInfo, call};
 use levee_protocol::archive::consumer::{ArchivedConsumer, ConsumerState, SequencePair};
 use levee_protocol::archive::{self, Bounds, Name};
 use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
-use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::api::Api;
 use super::reader::Reader;
+use super::side::Side;
 
 const SNAPSHOT_VERSION_MIN: (u32, u32) = (2, 15);
 const SNAPSHOT_BOUNDS: Bounds = Bounds { message_bytes_max: 65 << 20, document_bytes_max: 256 << 20 };
@@ -88,20 +87,21 @@ async fn first_since(reader: &Reader<'_>, stream: &StreamInfo, time: Timestamp) 
 
 /// The states of `consumers` in a snapshot, for those that have not moved since they were listed.
 pub(super) async fn exact_states(
-    source: &Api,
+    source: &Side,
     stream: &str,
     consumers: &[ConsumerInfo],
 ) -> anyhow::Result<BTreeMap<String, ConsumerState>> {
-    let version = source.client.server_info().version;
+    let version = source.client.nats().server_info().version;
     let mut numbers = version.split('.').map(|number| number.parse().unwrap_or(0));
     ensure!(
         (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) >= SNAPSHOT_VERSION_MIN,
-        "nats-server {version} does not tell which messages are acknowledged"
+        "nats-server {version} does not report which messages are acknowledged"
     );
     // Dropping the subscription ends the snapshot on the source.
-    let inbox = source.client.new_inbox();
-    let mut chunks = source.client.subscribe(inbox.clone()).await?;
-    source.request::<Value>(&format!("STREAM.SNAPSHOT.{stream}"), &json!({"deliver_subject": inbox})).await?;
+    let inbox = source.client.nats().new_inbox();
+    let mut chunks = source.client.nats().subscribe(inbox.clone()).await?;
+    let request = SnapshotRequest { deliver_subject: inbox, ..SnapshotRequest::default() };
+    source.call(call::stream_snapshot(stream, &request)).await?;
     let mut archive = archive::Reader::new(SNAPSHOT_BOUNDS);
     let mut states = BTreeMap::new();
     loop {
@@ -125,7 +125,7 @@ pub(super) async fn exact_states(
                     chunk.filter(|chunk| !chunk.payload.is_empty()).context("the snapshot ended early")?;
                 archive.feed(chunk.payload);
                 if let Some(reply) = chunk.reply {
-                    source.client.publish(reply, "".into()).await?;
+                    source.client.nats().publish(reply, "".into()).await?;
                 }
             }
         }

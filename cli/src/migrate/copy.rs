@@ -4,21 +4,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use levee_protocol::api::site::{IMPORT_SITE, ImportResponse, Promoted, Replication};
-use levee_protocol::api::{ConsumerInfo, StreamConfig, StreamInfo};
+use levee_protocol::api::site::{IMPORT_SITE, ImportResponse, PromoteRequest, Replication};
+use levee_protocol::api::{ConsumerInfo, StreamConfig, StreamInfo, call};
 use levee_protocol::archive::consumer::ArchivedConsumer;
 use levee_protocol::feed::{Changes, ConsumerNames, ConsumerState, OriginState, Removals};
-use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::Sides;
-use super::api::Transient;
 use super::consumers::{self, is_copied, is_settled};
 use super::observation::Observation;
 use super::plan::{self, Existing};
 use super::reader::Reader;
 use super::removals::RemovalSync;
 use super::report::{Counts, StreamReport, StreamState};
+use super::side::Transient;
 use super::sources;
 use super::standby::Standby;
 use super::verify::Verifier;
@@ -149,7 +148,7 @@ impl<'a> StreamCopy<'a> {
     async fn try_turn(&mut self, depth: Depth, progress: &Progress) -> anyhow::Result<Reached> {
         self.observe().await?;
         let identity = self.seen.as_ref().map(|seen| plan::lineage(&seen.info).identity);
-        let server = self.sides.source.client.server_info();
+        let server = self.sides.source.client.nats().server_info();
         let connection = (server.server_id, server.client_id);
         if self.copied_identity.is_some() && self.copied_identity != identity {
             // A source that has restarted without its data must not take the only remaining copy with it.
@@ -212,8 +211,7 @@ impl<'a> StreamCopy<'a> {
             Existing::Nothing => {
                 self.start_over().await;
                 plan::check_promotion(self.sides, &info.config).await?;
-                let config = serde_json::to_value(plan::target_config(self.sides, &info.config))?;
-                target.request::<Value>(&format!("STREAM.CREATE.{}", self.name), &config).await?;
+                target.call(call::stream_create(&plan::target_config(self.sides, &info.config))).await?;
                 ImportResponse::default()
             }
         };
@@ -235,7 +233,7 @@ impl<'a> StreamCopy<'a> {
                 && identity.is_none_or(|identity| Some(identity) == self.copied_identity.as_ref())
         };
         if plan::replication(self.sides, &self.name).await?.is_some_and(|found| is_own_copy(&found)) {
-            self.sides.target.request::<Value>(&format!("STREAM.DELETE.{}", self.name), &Value::Null).await?;
+            self.sides.target.call(call::stream_delete(&self.name)).await?;
         }
         self.start_over().await;
         Ok(())
@@ -317,7 +315,7 @@ impl<'a> StreamCopy<'a> {
         let mut exact = BTreeMap::new();
         self.warning = None;
         if depth == Depth::Final && !listed.iter().all(is_settled) {
-            let mut reason = "the source does not tell which are acknowledged".to_owned();
+            let mut reason = "the source does not report which messages are acknowledged".to_owned();
             match consumers::exact_states(&self.sides.source, &self.name, &listed).await {
                 Ok(states) => exact = states,
                 Err(error) => reason = format!("{error:#}"),
@@ -412,9 +410,8 @@ impl<'a> StreamCopy<'a> {
     /// Makes the copy an ordinary stream, and checks that its consumers are there.
     pub(super) async fn promote(&mut self) -> anyhow::Result<()> {
         let target = &self.sides.target;
-        let promoted: Promoted = target
-            .request(&format!("LEVEE.SITE.PROMOTE.{}", self.name), &json!({"from": IMPORT_SITE}))
-            .await?;
+        let request = PromoteRequest { from: IMPORT_SITE.to_owned(), planned: false };
+        let promoted = target.call(call::site_promote(&self.name, &request)).await?;
         let sent =
             self.feed.as_ref().and_then(|feed| feed.consumers.as_ref()).filter(|sent| !sent.is_empty());
         if let Some(sent) = sent {

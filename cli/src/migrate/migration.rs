@@ -17,11 +17,11 @@ use indicatif::HumanCount;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Sides;
-use super::api::is_transient;
 use super::copy::{Depth, Reached, StreamCopy};
 use super::operator::{Operator, Request};
 use super::plan::{CONCURRENCY, origins};
 use super::report::{Report, State, StreamReport};
+use super::side::is_transient;
 use crate::progress::{Progress, Unit, Visibility};
 
 /// The pause between two rounds that found the copies up to date. It grows with the number of streams, because each costs the
@@ -425,7 +425,7 @@ impl Failure {
         let before = slot.take();
         let Err(error) = result else {
             if before.is_some() {
-                progress.note(&format!("{what}: works again"));
+                progress.note(&format!("{what}: recovered"));
             }
             return;
         };

@@ -3,8 +3,8 @@
 use levee_protocol::api::{ConsumerInfo, StreamInfo};
 use tokio::time::Instant;
 
-use super::api::{Api, is_transient};
 use super::consumers::is_copied;
+use super::side::{Side, is_transient};
 
 #[derive(Clone)]
 pub(super) struct Observation {
@@ -22,7 +22,7 @@ pub(super) struct Observation {
 impl Observation {
     /// `None` if the stream does not exist.
     pub(super) async fn take(
-        source: &Api,
+        source: &Side,
         stream: &str,
         before: Option<&Self>,
     ) -> anyhow::Result<Option<Self>> {
@@ -54,15 +54,15 @@ impl Observation {
     fn change_since(&self, before: &Self) -> Option<String> {
         let (info, config) = (&self.info, &self.info.config);
         if info.created != before.info.created || *config != before.info.config {
-            return Some("its configuration changes".to_owned());
+            return Some("its configuration has changed".to_owned());
         }
         if info.state.last_seq != before.info.state.last_seq {
-            return Some("it gets new messages".to_owned());
+            return Some("it is receiving new messages".to_owned());
         }
         let names =
             |seen: &Self| seen.durable_consumers().map(|consumer| consumer.name.clone()).collect::<Vec<_>>();
         if names(self) != names(before) {
-            return Some("consumers are created or deleted".to_owned());
+            return Some("consumers were created or deleted".to_owned());
         }
         let position = |consumer: &ConsumerInfo| {
             (consumer.delivered.consumer_seq, consumer.ack_floor.consumer_seq, consumer.num_ack_pending)
@@ -75,6 +75,6 @@ impl Observation {
         // Expiry goes on without clients.
         let expires = !config.max_age.is_zero() || config.allow_msg_ttl;
         (!expires && info.state.messages != before.info.state.messages)
-            .then(|| "messages are removed".to_owned())
+            .then(|| "messages were removed".to_owned())
     }
 }

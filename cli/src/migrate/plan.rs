@@ -5,18 +5,18 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::api::site::{
-    IMPORT_SITE, Replication, Role, SiteStatus, promoted_config, standby_config,
+    IMPORT_SITE, InfoRequest, Replication, Role, StatusRequest, promoted_config, standby_config,
 };
 use levee_protocol::api::stream_check::{ServerLimits, validate_restored};
-use levee_protocol::api::{ConsumerInfo, Placement, StreamConfig, StreamInfo, StreamSource};
+use levee_protocol::api::{ConsumerInfo, Placement, StreamConfig, StreamInfo, StreamSource, call, code};
 use levee_protocol::feed::Lineage;
-use serde_json::{Value, json};
 
 use super::Sides;
-use super::api::{STREAM_NOT_FOUND, error_code, is_transient};
 use super::consumers::is_copied;
 use super::pull::NAME_PREFIX;
 use super::report::{Counts, Report, StreamReport, StreamState};
+use super::side::is_transient;
+use crate::api_error;
 
 /// Streams that are examined or copied at the same time.
 pub(super) const CONCURRENCY: usize = 8;
@@ -54,8 +54,8 @@ impl Existing {
 
 /// `None` if the target has no such stream.
 pub(super) async fn replication(sides: &Sides, stream: &str) -> anyhow::Result<Option<Replication>> {
-    match sides.target.request(&format!("LEVEE.SITE.INFO.{stream}"), &Value::Null).await {
-        Err(error) if error_code(&error) == Some(STREAM_NOT_FOUND) => Ok(None),
+    match sides.target.call(call::site_info(stream, &InfoRequest::default())).await {
+        Err(error) if api_error::has_code(&error, code::STREAM_NOT_FOUND) => Ok(None),
         found => found.map(Some),
     }
 }
@@ -100,7 +100,7 @@ pub(super) fn origins(config: &StreamConfig) -> impl Iterator<Item = &StreamSour
 /// Examines both sides and fills the report. Returns the names of the streams to migrate.
 pub(super) async fn check(sides: &Sides, report: &mut Report) -> anyhow::Result<Vec<String>> {
     let Sides { source, target, options } = sides;
-    let status: SiteStatus = target.request("LEVEE.SITE.STATUS", &json!({})).await.context(
+    let status = target.call(call::site_status(&StatusRequest::default())).await.context(
         "the target must be a Levee cluster of this release, and the user must be in an account with JetStream",
     )?;
     let on_source = source.stream_names(None).await?;
@@ -125,7 +125,7 @@ pub(super) async fn check(sides: &Sides, report: &mut Report) -> anyhow::Result<
             ));
         }
     }
-    let (source_max, target_max) = (source.client.max_payload(), target.client.max_payload());
+    let (source_max, target_max) = (source.client.nats().max_payload(), target.client.nats().max_payload());
     if source_max > target_max {
         report.warnings.push(format!(
             "max_payload is {source_max} on the source and {target_max} on the target: larger messages are copied, but \

@@ -4,14 +4,16 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use anyhow::{Context as _, bail, ensure};
-use levee_protocol::api::{AckReply, ConsumerInfo, StreamInfo};
+use levee_protocol::api::{
+    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, DeliverPolicy, Endpoint, PullRequest,
+    StreamInfo, call,
+};
 use levee_protocol::record::Record;
 use levee_protocol::time::Nanos;
 use levee_protocol::wire::headers::HeaderBlock;
-use serde_json::{Value, json};
 
-use super::api::{Api, CLIENT_NAME};
 use super::reader::Batch;
+use super::side::{CLIENT_NAME, Side};
 use crate::connection::raw::{RawClient, RawMessage};
 
 /// The start of the names of these consumers.
@@ -26,8 +28,8 @@ const SUBJECT_BYTES: usize = 64 << 10;
 /// A consumer and its connection.
 pub(super) struct Pull {
     client: RawClient,
-    /// `<stream>.<consumer>`.
-    path: String,
+    stream: String,
+    name: String,
     next_subject: String,
     inbox: String,
     bytes_max: usize,
@@ -43,10 +45,10 @@ pub(super) struct Pull {
 
 impl Pull {
     /// Creates a consumer that starts at `from`.
-    pub(super) async fn open(api: &Api, info: &StreamInfo, from: u64) -> anyhow::Result<Self> {
+    pub(super) async fn open(side: &Side, info: &StreamInfo, from: u64) -> anyhow::Result<Self> {
         let mut client =
-            RawClient::connect(&api.connection, CLIENT_NAME).await.context("a second connection")?;
-        let inbox = api.client.new_inbox();
+            RawClient::connect(&side.connection, CLIENT_NAME).await.context("a second connection")?;
+        let inbox = side.client.nats().new_inbox();
         client.subscribe(&format!("{inbox}.*")).await?;
         let stream = &info.config.name;
         let name = format!("{NAME_PREFIX}{}", inbox.rsplit('.').next().unwrap_or_default());
@@ -54,24 +56,30 @@ impl Pull {
             Nanos::ZERO => INACTIVE_THRESHOLD,
             limit => limit.min(INACTIVE_THRESHOLD),
         };
-        let config = json!({
-            "name": name, "deliver_policy": "by_start_sequence", "opt_start_seq": from, "ack_policy": "none",
-            "inactive_threshold": threshold, "mem_storage": true, "num_replicas": 1,
-        });
-        let path = format!("{stream}.{name}");
-        let request = json!({"stream_name": stream, "config": config});
-        api.request::<ConsumerInfo>(&format!("CONSUMER.CREATE.{path}"), &request).await?;
+        let config = ConsumerConfig {
+            name: name.clone(),
+            deliver_policy: DeliverPolicy::ByStartSequence,
+            opt_start_seq: from,
+            ack_policy: AckPolicy::None,
+            inactive_threshold: threshold,
+            mem_storage: true,
+            num_replicas: 1,
+            ..ConsumerConfig::default()
+        };
+        let request = ConsumerCreateRequest { stream_name: stream.clone(), config, ..Default::default() };
+        side.call(call::consumer_create(&request)).await?;
         Ok(Self {
             client,
-            next_subject: format!("{}.CONSUMER.MSG.NEXT.{path}", api.prefix),
-            path,
+            next_subject: side.client.subject(&Endpoint::ConsumerNext.target(&[stream, &name])),
+            stream: stream.clone(),
+            name,
             inbox,
-            bytes_max: PULL_BYTES.max(api.client.max_payload() + SUBJECT_BYTES),
+            bytes_max: PULL_BYTES.max(side.client.nats().max_payload() + SUBJECT_BYTES),
             requests: 0,
             delivered: 0,
             position: from,
             received: VecDeque::new(),
-            _counted: Rc::clone(&api.pulls),
+            _counted: Rc::clone(&side.pulls),
         })
     }
 
@@ -99,16 +107,21 @@ impl Pull {
     }
 
     /// Deletes the consumer. If that fails, it expires.
-    pub(super) async fn close(self, api: &Api) {
-        let _ = api.request::<Value>(&format!("CONSUMER.DELETE.{}", self.path), &Value::Null).await;
+    pub(super) async fn close(self, side: &Side) {
+        let _ = side.call(call::consumer_delete(&self.stream, &self.name)).await;
     }
 
     /// Sends one pull request and receives all of its messages, so that the server never waits for this client.
     async fn fetch(&mut self) -> anyhow::Result<()> {
         self.requests += 1;
         let inbox = format!("{}.{}", self.inbox, self.requests);
-        let request = json!({"batch": PULL_MESSAGES, "max_bytes": self.bytes_max, "no_wait": true});
-        self.client.publish(&self.next_subject, &inbox, &request.to_string()).await?;
+        let request = PullRequest {
+            batch: PULL_MESSAGES as i64,
+            max_bytes: self.bytes_max as i64,
+            no_wait: true,
+            ..PullRequest::default()
+        };
+        self.client.publish(&self.next_subject, &inbox, &request.encode()).await?;
         let (mut count, mut bytes) = (0, 0);
         while count < PULL_MESSAGES && bytes < self.bytes_max {
             let RawMessage { subject, reply, header, payload } = self.client.next().await?;

@@ -8,22 +8,17 @@ use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
-use base64::Engine as _;
-use bytes::Bytes;
+use anyhow::ensure;
 use futures::future::try_join_all;
-use levee_protocol::api::{RetentionPolicy, StreamInfo};
+use levee_protocol::api::{MessageSelector, RetentionPolicy, StreamInfo, call, code};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
-use levee_protocol::time::Timestamp;
-use serde::Deserialize;
-use serde_json::json;
 use tokio::time::Instant;
 
-use super::api::{Api, error_code};
 use super::pull::Pull;
+use super::side::Side;
+use crate::api_error;
 
-const NO_MESSAGE_FOUND: u16 = 10037;
 /// A smaller backlog is not worth a consumer and its connection.
 const PULL_BACKLOG_MIN: u64 = 1000;
 /// After a consumer failed, gets are used for this long.
@@ -49,7 +44,7 @@ pub(super) struct Batch {
 
 /// The read state of one stream on one side.
 pub(super) struct Reader<'a> {
-    api: &'a Api,
+    side: &'a Side,
     stream: String,
     pull: Option<Pull>,
     pull_used: Instant,
@@ -60,10 +55,10 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(api: &'a Api, stream: &str) -> Self {
+    pub(super) fn new(side: &'a Side, stream: &str) -> Self {
         let now = Instant::now();
         Self {
-            api,
+            side,
             stream: stream.to_owned(),
             pull: None,
             pull_used: now,
@@ -101,30 +96,30 @@ impl<'a> Reader<'a> {
 
     /// The first message at or after a sequence.
     pub(super) async fn next_from(&self, seq: u64) -> anyhow::Result<Option<Record>> {
-        #[derive(Deserialize)]
-        struct Response {
-            message: Stored,
-        }
-        let request = json!({"seq": seq, "next_by_subj": ">"});
-        match self.api.request::<Response>(&format!("STREAM.MSG.GET.{}", self.stream), &request).await {
-            Ok(Response { message }) => {
-                ensure!(message.seq >= seq, "the {} sent message {} for {seq}", self.api.side, message.seq);
-                message.into_record().map(Some)
-            }
-            Err(error) if error_code(&error) == Some(NO_MESSAGE_FOUND) => Ok(None),
-            Err(error) => Err(error),
-        }
+        let request = MessageSelector::NextFrom(Seq(seq), ">").into();
+        let message = match self.side.call(call::message_get(&self.stream, &request)).await {
+            Err(error) if api_error::has_code(&error, code::NO_MESSAGE_FOUND) => return Ok(None),
+            message => message?,
+        };
+        ensure!(message.seq.0 >= seq, "the {} sent message {} for {seq}", self.side.name, message.seq.0);
+        Ok(Some(Record {
+            seq: message.seq,
+            timestamp: message.time,
+            subject: message.subject.into(),
+            header: message.header.into(),
+            payload: message.payload.into(),
+        }))
     }
 
     /// Why reads fell back to gets, if they did since the last call.
     pub(super) fn take_fallback(&mut self) -> Option<String> {
         let error = self.pull_failure.take()?;
-        Some(format!("reading the {} with message gets, which is slower: {error:#}", self.api.side))
+        Some(format!("reading the {} with message gets, which is slower: {error:#}", self.side.name))
     }
 
     /// Deletes the temporary consumer if it was not used lately, or if there are too many.
     pub(super) async fn close_if_idle(&mut self) {
-        if self.pull_used.elapsed() > PULL_IDLE_TIMEOUT || Rc::strong_count(&self.api.pulls) > PULLS_KEPT_MAX
+        if self.pull_used.elapsed() > PULL_IDLE_TIMEOUT || Rc::strong_count(&self.side.pulls) > PULLS_KEPT_MAX
         {
             self.close().await;
         }
@@ -133,7 +128,7 @@ impl<'a> Reader<'a> {
     /// Deletes the temporary consumer.
     pub(super) async fn close(&mut self) {
         if let Some(pull) = self.pull.take() {
-            pull.close(self.api).await;
+            pull.close(self.side).await;
         }
     }
 
@@ -151,7 +146,7 @@ impl<'a> Reader<'a> {
         let backlog = (last - from + 1).min(info.state.messages);
         let is_wanted = is_harmless && backlog >= PULL_BACKLOG_MIN && Instant::now() >= self.pull_allowed;
         if self.pull.is_none() && is_wanted {
-            self.pull = Some(Pull::open(self.api, info, from).await?);
+            self.pull = Some(Pull::open(self.side, info, from).await?);
         }
         let Some(pull) = &mut self.pull else { return Ok(None) };
         self.pull_used = Instant::now();
@@ -187,28 +182,5 @@ impl<'a> Reader<'a> {
             }
         }
         Ok(batch)
-    }
-}
-
-/// A message in the response to a get.
-#[derive(Deserialize)]
-struct Stored {
-    subject: String,
-    seq: u64,
-    #[serde(default)]
-    hdrs: String,
-    #[serde(default)]
-    data: String,
-    time: Timestamp,
-}
-
-impl Stored {
-    fn into_record(self) -> anyhow::Result<Record> {
-        let decode = |text: &str| {
-            let bytes = base64::engine::general_purpose::STANDARD.decode(text);
-            bytes.map(Bytes::from).with_context(|| format!("message {}", self.seq))
-        };
-        let (header, payload) = (decode(&self.hdrs)?, decode(&self.data)?);
-        Ok(Record { seq: Seq(self.seq), timestamp: self.time, subject: self.subject.into(), header, payload })
     }
 }

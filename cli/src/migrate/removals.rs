@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use levee_protocol::api::StreamInfo;
 use levee_protocol::feed::{Changes, Removals};
-use serde_json::json;
 use tokio::time::Instant;
 
-use super::api::{Api, Transient};
 use super::reader::Reader;
+use super::side::{Side, Transient};
 use super::standby::Standby;
 
 /// The source lists every removed sequence in one response. Above this many, the response could exceed the 64 MB that
@@ -42,7 +41,7 @@ impl RemovalSync {
 
     pub(super) async fn run(
         &mut self,
-        source: &Api,
+        source: &Side,
         info: &StreamInfo,
         standby: &mut Standby<'_>,
     ) -> anyhow::Result<()> {
@@ -78,11 +77,11 @@ fn gap_count(info: &StreamInfo) -> u64 {
 }
 
 /// The gaps as the source lists them. `None` if they are too many, or if the list does not add up.
-async fn listed(source: &Api, known: &StreamInfo) -> anyhow::Result<Option<Vec<Gap>>> {
+async fn listed(source: &Side, known: &StreamInfo) -> anyhow::Result<Option<Vec<Gap>>> {
     if gap_count(known) > LISTED_MAX {
         return Ok(None);
     }
-    let info = source.stream_info_with(&known.config.name, &json!({"deleted_details": true})).await?;
+    let info = source.stream_info_with_deleted(&known.config.name).await?;
     let Some(mut info) = info.filter(|info| info.created == known.created) else {
         return Err(Transient("the stream was deleted on the source".to_owned()).into());
     };
@@ -98,7 +97,7 @@ fn runs_of(seqs: &[u64]) -> impl Iterator<Item = Gap> {
 }
 
 /// The gaps between the messages that the source has up to `last`.
-async fn scanned(source: &Api, info: &StreamInfo, last: u64) -> anyhow::Result<Vec<Gap>> {
+async fn scanned(source: &Side, info: &StreamInfo, last: u64) -> anyhow::Result<Vec<Gap>> {
     let mut reader = Reader::new(source, &info.config.name);
     let scan = async {
         let (mut gaps, mut next, mut through) = (Vec::new(), 1, 0);

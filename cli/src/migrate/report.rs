@@ -145,7 +145,7 @@ impl Report {
             State::InSync => {
                 "The copy is in sync and verified. The target accepts publishes after the cut-over.\n"
             }
-            State::Stopped => "Stopped. Run the command again to go on.\n",
+            State::Stopped => "Stopped. Run the command again to continue.\n",
             State::CutOver if self.error.is_none() => {
                 "Cut over. Point the clients at Levee. The source is unchanged.\n"
             }

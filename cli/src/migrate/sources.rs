@@ -7,13 +7,13 @@ use levee_protocol::api::{StreamInfo, StreamSource, StreamSourceInfo, SubjectTra
 use levee_protocol::feed::SourcePosition;
 use levee_protocol::time::Nanos;
 
-use super::api::Api;
+use super::side::Side;
 
 /// An origin sends a heartbeat every second. After a longer silence, a lag of 0 may be out of date.
 const CONTACT_MAX: Nanos = Nanos::from_secs(3);
 
 /// The positions that are known. The source must be idle.
-pub(super) async fn positions(source: &Api, info: &StreamInfo) -> anyhow::Result<Vec<SourcePosition>> {
+pub(super) async fn positions(source: &Side, info: &StreamInfo) -> anyhow::Result<Vec<SourcePosition>> {
     let mut positions = Vec::new();
     for configured in &info.config.sources {
         let Some(state) = info.sources.iter().find(|state| describes(state, configured)) else { continue };

@@ -3,29 +3,30 @@
 use anyhow::ensure;
 use bytes::Bytes;
 use levee_protocol::api::site::ImportResponse;
-use levee_protocol::api::{ApiError, StreamInfo};
+use levee_protocol::api::{StreamInfo, call, code};
 use levee_protocol::feed::{Changes, ImportPart, Lineage, Update};
 use levee_protocol::mirror::FetchAnswer;
 use levee_protocol::record::{BlockBuilder, RecordFlags};
 use prost::Message as _;
 
-use super::api::{Api, Transient, error_code};
 use super::reader::Batch;
+use super::side::{Side, Transient};
+use crate::api_error;
 
 /// The most that an [`ImportPart`] adds to its data.
 const PART_OVERHEAD_BYTES: usize = 32;
 
 pub(super) struct Standby<'a> {
-    target: &'a Api,
-    endpoint: String,
+    target: &'a Side,
+    stream: String,
     pub(super) lineage: Lineage,
     /// What it held after the last update.
     pub(super) state: ImportResponse,
 }
 
 impl<'a> Standby<'a> {
-    pub(super) fn new(target: &'a Api, stream: &str, lineage: Lineage, state: ImportResponse) -> Self {
-        Self { target, endpoint: format!("LEVEE.SITE.IMPORT.{stream}"), lineage, state }
+    pub(super) fn new(target: &'a Side, stream: &str, lineage: Lineage, state: ImportResponse) -> Self {
+        Self { target, stream: stream.to_owned(), lineage, state }
     }
 
     /// Stores messages that follow the last sequence.
@@ -80,13 +81,13 @@ impl<'a> Standby<'a> {
 
     async fn send(&mut self, update: &Update) -> anyhow::Result<()> {
         let encoded = Bytes::from(update.encode_to_vec());
-        let part_bytes = self.target.client.max_payload().saturating_sub(PART_OVERHEAD_BYTES).max(1);
+        let part_bytes = self.target.client.nats().max_payload().saturating_sub(PART_OVERHEAD_BYTES).max(1);
         let mut response = self.state;
         for offset in (0..encoded.len()).step_by(part_bytes) {
             let data = encoded.slice(offset..encoded.len().min(offset + part_bytes));
             let part = ImportPart { offset: offset as u64, total_bytes: encoded.len() as u64, data };
-            response = match self.target.request_bytes(&self.endpoint, part.encode_to_vec().into()).await {
-                Err(error) if error_code(&error) == Some(ApiError::import_parts_missing(offset).err_code) => {
+            response = match self.target.call(call::site_import(&self.stream, part.encode_to_vec())).await {
+                Err(error) if api_error::has_code(&error, code::IMPORT_PARTS_MISSING) => {
                     return Err(Transient("the copy's leader changed during an update".to_owned()).into());
                 }
                 response => response?,

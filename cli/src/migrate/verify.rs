@@ -17,8 +17,8 @@ use crate::progress::Progress;
 
 /// The comparison of one stream.
 pub(super) struct Verifier<'a> {
-    source: Side<'a>,
-    target: Side<'a>,
+    source: Cursor<'a>,
+    target: Cursor<'a>,
     /// Every message of the source up to this sequence is on the target.
     pub(super) through: u64,
     /// Messages that were found equal.
@@ -27,7 +27,8 @@ pub(super) struct Verifier<'a> {
     pub(super) checksum: u128,
 }
 
-struct Side<'a> {
+/// How far one side has been read.
+struct Cursor<'a> {
     reader: Reader<'a>,
     /// Sequences and checksums of messages that are read and not compared yet.
     unmatched: VecDeque<(u64, u128)>,
@@ -36,10 +37,11 @@ struct Side<'a> {
 
 impl<'a> Verifier<'a> {
     pub(super) fn new(sides: &'a Sides, stream: &str) -> Self {
-        let side = |api| Side { reader: Reader::new(api, stream), unmatched: VecDeque::new(), through: 0 };
+        let cursor =
+            |side| Cursor { reader: Reader::new(side, stream), unmatched: VecDeque::new(), through: 0 };
         Self {
-            source: side(&sides.source),
-            target: side(&sides.target),
+            source: cursor(&sides.source),
+            target: cursor(&sides.target),
             through: 0,
             messages: 0,
             checksum: 0,
@@ -103,7 +105,7 @@ impl<'a> Verifier<'a> {
     }
 }
 
-impl Side<'_> {
+impl Cursor<'_> {
     /// Reads the next batch once the previous one is compared.
     async fn fill(&mut self, info: &StreamInfo, last: u64) -> anyhow::Result<()> {
         if self.unmatched.is_empty() && self.through < last {

@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use levee_protocol::api::ApiError;
+use levee_client::Client;
+use levee_protocol::api::code;
 use levee_protocol::api::rebalance::{MovingStream, ReplicaMove};
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::{api, report};
-use crate::api::Api;
+use super::{placement, report};
+use crate::api_error;
 use crate::progress::{Progress, Unit, Visibility};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -27,7 +28,7 @@ pub(super) struct Skipped {
 
 /// Starts moves and follows them to their end.
 pub(super) struct Mover<'a> {
-    api: &'a Api,
+    client: &'a Client,
     concurrency: usize,
     visibility: Visibility,
     pub(super) moved: Vec<ReplicaMove>,
@@ -35,8 +36,8 @@ pub(super) struct Mover<'a> {
 }
 
 impl<'a> Mover<'a> {
-    pub(super) fn new(api: &'a Api, concurrency: usize, visibility: Visibility) -> Self {
-        Self { api, concurrency, visibility, moved: Vec::new(), skipped: Vec::new() }
+    pub(super) fn new(client: &'a Client, concurrency: usize, visibility: Visibility) -> Self {
+        Self { client, concurrency, visibility, moved: Vec::new(), skipped: Vec::new() }
     }
 
     /// Waits for moves that are in progress, such as those of an interrupted run, because a plan leaves their streams out.
@@ -44,7 +45,7 @@ impl<'a> Mover<'a> {
     pub(super) async fn wait_for_earlier_moves(&self) -> anyhow::Result<()> {
         let mut shown = None;
         loop {
-            let moving = api::status(self.api).await?.moving;
+            let moving = placement::status(self.client).await?.moving;
             let active: Vec<&MovingStream> =
                 moving.iter().filter(|stream| stream.offline.is_empty()).collect();
             let Some(first) = active.first() else { return Ok(()) };
@@ -92,7 +93,7 @@ impl<'a> Mover<'a> {
         active: &mut Vec<&'m ReplicaMove>,
         progress: &Progress,
     ) -> anyhow::Result<()> {
-        let moving = api::status(self.api).await?.moving;
+        let moving = placement::status(self.client).await?.moving;
         let state_of = |planned: &ReplicaMove| {
             moving
                 .iter()
@@ -112,7 +113,7 @@ impl<'a> Mover<'a> {
             if active.iter().any(|other| (&other.account, &other.stream) == (&next.account, &next.stream)) {
                 break;
             }
-            match api::start(self.api, next).await {
+            match placement::start(self.client, next).await {
                 Ok(()) => active.push(next),
                 Err(error) => self.skip(next, error, progress)?,
             }
@@ -129,7 +130,7 @@ impl<'a> Mover<'a> {
         error: anyhow::Error,
         progress: &Progress,
     ) -> anyhow::Result<()> {
-        let refusal = error.downcast_ref::<ApiError>().filter(|error| **error != ApiError::not_available());
+        let refusal = api_error::of(&error).filter(|error| error.err_code != code::NOT_AVAILABLE);
         let Some(reason) = refusal.map(|refusal| refusal.description.clone()) else { return Err(error) };
         progress.note(&format!("skipped {}: {}", report::one_move(planned), reason.escape_debug()));
         self.skipped.push(Skipped { planned: planned.clone(), reason });

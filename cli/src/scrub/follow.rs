@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use anyhow::Context as _;
+use levee_client::Client;
 use levee_protocol::api::scrub::{Outcome, PassState, ScrubPass, ServerScrub};
 use tokio::time::Instant;
 
-use crate::api::Api;
 use crate::progress::{Progress, Unit, Visibility};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -23,7 +23,7 @@ struct Followed {
 
 /// Returns the servers' last reports, with only the requested pass and the problems in its scope.
 pub(super) async fn until_done(
-    api: &Api,
+    client: &Client,
     started: Vec<ServerScrub>,
     visibility: Visibility,
 ) -> anyhow::Result<Vec<ServerScrub>> {
@@ -36,7 +36,7 @@ pub(super) async fn until_done(
     while !is_done {
         let had_ended = !servers.iter().any(Followed::is_running);
         tokio::time::sleep(POLL_INTERVAL).await;
-        let reports = match super::status(api).await {
+        let reports = match super::status(client).await {
             Ok(reports) => reports,
             Err(_) if responded.elapsed() < SILENCE_MAX => continue,
             Err(error) => {

@@ -2,8 +2,9 @@
 
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
-use levee_protocol::api::Endpoint;
-use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, AccountList, StatusRequest};
+use levee_client::Client;
+use levee_protocol::api::call;
+use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, StatusRequest};
 use serde::Serialize;
 
 use crate::connection::Connection;
@@ -37,15 +38,17 @@ impl Accounts {
         all_accounts: bool,
         from: Option<&str>,
     ) -> Result<Self> {
-        let api = crate::api::Api::connect(connection, "levee site").await?;
-        let read = async |account: &str| Snapshot::read(Api::new(&api, connection.timeout(), account)).await;
+        let client = connection.client("levee site").await?;
+        let read = async |account: &str| {
+            Snapshot::read(Api::new(client.clone(), connection.timeout(), account)).await
+        };
         if !all_accounts {
             return Ok(Self { snapshots: vec![read("").await?], notes: Vec::new() });
         }
         let concerns_site = |links: &AccountLinks| {
             links.linked.iter().chain(&links.follows).any(|site| from.is_none_or(|from| from == site))
         };
-        let (listed, others): (Vec<_>, Vec<_>) = list(&api).await?.into_iter().partition(concerns_site);
+        let (listed, others): (Vec<_>, Vec<_>) = list(&client).await?.into_iter().partition(concerns_site);
         let link = from.map_or_else(|| "any link".to_owned(), |from| format!("a link to {from}"));
         ensure!(!listed.is_empty(), "no account with JetStream is listed in {link}");
         let snapshots = futures::stream::iter(&listed)
@@ -69,13 +72,11 @@ impl Accounts {
     }
 }
 
-async fn list(api: &crate::api::Api) -> Result<Vec<AccountLinks>> {
+async fn list(client: &Client) -> Result<Vec<AccountLinks>> {
     let (mut accounts, mut offset) = (Vec::new(), 0);
     loop {
-        let page: AccountList = api
-            .system_with(Endpoint::SiteAccounts, &StatusRequest { offset })
-            .await
-            .context("list the accounts")?;
+        let page =
+            client.call(call::site_accounts(&StatusRequest { offset })).await.context("list the accounts")?;
         accounts.extend(page.accounts);
         offset += ACCOUNTS_PAGE;
         if offset >= page.total {

@@ -1,21 +1,17 @@
-//! Requests to the JetStream API of this site or a linked one.
+//! The requests of the site commands, to this site or a linked one: in which account they act, and when they are retried.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, anyhow, ensure};
-use async_nats::Client;
-use bytes::Bytes;
-use levee_protocol::api::ApiError;
+use anyhow::{Result, anyhow, ensure};
+use levee_client::{Client, Error};
 use levee_protocol::api::site::{
-    AccountRequest, InfoRequest, OriginLoss, Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest,
+    InfoRequest, OriginLoss, Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest,
 };
-use serde::Serialize;
-use serde::de::{DeserializeOwned, IgnoredAny};
+use levee_protocol::api::{ApiError, Call, Endpoint, Target, call, code};
 use tokio::time::Instant;
 
-use crate::api::{Unanswered, decode, send};
-use crate::apply;
+use crate::api_error;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
@@ -23,7 +19,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 #[derive(Clone)]
 pub(super) struct Api {
     client: Client,
-    prefix: String,
     timeout: Duration,
     /// The account that a user of the system account acts in. Otherwise empty.
     account: String,
@@ -45,7 +40,7 @@ impl Snapshot {
         self.check_remote(site)?;
         let mut api = self.api.clone();
         if api.account.is_empty() {
-            api.prefix = format!("$JS.{site}.API");
+            api.client = api.client.with_prefix(call::domain_prefix(site));
         } else {
             site.clone_into(&mut api.remote);
         }
@@ -55,7 +50,7 @@ impl Snapshot {
     pub(super) async fn read(api: Api) -> Result<Self> {
         let (mut streams, mut unprotected, mut offset) = (BTreeMap::new(), Vec::new(), 0);
         loop {
-            let mut status: SiteStatus = api.request("LEVEE.SITE.STATUS", &StatusRequest { offset }).await?;
+            let mut status = api.call(call::site_status(&StatusRequest { offset })).await?;
             streams.extend(status.streams.drain(..).map(|stream| (stream.stream.clone(), completed(stream))));
             unprotected.append(&mut status.unprotected);
             offset += STATUS_PAGE;
@@ -104,10 +99,9 @@ fn completed(mut stream: Replication) -> Replication {
 }
 
 impl Api {
-    /// The API of the site that `api` is connected to, in its user's account if `account` is empty.
-    pub(super) fn new(api: &crate::api::Api, timeout: Duration, account: &str) -> Self {
-        let (client, prefix) = (api.client.clone(), api.prefix.clone());
-        Self { client, prefix, timeout, account: account.to_owned(), remote: String::new() }
+    /// The API of the site that `client` is connected to, in its user's account if `account` is empty.
+    pub(super) fn new(client: Client, timeout: Duration, account: &str) -> Self {
+        Self { client, timeout, account: account.to_owned(), remote: String::new() }
     }
 
     /// How long a stream may make no progress before a command stops waiting for it.
@@ -120,7 +114,7 @@ impl Api {
     }
 
     pub(super) async fn info_with(&self, stream: &str, request: &InfoRequest) -> Result<Replication> {
-        self.request(&format!("LEVEE.SITE.INFO.{stream}"), request).await.map(completed)
+        self.call(call::site_info(stream, request)).await.map(completed)
     }
 
     /// Fails unless the user may update the stream, which a change of its role needs. The server does not respond to a
@@ -129,94 +123,71 @@ impl Api {
         if !self.account.is_empty() {
             return Ok(());
         }
-        match self.request::<IgnoredAny>(&format!("STREAM.UPDATE.{stream}"), &"not a configuration").await {
-            Err(error) if !error.is::<ApiError>() => Err(error),
-            Ok(_) | Err(_) => Ok(()),
+        let request =
+            call::command(Endpoint::StreamUpdate.target(&[stream]), br#""not a configuration""#.to_vec());
+        match self.call(request).await {
+            Err(error) if api_error::of(&error).is_none() => Err(error),
+            Ok(()) | Err(_) => Ok(()),
         }
     }
 
-    /// The gateway's routes on the connected server. `None` for a system user, who can not reach those of an account.
-    pub(super) fn gateway(&self) -> Option<apply::Api> {
-        self.account.is_empty().then(|| apply::Api::new(self.client.clone(), self.prefix.clone()))
+    /// A client for the gateway's routes on the connected server. `None` for a system user, who can not reach those of an
+    /// account.
+    pub(super) fn gateway_client(&self) -> Option<&Client> {
+        self.account.is_empty().then_some(&self.client)
     }
 
-    /// Like [`Self::request`], for an endpoint that an earlier release lacks.
-    pub(super) async fn request_if_supported<T: DeserializeOwned>(
-        &self,
-        endpoint: &str,
-        body: &impl Serialize,
-    ) -> Result<Option<T>> {
-        match self.request(endpoint, body).await {
-            Err(error) if Unanswered::of(&error) == Some(Unanswered::NoResponders) => Ok(None),
-            Err(error) if error.downcast_ref().is_some_and(is_unsupported) => Ok(None),
+    /// Like [`Self::call`], for an endpoint that an earlier release lacks.
+    pub(super) async fn call_if_supported<R>(&self, call: Call<R>) -> Result<Option<R>> {
+        match self.call(call).await {
+            Err(error) if matches!(error.downcast_ref::<Error>(), Some(Error::NoResponders)) => Ok(None),
+            Err(error) if api_error::of(&error).is_some_and(is_unsupported) => Ok(None),
             response => response.map(Some),
         }
     }
 
     /// Sends an idempotent request. It is retried through elections and reconnects for as long as `--timeout`, and at least
-    /// once. An error response is returned as an [`ApiError`].
-    pub(super) async fn request<T: DeserializeOwned>(
-        &self,
-        endpoint: &str,
-        body: &impl Serialize,
-    ) -> Result<T> {
-        let (subject, body) = self.message(endpoint, body)?;
+    /// once.
+    pub(super) async fn call<R>(&self, call: Call<R>) -> Result<R> {
+        let call = if self.account.is_empty() { call } else { call.in_account(&self.account, &self.remote) };
         let (started, mut is_retry) = (Instant::now(), false);
         loop {
-            let error = match send(&self.client, subject.clone(), body.clone()).await {
-                Ok(response) => match decode(&response) {
-                    Err(error) if error.downcast_ref().is_some_and(is_transient) => error,
-                    outcome => return outcome,
-                },
-                Err(error) => match Unanswered::of(&error) {
-                    Some(Unanswered::TimedOut) => {
-                        anyhow!("no response to {subject}; the user may lack permission for it")
-                    }
-                    Some(Unanswered::NoResponders) => {
-                        return Err(error.context(format!(
-                            "no server responds to {subject}: connect to a Levee server that has JetStream and supports sites"
-                        )));
-                    }
-                    None => return Err(error).context(subject),
-                },
-            };
-            if is_retry && started.elapsed() >= self.timeout {
-                return Err(error);
+            match self.client.call(call.clone()).await {
+                Ok(response) => return Ok(response),
+                Err(error) if is_transient(&error) && (!is_retry || started.elapsed() < self.timeout) => {}
+                Err(error) => return Err(self.explain(error, &call.target)),
             }
             is_retry = true;
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
-    fn message(&self, endpoint: &str, body: &impl Serialize) -> Result<(String, Bytes)> {
-        if self.account.is_empty() {
-            return Ok((format!("{}.{endpoint}", self.prefix), serde_json::to_vec(body)?.into()));
+    fn explain(&self, error: Error, target: &Target) -> anyhow::Error {
+        let subject = self.client.subject(target);
+        match error {
+            Error::TimedOut { .. } => anyhow!("no response to {subject}; the user may lack permission for it"),
+            Error::NoResponders => anyhow::Error::new(error).context(format!(
+                "no server responds to {subject}: connect to a Levee server that has JetStream and supports sites"
+            )),
+            Error::Connection(_) => anyhow::Error::new(error).context(subject),
+            other => other.into(),
         }
-        let request = AccountRequest {
-            site: self.remote.clone(),
-            request: endpoint.to_owned(),
-            body: serde_json::to_value(body)?,
-        };
-        Ok((
-            format!("{}.LEVEE.SITE.ACCOUNT.{}", self.prefix, self.account),
-            serde_json::to_vec(&request)?.into(),
-        ))
     }
 }
 
 /// Whether the server has refused a request. After any other error, the request may have been carried out.
 pub(super) fn is_refusal(error: &anyhow::Error) -> bool {
-    error.downcast_ref::<ApiError>().is_some_and(|error| error.code < 500)
+    api_error::of(error).is_some_and(|error| error.code < 500)
 }
 
-fn is_transient(error: &ApiError) -> bool {
-    (error.code == 503 || [ApiError::stream_offline(), ApiError::consumer_offline()].contains(error))
-        && error.err_code != ApiError::not_enabled_for_account().err_code
+fn is_transient(error: &Error) -> bool {
+    let Some(error) = error.api() else { return matches!(error, Error::TimedOut { .. }) };
+    (error.code == 503 || [code::STREAM_OFFLINE, code::CONSUMER_OFFLINE].contains(&error.err_code))
+        && error.err_code != code::NOT_ENABLED_FOR_ACCOUNT
         && !is_unsupported(error)
 }
 
 /// How a server reports that the other site had no responder for a request that it passed on.
 fn is_unsupported(error: &ApiError) -> bool {
-    error.err_code == ApiError::remote_request_failed("", "").err_code
-        && error.description.contains("no such endpoint")
+    error.err_code == code::REMOTE_REQUEST_FAILED && error.description.contains("no such endpoint")
 }

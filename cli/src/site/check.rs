@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, Result};
-use levee_protocol::api::StreamConfig;
 use levee_protocol::api::site::{CHECK_STREAMS_MAX, CheckRequest, Checked, Conflict, ConflictKind};
+use levee_protocol::api::{StreamConfig, call};
 
 use crate::site::api::Snapshot;
 use crate::site::resources::Resources;
@@ -39,9 +39,11 @@ impl Findings {
         let loss_of = |name: &str| here.streams.get(name)?.origin_loss;
         let mut names = names.to_vec();
         names.sort_by_key(|name| loss_of(name).is_some());
-        let mut findings =
-            Self::ask(here, pages(&names).map(|promote| CheckRequest { promote, ..request(from, failover) }))
-                .await?;
+        let mut findings = Self::collect(
+            here,
+            pages(&names).map(|promote| CheckRequest { promote, ..request(from, failover) }),
+        )
+        .await?;
         for name in names {
             if let Some(loss) = loss_of(name).filter(|_| !findings.has(name, ConflictKind::OriginLost)) {
                 findings.add(Conflict::new(name, ConflictKind::OriginLost, loss.describe(from)));
@@ -81,7 +83,7 @@ impl Findings {
             }
             requests.last_mut().into_iter().for_each(|last| last.protect.push(config.clone()));
         }
-        Self::ask(here, requests).await
+        Self::collect(here, requests).await
     }
 
     /// Whether these origins in `there` could become standbys of `site`.
@@ -91,13 +93,14 @@ impl Findings {
         names: &[&str],
         failover: Failover,
     ) -> Result<Self> {
-        Self::ask(there, pages(names).map(|rejoin| CheckRequest { rejoin, ..request(site, failover) })).await
+        Self::collect(there, pages(names).map(|rejoin| CheckRequest { rejoin, ..request(site, failover) }))
+            .await
     }
 
-    async fn ask(at: &Snapshot, requests: impl IntoIterator<Item = CheckRequest>) -> Result<Self> {
+    async fn collect(at: &Snapshot, requests: impl IntoIterator<Item = CheckRequest>) -> Result<Self> {
         let mut findings = Self::default();
         for request in requests {
-            let checked = at.api.request_if_supported("LEVEE.SITE.CHECK", &request).await;
+            let checked = at.api.call_if_supported(call::site_check(&request)).await;
             let Some(Checked { conflicts }) =
                 checked.with_context(|| format!("check the streams in {}", at.name()))?
             else {

@@ -236,7 +236,7 @@ impl<'a> Evidence<'a> {
         }
         let reason = match (local, origin) {
             (_, Some(origin)) if origin.role == Role::Fenced => {
-                return skipped(&format!("{} has yielded it to {}", self.from, origin.site));
+                return skipped(&format!("{} has handed it over to {}", self.from, origin.site));
             }
             (Some(local), Some(origin)) if is_same_stream(local, origin) && outranks(local, origin) => {
                 return skipped("it was promoted here");

@@ -5,10 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use anyhow::Result;
 use futures::StreamExt as _;
 use levee_protocol::api::site::{ConsumerSurvey, InfoRequest, Replication};
-use levee_protocol::api::{ConsumerInfo, RetentionPolicy, StreamConfig};
+use levee_protocol::api::{NamesRequest, RetentionPolicy, StreamConfig, call};
 use levee_protocol::subject::{Transform, Trie};
-use serde::Deserialize;
-use serde_json::json;
 
 use crate::site::CONCURRENCY;
 use crate::site::api::Api;
@@ -50,12 +48,6 @@ pub(super) struct Cut<'a> {
     pub(super) moving: &'a str,
     pub(super) staying: &'a str,
     pub(super) edge: &'a Edge,
-}
-
-#[derive(Deserialize)]
-struct ConsumerPage {
-    total: usize,
-    consumers: Option<Vec<ConsumerInfo>>,
 }
 
 impl Graph {
@@ -189,9 +181,9 @@ async fn details(api: &Api, name: &str) -> Result<Replication> {
 async fn list_consumers(api: &Api, stream: &str) -> Result<ConsumerSurvey> {
     let (mut survey, mut offset) = (ConsumerSurvey::default(), 0);
     loop {
-        let page: ConsumerPage =
-            api.request(&format!("CONSUMER.LIST.{stream}"), &json!({ "offset": offset })).await?;
-        let consumers = page.consumers.unwrap_or_default();
+        let request = NamesRequest { offset: offset as i64, ..NamesRequest::default() };
+        let page = api.call(call::consumer_list(stream, &request)).await?;
+        let consumers = page.consumers;
         for consumer in &consumers {
             if let Some(config) = consumer.config.as_ref().filter(|config| config.is_durable()) {
                 survey.names.push(consumer.name.clone());
@@ -262,7 +254,7 @@ fn republished(config: &StreamConfig) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::Value;
+    use serde_json::{Value, json};
 
     use super::*;
 

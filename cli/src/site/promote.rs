@@ -7,6 +7,7 @@ use std::io::IsTerminal as _;
 
 use anyhow::{Result, ensure};
 use futures::StreamExt as _;
+use levee_protocol::api::call;
 use levee_protocol::api::site::{ConflictKind, PromoteRequest, Promoted, Replication, Role};
 
 use crate::site::api::Snapshot;
@@ -240,7 +241,7 @@ fn describe(plans: &[Plan<'_>], from: &str) -> String {
     let rows = plans.iter().flat_map(|plan| {
         plan.standbys.iter().map(move |Standby { state, loss: acknowledged, .. }| {
             let fenced = (state.role == Role::Fenced)
-                .then(|| format!("fenced: it lacks all that {from} stored since"));
+                .then(|| format!("fenced: it lacks everything that {from} has stored since then"));
             let conflicts = plan.findings.of(&state.stream).iter().filter(|conflict| !conflict.is_warning);
             let mut notes: Vec<String> = fenced.into_iter().chain(conflicts.map(check::describe)).collect();
             notes.push(acknowledged.label().to_owned());
@@ -291,7 +292,7 @@ async fn promote(standby: &Standby<'_>, options: &Options) -> (Row, Option<Promo
         (Row::new(name, Outcome::Planned, "would accept writes").with_state(standby.state), None)
     } else {
         let request = PromoteRequest { from: options.from.clone(), planned: false };
-        match here.api.request::<Promoted>(&format!("LEVEE.SITE.PROMOTE.{name}"), &request).await {
+        match here.api.call(call::site_promote(name, &request)).await {
             Ok(promoted) => {
                 let mode = if promoted.left_zero_loss_mode { "; zero-loss mode is off" } else { "" };
                 let row = Row::new(name, Outcome::Done, format!("accepts writes{mode}"));

@@ -7,9 +7,9 @@ use futures::StreamExt as _;
 use levee_protocol::api::site::{
     ConflictKind, InfoRequest, OriginLoss, ProtectRule, Replication, Role, may_protect, standby_config,
 };
-use levee_protocol::api::{ApiError, StreamInfo};
-use serde::de::IgnoredAny;
+use levee_protocol::api::{StreamInfoRequest, call, code};
 
+use crate::api_error;
 use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings, resource_blockers};
 use crate::site::report::{Outcome, Report, Row};
@@ -146,7 +146,7 @@ impl Protect {
             let before = here.status.protects.iter().find(|rule| rule.from == from).map(|rule| rule.replicas);
             let rule =
                 ProtectRule { from, replicas: self.replicas.or(before).unwrap_or(0), remove: self.stop };
-            here.api.request::<IgnoredAny>("LEVEE.SITE.PROTECT", &rule).await?;
+            here.api.call(call::site_protect(&rule)).await?;
         }
         Ok(())
     }
@@ -176,7 +176,7 @@ fn existing(local: &Replication, origin: &Replication, options: &Options) -> Row
         _ => Row::new(
             name,
             Outcome::Failed,
-            format!("it is here already; run `levee site rejoin --from {from}`"),
+            format!("it already exists here; run `levee site rejoin --from {from}`"),
         ),
     }
 }
@@ -191,8 +191,7 @@ pub(super) async fn create_standby(
     options: &Options,
 ) -> Row {
     let created = async {
-        let origin: StreamInfo =
-            there.api.request(&format!("STREAM.INFO.{name}"), &serde_json::json!({})).await?;
+        let origin = there.api.call(call::stream_details(name, &StreamInfoRequest::default())).await?.info;
         if let Err(reason) = may_protect(&origin.config, here.name()) {
             return Ok(Row::not_applicable(name, reason, options));
         }
@@ -203,9 +202,9 @@ pub(super) async fn create_standby(
             return Ok(Row::new(name, Outcome::Planned, detail));
         }
         let config = standby_config(&origin.config, &options.from, replicas);
-        if let Err(error) = here.api.request::<IgnoredAny>(&format!("STREAM.CREATE.{name}"), &config).await {
+        if let Err(error) = here.api.call(call::stream_create(&config)).await {
             // The rule of an earlier `protect --all` may have created it meanwhile.
-            let is_taken = error.downcast_ref() == Some(&ApiError::stream_name_exists());
+            let is_taken = api_error::has_code(&error, code::STREAM_NAME_EXISTS);
             let is_standby = |local: Replication| local.role == Role::Standby && local.site == options.from;
             if !(is_taken && here.api.info(name).await.is_ok_and(is_standby)) {
                 return Err(error);

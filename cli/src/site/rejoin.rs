@@ -2,7 +2,8 @@
 
 use anyhow::{Result, ensure};
 use futures::StreamExt as _;
-use levee_protocol::api::site::{RejoinRequest, Rejoined, Replication, Role};
+use levee_protocol::api::call;
+use levee_protocol::api::site::{RejoinRequest, Replication, Role};
 
 use crate::site::api::Snapshot;
 use crate::site::check::resource_blockers;
@@ -128,7 +129,7 @@ fn step(local: Option<&Replication>, remote: Option<&Replication>, from: &str) -
     let Some(remote) = remote else { return Step::Impossible(format!("{from} has no such stream")) };
     match (local, remote.role) {
         (_, Role::Standby) => Step::Impossible(format!("it has not been promoted in {from}")),
-        (_, Role::Fenced) => Step::NotApplicable(format!("{from} has yielded it to {}", remote.site)),
+        (_, Role::Fenced) => Step::NotApplicable(format!("{from} has handed it over to {}", remote.site)),
         (None, _) => Step::Protect,
         (Some(local), _) if local.role == Role::Standby && local.site == from => Step::Rejoin,
         // The server decides about a stream whose leader did not report.
@@ -158,7 +159,7 @@ fn earlier_divergence(here: &Snapshot, name: &str) -> Vec<String> {
 
 async fn rejoin(here: &Snapshot, name: &str, from: &str, dry_run: bool) -> Row {
     let request = RejoinRequest { from: from.to_owned(), dry_run };
-    let rejoined: Rejoined = match here.api.request(&format!("LEVEE.SITE.REJOIN.{name}"), &request).await {
+    let rejoined = match here.api.call(call::site_rejoin(name, &request)).await {
         Ok(rejoined) => rejoined,
         Err(error) => return Row::failed(name, &error),
     };

@@ -5,12 +5,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Result;
+use levee_protocol::api::call;
 use levee_protocol::api::site::resources::{
-    MqttReplaced, ReplaceMqttRequest, ResourcePage, ResourceState, ResourceStatus, ResourcesRequest,
+    MqttReplaced, ReplaceMqttRequest, ResourceState, ResourceStatus, ResourcesRequest,
 };
 use serde::Serialize;
 use tokio::time::Instant;
 
+use crate::apply::gateway;
 use crate::site::api::Api;
 use crate::table;
 
@@ -46,8 +48,7 @@ async fn read(here: &Api, from: &str) -> Result<Option<(Vec<ResourceStatus>, Str
     let (mut rows, mut total, mut progressed) = (Vec::new(), 0, Instant::now());
     loop {
         let request = ResourcesRequest { from: from.to_owned(), offset: rows.len() };
-        let Some(page) = here.request_if_supported::<ResourcePage>("LEVEE.SITE.RESOURCES", &request).await?
-        else {
+        let Some(page) = here.call_if_supported(call::site_resources(&request)).await? else {
             return Ok(None);
         };
         if std::mem::replace(&mut total, page.total) != page.total {
@@ -84,10 +85,10 @@ impl Resources {
 
     /// What this site's gateway finds wrong with the copied triggers, such as an author that it does not know.
     pub(super) async fn trigger_warnings(&self, here: &Api) -> Vec<String> {
-        let Some(gateway) = here.gateway() else { return Vec::new() };
+        let Some(client) = here.gateway_client() else { return Vec::new() };
         let mut warnings = Vec::new();
         for row in self.rows.iter().filter(|row| row.resource.split('/').nth(2) == Some("triggers")) {
-            match gateway.get(&format!("/v1/{}", row.resource)).await {
+            match gateway::get(client, &format!("/v1/{}", row.resource)).await {
                 Ok(trigger) => {
                     let warning = trigger.as_ref().and_then(|trigger| trigger["status"]["warning"].as_str());
                     warnings
@@ -151,7 +152,7 @@ pub(super) async fn replace_mqtt_streams(
     dry_run: bool,
 ) -> BTreeMap<String, Result<(), String>> {
     let request = ReplaceMqttRequest { from: from.to_owned(), dry_run };
-    let replaced = here.request_if_supported::<MqttReplaced>("LEVEE.SITE.MQTT", &request).await;
+    let replaced = here.call_if_supported(call::site_mqtt(&request)).await;
     let MqttReplaced { deleted, kept, conflict } = replaced.ok().flatten().unwrap_or_default();
     let deleted = deleted.into_iter().map(|stream| (stream, Ok(())));
     deleted.chain(kept.into_iter().map(|stream| (stream, Err(conflict.clone())))).collect()

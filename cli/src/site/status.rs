@@ -275,7 +275,7 @@ fn notes(stream: &Replication, peer: Option<&Lag>) -> Vec<String> {
         _ => {}
     }
     if stream.role == Role::Fenced {
-        notes.push(format!("yielded to {0}; run `levee site rejoin --from {0}`", stream.site));
+        notes.push(format!("handed over to {0}; run `levee site rejoin --from {0}`", stream.site));
     }
     if stream.seeding {
         notes.push("rejoining".to_owned());

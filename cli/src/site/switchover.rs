@@ -211,7 +211,7 @@ fn describe(plans: &[Plan<'_>], warnings: &[String], from: &str) -> String {
 
 fn if_fenced(site: &str, from: &str) -> String {
     format!(
-        "A stream that is fenced in {from} and not promoted here accepts no writes. Run this command again, or call it off \
+        "A stream that is fenced in {from} and not promoted here accepts no writes. Run this command again, or cancel the switchover \
          in {from} with: levee site promote --from {site} --stream NAME"
     )
 }

@@ -89,7 +89,7 @@ async fn a_source_that_is_still_written_is_not_cut_over() -> Result<()> {
         follower.kill().await?;
         let ended =
             migrate(&pair.reference, &pair.subject, &[&flags[..], &["--cutover", "--yes"]].concat()).await?;
-        ended.failed("BUSY is still in use on the source: it gets new messages")
+        ended.failed("BUSY is still in use on the source: it is receiving new messages")
     };
     tokio::select! {
         ended = load => ended?,

@@ -6,9 +6,8 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
-use levee_protocol::api::site::{
-    FenceRequest, PromoteRequest, Promoted, RejoinRequest, Rejoined, Replication, Role,
-};
+use levee_protocol::api::call;
+use levee_protocol::api::site::{FenceRequest, PromoteRequest, RejoinRequest, Replication, Role};
 
 use crate::site::api::is_refusal;
 use crate::site::report::{Outcome, Report, Row};
@@ -77,7 +76,7 @@ pub(super) async fn run(plans: &[Plan<'_>], report: &mut Report, options: &Optio
     } else if may_call_off {
         report
             .notes
-            .push(format!("The switchover was called off: {} accepts writes, as before.", options.from));
+            .push(format!("The switchover was canceled: {} accepts writes, as before.", options.from));
     }
     report.streams.extend(options.for_each("Rejoining", members, async |member| member.finish().await).await);
 }
@@ -159,11 +158,8 @@ impl Member<'_> {
         let State::Ready(request) = &self.state else { return Ok(()) };
         let (request, there) = (request.clone(), &self.plan.there);
         self.state = State::MaybeFenced;
-        let origin: Replication = there
-            .api
-            .request(&format!("LEVEE.SITE.FENCE.{}", self.name), &request)
-            .await
-            .context("fence the origin")?;
+        let origin =
+            there.api.call(call::site_fence(self.name, &request)).await.context("fence the origin")?;
         let is_fenced = origin.role == Role::Fenced && origin.site == request.site;
         self.state = if is_fenced { State::Fenced } else { State::Waiting };
         ensure!(is_fenced, "the stream in {} is not the origin of this standby", there.name());
@@ -176,13 +172,7 @@ impl Member<'_> {
 
     async fn promote(&mut self) -> Result<()> {
         let request = PromoteRequest { from: self.plan.there.name().to_owned(), planned: true };
-        match self
-            .plan
-            .here
-            .api
-            .request::<Promoted>(&format!("LEVEE.SITE.PROMOTE.{}", self.name), &request)
-            .await
-        {
+        match self.plan.here.api.call(call::site_promote(self.name, &request)).await {
             Ok(promoted) => self.state = State::Promoted(Box::new(promoted.replication)),
             Err(error) => {
                 if !is_refusal(&error) {
@@ -199,17 +189,11 @@ impl Member<'_> {
             return;
         }
         let request = PromoteRequest { from: self.plan.here.name().to_owned(), planned: false };
-        match self
-            .plan
-            .there
-            .api
-            .request::<Promoted>(&format!("LEVEE.SITE.PROMOTE.{}", self.name), &request)
-            .await
-        {
+        match self.plan.there.api.call(call::site_promote(self.name, &request)).await {
             Ok(_) => self.state = State::CalledOff,
             Err(error) => {
                 let cause = self.failure.as_ref().map(|cause| format!("{cause:#}; ")).unwrap_or_default();
-                self.failure = Some(error.context(format!("{cause}call the switchover off")));
+                self.failure = Some(error.context(format!("{cause}cancel the switchover")));
             }
         }
     }
@@ -237,8 +221,7 @@ impl Member<'_> {
         let (name, site, there) = (self.name, self.plan.here.name(), &self.plan.there);
         let request = RejoinRequest { from: site.to_owned(), dry_run: false };
         let rejoined = async {
-            let rejoined: Rejoined =
-                there.api.request(&format!("LEVEE.SITE.REJOIN.{name}"), &request).await?;
+            let rejoined = there.api.call(call::site_rejoin(name, &request)).await?;
             catch_up::poll(&there.api, name, |state| catch_up::has_reached(state, promoted)).await?;
             anyhow::Ok(rejoined)
         };

@@ -167,7 +167,7 @@ impl<'a> Plan<'a> {
         });
         let unknown = self.graph.unknown.iter().map(|(name, error)| {
             let reason = format!(
-                "what it sends to other streams is unknown ({error}); --allow-split goes on without knowing"
+                "its links to other streams are unknown ({error}); pass --allow-split to continue anyway"
             );
             Conflict::new(name, ConflictKind::Split, reason)
         });
@@ -193,7 +193,7 @@ fn step(local: Option<&Replication>, remote: Option<&Replication>, site: &str, f
             OriginLoss::Recreated.describe(from)
         )),
         (Role::Standby, Role::Fenced) if remote.site != site => {
-            Step::Impossible(format!("{from} has yielded it to {}", remote.site))
+            Step::Impossible(format!("{from} has handed it over to {}", remote.site))
         }
         (Role::Standby, Role::Standby) => Step::Impossible(format!("it is a standby in {from} too")),
         (Role::Standby, _) => Step::Everything,

@@ -1,0 +1,59 @@
+//! The event gateway's routes, over a NATS connection.
+
+use std::fmt::Write as _;
+
+use anyhow::{Context as _, bail};
+use levee_client::{Client, Error};
+use levee_gateway::over_nats::{Request, Response, SUBJECT};
+use serde_json::Value;
+
+/// Whether the server has an event gateway.
+pub(super) async fn is_enabled(client: &Client) -> anyhow::Result<bool> {
+    Ok(send(client, "GET", "/v1/hooks", &Value::Null).await?.is_some())
+}
+
+/// Reads a resource or a list of them. `None` if it does not exist.
+pub(crate) async fn get(client: &Client, path: &str) -> anyhow::Result<Option<Value>> {
+    match send(client, "GET", path, &Value::Null).await? {
+        Some(Response { status: 404, .. }) => Ok(None),
+        response => accepted(response).map(Some),
+    }
+}
+
+pub(super) async fn put(client: &Client, path: &str, spec: &Value) -> anyhow::Result<()> {
+    accepted(send(client, "PUT", path, spec).await?).map(drop)
+}
+
+/// `None` if the server has no gateway.
+async fn send(client: &Client, method: &str, path: &str, body: &Value) -> anyhow::Result<Option<Response>> {
+    let request = Request { method: method.to_owned(), path: path.to_owned(), body: body.clone() };
+    match client.request(SUBJECT.to_owned(), serde_json::to_vec(&request)?.into()).await {
+        Ok(response) => serde_json::from_slice(&response).context("the gateway's response"),
+        Err(Error::NoResponders) => Ok(None),
+        Err(error) => Err(error)
+            .with_context(|| format!("request {SUBJECT}, which the user must be permitted to publish to")),
+    }
+}
+
+fn accepted(response: Option<Response>) -> anyhow::Result<Value> {
+    match response
+        .context("this server has no event gateway; add `levee { event_gateway {} }` to its configuration")?
+    {
+        Response { status: 200..300, body } => Ok(body),
+        Response { status, body } => {
+            bail!("{} (status {status})", body["detail"].as_str().unwrap_or("refused"))
+        }
+    }
+}
+
+/// A name as one segment of a path.
+pub(super) fn encode_segment(name: &str) -> String {
+    name.bytes().fold(String::new(), |mut segment, byte| {
+        if byte.is_ascii_alphanumeric() || b"-._".contains(&byte) {
+            segment.push(char::from(byte));
+        } else {
+            write!(segment, "%{byte:02X}").expect("writing to a string does not fail");
+        }
+        segment
+    })
+}

@@ -1,0 +1,102 @@
+//! One side of a migration, and which of its failures are worth a retry.
+
+use std::rc::Rc;
+
+use anyhow::Context as _;
+use levee_client::{Client, Error};
+use levee_protocol::api::{Call, ConsumerInfo, Endpoint, StreamInfo, StreamInfoRequest, Target, call, code};
+
+use crate::api_error;
+use crate::connection::Connection;
+
+pub(super) const CLIENT_NAME: &str = "levee migrate";
+/// The errors that the next attempt can cure. A stream that is not found was deleted during a turn.
+const UNAVAILABLE: [u16; 4] =
+    [code::NOT_AVAILABLE, code::STREAM_OFFLINE, code::CONSUMER_OFFLINE, code::STREAM_NOT_FOUND];
+
+/// A connection to the source or to the target.
+pub(super) struct Side {
+    /// `source` or `target`, for error messages.
+    pub(super) name: &'static str,
+    pub(super) connection: Connection,
+    pub(super) client: Client,
+    /// Each temporary consumer holds a clone, so the reference count says how many there are.
+    pub(super) pulls: Rc<()>,
+}
+
+/// A failure that a retry can cure.
+#[derive(Debug)]
+pub(super) struct Transient(pub(super) String);
+
+impl std::fmt::Display for Transient {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Transient {}
+
+pub(super) fn is_transient(error: &anyhow::Error) -> bool {
+    error.is::<Transient>()
+        || api_error::of(error)
+            .is_some_and(|error| error.code == 429 || UNAVAILABLE.contains(&error.err_code))
+}
+
+impl Side {
+    pub(super) async fn connect(name: &'static str, connection: Connection) -> anyhow::Result<Self> {
+        let client = connection.client(CLIENT_NAME).await.with_context(|| format!("the {name}"))?;
+        Ok(Self { name, connection, client, pulls: Rc::new(()) })
+    }
+
+    /// Sends a request. Its error names the request and this side.
+    pub(super) async fn call<R>(&self, call: Call<R>) -> anyhow::Result<R> {
+        let target = call.target.clone();
+        self.client.call(call).await.map_err(|error| self.explain(error, &target))
+    }
+
+    /// The names of all streams, or of those that store messages of `subject`.
+    pub(super) async fn stream_names(&self, subject: Option<&str>) -> anyhow::Result<Vec<String>> {
+        let names = self.client.stream_names(subject).await;
+        names.map_err(|error| self.explain(error, &Endpoint::StreamNames.target(&[])))
+    }
+
+    /// `None` if there is no such stream.
+    pub(super) async fn stream_info(&self, stream: &str) -> anyhow::Result<Option<StreamInfo>> {
+        self.info_from_leader(self.call(call::stream_info(stream)).await)
+    }
+
+    /// Like [`Self::stream_info`], with the sequences that were deleted.
+    pub(super) async fn stream_info_with_deleted(&self, stream: &str) -> anyhow::Result<Option<StreamInfo>> {
+        let request = StreamInfoRequest { deleted_details: true, ..StreamInfoRequest::default() };
+        self.info_from_leader(self.call(call::stream_details(stream, &request)).await.map(|page| page.info))
+    }
+
+    /// All consumers of a stream, sorted by name. An incomplete list fails, because it would delete the copies of the others.
+    pub(super) async fn consumers(&self, stream: &str) -> anyhow::Result<Vec<ConsumerInfo>> {
+        let consumers = self.client.consumers(stream).await;
+        consumers.map_err(|error| self.explain(error, &Endpoint::ConsumerList.target(&[stream])))
+    }
+
+    fn info_from_leader(&self, response: anyhow::Result<StreamInfo>) -> anyhow::Result<Option<StreamInfo>> {
+        let info = match response {
+            Err(error) if api_error::has_code(&error, code::STREAM_NOT_FOUND) => return Ok(None),
+            response => response?,
+        };
+        // Without a leader, a replica that may be behind responds.
+        if info.cluster.as_ref().is_some_and(|group| group.leader.is_empty() && !group.replicas.is_empty()) {
+            return Err(Transient(format!("the stream has no leader on the {}", self.name)).into());
+        }
+        Ok(Some(info))
+    }
+
+    fn explain(&self, error: Error, target: &Target) -> anyhow::Error {
+        let error = match error {
+            Error::NoResponders => {
+                anyhow::Error::new(Transient("no responders: JetStream is not available".to_owned()))
+            }
+            Error::TimedOut { .. } | Error::Incomplete(_) => Transient(error.to_string()).into(),
+            other => other.into(),
+        };
+        error.context(format!("{target} on the {}", self.name))
+    }
+}
