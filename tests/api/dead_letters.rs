@@ -174,12 +174,12 @@ pub(crate) async fn dead_letters_are_redriven_to_their_origin(ground: &Ground) -
     };
 
     let dry = redrive(&["--dry-run"]).await?;
-    assert!(dry.contains("3 would be redriven, 0 were there already, 1 left alone"), "{dry}");
+    assert!(dry.contains("3 would be redriven, 0 already redriven, 1 skipped"), "{dry}");
     let kept = redrive(&["--keep", "--last", "2"]).await?;
-    assert!(kept.contains("2 redriven, 0 were there already, 0 left alone"), "{kept}");
+    assert!(kept.contains("2 redriven, 0 already redriven, 0 skipped"), "{kept}");
     assert_eq!((home.messages().await?, dead.messages().await?), (5, 4));
     let all = redrive(&["--filter", &dead.subject("worker")]).await?;
-    assert!(all.contains("1 redriven, 2 were there already, 0 left alone"), "{all}");
+    assert!(all.contains("1 redriven, 2 already redriven, 0 skipped"), "{all}");
     assert_eq!((home.messages().await?, dead.messages().await?), (6, 1));
 
     let again = take(&consumer, 3).await?;
@@ -215,13 +215,13 @@ pub(crate) async fn a_dead_letter_stays_while_its_stream_would_not_keep_the_mess
     };
 
     let left = redrive().await?;
-    assert!(left.contains("0 redriven, 0 were there already, 1 left alone"), "{left}");
+    assert!(left.contains("0 redriven, 0 already redriven, 1 skipped"), "{left}");
     assert!(left.contains("without consumer 'worker'"), "{left}");
     assert_eq!(dead.messages().await?, 1);
 
     let consumer = home.pull(worker(&dead)).await?;
     let back = redrive().await?;
-    assert!(back.contains("1 redriven, 0 were there already, 0 left alone"), "{back}");
+    assert!(back.contains("1 redriven, 0 already redriven, 0 skipped"), "{back}");
     assert_eq!(bodies(&take(&consumer, 1).await?), ["1"]);
     Ok(())
 }
@@ -300,8 +300,8 @@ pub(crate) async fn a_dead_letter_is_redriven_only_to_its_own_stream(ground: &Gr
 
     let said = output(command.args(["redrive", dead.name.as_str(), "--server", server.as_str()])).await?;
 
-    assert!(said.contains("1 redriven, 0 were there already, 2 left alone"), "{said}");
-    assert!(said.contains("another stream than its own") && said.contains("no stream captures"), "{said}");
+    assert!(said.contains("1 redriven, 0 already redriven, 2 skipped"), "{said}");
+    assert!(said.contains("another stream captures") && said.contains("no stream captures"), "{said}");
     assert_eq!((home.messages().await?, dead.messages().await?), (1, 2));
     Ok(())
 }

@@ -37,7 +37,7 @@ async fn interrupted(ground: &Ground, dead: &Home, signal: Signal) -> Result<Out
     tokio::time::timeout(PATIENCE, child.wait_with_output()).await?.context("wait for levee redrive")
 }
 
-/// The numbers in `N redriven, N were there already, N left alone`.
+/// The numbers in `N redriven, N already redriven, N skipped`.
 fn tally(printed: &[u8]) -> Result<Vec<u64>> {
     let text = String::from_utf8_lossy(printed);
     let numbers = text.split_whitespace().filter_map(|word| word.parse().ok()).collect();
@@ -69,16 +69,16 @@ pub(crate) async fn an_interrupted_redrive_resumes(ground: &Ground) -> Result<()
     let stopped = interrupted(ground, &dead, Signal::INT).await?;
     let said = String::from_utf8_lossy(&stopped.stderr).into_owned();
     assert_eq!(stopped.status.code(), Some(1), "{stopped:?}");
-    let [published, duplicates, alone] = tally(&stopped.stdout)?[..] else { panic!("{stopped:?}") };
-    assert!(duplicates <= 1 && alone == 0, "{stopped:?}");
+    let [published, duplicates, skipped] = tally(&stopped.stdout)?[..] else { panic!("{stopped:?}") };
+    assert!(duplicates <= 1 && skipped == 0, "{stopped:?}");
     let now_left = dead.messages().await?;
     assert_eq!(now_left, left - published - duplicates, "it says what it did");
     assert!(now_left > 0, "nothing was in the middle");
     // The dead letter at the reported sequence is deleted, and the next one remains.
-    let behind = said.split_once("stopped behind sequence ").and_then(|(_, rest)| rest.split_once(';'));
-    let behind: u64 = behind.context(said.clone())?.0.parse()?;
+    let last_handled = said.split_once("stopped after sequence ").and_then(|(_, rest)| rest.split_once(';'));
+    let last_handled: u64 = last_handled.context(said.clone())?.0.parse()?;
     assert!(said.contains("interrupted"), "{said}");
-    assert_eq!(dead.stream.get_info().await?.state.first_sequence, behind + 1);
+    assert_eq!(dead.stream.get_info().await?.state.first_sequence, last_handled + 1);
 
     let rest = tokio::process::Command::new(ground.cluster.program().path())
         .args(["redrive", dead.name.as_str(), "--server", ground.cluster.node(0).url().as_str()])

@@ -1,0 +1,71 @@
+"""`levee redrive` and the console's redrive follow the same rules."""
+
+import asyncio
+import base64
+import json
+
+import pytest
+
+pytestmark = pytest.mark.parametrize("program", ["command", "console"])
+
+ORDERED = b"".join(b"%c: %d\r\n" % (name, name) for name in b"ZYXABCZ")
+NOT_UTF8 = b"Name: Jos\xe9\r\nGr\xf6\xdfe:2 \r\n"
+
+
+async def store_dead_letters(node, *headers):
+    """Without a client library, which would change the headers."""
+    await node.api.create_stream("S", "s")
+    await node.api.create_stream("FAILED", "failed")
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+    writer.write(b'CONNECT {"verbose": false, "headers": true}\r\nSUB ack 1\r\n')
+    for lines in headers:
+        block = b"NATS/1.0\r\n" + lines + b"\r\n"
+        writer.write(b"HPUB failed ack %d %d\r\n%bx\r\n" % (len(block), len(block) + 1, block))
+        await reader.readuntil(b'"stream":"FAILED"')
+    writer.close()
+    await writer.wait_closed()
+
+
+async def redrive(node, program, count):
+    """Returns all that the program reported."""
+    if program == "command":
+        return await node.levee("redrive", "FAILED")
+    done = await node.api.post("redrive", {"stream": "FAILED", "seqs": list(range(1, count + 1))})
+    return "\n".join(result.get("reason", "") for result in done["results"])
+
+
+async def count(node, stream):
+    return (await node.api.jetstream(f"STREAM.INFO.{stream}"))["state"]["messages"]
+
+
+async def test_headers_return_byte_for_byte_and_in_order(node, nats, program):
+    originals = [ORDERED, NOT_UTF8, NOT_UTF8 + ORDERED]
+    added = b"Levee-Dead-Stream: S\r\nLevee-Dead-Subject: s\r\n"
+    await store_dead_letters(node, *(lines + added for lines in originals))
+
+    await redrive(node, program, 3)
+
+    client = await nats(node)
+    for seq, lines in enumerate(originals, 1):
+        response = await client.request("$JS.API.STREAM.MSG.GET.S", b'{"seq": %d}' % seq, timeout=60)
+        block = base64.b64decode(json.loads(response.data)["message"]["hdrs"])
+        kept = [line for line in block.splitlines(keepends=True)[1:-1] if not line.startswith(b"Nats-")]
+        assert b"".join(kept) == lines
+    assert (await count(node, "S"), await count(node, "FAILED")) == (3, 0)
+
+
+async def test_a_dead_letter_that_would_be_lost_or_do_harm_stays(node, program):
+    of_trigger = b"Levee-Dead-Stream: S\r\nLevee-Dead-Consumer: gone\r\nLevee-Trigger: gone\r\n"
+    letters = {
+        "only its trigger would take it": of_trigger + b"Levee-Dead-Subject: s\r\n",
+        "not a subject that a stream stores": b"Levee-Dead-Subject: $JS.API.STREAM.PURGE.FAILED\r\n",
+        "no stream": NOT_UTF8 + b"Levee-Dead-Subject: nowhere\r\n",
+        "another stream": NOT_UTF8 + b"Levee-Dead-Stream: FAILED\r\nLevee-Dead-Subject: s\r\n",
+    }
+    await store_dead_letters(node, *letters.values())
+
+    reasons = (await redrive(node, program, 4)).splitlines()
+
+    for reason in letters:
+        assert any(reason in line for line in reasons), reasons
+    assert (await count(node, "S"), await count(node, "FAILED")) == (0, 4)
