@@ -72,7 +72,7 @@ async fn what_is_unfit_for_production_is_a_warning() -> Result<()> {
     let dir = Dir::new("check")?;
     levee(dir.path(), &["certs", "--days", "5"]).await?;
     let path = dir.path().join("levee.conf");
-    let config = "server_name: n1\nport: -1\njetstream { store_dir: /dev/shm/levee, max_file: 1EB }\n\
+    let config = "server_name: n1\nport: -1\njetstream { store_dir: store, max_file: 1EB }\n\
                   tls { cert_file: certs/main/n1.pem, key_file: certs/main/n1.key }\n\
                   cluster { name: c, port: -1, routes: [\"nats://127.0.0.1:1\"] }";
     std::fs::write(&path, config)?;
@@ -93,10 +93,13 @@ async fn what_is_unfit_for_production_is_a_warning() -> Result<()> {
         ("certificate", "for clients: expires soon"),
         ("open files", "may have 2048 files open"),
         ("clock", "behind the modification time"),
-        ("store", "is on tmpfs"),
         ("free space", "less than max_file"),
     ] {
         expect(&report, check, "warning", detail)?;
     }
-    Ok(())
+
+    // The exit code depends on the free space of /dev/shm, which is small in many containers.
+    std::fs::write(&path, "port: -1\njetstream { store_dir: /dev/shm/levee }")?;
+    let output = levee(dir.path(), &["check", "-c", "levee.conf", "--json"]).await?;
+    expect(&serde_json::from_str(&output.stdout)?, "store", "warning", "is on tmpfs")
 }
