@@ -1,6 +1,7 @@
 //! The system account: its requests and events, and the tools that depend on them.
 
 mod commands;
+mod decoding;
 mod events;
 mod fixture;
 mod reports;
