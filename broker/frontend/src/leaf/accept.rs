@@ -208,7 +208,8 @@ impl Applicant {
         let first = timeout(self.settings.leaf.auth_timeout(), connection.next()).await;
         let first =
             first.map_err(|_| Ending::error(CloseReason::AuthenticationTimeout, "Authentication Timeout"))?;
-        let (op, bytes) = first.map_err(|cause| Ending::silent(CloseReason::ClientClosed, cause))?;
+        let (op, bytes) =
+            first.map_err(|cause| Ending::silent(CloseReason::ClientClosed, cause.to_string()))?;
         let Op::Connect { json } = op else {
             return Err(violation().because("it sent no CONNECT".to_owned()));
         };
@@ -295,7 +296,9 @@ impl Applicant {
         let Grant { publish, subscribe: mut outbound, responses } =
             identity.permissions.as_ref().map(|own| own.grant().clone()).unwrap_or_default();
         let unwanted = documents::parse_filters(self.connect.deny_pub.as_deref());
-        outbound.deny.extend(unwanted.map_err(|cause| Ending::silent(CloseReason::ParseError, cause))?);
+        outbound
+            .deny
+            .extend(unwanted.map_err(|cause| Ending::silent(CloseReason::ParseError, cause.to_string()))?);
         let mut inbound = documents::as_subscribe_grant(&publish);
         let responses = identity.permissions.clone().filter(|_| responses.is_some());
         if responses.is_some() {

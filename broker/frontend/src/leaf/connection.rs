@@ -6,6 +6,7 @@ use bytes::{Buf as _, Bytes, BytesMut};
 use levee_runtime::net::tcp::{ReadHalf, WriteHalf};
 
 use super::decode::{Decoded, Op, decode};
+use super::error::HandshakeError;
 
 /// The most that is buffered for an operation of the handshake. Permissions and JWTs are its large parts.
 pub(super) const HANDSHAKE_BYTES_MAX: usize = 256 << 10;
@@ -26,22 +27,22 @@ impl Connection {
     }
 
     /// Reads more bytes into the buffer. Cancel safe.
-    pub(super) async fn fill(&mut self) -> Result<(), String> {
+    pub(super) async fn fill(&mut self) -> Result<(), HandshakeError> {
         if self.buf.len() >= HANDSHAKE_BYTES_MAX {
-            return Err(format!("more than {HANDSHAKE_BYTES_MAX} bytes in one line of the handshake"));
+            return Err(HandshakeError::LineTooLong);
         }
         self.buf.reserve(READ_MIN);
         match self.reader.read(&mut self.buf).await {
-            Ok(0) => Err("the connection was closed during the handshake".to_owned()),
+            Ok(0) => Err(HandshakeError::Closed),
             Ok(_) => Ok(()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         }
     }
 
     /// The next operation and its length. It stays in the buffer. Cancel safe.
-    pub(super) async fn peek(&mut self) -> Result<(Op, usize), String> {
+    pub(super) async fn peek(&mut self) -> Result<(Op, usize), HandshakeError> {
         loop {
-            match decode(&self.buf, 0, HANDSHAKE_BYTES_MAX).map_err(|error| error.to_string())? {
+            match decode(&self.buf, 0, HANDSHAKE_BYTES_MAX)? {
                 Decoded::Op(op, len) => return Ok((op, len)),
                 Decoded::NeedMore(_) => self.fill().await?,
             }
@@ -49,12 +50,12 @@ impl Connection {
     }
 
     /// Takes the next operation, with the bytes that its spans refer to. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<(Op, Bytes), String> {
+    pub(super) async fn next(&mut self) -> Result<(Op, Bytes), HandshakeError> {
         let (op, len) = self.peek().await?;
         Ok((op, self.buf.copy_to_bytes(len)))
     }
 
-    pub(super) async fn send(&self, bytes: &[u8]) -> Result<(), String> {
-        self.writer.write_all(bytes).await.map_err(|error| error.to_string())
+    pub(super) async fn send(&self, bytes: &[u8]) -> Result<(), HandshakeError> {
+        Ok(self.writer.write_all(bytes).await?)
     }
 }

@@ -6,10 +6,11 @@ use levee_config::{Disk, LeafRemote, LeafUrl, Source as _};
 use nkeys::KeyPair;
 
 use super::documents::Connect;
+use super::error::HandshakeError;
 
 /// A CONNECT with nothing but credentials. It reads the `credentials` file, so that a renewed one is used at the next
 /// dial.
-pub(super) fn present(remote: &LeafRemote, url: &LeafUrl, nonce: &str) -> Result<Connect, String> {
+pub(super) fn present(remote: &LeafRemote, url: &LeafUrl, nonce: &str) -> Result<Connect, HandshakeError> {
     let mut connect = Connect { user: url.user.clone(), ..Connect::default() };
     match &url.password {
         Some(password) => connect.pass.clone_from(password),
@@ -17,11 +18,9 @@ pub(super) fn present(remote: &LeafRemote, url: &LeafUrl, nonce: &str) -> Result
         None => connect.auth_token.clone_from(&url.user),
     }
     if let Some(path) = &remote.credentials {
-        let file =
-            Disk.read(&with_home(path)).map_err(|error| format!("credentials can not be read: {error}"))?;
+        let file = Disk.read(&with_home(path)).map_err(HandshakeError::CredentialsUnreadable)?;
         let file = String::from_utf8_lossy(&file);
-        let (jwt, seed) =
-            parse(&file).ok_or_else(|| format!("the credentials file {path} has no user JWT and seed"))?;
+        let (jwt, seed) = parse(&file).ok_or_else(|| HandshakeError::CredentialsIncomplete(path.clone()))?;
         (connect.jwt, connect.sig) = (jwt.to_owned(), sign(seed, nonce)?.1);
     } else if let Some(seed) = &remote.seed {
         (connect.nkey, connect.sig) = sign(seed, nonce)?;
@@ -42,12 +41,12 @@ fn parse(file: &str) -> Option<(&str, &str)> {
 }
 
 /// The public key, and the signature of the nonce.
-fn sign(seed: &str, nonce: &str) -> Result<(String, String), String> {
+fn sign(seed: &str, nonce: &str) -> Result<(String, String), HandshakeError> {
     // A signature of a JSON document could pass for something else, so NATS clients refuse such a nonce too.
     if nonce.starts_with('{') {
-        return Err("the hub's nonce is not safe to sign".to_owned());
+        return Err(HandshakeError::Nonce);
     }
-    let key = KeyPair::from_seed(seed).map_err(|_| "the seed of the credentials is not valid")?;
-    let signature = key.sign(nonce.as_bytes()).map_err(|error| error.to_string())?;
+    let key = KeyPair::from_seed(seed).map_err(|_| HandshakeError::Seed)?;
+    let signature = key.sign(nonce.as_bytes()).map_err(HandshakeError::Signature)?;
     Ok((key.public_key(), URL_SAFE_NO_PAD.encode(signature)))
 }

@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use super::connection::{Connection, HANDSHAKE_BYTES_MAX, READ_MIN};
 use super::decode::{Decoded, Op, decode};
 use super::documents::{self, Connect, Info, SubjectLists};
+use super::error::HandshakeError;
 use super::link::{Ending, Link, Terms};
 use super::registry::{Counterpart, LeafLinks};
 use super::{credentials, websocket};
@@ -57,7 +58,8 @@ pub(super) async fn run(links: Arc<LeafLinks>, remote: LeafRemote) {
                 }
                 ending.cause
             }
-            Err(cause) => {
+            Err(error) => {
+                let cause = error.to_string();
                 logged.retain(|(_, _, at)| clock::since(*at) < FAILURE_LOG_INTERVAL);
                 if logged.len() < DISCOVERED_MAX
                     && !logged.iter().any(|known| (&known.0, &known.1) == (&url, &cause))
@@ -96,35 +98,39 @@ struct Dialer {
 
 impl Dialer {
     /// Connects and runs the handshake. The error is for the log.
-    async fn open(&mut self, url: &LeafUrl) -> Result<Link, String> {
-        let patience = self.remote.dial_timeout.unwrap_or_else(|| self.links.settings().leaf.dial_timeout);
+    async fn open(&mut self, url: &LeafUrl) -> Result<Link, HandshakeError> {
+        let time_limit = self.remote.dial_timeout.unwrap_or_else(|| self.links.settings().leaf.dial_timeout);
         let dialed =
-            timeout(patience, TcpStream::connect((url.address.host.as_str(), url.address.port))).await;
-        let stream = dialed.map_err(|_| "the connection timed out")?.map_err(|error| error.to_string())?;
+            timeout(time_limit, TcpStream::connect((url.address.host.as_str(), url.address.port))).await;
+        let stream = dialed.map_err(|_| HandshakeError::DialTimeout)??;
         let (mut connection, hello) = self.greet(stream, url).await?;
         if hello.client_id == 0 || hello.leafnode_urls.is_none() {
-            return Err("this is not a leaf node port".to_owned());
+            return Err(HandshakeError::WrongPort);
         }
         let connect = self.connect(url, &hello)?;
         let welcome = timeout(HANDSHAKE_TIMEOUT, introduce(&mut connection, &connect, &hello)).await;
-        let welcome = welcome.map_err(|_| "the hub did not answer CONNECT in time")??;
+        let welcome = welcome.map_err(|_| HandshakeError::ConnectTimeout)??;
         self.discover(url, &welcome);
         let terms = self.terms(hello, welcome)?;
         Ok(Link::open(&self.links, connection, terms, Admission::default(), Vec::new()))
     }
 
     /// Gets the hub's first INFO, with TLS and WebSocket before or after it.
-    async fn greet(&self, mut stream: TcpStream, url: &LeafUrl) -> Result<(Connection, Info), String> {
-        let address = tcp::canonical(stream.peer_addr().map_err(|error| error.to_string())?);
-        let patience = self.remote.first_info_timeout;
-        let no_info = |_| "the hub sent no INFO in time; it may expect TLS first, or WebSocket";
+    async fn greet(
+        &self,
+        mut stream: TcpStream,
+        url: &LeafUrl,
+    ) -> Result<(Connection, Info), HandshakeError> {
+        let address = tcp::canonical(stream.peer_addr()?);
+        let time_limit = self.remote.first_info_timeout;
+        let no_info = |_| HandshakeError::InfoTimeout;
         let wants_tls = url.is_encrypted || self.remote.tls.is_some();
         let is_tls_first =
             self.remote.tls.as_ref().is_some_and(|tls| tls.common.handshake_first != HandshakeFirst::No);
         if !url.is_websocket && !is_tls_first {
-            let hello = timeout(patience, read_plain_info(&mut stream)).await.map_err(no_info)??;
+            let hello = timeout(time_limit, read_plain_info(&mut stream)).await.map_err(no_info)??;
             if wants_tls && !hello.tls_required {
-                return Err("TLS is configured for this remote, but the hub does not offer it".to_owned());
+                return Err(HandshakeError::TlsNotOffered);
             }
             let halves = self.split(stream, url, hello.tls_required).await?;
             return Ok((Connection::new(halves, address), hello));
@@ -135,23 +141,29 @@ impl Dialer {
                 connection = websocket::upgrade(connection, url).await?;
             }
             let (op, bytes) = connection.next().await?;
-            Ok::<_, String>((connection, expect_info(op, &bytes)?))
+            Ok::<_, HandshakeError>((connection, expect_info(op, &bytes)?))
         };
-        timeout(patience, greeted).await.map_err(no_info)?
+        timeout(time_limit, greeted).await.map_err(no_info)?
     }
 
     /// Splits the connection, after a TLS handshake if `is_encrypted`. Renewed certificates are read at each dial.
-    async fn split(&self, stream: TcpStream, url: &LeafUrl, is_encrypted: bool) -> Result<Halves, String> {
+    async fn split(
+        &self,
+        stream: TcpStream,
+        url: &LeafUrl,
+        is_encrypted: bool,
+    ) -> Result<Halves, HandshakeError> {
         if !is_encrypted {
-            return tcp::split(stream).map_err(|error| error.to_string());
+            return Ok(tcp::split(stream)?);
         }
         let settings = self.remote.tls.clone().unwrap_or_default();
         let name = |url: &LeafUrl| ServerName::try_from(url.address.host.clone());
         // Hubs advertise IP addresses, which certificates rarely have. A configured name then counts.
         let configured = self.remote.urls.iter().filter(|_| !self.remote.urls.contains(url));
         let hosts = configured.filter_map(|url| name(url).ok()).collect();
-        let config = client_config_for_hub(&settings, settings.keys(&Disk)?, hosts)?;
-        let failed = |error: &dyn std::fmt::Display| format!("TLS handshake error: {error}");
+        let keys = settings.keys(&Disk).map_err(HandshakeError::Certificates)?;
+        let config = client_config_for_hub(&settings, keys, hosts).map_err(HandshakeError::Certificates)?;
+        let failed = |error: &dyn std::fmt::Display| HandshakeError::Tls(error.to_string());
         let name = name(url).map_err(|error| failed(&error))?;
         let (mut reader, writer) =
             tls::split_as_client(stream, Arc::new(config), name).map_err(|error| failed(&error))?;
@@ -165,7 +177,7 @@ impl Dialer {
         Ok((reader.into(), writer.into()))
     }
 
-    fn connect(&self, url: &LeafUrl, hello: &Info) -> Result<Connect, String> {
+    fn connect(&self, url: &LeafUrl, hello: &Info) -> Result<Connect, HandshakeError> {
         let (remote, server) = (&self.remote, self.links.sessions.info());
         let denied: Vec<String> = remote.deny_imports.iter().map(ToString::to_string).collect();
         Ok(Connect {
@@ -184,11 +196,11 @@ impl Dialer {
         })
     }
 
-    fn terms(&self, hello: Info, welcome: Info) -> Result<Terms, String> {
+    fn terms(&self, hello: Info, welcome: Info) -> Result<Terms, HandshakeError> {
         let narrowed = |lists: &Option<SubjectLists>, denied: &[Filter]| {
             let mut grant = lists.as_ref().map(SubjectLists::grant).transpose()?.unwrap_or_default();
             grant.deny.extend(documents::without_queues(denied));
-            Ok::<_, String>(grant)
+            Ok::<_, HandshakeError>(grant)
         };
         Ok(Terms {
             id: self.links.next_id(),
@@ -226,25 +238,29 @@ impl Dialer {
 }
 
 /// Reads the first INFO from the bare socket, because TLS may follow it.
-async fn read_plain_info(stream: &mut TcpStream) -> Result<Info, String> {
+async fn read_plain_info(stream: &mut TcpStream) -> Result<Info, HandshakeError> {
     let mut buf = BytesMut::new();
     while buf.len() < HANDSHAKE_BYTES_MAX {
         buf.reserve(READ_MIN);
-        if stream.read_buf(&mut buf).await.map_err(|error| error.to_string())? == 0 {
-            return Err("the connection was closed before INFO".to_owned());
+        if stream.read_buf(&mut buf).await? == 0 {
+            return Err(HandshakeError::ClosedBeforeInfo);
         }
         // Further lines can only be updates of the hub's addresses, which the next INFO repeats.
         if buf.ends_with(b"\n")
-            && let Decoded::Op(op, _) = decode(&buf, 0, 0).map_err(|_| "this is not a leaf node port")?
+            && let Decoded::Op(op, _) = decode(&buf, 0, 0).map_err(|_| HandshakeError::WrongPort)?
         {
             return expect_info(op, &buf);
         }
     }
-    Err(format!("the hub's INFO has more than {HANDSHAKE_BYTES_MAX} bytes"))
+    Err(HandshakeError::InfoTooLong)
 }
 
 /// Sends CONNECT, and returns the INFO with the link's account and permissions.
-async fn introduce(connection: &mut Connection, connect: &Connect, hello: &Info) -> Result<Info, String> {
+async fn introduce(
+    connection: &mut Connection,
+    connect: &Connect,
+    hello: &Info,
+) -> Result<Info, HandshakeError> {
     connection.send(&documents::line("CONNECT", connect)).await?;
     if !hello.info_on_connect {
         // An old hub may send no INFO. The PONG then shows that it has accepted the link.
@@ -261,27 +277,27 @@ async fn introduce(connection: &mut Connection, connect: &Connect, hello: &Info)
                     return Ok(info);
                 }
             }
-            _ if hello.info_on_connect => return Err("the hub sent no INFO after CONNECT".to_owned()),
+            _ if hello.info_on_connect => return Err(HandshakeError::NoInfo),
             _ => return Ok(hello.clone()),
         }
         connection.buf.advance(len);
     }
 }
 
-fn expect_info(op: Op, buf: &[u8]) -> Result<Info, String> {
+fn expect_info(op: Op, buf: &[u8]) -> Result<Info, HandshakeError> {
     match op {
         Op::Info { json } => parse_info(json, buf),
         Op::Err { text } => Err(remote_error(text, buf)),
-        _ => Err("this is not a leaf node port".to_owned()),
+        _ => Err(HandshakeError::WrongPort),
     }
 }
 
-pub(super) fn parse_info(json: Span, buf: &[u8]) -> Result<Info, String> {
-    serde_json::from_slice(json.of(buf)).map_err(|error| format!("INFO is not valid: {error}"))
+pub(super) fn parse_info(json: Span, buf: &[u8]) -> Result<Info, HandshakeError> {
+    serde_json::from_slice(json.of(buf)).map_err(HandshakeError::InvalidInfo)
 }
 
 /// The other server's `-ERR`, fit for the log.
-pub(super) fn remote_error(text: Span, buf: &[u8]) -> String {
+pub(super) fn remote_error(text: Span, buf: &[u8]) -> HandshakeError {
     let text: String = String::from_utf8_lossy(text.of(buf)).trim_matches('\'').chars().take(300).collect();
-    format!("the other server reports {text:?}")
+    HandshakeError::Remote(text)
 }

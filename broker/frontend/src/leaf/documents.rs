@@ -4,6 +4,8 @@ use levee_broker_core::permission::{GroupFilter, PublishGrant, SubscribeGrant};
 use levee_protocol::subject::Filter;
 use serde::{Deserialize, Serialize};
 
+use super::error::HandshakeError;
+
 /// What a hub says of itself: before CONNECT, after it, and when its cluster changes.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
@@ -111,7 +113,7 @@ impl SubjectLists {
     }
 
     /// The error names an entry that is no subject.
-    pub(super) fn grant(&self) -> Result<SubscribeGrant, String> {
+    pub(super) fn grant(&self) -> Result<SubscribeGrant, HandshakeError> {
         Ok(SubscribeGrant {
             allow: parse_filters(self.allow.as_deref())?,
             deny: parse_filters(self.deny.as_deref())?,
@@ -120,14 +122,14 @@ impl SubjectLists {
 }
 
 /// Parses entries of the form `subject` or `subject queue`.
-pub(super) fn parse_filters(texts: Option<&[String]>) -> Result<Vec<GroupFilter>, String> {
+pub(super) fn parse_filters(texts: Option<&[String]>) -> Result<Vec<GroupFilter>, HandshakeError> {
     let parse = |text: &String| {
         let (filter, queue) =
             text.split_once(' ').map_or((&**text, None), |(filter, queue)| (filter, Some(queue)));
         let parsed = Filter::parse(filter).and_then(|filter| {
             Ok(GroupFilter { filter, queue: queue.map(|queue| Filter::parse(queue.trim())).transpose()? })
         });
-        parsed.map_err(|_| format!("the permission {text:?} is not a valid subject"))
+        parsed.map_err(|_| HandshakeError::Permission(text.clone()))
     };
     texts.unwrap_or_default().iter().map(parse).collect()
 }

@@ -402,8 +402,8 @@ impl Link {
             }
             Op::Info { json } => {
                 let Some(known) = &self.hub_permissions else { return Ok(()) };
-                let info =
-                    parse_info(json, buf).map_err(|cause| Ending::silent(CloseReason::ParseError, cause))?;
+                let info = parse_info(json, buf)
+                    .map_err(|cause| Ending::silent(CloseReason::ParseError, cause.to_string()))?;
                 if info.connect_info && info.permissions != *known {
                     return Err(Ending::silent(
                         CloseReason::ClientClosed,
@@ -413,7 +413,10 @@ impl Link {
                 self.latest_info = Some(info);
             }
             Op::Err { text } => {
-                return Err(Ending::silent(CloseReason::ProtocolViolation, remote_error(text, buf)));
+                return Err(Ending::silent(
+                    CloseReason::ProtocolViolation,
+                    remote_error(text, buf).to_string(),
+                ));
             }
             Op::Connect { .. } => return Err(DecodeError::UnknownOperation.into()),
             Op::Ok | Op::Message { .. } => {}

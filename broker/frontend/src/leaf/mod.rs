@@ -8,6 +8,7 @@
 //! | [`settings`] | the settings in effect, with authentication and certificates |
 //! | [`accept`], [`dial`] | the two sides of the handshake |
 //! | [`connection`], [`websocket`] | sockets before the link opens |
+//! | [`error`] | the failures of a handshake |
 //! | [`documents`] | INFO and CONNECT |
 //! | [`credentials`] | what a leaf presents to its hub |
 //! | [`link`] | an open link: the read loop and keep-alive |
@@ -20,6 +21,7 @@ mod credentials;
 mod decode;
 mod dial;
 mod documents;
+mod error;
 mod gossip;
 mod link;
 mod registry;

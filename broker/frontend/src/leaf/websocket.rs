@@ -7,12 +7,13 @@ use levee_config::LeafUrl;
 use levee_runtime::net::tcp;
 
 use super::connection::Connection;
+use super::error::HandshakeError;
 use crate::websocket::accept_key;
 
 const HEADERS_MAX: usize = 100;
 
 /// Sends the upgrade request and checks the response. No extension is offered.
-pub(super) async fn upgrade(mut connection: Connection, url: &LeafUrl) -> Result<Connection, String> {
+pub(super) async fn upgrade(mut connection: Connection, url: &LeafUrl) -> Result<Connection, HandshakeError> {
     let key = BASE64.encode(rand::random::<[u8; 16]>());
     let request = format!(
         "GET {}/leafnode HTTP/1.1\r\nHost: {}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
@@ -33,21 +34,18 @@ pub(super) async fn upgrade(mut connection: Connection, url: &LeafUrl) -> Result
 }
 
 /// The length of a complete response that accepts `key`.
-fn check_response(received: &[u8], key: &str) -> Result<Option<usize>, String> {
+fn check_response(received: &[u8], key: &str) -> Result<Option<usize>, HandshakeError> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut response = httparse::Response::new(&mut headers);
-    let parsed = response.parse(received).map_err(|error| format!("this is no WebSocket port: {error}"))?;
+    let parsed = response.parse(received).map_err(HandshakeError::NotWebSocket)?;
     let httparse::Status::Complete(len) = parsed else { return Ok(None) };
     if response.code != Some(101) {
-        return Err(format!(
-            "the WebSocket upgrade was refused with status {}",
-            response.code.unwrap_or_default()
-        ));
+        return Err(HandshakeError::UpgradeRefused(response.code.unwrap_or_default()));
     }
     let accepted =
         response.headers.iter().find(|header| header.name.eq_ignore_ascii_case("Sec-WebSocket-Accept"));
     if accepted.is_none_or(|header| header.value != accept_key(key).as_bytes()) {
-        return Err("the WebSocket upgrade was answered with a wrong key".to_owned());
+        return Err(HandshakeError::UpgradeKey);
     }
     Ok(Some(len))
 }
