@@ -244,8 +244,9 @@ mod tests {
         };
         let (cert_file, key_file) =
             (file("cert", own.cert.pem()), file("key", own.signing_key.serialize_pem()));
-        let patience = Duration::from_secs(60);
-        let settings = Tls { pairs: vec![Pair { cert_file, key_file }], timeout: patience, ..Tls::default() };
+        let long_timeout = Duration::from_secs(60);
+        let settings =
+            Tls { pairs: vec![Pair { cert_file, key_file }], timeout: long_timeout, ..Tls::default() };
         let encrypted = ClientTlsAcceptor::new(Keyring::open(&settings).unwrap(), false);
         let (server, listener) = (Server::start(), tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap());
         let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -254,9 +255,9 @@ mod tests {
         wait_until("it has come", || !server.sessions.connections().is_empty()).await;
 
         let began = clock::monotonic();
-        server.sessions.shutdown(patience).await;
+        server.sessions.shutdown(long_timeout).await;
 
-        assert!(began.elapsed() < patience / 10);
+        assert!(began.elapsed() < long_timeout / 10);
         wait_until("it is gone", || server.sessions.connections().is_empty()).await;
     }
 

@@ -104,9 +104,9 @@ mod tests {
         let tasks = tasks::Scope::default();
         tasks.spawn("connected clients", gossip_connected(peers, Arc::clone(&server.sessions)));
 
-        let places = server.sessions.quota();
-        places.take_report(NodeId(2), [(account.clone(), 1)].into());
+        let quota = server.sessions.quota();
+        quota.take_report(NodeId(2), [(account.clone(), 1)].into());
 
-        wait_until("the place is free", || places.take(&account).is_ok()).await;
+        wait_until("the place is free", || quota.take(&account).is_ok()).await;
     }
 }

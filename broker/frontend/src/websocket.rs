@@ -537,8 +537,8 @@ mod tests {
         let listener = tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = tasks::Scope::default();
-        let manner = Handshake::WebSocket(Arc::clone(&upgrades));
-        tasks.spawn("port", gate.accept_clients(listener, manner, Arc::clone(&server.sessions)));
+        let handshake = Handshake::WebSocket(Arc::clone(&upgrades));
+        tasks.spawn("port", gate.accept_clients(listener, handshake, Arc::clone(&server.sessions)));
 
         let _client = connect(address).await;
         silent.extend([Arc::clone(&upgrades.handshakes), Arc::clone(&upgrades.handshakes)]);
@@ -555,8 +555,8 @@ mod tests {
         let listener = tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap();
         let address = listener.local_addr().unwrap();
         let tasks = tasks::Scope::default();
-        let manner = Handshake::WebSocket(upgrades);
-        tasks.spawn("port", gate.clone().accept_clients(listener, manner, Arc::clone(&server.sessions)));
+        let handshake = Handshake::WebSocket(upgrades);
+        tasks.spawn("port", gate.clone().accept_clients(listener, handshake, Arc::clone(&server.sessions)));
 
         let mut client = connect(address).await;
         let (first, info) = frame(&mut client).await.unwrap();
@@ -566,11 +566,11 @@ mod tests {
         for part in text.chunks(7) {
             client.write_all(&masked(MESSAGE, part)).await.unwrap();
         }
-        let mut heard = Vec::new();
-        while !heard.ends_with(b"PONG\r\n") {
-            heard.extend(frame(&mut client).await.unwrap().1);
+        let mut received = Vec::new();
+        while !received.ends_with(b"PONG\r\n") {
+            received.extend(frame(&mut client).await.unwrap().1);
         }
-        assert_eq!(String::from_utf8(heard).unwrap(), "MSG a 1 2\r\nhi\r\nPONG\r\n");
+        assert_eq!(String::from_utf8(received).unwrap(), "MSG a 1 2\r\nhi\r\nPONG\r\n");
         assert_eq!(server.sessions.connections()[0].kind, ConnectionKind::WebSocket);
 
         let mut late = connect(address).await;

@@ -15,10 +15,12 @@ use levee_runtime::tasks;
 use super::StartError;
 
 /// Reads the certificates of `cluster { tls }`, if there is such a block.
-pub(super) fn open_tls(in_force: &Arc<ArcSwap<ActiveConfig>>) -> Result<Option<Arc<RouteTls>>, StartError> {
-    let config = Arc::clone(&in_force.load().config);
+pub(super) fn open_tls(
+    active_config: &Arc<ArcSwap<ActiveConfig>>,
+) -> Result<Option<Arc<RouteTls>>, StartError> {
+    let config = Arc::clone(&active_config.load().config);
     let settings = config.cluster.as_ref().and_then(|cluster| cluster.tls.as_ref());
-    let tls = settings.map(|settings| RouteTls::open(settings, Arc::clone(in_force)));
+    let tls = settings.map(|settings| RouteTls::open(settings, Arc::clone(active_config)));
     tls.transpose().map_err(|reason| StartError::Tls(format!("cluster: {reason}")))
 }
 
@@ -26,12 +28,12 @@ pub(super) fn open_tls(in_force: &Arc<ArcSwap<ActiveConfig>>) -> Result<Option<A
 pub(super) fn serve(
     listener: tcp::TcpListener,
     tls: Option<Arc<RouteTls>>,
-    in_force: &Arc<ArcSwap<ActiveConfig>>,
+    active_config: &Arc<ArcSwap<ActiveConfig>>,
     peers: &Arc<Peers>,
     transport: &GrpcTransport,
     tasks: &tasks::Scope,
 ) {
-    let config = Arc::clone(&in_force.load().config);
+    let config = Arc::clone(&active_config.load().config);
     if let (Some(cluster), Ok(address)) = (&config.cluster, listener.local_addr()) {
         warn_of_exposure(cluster, address);
         peers.set_bound_address(address.ip());
@@ -46,12 +48,13 @@ pub(super) fn serve(
         peers.require_tls(Arc::clone(tls));
         tasks.spawn("cluster certificates", Arc::clone(tls.keyring()).watch_files(keyring::POLL_INTERVAL));
     }
-    let in_force = Arc::clone(in_force);
-    let patience =
-        move || in_force.load().config.cluster.as_ref().map_or(Duration::MAX, |cluster| cluster.auth_timeout);
+    let active_config = Arc::clone(active_config);
+    let auth_timeout = move || {
+        active_config.load().config.cluster.as_ref().map_or(Duration::MAX, |cluster| cluster.auth_timeout)
+    };
     let server = GrpcTransport::server()
         .add_routes(peers.services(transport.service()))
-        .serve_with_incoming(levee_cluster::accept(listener, tls, patience));
+        .serve_with_incoming(levee_cluster::accept(listener, tls, auth_timeout));
     tasks.spawn("cluster port", async move {
         if let Err(error) = server.await {
             tracing::error!("the cluster port stopped: {error}");

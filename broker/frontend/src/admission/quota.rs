@@ -44,9 +44,9 @@ impl ConnectionQuota {
     /// Creates quotas for the accounts that have a limit.
     #[must_use]
     pub fn new(limits: impl IntoIterator<Item = (AccountName, u64)>) -> Self {
-        let places = Self::default();
-        places.change(limits);
-        places
+        let quotas = Self::default();
+        quotas.change(limits);
+        quotas
     }
 
     /// Replaces the limits. Connections of previously unlimited accounts acquire a permit when they are
@@ -55,36 +55,37 @@ impl ConnectionQuota {
         let mut accounts = self.accounts.write();
         let mut before = std::mem::take(&mut *accounts);
         for (name, max) in limits {
-            let room = before.remove(&name).unwrap_or_default();
-            room.max.store(max, Ordering::Relaxed);
-            accounts.insert(name, room);
+            let quota = before.remove(&name).unwrap_or_default();
+            quota.max.store(max, Ordering::Relaxed);
+            accounts.insert(name, quota);
         }
     }
 
     /// Acquires a permit in an account; `None` if it has no limit.
     pub(crate) fn take(&self, account: &AccountName) -> Result<Option<ConnectionPermit>, Full> {
-        let Some(room) = self.accounts.read().get(account).cloned() else { return Ok(None) };
+        let Some(quota) = self.accounts.read().get(account).cloned() else { return Ok(None) };
         let elsewhere: u64 = self.elsewhere.lock().values().filter_map(|there| there.get(account)).sum();
-        let taken = room.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| {
-            (taken + elsewhere < room.max.load(Ordering::Relaxed)).then_some(taken + 1)
+        let taken = quota.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| {
+            (taken + elsewhere < quota.max.load(Ordering::Relaxed)).then_some(taken + 1)
         });
         match taken {
-            Ok(_) => Ok(Some(ConnectionPermit(room))),
+            Ok(_) => Ok(Some(ConnectionPermit(quota))),
             Err(_) => Err(Full),
         }
     }
 
     /// A permit for a client that stays connected across a change of limits, even if the account is over its limit.
     pub(crate) fn renew(&self, account: &AccountName) -> Option<ConnectionPermit> {
-        let room = self.accounts.read().get(account).cloned()?;
-        room.taken.fetch_add(1, Ordering::Relaxed);
-        Some(ConnectionPermit(room))
+        let quota = self.accounts.read().get(account).cloned()?;
+        quota.taken.fetch_add(1, Ordering::Relaxed);
+        Some(ConnectionPermit(quota))
     }
 
     /// How many of an account's `local` connections must close. Each node keeps a share of the limit in proportion to its
     /// connections, or together they would close too many.
     pub(crate) fn excess(&self, account: &AccountName, local: usize) -> usize {
-        let Some(max) = self.accounts.read().get(account).map(|room| room.max.load(Ordering::Relaxed)) else {
+        let Some(max) = self.accounts.read().get(account).map(|quota| quota.max.load(Ordering::Relaxed))
+        else {
             return 0;
         };
         let elsewhere: u64 = self.elsewhere.lock().values().filter_map(|there| there.get(account)).sum();
@@ -95,8 +96,8 @@ impl ConnectionQuota {
     /// How many are connected to this node.
     #[must_use]
     pub fn here(&self) -> Connected {
-        let count = |room: &AccountQuota| room.taken.load(Ordering::Relaxed);
-        self.accounts.read().iter().map(|(name, room)| (name.clone(), count(room))).collect()
+        let count = |quota: &AccountQuota| quota.taken.load(Ordering::Relaxed);
+        self.accounts.read().iter().map(|(name, quota)| (name.clone(), count(quota))).collect()
     }
 
     /// Records another node's connection counts.
@@ -120,45 +121,45 @@ mod tests {
 
     #[test]
     fn a_permit_is_acquired_and_released() {
-        let places = ConnectionQuota::new([(account("A"), 2), (account("NOBODY"), 0)]);
+        let quotas = ConnectionQuota::new([(account("A"), 2), (account("NOBODY"), 0)]);
 
-        let one = places.take(&account("A")).unwrap();
-        let _two = places.take(&account("A")).unwrap();
-        assert!(one.is_some() && places.take(&account("A")).is_err());
+        let one = quotas.take(&account("A")).unwrap();
+        let _two = quotas.take(&account("A")).unwrap();
+        assert!(one.is_some() && quotas.take(&account("A")).is_err());
         drop(one);
 
-        assert!(places.take(&account("A")).is_ok());
-        assert!(places.take(&account("NOBODY")).is_err());
-        assert!(places.take(&account("OTHER")).unwrap().is_none());
+        assert!(quotas.take(&account("A")).is_ok());
+        assert!(quotas.take(&account("NOBODY")).is_err());
+        assert!(quotas.take(&account("OTHER")).unwrap().is_none());
     }
 
     #[test]
     fn a_changed_limit_counts_existing_connections() {
-        let places = ConnectionQuota::new([(account("A"), 2)]);
-        let one = places.take(&account("A")).unwrap();
-        let _two = places.take(&account("A")).unwrap();
+        let quotas = ConnectionQuota::new([(account("A"), 2)]);
+        let one = quotas.take(&account("A")).unwrap();
+        let _two = quotas.take(&account("A")).unwrap();
 
-        places.change([(account("A"), 1), (account("B"), 1)]);
+        quotas.change([(account("A"), 1), (account("B"), 1)]);
         drop(one);
-        assert!(places.take(&account("A")).is_err());
-        let _other = places.take(&account("B")).unwrap().unwrap();
+        assert!(quotas.take(&account("A")).is_err());
+        let _other = quotas.take(&account("B")).unwrap().unwrap();
 
-        places.change([(account("A"), 2)]);
-        assert!(places.take(&account("A")).unwrap().is_some());
-        assert!(places.take(&account("B")).unwrap().is_none());
+        quotas.change([(account("A"), 2)]);
+        assert!(quotas.take(&account("A")).unwrap().is_some());
+        assert!(quotas.take(&account("B")).unwrap().is_none());
     }
 
     #[test]
     fn remote_connections_count_while_their_node_is_up() {
-        let places = ConnectionQuota::new([(account("A"), 3)]);
-        let _one = places.take(&account("A")).unwrap();
+        let quotas = ConnectionQuota::new([(account("A"), 3)]);
+        let _one = quotas.take(&account("A")).unwrap();
 
-        places.take_report(NodeId(2), [(account("A"), 1)].into());
-        places.take_report(NodeId(3), [(account("A"), 1), (account("B"), 5)].into());
-        assert!(places.take(&account("A")).is_err());
-        places.retain_nodes(|node| node != NodeId(2));
+        quotas.take_report(NodeId(2), [(account("A"), 1)].into());
+        quotas.take_report(NodeId(3), [(account("A"), 1), (account("B"), 5)].into());
+        assert!(quotas.take(&account("A")).is_err());
+        quotas.retain_nodes(|node| node != NodeId(2));
 
-        assert!(places.take(&account("A")).is_ok());
-        assert_eq!(places.here(), [(account("A"), 1)].into());
+        assert!(quotas.take(&account("A")).is_ok());
+        assert_eq!(quotas.here(), [(account("A"), 1)].into());
     }
 }

@@ -78,8 +78,8 @@ impl SessionHandle {
     /// The handle of a connection that was just accepted.
     #[must_use]
     pub fn new(cid: u64, outbound: Arc<Outbound>, remote: SocketAddr, started: Timestamp) -> Arc<Self> {
-        let pulse = Liveness::default();
-        pulse.last_received.store(clock::ticks(), Ordering::Relaxed);
+        let liveness = Liveness::default();
+        liveness.last_received.store(clock::ticks(), Ordering::Relaxed);
         let client = ClientInfo::unnamed(cid, remote);
         let subscriber = Subscriber::new(client, Arc::clone(&outbound), Encoding::NatsText);
         Arc::new(Self {
@@ -88,7 +88,7 @@ impl SessionHandle {
             remote,
             started,
             subscriber,
-            liveness: pulse,
+            liveness,
             reload_signal: ReloadSignal::default(),
             takes_info: AtomicBool::new(false),
             nonce: OnceLock::new(),
@@ -168,9 +168,9 @@ impl SessionHandle {
     }
 
     /// Call once, before the session begins.
-    pub(crate) fn set_websocket(&self, visit: WebSocketInfo) {
+    pub(crate) fn set_websocket(&self, info: WebSocketInfo) {
         // There is one upgrade.
-        let _ = self.websocket.set(visit);
+        let _ = self.websocket.set(info);
     }
 
     /// Counts the messages of one read. Only the session itself calls it, so loads and stores need no lock.
@@ -197,12 +197,12 @@ impl SessionHandle {
     pub fn view(&self) -> ConnectionView {
         let client = self.client();
         let round_trip = self.liveness.round_trip.load(Ordering::Relaxed);
-        let heard = self.liveness.last_received.load(Ordering::Relaxed);
+        let last_received = self.liveness.last_received.load(Ordering::Relaxed);
         ConnectionView {
             cid: self.cid,
             remote: self.remote,
             started: self.started,
-            idle: clock::since(heard.max(self.outbound.delivered_at())),
+            idle: clock::since(last_received.max(self.outbound.delivered_at())),
             round_trip: (round_trip != 0).then(|| Duration::from_nanos(round_trip)),
             pending_bytes: self.outbound.pending(),
             received: self.received(),
@@ -245,7 +245,7 @@ pub(crate) struct Label<'a>(&'a SessionHandle);
 impl fmt::Display for Label<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self(handle) = self;
-        if let Some(client) = handle.websocket().and_then(|visit| visit.forwarded_for) {
+        if let Some(client) = handle.websocket().and_then(|info| info.forwarded_for) {
             write!(f, "{client}/")?;
         }
         write!(f, "{} - cid:{}", handle.remote, handle.cid)

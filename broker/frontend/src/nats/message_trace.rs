@@ -212,12 +212,12 @@ mod tests {
         assert!(client.line().await.starts_with("MSG told told "));
         let text = client.line().await;
         assert!(text.len() < REPORT_BYTES_MAX * 3 / 2, "{} bytes", text.len());
-        let told: Value = serde_json::from_str(&text).unwrap();
-        let events = told["events"].as_array().unwrap();
+        let trace: Value = serde_json::from_str(&text).unwrap();
+        let events = trace["events"].as_array().unwrap();
         // The first event is the ingress.
         let left = COUNT - (events.len() - 2);
         assert!(left < COUNT / 2, "{left}");
-        let error = format!("{left} more subscriptions have no room here");
+        let error = format!("{left} more subscriptions are not listed");
         assert_eq!(events.last().unwrap()["error"], error);
     }
 

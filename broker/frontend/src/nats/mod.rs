@@ -88,7 +88,7 @@ pub(crate) struct Session {
     publisher: Publisher,
     /// Backpressure from trace reports, awaited before the next chunk.
     trace_backpressure: Vec<BoxFuture<'static, ()>>,
-    /// While the route cache is large: the earlier value of `heard`, and a timer to check whether the client
+    /// While the route cache is large: the earlier value of `last_received`, and a timer to check whether the client
     /// is idle.
     pause: Option<(u64, Pin<Box<Sleep>>)>,
     received: TrafficCount,
@@ -234,8 +234,8 @@ impl Session {
                     self.handle.subscriber.pending_flushes.settled().await;
                 }
                 let full = self.flush();
-                for room in full {
-                    wait_for_capacity(&self.handle, room).await;
+                for capacity in full {
+                    wait_for_capacity(&self.handle, capacity).await;
                 }
                 if self.publisher.stage.is_congested() && self.publisher.stage.wait_for_drain().await {
                     self.handle.count_stall();
@@ -285,17 +285,17 @@ impl Session {
     /// because each of its many subscribers may hold an equally large one.
     async fn read_or_reload(&mut self) -> Option<std::io::Result<usize>> {
         while self.publisher.has_large_cache() {
-            let heard = self.last_received;
+            let last_received = self.last_received;
             // One timer for all reads of a second: a busy client does not pay for it.
             let (before, over) =
-                self.pause.get_or_insert_with(|| (heard, Box::pin(tokio::time::sleep(PAUSE))));
+                self.pause.get_or_insert_with(|| (last_received, Box::pin(tokio::time::sleep(PAUSE))));
             // Cancel safe: what was read is in the buffer.
             tokio::select! {
                 biased;
                 read = self.handle.reload_signal.unless_signalled(self.reader.read(&mut self.buf)) => return read,
                 () = over => {}
             }
-            let is_quiet = *before == heard;
+            let is_quiet = *before == last_received;
             self.pause = None;
             if is_quiet {
                 self.publisher.release_routes();
@@ -434,9 +434,9 @@ impl Session {
 
 /// Stops reading from a client until a full sink has capacity, the client is closed, or a reload is
 /// signalled.
-async fn wait_for_capacity(client: &SessionHandle, mut room: BoxFuture<'static, ()>) {
+async fn wait_for_capacity(client: &SessionHandle, mut capacity: BoxFuture<'static, ()>) {
     while client.outbound.ended().is_none() && !client.reload_signal.is_pending() {
-        if tokio::time::timeout(CAPACITY_POLL_INTERVAL, &mut room).await.is_ok() {
+        if tokio::time::timeout(CAPACITY_POLL_INTERVAL, &mut capacity).await.is_ok() {
             return;
         }
     }

@@ -221,9 +221,9 @@ impl Session {
     }
 
     fn pong(&mut self) {
-        let pulse = &self.handle.liveness;
-        if pulse.unanswered.swap(0, Ordering::Relaxed) > 0 {
-            let round_trip = clock::since(pulse.pinged.load(Ordering::Relaxed)).as_nanos();
+        let liveness = &self.handle.liveness;
+        if liveness.unanswered.swap(0, Ordering::Relaxed) > 0 {
+            let round_trip = clock::since(liveness.pinged.load(Ordering::Relaxed)).as_nanos();
             self.set_round_trip(round_trip);
         }
     }

@@ -142,10 +142,10 @@ mod tests {
     /// A user that may subscribe to `allow` except for `deny`, and publish only to `allow`.
     fn limited(user: User, allow: &str, deny: &str) -> User {
         let filter = |text: &str| Filter::parse(text).unwrap();
-        let heard = |text: &str| vec![GroupFilter { filter: filter(text), queue: None }];
+        let entries = |text: &str| vec![GroupFilter { filter: filter(text), queue: None }];
         let mut grant = Grant::default();
         grant.publish.allow = vec![filter(allow)];
-        (grant.subscribe.allow, grant.subscribe.deny) = (heard(allow), heard(deny));
+        (grant.subscribe.allow, grant.subscribe.deny) = (entries(allow), entries(deny));
         User { permissions: Some(Arc::new(Permissions::new(grant))), ..user }
     }
 

@@ -74,20 +74,20 @@ mod tests {
 
     #[tokio::test]
     async fn the_signal_interrupts_only_a_pending_wait() {
-        let summons = Arc::new(ReloadSignal::default());
-        let waiting = Arc::clone(&summons);
+        let signal = Arc::new(ReloadSignal::default());
+        let waiting = Arc::clone(&signal);
         let task = tasks::spawn("waits", async move {
             waiting.register_task().await;
             waiting.unless_signalled(pending::<()>()).await
         });
-        while summons.task.lock().is_none() {
+        while signal.task.lock().is_none() {
             tokio::task::yield_now().await;
         }
 
-        summons.signal();
+        signal.signal();
 
         assert_eq!(task.await.unwrap(), Some(None));
-        assert_eq!(summons.unless_signalled(ready(1)).await, Some(1));
-        assert!(summons.take() && !summons.take());
+        assert_eq!(signal.unless_signalled(ready(1)).await, Some(1));
+        assert!(signal.take() && !signal.take());
     }
 }

@@ -38,7 +38,7 @@ impl Events {
         for (reported, target) in targets().enumerate() {
             let event = subscriber(target);
             let Some(left) = bytes_left.checked_sub(event.to_string().len()) else {
-                let error = format!("{} more subscriptions have no room here", targets().count() - reported);
+                let error = format!("{} more subscriptions are not listed", targets().count() - reported);
                 self.push("eg", json!({ "kind": CLIENT, "cid": 0, "error": error }));
                 break;
             };
