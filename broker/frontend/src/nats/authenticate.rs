@@ -85,12 +85,12 @@ fn credentials<'a>(options: &'a ConnectOptions, handle: &'a SessionHandle) -> Cr
         lang: &options.lang,
         version: &options.version,
         protocol: options.protocol,
-        mqtt_id: "",
         tls: handle.encryption().map(|tls| TlsDetails {
             version: tls.version,
             cipher_suite: &tls.cipher_suite,
             certificates: &tls.certificates,
         }),
+        ..ClientDetails::default()
     };
     let given = Credentials {
         user: &options.user,
