@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use levee_cluster::Peers;
 use levee_config::{ActiveConfig, Addresses, Config, Listen};
 use levee_frontend::listener::AcceptGate;
@@ -116,7 +116,12 @@ impl Node {
     }
 
     /// Stops accepting clients, transfers leadership, and gradually moves clients to other servers.
-    pub async fn lame_duck(&self) {
+    pub fn lame_duck(&self) -> BoxFuture<'_, ()> {
+        // Boxed for the reason given at `start`.
+        Box::pin(self.drain_clients())
+    }
+
+    async fn drain_clients(&self) {
         tracing::info!("Entering lame duck mode, stop accepting new clients");
         self.system.announce_lame_duck();
         self.accept_gate.close();
@@ -133,7 +138,12 @@ impl Node {
     }
 
     /// Transfers leadership, closes clients, and checkpoints in-memory state.
-    pub async fn stop(&self) {
+    pub fn stop(&self) -> BoxFuture<'_, ()> {
+        // Boxed for the reason given at `start`.
+        Box::pin(self.stop_parts())
+    }
+
+    async fn stop_parts(&self) {
         tracing::info!("Initiating Shutdown...");
         self.system.announce_shutdown();
         self.accept_gate.close();

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use futures::future::OptionFuture;
+use futures::future::{BoxFuture, OptionFuture};
 use levee_auth::keyring::{self, Keyring};
 use levee_cluster::site::Transport;
 use levee_cluster::{Credentials, Peers, PeersConfig};
@@ -40,7 +40,18 @@ use super::{
 
 impl Node {
     /// Opens the ports and the store, and starts accepting clients.
-    pub async fn start(
+    ///
+    /// The future is boxed, because the body of an `async fn` is compiled in the crate that awaits it. Every program would
+    /// compile this one, and all tasks that it spawns.
+    pub fn start(
+        config: Config,
+        protocols: Protocols,
+        console: Option<ConsoleFactory>,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_parts(config, protocols, console))
+    }
+
+    async fn start_parts(
         mut config: Config,
         protocols: Protocols,
         console: Option<ConsoleFactory>,
