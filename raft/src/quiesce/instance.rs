@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::metrics::RaftServerMetrics;
@@ -219,7 +220,14 @@ impl GroupCore {
     }
 
     /// Opens an instance in the empty slot and runs the queued operations.
-    pub(crate) async fn open(self: &Arc<Self>, opening: Opening) -> Result<(), Error> {
+    ///
+    /// Boxed, because the body of an `async fn` is compiled again in every crate that awaits it, and this one includes all of
+    /// openraft's tasks.
+    pub(crate) fn open(self: &Arc<Self>, opening: Opening) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(self.open_instance(opening))
+    }
+
+    async fn open_instance(self: &Arc<Self>, opening: Opening) -> Result<(), Error> {
         let stopped = |reason| Error::Stopped { group: self.id, reason };
         let instance = &self.instance;
         let machine = instance.machine.lock().clone().ok_or_else(|| stopped("it is closed".to_owned()))?;
