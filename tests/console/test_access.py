@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import json
+import re
 import ssl
 
 import pytest
@@ -145,6 +146,18 @@ async def test_a_users_permissions_apply(secured):
     await clerk.publish("orders.secret", expect=403)
     refusal = await clerk.jetstream("STREAM.PURGE.ORDERS", expect=403)
     assert "$JS.API.STREAM.PURGE.ORDERS" in refusal["detail"]
+    assert "$LEVEE.API.GATEWAY" in (await clerk.get("gateway/v1/buses", expect=403))["detail"]
+
+
+async def test_a_server_without_a_gateway_says_so(node):
+    await node.api.get("gateway/v1/buses")
+    await node.api.get("gateway/v1/streams/S/messages", expect=404)
+    node.kill()
+    node.config.write_text(re.sub(r"event_gateway \{.*?\}", "", node.config.read_text(), flags=re.DOTALL))
+    node.start()
+    await node.ready()
+
+    assert "no event gateway" in (await node.api.get("gateway/v1/buses", expect=404))["detail"]
 
 
 async def test_a_user_sees_nothing_of_another_account(start, nats):
