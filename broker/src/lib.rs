@@ -4,6 +4,7 @@
 //! The re-exported crates also have public items that only Levee's own crates need; those may change.
 
 pub mod frontend;
+pub mod jetstream;
 pub mod node;
 
 pub use levee_auth as auth;
@@ -11,7 +12,6 @@ pub use levee_cluster as cluster;
 pub use levee_cluster::site;
 pub use levee_config as config;
 pub use levee_config::{account, jwt};
-pub use levee_jetstream as jetstream;
 pub use levee_node::{monitor, offline};
 pub use levee_raft::is_debug_only_target;
 pub use levee_router as router;

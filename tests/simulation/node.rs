@@ -10,12 +10,12 @@ use levee_cluster::{Peers, PeersConfig};
 use levee_config::Config;
 use levee_config::account::Accounts;
 use levee_config::stream_limits::Limits;
+use levee_jetstream::meta::Meta;
 use levee_jetstream::meta::bootstrap::Bootstrap;
 use levee_jetstream::meta::machine::Machine;
-use levee_jetstream::meta::{Meta, reconcile};
 use levee_jetstream::quota::Quota;
 use levee_jetstream::services::StreamServices;
-use levee_jetstream::{Identity, JetStream};
+use levee_jetstream::{Identity, JetStream, reconcile};
 use levee_protocol::api::ServerLimits;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_raft::{Groups, JoinMode};
@@ -56,7 +56,10 @@ impl Node {
         let group = groups.open(GroupId::META, Sync::Always, machine, JoinMode::Bootstrap(voters)).await?;
         jetstream.meta().attach(group);
         let tasks = Scope::default();
-        tasks.spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));
+        tasks.spawn(
+            "reconcile streams",
+            reconcile::run(Arc::clone(jetstream.host()), Arc::clone(jetstream.rebuilds())),
+        );
         Ok(Self { jetstream, _services: services, tasks })
     }
 

@@ -126,7 +126,7 @@ const NAMES: &[(&str, &[&str])] = &[
             "broker/jetstream/src/api/",
             "broker/node/src/monitor/groups.rs",
             "broker/node/src/monitor/mod.rs",
-            "broker/jetstream/src/meta/membership.rs",
+            "broker/jetstream/src/membership.rs",
             "broker/jetstream/src/stream/members.rs",
         ],
     ),

@@ -11,16 +11,16 @@ use levee_raft::Group;
 use levee_router::{MessageRef, REPORT_BYTES_MAX, RouteBatch};
 use levee_runtime::nuid;
 
-use crate::JetStream;
-use crate::api::json_bytes;
-use crate::stream::Replica;
-use crate::stream::members::{followers, peer_id};
+use crate::json_size::json_bytes;
+use crate::nodes::Nodes;
+use crate::peer_info::{followers, peer_id};
+use crate::server::Server;
 
 const ID_CHARS: usize = 22;
 
 /// Publishes an event about a consumer's message or priority group.
 pub fn consumer(
-    jetstream: &JetStream,
+    server: &Server,
     route: &mut RouteBatch,
     account: &AccountName,
     stream: &str,
@@ -58,153 +58,113 @@ pub fn consumer(
             Advisory::GroupUnpinned { account, stream, consumer, group, reason }
         }
     };
-    publish(jetstream, route, account, &advisory);
+    publish(server, route, account, &advisory);
 }
 
 /// Reports that a stream was created, deleted or updated.
-pub fn stream_action(jetstream: &JetStream, account: &AccountName, stream: &str, action: Action) {
-    publish_one(jetstream, account, &Advisory::StreamAction { stream: stream.to_owned(), action });
+pub fn stream_action(server: &Server, account: &AccountName, stream: &str, action: Action) {
+    publish_one(server, account, &Advisory::StreamAction { stream: stream.to_owned(), action });
 }
 
 /// Publishes an [`Advisory::StandbyUpdated`] in the stream's account, and in the system account for the operator.
-pub(crate) fn standby_updated(jetstream: &JetStream, account: &AccountName, advisory: &Advisory) {
-    publish_one(jetstream, account, advisory);
-    if jetstream.accounts().system() != account {
-        publish_one(jetstream, jetstream.accounts().system(), advisory);
+pub(crate) fn standby_updated(server: &Server, account: &AccountName, advisory: &Advisory) {
+    publish_one(server, account, advisory);
+    if server.accounts().system() != account {
+        publish_one(server, server.accounts().system(), advisory);
     }
 }
 
-/// Reports a stream's new leader, or its loss of quorum.
-pub fn stream_leadership(jetstream: &JetStream, replica: &Replica, leads: bool) {
-    let assignment = replica.assignment();
-    publish_to_account_and_system(jetstream, &assignment.account, replica.group(), |account, replicas| {
-        let stream = assignment.config.name.clone();
-        if leads {
-            let leader = jetstream.identity().name.clone();
-            Advisory::StreamLeaderElected { account, stream, leader, replicas }
-        } else {
-            Advisory::StreamQuorumLost { account, stream, replicas }
-        }
-    });
-}
-
-/// Reports a consumer's new leader, or its loss of quorum.
-pub fn consumer_leadership(jetstream: &JetStream, replica: &Replica, consumer: &str, leads: bool) {
-    let assignment = replica.assignment();
-    publish_to_account_and_system(jetstream, &assignment.account, replica.group(), |account, replicas| {
-        let (stream, consumer) = (assignment.config.name.clone(), consumer.to_owned());
-        if leads {
-            let leader = jetstream.identity().name.clone();
-            Advisory::ConsumerLeaderElected { account, stream, consumer, leader, replicas }
-        } else {
-            Advisory::ConsumerQuorumLost { account, stream, consumer, replicas }
-        }
-    });
-}
-
 /// Reports that this node leads the meta group.
-pub fn meta_leadership(jetstream: &JetStream, group: &Group) {
-    let identity = jetstream.identity();
+pub fn meta_leadership(server: &Server, group: &Group) {
+    let identity = server.identity();
     let advisory = Advisory::DomainLeaderElected {
         leader: identity.name.clone(),
-        replicas: peers(jetstream, group),
+        replicas: peers(server, group),
         cluster: identity.cluster.clone(),
     };
-    publish_one(jetstream, jetstream.accounts().system(), &advisory);
+    publish_one(server, server.accounts().system(), &advisory);
 }
 
 /// Reports that a node was removed from the cluster.
-pub fn server_removed(jetstream: &JetStream, node: &NodeRegistration) {
+pub fn server_removed(server: &Server, node: &NodeRegistration) {
     let advisory = Advisory::ServerRemoved {
         server: node.name.clone(),
         server_id: peer_id(node.id),
-        cluster: jetstream.identity().cluster.clone(),
+        cluster: server.identity().cluster.clone(),
     };
-    publish_one(jetstream, jetstream.accounts().system(), &advisory);
+    publish_one(server, server.accounts().system(), &advisory);
 }
 
 /// Reports that this node has accepted a `META.RESCUE`.
-pub fn meta_rescue(jetstream: &JetStream, rescued: &Rescued) {
-    let Rescued { server, server_id, prev_quorum, new_quorum } = rescued.clone();
-    let cluster = jetstream.identity().cluster.clone();
-    let advisory = Advisory::MetaRescue { server, server_id, prev_quorum, new_quorum, cluster };
-    publish_one(jetstream, jetstream.accounts().system(), &advisory);
+pub fn meta_rescue(server: &Server, rescued: &Rescued) {
+    let Rescued { server: name, server_id, prev_quorum, new_quorum } = rescued.clone();
+    let cluster = server.identity().cluster.clone();
+    let advisory = Advisory::MetaRescue { server: name, server_id, prev_quorum, new_quorum, cluster };
+    publish_one(server, server.accounts().system(), &advisory);
 }
 
 /// Reports that this node is out of storage.
-pub fn out_of_storage(jetstream: &JetStream) {
-    let identity = jetstream.identity();
+pub fn out_of_storage(server: &Server) {
+    let identity = server.identity();
     let advisory = Advisory::ServerOutOfStorage {
         server: identity.name.clone(),
         server_id: identity.server_id.clone(),
         stream: String::new(),
         cluster: identity.cluster.clone(),
     };
-    publish_one(jetstream, jetstream.accounts().system(), &advisory);
+    publish_one(server, server.accounts().system(), &advisory);
 }
 
 /// Publishes a group's event in its account, and in the system account with the account's name added. The
 /// members are listed only if there is interest, because there may be many groups to report on.
-fn publish_to_account_and_system(
-    jetstream: &JetStream,
+pub(crate) fn publish_to_account_and_system(
+    server: &Server,
     account: &AccountName,
     group: &Group,
     advisory: impl Fn(String, Vec<PeerInfo>) -> Advisory,
 ) {
     let subject = advisory(String::new(), Vec::new()).subject();
-    for (to, named) in [(account, String::new()), (jetstream.accounts().system(), account.to_string())] {
-        if is_wanted(jetstream, to, subject.as_bytes()) {
-            publish_one(jetstream, to, &advisory(named, peers(jetstream, group)));
+    for (to, named) in [(account, String::new()), (server.accounts().system(), account.to_string())] {
+        if is_wanted(server, to, subject.as_bytes()) {
+            publish_one(server, to, &advisory(named, peers(server, group)));
         }
     }
 }
 
 /// All nodes of a group, this one among them.
-fn peers(jetstream: &JetStream, group: &Group) -> Vec<PeerInfo> {
-    let mut peers = followers(jetstream, group);
+fn peers(nodes: &Nodes, group: &Group) -> Vec<PeerInfo> {
+    let mut peers = followers(nodes, group);
     peers.push(PeerInfo {
-        name: jetstream.identity().name.clone(),
+        name: nodes.identity().name.clone(),
         current: true,
-        peer: peer_id(jetstream.node()),
+        peer: peer_id(nodes.node()),
         ..PeerInfo::default()
     });
     peers
 }
 
 /// Reports that an atomic batch was abandoned.
-pub fn batch_abandoned(
-    jetstream: &JetStream,
-    account: &AccountName,
-    stream: &str,
-    batch: &str,
-    reason: Abandoned,
-) {
+pub fn batch_abandoned(server: &Server, account: &AccountName, stream: &str, batch: &str, reason: Abandoned) {
     let (stream, batch) = (stream.to_owned(), batch.to_owned());
-    publish_one(jetstream, account, &Advisory::BatchAbandoned { stream, batch, reason });
+    publish_one(server, account, &Advisory::BatchAbandoned { stream, batch, reason });
 }
 
 /// Reports that a consumer was created or deleted.
-pub fn consumer_action(
-    jetstream: &JetStream,
-    account: &AccountName,
-    stream: &str,
-    consumer: &str,
-    action: Action,
-) {
+pub fn consumer_action(server: &Server, account: &AccountName, stream: &str, consumer: &str, action: Action) {
     let (stream, consumer) = (stream.to_owned(), consumer.to_owned());
-    publish_one(jetstream, account, &Advisory::ConsumerAction { stream, consumer, action });
+    publish_one(server, account, &Advisory::ConsumerAction { stream, consumer, action });
 }
 
 /// Reports an API request and its response.
 pub fn api_audit(
-    jetstream: &JetStream,
+    server: &Server,
     account: &AccountName,
     client: &ClientInfo,
     subject: &[u8],
     (request, response): (&[u8], &[u8]),
 ) {
     // Requests are frequent, and subscribers to their audit are rare.
-    if !is_wanted(jetstream, account, b"$JS.EVENT.ADVISORY.API") {
+    if !is_wanted(server, account, b"$JS.EVENT.ADVISORY.API") {
         return;
     }
     let mut room = REPORT_BYTES_MAX;
@@ -218,25 +178,25 @@ pub fn api_audit(
         String::from_utf8_lossy(&bytes[..fitting]).into_owned()
     };
     let audit = ApiAudit {
-        server: jetstream.identity().name.clone(),
+        server: server.identity().name.clone(),
         client: client.clone(),
         subject: text(subject),
         request: text(request),
         response: text(response),
     };
-    publish_one(jetstream, account, &Advisory::ApiAudit(Box::new(audit)));
+    publish_one(server, account, &Advisory::ApiAudit(Box::new(audit)));
 }
 
 /// Reports the number of API requests dropped because of overload.
-pub fn api_limit_reached(jetstream: &JetStream, dropped: u64) {
-    let advisory = Advisory::ApiLimitReached { server: jetstream.identity().name.clone(), dropped };
-    publish_one(jetstream, jetstream.accounts().system(), &advisory);
+pub fn api_limit_reached(server: &Server, dropped: u64) {
+    let advisory = Advisory::ApiLimitReached { server: server.identity().name.clone(), dropped };
+    publish_one(server, server.accounts().system(), &advisory);
 }
 
 /// A client as advisories describe it.
 #[must_use]
-pub fn client(jetstream: &JetStream, from: &levee_router::ClientInfo) -> ClientInfo {
-    let identity = jetstream.identity();
+pub fn client(nodes: &Nodes, from: &levee_router::ClientInfo) -> ClientInfo {
+    let identity = nodes.identity();
     ClientInfo {
         host: from.remote.map(|remote| remote.ip().to_string()).unwrap_or_default(),
         id: from.cid,
@@ -254,20 +214,19 @@ pub fn client(jetstream: &JetStream, from: &levee_router::ClientInfo) -> ClientI
 }
 
 /// Whether a client subscribes to `subject` or a stream captures it.
-fn is_wanted(jetstream: &JetStream, account: &AccountName, subject: &[u8]) -> bool {
-    jetstream.router().has_interest(account, subject)
-        || jetstream.directory().capturing(account, subject).is_some()
+fn is_wanted(server: &Server, account: &AccountName, subject: &[u8]) -> bool {
+    server.router().has_interest(account, subject) || server.directory().capturing(account, subject).is_some()
 }
 
 /// Publishes a single advisory in a route batch of its own.
-pub fn publish_one(jetstream: &JetStream, account: &AccountName, advisory: &Advisory) {
-    publish(jetstream, &mut jetstream.router().batch(), account, advisory);
+pub fn publish_one(server: &Server, account: &AccountName, advisory: &Advisory) {
+    publish(server, &mut server.router().batch(), account, advisory);
 }
 
 /// Publishes like a client, so that streams may capture `$JS.EVENT.>`.
-fn publish(jetstream: &JetStream, route: &mut RouteBatch, account: &AccountName, advisory: &Advisory) {
+fn publish(server: &Server, route: &mut RouteBatch, account: &AccountName, advisory: &Advisory) {
     let id = nuid::generate(ID_CHARS);
-    let stamp = Stamp { id: &id, timestamp: jetstream.clock().now(), domain: jetstream.domain() };
+    let stamp = Stamp { id: &id, timestamp: server.clock().now(), domain: server.domain() };
     let (subject, payload) = (advisory.subject(), advisory.encode(stamp));
     route.publish(
         account,

@@ -19,6 +19,36 @@ pub struct Nodes {
 }
 
 impl Nodes {
+    /// The node's fixed settings.
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        &self.identity
+    }
+
+    /// This node.
+    #[must_use]
+    pub fn node(&self) -> NodeId {
+        self.identity.node
+    }
+
+    /// The JetStream domain, or empty.
+    #[must_use]
+    pub fn domain(&self) -> &str {
+        &self.identity.domain
+    }
+
+    /// The other nodes.
+    #[must_use]
+    pub fn peers(&self) -> &Arc<Peers> {
+        &self.peers
+    }
+
+    /// The meta state.
+    #[must_use]
+    pub fn meta(&self) -> &Arc<Meta> {
+        &self.meta
+    }
+
     /// Whether `node` is this node or a connected peer.
     #[must_use]
     pub fn is_connected(&self, node: NodeId) -> bool {

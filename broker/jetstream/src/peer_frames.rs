@@ -10,6 +10,7 @@ use levee_protocol::api::Endpoint;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_router::{Arrival, Inbound, InboundItem};
 
+use crate::consumer::subjects::addressee;
 use crate::nodes::Nodes;
 use crate::proxy::requests;
 use crate::stream::ingest::barrier;
@@ -58,12 +59,16 @@ impl JetStream {
             Err(error) => log_malformed(jetstream.nodes(), node, &error),
         });
         on(Forward::Transfer, |jetstream, node, frame| match forward::decode(frame) {
-            Ok((account, _, batch)) => backup::take_forwarded(jetstream, &account, &batch),
+            Ok((account, _, batch)) => backup::take_forwarded(jetstream.backups(), &account, &batch),
             Err(error) => log_malformed(jetstream.nodes(), node, &error),
         });
-        on(Forward::Usage, |jetstream, _, frame| jetstream.quota.take_report(frame));
-        on(Forward::LeaderPinned, balance::on_pinned);
-        on(Forward::BarrierRequest, barrier::on_request);
+        on(Forward::Usage, |jetstream, _, frame| jetstream.quota().take_report(frame));
+        on(Forward::LeaderPinned, |jetstream, node, frame| {
+            balance::on_pinned(jetstream.balancer(), node, frame)
+        });
+        on(Forward::BarrierRequest, |jetstream, node, frame| {
+            barrier::on_request(jetstream.host(), node, frame)
+        });
         on(Forward::BarrierReply, |jetstream, _, frame| {
             barrier::on_reply(jetstream.pending_barriers(), frame)
         });
@@ -105,7 +110,7 @@ impl JetStream {
         let take = |jetstream: &Arc<Self>, account: &AccountName, batch: &Inbound| {
             services::take_acks(jetstream, account, batch, Arrival::Forwarded);
         };
-        let addressee = batch.items.first().and_then(|item| services::addressee(batch.subject(item)));
+        let addressee = batch.items.first().and_then(|item| addressee(batch.subject(item)));
         if addressee.is_some_and(|(_, consumer)| self.lacks_driver(group, consumer)) {
             self.offload(from, account, group, batch, take);
         } else {

@@ -1,7 +1,7 @@
 //! The limits on concurrent work of one node. The semaphores are never closed.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 
 use tokio::sync::Semaphore;
 
@@ -37,6 +37,8 @@ pub struct Permits {
     /// Readers that long-poll an origin stream; the others poll once a second. Each is an RPC in flight, and a
     /// peer accepts a bounded number of those.
     pub(crate) waiting_readers: Arc<Semaphore>,
+    /// Feeds from other sites that are catching up. They divide the budget for updates in flight.
+    pub(crate) busy_feeds: Arc<AtomicU64>,
     /// Atomic batches that are open in the streams that this node leads. The configuration sets the limit.
     pub(crate) open_batches: Arc<AtomicUsize>,
     /// Fast batches, likewise.
@@ -59,6 +61,7 @@ impl Default for Permits {
             removals: Semaphore::new(4),
             tier_uploads: Semaphore::new(6),
             waiting_readers: Arc::new(Semaphore::new(256)),
+            busy_feeds: Arc::default(),
             open_batches: Arc::default(),
             open_fast_batches: Arc::default(),
         }

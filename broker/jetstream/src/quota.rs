@@ -23,12 +23,13 @@ use levee_config::account::QuotaScope;
 use levee_protocol::api::{AccountLimits, ApiError, StorageType};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
-use levee_router::Inbound;
 use levee_runtime::clock;
 use levee_storage::SpaceClass;
 use parking_lot::Mutex;
 
-use crate::{JetStream, advisory};
+use crate::advisory;
+use crate::meta::Meta;
+use crate::server::Server;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 /// A rejection triggers a new sample. This divisor limits the share of time spent on those.
@@ -37,8 +38,6 @@ const RESAMPLE_TIME_DIVISOR: u64 = 20;
 const IDLE_AFTER_ROUNDS: u32 = 2;
 /// An idle node still samples once in this many rounds, to include other nodes' reports.
 const IDLE_SAMPLE_ROUNDS: u32 = 20;
-/// Per-message overhead in nats-server's byte accounting.
-const MESSAGE_BYTES: usize = 30;
 
 /// The bounds, and whether they are reached.
 #[derive(Debug)]
@@ -388,97 +387,102 @@ impl Drop for Charge {
     }
 }
 
-/// Admits `bytes` to a locally led stream if the node is below its limit and the account has capacity, and
-/// charges the account.
-pub fn admit(jetstream: &JetStream, stream: &StreamAssignment, bytes: usize) -> Result<Charge, ApiError> {
-    let quota = jetstream.quota();
-    quota.admit(stream, bytes).or_else(|refused| {
-        // Space may have been freed since the last sample.
-        let begun = clock::ticks();
-        if begun < quota.resample_at.load(Ordering::Relaxed) {
-            return Err(refused);
-        }
-        sample(jetstream);
-        let ended = clock::ticks();
-        quota.resample_at.store(ended + (ended - begun) * RESAMPLE_TIME_DIVISOR, Ordering::Relaxed);
-        quota.admit(stream, bytes)
-    })
+/// The replicas on this node, whose sizes are sampled.
+pub(crate) trait LocalReplicas {
+    /// The sizes as of each replica's last command. A stream may be locked for long, and this must not block.
+    fn sizes(&self) -> Vec<ReplicaSize>;
 }
 
-/// Like [`admit`], for batches of publishes.
-pub fn admit_messages<'a>(
-    jetstream: &JetStream,
-    stream: &StreamAssignment,
-    batches: impl IntoIterator<Item = &'a Inbound>,
-) -> Result<Charge, ApiError> {
-    let sizes = batches.into_iter().flat_map(|batch| {
-        batch.items.iter().map(|item| {
-            let parts = [batch.subject(item), batch.header(item), batch.payload(item)];
-            MESSAGE_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()
+/// What one replica stores.
+pub(crate) struct ReplicaSize {
+    pub(crate) assignment: Arc<StreamAssignment>,
+    /// What counts toward the node's limit.
+    pub(crate) local_bytes: u64,
+    /// What counts toward the account's limit, which includes tiered messages.
+    pub(crate) total_bytes: u64,
+    /// The term in which this node leads the stream, if it does.
+    pub(crate) led_in: Option<u64>,
+}
+
+impl Quota {
+    /// Admits and charges `bytes`. Before it refuses, it samples again, because space may have been freed.
+    pub(crate) fn admit_or_resample(
+        &self,
+        stream: &StreamAssignment,
+        bytes: usize,
+        meta: &Meta,
+        replicas: &impl LocalReplicas,
+    ) -> Result<Charge, ApiError> {
+        self.admit(stream, bytes).or_else(|refused| {
+            let begun = clock::ticks();
+            if begun < self.resample_at.load(Ordering::Relaxed) {
+                return Err(refused);
+            }
+            self.sample(meta, replicas);
+            let ended = clock::ticks();
+            self.resample_at.store(ended + (ended - begun) * RESAMPLE_TIME_DIVISOR, Ordering::Relaxed);
+            self.admit(stream, bytes)
         })
-    });
-    // Most accounts have no bounds, and their messages need not be counted.
-    let is_bounded = allowance_of(&jetstream.quota().accounts.load(), stream).is_some();
-    admit(jetstream, stream, if is_bounded { sizes.sum() } else { 0 })
-}
+    }
 
-/// Replaces the account limits and samples usage immediately.
-pub fn change_accounts(
-    jetstream: &JetStream,
-    accounts: impl IntoIterator<Item = (QuotaScope, AccountLimits)>,
-) {
-    jetstream.quota().bound_accounts(accounts);
-    sample(jetstream);
-}
+    /// Whether the stream's account has a limit that the stream counts toward.
+    pub(crate) fn is_bounded(&self, stream: &StreamAssignment) -> bool {
+        allowance_of(&self.accounts.load(), stream).is_some()
+    }
 
-/// Samples usage. Returns that of the streams that this node leads.
-fn sample(jetstream: &JetStream) -> UsageByStream {
-    let quota = jetstream.quota();
-    let landed = quota.landed();
-    let (mut here, mut led) = (Used::default(), UsageByStream::new());
-    for replica in jetstream.replicas().all() {
-        // As of the last command: a stream may be locked for long, and sampling must not block.
-        let bytes = replica.total_bytes.load(Ordering::Acquire);
-        let assignment = replica.assignment();
-        // An account's limit counts tiered messages, and a node's does not.
-        here.add(assignment.config.storage, replica.bytes());
-        if allowance_of(&landed.accounts, &assignment).is_some() {
-            let leadership = *replica.group().leadership().borrow();
-            if leadership.leading {
-                led.insert(replica.group_id(), StreamUsage { raft_term: leadership.raft_term, bytes });
+    /// Replaces the account limits and samples usage immediately.
+    pub(crate) fn change_accounts(
+        &self,
+        accounts: impl IntoIterator<Item = (QuotaScope, AccountLimits)>,
+        meta: &Meta,
+        replicas: &impl LocalReplicas,
+    ) {
+        self.bound_accounts(accounts);
+        self.sample(meta, replicas);
+    }
+
+    /// Samples usage. Returns that of the streams that this node leads.
+    fn sample(&self, meta: &Meta, replicas: &impl LocalReplicas) -> UsageByStream {
+        let landed = self.landed();
+        let (mut here, mut led) = (Used::default(), UsageByStream::new());
+        for ReplicaSize { assignment, local_bytes, total_bytes, led_in } in replicas.sizes() {
+            here.add(assignment.config.storage, local_bytes);
+            if let Some(raft_term) = led_in
+                && allowance_of(&landed.accounts, &assignment).is_some()
+            {
+                led.insert(assignment.group, StreamUsage { raft_term, bytes: total_bytes });
             }
         }
+        self.record_node_usage(here);
+        if !landed.accounts.is_empty() {
+            meta.read(|meta| self.record_account_usage(&led, &landed, meta));
+        }
+        led
     }
-    quota.record_node_usage(here);
-    if !landed.accounts.is_empty() {
-        jetstream.meta().read(|meta| quota.record_account_usage(&led, &landed, meta));
-    }
-    led
-}
 
-/// Samples usage and reports it to peers for as long as the node runs.
-pub async fn watch(jetstream: Arc<JetStream>) {
-    let quota = jetstream.quota();
-    let (mut led, mut was_full) = (UsageByStream::new(), Full::default());
-    let (mut written, mut quiet) = (0, 0);
-    for round in 0_u32.. {
-        // Every change in usage involves a write, synced or not.
-        let written_now = jetstream.storage().written_bytes();
-        quiet = if written == written_now { quiet + 1 } else { 0 };
-        written = written_now;
-        let mut news = UsageByStream::new();
-        if quiet <= IDLE_AFTER_ROUNDS || round.is_multiple_of(IDLE_SAMPLE_ROUNDS) {
-            let before = std::mem::replace(&mut led, sample(&jetstream));
-            news = changes(&before, &led);
+    /// Samples usage and reports it to peers for as long as the node runs.
+    pub(crate) async fn watch(&self, server: &Server, replicas: &impl LocalReplicas) {
+        let (mut led, mut was_full) = (UsageByStream::new(), Full::default());
+        let (mut written, mut quiet) = (0, 0);
+        for round in 0_u32.. {
+            // Every change in usage involves a write, synced or not.
+            let written_now = server.storage().written_bytes();
+            quiet = if written == written_now { quiet + 1 } else { 0 };
+            written = written_now;
+            let mut news = UsageByStream::new();
+            if quiet <= IDLE_AFTER_ROUNDS || round.is_multiple_of(IDLE_SAMPLE_ROUNDS) {
+                let before = std::mem::replace(&mut led, self.sample(server.meta(), replicas));
+                news = changes(&before, &led);
+            }
+            let mut full = self.full();
+            full.file |= !server.storage().has_space(SpaceClass::Messages);
+            if full.is_newly_full(was_full) {
+                advisory::out_of_storage(server);
+            }
+            was_full = full;
+            send_reports(self, server.peers(), &led, &news);
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
-        let mut full = quota.full();
-        full.file |= !jetstream.storage().has_space(SpaceClass::Messages);
-        if full.is_newly_full(was_full) {
-            advisory::out_of_storage(&jetstream);
-        }
-        was_full = full;
-        send_reports(jetstream.quota(), jetstream.peers(), &led, &news);
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
 }
 

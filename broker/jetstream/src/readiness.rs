@@ -14,6 +14,7 @@ use crate::JetStream;
 use crate::directory::Directory;
 use crate::meta::Meta;
 use crate::meta::bootstrap::{Membership, MembershipAdvert, Origin};
+use crate::nodes::Nodes;
 
 /// How often readiness is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -34,7 +35,7 @@ pub async fn wait(jetstream: &JetStream) {
     let mut told = false;
     loop {
         let missing = missing(jetstream.meta(), jetstream.directory());
-        if (missing == Some(0) && !waits_for_level(jetstream, began))
+        if (missing == Some(0) && !waits_for_level(jetstream.meta(), began))
             || (!was_bound && is_new_cluster(jetstream, began))
         {
             return;
@@ -67,32 +68,32 @@ pub async fn wait(jetstream: &JetStream) {
 
 /// Whether a node that started without a cluster has no streams to wait for: it is bootstrapping a cluster
 /// with others, or has discovered none.
-fn is_new_cluster(jetstream: &JetStream, began: Instant) -> bool {
-    match jetstream.nodes().membership() {
+fn is_new_cluster(nodes: &Nodes, began: Instant) -> bool {
+    match nodes.membership() {
         Membership::Fresh | Membership::Asking { .. } => {
-            began.elapsed() >= DISCOVERY_TIMEOUT && !is_waiting_to_join(jetstream)
+            began.elapsed() >= DISCOVERY_TIMEOUT && !is_waiting_to_join(nodes)
         }
         Membership::Member { origin: Origin::Founded { .. } | Origin::Promised, .. } => {
-            !waits_for_level(jetstream, began)
+            !waits_for_level(nodes.meta(), began)
         }
         Membership::Member { origin: Origin::Invited, .. } => false,
     }
 }
 
 /// Whether the cluster has just been bootstrapped, and is about to get its feature level.
-fn waits_for_level(jetstream: &JetStream, began: Instant) -> bool {
-    began.elapsed() < PROGRESS_TIMEOUT && jetstream.meta().read(MetaMachine::is_level_pending)
+fn waits_for_level(meta: &Meta, began: Instant) -> bool {
+    began.elapsed() < PROGRESS_TIMEOUT && meta.read(MetaMachine::is_level_pending)
 }
 
 /// Whether a peer belongs to a cluster and this node's copy of meta, if it has one, does not know this node.
-fn is_waiting_to_join(jetstream: &JetStream) -> bool {
-    let node = jetstream.node();
+fn is_waiting_to_join(nodes: &Nodes) -> bool {
+    let node = nodes.node();
     // A removed node transfers its replicas, and knows the streams until it leaves.
     let is_known = |machine: &MetaMachine| machine.node(node).is_some() || machine.was_removed(node);
     let is_bound =
         |meta: &[u8]| MembershipAdvert::decode(meta).is_some_and(|standing| standing.uid.is_some());
-    !jetstream.meta().read(is_known)
-        && jetstream.peers().peers().iter().any(|peer| peer.jetstream && is_bound(&peer.meta))
+    !nodes.meta().read(is_known)
+        && nodes.peers().peers().iter().any(|peer| peer.jetstream && is_bound(&peer.meta))
 }
 
 /// How many streams have no leader that serves them; `None` while this node does not know which streams there are.

@@ -25,17 +25,31 @@ use levee_protocol::ids::AccountName;
 use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 
-use crate::JetStream;
+use crate::local_api::LocalApi;
+use crate::nodes::Nodes;
+use crate::server::Server;
 
 /// The limit on a whole operation, an election included.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// What the meta leader keeps for copying resources between sites.
-#[derive(Default)]
-pub(super) struct Shared {
+/// What the meta leader keeps for changing resources and copying them between sites.
+pub struct Resources {
+    server: Arc<Server>,
+    api: LocalApi,
     copiers: copier::Copiers,
     changes: guard::Changes,
+}
+
+impl Resources {
+    pub(crate) fn new(server: Arc<Server>, api: LocalApi) -> Arc<Self> {
+        Arc::new(Self {
+            server,
+            api,
+            copiers: copier::Copiers::default(),
+            changes: guard::Changes::default(),
+        })
+    }
 }
 
 /// The meta leader responds with the number of entries that it has applied after the request, or with nothing if it does not
@@ -57,26 +71,26 @@ impl Rpc for ResourcesRpc {
     type Response = Option<Json<Result<u64, ApiError>>>;
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(ResourcesRpc, jetstream, respond);
+pub(crate) fn register_rpcs(resources: &Arc<Resources>) {
+    resources.server.peers().serve(ResourcesRpc, resources, respond);
 }
 
 async fn respond(
-    jetstream: Arc<JetStream>,
+    resources: Arc<Resources>,
     Json(request): Json<Request>,
 ) -> Option<Json<Result<u64, ApiError>>> {
-    let meta = jetstream.meta();
+    let meta = resources.server.meta();
     let group = meta.group().filter(|group| group.leadership().borrow().leading)?;
     let change = match request {
         Request::Change(Some(change)) => change,
         Request::Change(None) => return Some(Json(Ok(group.applied_next()))),
         Request::Settle { settle } => {
-            jetstream.resources().changes.finished(&settle).await;
+            resources.changes.finished(&settle).await;
             group.read_barrier().await.ok()?;
             return Some(Json(Ok(group.applied_next())));
         }
     };
-    let _admitted = match guard::admit(&jetstream, &change).await {
+    let _admitted = match guard::admit(&resources, &change).await {
         Ok(admitted) => admitted,
         Err(error) => return Some(Json(Err(error))),
     };
@@ -90,19 +104,19 @@ async fn respond(
 }
 
 /// Applies a change, and returns when this server's copy has it. After a 503 error it may or may not have been applied.
-pub async fn change(jetstream: &JetStream, change: ResourceChange) -> Result<(), ApiError> {
-    require_level(jetstream)?;
-    call_leader(jetstream, Request::Change(Some(change))).await
+pub async fn change(nodes: &Nodes, change: ResourceChange) -> Result<(), ApiError> {
+    require_level(nodes)?;
+    call_leader(nodes, Request::Change(Some(change))).await
 }
 
 /// Fails if the resources of a stream belong to another site, because it is a standby or fenced. [`change`] checks that too;
 /// this is for the steps that precede it.
 pub async fn check_writable(
-    jetstream: &Arc<JetStream>,
+    resources: &Resources,
     account: &AccountName,
     stream: &str,
 ) -> Result<(), ApiError> {
-    match guard::check_writable(jetstream, account, stream).await {
+    match guard::check_writable(resources, account, stream).await {
         // A stream without a leader can still be deleted with its bus.
         Err(error) if error.code == 503 => Ok(()),
         checked => checked,
@@ -110,43 +124,39 @@ pub async fn check_writable(
 }
 
 /// Returns when this server's copy has all changes that the meta leader had applied at the call.
-pub async fn catch_up(jetstream: &JetStream) -> Result<(), ApiError> {
+pub async fn catch_up(nodes: &Nodes) -> Result<(), ApiError> {
     // Below that level there are no resources, and the leader may be of a release without this RPC.
-    if *jetstream.meta().caught_up().borrow() && require_level(jetstream).is_err() {
+    if *nodes.meta().caught_up().borrow() && require_level(nodes).is_err() {
         return Ok(());
     }
-    call_leader(jetstream, Request::Change(None)).await
+    call_leader(nodes, Request::Change(None)).await
 }
 
 /// The name of the standby whose origin captures a subject, and the site that accepts its messages.
 #[must_use]
-pub fn standby_capturing(
-    jetstream: &JetStream,
-    account: &AccountName,
-    subject: &[u8],
-) -> Option<(String, String)> {
-    let group = jetstream.directory().standby_capturing(account, subject)?;
-    jetstream.meta().read(|meta| {
+pub fn standby_capturing(server: &Server, account: &AccountName, subject: &[u8]) -> Option<(String, String)> {
+    let group = server.directory().standby_capturing(account, subject)?;
+    server.meta().read(|meta| {
         let config = &meta.stream_of_group(group)?.config;
         // Otherwise meta has just promoted it, and the directory is about to follow.
-        let site = config.standby_of().unwrap_or_else(|| jetstream.domain());
+        let site = config.standby_of().unwrap_or_else(|| server.domain());
         Some((config.name.clone(), site.to_owned()))
     })
 }
 
 /// Fails until the cluster's feature level has resources.
-pub fn require_level(jetstream: &JetStream) -> Result<(), ApiError> {
-    jetstream.meta().read(|meta| meta.require_level("the event gateway", FeatureLevel::V2))
+pub fn require_level(nodes: &Nodes) -> Result<(), ApiError> {
+    nodes.meta().read(|meta| meta.require_level("the event gateway", FeatureLevel::V2))
 }
 
-async fn call_leader(jetstream: &JetStream, request: Request) -> Result<(), ApiError> {
-    let meta = jetstream.meta();
+async fn call_leader(nodes: &Nodes, request: Request) -> Result<(), ApiError> {
+    let meta = nodes.meta();
     let deadline = clock::monotonic() + TIMEOUT;
     let call = async {
         let mut wait = meta.leader_wait(deadline);
         let applied = loop {
             if let Some(leader) = meta.leader() {
-                match jetstream.peers().call(leader, ResourcesRpc, Json(request.clone()), TIMEOUT).await {
+                match nodes.peers().call(leader, ResourcesRpc, Json(request.clone()), TIMEOUT).await {
                     Ok(Some(Json(applied))) => break applied?,
                     // The change may have been applied, so it is not sent again.
                     Err(_) if matches!(request, Request::Change(Some(_))) => {

@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use levee_cluster::kinds::Forward;
-use levee_protocol::api::call;
-use levee_protocol::api::{AckKind, AckReply};
+use levee_protocol::api::{AckKind, call};
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::subject::has_empty_token;
 use levee_router::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
@@ -16,10 +15,11 @@ use crate::JetStream;
 use crate::api::{self, RequestLimiter};
 use crate::backup::{self, TransferSink};
 use crate::consumer::driver::{Request, RequestKind};
+use crate::consumer::subjects::addressee;
 use crate::leaf_interest::LeafInterest;
 use crate::remote_api::{self, RemoteApi};
 use crate::stream::no_responders::reject_acks;
-use crate::stream::{LeaderHandle, forward};
+use crate::stream::{LeaderHandle, StreamHost, forward};
 
 const API_PREFIX: &[u8] = call::SUBJECT_START.as_bytes();
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
@@ -45,7 +45,7 @@ impl StreamServices {
         Arc::new(Self {
             api: Arc::new(ApiSink { jetstream: Arc::clone(&jetstream), calls: RequestLimiter::default() }),
             acks: Arc::new(AckSink { jetstream: Arc::clone(&jetstream) }),
-            transfers: Arc::new(TransferSink::new(Arc::clone(&jetstream))),
+            transfers: Arc::new(TransferSink::of(Arc::clone(jetstream.backups()))),
             remote: RemoteApi::new(&jetstream),
             leaves: LeafInterest::follow(jetstream.directory(), jetstream.router(), jetstream.node(), domain),
             domain_prefix: (!domain.is_empty())
@@ -74,7 +74,9 @@ impl Services for StreamServices {
                 let sinks = if answered { vec![Arc::clone(&self.api)] } else { Vec::new() };
                 return Resolved { sinks, responders: answered };
             }
-            if let Some(resolved) = backup::resolve(&self.jetstream, account, &self.transfers, subject) {
+            if let Some(resolved) =
+                backup::resolve(self.jetstream.backups(), account, &self.transfers, subject)
+            {
                 return resolved;
             }
         }
@@ -111,13 +113,13 @@ impl Sink for AckSink {
 }
 
 /// Hands acks to the consumers they belong to, here or at the node that leads their stream.
-pub fn take_acks(jetstream: &Arc<JetStream>, account: &AccountName, batch: &Inbound, arrival: Arrival) {
-    dispatch_acks(jetstream, account, batch, arrival);
+pub fn take_acks(host: &StreamHost, account: &AccountName, batch: &Inbound, arrival: Arrival) {
+    dispatch_acks(host, account, batch, arrival);
 }
 
 /// Implements [`take_acks`]. Returns the nodes that acks were forwarded to.
 fn dispatch_acks(
-    jetstream: &Arc<JetStream>,
+    host: &StreamHost,
     account: &AccountName,
     batch: &Inbound,
     arrival: Arrival,
@@ -136,50 +138,40 @@ fn dispatch_acks(
             .count();
         let items = &batch.items[at..at + run];
         at += run;
-        let Some(group) = jetstream.directory().group(account, stream) else {
-            reject_acks(jetstream.router(), account, batch, items);
+        let Some(group) = host.directory().group(account, stream) else {
+            reject_acks(host.router(), account, batch, items);
             continue;
         };
         // An ack that requests more messages is tracked like any other pull request.
         let asks = |item: &&InboundItem| matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_));
         let replies = || items.iter().filter(asks).map(|item| batch.reply(item));
         let _in_transit: Vec<_> = if arrival == Arrival::Client {
-            replies().map(|reply| jetstream.pulls().begin(account, group, reply)).collect()
+            replies().map(|reply| host.pulls().begin(account, group, reply)).collect()
         } else {
             Vec::new()
         };
         let part = || Inbound { chunk: batch.chunk.clone(), items: items.to_vec() };
         let take = || {
-            let Some(LeaderHandle { leader, .. }) = jetstream.local_leader(group) else { return false };
+            let Some(LeaderHandle { leader, .. }) = host.local_leader(group) else { return false };
             if !leader.take(consumer, Request { kind: RequestKind::Ack, batch: part() }) {
-                reject_acks(jetstream.router(), account, batch, items);
+                reject_acks(host.router(), account, batch, items);
             }
             true
         };
         let mut pass_on = || {
-            let Some(leader) = jetstream.directory().leader(group) else { return false };
+            let Some(leader) = host.directory().leader(group) else { return false };
             let frame = forward::encode(account, group, &part());
             passed_on.insert(leader);
-            jetstream.peers().forward(leader, Forward::Ack, frame).is_ok()
+            host.peers().forward(leader, Forward::Ack, frame).is_ok()
         };
         if take() || (arrival == Arrival::Client && pass_on()) {
             continue;
         }
         // The next leader makes these clients pull again. This node may have become the leader meanwhile.
-        replies().for_each(|reply| jetstream.pulls().track(account, group, reply));
+        replies().for_each(|reply| host.pulls().track(account, group, reply));
         take();
     }
     passed_on
-}
-
-/// The stream and consumer that an ack or a flow control response is for.
-pub(crate) fn addressee(subject: &[u8]) -> Option<(&str, &str)> {
-    let text = std::str::from_utf8(subject).ok()?;
-    if let Some(ack) = AckReply::parse_short(subject) {
-        return Some((ack.stream, ack.consumer));
-    }
-    let mut tokens = text.strip_prefix("$JS.FC.")?.split('.');
-    Some((tokens.next()?, tokens.next()?))
 }
 
 /// API requests.

@@ -10,8 +10,8 @@ impl JetStream {
     /// Transfers leadership of every group to another voter, if there is one, so that a shutdown causes no
     /// outage.
     pub async fn transfer_all_leadership(&self) {
-        balance::stop(self).await;
-        let streams = self.replicas.all().into_iter().filter_map(|replica| {
+        balance::stop(self.balancer()).await;
+        let streams = self.replicas().all().into_iter().filter_map(|replica| {
             let to = self.successor(replica.group())?;
             let to = balance::successor_by_tags(self, &replica).unwrap_or(to);
             Some(async move { replica.transfer_leadership(to).await })
@@ -25,15 +25,13 @@ impl JetStream {
 
     /// Notifies the waiting clients of locally led consumers that this node is stopping.
     pub fn stop_consumers(&self) {
-        self.replicas.stop_consumers();
+        self.replicas().stop_consumers();
     }
 
     /// Closes all groups and checkpoints their in-memory state.
     pub async fn shutdown(&self) {
-        self.replicas.stop_leaders();
-        if let Some(groups) = self.groups.get() {
-            groups.shutdown().await;
-        }
+        self.replicas().stop_leaders();
+        self.close_groups().await;
     }
 
     /// The node to transfer leadership to, if this node leads the group.

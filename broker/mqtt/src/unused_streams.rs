@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use levee_jetstream::JetStream;
 use levee_jetstream::api::context::{ApiResult, Context};
-use levee_jetstream::api::frontends::{request, request_at, require_link};
+use levee_jetstream::api::frontends::{request_at, require_link};
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::site::resources::{
     MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS, MqttReplaced, ReplaceMqttRequest,
@@ -109,7 +109,10 @@ async fn replace(
         }
         let stream = replaced.kept.remove(0);
         if mode == Mode::Delete {
-            request::<IgnoredAny>(jetstream, account, (Endpoint::StreamDelete, &stream), &()).await?;
+            jetstream
+                .local_api()
+                .request::<IgnoredAny>(account, (Endpoint::StreamDelete, &stream), &())
+                .await?;
             tracing::info!("deleted the unused stream '{stream}' to make room for a standby of site {site}");
         }
         replaced.deleted.push(stream);
@@ -132,7 +135,7 @@ async fn is_in_the_way(
     if other.role != Role::Origin {
         return Ok(false);
     }
-    let own: Replication = request(jetstream, account, endpoint, &()).await?;
+    let own: Replication = jetstream.local_api().request(account, endpoint, &()).await?;
     let identity = |stream: Replication| stream.lineage.map(|lineage| lineage.identity);
     Ok(identity(own) != identity(other))
 }
@@ -143,8 +146,9 @@ async fn contents(
     account: &AccountName,
     stream: &str,
 ) -> Result<Option<&'static str>, ApiError> {
-    let own: Replication = request(jetstream, account, (Endpoint::SiteInfo, stream), &()).await?;
-    let info: StreamInfo = request(jetstream, account, (Endpoint::StreamInfo, stream), &()).await?;
+    let own: Replication = jetstream.local_api().request(account, (Endpoint::SiteInfo, stream), &()).await?;
+    let info: StreamInfo =
+        jetstream.local_api().request(account, (Endpoint::StreamInfo, stream), &()).await?;
     let what = match stream {
         _ if !own.standbys.is_empty() => return Ok(Some("a standby")),
         _ if info.state.consumer_count > 0 => return Ok(Some("consumers")),
@@ -156,7 +160,7 @@ async fn contents(
     let mut seq = 1;
     for _ in 0..=MARKERS_MAX {
         let next = json!({ "seq": seq, "next_by_subj": ">" });
-        match request::<Value>(jetstream, account, (Endpoint::MessageGet, stream), &next).await {
+        match jetstream.local_api().request::<Value>(account, (Endpoint::MessageGet, stream), &next).await {
             Err(error) if error == ApiError::no_message_found() => return Ok(None),
             Err(error) => return Err(error),
             Ok(found) => match found["message"]["seq"].as_u64() {

@@ -8,15 +8,16 @@ use levee_cluster::{PeerEvent, Peers};
 use levee_config::account::Accounts;
 use levee_config::stream_limits::Limits;
 use levee_config::{Addresses, Config};
+use levee_jetstream::membership::{self, Leaving};
+use levee_jetstream::meta::Meta;
 use levee_jetstream::meta::bootstrap::{Bootstrap, Membership, Origin};
-use levee_jetstream::meta::membership::{self, Leaving};
-use levee_jetstream::meta::{Meta, reconcile};
 use levee_jetstream::mirror::orphans;
-use levee_jetstream::quota::{self, Quota};
+use levee_jetstream::quota::Quota;
 use levee_jetstream::services::StreamServices;
+use levee_jetstream::stream::usage;
 use levee_jetstream::tiering::directories;
 use levee_jetstream::{
-    Identity, JetStream, balance, rebuild, recovery, replication, resources, rpcs, scrub, upgrade,
+    Identity, JetStream, balance, rebuild, reconcile, recovery, replication, resources, rpcs, scrub, upgrade,
 };
 use levee_protocol::ids::NodeId;
 use levee_raft::{Groups, GrpcTransport, JoinMode};
@@ -95,21 +96,24 @@ pub(super) async fn start(
     }
     router.attach_services(StreamServices::new(Arc::clone(&jetstream)));
     rpcs::register(&jetstream, &bootstrap);
-    replication::start(&jetstream);
-    tasks.spawn("copy resources", resources::copier::run(Arc::downgrade(&jetstream)));
-    membership::register_leave_rpc(&jetstream, leaving, stop);
+    replication::start(jetstream.replicator());
+    tasks.spawn("copy resources", resources::copier::run(Arc::downgrade(jetstream.resources())));
+    membership::register_leave_rpc(jetstream.host(), leaving, stop);
     membership::log_join_refusals(peers, jetstream.identity().name.clone());
-    recovery::resume_fence(&jetstream, transport);
+    recovery::resume_fence(jetstream.recovery(), transport);
     jetstream.nodes().advertise_membership();
     jetstream.scrubber().configure(config);
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
     tasks.spawn("follow peer events", follow_peers(Arc::clone(&jetstream)));
     if config.cluster.is_some() {
         jetstream.balancer().configure(config);
-        tasks.spawn("leader placement", balance::run(Arc::clone(&jetstream)));
-        tasks.spawn("discover members", membership::dial_members(Arc::clone(&jetstream)));
-        let left_behind =
-            recovery::stop_when_left_behind(Arc::clone(&jetstream), Arc::clone(leaving), stop.clone());
+        tasks.spawn("leader placement", balance::run(Arc::clone(jetstream.balancer())));
+        tasks.spawn("discover members", membership::dial_members(Arc::clone(jetstream.host())));
+        let left_behind = recovery::stop_when_left_behind(
+            Arc::clone(jetstream.recovery()),
+            Arc::clone(leaving),
+            stop.clone(),
+        );
         tasks.spawn("stop when left behind", left_behind);
     }
     if config.cluster.is_none() && matches!(bootstrap.membership(), Membership::Fresh) {
@@ -149,22 +153,25 @@ async fn join(
     jetstream.attach_groups(Arc::clone(&groups));
     // They end with this task.
     let background = tasks::Scope::default();
-    background.spawn("scrub", scrub::start(Arc::clone(&jetstream)));
+    background.spawn("scrub", scrub::start(Arc::clone(jetstream.scrubber())));
 
     let join_mode = match origin {
         Origin::Founded { founders } => JoinMode::Bootstrap(founders),
         Origin::Promised => JoinMode::Promised,
         Origin::Invited => JoinMode::Joining,
     };
-    rebuild::meta::open(&jetstream, join_mode).await?;
-    tasks::spawn("meta membership", membership::run(Arc::clone(&jetstream)));
-    tasks::spawn("limits of the streams", quota::watch(Arc::clone(&jetstream)));
-    tasks::spawn("remove orphaned consumers", orphans::run(Arc::downgrade(&jetstream)));
+    rebuild::meta::open(jetstream.rebuilds(), join_mode).await?;
+    tasks::spawn("meta membership", membership::run(Arc::clone(jetstream.host())));
+    tasks::spawn("limits of the streams", usage::watch(Arc::clone(jetstream.host())));
+    tasks::spawn("remove orphaned consumers", orphans::run(Arc::downgrade(jetstream.host())));
     if let Some(tier) = jetstream.tier() {
-        let deleting = directories::delete_abandoned(Arc::downgrade(&jetstream), Arc::clone(tier));
+        let deleting = directories::delete_abandoned(Arc::downgrade(jetstream.server()), Arc::clone(tier));
         background.spawn("delete the objects of deleted streams", deleting);
     }
-    tasks::spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));
+    tasks::spawn(
+        "reconcile streams",
+        reconcile::run(Arc::clone(jetstream.host()), Arc::clone(jetstream.rebuilds())),
+    );
     let announce = async {
         loop {
             tokio::time::sleep(ANNOUNCE_INTERVAL).await;
@@ -173,7 +180,7 @@ async fn join(
     };
     // Cancel safe: the server stops when either ends.
     tokio::select! {
-        error = rebuild::meta::follow_requests(&jetstream) => Err(error.into()),
+        error = rebuild::meta::follow_requests(jetstream.rebuilds()) => Err(error.into()),
         never = announce => never,
     }
 }

@@ -37,7 +37,7 @@ use levee_frontend::listener::AcceptGate;
 use levee_frontend::nats::Sessions;
 use levee_frontend::settings;
 use levee_jetstream::JetStream;
-use levee_jetstream::meta::membership::Leaving;
+use levee_jetstream::membership::Leaving;
 use levee_jetstream::proxy::Proxy;
 use levee_protocol::ids::NodeId;
 use levee_runtime::rng::Rng;

@@ -14,7 +14,7 @@ use levee_frontend::listener::{AcceptGate, Port};
 use levee_frontend::nats::Sessions;
 use levee_frontend::nats_ports::NatsPorts;
 use levee_frontend::{Frontend, settings};
-use levee_jetstream::meta::membership::Leaving;
+use levee_jetstream::membership::Leaving;
 use levee_jetstream::proxy::Proxy;
 use levee_jetstream::{JetStream, readiness};
 use levee_protocol::ids::NodeId;

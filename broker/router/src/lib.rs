@@ -34,6 +34,7 @@ pub mod encoding;
 pub mod interest;
 pub mod leaf;
 pub mod local_client;
+mod no_responders;
 pub mod outbound;
 pub mod peer_frames;
 pub mod peer_queue;
@@ -60,6 +61,7 @@ pub use self::batch::RouteBatch;
 use self::changes::InterestLog;
 use self::interest::LocalInterest;
 use self::leaf::announcer::Source;
+pub use self::no_responders::no_responders;
 use self::services::ServiceRegistry;
 pub use self::services::{Resolved, Services};
 pub use self::sink::{

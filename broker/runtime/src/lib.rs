@@ -4,6 +4,7 @@
 //! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+pub mod blocking;
 pub mod clock;
 pub mod metric_names;
 pub mod net;

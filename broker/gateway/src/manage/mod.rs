@@ -78,7 +78,8 @@ impl<'a, T> Change<'a, T> {
 
     /// Fails if another site has the stream's resources. It precedes changes to the stream and its consumers.
     async fn check_writable(&self, stream: &str) -> Result<(), Problem> {
-        Ok(resources::check_writable(&self.gateway.jetstream, self.client.account(), stream).await?)
+        Ok(resources::check_writable(self.gateway.jetstream.resources(), self.client.account(), stream)
+            .await?)
     }
 
     /// Stores the resource, and responds with it.

@@ -154,7 +154,7 @@ impl Source {
         if request.bytes_max == 0 {
             request.bytes_max = PAGE_BYTES;
         }
-        let answer = reader::fetch(&self.jetstream, &self.account, &self.stream, request).await;
+        let answer = reader::fetch(self.jetstream.host(), &self.account, &self.stream, request).await;
         if let Some(problem) = answer.refusal().map(Problem::from) {
             // The leader's directory, or this server's, may be behind the meta state.
             return Err(if problem.is(StatusCode::NOT_FOUND) && self.exists() {

@@ -20,18 +20,19 @@ use levee_protocol::subject::{Filter, Filters, InvalidSubject};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_router::{Inbound, InboundItem, MessageRef, RouteBatch};
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::{clock, tasks};
 use tokio::sync::Semaphore;
 
 use crate::JetStream;
 use crate::api::get_pacing::{Pace, Pacing, Reader};
-use crate::api::read_queue::{self, Full, Load};
 use crate::api::tiered_get::{Collected, TierWait, WaitFailed};
-use crate::api::{no_responders, parse, waiting_get};
+use crate::api::{no_responders, parse, read_queue, waiting_get};
 use crate::permits::Permits;
 use crate::stream::members::has_quorum;
+use crate::stream::read_queue::{Full, Load};
 use crate::stream::reads::{Lookup, LookupFailed, check_not_fenced, filters, find, replace_expired};
-use crate::stream::{LeaderHandle, Replica, run_blocking};
+use crate::stream::{LeaderHandle, Replica};
 
 /// The most subjects a multi-last request may match.
 const MULTI_LAST_MAX: usize = 1024;

@@ -1,30 +1,6 @@
 //! Endpoints whose handlers belong to the crates of frontends, and the requests that those handlers may send.
 
-use futures::future::BoxFuture;
-use levee_protocol::api::{ApiError, Endpoint};
-use parking_lot::RwLock;
-
-use crate::api::context::{ApiResult, Context};
-pub use crate::api::internal::request;
 pub use crate::api::site::require_link;
-pub use crate::replication::request_at;
-
-/// Answers a request, on the server that its endpoint is routed to.
-pub type Handler = for<'a> fn(&'a Context<'a>) -> BoxFuture<'a, ApiResult>;
-
-/// The handlers that frontends have registered.
-#[derive(Default)]
-pub struct FrontendEndpoints(RwLock<Vec<(Endpoint, Handler)>>);
-
-impl FrontendEndpoints {
-    /// Serves an endpoint that JetStream has no handler for.
-    pub fn register(&self, endpoint: Endpoint, handler: Handler) {
-        self.0.write().push((endpoint, handler));
-    }
-
-    pub(crate) async fn handle(&self, cx: &Context<'_>) -> ApiResult {
-        let found = self.0.read().iter().find(|(endpoint, _)| *endpoint == cx.request.endpoint).copied();
-        let (_, handler) = found.ok_or_else(ApiError::bad_request)?;
-        handler(cx).await
-    }
-}
+pub use crate::local_api::LocalApi;
+pub use crate::remote_request::request_at;
+pub use crate::subsystem::endpoints::{FrontendEndpoints, Handler};

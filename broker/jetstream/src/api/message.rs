@@ -6,13 +6,13 @@ use levee_protocol::api::response::{Done, MessageFound};
 use levee_protocol::api::{ApiError, GetRequest, MessageDeleteRequest, StoredMessage};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
+use levee_runtime::blocking::run_blocking;
 
 use crate::api::context::{ApiResult, Context, removal_failed};
 use crate::api::direct_get::look_up;
 use crate::api::read_queue;
 use crate::api::tiered_get::TierWait;
 use crate::stream::reads::{LookupFailed, check_not_fenced};
-use crate::stream::run_blocking;
 
 /// Encoding a larger payload takes long enough to delay the other tasks of the thread.
 const INLINE_BYTES_MAX: usize = 1 << 20;

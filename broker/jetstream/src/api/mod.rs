@@ -18,7 +18,6 @@ mod consumer_pause;
 mod consumer_reset;
 pub(crate) mod consumer_tiers;
 mod consumer_unpin;
-pub mod context;
 mod direct_get;
 pub mod frontends;
 mod get_pacing;
@@ -65,21 +64,20 @@ use levee_protocol::api::endpoint::{Endpoint, Request, Scope};
 use levee_protocol::api::{ApiError, endpoint, envelope, level};
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::wire::headers::HeaderBlock;
-use levee_router::Router;
-use levee_router::{Inbound, InboundItem, MessageRef};
+use levee_router::{Inbound, InboundItem, MessageRef, Router};
 use levee_runtime::{clock, tasks};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 pub(crate) use self::peer_call::register_rpcs;
-pub(crate) use self::read_queue::ReadQueue;
 pub use self::request_limiter::RequestLimiter;
 use crate::api::context::{ApiResult, Context, non_retryable};
 use crate::api::peer_call::call;
-use crate::api::read_queue::Load;
 use crate::api::sourcing::IdentityCheck;
 use crate::leader_wait::LeaderWait;
+use crate::stream::read_queue::Load;
 use crate::stream::{Leader, forward, no_responders};
+pub use crate::subsystem::context;
 use crate::{JetStream, advisory};
 
 /// How long a request waits for a leader before it fails. Clients wait five seconds.
@@ -643,18 +641,6 @@ fn forward_to_leader(
     jetstream.peers().forward(leader, Forward::Request, frame).is_ok().then_some(leader)
 }
 
-/// An upper bound on the size of `text` as a JSON string.
-pub(crate) fn json_bytes(text: &[u8]) -> usize {
-    let bytes = |byte: &u8| match byte {
-        0..=0x1f => 6,
-        b'"' | b'\\' => 2,
-        // Invalid UTF-8 becomes a three-byte replacement character.
-        0x80.. => 3,
-        _ => 1,
-    };
-    text.iter().map(bytes).sum()
-}
-
 /// Rejects a message that requires a higher API level than this server's.
 fn required_level(header: &[u8]) -> Result<(), ApiError> {
     HeaderBlock(header).get_str("Nats-Required-Api-Level").map_or(Ok(()), level::check_required)
@@ -676,8 +662,8 @@ mod tests {
     use levee_storage::MemoryDisk;
 
     use super::*;
-    use crate::meta::reconcile;
     use crate::meta::testing::{create, leads, lonely, open_meta};
+    use crate::reconcile;
 
     /// A meta leader with one assigned stream, and that stream's group, which is not open.
     pub(crate) async fn founded(stream: &str) -> (Arc<JetStream>, GroupId) {
@@ -691,7 +677,10 @@ mod tests {
     /// A node that leads stream S.
     pub(crate) async fn leading() -> Arc<JetStream> {
         let (jetstream, group) = founded("S").await;
-        tasks::spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));
+        tasks::spawn(
+            "reconcile streams",
+            reconcile::run(Arc::clone(jetstream.host()), Arc::clone(jetstream.rebuilds())),
+        );
         let is_ready = || {
             jetstream.replica(group).is_some_and(|replica| {
                 replica.leader().is_some() && replica.read(|machine, _| machine.config().is_some())

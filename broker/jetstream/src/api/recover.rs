@@ -22,7 +22,7 @@ pub(super) async fn start(cx: &Context<'_>) -> ApiResult {
     if prepared.plan.servers != request.servers {
         return Err(ApiError::recovery_refused("the connected servers are not those of the confirmed plan"));
     }
-    recovery::start(cx.jetstream, prepared).map_err(ApiError::recovery_refused)?;
+    recovery::start(cx.jetstream.recovery(), prepared).map_err(ApiError::recovery_refused)?;
     Ok(cx.request.endpoint.success(&cx.jetstream.recovery().status()))
 }
 
@@ -72,7 +72,7 @@ async fn try_rescue(cx: &Context<'_>) -> Result<Rescued, ApiError> {
             "the quorum needs {new_quorum} servers, and the connected ones are {survivors}"
         )));
     }
-    recovery::start(cx.jetstream, prepared).map_err(ApiError::rescue_not_applied)?;
+    recovery::start(cx.jetstream.recovery(), prepared).map_err(ApiError::rescue_not_applied)?;
     let identity = cx.jetstream.identity();
     let rescued = Rescued {
         server: identity.name.clone(),

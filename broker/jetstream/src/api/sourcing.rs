@@ -13,7 +13,7 @@ use levee_runtime::nuid;
 
 use crate::JetStream;
 use crate::api::context::Context;
-use crate::mirror::{PUSHED_KEY, is_pushed};
+use crate::consumer::sourcing::{PUSHED_KEY, is_pushed};
 use crate::stream::LeaderHandle;
 
 /// Names the incarnation of a stream, so that a source notices when its origin was created anew.

@@ -12,7 +12,7 @@ use levee_runtime::clock;
 
 use crate::api::context::{ApiResult, Context};
 use crate::balance;
-use crate::meta::voters;
+use crate::membership::voters;
 use crate::stream::LeaderHandle;
 
 /// How long a step-down waits for its preferred server to catch up. Well within the five seconds that clients wait.
@@ -89,7 +89,7 @@ async fn transfer_stream_leadership(cx: &Context<'_>, led: &LeaderHandle, placem
     }
     let by_tags = balance::successor_by_tags(cx.jetstream, &led.replica);
     let to = successor(cx, group, &placement, by_tags).await?;
-    balance::pin(cx.jetstream, group.id(), to);
+    balance::pin(cx.jetstream.balancer(), group.id(), to);
     led.replica.transfer_leadership(to).await.map_err(ApiError::raft_general)?;
     Ok(cx.request.endpoint.success(&Done::OK))
 }

@@ -15,10 +15,9 @@ use levee_protocol::subject;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::api::context::{ApiResult, Context};
-use crate::meta::membership;
 use crate::quota::Quota;
 use crate::stream::remote_info;
-use crate::{advisory, tiering};
+use crate::{advisory, membership, tiering};
 
 /// The error code of [`ApiError::no_suitable_peers`].
 const NO_SUITABLE_PEERS: u16 = 10005;

@@ -5,9 +5,10 @@ use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::Purged;
 use levee_protocol::api::{ApiError, PurgeRequest};
 use levee_protocol::command::StreamCommand;
+use levee_runtime::blocking::run_blocking;
 
 use crate::api::context::{ApiResult, Context, non_retryable, removal_failed};
-use crate::stream::{Replica, run_blocking};
+use crate::stream::Replica;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: PurgeRequest = envelope::parse_request(cx.body, Strictness::Strict)?;

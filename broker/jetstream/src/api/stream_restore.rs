@@ -54,7 +54,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_restore_whose_stream_lost_its_only_node_releases_the_name() {
         let (jetstream, _) = founded("OTHER").await;
-        restore::register_rpcs(&jetstream);
+        restore::register_rpcs(jetstream.backups());
         let (account, name) = (AccountName::global(), StreamName::parse("S").unwrap());
         let is_held = || jetstream.meta().read(|machine| machine.stream(&account, &name).is_some());
         let body = r#"{"config":{"name":"S","subjects":["s"],"num_replicas":1},"state":{}}"#;

@@ -20,9 +20,12 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     if Subject::parse(&request.deliver_subject).is_err() {
         return Err(ApiError::deliver_subject_not_valid());
     }
-    let snapshot = Snapshot::of(cx.jetstream, &led.replica, &request)?;
+    let snapshot = Snapshot::begin(cx.jetstream.backups(), &led.replica, &request)?;
     let answer = SnapshotBegun { config: snapshot.config.clone(), state: snapshot.state.clone() };
     let to = Receiver { account: cx.account.clone(), request, client: cx.client.clone() };
-    tasks::spawn("send a snapshot", snapshot::send(Arc::clone(cx.jetstream), led.replica, to, snapshot));
+    tasks::spawn(
+        "send a snapshot",
+        snapshot::send(Arc::clone(cx.jetstream.backups()), led.replica, to, snapshot),
+    );
     Ok(cx.request.endpoint.success(&answer))
 }

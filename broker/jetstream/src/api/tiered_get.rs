@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::stream::Replica;
-use crate::tiering::reads::FetchFailed;
+use crate::stream::tier_reads::FetchFailed;
 
 /// The time for all fetches of one get.
 const TOTAL_WAIT_MAX: Duration = Duration::from_secs(30);

@@ -30,7 +30,7 @@ pub(super) async fn cause(
         _ => needs_stream.then(ApiError::stream_offline),
     };
     match error.filter(|_| are_all_servers_down(jetstream, account, request.stream)) {
-        None if needs_stream => offline::error(jetstream, account, request.stream).await,
+        None if needs_stream => offline::error(jetstream.rebuilds(), account, request.stream).await,
         error => error,
     }
 }

@@ -17,8 +17,8 @@ use levee_tier::Fetch;
 use parking_lot::Mutex;
 
 use crate::backup::tiered::TieredPart;
-use crate::stream::Replica;
-use crate::tiering::reads::FetchFailed;
+use crate::stream::tier_reads::FetchFailed;
+use crate::stream::{ArchiveReader, Replica};
 
 /// Bytes of messages that are read at once.
 const SLICE_BYTES: usize = 256 << 10;
@@ -67,13 +67,8 @@ impl ArchiveCursor {
             missed: None,
             aborted: None,
         })));
-        replica.register_cursor(&reading);
+        replica.register_cursor(Arc::<Self>::downgrade(&reading));
         reading
-    }
-
-    /// Takes note of the stream's objects. Called at the start, and after each command.
-    pub(crate) fn follow_manifest(&self, machine: &StreamMachine) {
-        self.0.lock().tiered.follow(machine);
     }
 
     /// Waits for the message that the next slice begins with, if it is tiered. It stays cached while the result is held.
@@ -99,9 +94,14 @@ impl ArchiveCursor {
             more
         })
     }
+}
 
-    /// Copies the unread messages of an inclusive range that is still in the store and about to be removed.
-    pub(crate) fn copy_before_removal(&self, first: Seq, last: Seq, view: &dyn MessageView) {
+impl ArchiveReader for ArchiveCursor {
+    fn follow_manifest(&self, machine: &StreamMachine) {
+        self.0.lock().tiered.follow(machine);
+    }
+
+    fn copy_before_removal(&self, first: Seq, last: Seq, view: &dyn MessageView) {
         let mut rest = self.0.lock();
         let (first, last) = (first.max(rest.next), last.min(rest.last));
         if first > last || rest.aborted.is_some() {
@@ -112,8 +112,7 @@ impl ArchiveCursor {
         }
     }
 
-    /// Aborts the archive.
-    pub(crate) fn abort(&self, why: &str) {
+    fn abort(&self, why: &str) {
         self.0.lock().abort(why.to_owned());
     }
 }

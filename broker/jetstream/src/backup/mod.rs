@@ -13,6 +13,7 @@
 //! | `permits` | transfer permits per account, and client timeouts |
 
 pub(crate) mod cursor;
+mod duty;
 mod packing;
 mod permits;
 pub mod restore;
@@ -32,9 +33,9 @@ use levee_runtime::nuid;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::JetStream;
+pub(crate) use self::duty::register_duty;
 use crate::backup::permits::{TransferPermit, TransferPermits};
-use crate::stream::{forward, no_responders};
+use crate::stream::{StreamHost, forward, no_responders};
 
 const PREFIX: &[u8] = b"$JS.SNAPSHOT.";
 const ID_CHARS: usize = 22;
@@ -50,6 +51,18 @@ const WAITING_MESSAGES_MAX: usize = 65_536;
 /// consumer with two million unacked messages. Lower configured limits do not apply: the stream's data may
 /// predate them.
 pub const ENTRY_BYTES_MAX: usize = 144 << 20;
+
+/// The snapshots and restores of this node's streams.
+pub struct Backups {
+    host: Arc<StreamHost>,
+    pub(crate) transfers: Transfers,
+}
+
+impl Backups {
+    pub(crate) fn new(host: Arc<StreamHost>) -> Arc<Self> {
+        Arc::new(Self { host, transfers: Transfers::default() })
+    }
+}
 
 /// The transfers of this node.
 #[derive(Default)]
@@ -91,15 +104,15 @@ pub(crate) struct Message {
 
 /// Keeps a transfer registered with the message path until dropped.
 pub(crate) struct TransferRegistration {
-    jetstream: Arc<JetStream>,
+    backups: Arc<Backups>,
     pub(crate) id: String,
     pub(crate) inbox: Arc<Inbox>,
 }
 
 impl TransferRegistration {
     /// Registers a new transfer.
-    pub(crate) fn new(jetstream: &Arc<JetStream>, account: &AccountName, group: GroupId) -> Self {
-        let id = format!("{}{}", nuid::generate(ID_CHARS), jetstream.node());
+    pub(crate) fn new(backups: &Arc<Backups>, account: &AccountName, group: GroupId) -> Self {
+        let id = format!("{}{}", nuid::generate(ID_CHARS), backups.host.node());
         let inbox = Arc::new(Inbox {
             account: account.clone(),
             group,
@@ -107,14 +120,14 @@ impl TransferRegistration {
             arrived: Notify::new(),
             room: Notify::new(),
         });
-        jetstream.transfers().open.lock().insert(id.clone(), Arc::clone(&inbox));
-        Self { jetstream: Arc::clone(jetstream), id, inbox }
+        backups.transfers.open.lock().insert(id.clone(), Arc::clone(&inbox));
+        Self { backups: Arc::clone(backups), id, inbox }
     }
 }
 
 impl Drop for TransferRegistration {
     fn drop(&mut self) {
-        self.jetstream.transfers().open.lock().remove(&self.id);
+        self.backups.transfers.open.lock().remove(&self.id);
         {
             let mut waiting = self.inbox.waiting.lock();
             *waiting = Waiting { closed: true, overrun: waiting.overrun, ..Waiting::default() };
@@ -236,16 +249,16 @@ impl Inbox {
 
 /// Resolves a subject to the transfer sink, if it addresses a transfer.
 pub(crate) fn resolve(
-    jetstream: &Arc<JetStream>,
+    backups: &Backups,
     account: &AccountName,
     sink: &Arc<dyn Sink>,
     subject: &[u8],
 ) -> Option<Resolved> {
     let (id, node) = addressee(subject)?;
-    let responders = if node == jetstream.node() {
-        jetstream.transfers().inbox(account, id).is_some()
+    let responders = if node == backups.host.node() {
+        backups.transfers.inbox(account, id).is_some()
     } else {
-        jetstream.peers().is_connected(node)
+        backups.host.peers().is_connected(node)
     };
     Some(Resolved { sinks: vec![Arc::clone(sink)], responders })
 }
@@ -264,14 +277,13 @@ fn addressee(subject: &[u8]) -> Option<(&str, NodeId)> {
 
 /// The sink for messages to transfers.
 pub struct TransferSink {
-    jetstream: Arc<JetStream>,
+    backups: Arc<Backups>,
 }
 
 impl TransferSink {
     /// The sink of this node.
-    #[must_use]
-    pub fn new(jetstream: Arc<JetStream>) -> Self {
-        Self { jetstream }
+    pub(crate) fn of(backups: Arc<Backups>) -> Self {
+        Self { backups }
     }
 }
 
@@ -280,14 +292,14 @@ impl Sink for TransferSink {
         let mut wait = None;
         for item in &batch.items {
             let Some((id, node)) = addressee(batch.subject(item)) else { continue };
-            if node == self.jetstream.node() {
-                let inbox = take(&self.jetstream, &from.account, id, &batch, item);
+            if node == self.backups.host.node() {
+                let inbox = take(&self.backups, &from.account, id, &batch, item);
                 wait = inbox.and_then(|inbox| inbox.wait_for_capacity()).or(wait);
             } else {
                 let frame = forward::encode(&from.account, GroupId::META, &batch.only(item));
                 // If the node is down, its transfer has ended.
-                let _ = self.jetstream.peers().forward(node, Forward::Transfer, frame);
-                wait = self.jetstream.peers().wait_for_drain([node]).or(wait);
+                let _ = self.backups.host.peers().forward(node, Forward::Transfer, frame);
+                wait = self.backups.host.peers().wait_for_drain([node]).or(wait);
             }
         }
         wait
@@ -295,28 +307,28 @@ impl Sink for TransferSink {
 }
 
 /// Handles messages that a peer's clients sent to this node's transfers.
-pub(crate) fn take_forwarded(jetstream: &JetStream, account: &AccountName, batch: &Inbound) {
+pub(crate) fn take_forwarded(backups: &Backups, account: &AccountName, batch: &Inbound) {
     for item in &batch.items {
         if let Some((id, node)) = addressee(batch.subject(item))
-            && node == jetstream.node()
+            && node == backups.host.node()
         {
-            take(jetstream, account, id, batch, item);
+            take(backups, account, id, batch, item);
         }
     }
 }
 
 fn take(
-    jetstream: &JetStream,
+    backups: &Backups,
     account: &AccountName,
     id: &str,
     batch: &Inbound,
     item: &levee_router::InboundItem,
 ) -> Option<Arc<Inbox>> {
     let reply = batch.reply(item);
-    let Some(inbox) = jetstream.transfers().inbox(account, id) else {
+    let Some(inbox) = backups.transfers.inbox(account, id) else {
         if !reply.is_empty() {
             no_responders::no_responders(
-                &mut jetstream.router().batch(),
+                &mut backups.host.router().batch(),
                 account,
                 reply,
                 batch.subject(item),

@@ -22,10 +22,9 @@ use futures::FutureExt as _;
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::stream::Reply;
 use levee_broker_core::stream::restore::GAP_MAX;
-use levee_cluster::CallError;
-use levee_cluster::Peers;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{self, Body, Json, Malformed, Rpc};
+use levee_cluster::{CallError, Peers};
 use levee_protocol::api::advisory::{self, Action, Advisory};
 use levee_protocol::api::envelope::{failure, success};
 use levee_protocol::api::response::StreamCreated;
@@ -42,13 +41,14 @@ use levee_storage::kind::{BLOCK, INLINE};
 use serde::{Deserialize, Serialize};
 use tokio::task::unconstrained;
 
-use crate::JetStream;
 use crate::advisory::{publish_one, stream_action};
 use crate::backup::packing::BlockPacker;
 use crate::backup::permits::WaitBudget;
-use crate::backup::{ENTRY_BYTES_MAX, Message, TransferRegistration};
-use crate::quota::{self, Charge};
-use crate::stream::{LeaderHandle, Replica, remote_info};
+use crate::backup::{Backups, ENTRY_BYTES_MAX, Message, TransferRegistration};
+use crate::nodes::Nodes;
+use crate::quota::Charge;
+use crate::server::Server;
+use crate::stream::{LeaderHandle, Replica, remote_info, usage};
 
 /// How long to wait for a new stream's leader. Clients wait five seconds for the response.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -120,15 +120,15 @@ impl Body for Response {
 /// received nothing is superseded: its client either missed the response or gets "no responders". `None` if
 /// the stream has no leader in time.
 pub async fn begin(
-    jetstream: &Arc<JetStream>,
+    server: &Server,
     group: GroupId,
     client: &advisory::ClientInfo,
 ) -> Option<Result<String, ApiError>> {
     let request = Request::Begin { group, client: Box::new(client.clone()) };
-    let mut wait = jetstream.directory().leader_wait(group, clock::monotonic() + LEADER_TIMEOUT);
+    let mut wait = server.directory().leader_wait(group, clock::monotonic() + LEADER_TIMEOUT);
     loop {
-        if let Some(leader) = jetstream.directory().leader(group)
-            && let Ok(response) = call_node(jetstream.peers(), leader, request.clone()).await
+        if let Some(leader) = server.directory().leader(group)
+            && let Ok(response) = call_node(server.peers(), leader, request.clone()).await
         {
             match response {
                 Response::NotLeader | Response::Ended(_) => {}
@@ -143,34 +143,36 @@ pub async fn begin(
 }
 
 /// Deletes a stream whose archive will never be sent.
-pub async fn abort(jetstream: &Arc<JetStream>, group: GroupId) {
-    end(jetstream, group, false).await;
+pub async fn abort(nodes: &Nodes, group: GroupId) {
+    end(nodes, group, false).await;
 }
 
 async fn call_node(peers: &Peers, node: NodeId, request: Request) -> Result<Response, CallError> {
     peers.call(node, RestoreRpc, Json(request), CALL_TIMEOUT).await
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(RestoreRpc, jetstream, answer);
+pub(crate) fn register_rpcs(backups: &Arc<Backups>) {
+    backups.host.peers().serve(RestoreRpc, backups, answer);
 }
 
-async fn answer(jetstream: Arc<JetStream>, Json(request): Json<Request>) -> Response {
+async fn answer(backups: Arc<Backups>, Json(request): Json<Request>) -> Response {
     let response = match request {
-        Request::Begin { group, .. } if jetstream.transfers().is_begun(group) => Some(Response::InProgress),
-        Request::Begin { group, client } => start(&jetstream, group, *client).map(Response::Listening),
-        Request::End { group, complete } => end_here(&jetstream, group, complete).await.map(Response::Ended),
+        Request::Begin { group, .. } if backups.transfers.is_begun(group) => Some(Response::InProgress),
+        Request::Begin { group, client } => start(&backups, group, *client).map(Response::Listening),
+        Request::End { group, complete } => {
+            end_here(&backups.host, group, complete).await.map(Response::Ended)
+        }
     };
     response.unwrap_or(Response::NotLeader)
 }
 
 /// Reports a restore's outcome to the meta group. True if the stream exists afterwards.
-async fn end(jetstream: &Arc<JetStream>, group: GroupId, complete: bool) -> bool {
-    let mut wait = jetstream.meta().leader_wait(clock::monotonic() + END_TIMEOUT);
+async fn end(nodes: &Nodes, group: GroupId, complete: bool) -> bool {
+    let mut wait = nodes.meta().leader_wait(clock::monotonic() + END_TIMEOUT);
     loop {
-        if let Some(leader) = jetstream.meta().leader()
+        if let Some(leader) = nodes.meta().leader()
             && let Ok(Response::Ended(exists)) =
-                call_node(jetstream.peers(), leader, Request::End { group, complete }).await
+                call_node(nodes.peers(), leader, Request::End { group, complete }).await
         {
             return exists;
         }
@@ -181,14 +183,14 @@ async fn end(jetstream: &Arc<JetStream>, group: GroupId, complete: bool) -> bool
 }
 
 /// Proposes the end of a restore. `None` if the outcome is unknown.
-async fn end_here(jetstream: &JetStream, group: GroupId, complete: bool) -> Option<bool> {
-    let command = MetaCommand::EndRestore { now: jetstream.clock().now(), group, complete };
-    match jetstream.meta().propose(&command).await {
+async fn end_here(server: &Server, group: GroupId, complete: bool) -> Option<bool> {
+    let command = MetaCommand::EndRestore { now: server.clock().now(), group, complete };
+    match server.meta().propose(&command).await {
         Ok(MetaReply::Updated { .. }) => Some(true),
         Ok(MetaReply::Deleted(_)) => Some(false),
         // Already ended, by an earlier attempt of this request or by deletion of the stream.
         Ok(MetaReply::Rejected(_)) => {
-            Some(jetstream.meta().read(|machine| machine.stream_of_group(group).is_some()))
+            Some(server.meta().read(|machine| machine.stream_of_group(group).is_some()))
         }
         Ok(_) | Err(_) => None,
     }
@@ -196,25 +198,26 @@ async fn end_here(jetstream: &JetStream, group: GroupId, complete: bool) -> Opti
 
 /// Deletes a restoring stream whose leader has no restore task, because the node that ran it is or was down.
 /// Polls until the stream is no longer restoring.
-pub async fn delete_if_abandoned(jetstream: Arc<JetStream>, group: GroupId) {
+pub async fn delete_if_abandoned(backups: Arc<Backups>, group: GroupId) {
     loop {
         tokio::time::sleep(BEGIN_TIMEOUT).await;
-        let is_restoring = jetstream
+        let is_restoring = backups
+            .host
             .meta()
             .read(|machine| machine.stream_of_group(group).is_some_and(|stream| stream.restoring));
         if !is_restoring {
             return;
         }
-        if !jetstream.transfers().has(group) {
+        if !backups.transfers.has(group) {
             tracing::warn!("a restore was interrupted; deleting its partial stream");
-            end(&jetstream, group, false).await;
+            end(&backups.host, group, false).await;
         }
     }
 }
 
 /// Starts a restore task if this node leads the stream. Returns the subject it listens on.
-fn start(jetstream: &Arc<JetStream>, group: GroupId, client: advisory::ClientInfo) -> Option<String> {
-    let LeaderHandle { replica, .. } = jetstream.local_leader(group)?;
+fn start(backups: &Arc<Backups>, group: GroupId, client: advisory::ClientInfo) -> Option<String> {
+    let LeaderHandle { replica, .. } = backups.host.local_leader(group)?;
     let assignment = replica.assignment();
     let is_ready = assignment.restoring
         && replica.read(|machine, _| machine.config() == Some(&assignment.config) && !machine.is_restoring());
@@ -222,14 +225,14 @@ fn start(jetstream: &Arc<JetStream>, group: GroupId, client: advisory::ClientInf
         return None;
     }
     tracing::info!("restore of stream '{}' begins", assignment.config.name);
-    let open = TransferRegistration::new(jetstream, &assignment.account, group);
-    jetstream.transfers().supersede(&open);
+    let open = TransferRegistration::new(backups, &assignment.account, group);
+    backups.transfers.supersede(&open);
     let subject = format!("$JS.SNAPSHOT.RESTORE.{}.{}", assignment.config.name, open.id);
     let restore = Restore {
         account: assignment.account.clone(),
         name: assignment.config.name.clone(),
         storage: assignment.config.storage,
-        jetstream: Arc::clone(jetstream),
+        backups: Arc::clone(backups),
         replica,
         open,
         packer: BlockPacker::default(),
@@ -269,7 +272,7 @@ impl Failed {
 }
 
 struct Restore {
-    jetstream: Arc<JetStream>,
+    backups: Arc<Backups>,
     replica: Arc<Replica>,
     open: TransferRegistration,
     account: AccountName,
@@ -299,10 +302,10 @@ enum Expected {
 
 impl Restore {
     async fn run(mut self, client: advisory::ClientInfo) {
-        let start = self.jetstream.clock().now();
+        let start = self.backups.host.clock().now();
         let client = Box::new(client);
         let begun = Advisory::RestoreCreate { stream: self.name.clone(), client: client.clone() };
-        publish_one(&self.jetstream, &self.account, &begun);
+        publish_one(&self.backups.host, &self.account, &begun);
 
         let mut reply = Bytes::new();
         let mut result = self.receive_archive(&mut reply).await;
@@ -310,7 +313,7 @@ impl Restore {
             return;
         }
         let group = self.replica.group_id();
-        let is_there = end(&self.jetstream, group, result.is_ok()).await;
+        let is_there = end(&self.backups.host, group, result.is_ok()).await;
         if result.is_ok() && !is_there {
             result = Err(Failed::content("the stream was deleted meanwhile"));
         }
@@ -318,24 +321,24 @@ impl Restore {
             Ok(()) => self.restored(group).await,
             Err(why) => {
                 tracing::warn!("restore of stream '{}' failed: {why}", self.name);
-                remote_info::await_deleted(&self.jetstream, group).await;
+                remote_info::await_deleted(&self.backups.host, group).await;
                 Err(match why {
                     Failed::Refused(error) => error.clone(),
                     other => ApiError::stream_restore_failed(other),
                 })
             }
         };
-        let end = self.jetstream.clock().now();
+        let end = self.backups.host.clock().now();
         let complete =
             Advisory::RestoreComplete { stream: self.name.clone(), start, end, bytes: self.bytes, client };
-        publish_one(&self.jetstream, &self.account, &complete);
+        publish_one(&self.backups.host, &self.account, &complete);
         let text = answer.unwrap_or_else(|error| failure("stream_create_response", &error, ""));
         self.answer(&reply, &text);
     }
 
     /// Receives chunks until the client signals the end. Sets `reply` to the last chunk's reply subject.
     async fn receive_archive(&mut self, reply: &mut Bytes) -> Result<(), Failed> {
-        let taking = Arc::clone(&self.jetstream.transfers().restore_permits);
+        let taking = Arc::clone(&self.backups.transfers.restore_permits);
         let Ok(_place) = tokio::time::timeout(PERMIT_TIMEOUT, taking.wait(&self.account)).await else {
             match self.open.inbox.next().now_or_never() {
                 // Its client is about to time out.
@@ -452,7 +455,7 @@ impl Restore {
         {
             self.await_oldest_block().await?;
         }
-        let admitted = quota::admit(&self.jetstream, &self.replica.assignment(), block.len());
+        let admitted = usage::admit(&self.backups.host, &self.replica.assignment(), block.len());
         let charge = admitted.map_err(|_| Failed::Refused(self.storage.exceeded()))?;
         let mut proposal = self.replica.group().propose(BLOCK, block.clone());
         match unconstrained(&mut proposal).now_or_never() {
@@ -495,23 +498,23 @@ impl Restore {
     }
 
     fn now(&self) -> Timestamp {
-        self.replica.now(self.jetstream.clock())
+        self.replica.now(self.backups.host.clock())
     }
 
     fn answer(&self, to: &[u8], payload: &[u8]) {
         if !to.is_empty() {
-            self.jetstream.router().batch().answer(&self.account, to, payload);
+            self.backups.host.router().batch().answer(&self.account, to, payload);
         }
     }
 
     /// The response to a successful restore.
     async fn restored(&self, group: GroupId) -> Result<Vec<u8>, ApiError> {
-        let revision = self.jetstream.meta().read(|machine| {
+        let revision = self.backups.host.meta().read(|machine| {
             machine.stream_of_group(group).map_or(self.replica.assignment().revision, |known| known.revision)
         });
-        remote_info::reachable(&self.jetstream, group, revision).await;
-        stream_action(&self.jetstream, &self.account, &self.name, Action::Create);
-        let mut info = remote_info::of(&self.jetstream, &self.replica);
+        remote_info::reachable(&self.backups.host, group, revision).await;
+        stream_action(&self.backups.host, &self.account, &self.name, Action::Create);
+        let mut info = remote_info::of(&self.backups.host, &self.replica);
         info.config = info.config.shown();
         info.cluster = None;
         tracing::info!(
@@ -594,6 +597,7 @@ mod tests {
     use levee_runtime::testing::wait_until;
 
     use super::*;
+    use crate::JetStream;
     use crate::backup::Inbox;
     use crate::meta::testing::{assign, serving};
 
@@ -610,7 +614,7 @@ mod tests {
         let group = assign(jetstream, &account, config, true).await;
         let mut subject = None;
         let listens = || {
-            subject = start(jetstream, group, advisory::ClientInfo::default());
+            subject = start(jetstream.backups(), group, advisory::ClientInfo::default());
             subject.is_some()
         };
         wait_until("somebody listens", listens).await;

@@ -17,13 +17,12 @@ use levee_router::{MessageRef, RouteBatch, Router};
 use levee_runtime::clock;
 use levee_tier::Fetch;
 
-use crate::JetStream;
 use crate::advisory::publish_one;
 use crate::backup::cursor::ArchiveCursor;
 use crate::backup::permits::{TransferPermit, WaitBudget};
-use crate::backup::{ENTRY_BYTES_MAX, TransferRegistration};
-use crate::stream::Replica;
-use crate::tiering::reads::FetchFailed;
+use crate::backup::{Backups, ENTRY_BYTES_MAX, TransferRegistration};
+use crate::stream::tier_reads::FetchFailed;
+use crate::stream::{ArchiveReader, Replica, StreamHost};
 
 /// How long the client may take to subscribe to the deliver subject.
 const INTEREST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,8 +69,12 @@ enum SnapshotAborted {
 
 impl Snapshot {
     /// Captures the stream's state and consumers. Fails if this node is at its snapshot limit.
-    pub fn of(jetstream: &JetStream, replica: &Replica, request: &SnapshotRequest) -> Result<Self, ApiError> {
-        let place = jetstream.transfers().acquire_snapshot_permit(&replica.assignment().account)?;
+    pub(crate) fn begin(
+        backups: &Backups,
+        replica: &Replica,
+        request: &SnapshotRequest,
+    ) -> Result<Self, ApiError> {
+        let place = backups.transfers.acquire_snapshot_permit(&replica.assignment().account)?;
         Ok(replica.read(|machine, _| {
             let mut state = machine.state();
             let consumers: Vec<(String, ArchivedConsumer)> = machine
@@ -91,7 +94,7 @@ impl Snapshot {
                 cursor,
                 state,
                 consumers,
-                created: jetstream.clock().now().0,
+                created: backups.host.clock().now().0,
                 _permit: place,
             }
         }))
@@ -136,19 +139,19 @@ fn json(document: &impl serde::Serialize) -> Vec<u8> {
 }
 
 /// Sends the archive, ending with a success or error status.
-pub async fn send(jetstream: Arc<JetStream>, replica: Arc<Replica>, to: Receiver, snapshot: Snapshot) {
-    let start = jetstream.clock().now();
+pub async fn send(backups: Arc<Backups>, replica: Arc<Replica>, to: Receiver, snapshot: Snapshot) {
+    let start = backups.host.clock().now();
     let stream = snapshot.config.name.clone();
     let client = Box::new(to.client.clone());
     let state = Box::new(snapshot.state.clone());
     let begun = Advisory::SnapshotCreate { stream: stream.clone(), state, client: client.clone() };
-    publish_one(&jetstream, &to.account, &begun);
+    publish_one(&backups.host, &to.account, &begun);
     tokio::time::sleep(HEAD_START).await;
 
-    let open = TransferRegistration::new(&jetstream, &to.account, replica.group_id());
+    let open = TransferRegistration::new(&backups, &to.account, replica.group_id());
     let mut sending = Sending {
-        router: Arc::clone(jetstream.router()),
-        route: jetstream.router().batch(),
+        router: Arc::clone(backups.host.router()),
+        route: backups.host.router().batch(),
         ack_prefix: format!("$JS.SNAPSHOT.ACK.{stream}.{}", open.id),
         open,
         waiting: BytesMut::new(),
@@ -157,7 +160,7 @@ pub async fn send(jetstream: Arc<JetStream>, replica: Arc<Replica>, to: Receiver
         index: 0,
         to,
     };
-    let sent = sending.archive(&jetstream, &replica, snapshot).await;
+    let sent = sending.archive(&backups.host, &replica, snapshot).await;
     let header = match &sent {
         // As in nats-server, an archive smaller than a chunk ends without a status.
         Ok(()) if sending.index == 0 => Vec::new(),
@@ -172,9 +175,9 @@ pub async fn send(jetstream: Arc<JetStream>, replica: Arc<Replica>, to: Receiver
     if !error.is_empty() {
         tracing::warn!("snapshot of stream '{stream}' was aborted: {error}");
     }
-    let end = jetstream.clock().now();
+    let end = backups.host.clock().now();
     let complete = Advisory::SnapshotComplete { stream, start, end, client, error };
-    publish_one(&jetstream, &sending.to.account, &complete);
+    publish_one(&backups.host, &sending.to.account, &complete);
 }
 
 struct Sending {
@@ -195,7 +198,7 @@ struct Sending {
 impl Sending {
     async fn archive(
         &mut self,
-        jetstream: &Arc<JetStream>,
+        host: &StreamHost,
         replica: &Arc<Replica>,
         snapshot: Snapshot,
     ) -> Result<(), SnapshotAborted> {
@@ -214,7 +217,7 @@ impl Sending {
             if !more.map_err(SnapshotAborted::Failed)? {
                 break;
             }
-            if jetstream.replica(self.open.inbox.group).is_none() {
+            if host.replica(self.open.inbox.group).is_none() {
                 return Err(SnapshotAborted::Failed("stream was deleted".into()));
             }
         }

@@ -9,7 +9,7 @@ use levee_broker_core::stream::StreamMachine;
 use levee_protocol::command::tier::TierObject;
 use levee_protocol::ids::Seq;
 
-use crate::tiering::reads::Objects;
+use crate::stream::tier_reads::Objects;
 
 #[derive(Default)]
 pub(super) struct TieredPart {

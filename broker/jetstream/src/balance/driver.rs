@@ -21,9 +21,8 @@ use levee_runtime::metric_names::{LEADERS_MISPLACED, STREAM_LEADERS};
 use levee_runtime::rng::Rng;
 use levee_storage::SpaceClass;
 
-use crate::JetStream;
 use crate::balance::survey::Survey;
-use crate::balance::{offer, transfer};
+use crate::balance::{Balancer, offer, transfer};
 use crate::stream::LeaderHandle;
 
 const STEP_INTERVAL: Duration = Duration::from_secs(1);
@@ -39,16 +38,16 @@ const REFUSAL_BACKOFF: Duration = Duration::from_secs(2);
 const TAGS_TENURE_MIN: Duration = Duration::from_secs(3);
 
 /// Runs for as long as the server does.
-pub async fn run(jetstream: Arc<JetStream>) {
-    if jetstream.meta().caught_up().wait_for(|caught_up| *caught_up).await.is_err() {
+pub async fn run(balancer: Arc<Balancer>) {
+    if balancer.host.meta().caught_up().wait_for(|caught_up| *caught_up).await.is_err() {
         return;
     }
     let (started, mut driver) = (clock::monotonic(), Driver::default());
     loop {
         driver.now = started.elapsed();
-        driver.observe(&jetstream);
-        let transfers = driver.plan(&jetstream);
-        driver.perform(&jetstream, &transfers).await;
+        driver.observe(&balancer);
+        let transfers = driver.plan(&balancer);
+        driver.perform(&balancer, &transfers).await;
         tokio::time::sleep(STEP_INTERVAL).await;
     }
 }
@@ -77,48 +76,47 @@ struct Peer {
 }
 
 impl Driver {
-    fn observe(&mut self, jetstream: &JetStream) {
-        let balancer = jetstream.balancer();
-        self.own.observe(self.now, jetstream.storage().has_space(SpaceClass::Messages));
+    fn observe(&mut self, balancer: &Balancer) {
+        self.own.observe(self.now, balancer.host.storage().has_space(SpaceClass::Messages));
         balancer.is_settled.store(self.own.is_settled(self.now), Ordering::Relaxed);
-        balancer.pins.prune(jetstream);
+        balancer.pins.prune(&balancer.host);
 
-        let has_settled = self.observe_peers(jetstream);
+        let has_settled = self.observe_peers(balancer);
         let was_enabled =
             std::mem::replace(&mut self.is_enabled, balancer.is_enabled.load(Ordering::Relaxed));
         if has_settled || (self.is_enabled && !was_enabled) {
             self.begin_round(self.now);
         }
 
-        if self.survey.generation != jetstream.directory().generation() || has_settled {
-            let earlier = std::mem::replace(&mut self.survey, Survey::take(jetstream));
+        if self.survey.generation != balancer.host.directory().generation() || has_settled {
+            let earlier = std::mem::replace(&mut self.survey, Survey::take(&balancer.host));
             if self.survey.has_moves_since(&earlier) {
                 // Delayed, because moves come in series and change leaders themselves.
                 self.begin_round(self.now + SETTLE_DELAY);
             }
-            metrics::gauge!(STREAM_LEADERS).set(self.survey.leaders_on(jetstream.node()) as f64);
+            metrics::gauge!(STREAM_LEADERS).set(self.survey.leaders_on(balancer.host.node()) as f64);
             metrics::gauge!(LEADERS_MISPLACED).set(self.survey.misplaced as f64);
         }
     }
 
     /// True if a peer has just settled.
-    fn observe_peers(&mut self, jetstream: &JetStream) -> bool {
+    fn observe_peers(&mut self, balancer: &Balancer) -> bool {
         let mut members: BTreeSet<NodeId> =
-            jetstream.meta().read(|machine| machine.nodes().map(|node| node.id).collect());
-        members.remove(&jetstream.node());
+            balancer.host.meta().read(|machine| machine.nodes().map(|node| node.id).collect());
+        members.remove(&balancer.host.node());
         self.peers.retain(|node, _| members.contains(node));
         let mut has_settled = false;
         for node in members {
             let peer = self.peers.entry(node).or_default();
-            let connection = jetstream.peers().connection(node);
+            let connection = balancer.host.peers().connection(node);
             if std::mem::replace(&mut peer.connection, connection) != connection {
                 // A restart may fit between two steps.
                 peer.stability.observe(self.now, false);
             }
-            let is_healthy = connection.is_some() && jetstream.peers().silent_for(node) < SILENCE_MAX;
+            let is_healthy = connection.is_some() && balancer.host.peers().silent_for(node) < SILENCE_MAX;
             if peer.stability.observe(self.now, is_healthy) {
                 peer.declines_balance = false;
-                jetstream.balancer().is_drained.store(false, Ordering::Relaxed);
+                balancer.is_drained.store(false, Ordering::Relaxed);
             }
             let was_settled = std::mem::replace(&mut peer.is_settled, peer.stability.is_settled(self.now));
             has_settled |= peer.is_settled && !was_settled;
@@ -132,20 +130,20 @@ impl Driver {
         self.round = earliest..self.round.end.max(start + ROUND_IDLE);
     }
 
-    fn plan(&mut self, jetstream: &JetStream) -> Vec<Transfer> {
+    fn plan(&mut self, balancer: &Balancer) -> Vec<Transfer> {
         let is_balancing = self.is_enabled && self.round.contains(&self.now);
         if !is_balancing && self.survey.misplaced == 0 {
             return Vec::new();
         }
-        let own_leaders = self.survey.leaders_on(jetstream.node());
+        let own_leaders = self.survey.leaders_on(balancer.host.node());
         let is_lighter = |node| is_balancing && improves_balance(own_leaders, self.survey.leaders_on(node));
         // A first-release server fails its clients' publishes in any handover, whichever servers take part in it.
-        let peers = jetstream.peers();
+        let peers = balancer.host.peers();
         let may_transfer = peers.peers().iter().all(|peer| peers.supports(peer.node, FeatureLevel::V2));
 
         let (mut streams, mut has_work) = (Vec::new(), false);
         for stream in &self.survey.led {
-            let may_balance = is_balancing && !jetstream.balancer().pins.contains(stream.group);
+            let may_balance = is_balancing && !balancer.pins.contains(stream.group);
             let mut is_wanted = false;
             for (node, rank) in &stream.candidates {
                 let Some(peer) = self.peers.get(node).filter(|peer| peer.is_settled) else { continue };
@@ -154,7 +152,7 @@ impl Driver {
                 has_work |= balances && !peer.declines_balance;
             }
             if is_wanted && may_transfer {
-                streams.extend(self.movable(jetstream, stream, may_balance));
+                streams.extend(self.movable(balancer, stream, may_balance));
             }
         }
         // The round stays open for a target that is still catching up.
@@ -164,15 +162,15 @@ impl Driver {
         // Streams that the target keeps refusing must not be the only ones that it is offered.
         let first = Rng::new().draw().checked_rem(streams.len() as u64).unwrap_or(0);
         streams.rotate_left(first as usize);
-        leaders::plan(jetstream.node(), &streams, &self.survey.leaders, TRANSFERS_MAX)
+        leaders::plan(balancer.host.node(), &streams, &self.survey.leaders, TRANSFERS_MAX)
     }
 
     /// The stream with the candidates that could take over now. `None` if it has to stay for the moment.
-    fn movable(&self, jetstream: &JetStream, stream: &LedStream, may_balance: bool) -> Option<LedStream> {
-        let LeaderHandle { replica, leader } = jetstream.local_leader(stream.group)?;
+    fn movable(&self, balancer: &Balancer, stream: &LedStream, may_balance: bool) -> Option<LedStream> {
+        let LeaderHandle { replica, leader } = balancer.host.local_leader(stream.group)?;
         // Absolute, so that a wall clock that was set back does not hold the leader.
-        let tenure = Duration::from_nanos(jetstream.clock().now().0.abs_diff(leader.since().0));
-        if tenure < TAGS_TENURE_MIN || transfer::is_busy(jetstream, &replica) {
+        let tenure = Duration::from_nanos(balancer.host.clock().now().0.abs_diff(leader.since().0));
+        if tenure < TAGS_TENURE_MIN || transfer::is_busy(balancer, &replica) {
             return None;
         }
         let status = replica.group().status();
@@ -185,8 +183,7 @@ impl Driver {
         Some(LedStream { candidates, may_balance: may_balance && tenure >= SETTLE_DELAY, ..*stream })
     }
 
-    async fn perform(&mut self, jetstream: &JetStream, transfers: &[Transfer]) {
-        let balancer = jetstream.balancer();
+    async fn perform(&mut self, balancer: &Balancer, transfers: &[Transfer]) {
         let _transferring = balancer.transferring.lock().await;
         if balancer.is_stopping.load(Ordering::SeqCst) {
             return;
@@ -196,9 +193,9 @@ impl Driver {
             by_target.entry(transfer.to).or_default().push(*transfer);
         }
         let offers = by_target.into_iter().map(|(to, transfers)| async move {
-            let acceptance = offer::send(jetstream.peers(), to, &transfers).await;
+            let acceptance = offer::send(balancer.host.peers(), to, &transfers).await;
             let accepted = transfers.iter().filter(|transfer| acceptance.groups.contains(&transfer.group.0));
-            join_all(accepted.map(|accepted| transfer::hand_over(jetstream, *accepted))).await;
+            join_all(accepted.map(|accepted| transfer::hand_over(balancer, *accepted))).await;
             (to, acceptance)
         });
         for (to, acceptance) in join_all(offers).await {

@@ -28,17 +28,19 @@ use levee_config::Config;
 pub use self::driver::run;
 pub(crate) use self::pins::{on_pinned, pin};
 pub(crate) use self::transfer::{is_current, successor_by_tags};
-use crate::JetStream;
+use crate::backup::Backups;
 use crate::balance::offer::Incoming;
 use crate::balance::pins::Pins;
+use crate::stream::StreamHost;
 
 /// How long a stop waits for transfers that are in flight.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The state of leader placement that the driver shares with request handlers.
-#[derive(Default)]
 pub struct Balancer {
+    host: Arc<StreamHost>,
+    backups: Arc<Backups>,
     /// `levee.balance_leaders` of the configuration.
     is_enabled: AtomicBool,
     /// This server has been up, with room on its disk, for long enough to be given leaderships.
@@ -53,6 +55,20 @@ pub struct Balancer {
 }
 
 impl Balancer {
+    pub(crate) fn new(host: Arc<StreamHost>, backups: Arc<Backups>) -> Arc<Self> {
+        Arc::new(Self {
+            host,
+            backups,
+            is_enabled: AtomicBool::default(),
+            is_settled: AtomicBool::default(),
+            is_stopping: AtomicBool::default(),
+            is_drained: AtomicBool::default(),
+            transferring: tokio::sync::Mutex::default(),
+            incoming: Incoming::default(),
+            pins: Pins::default(),
+        })
+    }
+
     /// Takes on a configuration, at the start or after a reload.
     pub fn configure(&self, config: &Config) {
         self.is_enabled.store(config.levee.balance_leaders, Ordering::Relaxed);
@@ -61,19 +77,18 @@ impl Balancer {
 
 /// Ends transfers to and from this server, which is about to stop. Waits for those in flight, so that the handover that
 /// follows finds every stream that this server leads.
-pub(crate) async fn stop(jetstream: &JetStream) {
-    let balancer = jetstream.balancer();
+pub(crate) async fn stop(balancer: &Balancer) {
     balancer.is_stopping.store(true, Ordering::SeqCst);
     let finished = async {
         drop(balancer.transferring.lock().await);
-        while balancer.incoming.is_any_pending(jetstream.replicas()) {
+        while balancer.incoming.is_any_pending(balancer.host.replicas()) {
             tokio::time::sleep(STOP_POLL_INTERVAL).await;
         }
     };
     let _ = tokio::time::timeout(STOP_TIMEOUT, finished).await;
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    offer::register_rpcs(jetstream);
-    replicas::register_rpcs(jetstream);
+pub(crate) fn register_rpcs(balancer: &Arc<Balancer>) {
+    offer::register_rpcs(balancer);
+    replicas::register_rpcs(balancer);
 }

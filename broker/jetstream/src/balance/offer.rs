@@ -17,9 +17,10 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::JetStream;
+use crate::balance::Balancer;
 use crate::balance::transfer::LAG_MAX;
-use crate::replicas::Replicas;
+use crate::stream::StreamHost;
+use crate::stream::replicas::Replicas;
 
 const OFFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// An accepted leadership that has not arrived by then is no longer expected.
@@ -91,16 +92,15 @@ pub(super) async fn send(peers: &Peers, to: NodeId, transfers: &[Transfer]) -> A
     response.map(|Proto(acceptance)| acceptance).unwrap_or_default()
 }
 
-pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(OfferLeadersRpc, jetstream, answer);
+pub(super) fn register_rpcs(balancer: &Arc<Balancer>) {
+    balancer.host.peers().serve(OfferLeadersRpc, balancer, answer);
 }
 
-async fn answer(jetstream: Arc<JetStream>, Proto(offer): Proto<Offer>) -> Proto<Acceptance> {
-    Proto(accept(&jetstream, &offer))
+async fn answer(balancer: Arc<Balancer>, Proto(offer): Proto<Offer>) -> Proto<Acceptance> {
+    Proto(accept(&balancer, &offer))
 }
 
-fn accept(jetstream: &JetStream, offer: &Offer) -> Acceptance {
-    let balancer = jetstream.balancer();
+fn accept(balancer: &Balancer, offer: &Offer) -> Acceptance {
     let declines_balance =
         !balancer.is_enabled.load(Ordering::Relaxed) || balancer.is_drained.load(Ordering::Relaxed);
     let mut acceptance = Acceptance { groups: Vec::new(), declines_balance };
@@ -108,18 +108,18 @@ fn accept(jetstream: &JetStream, offer: &Offer) -> Acceptance {
     let mut incoming = balancer.incoming.0.lock();
     let is_fit = balancer.is_settled.load(Ordering::Relaxed)
         && !balancer.is_stopping.load(Ordering::SeqCst)
-        && jetstream.storage().has_space(SpaceClass::Messages)
-        && offer.peers.iter().all(|node| jetstream.nodes().is_connected(NodeId(*node)));
+        && balancer.host.storage().has_space(SpaceClass::Messages)
+        && offer.peers.iter().all(|node| balancer.host.nodes().is_connected(NodeId(*node)));
     if !is_fit {
         return acceptance;
     }
-    prune(&mut incoming, jetstream.replicas());
-    let leading = jetstream.replicas().all().iter().filter(|replica| replica.leader().is_some()).count();
+    prune(&mut incoming, balancer.host.replicas());
+    let leading = balancer.host.replicas().all().iter().filter(|replica| replica.leader().is_some()).count();
     for &OfferedStream { group, source_leaders } in &offer.streams {
         let others = leading + incoming.len() - usize::from(incoming.contains_key(&GroupId(group)));
         let is_wanted =
             source_leaders.is_none_or(|source| !declines_balance && improves_balance(source, others as u64));
-        if is_wanted && can_lead(jetstream, GroupId(group)) {
+        if is_wanted && can_lead(&balancer.host, GroupId(group)) {
             incoming.insert(GroupId(group), clock::monotonic());
             acceptance.groups.push(group);
         }
@@ -128,15 +128,15 @@ fn accept(jetstream: &JetStream, offer: &Offer) -> Acceptance {
 }
 
 /// Whether this server would serve the stream at once, and store its publishes.
-fn can_lead(jetstream: &JetStream, group: GroupId) -> bool {
-    jetstream.replica(group).is_some_and(|replica| {
+fn can_lead(host: &StreamHost, group: GroupId) -> bool {
+    host.replica(group).is_some_and(|replica| {
         let status = replica.group().status();
         let unapplied = status.last_index.unwrap_or(0).saturating_sub(status.applied.unwrap_or(0));
         status.stopped.is_none()
             && unapplied <= LAG_MAX
             && !replica.group().is_unreadable()
-            && jetstream.meta().may_serve(group)
-            && jetstream.quota().has_room(replica.assignment().config.storage)
+            && host.meta().may_serve(group)
+            && host.quota().has_room(replica.assignment().config.storage)
     })
 }
 

@@ -2,7 +2,6 @@
 //! for as long as it leads: whatever ends that leadership also ends the operator's choice.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -15,7 +14,8 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::time::Instant;
 
-use crate::JetStream;
+use crate::balance::Balancer;
+use crate::stream::StreamHost;
 
 /// How long a pin waits for the leadership that it announces.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,11 +30,11 @@ impl Pins {
     }
 
     /// Drops the pins of groups that this server no longer leads.
-    pub(super) fn prune(&self, jetstream: &JetStream) {
+    pub(super) fn prune(&self, host: &StreamHost) {
         let leads = |group| {
-            jetstream.replica(group).is_some_and(|replica| {
+            host.replica(group).is_some_and(|replica| {
                 let leadership = *replica.group().leadership().borrow();
-                leadership.leader == Some(jetstream.node()) || leadership.quorum_lost
+                leadership.leader == Some(host.node()) || leadership.quorum_lost
             })
         };
         self.0.lock().retain(|group, since| since.elapsed() < HANDOVER_TIMEOUT || leads(*group));
@@ -42,17 +42,17 @@ impl Pins {
 }
 
 /// Records an operator's step-down of `group` from this server to `to`, before the handover.
-pub(crate) fn pin(jetstream: &JetStream, group: GroupId, to: NodeId) {
-    jetstream.balancer().is_drained.store(true, Ordering::Relaxed);
-    if jetstream.peers().supports(to, FeatureLevel::V2) {
+pub(crate) fn pin(balancer: &Balancer, group: GroupId, to: NodeId) {
+    balancer.is_drained.store(true, Ordering::Relaxed);
+    if balancer.host.peers().supports(to, FeatureLevel::V2) {
         // The handover to a server that is gone fails too.
-        let _ = jetstream.peers().forward(to, Forward::LeaderPinned, group.0.encode_to_vec().into());
+        let _ = balancer.host.peers().forward(to, Forward::LeaderPinned, group.0.encode_to_vec().into());
     }
 }
 
 /// Handles a peer's [`Forward::LeaderPinned`].
-pub(crate) fn on_pinned(jetstream: &Arc<JetStream>, _from: NodeId, frame: Bytes) {
-    if let Some(replica) = u64::decode(frame).ok().and_then(|group| jetstream.replica(GroupId(group))) {
-        jetstream.balancer().pins.0.lock().insert(replica.group_id(), clock::monotonic());
+pub(crate) fn on_pinned(balancer: &Balancer, _from: NodeId, frame: Bytes) {
+    if let Some(replica) = u64::decode(frame).ok().and_then(|group| balancer.host.replica(GroupId(group))) {
+        balancer.pins.0.lock().insert(replica.group_id(), clock::monotonic());
     }
 }

@@ -16,11 +16,14 @@ use levee_protocol::api::{ApiError, StorageType};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId, StreamName};
+use levee_runtime::blocking::run_blocking;
 use levee_storage::SpaceClass;
 use prost::Message;
 
-use crate::JetStream;
-use crate::stream::{members, run_blocking};
+use crate::balance::Balancer;
+use crate::nodes::Nodes;
+use crate::server::Server;
+use crate::stream::members;
 
 /// Short enough for the response to reach a client that waits five seconds.
 const MEASURE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,25 +69,25 @@ struct ReportedReplica {
     bytes: u64,
 }
 
-pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(CapacityRpc, jetstream, answer_capacity);
+pub(super) fn register_rpcs(balancer: &Arc<Balancer>) {
+    balancer.host.peers().serve(CapacityRpc, balancer, answer_capacity);
 }
 
-async fn answer_capacity(jetstream: Arc<JetStream>, (): ()) -> Proto<Report> {
-    if jetstream.balancer().is_stopping.load(Ordering::SeqCst) {
+async fn answer_capacity(balancer: Arc<Balancer>, (): ()) -> Proto<Report> {
+    if balancer.is_stopping.load(Ordering::SeqCst) {
         return Proto(Report::default());
     }
     let (mut replicas, mut in_files) = (Vec::new(), 0);
-    for replica in jetstream.replicas().all() {
+    for replica in balancer.host.replicas().all() {
         replicas.push(ReportedReplica { group: replica.group_id().0, bytes: replica.bytes() });
         if replica.assignment().config.storage == StorageType::File {
             in_files += replica.bytes();
         }
     }
-    let storage = jetstream.storage();
+    let storage = balancer.host.storage();
     let free = run_blocking(|| storage.disk_usage()).map_or(0, |disk| disk.free);
     let limit = |kind, physical: u64| {
-        let reserved_max = jetstream.quota().max(kind).unwrap_or(u64::MAX);
+        let reserved_max = balancer.host.quota().max(kind).unwrap_or(u64::MAX);
         // Memory streams are written to the disk too.
         let stored_max = if storage.has_space(SpaceClass::Messages) { physical.min(reserved_max) } else { 0 };
         Some(ReportedLimit { stored_max, reserved_max })
@@ -94,9 +97,9 @@ async fn answer_capacity(jetstream: Arc<JetStream>, (): ()) -> Proto<Report> {
 }
 
 /// The moves that would even out the cluster now.
-pub(crate) async fn plan(jetstream: &JetStream) -> Result<RebalancePlan, ApiError> {
-    let measured = measure(jetstream).await?;
-    Ok(run_blocking(|| jetstream.meta().read(|machine| plan_with(machine, &measured))))
+pub(crate) async fn plan(server: &Server) -> Result<RebalancePlan, ApiError> {
+    let measured = measure(server).await?;
+    Ok(run_blocking(|| server.meta().read(|machine| plan_with(machine, &measured))))
 }
 
 fn plan_with(machine: &MetaMachine, measured: &Measurements) -> RebalancePlan {
@@ -128,20 +131,17 @@ fn plan_with(machine: &MetaMachine, measured: &Measurements) -> RebalancePlan {
 
 /// The command that starts a move, which is checked against the cluster as it is now. `None` if the move was started before,
 /// so that a request can be repeated.
-pub(crate) async fn command(
-    jetstream: &JetStream,
-    request: &ReplicaMove,
-) -> Result<Option<MetaCommand>, ApiError> {
+pub(crate) async fn command(server: &Server, request: &ReplicaMove) -> Result<Option<MetaCommand>, ApiError> {
     let account = AccountName::parse(&request.account).map_err(|_| ApiError::account_not_found())?;
     let name = StreamName::parse(&request.stream).map_err(|_| ApiError::stream_not_found())?;
-    let measured = measure(jetstream).await?;
+    let measured = measure(server).await?;
     let check = |machine: &MetaMachine| {
         let stream = machine.stream(&account, &name).ok_or_else(ApiError::stream_not_found)?;
-        let server = |name: &str| {
+        let node_named = |name: &str| {
             let named = machine.nodes().find(|node| node.name == name);
             named.map(|node| node.id).ok_or_else(ApiError::server_not_member)
         };
-        let (from, to) = (server(&request.from)?, server(&request.to)?);
+        let (from, to) = (node_named(&request.from)?, node_named(&request.to)?);
         if stream.replicas.contains(&to) && !stream.replicas.contains(&from) {
             return Ok(None);
         }
@@ -149,16 +149,16 @@ pub(crate) async fn command(
         layout.check(Move { group: stream.group, from, to }).map_err(ApiError::replica_move_refused)?;
         // Meta picks the new replica's server among the live ones that hold none, and this list leaves it one.
         let alive = stream.replicas.iter().copied().chain([to]).collect();
-        let (now, account, name) = (jetstream.clock().now(), account.clone(), name.clone());
+        let (now, account, name) = (server.clock().now(), account.clone(), name.clone());
         Ok(Some(MetaCommand::MoveStream { now, account, name, from: Some(from), tags: Vec::new(), alive }))
     };
-    run_blocking(|| jetstream.meta().read(check))
+    run_blocking(|| server.meta().read(check))
 }
 
 /// The streams that are moving.
-pub(crate) fn status(jetstream: &JetStream) -> RebalanceStatus {
-    let online = jetstream.nodes().reachable();
-    jetstream.meta().read(|machine| {
+pub(crate) fn status(nodes: &Nodes) -> RebalanceStatus {
+    let online = nodes.reachable();
+    nodes.meta().read(|machine| {
         let moving = machine.all_streams().filter(|stream| stream.moving.is_some()).map(|stream| {
             let offline: BTreeSet<&NodeId> =
                 members::holders(stream).filter(|node| !online.contains(node)).collect();
@@ -174,12 +174,12 @@ pub(crate) fn status(jetstream: &JetStream) -> RebalanceStatus {
 }
 
 /// Requests every member's capacity and replica sizes. A member that does not respond counts as offline.
-async fn measure(jetstream: &JetStream) -> Result<Measurements, ApiError> {
-    let peers = jetstream.peers();
+async fn measure(server: &Server) -> Result<Measurements, ApiError> {
+    let peers = server.peers();
     if let Some(old) = peers.peers().iter().find(|peer| !peers.supports(peer.node, FeatureLevel::V2)) {
         return Err(ApiError::rebalance_needs_upgrade(&old.name));
     }
-    let reports = jetstream.nodes().alive().into_iter().map(|node| async move {
+    let reports = server.nodes().alive().into_iter().map(|node| async move {
         let Proto(report) = peers.call(node, CapacityRpc, (), MEASURE_TIMEOUT).await.ok()?;
         Some((node, report))
     });
@@ -194,7 +194,7 @@ async fn measure(jetstream: &JetStream) -> Result<Measurements, ApiError> {
             *size = bytes.max(*size);
         }
     }
-    let leader = |group: &GroupId| Some((*group, jetstream.directory().leader(*group)?));
+    let leader = |group: &GroupId| Some((*group, server.directory().leader(*group)?));
     measured.leaders = measured.sizes.keys().filter_map(leader).collect();
     Ok(measured)
 }

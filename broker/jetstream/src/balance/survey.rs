@@ -7,7 +7,7 @@ use levee_broker_core::balance::leaders::LedStream;
 use levee_protocol::api::leader_tags::LeaderTags;
 use levee_protocol::ids::{GroupId, NodeId};
 
-use crate::JetStream;
+use crate::server::Server;
 
 /// The leaders of all streams at one moment.
 #[derive(Default)]
@@ -25,10 +25,10 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    pub(super) fn take(jetstream: &JetStream) -> Self {
-        let (own, directory) = (jetstream.node(), jetstream.directory());
+    pub(super) fn take(server: &Server) -> Self {
+        let (own, directory) = (server.node(), server.directory());
         let mut survey = Self { generation: directory.generation(), ..Self::default() };
-        jetstream.meta().read(|machine| {
+        server.meta().read(|machine| {
             for stream in machine.all_streams() {
                 let digest = stream
                     .replicas

@@ -9,7 +9,8 @@ use levee_protocol::ids::NodeId;
 use levee_raft::GroupStatus;
 use levee_runtime::metric_names::{LEADER_TRANSFERS, REASON_BALANCE, REASON_TAGS};
 
-use crate::JetStream;
+use crate::balance::Balancer;
+use crate::nodes::Nodes;
 use crate::stream::{LeaderHandle, Replica};
 
 /// Log entries that a replica may lack and still take over at once: the leader of a busy stream is always a little ahead.
@@ -27,7 +28,7 @@ pub(crate) fn is_current(status: &GroupStatus, node: NodeId) -> bool {
 }
 
 /// The current follower that the stream's leader tags prefer, for a leader that has to go. `None` without leader tags.
-pub(crate) fn successor_by_tags(jetstream: &JetStream, replica: &Replica) -> Option<NodeId> {
+pub(crate) fn successor_by_tags(nodes: &Nodes, replica: &Replica) -> Option<NodeId> {
     let tags = LeaderTags::of(&replica.assignment().config);
     if tags == LeaderTags::default() {
         return None;
@@ -35,33 +36,32 @@ pub(crate) fn successor_by_tags(jetstream: &JetStream, replica: &Replica) -> Opt
     let (group, status) = (replica.group(), replica.group().status());
     let rank = |node| {
         let can_lead =
-            is_current(&status, node) && group.is_fit_to_lead(node) && jetstream.peers().is_connected(node);
-        jetstream
-            .meta()
-            .read(|machine| machine.node(node).filter(|_| can_lead).map(|node| tags.rank(&node.tags)))
+            is_current(&status, node) && group.is_fit_to_lead(node) && nodes.peers().is_connected(node);
+        nodes.meta().read(|machine| machine.node(node).filter(|_| can_lead).map(|node| tags.rank(&node.tags)))
     };
     let best = status.voters.iter().filter_map(|node| rank(*node)).min()?;
     group.successor(|node| rank(node) == Some(best))
 }
 
 /// Whether a change of leader would abort a backup, or an atomic or fast batch. Batches are counted for the whole server.
-pub(super) fn is_busy(jetstream: &JetStream, replica: &Replica) -> bool {
+pub(super) fn is_busy(balancer: &Balancer, replica: &Replica) -> bool {
     let config = &replica.assignment().config;
-    (config.allow_atomic && jetstream.permits().open_batches.load(Ordering::Acquire) > 0)
-        || (config.allow_batched && jetstream.permits().open_fast_batches.load(Ordering::Acquire) > 0)
-        || jetstream.transfers().has(replica.group_id())
+    (config.allow_atomic && balancer.host.permits().open_batches.load(Ordering::Acquire) > 0)
+        || (config.allow_batched && balancer.host.permits().open_fast_batches.load(Ordering::Acquire) > 0)
+        || balancer.backups.transfers.has(replica.group_id())
 }
 
 /// Hands over a leadership that its target has accepted.
-pub(super) async fn hand_over(jetstream: &JetStream, Transfer { group, to, reason }: Transfer) {
-    let Some(LeaderHandle { replica, leader }) = jetstream.local_leader(group) else { return };
+pub(super) async fn hand_over(balancer: &Balancer, Transfer { group, to, reason }: Transfer) {
+    let Some(LeaderHandle { replica, leader }) = balancer.host.local_leader(group) else { return };
     let Ok(_paused) = tokio::time::timeout(DRAIN_TIMEOUT, leader.ingest.pause()).await else { return };
     // Checked again, because no batch can open during the pause.
-    if is_busy(jetstream, &replica) || !jetstream.peers().is_connected(to) {
+    if is_busy(balancer, &replica) || !balancer.host.peers().is_connected(to) {
         return;
     }
     let assignment = replica.assignment();
-    let (account, name, server) = (&assignment.account, &assignment.config.name, jetstream.nodes().name(to));
+    let (account, name, server) =
+        (&assignment.account, &assignment.config.name, balancer.host.nodes().name(to));
     let reason = match reason {
         Reason::Tags => REASON_TAGS,
         Reason::Balance { .. } => REASON_BALANCE,

@@ -13,6 +13,8 @@ use levee_broker_core::stream::{Event, ReadFailed};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::Block;
 use levee_protocol::time::Timestamp;
+use levee_router::no_responders;
+use levee_runtime::blocking::{SHORT_WAIT, lock, run_blocking};
 use levee_runtime::tasks;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
@@ -26,8 +28,6 @@ use crate::consumer::removals::Removals;
 use crate::consumer::startup_buffer::StartupBuffer;
 use crate::consumer::timers::Timers;
 use crate::consumer::{Context, counting};
-use crate::stream::no_responders::no_responders;
-use crate::stream::{SHORT_WAIT, lock, run_blocking};
 
 /// A consumer whose messages can't be read is started again after this long.
 const DRIVER_RETRY: Duration = Duration::from_secs(1);

@@ -3,10 +3,10 @@
 
 use levee_broker_core::consumer::PendingScan;
 use levee_broker_core::stream::ReadFailed;
+use levee_runtime::blocking::run_blocking;
 use tokio::sync::Semaphore;
 
 use crate::consumer::host::StreamReplica;
-use crate::stream::run_blocking;
 
 /// Number of portions read before the permit is released.
 const PORTIONS_PER_PERMIT: usize = 32;

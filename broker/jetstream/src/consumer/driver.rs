@@ -26,9 +26,9 @@ use levee_protocol::api::{AckKind, AckReply, ConsumerInfo, PullRequest};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_router::{Inbound, InboundItem, InterestWatcher, MessageRef, RouteBatch};
-use levee_runtime::clock;
-use levee_runtime::nuid;
+use levee_router::{Inbound, InboundItem, InterestWatcher, MessageRef, RouteBatch, no_responders};
+use levee_runtime::blocking::lock;
+use levee_runtime::{clock, nuid};
 use levee_storage::kind::INLINE;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -40,13 +40,12 @@ use crate::consumer::dead_letters::{DeadLetterPublisher, Outcome};
 use crate::consumer::host::{Dispatcher, Host, StreamReplica};
 use crate::consumer::progress::{AckTicket, Collector, haste};
 use crate::consumer::removals::Removals;
+use crate::consumer::sourcing::represents_reader;
 use crate::consumer::{Consumers, Context};
-use crate::mirror::represents_reader;
 use crate::spans;
-use crate::stream::ingest::with_republish_timeout;
-use crate::stream::lock;
-use crate::stream::no_responders::no_responders;
 
+/// How long deliveries wait for a full stream that captures them. Acks and requests wait meanwhile.
+const CAPACITY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Steps between two flushes: bounds how long a delivery waits and how much is staged.
 const STEPS_PER_FLUSH: usize = 512;
 /// Bytes between two flushes, for large messages; one message may exceed it.
@@ -461,8 +460,8 @@ impl<H: Host> Driver<H> {
             route.flush();
             route.flush_streams();
             if let Some(room) = route.capacity() {
-                // Bounded, because acks and requests wait meanwhile.
-                with_republish_timeout(room).await;
+                // After the timeout, deliveries continue although the stream is still full.
+                let _ = tokio::time::timeout(CAPACITY_TIMEOUT, room).await;
             }
             let pressure = route.pressure();
             let mut may_rest = false;

@@ -18,8 +18,6 @@ use levee_router::RouteBatch;
 use levee_runtime::clock::Clock;
 use levee_tier::Fetch;
 
-pub use crate::stream::ingest::internal_publish::Published;
-
 /// The node that leads a stream, as the stream's consumers use it.
 pub trait Host: Send + Sync + 'static {
     /// The node's copy of the stream.
@@ -138,4 +136,13 @@ impl DerefMut for PlainDispatcher {
     fn deref_mut(&mut self) -> &mut Dispatch {
         &mut self.0
     }
+}
+
+/// The outcome of a successful publish.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Published {
+    /// It was stored now.
+    Stored,
+    /// A message with the same id was already stored.
+    Duplicate,
 }

@@ -17,7 +17,9 @@ pub(crate) mod pause;
 pub mod progress;
 pub(crate) mod pulls;
 mod removals;
+pub(crate) mod sourcing;
 mod startup_buffer;
+pub(crate) mod subjects;
 mod timers;
 
 pub use self::consumers::Consumers;

@@ -26,6 +26,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{self, Rpc};
 use levee_cluster::{Peers, Routes};
 use levee_protocol::ids::NodeId;
 use levee_runtime::clock;
@@ -34,8 +36,6 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
-
-use crate::meta::join::AdoptRpc;
 
 /// How long a majority waits for the remaining nodes before it bootstraps without them.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -447,6 +447,16 @@ async fn keep_counting(mut routes: Routes<'_>, nodes: &AtomicUsize) {
         nodes.store(routes.count_nodes().await, Ordering::Relaxed);
         tokio::time::sleep(COUNT_INTERVAL).await;
     }
+}
+
+/// Requests a peer's promise to join the cluster with this uid, which the caller bootstraps.
+pub(crate) struct AdoptRpc;
+
+impl Rpc for AdoptRpc {
+    const KIND: Call = Call::Adopt;
+    const IF_MALFORMED: &'static [u8] = rpc::NO;
+    type Request = String;
+    type Response = bool;
 }
 
 #[cfg(test)]

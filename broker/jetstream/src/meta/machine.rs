@@ -7,12 +7,11 @@ use levee_broker_core::rows::StateRow;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::GroupId;
 use levee_raft::{CommittedEntry, ReplicatedMachine, Reply};
+use levee_runtime::blocking::run_blocking;
 use levee_storage::{Batch, Error, Storage};
 
+use crate::checkpoint::{read_rows, require_store_format, write_rows};
 use crate::meta::Meta;
-use crate::stream::machine::{read_rows, write_rows};
-use crate::stream::run_blocking;
-use crate::upgrade::require_store_format;
 
 /// The meta group's replicated machine.
 pub struct Machine {

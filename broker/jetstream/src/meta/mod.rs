@@ -1,18 +1,11 @@
 //! The meta group on this node: the cluster's nodes, its streams, and their placement.
 //!
 //! [`machine`] applies committed commands. [`bootstrap`] forms the cluster, once in its lifetime.
-//! [`membership`] runs on the meta leader and adds nodes, and `voters` decides which of them vote.
-//! [`reconcile`] runs on every node, and opens and
-//! closes stream replicas to match the meta state.
 
 pub mod bootstrap;
-pub(crate) mod join;
 pub mod machine;
-pub mod membership;
-pub mod reconcile;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
-pub(crate) mod voters;
 
 use std::sync::{Arc, OnceLock};
 
@@ -117,7 +110,7 @@ impl Meta {
 
     /// Returns the streams that changed since the last call, and the next group id. Only the reconciler may
     /// call this.
-    fn take_touched(&self) -> (Touched, GroupId) {
+    pub(crate) fn take_touched(&self) -> (Touched, GroupId) {
         let mut machine = self.machine.write();
         (machine.take_touched(), machine.next_group())
     }
@@ -144,7 +137,7 @@ impl Meta {
     }
 
     /// Waits until this copy has caught up, and then notifies the watchers of `caught_up`.
-    async fn catch_up(&self) {
+    pub(crate) async fn catch_up(&self) {
         let mut changes = self.changes();
         // Looked up each time, because a rebuild replaces the group.
         while let Some(group) = self.group() {

@@ -21,12 +21,12 @@ use levee_runtime::tasks;
 use levee_runtime::testing::wait_until;
 use levee_storage::{MemoryDisk, Storage, Sync};
 
+use crate::meta::Meta;
 use crate::meta::bootstrap::Bootstrap;
 use crate::meta::machine::Machine;
-use crate::meta::{Meta, reconcile};
 use crate::quota::Quota;
 use crate::stream::LeaderHandle;
-use crate::{Identity, JetStream};
+use crate::{Identity, JetStream, reconcile};
 
 /// A node loaded from `disk`. Its groups are not open yet.
 pub fn jetstream(
@@ -139,7 +139,10 @@ pub async fn serving() -> Arc<JetStream> {
     // This also registers the node in meta.
     create(&jetstream, "OTHER", node);
     wait_until("the meta group is led", || leads(&jetstream)).await;
-    tasks::spawn("reconcile streams", reconcile::run(Arc::clone(&jetstream)));
+    tasks::spawn(
+        "reconcile streams",
+        reconcile::run(Arc::clone(jetstream.host()), Arc::clone(jetstream.rebuilds())),
+    );
     jetstream
 }
 
@@ -180,4 +183,19 @@ pub async fn lead(jetstream: &JetStream, account: &AccountName, config: StreamCo
     };
     wait_until("the stream is led", is_ready).await;
     jetstream.local_leader(group).unwrap()
+}
+
+/// Applies a command to this copy of the meta state only, and notifies nobody.
+pub fn apply(meta: &Meta, index: u64, command: &MetaCommand) -> MetaReply {
+    meta.machine.write().apply(index, command)
+}
+
+/// Wakes the watchers of the meta state.
+pub fn notify_change(meta: &Meta) {
+    meta.changed.send_modify(|count| *count += 1);
+}
+
+/// Makes this copy count as having caught up.
+pub fn mark_caught_up(meta: &Meta) {
+    meta.caught_up.send_replace(true);
 }

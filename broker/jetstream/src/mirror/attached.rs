@@ -14,9 +14,9 @@ use levee_runtime::clock;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use crate::JetStream;
 use crate::mirror::deliveries::{ATTACH_INTERVAL, PENDING_BYTES_MAX, next_response};
 use crate::mirror::link::{Cluster, Link, unreachable};
+use crate::server::Server;
 
 /// A link over which the origin pushes its messages.
 pub(super) struct Attached {
@@ -43,14 +43,14 @@ impl Link for Attached {
     fn fetch(&self, request: FetchRequest) -> BoxFuture<'_, FetchAnswer> {
         Box::pin(async move {
             let Some(reader) = &request.reader else { return unreachable() };
-            let Some(jetstream) = self.cluster.jetstream.upgrade() else { return unreachable() };
+            let Some(host) = self.cluster.host.upgrade() else { return unreachable() };
             let mut state = self.state.lock().await;
             let attachment = state.attachment.take().filter(|known| known.continues(request.from));
             let (Some(mut attachment), Some(inbox)) = (attachment, &mut state.inbox) else {
-                return self.attach(&jetstream, reader, &mut state).await;
+                return self.attach(&host, reader, &mut state).await;
             };
-            let mut reply = |reply| self.reply(jetstream.router(), &reply);
-            let answer = next_response(&jetstream, &request, inbox, &mut attachment, &mut reply).await;
+            let mut reply = |reply| self.reply(host.router(), &reply);
+            let answer = next_response(&host, &request, inbox, &mut attachment, &mut reply).await;
             state.attachment = answer.is_some().then_some(attachment);
             answer.unwrap_or_else(unreachable)
         })
@@ -59,7 +59,7 @@ impl Link for Attached {
 
 impl Attached {
     /// Subscribes, then resets the consumer to its ack floor.
-    async fn attach(&self, jetstream: &Arc<JetStream>, reader: &Reader, state: &mut State) -> FetchAnswer {
+    async fn attach(&self, server: &Server, reader: &Reader, state: &mut State) -> FetchAnswer {
         if let Some(before) = state.attached_at {
             tokio::time::sleep_until(before + ATTACH_INTERVAL).await;
         }
@@ -68,7 +68,7 @@ impl Attached {
         let Cluster { account, stream, .. } = &self.cluster;
         let inbox = state.inbox.take().filter(|inbox| !inbox.has_overflowed());
         let inbox = state.inbox.insert(inbox.unwrap_or_else(|| {
-            LocalClient::subscribe(jetstream.router(), account, deliver_subject.as_bytes(), PENDING_BYTES_MAX)
+            LocalClient::subscribe(server.router(), account, deliver_subject.as_bytes(), PENDING_BYTES_MAX)
         }));
         // Discard deliveries from before the reset.
         while inbox.next().is_some() {}
@@ -82,7 +82,7 @@ impl Attached {
             // An older release does not support attach requests.
             return unreachable();
         }
-        let now = jetstream.clock().now();
+        let now = server.clock().now();
         state.attachment.insert(Attachment::new(stream, name, answer, now)).take(now)
     }
 
@@ -114,7 +114,7 @@ mod tests {
     #[test]
     fn only_flow_control_of_the_consumer_is_answered() {
         let (router, account, now) = (Router::new(), AccountName::global(), Timestamp(0));
-        let cluster = Cluster { jetstream: Weak::new(), account: account.clone(), stream: "S".into() };
+        let cluster = Cluster { host: Weak::new(), account: account.clone(), stream: "S".into() };
         let consumer = SourceConsumer { name: "C".into(), deliver_subject: "d".into() };
         let attached = Attached::new(cluster, consumer);
         let mut attachment = Attachment::new("S", "C", FetchAnswer::default(), now);

@@ -8,7 +8,7 @@ use levee_protocol::time::Timestamp;
 use levee_router::local_client::{LocalClient, Received};
 use levee_runtime::clock;
 
-use crate::JetStream;
+use crate::server::Server;
 
 /// The inbox limit. Flow control allows 32 MiB in flight, and messages of any size must fit.
 pub(super) const PENDING_BYTES_MAX: usize = 256 << 20;
@@ -18,7 +18,7 @@ pub(super) const ATTACH_INTERVAL: Duration = Duration::from_millis(500);
 /// Waits for deliveries as long as the request allows. `reply` sends a flow control reply. Returns `None` if
 /// the reader must attach again.
 pub(super) async fn next_response(
-    jetstream: &JetStream,
+    server: &Server,
     request: &FetchRequest,
     inbox: &mut LocalClient,
     attachment: &mut Attachment,
@@ -27,7 +27,7 @@ pub(super) async fn next_response(
     let reader = request.reader.as_ref()?;
     let until = clock::monotonic() + Duration::from_millis(request.wait_ms);
     loop {
-        let now = jetstream.clock().now();
+        let now = server.clock().now();
         drain_inbox(reader, inbox, attachment, now, reply)?;
         if !attachment.is_empty() || clock::monotonic() >= until {
             return Some(attachment.take(now));

@@ -21,6 +21,7 @@ use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
+use levee_router::Router;
 use levee_router::local_client::{LocalClient, RequestError};
 use levee_runtime::{clock, nuid};
 use levee_streams::Error;
@@ -28,9 +29,10 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use self::api::{IDENTITY_HEADER, INVALID_SUBJECT, OriginApi, Response};
-use crate::JetStream;
 use crate::mirror::deliveries::{ATTACH_INTERVAL, PENDING_BYTES_MAX, next_response};
 use crate::mirror::link::{Link, unreachable};
+use crate::nodes::Nodes;
+use crate::server::Server;
 
 /// The API levels from which an origin keeps messages for its readers, and knows its identity.
 const LEVEL_SOURCING: u64 = 4;
@@ -44,7 +46,7 @@ const INACTIVE_THRESHOLD: Nanos = Nanos::from_secs(10);
 
 /// The link to an origin that is read through the client protocol.
 pub(super) struct External {
-    jetstream: Weak<JetStream>,
+    server: Weak<Server>,
     account: AccountName,
     source: StreamSource,
     /// Distinguishes this stream from others of the same name that read the origin, wherever they are.
@@ -70,27 +72,27 @@ struct Consumer {
 }
 
 impl External {
-    pub(super) fn new(jetstream: &Arc<JetStream>, stream: &StreamAssignment, source: &StreamSource) -> Self {
+    pub(super) fn new(server: &Arc<Server>, stream: &StreamAssignment, source: &StreamSource) -> Self {
         Self {
-            jetstream: Arc::downgrade(jetstream),
+            server: Arc::downgrade(server),
             account: stream.account.clone(),
             source: source.clone(),
-            reader_id: format!("{} {} {}", jetstream.domain(), stream.account, stream.created.0),
+            reader_id: format!("{} {} {}", server.domain(), stream.account, stream.created.0),
             state: Mutex::default(),
         }
     }
 
     async fn next(&self, request: &FetchRequest) -> Option<FetchAnswer> {
-        let (reader, jetstream) = (request.reader.as_ref()?, self.jetstream.upgrade()?);
+        let (reader, server) = (request.reader.as_ref()?, self.server.upgrade()?);
         let mut state = self.state.lock().await;
         if reader.leaves {
-            return Some(self.leave(&jetstream, reader, &mut state).await);
+            return Some(self.leave(&server, reader, &mut state).await);
         }
         if let Some(Consumer { name, api, inbox, attachment: slot, .. }) = &mut state.consumer
             && let Some(mut attachment) = slot.take().filter(|known| known.continues(request.from))
         {
             let mut reply = |reply: FlowReply| api.reply_to_flow_control(name, &reply);
-            let answer = next_response(&jetstream, request, inbox, &mut attachment, &mut reply).await?;
+            let answer = next_response(&server, request, inbox, &mut attachment, &mut reply).await?;
             *slot = Some(attachment);
             return Some(answer);
         }
@@ -98,30 +100,30 @@ impl External {
             tokio::time::sleep_until(before + ATTACH_INTERVAL).await;
         }
         state.attached_at = Some(clock::monotonic());
-        let attached = self.attach(&jetstream, request, reader, &mut state).await;
+        let attached = self.attach(&server, request, reader, &mut state).await;
         Some(attached.unwrap_or_else(|failure| FetchAnswer::refused(&self.error(reader, failure))))
     }
 
     /// Subscribes, then creates or resets the consumer. The first response is empty and names its start.
     async fn attach(
         &self,
-        jetstream: &Arc<JetStream>,
+        server: &Server,
         request: &FetchRequest,
         reader: &Reader,
         state: &mut State,
     ) -> Result<FetchAnswer, Error> {
-        let mut api = self.api(jetstream)?;
+        let mut api = self.api(server.router())?;
         if let Some(former) = state.consumer.take().filter(|former| former.is_ephemeral) {
             api.abandon(&former.name);
         }
         let subject = self.deliver_subject(reader);
         let inbox =
-            LocalClient::subscribe(jetstream.router(), &self.account, subject.as_bytes(), PENDING_BYTES_MAX);
+            LocalClient::subscribe(server.router(), &self.account, subject.as_bytes(), PENDING_BYTES_MAX);
         let Response { info, identity } = match &self.source.consumer {
             Some(consumer) => reset(&mut api, &self.source.name, consumer, reader).await?,
-            None => self.create(&mut api, self.config(jetstream, request, reader, subject), reader).await?,
+            None => self.create(&mut api, self.config(server, request, reader, subject), reader).await?,
         };
-        let now = jetstream.clock().now();
+        let now = server.clock().now();
         let mut attachment =
             Attachment::new(&self.source.name, &info.name, start_of(&info, identity, now), now);
         let first = attachment.take(now);
@@ -179,7 +181,7 @@ impl External {
 
     fn config(
         &self,
-        jetstream: &JetStream,
+        nodes: &Nodes,
         request: &FetchRequest,
         reader: &Reader,
         deliver_subject: String,
@@ -192,7 +194,7 @@ impl External {
         };
         let kind = if reader.mirrors { "mirror" } else { "src" };
         let metadata =
-            [("acc", self.account.as_str()), ("domain", jetstream.domain()), ("stream", &reader.stream)];
+            [("acc", self.account.as_str()), ("domain", nodes.domain()), ("stream", &reader.stream)];
         let metadata = metadata.into_iter().filter(|(_, value)| !value.is_empty());
         ConsumerConfig {
             name: self.consumer_name(reader),
@@ -238,9 +240,9 @@ impl External {
     }
 
     /// Deletes the consumer, so that the origin keeps no messages for this reader.
-    async fn leave(&self, jetstream: &Arc<JetStream>, reader: &Reader, state: &mut State) -> FetchAnswer {
+    async fn leave(&self, server: &Server, reader: &Reader, state: &mut State) -> FetchAnswer {
         let name = state.consumer.take().map_or_else(|| self.consumer_name(reader), |consumer| consumer.name);
-        let Ok(mut api) = self.api(jetstream) else { return FetchAnswer::default() };
+        let Ok(mut api) = self.api(server.router()) else { return FetchAnswer::default() };
         match api.delete(&name).await {
             Ok(()) => FetchAnswer::default(),
             Err(Error::Api(error)) if error.err_code == code::CONSUMER_NOT_FOUND => FetchAnswer::default(),
@@ -248,10 +250,10 @@ impl External {
         }
     }
 
-    fn api(&self, jetstream: &JetStream) -> Result<OriginApi, Error> {
+    fn api(&self, router: &Arc<Router>) -> Result<OriginApi, Error> {
         // The name becomes a token of the request's subject.
         let stream = StreamName::parse(&self.source.name).map_err(|_| INVALID_SUBJECT)?;
-        Ok(OriginApi::new(jetstream.router(), &self.account, self.api_prefix(), stream))
+        Ok(OriginApi::new(router, &self.account, self.api_prefix(), stream))
     }
 
     fn api_prefix(&self) -> &str {

@@ -15,11 +15,11 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 
-use crate::JetStream;
 use crate::mirror::attached::Attached;
 use crate::mirror::external::External;
 use crate::mirror::origin::{self, OriginRpc};
 use crate::mirror::remote::Remote;
+use crate::stream::StreamHost;
 
 /// The RPC timeout, in addition to the time for which the origin waits for messages.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,27 +41,18 @@ pub(super) trait Link: Send + Sync {
 }
 
 /// Creates the link to a source of a local stream.
-pub(super) fn to(
-    jetstream: &Arc<JetStream>,
-    stream: &StreamAssignment,
-    source: &StreamSource,
-) -> Box<dyn Link> {
-    let (weak, account) = (Arc::downgrade(jetstream), &stream.account);
-    if !source.is_near(jetstream.domain()) {
-        let external = External::new(jetstream, stream, source);
+pub(super) fn to(host: &Arc<StreamHost>, stream: &StreamAssignment, source: &StreamSource) -> Box<dyn Link> {
+    let (weak, account) = (Arc::downgrade(host), &stream.account);
+    if !source.is_near(host.domain()) {
+        let external = External::new(host.server(), stream, source);
         let Some(site) = source.site() else { return Box::new(external) };
         let remote: Box<dyn Link> = match &source.consumer {
             None => Box::new(Remote::new(weak, site, account, source)),
             Some(_) => Box::new(Unsupported("a stream of another site can not be read through a consumer")),
         };
-        return Box::new(Domain {
-            name: site.to_owned(),
-            links: Arc::clone(jetstream.links()),
-            remote,
-            external,
-        });
+        return Box::new(Domain { name: site.to_owned(), links: Arc::clone(host.links()), remote, external });
     }
-    let cluster = Cluster { jetstream: weak, account: account.clone(), stream: source.name.clone() };
+    let cluster = Cluster { host: weak, account: account.clone(), stream: source.name.clone() };
     match &source.consumer {
         Some(consumer) => Box::new(Attached::new(cluster, consumer.clone())),
         None => Box::new(cluster),
@@ -70,7 +61,7 @@ pub(super) fn to(
 
 /// The link to an origin in this cluster and account.
 pub(super) struct Cluster {
-    pub(super) jetstream: Weak<JetStream>,
+    pub(super) host: Weak<StreamHost>,
     pub(super) account: AccountName,
     pub(super) stream: String,
 }
@@ -83,19 +74,19 @@ impl Link for Cluster {
             ..request
         };
         Box::pin(async move {
-            let Some(jetstream) = self.jetstream.upgrade() else { return unreachable() };
-            let Some(group) = jetstream.directory().group(&self.account, &self.stream) else {
+            let Some(host) = self.host.upgrade() else { return unreachable() };
+            let Some(group) = host.directory().group(&self.account, &self.stream) else {
                 return FetchAnswer::refused(&ApiError::stream_not_found());
             };
-            let Some(leader) = jetstream.directory().leader(group) else { return unreachable() };
-            if leader == jetstream.node() {
-                return origin::respond(&jetstream, request).await;
+            let Some(leader) = host.directory().leader(group) else { return unreachable() };
+            if leader == host.node() {
+                return origin::respond(&host, request).await;
             }
             let timeout = CALL_TIMEOUT + Duration::from_millis(request.wait_ms);
-            match jetstream.peers().call(leader, OriginRpc, Proto(request), timeout).await {
+            match host.peers().call(leader, OriginRpc, Proto(request), timeout).await {
                 Ok(Some(Proto(answer))) => answer,
                 Err(CallError::Malformed(error)) => {
-                    tracing::error!("from server {}: {error}", jetstream.nodes().name(leader));
+                    tracing::error!("from server {}: {error}", host.nodes().name(leader));
                     unreachable()
                 }
                 Ok(None) | Err(_) => unreachable(),

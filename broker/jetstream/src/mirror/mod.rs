@@ -21,7 +21,9 @@ mod backpressure;
 mod confirmed;
 mod deliveries;
 mod external;
+pub(crate) mod feed;
 mod link;
+mod loops;
 pub mod origin;
 pub mod orphans;
 pub mod reader;
@@ -32,25 +34,19 @@ use std::sync::Arc;
 
 use levee_broker_core::mirror::{Copier, MirrorStatus};
 use levee_protocol::api::site::{Lag, Role};
-use levee_protocol::api::{ConsumerConfig, StreamConfig, StreamInfo, StreamSource, StreamSourceInfo};
+use levee_protocol::api::{StreamConfig, StreamInfo, StreamSource, StreamSourceInfo};
 use levee_runtime::tasks;
 use parking_lot::Mutex;
 
-use crate::JetStream;
 use crate::mirror::receiver::Receiver;
-use crate::stream::Replica;
+use crate::nodes::Nodes;
+use crate::server::Server;
+use crate::stream::duty::{Duty, DutyRegistry};
+use crate::stream::{Leader, Replica, StreamHost};
 
-/// The metadata key of a sourcing consumer whose reader uses the client protocol.
-pub(crate) const PUSHED_KEY: &str = "_levee.reader.pushed";
-
-/// Whether a consumer delivers to a mirror or source that reads through the client protocol.
-pub(crate) fn is_pushed(config: &ConsumerConfig) -> bool {
-    config.sourcing && config.metadata.contains_key(PUSHED_KEY)
-}
-
-/// Whether a consumer only records the position of a reader that fetches its messages, and delivers nothing.
-pub(crate) fn represents_reader(config: &ConsumerConfig) -> bool {
-    config.sourcing && !is_pushed(config)
+/// Makes every leader read the origins of its stream.
+pub(crate) fn register_duty(duties: &DutyRegistry) {
+    duties.register(Receivers::default);
 }
 
 /// The readers of a stream's origins. They live while this node leads the stream.
@@ -72,7 +68,7 @@ struct Running {
 impl Receivers {
     /// Starts and stops receivers to match the active configuration. A stream that is being restored reads
     /// nothing yet, because the archive determines where it resumes.
-    pub fn configure(&self, jetstream: &Arc<JetStream>, replica: &Arc<Replica>) {
+    pub(crate) fn reconfigure(&self, host: &Arc<StreamHost>, replica: &Arc<Replica>) {
         // Locked before reading the configuration and held to the end, because a starting leader can race
         // with a configuration change. It is never acquired while holding the stream's lock.
         let mut running = self.running.lock();
@@ -83,7 +79,7 @@ impl Receivers {
         });
         // A standby has a follower instead, and a fenced stream accepts nothing.
         if matches!(role, Role::Standby | Role::Fenced) {
-            return self.hand_over(jetstream, std::mem::take(&mut *running), role);
+            return self.hand_over(host, std::mem::take(&mut *running), role);
         }
         self.fenced.lock().clear();
         let wanted = wanted.unwrap_or_default();
@@ -105,7 +101,7 @@ impl Receivers {
             };
             match copier {
                 Ok(copier) => {
-                    let receiver = Receiver::new(jetstream, replica, copier, Arc::clone(&self.counter_lock));
+                    let receiver = Receiver::new(host, replica, copier, Arc::clone(&self.counter_lock));
                     let task = tasks::Scope::default();
                     task.spawn("read an origin", Arc::clone(&receiver).run());
                     running.push(Running { receiver, _task: task });
@@ -129,10 +125,10 @@ impl Receivers {
 
     /// Stops receivers without deregistering, so that their origins keep the messages for the stream that takes over. In this
     /// site that stream inherits the registration. Elsewhere it has its own by the time this one is its standby.
-    fn hand_over(&self, jetstream: &JetStream, stopped: Vec<Running>, role: Role) {
+    fn hand_over(&self, nodes: &Nodes, stopped: Vec<Running>, role: Role) {
         let mut fenced = self.fenced.lock();
         let stopped = stopped.into_iter().map(|running| running.receiver);
-        fenced.extend(stopped.filter(|receiver| !receiver.is_near(jetstream.domain())));
+        fenced.extend(stopped.filter(|receiver| !receiver.is_near(nodes.domain())));
         if role == Role::Standby {
             fenced.drain(..).for_each(|receiver| receiver.leave(Vec::new()));
         }
@@ -173,6 +169,31 @@ impl Receivers {
         };
         info.mirror = info.config.mirror.as_ref().map(describe);
         info.sources = info.config.sources.iter().map(describe).collect();
+    }
+}
+
+impl Duty for Receivers {
+    fn configure(&self, host: &Arc<StreamHost>, replica: &Arc<Replica>, _: &Leader) {
+        self.reconfigure(host, replica);
+    }
+
+    fn describe(&self, _: &Server, info: &mut StreamInfo) {
+        Self::describe(self, info);
+    }
+
+    fn on_stream_deleted(&self) {
+        self.leave();
+    }
+
+    fn stop(&self) {
+        Self::stop(self);
+    }
+}
+
+impl Leader {
+    /// The readers of the streams that this one mirrors or sources.
+    pub fn receivers(&self) -> &Receivers {
+        self.duty()
     }
 }
 

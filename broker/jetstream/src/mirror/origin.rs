@@ -13,8 +13,8 @@ use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use levee_runtime::clock;
 
-use crate::JetStream;
-use crate::stream::{LeaderHandle, Replica};
+use crate::server::Server;
+use crate::stream::{LeaderHandle, Replica, StreamHost};
 
 /// The maximum time that a fetch waits for messages.
 const WAIT_MAX: Duration = Duration::from_secs(5);
@@ -28,36 +28,36 @@ impl Rpc for OriginRpc {
     type Response = Option<Proto<FetchAnswer>>;
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(OriginRpc, jetstream, respond_to_peer);
+pub(crate) fn register_rpcs(host: &Arc<StreamHost>) {
+    host.peers().serve(OriginRpc, host, respond_to_peer);
 }
 
 async fn respond_to_peer(
-    jetstream: Arc<JetStream>,
+    host: Arc<StreamHost>,
     Proto(request): Proto<FetchRequest>,
 ) -> Option<Proto<FetchAnswer>> {
-    Some(Proto(respond(&jetstream, request).await))
+    Some(Proto(respond(&host, request).await))
 }
 
 /// Responds as soon as the stream has a matching message, or when the wait time expires.
-pub(super) async fn respond(jetstream: &Arc<JetStream>, mut request: FetchRequest) -> FetchAnswer {
+pub(super) async fn respond(host: &StreamHost, mut request: FetchRequest) -> FetchAnswer {
     let elsewhere = || FetchAnswer { elsewhere: true, ..FetchAnswer::default() };
     let Ok(account) = AccountName::parse(&request.account) else { return elsewhere() };
     if !request.consumer.is_empty() {
-        return attach(jetstream, &account, &request).await.unwrap_or_else(elsewhere);
+        return attach(host, &account, &request).await.unwrap_or_else(elsewhere);
     }
     let until = clock::monotonic() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
     let mut began = None;
     // Keeps a fetched message cached until it is read.
     let mut _fetch;
     loop {
-        let Some(group) = jetstream.directory().group(&account, &request.stream) else {
+        let Some(group) = host.directory().group(&account, &request.stream) else {
             return FetchAnswer::refused(&ApiError::stream_not_found());
         };
-        let Some(LeaderHandle { replica, leader }) = jetstream.local_leader(group) else {
+        let Some(LeaderHandle { replica, leader }) = host.local_leader(group) else {
             return elsewhere();
         };
-        if let Err(error) = track_reader(jetstream, &replica, &request).await {
+        if let Err(error) = track_reader(host, &replica, &request).await {
             return FetchAnswer::refused(&error);
         }
         if request.reader.as_ref().is_some_and(|reader| reader.leaves) {
@@ -67,7 +67,7 @@ pub(super) async fn respond(jetstream: &Arc<JetStream>, mut request: FetchReques
         tokio::pin!(moved);
         // Registered before the read, so that a change in between is not missed.
         moved.as_mut().enable();
-        let now = replica.now(jetstream.clock());
+        let now = replica.now(host.clock());
         let mut answer = match replica.read(|machine, view| server::respond_at(machine, view, &request, now))
         {
             Ok(answer) => answer,
@@ -109,16 +109,16 @@ pub(super) async fn respond(jetstream: &Arc<JetStream>, mut request: FetchReques
 
 /// Resets a user-created consumer to its ack floor for an attaching reader. Returns `None` if this node does
 /// not lead the stream.
-async fn attach(jetstream: &JetStream, account: &AccountName, request: &FetchRequest) -> Option<FetchAnswer> {
-    let Some(group) = jetstream.directory().group(account, &request.stream) else {
+async fn attach(host: &StreamHost, account: &AccountName, request: &FetchRequest) -> Option<FetchAnswer> {
+    let Some(group) = host.directory().group(account, &request.stream) else {
         return Some(FetchAnswer::refused(&ApiError::stream_not_found()));
     };
-    let LeaderHandle { replica, .. } = jetstream.local_leader(group)?;
+    let LeaderHandle { replica, .. } = host.local_leader(group)?;
     let name = match replica.read(|machine, _| server::attachable(machine, request)) {
         Ok(name) => name,
         Err(error) => return Some(FetchAnswer::refused(&error)),
     };
-    let now = replica.now(jetstream.clock());
+    let now = replica.now(host.clock());
     let command = StreamCommand::ResetConsumer { now, name: name.clone(), seq: Seq::NONE };
     let from = match replica.propose(&command).await.ok()? {
         Reply::Reset { seq } => seq,
@@ -129,44 +129,15 @@ async fn attach(jetstream: &JetStream, account: &AccountName, request: &FetchReq
     Some(attached.unwrap_or_else(|error| FetchAnswer::refused(&ApiError::stream_general(error))))
 }
 
-/// Registers the stream's readers through its log, before it switches to consumer-based retention. Returns
-/// false if the call must be retried.
-pub async fn preregister_readers(jetstream: &JetStream, replica: &Replica) -> bool {
-    let assignment = replica.assignment();
-    let questions: Vec<FetchRequest> = jetstream.meta().read(|meta| {
-        let streams = meta.streams(&assignment.account);
-        streams
-            .flat_map(|stream| readers::initial_requests(stream, &assignment.config.name, jetstream.domain()))
-            .collect()
-    });
-    for question in questions {
-        let now = replica.now(jetstream.clock());
-        let command =
-            match replica.read(|machine, view| readers::preregister_command(machine, view, &question, now)) {
-                Ok(Some(command)) => command,
-                Ok(None) => continue,
-                Err(error) => {
-                    tracing::error!("stream '{}' can't be read: {error}", assignment.config.name);
-                    return false;
-                }
-            };
-        // If the consumer is rejected, its reader gets the error on its next request.
-        if replica.propose(&command).await.is_err() {
-            return false;
-        }
-    }
-    true
-}
-
 /// Records any change in a reader's state through the stream's log.
 pub(crate) async fn track_reader(
-    jetstream: &JetStream,
+    server: &Server,
     replica: &Replica,
     request: &FetchRequest,
 ) -> Result<(), ApiError> {
     // At most four commands: delete a previous stream's consumer, create, settle and reset.
     for _ in 0..4 {
-        let now = replica.now(jetstream.clock());
+        let now = replica.now(server.clock());
         let noted = replica.read(|machine, view| readers::tracking_command(machine, view, request, now));
         let Some(command) = noted.map_err(ApiError::stream_general)? else { return Ok(()) };
         match replica.propose(&command).await {

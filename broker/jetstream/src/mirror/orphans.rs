@@ -13,9 +13,9 @@ use levee_protocol::time::Nanos;
 use levee_raft::Group;
 use levee_runtime::clock::Clock;
 
-use crate::JetStream;
+use crate::consumer::sourcing::represents_reader;
 use crate::meta::Meta;
-use crate::stream::Replica;
+use crate::stream::{Replica, StreamHost};
 
 /// The check interval. A reader missing in two consecutive checks is gone: this node's view of the cluster
 /// may lag, but not that long.
@@ -25,25 +25,25 @@ const INTERVAL: Duration = Duration::from_secs(30);
 const RESTORED_GRACE_PERIOD: Nanos = Nanos::from_secs(60 * 60);
 
 /// Checks periodically until the node stops.
-pub async fn run(jetstream: Weak<JetStream>) {
+pub async fn run(host: Weak<StreamHost>) {
     let mut missing = BTreeSet::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let Some(jetstream) = jetstream.upgrade() else { return };
+        let Some(host) = host.upgrade() else { return };
         let before = std::mem::take(&mut missing);
         // A node without contact to the meta leader learns of no new readers, however long it waits.
         let is_current = |meta: &Group| meta.leader_seen().is_some() && meta.is_current();
-        if !jetstream.meta().group().is_some_and(is_current) {
+        if !host.meta().group().is_some_and(is_current) {
             continue;
         }
-        for replica in jetstream.replicas().all() {
+        for replica in host.replicas().all() {
             if replica.leader().is_none() {
                 continue;
             }
-            for name in orphans(jetstream.meta(), jetstream.clock(), &replica) {
+            for name in orphans(host.meta(), host.clock(), &replica) {
                 let orphan: (GroupId, ConsumerName) = (replica.group_id(), name);
                 if before.contains(&orphan) {
-                    let (now, name) = (replica.now(jetstream.clock()), orphan.1.clone());
+                    let (now, name) = (replica.now(host.clock()), orphan.1.clone());
                     tracing::warn!(
                         "stream '{}' deletes consumer '{name}' and no longer keeps messages for it: its mirror or source is not in this site",
                         replica.assignment().config.name
@@ -67,7 +67,7 @@ fn orphans(meta: &Meta, clock: &Clock, replica: &Replica) -> Vec<ConsumerName> {
     }
     // Collected first, so that the meta state machine's lock is not taken under the stream's.
     let sourcing: Vec<_> = replica.read(|machine, _| {
-        let sourcing = machine.consumers().filter(|(_, ledger)| super::represents_reader(ledger.config()));
+        let sourcing = machine.consumers().filter(|(_, ledger)| represents_reader(ledger.config()));
         sourcing.map(|(name, ledger)| (name.clone(), ledger.config().clone())).collect()
     });
     if sourcing.is_empty() {

@@ -23,9 +23,8 @@ use parking_lot::Mutex;
 use crate::mirror::backpressure::Backpressure;
 use crate::mirror::confirmed::ConfirmedPosition;
 use crate::mirror::link::{self, Link};
-use crate::stream::Replica;
 use crate::stream::ingest::with_republish_timeout;
-use crate::{JetStream, quota};
+use crate::stream::{Replica, StreamHost, usage};
 
 /// How long an origin may wait for a message. Its response also serves as a heartbeat.
 const WAIT_MS: u64 = 1000;
@@ -45,7 +44,7 @@ const CONSUMER_CONFLICT: [u16; 2] = [10099, 10100];
 
 /// The reader of one origin.
 pub(super) struct Receiver {
-    jetstream: Weak<JetStream>,
+    host: Weak<StreamHost>,
     replica: Weak<Replica>,
     copier: Copier,
     puller: Mutex<Puller>,
@@ -84,13 +83,13 @@ struct RejectedBlock {
 
 impl Receiver {
     pub(super) fn new(
-        jetstream: &Arc<JetStream>,
+        host: &Arc<StreamHost>,
         replica: &Arc<Replica>,
         copier: Copier,
         turn: Arc<tokio::sync::Mutex<()>>,
     ) -> Arc<Self> {
         let source = copier.source();
-        let link = link::to(jetstream, &replica.assignment(), source);
+        let link = link::to(host, &replica.assignment(), source);
         let epochs = OriginEpochs::new(replica.read(|machine, _| machine.last_time()));
         let has = epochs.position(&stored_position(replica, &copier));
         let puller = if copier.mirrors() {
@@ -99,7 +98,7 @@ impl Receiver {
             Puller::of_source(source, &has)
         };
         Arc::new(Self {
-            jetstream: Arc::downgrade(jetstream),
+            host: Arc::downgrade(host),
             replica: Arc::downgrade(replica),
             copier,
             puller: Mutex::new(puller),
@@ -135,10 +134,10 @@ impl Receiver {
     }
 
     pub(super) fn describe(&self) -> StreamSourceInfo {
-        let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
+        let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) else {
             return super::described(self.copier.source());
         };
-        let standing = self.puller.lock().status(jetstream.clock().now());
+        let standing = self.puller.lock().status(host.clock().now());
         let seq = if self.mirrors() { 0 } else { stored_position(&replica, &self.copier).seq };
         StreamSourceInfo { seq, ..super::with_status(self.copier.source(), standing) }
     }
@@ -150,14 +149,14 @@ impl Receiver {
 
     /// Reads until it is dropped.
     pub(super) async fn run(self: Arc<Self>) {
-        let Some(jetstream) = self.jetstream.upgrade() else { return };
+        let Some(host) = self.host.upgrade() else { return };
         let mut proposer = Proposer {
-            route: jetstream.router().batch(),
+            route: host.router().batch(),
             rng: Rng::new(),
             rejected: None,
             backpressure: Backpressure::new(),
         };
-        drop(jetstream);
+        drop(host);
         let mut ahead = None;
         let mut is_attached = false;
         loop {
@@ -218,7 +217,7 @@ impl Receiver {
         if !self.link.waits_in_rpc() {
             return Some(self.link.fetch(self.next_request(FetchMode::Wait(WAIT_MS))?).await);
         }
-        let waiting = Arc::clone(&self.jetstream.upgrade()?.permits().waiting_readers);
+        let waiting = Arc::clone(&self.host.upgrade()?.permits().waiting_readers);
         let place = waiting.try_acquire();
         let how = if place.is_ok() { FetchMode::Wait(WAIT_MS) } else { FetchMode::Immediate };
         if place.is_err() && is_attached {
@@ -239,7 +238,7 @@ impl Receiver {
     }
 
     fn next_request(&self, how: FetchMode) -> Option<FetchRequest> {
-        let now = self.jetstream.upgrade()?.clock().now();
+        let now = self.host.upgrade()?.clock().now();
         let replica = self.replica.upgrade()?;
         let (has, last_seq, level) =
             replica.read(|machine, _| (machine.source(self.key()), machine.last_seq().0, machine.level()));
@@ -272,16 +271,16 @@ impl Receiver {
 
     /// False if the origin was promoted, so that the request may have skipped messages.
     fn continues_in_epoch(&self, answer: &FetchAnswer) -> bool {
-        let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
+        let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) else {
             return false;
         };
-        let (has, now) = (stored_position(&replica, &self.copier), replica.now(jetstream.clock()));
+        let (has, now) = (stored_position(&replica, &self.copier), replica.now(host.clock()));
         self.epochs.lock().on_response(answer, &has, now)
     }
 
     fn on_response(&self, answer: &FetchAnswer) {
-        if let Some(jetstream) = self.jetstream.upgrade() {
-            self.puller.lock().on_response(answer, jetstream.clock().now());
+        if let Some(host) = self.host.upgrade() {
+            self.puller.lock().on_response(answer, host.clock().now());
         }
     }
 
@@ -337,14 +336,14 @@ impl Receiver {
     ) -> Result<(), NotStored> {
         let Proposer { route, rng: chance, rejected: refused, backpressure } = proposer;
         let messages = answer.messages().map_err(|error| NotStored(Some(ApiError::stream_general(error))))?;
-        let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
+        let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) else {
             return Err(NotStored(None));
         };
         let Some(block) = messages else {
             // There are no messages yet, but a mirror can skip the sequences that the origin has removed.
             let begins = answer.from.max(answer.first_seq);
             let skipped = if self.mirrors() && !is_attached {
-                let now = replica.now(jetstream.clock());
+                let now = replica.now(host.clock());
                 replica.read(|machine, _| match self.copier.check_gap(machine, begins) {
                     Some(error) => Err(NotStored(Some(error))),
                     None => Ok(self.copier.skip(machine, answer, now)),
@@ -380,9 +379,9 @@ impl Receiver {
             {
                 return Err(NotStored(Some(refused.error.clone())));
             }
-            let admitted = quota::admit(&jetstream, &replica.assignment(), block.as_bytes().len());
+            let admitted = usage::admit(&host, &replica.assignment(), block.as_bytes().len());
             let _charge = admitted.map_err(|error| NotStored(Some(error)))?;
-            let now = replica.now(jetstream.clock());
+            let now = replica.now(host.clock());
             let next = replica.read(|machine, view| {
                 if let Some(error) = copied.seqs.first().and_then(|seq| self.copier.check_gap(machine, *seq))
                 {

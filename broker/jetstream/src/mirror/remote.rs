@@ -9,12 +9,12 @@ use levee_protocol::api::{StreamSource, StreamSourceInfo};
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 
-use crate::JetStream;
+use crate::mirror::feed::{Failed, Feed, RemoteOrigin};
 use crate::mirror::link::{Link, unreachable};
-use crate::replication::feed::{Failed, Feed, RemoteOrigin};
+use crate::stream::StreamHost;
 
 pub(super) struct Remote {
-    jetstream: Weak<JetStream>,
+    host: Weak<StreamHost>,
     origin: RemoteOrigin,
     /// The open feed, and the sequence at which its next update starts.
     feed: tokio::sync::Mutex<Option<(Feed, u64)>>,
@@ -22,12 +22,12 @@ pub(super) struct Remote {
 
 impl Remote {
     pub(super) fn new(
-        jetstream: Weak<JetStream>,
+        host: Weak<StreamHost>,
         site: &str,
         account: &AccountName,
         source: &StreamSource,
     ) -> Self {
-        Self { jetstream, origin: RemoteOrigin::new(site, account, source), feed: None.into() }
+        Self { host, origin: RemoteOrigin::new(site, account, source), feed: None.into() }
     }
 
     async fn next(&self, request: FetchRequest) -> Result<FetchAnswer, Failed> {
@@ -39,7 +39,10 @@ impl Remote {
                 feed.report(reader.stored, reader.identity).await;
                 feed
             }
-            None => self.origin.subscribe(&self.jetstream.upgrade().ok_or(None)?, request, None).await?,
+            None => {
+                let host = self.host.upgrade().ok_or(None)?;
+                self.origin.subscribe(&host, request, None).await?
+            }
         };
         let answer = feed.next().await?.answer;
         if !reader.leaves {

@@ -14,7 +14,7 @@ use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 
-use crate::JetStream;
+use crate::server::Server;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most streams in one response.
@@ -71,20 +71,17 @@ impl Catalog {
     }
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(CatalogRpc, jetstream, answer);
+pub(crate) fn register_rpcs(server: &Arc<Server>) {
+    server.peers().serve(CatalogRpc, server, answer);
 }
 
-async fn answer(
-    jetstream: Arc<JetStream>,
-    Json(known): Json<Vec<(GroupId, Version)>>,
-) -> Option<Json<Difference>> {
-    if !*jetstream.meta().caught_up().borrow() {
+async fn answer(server: Arc<Server>, Json(known): Json<Vec<(GroupId, Version)>>) -> Option<Json<Difference>> {
+    if !*server.meta().caught_up().borrow() {
         return None;
     }
     let known = BTreeMap::from_iter(known);
-    let is_served = |account: &AccountName| jetstream.accounts().may_have_streams(account);
-    let difference = jetstream.meta().read(|machine| difference(machine, &known, is_served));
+    let is_served = |account: &AccountName| server.accounts().may_have_streams(account);
+    let difference = server.meta().read(|machine| difference(machine, &known, is_served));
     Some(Json(difference))
 }
 

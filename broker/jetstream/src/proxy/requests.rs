@@ -13,7 +13,7 @@ use levee_protocol::ids::{AccountName, GroupId};
 use levee_router::{ClientInfo, ConnectionKind, Inbound};
 use serde::{Deserialize, Serialize};
 
-use crate::JetStream;
+use crate::server::Server;
 use crate::stream::forward::{self, Malformed};
 use crate::stream::no_responders::reject_all;
 
@@ -64,11 +64,11 @@ pub(crate) fn decode(mut frame: Bytes) -> Result<(ClientInfo, GroupId, Inbound),
 
 /// Hands the requests to this node's services. The client's socket is on another node, so their backpressure is ignored,
 /// and their own limits apply.
-pub(crate) fn take(jetstream: &JetStream, from: &Arc<ClientInfo>, batch: &Inbound) {
+pub(crate) fn take(server: &Server, from: &Arc<ClientInfo>, batch: &Inbound) {
     for item in &batch.items {
-        let resolved = jetstream.router().services().resolve(&from.account, batch.subject(item));
+        let resolved = server.router().services().resolve(&from.account, batch.subject(item));
         if !resolved.responders {
-            reject_all(jetstream, &from.account, batch, &[*item]);
+            reject_all(server, &from.account, batch, &[*item]);
             continue;
         }
         for sink in &resolved.sinks {

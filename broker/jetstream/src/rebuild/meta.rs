@@ -11,14 +11,15 @@ use std::time::Duration;
 
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{Error, Group, JoinMode, RebuildError};
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::tasks;
 use levee_storage::Sync;
 
 use super::status::Subject;
 use super::{POLL_INTERVAL, RETRY_MAX, TRANSFER_TIMEOUT, is_filled, is_loss, losses};
-use crate::JetStream;
 use crate::meta::machine::Machine;
-use crate::stream::run_blocking;
+use crate::rebuild::Rebuilds;
+use crate::server::Server;
 
 const META: GroupId = GroupId::META;
 /// Persisted: a node row that is not empty from before the meta replica is emptied until it is current again.
@@ -26,39 +27,39 @@ const STAGED_ROW: &str = "meta/rebuilding";
 const RETRY_MIN: Duration = Duration::from_millis(100);
 
 /// Opens the meta group and attaches it, after rebuilding it if necessary.
-pub async fn open(jetstream: &Arc<JetStream>, birth: JoinMode) -> Result<(), Error> {
-    losses::record_at_start(jetstream).await?;
-    tasks::spawn("rebuild requests", losses::forward_requests(Arc::clone(jetstream)));
-    let is_staged = jetstream.storage().node_row(STAGED_ROW)?.is_some_and(|row| !row.is_empty());
-    if is_staged || jetstream.groups().is_lost(META)? {
-        rebuild(jetstream).await?;
+pub async fn open(rebuilds: &Arc<Rebuilds>, birth: JoinMode) -> Result<(), Error> {
+    losses::record_at_start(rebuilds).await?;
+    tasks::spawn("rebuild requests", losses::forward_requests(Arc::clone(rebuilds)));
+    let is_staged = rebuilds.host.storage().node_row(STAGED_ROW)?.is_some_and(|row| !row.is_empty());
+    if is_staged || rebuilds.host.groups().is_lost(META)? {
+        rebuild(rebuilds).await?;
     } else {
-        match open_group(jetstream, birth).await {
-            Ok(group) => jetstream.meta().attach(group),
+        match open_group(&rebuilds.host, birth).await {
+            Ok(group) => rebuilds.host.meta().attach(group),
             Err(error) if is_loss(&error) => {
-                losses::mark(jetstream, META, &error.to_string()).await?;
-                rebuild(jetstream).await?;
+                losses::mark(rebuilds, META, &error.to_string()).await?;
+                rebuild(rebuilds).await?;
             }
             Err(error) => return Err(error),
         }
     }
-    losses::record_unlisted(jetstream).await
+    losses::record_unlisted(rebuilds).await
 }
 
 /// Rebuilds the meta replica whenever that is requested. Returns only if the store fails.
-pub async fn follow_requests(jetstream: &JetStream) -> Error {
+pub async fn follow_requests(rebuilds: &Rebuilds) -> Error {
     loop {
-        jetstream.rebuilds().meta_requested.notified().await;
-        let Some(cause) = jetstream.rebuilds().take_request(META) else { continue };
-        if let Err(error) = replace(jetstream, &cause).await {
+        rebuilds.meta_requested.notified().await;
+        let Some(cause) = rebuilds.take_request(META) else { continue };
+        if let Err(error) = replace(rebuilds, &cause).await {
             return error;
         }
     }
 }
 
-async fn replace(jetstream: &JetStream, cause: &str) -> Result<(), Error> {
-    let Some(group) = jetstream.meta().group() else { return Ok(()) };
-    if group.stable_voters().iter().eq([&jetstream.node()]) {
+async fn replace(rebuilds: &Rebuilds, cause: &str) -> Result<(), Error> {
+    let Some(group) = rebuilds.host.meta().group() else { return Ok(()) };
+    if group.stable_voters().iter().eq([&rebuilds.host.node()]) {
         // Its state in memory is intact, and the operator needs it to save the streams.
         tracing::error!(
             "the stored list of streams is damaged ({cause}), and no other server has it. Back up the streams with \
@@ -67,62 +68,61 @@ async fn replace(jetstream: &JetStream, cause: &str) -> Result<(), Error> {
         return Ok(());
     }
     let leads = group.leadership().borrow().leading;
-    if let Some(to) = group.successor(|node| jetstream.peers().is_connected(node)).filter(|_| leads) {
+    if let Some(to) = group.successor(|node| rebuilds.host.peers().is_connected(node)).filter(|_| leads) {
         let _ = tokio::time::timeout(TRANSFER_TIMEOUT, group.transfer(to)).await;
     }
-    losses::mark(jetstream, META, cause).await?;
-    rebuild(jetstream).await?;
+    losses::mark(rebuilds, META, cause).await?;
+    rebuild(rebuilds).await?;
     // This process knows all of its streams, even if the store that it replaced did not list them.
-    Ok(run_blocking(|| jetstream.storage().forget_replaced())?)
+    Ok(run_blocking(|| rebuilds.host.storage().forget_replaced())?)
 }
 
 /// Fills a replica that is marked as lost or was emptied, and then makes it the server's meta state.
-async fn rebuild(jetstream: &JetStream) -> Result<(), Error> {
-    let (storage, rebuilds) = (jetstream.storage(), jetstream.rebuilds());
+async fn rebuild(rebuilds: &Rebuilds) -> Result<(), Error> {
+    let storage = rebuilds.host.storage();
     run_blocking(|| storage.put_node_row(STAGED_ROW, &[1]))?;
     let group = loop {
-        prepare(jetstream).await?;
-        jetstream.meta().stage()?;
-        let group = open_group(jetstream, JoinMode::Existing).await?;
+        prepare(rebuilds).await?;
+        rebuilds.host.meta().stage()?;
+        let group = open_group(&rebuilds.host, JoinMode::Existing).await?;
         rebuilds.statuses.filling(META, &Subject::Meta);
         while !is_filled(&group) && !rebuilds.is_requested(META) {
             rebuilds.statuses.show_progress(&group, &Subject::Meta);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         match rebuilds.take_request(META) {
-            Some(cause) => losses::mark(jetstream, META, &cause).await?,
+            Some(cause) => losses::mark(rebuilds, META, &cause).await?,
             None => break group,
         }
     };
     // The synced write of the row covers the checkpoint, so no later start sees an older state.
     group.checkpoint().await?;
     run_blocking(|| storage.put_node_row(STAGED_ROW, &[]))?;
-    jetstream.meta().attach(group);
+    rebuilds.host.meta().attach(group);
     rebuilds.statuses.finish(META, &Subject::Meta);
     Ok(())
 }
 
 /// Waits until the replica has been emptied.
-async fn prepare(jetstream: &JetStream) -> Result<(), Error> {
-    let rebuilds = jetstream.rebuilds();
+async fn prepare(rebuilds: &Rebuilds) -> Result<(), Error> {
     rebuilds.statuses.announce(META, &Subject::Meta);
     let mut pause = RETRY_MIN;
     loop {
         // The replica is closed, so these requests are about the data that is discarded.
         rebuilds.take_request(META);
-        let mut peers: BTreeSet<NodeId> = jetstream.nodes().reachable().into_iter().collect();
-        jetstream.meta().read(|machine| peers.extend(machine.nodes().map(|node| node.id)));
-        match jetstream.groups().prepare_rebuild(META, &peers).await {
+        let mut peers: BTreeSet<NodeId> = rebuilds.host.nodes().reachable().into_iter().collect();
+        rebuilds.host.meta().read(|machine| peers.extend(machine.nodes().map(|node| node.id)));
+        match rebuilds.host.groups().prepare_rebuild(META, &peers).await {
             Ok(()) => return Ok(()),
             Err(RebuildError::Failed(error)) => return Err(error),
-            Err(blocked) => rebuilds.statuses.blocked(jetstream, META, &Subject::Meta, &blocked),
+            Err(blocked) => rebuilds.statuses.blocked(rebuilds, META, &Subject::Meta, &blocked),
         }
         tokio::time::sleep(pause).await;
         pause = (2 * pause).min(RETRY_MAX / 4);
     }
 }
 
-async fn open_group(jetstream: &JetStream, birth: JoinMode) -> Result<Group, Error> {
-    let machine = Box::new(Machine::new(Arc::clone(jetstream.meta())));
-    jetstream.groups().open(META, Sync::Always, machine, birth).await
+async fn open_group(server: &Server, birth: JoinMode) -> Result<Group, Error> {
+    let machine = Box::new(Machine::new(Arc::clone(server.meta())));
+    server.groups().open(META, Sync::Always, machine, birth).await
 }

@@ -19,7 +19,7 @@ pub(crate) mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use levee_protocol::ids::GroupId;
@@ -28,6 +28,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
 use self::status::Statuses;
+use crate::stream::StreamHost;
 
 /// How long a damaged leader tries to transfer its leadership before it leaves its followers to elect.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
@@ -39,7 +40,8 @@ pub(crate) const RETRY_MAX: Duration = Duration::from_secs(4);
 const SURVEYS_MAX: usize = 64;
 
 /// The rebuilds of this server.
-pub(crate) struct Rebuilds {
+pub struct Rebuilds {
+    host: Arc<StreamHost>,
     /// Requests that have not been acted on, and their causes.
     requests: Mutex<BTreeMap<GroupId, String>>,
     /// Streams of whose request the reconciler has not been told.
@@ -52,9 +54,10 @@ pub(crate) struct Rebuilds {
     set_aside: OnceLock<PathBuf>,
 }
 
-impl Default for Rebuilds {
-    fn default() -> Self {
-        Self {
+impl Rebuilds {
+    pub(crate) fn new(host: Arc<StreamHost>) -> Arc<Self> {
+        Arc::new(Self {
+            host,
             requests: Mutex::default(),
             unannounced: Mutex::default(),
             stream_requested: Notify::new(),
@@ -62,11 +65,9 @@ impl Default for Rebuilds {
             surveys: Semaphore::new(SURVEYS_MAX),
             statuses: Statuses::default(),
             set_aside: OnceLock::new(),
-        }
+        })
     }
-}
 
-impl Rebuilds {
     /// Waits for streams with new requests. Only the reconciler may call this. Cancel safe.
     pub(crate) async fn wait_for_streams(&self) -> BTreeSet<GroupId> {
         self.stream_requested.notified().await;

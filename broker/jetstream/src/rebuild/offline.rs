@@ -11,7 +11,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use prost::Message;
 
-use crate::JetStream;
+use crate::rebuild::Rebuilds;
 
 /// Short, because the client has already waited for a leader.
 const TIMEOUT: Duration = Duration::from_millis(300);
@@ -32,18 +32,19 @@ struct Question {
 }
 
 /// The error for a request to a leaderless stream, if a holder of the stream knows a lasting cause.
-pub(crate) async fn error(jetstream: &JetStream, account: &AccountName, stream: &str) -> Option<ApiError> {
-    let group = jetstream.directory().group(account, stream)?;
+pub(crate) async fn error(rebuilds: &Rebuilds, account: &AccountName, stream: &str) -> Option<ApiError> {
+    let group = rebuilds.host.directory().group(account, stream)?;
     let holders =
-        jetstream.meta().read(|machine| machine.stream_of_group(group).map(super::stream::holders))?;
+        rebuilds.host.meta().read(|machine| machine.stream_of_group(group).map(super::stream::holders))?;
     let ask = |node: NodeId| async move {
-        if node == jetstream.node() {
-            return jetstream.rebuilds().statuses.lasting_problem(group);
+        if node == rebuilds.host.node() {
+            return rebuilds.statuses.lasting_problem(group);
         }
-        if !jetstream.peers().supports(node, FeatureLevel::V2) {
+        if !rebuilds.host.peers().supports(node, FeatureLevel::V2) {
             return None;
         }
-        jetstream
+        rebuilds
+            .host
             .peers()
             .call(node, OfflineReasonRpc, Proto(Question { group: group.0 }), TIMEOUT)
             .await
@@ -53,10 +54,10 @@ pub(crate) async fn error(jetstream: &JetStream, account: &AccountName, stream: 
     Some(ApiError::stream_offline_because(reason))
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(OfflineReasonRpc, jetstream, answer);
+pub(crate) fn register_rpcs(rebuilds: &Arc<Rebuilds>) {
+    rebuilds.host.peers().serve(OfflineReasonRpc, rebuilds, answer);
 }
 
-async fn answer(jetstream: Arc<JetStream>, Proto(question): Proto<Question>) -> Option<String> {
-    jetstream.rebuilds().statuses.lasting_problem(GroupId(question.group))
+async fn answer(rebuilds: Arc<Rebuilds>, Proto(question): Proto<Question>) -> Option<String> {
+    rebuilds.statuses.lasting_problem(GroupId(question.group))
 }

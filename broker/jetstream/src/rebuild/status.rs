@@ -13,7 +13,7 @@ use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::JetStream;
+use crate::rebuild::Rebuilds;
 
 /// Interval between log lines about progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -93,12 +93,12 @@ impl Statuses {
     /// Records why a replica cannot be emptied yet, and logs each new reason.
     pub(super) fn blocked(
         &self,
-        jetstream: &JetStream,
+        rebuilds: &Rebuilds,
         group: GroupId,
         subject: &Subject,
         error: &RebuildError,
     ) {
-        let (obstacle, advice) = explain(jetstream, subject, error);
+        let (obstacle, advice) = explain(rebuilds, subject, error);
         let is_final = matches!((subject, error), (Subject::Stream { .. }, RebuildError::OnlyCopy));
         let is_new = self.update(group, |status| {
             (is_final || status.since.elapsed() >= PATIENCE)
@@ -203,20 +203,20 @@ impl Table {
 }
 
 /// The obstacle, and what the operator can do about it.
-fn explain(jetstream: &JetStream, subject: &Subject, error: &RebuildError) -> (Obstacle, String) {
-    let here = &jetstream.identity().name;
+fn explain(rebuilds: &Rebuilds, subject: &Subject, error: &RebuildError) -> (Obstacle, String) {
+    let here = &rebuilds.host.identity().name;
     let names = |nodes: &BTreeSet<NodeId>| {
         // The meta state may be what is lost, so connected servers are asked first.
-        let name = |node: &NodeId| match jetstream.peers().name(*node) {
+        let name = |node: &NodeId| match rebuilds.host.peers().name(*node) {
             Some(name) => name,
-            None if *node == jetstream.node() => here.clone(),
-            None => jetstream.nodes().name(*node),
+            None if *node == rebuilds.host.node() => here.clone(),
+            None => rebuilds.host.nodes().name(*node),
         };
         nodes.iter().map(name).collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>().join(", ")
     };
     let (reason, needs_operator, advice) = match (error, subject) {
         (RebuildError::OnlyCopy, Subject::Stream { name, .. }) => {
-            let store = jetstream.rebuilds().set_aside.get().map_or_else(
+            let store = rebuilds.set_aside.get().map_or_else(
                 || "this server's store directory (or the store in its set-aside directory, if it has one)".to_owned(),
                 |path| path.display().to_string(),
             );
@@ -246,7 +246,7 @@ fn explain(jetstream: &JetStream, subject: &Subject, error: &RebuildError) -> (O
             format!(
                 "the replicas on {} have lost data, and no other is known to hold every acknowledged write; see \
                  `levee recover`",
-                names(&nodes.iter().copied().chain([jetstream.node()]).collect())
+                names(&nodes.iter().copied().chain([rebuilds.host.node()]).collect())
             ),
             true,
             "Nothing was discarded. That command shows what may be lost, and continues from the best remaining replica"

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::NodeId;
 use levee_raft::{Error, RebuildError};
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::tasks;
 
 use super::status::Subject;
 use super::{POLL_INTERVAL, TRANSFER_TIMEOUT, is_filled, is_loss, losses};
-use crate::JetStream;
-use crate::stream::{Leader, Replica, run_blocking};
+use crate::nodes::Nodes;
+use crate::rebuild::Rebuilds;
+use crate::stream::{Leader, Replica, StreamHost};
 
 /// What the reconciler does after [`prepare`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -26,26 +28,28 @@ pub(crate) enum Next {
 }
 
 /// Acts on a request to rebuild the replica, and empties a lost replica if that is safe.
-pub(crate) async fn prepare(jetstream: &JetStream, assignment: &StreamAssignment) -> Result<Next, Error> {
-    let (group, rebuilds) = (assignment.group, jetstream.rebuilds());
+pub(crate) async fn prepare(rebuilds: &Rebuilds, assignment: &StreamAssignment) -> Result<Next, Error> {
+    let group = assignment.group;
     if let Some(cause) = rebuilds.take_request(group)
-        && !jetstream.groups().is_lost(group)?
+        && !rebuilds.host.groups().is_lost(group)?
     {
         // An only copy serves what it can, for as long as the store lets it.
-        if has_peers(jetstream, assignment) || run_blocking(|| jetstream.storage().loss(group))?.is_some() {
-            take_out_of_service(jetstream, assignment).await;
-            losses::mark(jetstream, group, &cause).await?;
+        if has_peers(&rebuilds.host, assignment)
+            || run_blocking(|| rebuilds.host.storage().loss(group))?.is_some()
+        {
+            take_out_of_service(&rebuilds.host, assignment).await;
+            losses::mark(rebuilds, group, &cause).await?;
         }
     }
-    if !jetstream.groups().is_lost(group)? {
-        return Ok(if jetstream.replica(group).is_some() { Next::Keep } else { Next::Open });
+    if !rebuilds.host.groups().is_lost(group)? {
+        return Ok(if rebuilds.host.replica(group).is_some() { Next::Keep } else { Next::Open });
     }
     let subject = Subject::of(assignment);
-    if has_peers(jetstream, assignment) {
+    if has_peers(&rebuilds.host, assignment) {
         rebuilds.statuses.announce(group, &subject);
     }
     let _permit = rebuilds.surveys.acquire().await;
-    match jetstream.groups().prepare_rebuild(group, &holders(assignment)).await {
+    match rebuilds.host.groups().prepare_rebuild(group, &holders(assignment)).await {
         Ok(()) => {
             // The replica was closed, so later requests were about the data that is now discarded.
             rebuilds.take_request(group);
@@ -54,23 +58,23 @@ pub(crate) async fn prepare(jetstream: &JetStream, assignment: &StreamAssignment
         }
         Err(RebuildError::Failed(error)) => Err(error),
         Err(blocked) => {
-            rebuilds.statuses.blocked(jetstream, group, &subject, &blocked);
+            rebuilds.statuses.blocked(rebuilds, group, &subject, &blocked);
             Ok(Next::Retry)
         }
     }
 }
 
 /// Requests a rebuild if the replica failed to open because it has lost state, and [`prepare`] would mark it.
-pub(crate) fn request_if_lost(jetstream: &JetStream, assignment: &StreamAssignment, error: &Error) {
+pub(crate) fn request_if_lost(rebuilds: &Rebuilds, assignment: &StreamAssignment, error: &Error) {
     let is_refused_by_store = matches!(error, Error::Storage(levee_storage::Error::Lost(_)));
-    if is_refused_by_store || (is_loss(error) && has_peers(jetstream, assignment)) {
-        jetstream.rebuilds().request(assignment.group, error.to_string());
+    if is_refused_by_store || (is_loss(error) && has_peers(&rebuilds.host, assignment)) {
+        rebuilds.request(assignment.group, error.to_string());
     }
 }
 
 /// Whether the stream has replicas on other servers.
-fn has_peers(jetstream: &JetStream, assignment: &StreamAssignment) -> bool {
-    holders(assignment).iter().any(|node| *node != jetstream.node())
+fn has_peers(nodes: &Nodes, assignment: &StreamAssignment) -> bool {
+    holders(assignment).iter().any(|node| *node != nodes.node())
 }
 
 /// The servers that may hold a replica.
@@ -80,38 +84,38 @@ pub(super) fn holders(assignment: &StreamAssignment) -> BTreeSet<NodeId> {
 }
 
 /// Transfers the leadership, so that no publish fails, and unregisters the replica.
-async fn take_out_of_service(jetstream: &JetStream, assignment: &StreamAssignment) {
-    let Some(replica) = jetstream.replica(assignment.group) else { return };
+async fn take_out_of_service(host: &StreamHost, assignment: &StreamAssignment) {
+    let Some(replica) = host.replica(assignment.group) else { return };
     let leads = replica.group().leadership().borrow().leading;
-    let successor = replica.group().successor(|node| jetstream.peers().is_connected(node));
+    let successor = replica.group().successor(|node| host.peers().is_connected(node));
     if let Some(to) = successor.filter(|_| leads) {
         let _ = tokio::time::timeout(TRANSFER_TIMEOUT, replica.transfer_leadership(to)).await;
     }
-    jetstream.replicas().remove(&replica, Leader::leadership_lost);
+    host.replicas().remove(&replica, Leader::leadership_lost);
     let raft_term = replica.group().leadership().borrow().raft_term;
-    if jetstream.directory().leader(assignment.group) == Some(jetstream.node()) {
-        jetstream.directory().leaderless(assignment.group, raft_term, jetstream.node());
+    if host.directory().leader(assignment.group) == Some(host.node()) {
+        host.directory().leaderless(assignment.group, raft_term, host.node());
     }
 }
 
 /// Reports the progress of a replica that was just opened, if it is being rebuilt.
-pub(crate) fn follow_progress(jetstream: &Arc<JetStream>, replica: &Arc<Replica>) {
+pub(crate) fn follow_progress(rebuilds: &Arc<Rebuilds>, replica: &Arc<Replica>) {
     let (id, subject) = (replica.group_id(), Subject::of(&replica.assignment()));
-    if jetstream.rebuilds().problem(id).is_none() {
+    if rebuilds.problem(id).is_none() {
         return;
     }
-    let (jetstream, replica) = (Arc::downgrade(jetstream), Arc::downgrade(replica));
+    let (rebuilds, replica) = (Arc::downgrade(rebuilds), Arc::downgrade(replica));
     tasks::spawn("progress of a rebuild", async move {
-        while let Some((jetstream, replica)) = jetstream.upgrade().zip(replica.upgrade()) {
-            if !jetstream.replica(id).is_some_and(|open| Arc::ptr_eq(&open, &replica)) {
+        while let Some((rebuilds, replica)) = rebuilds.upgrade().zip(replica.upgrade()) {
+            if !rebuilds.host.replica(id).is_some_and(|open| Arc::ptr_eq(&open, &replica)) {
                 return;
             }
-            let statuses = &jetstream.rebuilds().statuses;
+            let statuses = &rebuilds.statuses;
             if is_filled(replica.group()) {
                 return statuses.finish(id, &subject);
             }
             statuses.show_progress(replica.group(), &subject);
-            drop((jetstream, replica));
+            drop((rebuilds, replica));
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     });

@@ -10,10 +10,12 @@ use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::ids::NodeId;
 use levee_raft::GrpcTransport;
 use levee_runtime::{clock, tasks};
+use levee_storage::Storage;
 use serde::{Deserialize, Serialize};
 
-use crate::JetStream;
-use crate::meta::membership::Leaving;
+use crate::membership::Leaving;
+use crate::recovery::Recovery;
+use crate::server::Server;
 
 /// Persisted: never change.
 const ROW: &str = "recovery";
@@ -50,37 +52,34 @@ pub(super) struct FenceRequest {
     pub(super) record: Record,
 }
 
-pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(FenceRpc, jetstream, |jetstream, Json(request)| async move {
-        let fenced = tokio::task::spawn_blocking(move || fence(&jetstream, request)).await;
+pub(super) fn register_rpcs(recovery: &Arc<Recovery>) {
+    recovery.host.peers().serve(FenceRpc, recovery, |recovery, Json(request)| async move {
+        let fenced = tokio::task::spawn_blocking(move || fence(&recovery, request)).await;
         Json(fenced.unwrap_or_else(|error| Err(error.to_string())))
     });
 }
 
 /// Blocks until the change is synced.
-fn fence(
-    jetstream: &JetStream,
-    FenceRequest { expected_uid, mut record }: FenceRequest,
-) -> Result<(), String> {
-    let (nodes, recovery) = (jetstream.nodes(), jetstream.recovery());
+fn fence(recovery: &Recovery, FenceRequest { expected_uid, mut record }: FenceRequest) -> Result<(), String> {
+    let nodes = recovery.host.nodes();
     let _fencing = recovery.fencing.lock();
     if nodes.cluster_uid().as_ref() != Some(&expected_uid) {
         return Err("it takes part in another recovery".to_owned());
     }
-    if let Some(interrupted) = load(jetstream)?.filter(|earlier| !earlier.is_finished) {
+    if let Some(interrupted) = load(recovery.host.storage())?.filter(|earlier| !earlier.is_finished) {
         record.lost.extend(interrupted.lost);
     }
     // First, so that a node with the new uid always knows the survivors that may still have the old one.
     let row = serde_json::to_vec(&record).expect("plain data encodes");
-    jetstream.storage().put_node_row(ROW, &row).map_err(|error| error.to_string())?;
+    recovery.host.storage().put_node_row(ROW, &row).map_err(|error| error.to_string())?;
     if record.is_finished {
-        jetstream.peers().set_survivors(&BTreeSet::new());
+        recovery.host.peers().set_survivors(&BTreeSet::new());
         return Ok(());
     }
-    jetstream.peers().set_survivors(&record.survivors);
+    recovery.host.peers().set_survivors(&record.survivors);
     nodes.bootstrap.rebind(&record.uid).map_err(|error| error.to_string())?;
     nodes.advertise_membership();
-    jetstream.peers().disconnect_other_clusters();
+    recovery.host.peers().disconnect_other_clusters();
     tracing::warn!("the cluster is being recovered without {:?}; its id is now {}", record.lost, record.uid);
     if let Some(transport) = recovery.transport.get() {
         transport.change_cluster_uid(record.uid, record.survivors);
@@ -89,33 +88,33 @@ fn fence(
 }
 
 /// Called at the start, before any peer connects.
-pub fn resume_fence(jetstream: &JetStream, transport: &Arc<GrpcTransport>) {
-    jetstream.recovery().transport.get_or_init(|| Arc::clone(transport));
-    match load(jetstream) {
+pub fn resume_fence(recovery: &Recovery, transport: &Arc<GrpcTransport>) {
+    recovery.transport.get_or_init(|| Arc::clone(transport));
+    match load(recovery.host.storage()) {
         Ok(Some(record)) if !record.is_finished => {
             tracing::warn!(
                 "a recovery from a lost quorum was interrupted; run `levee recover` again to complete it"
             );
-            jetstream.peers().set_survivors(&record.survivors);
+            recovery.host.peers().set_survivors(&record.survivors);
         }
         Ok(_) => {}
         Err(reason) => tracing::error!("{reason}"),
     }
 }
 
-pub(super) fn is_unfinished(jetstream: &JetStream) -> Result<bool, String> {
-    Ok(load(jetstream)?.is_some_and(|record| !record.is_finished))
+pub(super) fn is_unfinished(server: &Server) -> Result<bool, String> {
+    Ok(load(server.storage())?.is_some_and(|record| !record.is_finished))
 }
 
 /// Whether the latest recovery removed a server of this name.
-pub fn was_lost(jetstream: &JetStream, name: &str) -> bool {
-    matches!(load(jetstream), Ok(Some(record)) if record.lost.contains(name))
+pub fn was_lost(server: &Server, name: &str) -> bool {
+    matches!(load(server.storage()), Ok(Some(record)) if record.lost.contains(name))
 }
 
-fn load(jetstream: &JetStream) -> Result<Option<Record>, String> {
+fn load(storage: &Storage) -> Result<Option<Record>, String> {
     let unreadable =
         |error: &dyn std::error::Error| format!("the record of the last recovery can't be read: {error}");
-    let row = jetstream.storage().node_row(ROW).map_err(|error| unreadable(&error))?;
+    let row = storage.node_row(ROW).map_err(|error| unreadable(&error))?;
     row.map(|row| serde_json::from_slice(&row)).transpose().map_err(|error| unreadable(&error))
 }
 
@@ -123,16 +122,16 @@ fn load(jetstream: &JetStream) -> Result<Option<Record>, String> {
 /// form a quorum, and acknowledge messages that the recovered cluster never sees.
 ///
 /// A cluster that has been working all along keeps running, so that a mistaken recovery of a minority does not end it.
-pub async fn stop_when_left_behind(jetstream: Arc<JetStream>, leaving: Arc<Leaving>, stop: tasks::Stop) {
+pub async fn stop_when_left_behind(recovery: Arc<Recovery>, leaving: Arc<Leaving>, stop: tasks::Stop) {
     let (mut serving_since, mut led_at) = (clock::monotonic(), clock::monotonic());
     let mut is_reported = false;
     loop {
         let is_left_behind =
-            tokio::time::timeout(POLL_INTERVAL, jetstream.peers().wait_until_left_behind()).await.is_ok();
+            tokio::time::timeout(POLL_INTERVAL, recovery.host.peers().wait_until_left_behind()).await.is_ok();
         if led_at.elapsed() > GAP_MAX {
             serving_since = clock::monotonic();
         }
-        if jetstream.meta().group().is_some_and(|group| group.leader_seen().is_some()) {
+        if recovery.host.meta().group().is_some_and(|group| group.leader_seen().is_some()) {
             led_at = clock::monotonic();
         }
         if is_left_behind && serving_since.elapsed() < SERVING_MIN {

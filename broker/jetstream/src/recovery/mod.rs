@@ -27,13 +27,15 @@ use tokio::time::Instant;
 
 pub use self::fence::{resume_fence, stop_when_left_behind, was_lost};
 use self::plan::Survivors;
-use crate::JetStream;
+use crate::server::Server;
+use crate::stream::StreamHost;
 
 /// How long a plan waits for the survivors. Clients wait five seconds.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// This node's part in recoveries.
-pub(crate) struct Recovery {
+pub struct Recovery {
+    host: Arc<StreamHost>,
     started: Instant,
     status: Mutex<RecoveryStatus>,
     transport: OnceLock<Arc<GrpcTransport>>,
@@ -41,18 +43,17 @@ pub(crate) struct Recovery {
     fencing: Mutex<()>,
 }
 
-impl Default for Recovery {
-    fn default() -> Self {
-        Self {
+impl Recovery {
+    pub(crate) fn new(host: Arc<StreamHost>) -> Arc<Self> {
+        Arc::new(Self {
+            host,
             started: clock::monotonic(),
             status: Mutex::default(),
             transport: OnceLock::new(),
             fencing: Mutex::default(),
-        }
+        })
     }
-}
 
-impl Recovery {
     /// The latest recovery that this node has coordinated.
     pub(crate) fn status(&self) -> RecoveryStatus {
         self.status.lock().clone()
@@ -63,10 +64,10 @@ impl Recovery {
     }
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    survey::register_rpcs(jetstream);
-    fence::register_rpcs(jetstream);
-    steps::register_rpcs(jetstream);
+pub(crate) fn register_rpcs(recovery: &Arc<Recovery>) {
+    survey::register_rpcs(recovery);
+    fence::register_rpcs(recovery);
+    steps::register_rpcs(recovery);
 }
 
 /// A recovery that is needed and possible.
@@ -76,32 +77,29 @@ pub(crate) struct Prepared {
 }
 
 /// Surveys the connected nodes. The error says why there is nothing to recover, or why it can't be done now.
-pub(crate) async fn prepare(jetstream: &JetStream) -> Result<Prepared, String> {
-    if jetstream.nodes().cluster_uid().is_none() {
+pub(crate) async fn prepare(server: &Server) -> Result<Prepared, String> {
+    if server.nodes().cluster_uid().is_none() {
         return Err("this server has not joined a cluster; connect to a server that has".to_owned());
     }
-    let survivors = survey::collect(jetstream, &survey::connected(jetstream), PLAN_TIMEOUT).await?;
+    let survivors = survey::collect(server, &survey::connected(server), PLAN_TIMEOUT).await?;
     let plan = survivors.plan()?;
-    survey::check_builds(jetstream)?;
+    survey::check_builds(server)?;
     Ok(Prepared { plan, survivors })
 }
 
 /// Runs the recovery in the background, so that it does not depend on the operator's connection.
-pub(crate) fn start(
-    jetstream: &Arc<JetStream>,
-    Prepared { plan, survivors }: Prepared,
-) -> Result<(), String> {
-    let mut status = jetstream.recovery().status.lock();
+pub(crate) fn start(recovery: &Arc<Recovery>, Prepared { plan, survivors }: Prepared) -> Result<(), String> {
+    let mut status = recovery.status.lock();
     if matches!(*status, RecoveryStatus::Running { .. }) {
         return Err("a recovery is running on this server".to_owned());
     }
     *status = RecoveryStatus::Running { step: "starting".to_owned() };
     drop(status);
     let lost = plan.servers.into_iter().filter(|server| !server.survives).map(|server| server.name);
-    let (jetstream, lost) = (Arc::clone(jetstream), lost.collect::<BTreeSet<_>>());
+    let (recovery, lost) = (Arc::clone(recovery), lost.collect::<BTreeSet<_>>());
     tracing::warn!("recovering from a lost quorum on request; servers to remove: {lost:?}");
     tasks::spawn("recover from a lost quorum", async move {
-        let status = match steps::run(&jetstream, &survivors, lost).await {
+        let status = match steps::run(&recovery, &survivors, lost).await {
             Ok(()) => {
                 tracing::info!("the cluster has recovered from its lost quorum");
                 RecoveryStatus::Done
@@ -111,7 +109,7 @@ pub(crate) fn start(
                 RecoveryStatus::Failed { reason }
             }
         };
-        *jetstream.recovery().status.lock() = status;
+        *recovery.status.lock() = status;
     });
     Ok(())
 }

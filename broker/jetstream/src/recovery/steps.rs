@@ -19,7 +19,8 @@ use serde::{Deserialize, Serialize};
 use super::fence::{FenceRequest, FenceRpc, Record};
 use super::plan::{Survivors, Verdict};
 use super::survey;
-use crate::JetStream;
+use crate::recovery::Recovery;
+use crate::server::Server;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a step waits without progress.
@@ -58,27 +59,26 @@ struct RemoveRequest {
     holders: BTreeMap<GroupId, Vec<NodeId>>,
 }
 
-pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    let peers = jetstream.peers();
-    peers.serve(ForceRpc, jetstream, |jetstream, Json(request)| async move {
-        Json(force(&jetstream, request).await)
+pub(super) fn register_rpcs(recovery: &Arc<Recovery>) {
+    let peers = recovery.host.peers();
+    peers.serve(ForceRpc, recovery, |recovery, Json(request)| async move {
+        Json(force(&recovery.host, request).await)
     });
-    peers.serve(RemoveRpc, jetstream, |jetstream, Json(request)| async move {
-        Json(remove(&jetstream, request).await)
+    peers.serve(RemoveRpc, recovery, |recovery, Json(request)| async move {
+        Json(remove(&recovery.host, request).await)
     });
 }
 
 /// The error says which step failed.
 pub(super) async fn run(
-    jetstream: &JetStream,
+    recovery: &Recovery,
     planned: &Survivors,
     lost: BTreeSet<String>,
 ) -> Result<(), String> {
     let survivors = planned.nodes();
     let uid = next_uid(planned.0.values().map(|survey| survey.uid.as_str()), &survivors);
     let coordinator =
-        Coordinator { jetstream, planned, record: Record { uid, survivors, lost, is_finished: false } };
-    let recovery = jetstream.recovery();
+        Coordinator { recovery, planned, record: Record { uid, survivors, lost, is_finished: false } };
 
     recovery.report("locking out the lost servers");
     // In the order of their ids, so that the second of two concurrent recoveries fails at the first survivor.
@@ -118,7 +118,7 @@ fn unsettled(current: &Survivors) -> usize {
 }
 
 struct Coordinator<'a> {
-    jetstream: &'a JetStream,
+    recovery: &'a Recovery,
     planned: &'a Survivors,
     record: Record,
 }
@@ -139,7 +139,7 @@ impl Coordinator<'_> {
                 self.call(*source, ForceRpc, Json(request)).await?;
                 done += groups.len();
                 if total > FORCED_TOGETHER {
-                    self.jetstream.recovery().report(format!("electing stream leaders: {done} of {total}"));
+                    self.recovery.report(format!("electing stream leaders: {done} of {total}"));
                 }
             }
         }
@@ -175,28 +175,28 @@ impl Coordinator<'_> {
     }
 
     async fn survey(&self) -> Result<Survivors, String> {
-        survey::collect(self.jetstream, &self.record.survivors, CALL_TIMEOUT).await
+        survey::collect(&self.recovery.host, &self.record.survivors, CALL_TIMEOUT).await
     }
 
     async fn call<R>(&self, node: NodeId, rpc: R, request: R::Request) -> Result<(), String>
     where
         R: Rpc<Response = Json<Result<(), String>>>,
     {
-        let response = self.jetstream.peers().call(node, rpc, request, CALL_TIMEOUT).await;
+        let response = self.recovery.host.peers().call(node, rpc, request, CALL_TIMEOUT).await;
         let done = response.map_err(|error| error.to_string()).and_then(|Json(done)| done);
         done.map_err(|reason| format!("server {}: {reason}", self.planned.0[&node].name))
     }
 }
 
-async fn force(jetstream: &JetStream, ForceRequest { uid, groups }: ForceRequest) -> Result<(), String> {
-    if jetstream.nodes().cluster_uid() != Some(uid) {
+async fn force(server: &Server, ForceRequest { uid, groups }: ForceRequest) -> Result<(), String> {
+    if server.nodes().cluster_uid() != Some(uid) {
         return Err("it takes part in another recovery".to_owned());
     }
     let force = |(id, raft_term): (GroupId, u64)| async move {
         // A stream may have been deleted since the survey.
-        let Some(group) = jetstream.groups().group(id) else { return Ok(()) };
+        let Some(group) = server.groups().group(id) else { return Ok(()) };
         group.force_leadership(raft_term).await.map_err(|error| error.to_string())?;
-        let what = jetstream
+        let what = server
             .directory()
             .name(id)
             .map_or_else(|| "the meta group".to_owned(), |name| format!("stream '{name}'"));
@@ -206,11 +206,8 @@ async fn force(jetstream: &JetStream, ForceRequest { uid, groups }: ForceRequest
     try_join_all(groups.into_iter().map(force)).await.map(drop)
 }
 
-async fn remove(
-    jetstream: &JetStream,
-    RemoveRequest { survivors, holders }: RemoveRequest,
-) -> Result<(), String> {
-    let meta = jetstream.meta();
+async fn remove(server: &Server, RemoveRequest { survivors, holders }: RemoveRequest) -> Result<(), String> {
+    let meta = server.meta();
     let (level, mut lost) = meta.read(|machine| {
         let mut nodes: BTreeSet<NodeId> = machine.nodes().map(|node| node.id).collect();
         // Nodes that were removed earlier may still be assigned replicas.
@@ -222,10 +219,10 @@ async fn remove(
         (machine.level(), nodes)
     });
     // A connected node that is not a survivor has joined since the meta group has a leader again.
-    lost.retain(|node| !survivors.contains(node) && !jetstream.nodes().is_connected(*node));
+    lost.retain(|node| !survivors.contains(node) && !server.nodes().is_connected(*node));
     let raise = (level < FeatureLevel::V2).then_some(MetaCommand::RaiseLevel { level: FeatureLevel::V2 });
     let recover =
-        MetaCommand::Recover { now: jetstream.clock().now(), lost: lost.into_iter().collect(), holders };
+        MetaCommand::Recover { now: server.clock().now(), lost: lost.into_iter().collect(), holders };
     for command in raise.into_iter().chain([recover]) {
         meta.propose(&command)
             .await

@@ -15,8 +15,10 @@ use serde::{Deserialize, Serialize};
 
 use super::fence;
 use super::plan::Survivors;
-use crate::JetStream;
 use crate::meta::bootstrap::MembershipAdvert;
+use crate::nodes::Nodes;
+use crate::recovery::Recovery;
+use crate::server::Server;
 use crate::stream::Replica;
 
 /// For this long after a node's start, a stored replica that is not open counts as opening. Later it counts as lost.
@@ -73,23 +75,23 @@ impl Rpc for SurveyRpc {
     type Response = Json<Result<Survey, String>>;
 }
 
-pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(SurveyRpc, jetstream, |jetstream, ()| async move {
-        let surveyed = tokio::task::spawn_blocking(move || survey(&jetstream)).await;
+pub(super) fn register_rpcs(recovery: &Arc<Recovery>) {
+    recovery.host.peers().serve(SurveyRpc, recovery, |recovery, ()| async move {
+        let surveyed = tokio::task::spawn_blocking(move || survey(&recovery)).await;
         Json(surveyed.unwrap_or_else(|error| Err(error.to_string())))
     });
 }
 
 /// This node, and the connected nodes whose store belongs to the cluster.
-pub(super) fn connected(jetstream: &JetStream) -> BTreeSet<NodeId> {
+pub(super) fn connected(nodes: &Nodes) -> BTreeSet<NodeId> {
     let is_bound = |meta: &[u8]| MembershipAdvert::decode(meta).is_some_and(|advert| advert.uid.is_some());
-    let peers = jetstream.peers().peers().into_iter().filter(|peer| peer.jetstream && is_bound(&peer.meta));
-    peers.map(|peer| peer.node).chain([jetstream.node()]).collect()
+    let peers = nodes.peers().peers().into_iter().filter(|peer| peer.jetstream && is_bound(&peer.meta));
+    peers.map(|peer| peer.node).chain([nodes.node()]).collect()
 }
 
 /// A recovery raises the feature level, which every connected server has to support.
-pub(super) fn check_builds(jetstream: &JetStream) -> Result<(), String> {
-    let peers = jetstream.peers();
+pub(super) fn check_builds(nodes: &Nodes) -> Result<(), String> {
+    let peers = nodes.peers();
     let old = peers.peers().into_iter().find(|peer| !peers.supports(peer.node, FeatureLevel::V2));
     old.map_or(Ok(()), |peer| Err(needs_upgrade(&peer.name)))
 }
@@ -100,16 +102,16 @@ fn needs_upgrade(server: &str) -> String {
 
 /// Fails unless all `nodes` respond.
 pub(super) async fn collect(
-    jetstream: &JetStream,
+    server: &Server,
     nodes: &BTreeSet<NodeId>,
     timeout: Duration,
 ) -> Result<Survivors, String> {
     let ask = |node: NodeId| async move {
-        let name = || jetstream.peers().name(node).unwrap_or_else(|| jetstream.nodes().name(node));
-        if !jetstream.peers().supports(node, FeatureLevel::V2) {
+        let name = || server.peers().name(node).unwrap_or_else(|| server.nodes().name(node));
+        if !server.peers().supports(node, FeatureLevel::V2) {
             return Err(needs_upgrade(&name()));
         }
-        let response = jetstream.peers().call(node, SurveyRpc, (), timeout).await;
+        let response = server.peers().call(node, SurveyRpc, (), timeout).await;
         let survey = response.map_err(|error| error.to_string()).and_then(|Json(survey)| survey);
         survey
             .map(|survey| (node, survey))
@@ -119,15 +121,14 @@ pub(super) async fn collect(
 }
 
 /// Blocks on the store and on the streams' locks.
-fn survey(jetstream: &JetStream) -> Result<Survey, String> {
-    let recovery = jetstream.recovery();
-    let groups = jetstream.groups.get().ok_or("it is starting")?;
+fn survey(recovery: &Recovery) -> Result<Survey, String> {
+    let groups = recovery.host.groups_if_attached().ok_or("it is starting")?;
     let mut survey = Survey {
-        name: jetstream.identity().name.clone(),
-        uid: jetstream.nodes().cluster_uid().unwrap_or_default(),
-        connected: connected(jetstream),
+        name: recovery.host.identity().name.clone(),
+        uid: recovery.host.nodes().cluster_uid().unwrap_or_default(),
+        connected: connected(&recovery.host),
         is_coordinating: matches!(recovery.status(), RecoveryStatus::Running { .. }),
-        is_unfinished: fence::is_unfinished(jetstream)?,
+        is_unfinished: fence::is_unfinished(&recovery.host)?,
         is_starting: recovery.started.elapsed() < OPENING_TIME,
         ..Survey::default()
     };
@@ -135,8 +136,8 @@ fn survey(jetstream: &JetStream) -> Result<Survey, String> {
         survey.replicas.insert(GroupId::META, state_of(&meta));
     }
     // A meta replica that is being rebuilt is open before it is attached, and its state is not in use until then.
-    survey.meta_applied = jetstream.meta().group().map_or(0, Group::applied_next);
-    jetstream.meta().read(|machine| {
+    survey.meta_applied = recovery.host.meta().group().map_or(0, Group::applied_next);
+    recovery.host.meta().read(|machine| {
         survey.level = machine.level();
         survey.members = machine.nodes().map(|node| (node.id, node.name.clone())).collect();
         for stream in machine.all_streams() {
@@ -146,7 +147,7 @@ fn survey(jetstream: &JetStream) -> Result<Survey, String> {
                 .insert(stream.group, ListedStream { account, name, replicas: stream.replicas.len() });
         }
     });
-    for replica in jetstream.replicas().all() {
+    for replica in recovery.host.replicas().all() {
         let state = ReplicaState { contents: contents_of(&replica), ..state_of(replica.group()) };
         survey.replicas.insert(replica.group_id(), state);
     }
@@ -154,7 +155,7 @@ fn survey(jetstream: &JetStream) -> Result<Survey, String> {
         let is_known = **group == GroupId::META || survey.streams.contains_key(*group);
         is_known && !survey.replicas.contains_key(*group) && !groups.is_lost(**group).unwrap_or(false)
     };
-    let stored = jetstream.storage().groups().map_err(|error| error.to_string())?;
+    let stored = recovery.host.storage().groups().map_err(|error| error.to_string())?;
     survey.unopened = stored.iter().filter(is_unopened).count();
     Ok(survey)
 }

@@ -15,17 +15,16 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::subject::is_valid_literal;
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_router::local_client::{LocalClient, LocalSubscription, Received, SubscribeHandle};
-use levee_router::{ClientInfo, Inbound, InboundItem, MessageRef, Sink};
+use levee_router::{ClientInfo, Inbound, InboundItem, MessageRef, Sink, no_responders};
 use levee_runtime::{clock, nuid};
 use tokio::sync::mpsc;
 
 use crate::JetStream;
 use crate::proxy::requests::decode_client;
-use crate::remote_api::frame::{self, Decoder, Frame, Kind, PIECE_BYTES};
 use crate::remote_api::outgoing::SUBSCRIPTIONS_MAX;
 use crate::remote_api::subject::Purpose;
+use crate::remote_request::frame::{self, Decoder, Frame, Kind, PIECE_BYTES};
 use crate::resources::export;
-use crate::stream::no_responders::no_responders;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const INBOX_TOKEN_CHARS: usize = 22;

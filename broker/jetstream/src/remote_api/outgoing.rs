@@ -13,20 +13,21 @@ use levee_cluster::site::{Channel, ChannelReceiver, ChannelSender, Links, Servic
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
-use levee_router::{AccountTable, ClientInfo, Inbound, InboundItem, MessageRef, RouteBatch, Router};
+use levee_router::{
+    AccountTable, ClientInfo, Inbound, InboundItem, MessageRef, RouteBatch, Router, no_responders,
+};
 use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::proxy::requests::encode_client;
-use crate::remote_api::frame::{self, Decoder, Frame, Kind};
 use crate::remote_api::in_flight::InFlight;
 use crate::remote_api::interest::Changes;
 use crate::remote_api::push::{Pushes, Target};
 use crate::remote_api::subject::{self, Purpose, Remote};
-use crate::remote_api::{CLOSED, link_error};
-use crate::stream::no_responders::no_responders;
+use crate::remote_request::frame::{self, Decoder, Frame, Kind};
+use crate::remote_request::{CLOSED, link_error};
 
 /// Requests that await a response. Further ones are refused.
 const IN_FLIGHT_MAX: usize = 65_536;

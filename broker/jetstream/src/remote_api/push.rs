@@ -14,8 +14,8 @@ use levee_router::{AccountTable, MessageRef};
 use serde::Deserialize;
 use tokio::time::Instant;
 
-use crate::remote_api::frame::{self, Kind};
 use crate::remote_api::interest::{Changes, Watch};
+use crate::remote_request::frame::{self, Kind};
 
 /// How long after a consumer's description a client may subscribe to its deliver subject.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);

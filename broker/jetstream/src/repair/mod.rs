@@ -10,20 +10,20 @@ use levee_protocol::ids::GroupId;
 use levee_raft::{RepairEvent, RepairOutcome};
 use levee_storage::Item;
 
-use crate::JetStream;
+use crate::server::Server;
 
 /// Logs the progress of this node's repairs from now on.
-pub(crate) fn log_events(jetstream: &Arc<JetStream>) {
-    let weak = Arc::downgrade(jetstream);
-    jetstream.groups().on_repair(Box::new(move |event| {
-        if let Some(jetstream) = weak.upgrade() {
-            log(&jetstream, event);
+pub(crate) fn log_events(server: &Arc<Server>) {
+    let weak = Arc::downgrade(server);
+    server.groups().on_repair(Box::new(move |event| {
+        if let Some(server) = weak.upgrade() {
+            log(&server, event);
         }
     }));
 }
 
-fn log(jetstream: &JetStream, event: &RepairEvent) {
-    let name = jetstream.meta().read(|meta| Some(meta.stream_of_group(event.group)?.config.name.clone()));
+fn log(server: &Server, event: &RepairEvent) {
+    let name = server.meta().read(|meta| Some(meta.stream_of_group(event.group)?.config.name.clone()));
     let owner = match &name {
         Some(name) => format!("stream '{name}'"),
         None if event.group == GroupId::META => "the meta group".to_owned(),
@@ -32,18 +32,18 @@ fn log(jetstream: &JetStream, event: &RepairEvent) {
     let what = describe(event);
     match &event.outcome {
         RepairOutcome::Found => tracing::warn!("{owner}: found corruption in {what}"),
-        RepairOutcome::Repaired(node) if *node == jetstream.node() => {
+        RepairOutcome::Repaired(node) if *node == server.node() => {
             tracing::info!("{owner}: repaired {what} from a copy that this server still had open or cached");
         }
         RepairOutcome::Repaired(node) => {
-            tracing::info!("{owner}: repaired {what} from server {}", jetstream.nodes().name(*node));
+            tracing::info!("{owner}: repaired {what} from server {}", server.nodes().name(*node));
         }
         RepairOutcome::Purged => tracing::info!("{owner}: dropped {what}, which held no live message"),
         RepairOutcome::Waiting(nodes) if nodes.is_empty() => {
             tracing::info!("{owner}: the repair of {what} waits for this replica to catch up");
         }
         RepairOutcome::Waiting(nodes) => {
-            let names: Vec<String> = nodes.iter().map(|node| jetstream.nodes().name(*node)).collect();
+            let names: Vec<String> = nodes.iter().map(|node| server.nodes().name(*node)).collect();
             tracing::warn!("{owner}: the repair of {what} waits for a response from {}", names.join(", "));
         }
         RepairOutcome::NoGoodCopy => match name.filter(|_| !event.sequences().is_empty()) {

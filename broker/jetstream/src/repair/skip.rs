@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use levee_broker_core::stream::Reply;
+use levee_cluster::Peers;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::api::ApiError;
@@ -16,10 +17,12 @@ use levee_protocol::api::skip::{SeqRange, SkipResponse, name_sequences};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId, Seq};
+use levee_runtime::blocking::run_blocking;
 use levee_storage::{Finding, RepairState};
 
-use crate::JetStream;
-use crate::stream::run_blocking;
+use crate::nodes::Nodes;
+use crate::server::Server;
+use crate::stream::StreamHost;
 use crate::stream::skips::SkipsBeforeEntries;
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -27,11 +30,11 @@ const SKIP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Lists the lost messages of a stream, and removes them if `confirmed` covers them all.
 pub(crate) async fn skip(
-    jetstream: &JetStream,
+    nodes: &Nodes,
     stream: &StreamAssignment,
     confirmed: &[SeqRange],
 ) -> Result<SkipResponse, ApiError> {
-    let plan = plan(jetstream, stream).await?;
+    let plan = plan(nodes.peers(), stream).await?;
     let stopped = plan.stopped_at.is_some();
     let mut response = SkipResponse { lost: ranges(&plan.lost), stopped, skipped: false };
     if confirmed.is_empty() || response.lost.is_empty() {
@@ -48,13 +51,11 @@ pub(crate) async fn skip(
         return Err(ApiError::skip_refused(format!("more is lost than was confirmed: {lost}")));
     }
     let order = Order { group: stream.group.0, lost: plan.lost, before: plan.stopped_at };
-    let calls = plan
-        .nodes
-        .iter()
-        .map(|node| jetstream.peers().call(*node, SkipRpc, Proto(order.clone()), SKIP_TIMEOUT));
+    let calls =
+        plan.nodes.iter().map(|node| nodes.peers().call(*node, SkipRpc, Proto(order.clone()), SKIP_TIMEOUT));
     for (node, result) in plan.nodes.iter().zip(join_all(calls).await) {
         if !matches!(result, Ok(true)) {
-            let name = jetstream.nodes().name(*node);
+            let name = nodes.name(*node);
             return Err(ApiError::skip_refused(format!(
                 "server {name} has not confirmed the removal; check again"
             )));
@@ -71,9 +72,8 @@ struct Plan {
     nodes: Vec<NodeId>,
 }
 
-async fn plan(jetstream: &JetStream, stream: &StreamAssignment) -> Result<Plan, ApiError> {
-    let query =
-        |node: &NodeId| jetstream.peers().call(*node, StatusRpc, Proto(stream.group.0), STATUS_TIMEOUT);
+async fn plan(peers: &Peers, stream: &StreamAssignment) -> Result<Plan, ApiError> {
+    let query = |node: &NodeId| peers.call(*node, StatusRpc, Proto(stream.group.0), STATUS_TIMEOUT);
     let responses = stream.replicas.iter().copied().zip(join_all(stream.replicas.iter().map(query)).await);
     let mut statuses: Vec<(NodeId, Status)> =
         responses.filter_map(|(node, response)| Some((node, response.ok()?.0))).collect();
@@ -169,15 +169,15 @@ fn ranges<R: From<(Seq, Seq)>>(ranges: &[Range]) -> Vec<R> {
     ranges.iter().map(|range| R::from((Seq(range.first), Seq(range.last)))).collect()
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(StatusRpc, jetstream, handle_status);
-    jetstream.peers().serve(SkipRpc, jetstream, handle_skip);
+pub(crate) fn register_rpcs(host: &Arc<StreamHost>) {
+    host.peers().serve(StatusRpc, host, handle_status);
+    host.peers().serve(SkipRpc, host, handle_skip);
 }
 
-async fn handle_status(jetstream: Arc<JetStream>, Proto(group): Proto<u64>) -> Proto<Status> {
+async fn handle_status(host: Arc<StreamHost>, Proto(group): Proto<u64>) -> Proto<Status> {
     let group = GroupId(group);
-    let mut findings = jetstream.storage().findings(group);
-    let led = jetstream.local_leader(group);
+    let mut findings = host.storage().findings(group);
+    let led = host.local_leader(group);
     if let Some(led) = &led {
         // The store drops the findings of removed messages only after the next checkpoint.
         led.replica.read(|machine, _| {
@@ -197,20 +197,19 @@ async fn handle_status(jetstream: Arc<JetStream>, Proto(group): Proto<u64>) -> P
         is_repairing: others.iter().any(is_open),
         has_lost_state: lost.iter().any(|finding| finding.sequences.is_none()),
         is_leader: led.is_some(),
-        stopped_at: jetstream.storage().stopped_at(group).filter(|_| led.is_none()),
+        stopped_at: host.storage().stopped_at(group).filter(|_| led.is_none()),
     })
 }
 
-async fn handle_skip(jetstream: Arc<JetStream>, Proto(order): Proto<Order>) -> bool {
+async fn handle_skip(host: Arc<StreamHost>, Proto(order): Proto<Order>) -> bool {
     let (group, lost): (_, Vec<(Seq, Seq)>) = (GroupId(order.group), ranges(&order.lost));
-    let Some(name) = jetstream.meta().read(|meta| Some(meta.stream_of_group(group)?.config.name.clone()))
-    else {
+    let Some(name) = host.meta().read(|meta| Some(meta.stream_of_group(group)?.config.name.clone())) else {
         return false;
     };
     let what = name_sequences(&lost);
     let done = match order.before {
-        None => propose(&jetstream, group, lost).await,
-        Some(index) => record(&jetstream, group, index, &lost),
+        None => propose(&host, group, lost).await,
+        Some(index) => record(&host, group, index, &lost),
     };
     match &done {
         Ok(()) => tracing::warn!("stream '{name}': skipped {what} on the operator's request"),
@@ -219,22 +218,22 @@ async fn handle_skip(jetstream: Arc<JetStream>, Proto(order): Proto<Order>) -> b
     done.is_ok()
 }
 
-async fn propose(jetstream: &JetStream, group: GroupId, ranges: Vec<(Seq, Seq)>) -> Result<(), String> {
-    let led = jetstream.local_leader(group).ok_or("this server no longer leads it")?;
-    let command = StreamCommand::SkipLost { now: led.replica.now(jetstream.clock()), ranges };
+async fn propose(host: &StreamHost, group: GroupId, ranges: Vec<(Seq, Seq)>) -> Result<(), String> {
+    let led = host.local_leader(group).ok_or("this server no longer leads it")?;
+    let command = StreamCommand::SkipLost { now: led.replica.now(host.clock()), ranges };
     match led.replica.propose(&command).await.map_err(|error| error.to_string())? {
         Reply::Rejected(error) => Err(error.to_string()),
         _ => Ok(()),
     }
 }
 
-fn record(jetstream: &JetStream, group: GroupId, index: u64, lost: &[(Seq, Seq)]) -> Result<(), String> {
-    let storage = jetstream.storage();
+fn record(server: &Server, group: GroupId, index: u64, lost: &[(Seq, Seq)]) -> Result<(), String> {
+    let storage = server.storage();
     if storage.stopped_at(group) != Some(index) {
         return Err("its replica here is being opened again".to_owned());
     }
     run_blocking(|| SkipsBeforeEntries::record(storage, group, index, lost))
         .map_err(|error| error.to_string())?;
-    jetstream.groups().request_reopening(group);
+    server.groups().request_reopening(group);
     Ok(())
 }

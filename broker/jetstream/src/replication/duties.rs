@@ -1,6 +1,6 @@
 //! The tasks that a stream's leader runs because of the stream's role between sites.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_protocol::api::site::{IMPORT_SITE, Lag, Role, refreshed_config};
@@ -9,19 +9,22 @@ use levee_runtime::tasks::Scope;
 use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 
-use crate::replication::fencing;
 use crate::replication::follower::Follower;
+use crate::replication::{Replicator, fencing};
+use crate::server::Server;
+use crate::stream::duty::Duty;
 use crate::stream::ingest::release::Paused;
-use crate::stream::{Leader, Replica};
-use crate::{JetStream, api};
+use crate::stream::{Leader, Replica, StreamHost};
 
 /// How often a rejoined standby checks whether it has copied all of its seed.
 const SEED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const REFRESH_RETRY: Duration = Duration::from_secs(2);
 
 /// They end when this server stops leading the stream.
-#[derive(Default)]
-pub(crate) struct Duties(Mutex<Running>);
+pub(crate) struct RoleTasks {
+    replicator: Weak<Replicator>,
+    running: Mutex<Running>,
+}
 
 #[derive(Default)]
 struct Running {
@@ -35,27 +38,54 @@ struct Running {
     is_stopped: bool,
 }
 
-impl Duties {
-    /// Tells the stream's standbys that this server leads it. Must be called before publishes can reach the leader.
-    pub(crate) fn announce(&self, jetstream: &Arc<JetStream>, replica: &Arc<Replica>, leader: &Leader) {
+/// Makes every leader run the tasks of its stream's role.
+pub(crate) fn register_duty(replicator: &Arc<Replicator>) {
+    let weak = Arc::downgrade(replicator);
+    replicator
+        .host
+        .duties()
+        .register(move || RoleTasks { replicator: weak.clone(), running: Mutex::default() });
+}
+
+impl RoleTasks {
+    /// A standby's origin is led by this server of its site from now on.
+    pub(crate) fn on_origin_leader(&self, server: &str) {
+        self.follower().iter().for_each(|follower| follower.on_origin_leader(server));
+    }
+
+    /// How far a standby is behind its origin.
+    pub(super) fn lag(&self, server: &Server) -> Option<Lag> {
+        Some(self.follower()?.lag(server))
+    }
+
+    fn follower(&self) -> Option<Arc<Follower>> {
+        self.running.lock().follower.as_ref().map(|(follower, _)| Arc::clone(follower))
+    }
+}
+
+impl Duty for RoleTasks {
+    /// Tells the stream's standbys that this server leads it.
+    fn start(&self, replica: &Arc<Replica>, leader: &Leader) {
+        let Some(replicator) = self.replicator.upgrade() else { return };
         let standbys = replica.read(|machine, _| machine.standbys().clone());
         if replica.read(|machine, _| machine.missed_recovery(replica.assignment().revision)) {
             // The new epoch must begin before a sequence is used again.
-            self.0.lock().recovering = Some(leader.ingest.pause_now());
+            self.running.lock().recovering = Some(leader.ingest.pause_now());
         }
         if !standbys.is_empty() {
-            let announce = fencing::announce(jetstream, replica, &leader.ingest, standbys);
-            self.0.lock().announcer = Some(spawned("announce a leader to its standbys", announce));
+            let announce = fencing::announce(&replicator, replica, &leader.ingest, standbys);
+            self.running.lock().announcer = Some(spawned("announce a leader to its standbys", announce));
         }
     }
 
     /// Starts and stops tasks after the stream's configuration or role has changed.
-    pub(crate) fn configure(&self, jetstream: &Arc<JetStream>, replica: &Arc<Replica>, leader: &Leader) {
+    fn configure(&self, _: &Arc<StreamHost>, replica: &Arc<Replica>, leader: &Leader) {
+        let Some(replicator) = &self.replicator.upgrade() else { return };
         leader.ingest.standbys.restart_grace();
         // Zero-loss mode may have ended.
         leader.ingest.on_confirmed();
         // Held while the stream is read, so that of two concurrent calls the later one sees the later state.
-        let mut running = self.0.lock();
+        let mut running = self.running.lock();
         if running.is_stopped {
             return;
         }
@@ -67,56 +97,47 @@ impl Duties {
             let unfenced = machine.unfenced_origin().map(|origin| (origin.clone(), machine.lineage()));
             (source.and_then(|config| config.mirror.clone()), unfenced)
         });
-        let refresh = || spawned("refresh a standby", refresh(Arc::clone(jetstream), Arc::clone(replica)));
+        let refresh = || spawned("refresh a standby", refresh(Arc::clone(replicator), Arc::clone(replica)));
         running.refresher = source.is_some().then(refresh);
-        running.follow(jetstream, replica, source.as_ref());
+        running.follow(replicator, replica, source.as_ref());
         if running.fencer.as_ref().map(|(epoch, _)| *epoch)
             != unfenced.as_ref().map(|(_, lineage)| lineage.epoch())
         {
             running.fencer = unfenced.map(|(origin, lineage)| {
                 let epoch = lineage.epoch();
-                let fence = fencing::fence(Arc::clone(jetstream), Arc::clone(replica), origin, lineage);
+                let fence = fencing::fence(Arc::clone(replicator), Arc::clone(replica), origin, lineage);
                 (epoch, spawned("fence an old origin", fence))
             });
         }
     }
 
     /// The stream is deleted.
-    pub(crate) fn leave(&self) {
-        if let Some((follower, _)) = self.0.lock().follower.take() {
+    fn on_stream_deleted(&self) {
+        if let Some((follower, _)) = self.running.lock().follower.take() {
             follower.leave();
         }
     }
 
     /// This server no longer leads the stream.
-    pub(crate) fn stop(&self) {
-        *self.0.lock() = Running { is_stopped: true, ..Running::default() };
-    }
-
-    /// A standby's origin is led by this server of its site from now on.
-    pub(crate) fn on_origin_leader(&self, server: &str) {
-        self.follower().iter().for_each(|follower| follower.on_origin_leader(server));
+    fn stop(&self) {
+        *self.running.lock() = Running { is_stopped: true, ..Running::default() };
     }
 
     /// Describes a standby's origin in its stream info.
-    pub(crate) fn describe(&self, jetstream: &JetStream, info: &mut StreamInfo) {
+    fn describe(&self, server: &Server, info: &mut StreamInfo) {
         if let Some(follower) = self.follower().filter(|_| info.mirror.is_some()) {
-            info.mirror = Some(follower.describe(jetstream));
+            info.mirror = Some(follower.describe(server));
         }
-    }
-
-    /// How far a standby is behind its origin.
-    pub(super) fn lag(&self, jetstream: &JetStream) -> Option<Lag> {
-        Some(self.follower()?.lag(jetstream))
-    }
-
-    fn follower(&self) -> Option<Arc<Follower>> {
-        self.0.lock().follower.as_ref().map(|(follower, _)| Arc::clone(follower))
     }
 }
 
 impl Running {
-    fn follow(&mut self, jetstream: &Arc<JetStream>, replica: &Arc<Replica>, source: Option<&StreamSource>) {
+    fn follow(
+        &mut self,
+        replicator: &Arc<Replicator>,
+        replica: &Arc<Replica>,
+        source: Option<&StreamSource>,
+    ) {
         let source = source.filter(|source| source.site() != Some(IMPORT_SITE));
         if self.follower.as_ref().map(|(follower, _)| follower.source()) == source {
             return;
@@ -125,9 +146,9 @@ impl Running {
             former.leave();
         }
         self.follower = source.and_then(|source| {
-            let follower = Arc::new(Follower::new(jetstream, replica, source.site()?, source));
-            let run = Arc::clone(&follower).run(Arc::clone(jetstream), Arc::clone(replica));
-            let record = follower.origin_loss.record(Arc::clone(jetstream), Arc::clone(replica));
+            let follower = Arc::new(Follower::new(&replicator.host, replica, source.site()?, source));
+            let run = Arc::clone(&follower).run(Arc::clone(&replicator.host), Arc::clone(replica));
+            let record = follower.origin_loss.record(Arc::clone(replicator), Arc::clone(replica));
             let tasks = spawned("follow an origin", run);
             tasks.spawn("record the loss of an origin", record);
             Some((follower, tasks))
@@ -142,7 +163,7 @@ fn spawned(name: &'static str, task: impl Future<Output = ()> + Send + 'static) 
 }
 
 /// Has meta align a standby's configuration with its origin's, and release its seed once that is copied.
-async fn refresh(jetstream: Arc<JetStream>, replica: Arc<Replica>) {
+async fn refresh(replicator: Arc<Replicator>, replica: Arc<Replica>) {
     let mut reported = None;
     loop {
         let assignment = replica.assignment();
@@ -154,8 +175,7 @@ async fn refresh(jetstream: Arc<JetStream>, replica: Arc<Replica>) {
         });
         if is_outdated || assignment.seed.is_some_and(|seed| last_seq >= seed.through) {
             let endpoint = (Endpoint::SiteRefresh, config.name.as_str());
-            let refreshed =
-                api::internal::request::<IgnoredAny>(&jetstream, &assignment.account, endpoint, &());
+            let refreshed = replicator.api.request::<IgnoredAny>(&assignment.account, endpoint, &());
             match refreshed.await {
                 Ok(_) if assignment.seed.is_none() => return,
                 Ok(_) => {}

@@ -13,8 +13,9 @@ use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Lineage, StandbyPosition};
 
-use crate::JetStream;
-use crate::replication::{STREAM_NOT_FOUND, request_at};
+use crate::remote_request::request_at;
+use crate::replication::{Replicator, STREAM_NOT_FOUND};
+use crate::server::Server;
 use crate::stream::Replica;
 use crate::stream::ingest::Ingest;
 
@@ -28,28 +29,28 @@ const ANNOUNCE_RETRY: Duration = Duration::from_millis(50);
 
 /// Fences the former origin of a promoted stream, however long its site is gone.
 pub(super) async fn fence(
-    jetstream: Arc<JetStream>,
+    replicator: Arc<Replicator>,
     replica: Arc<Replica>,
     origin: RemoteStream,
     lineage: Lineage,
 ) {
     let (account, epoch) = (replica.assignment().account.clone(), lineage.epoch());
-    let site = jetstream.domain().to_owned();
+    let site = replicator.host.domain().to_owned();
     let mut request =
         FenceRequest { site, epoch: lineage.promoted_epoch(), identity: lineage.identity, planned: false };
-    let mut connected = jetstream.links().connected();
+    let mut connected = replicator.host.links().connected();
     loop {
         connected.mark_unchanged();
         let was_forced = request.planned;
         let endpoint = (Endpoint::SiteFence, origin.stream.as_str());
         let fenced =
-            request_at::<Replication>(&jetstream, (&origin.site, &account), endpoint, &request).await;
+            request_at::<Replication>(&replicator.host, (&origin.site, &account), endpoint, &request).await;
         let is_done = match fenced {
-            Ok(other) => break_tie(&jetstream, &replica, &origin.site, &other, &mut request).await,
+            Ok(other) => break_tie(&replicator.host, &replica, &origin.site, &other, &mut request).await,
             Err(error) => error.err_code == STREAM_NOT_FOUND,
         };
         if is_done {
-            let (now, command) = (replica.now(jetstream.clock()), SiteCommand::FenceConfirmed(epoch));
+            let (now, command) = (replica.now(replicator.host.clock()), SiteCommand::FenceConfirmed(epoch));
             if replica.propose(&StreamCommand::Site { now, command }).await.is_ok() {
                 return;
             }
@@ -62,7 +63,7 @@ pub(super) async fn fence(
 /// Decides between this stream and one that `request` has not fenced because its epoch is as high, or it was restored. False if the request has to
 /// be sent again.
 async fn break_tie(
-    jetstream: &JetStream,
+    server: &Server,
     replica: &Replica,
     site: &str,
     other: &Replication,
@@ -81,7 +82,7 @@ async fn break_tie(
         request.planned = true;
         return false;
     }
-    yield_to(jetstream, replica, site, theirs).await.is_ok()
+    yield_to(server, replica, site, theirs).await.is_ok()
 }
 
 /// The lineage of another site's stream, if that is a writable copy of this one.
@@ -90,19 +91,14 @@ fn rival<'a>(own: &Lineage, other: &'a Replication) -> Option<&'a Lineage> {
     other.lineage.as_ref().filter(|theirs| is_writable && theirs.identity == own.identity)
 }
 
-async fn yield_to(
-    jetstream: &JetStream,
-    replica: &Replica,
-    site: &str,
-    theirs: &Lineage,
-) -> Result<(), ApiError> {
+async fn yield_to(server: &Server, replica: &Replica, site: &str, theirs: &Lineage) -> Result<(), ApiError> {
     let (site, identity) = (site.to_owned(), theirs.identity.clone());
-    accept(jetstream, replica, FenceRequest { site, identity, epoch: theirs.epoch(), planned: true }).await
+    accept(server, replica, FenceRequest { site, identity, epoch: theirs.epoch(), planned: true }).await
 }
 
 /// Refuses a standby that has messages which this origin has lost, and begins an epoch so that the refusal lasts.
 pub(super) async fn check_history(
-    jetstream: &JetStream,
+    server: &Server,
     replica: &Replica,
     standby: &StandbyPosition,
     site: &str,
@@ -117,7 +113,7 @@ pub(super) async fn check_history(
         ));
     }
     let command =
-        StreamCommand::Site { now: replica.now(jetstream.clock()), command: SiteCommand::RolledBack(epoch) };
+        StreamCommand::Site { now: replica.now(server.clock()), command: SiteCommand::RolledBack(epoch) };
     replica.propose(&command).await.map_err(|_| ApiError::not_available())?;
     let name = &replica.assignment().config.name;
     tracing::error!(
@@ -128,7 +124,7 @@ pub(super) async fn check_history(
 
 /// Stops writes at a stream that this server leads, if `request` concerns it.
 pub(crate) async fn accept(
-    jetstream: &JetStream,
+    server: &Server,
     replica: &Replica,
     request: FenceRequest,
 ) -> Result<(), ApiError> {
@@ -138,7 +134,7 @@ pub(crate) async fn accept(
         return Err(ApiError::not_available());
     }
     let command = SiteCommand::Fence(Fence { site: site.clone(), identity, epoch, planned });
-    let command = StreamCommand::Site { now: replica.now(jetstream.clock()), command };
+    let command = StreamCommand::Site { now: replica.now(server.clock()), command };
     replica.propose(&command).await.map_err(|_| ApiError::not_available())?;
     if role != Role::Fenced && replica.read(|machine, _| machine.role()) == Role::Fenced {
         let name = &replica.assignment().config.name;
@@ -149,28 +145,28 @@ pub(crate) async fn accept(
 
 /// Tells each standby which server leads its origin now, and fences the stream if one of them has been promoted.
 pub(super) fn announce(
-    jetstream: &Arc<JetStream>,
+    replicator: &Arc<Replicator>,
     replica: &Arc<Replica>,
     ingest: &Arc<Ingest>,
     standbys: BTreeSet<RemoteStream>,
 ) -> impl Future<Output = ()> + use<> {
-    let (jetstream, replica) = (Arc::clone(jetstream), Arc::clone(replica));
+    let (replicator, replica) = (Arc::clone(replicator), Arc::clone(replica));
     // Before the task runs, so that no publish slips through.
-    let paused = (jetstream.replication().started.elapsed() < RECENT_START).then(|| ingest.pause_now());
+    let paused = (replicator.shared.started.elapsed() < RECENT_START).then(|| ingest.pause_now());
     async move {
-        let all = join_all(standbys.iter().map(|standby| announce_to(&jetstream, &replica, standby)));
+        let all = join_all(standbys.iter().map(|standby| announce_to(&replicator.host, &replica, standby)));
         let _ = tokio::time::timeout(ANNOUNCE_TIMEOUT, all).await;
         drop(paused);
     }
 }
 
-async fn announce_to(jetstream: &Arc<JetStream>, replica: &Replica, standby: &RemoteStream) {
+async fn announce_to(server: &Server, replica: &Replica, standby: &RemoteStream) {
     let (assignment, notice) =
-        (replica.assignment(), LeaderNotice { server: jetstream.identity().name.clone() });
+        (replica.assignment(), LeaderNotice { server: server.identity().name.clone() });
     let (at, endpoint) =
         ((standby.site.as_str(), &assignment.account), (Endpoint::SiteLeader, standby.stream.as_str()));
     let other = loop {
-        match request_at::<Replication>(jetstream, at, endpoint, &notice).await {
+        match request_at::<Replication>(server, at, endpoint, &notice).await {
             Ok(other) => break other,
             Err(error) if error.code == 503 => tokio::time::sleep(ANNOUNCE_RETRY).await,
             Err(_) => return,
@@ -179,6 +175,6 @@ async fn announce_to(jetstream: &Arc<JetStream>, replica: &Replica, standby: &Re
     let own = replica.read(|machine, _| machine.lineage());
     if let Some(theirs) = rival(&own, &other).filter(|theirs| theirs.outranks(&own)) {
         // The promoted stream tries too, until it succeeds.
-        let _ = yield_to(jetstream, replica, &standby.site, theirs).await;
+        let _ = yield_to(server, replica, &standby.site, theirs).await;
     }
 }

@@ -11,23 +11,24 @@ use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Runs, StandbyPosition};
 use levee_protocol::mirror::{FetchRequest, Reader};
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::JetStream;
-use crate::replicas::Replicas;
-use crate::replication::feed::{Failed, Feed, RemoteOrigin};
+use crate::mirror::feed::{Failed, Feed, RemoteOrigin};
 use crate::replication::origin_loss::LossRecorder;
 use crate::replication::store::store;
-use crate::stream::{Replica, run_blocking};
+use crate::server::Server;
+use crate::stream::replicas::Replicas;
+use crate::stream::{Replica, StreamHost};
 
 /// How often, and how far apart, an origin is told that its standby is gone.
 const LEAVE_ATTEMPTS: u32 = 20;
 const LEAVE_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) struct Follower {
-    jetstream: Weak<JetStream>,
+    host: Weak<StreamHost>,
     /// The standby's name.
     name: String,
     source: StreamSource,
@@ -40,15 +41,10 @@ pub(super) struct Follower {
 }
 
 impl Follower {
-    pub(super) fn new(
-        jetstream: &Arc<JetStream>,
-        replica: &Replica,
-        site: &str,
-        source: &StreamSource,
-    ) -> Self {
+    pub(super) fn new(host: &Arc<StreamHost>, replica: &Replica, site: &str, source: &StreamSource) -> Self {
         let assignment = replica.assignment();
         Self {
-            jetstream: Arc::downgrade(jetstream),
+            host: Arc::downgrade(host),
             name: assignment.config.name.clone(),
             source: source.clone(),
             origin: RemoteOrigin::new(site, &assignment.account, source),
@@ -63,12 +59,12 @@ impl Follower {
     }
 
     /// Follows the origin until it is dropped.
-    pub(super) async fn run(self: Arc<Self>, jetstream: Arc<JetStream>, replica: Arc<Replica>) {
-        let mut connected = jetstream.links().connected();
+    pub(super) async fn run(self: Arc<Self>, host: Arc<StreamHost>, replica: Arc<Replica>) {
+        let mut connected = host.links().connected();
         loop {
             connected.mark_unchanged();
             let error =
-                self.follow(&jetstream, &replica).await.filter(|error| *error != ApiError::not_available());
+                self.follow(&host, &replica).await.filter(|error| *error != ApiError::not_available());
             self.origin_loss.on_failure(error.as_ref());
             let pause = {
                 let mut puller = self.puller.lock();
@@ -87,17 +83,17 @@ impl Follower {
     }
 
     /// Stores the updates of one feed, and returns why it ended.
-    async fn follow(&self, jetstream: &Arc<JetStream>, replica: &Replica) -> Failed {
+    async fn follow(&self, host: &StreamHost, replica: &Replica) -> Failed {
         loop {
             let level = replica.read(|machine, _| machine.level());
-            let position = position(jetstream.replicas(), replica)?;
+            let position = position(host.replicas(), replica)?;
             // A feed from a server that has died fails only when its link times out, so the new leader announces itself.
             let subscribed = tokio::select! {
-                subscribed = self.origin.subscribe(jetstream, self.request(false), Some(position)) => subscribed,
+                subscribed = self.origin.subscribe(host, self.request(false), Some(position)) => subscribed,
                 () = self.leader_changed.notified() => continue,
             };
             let stored = match subscribed.inspect(|_| self.origin_loss.on_subscribed()) {
-                Ok(feed) => self.store_updates(jetstream, replica, (feed, level)).await,
+                Ok(feed) => self.store_updates(host, replica, (feed, level)).await,
                 Err(failed) => Err(failed),
             };
             if let Err(failed) = stored {
@@ -109,7 +105,7 @@ impl Follower {
     /// Returns without an error when the origin has a new leader, or the standby a new feature level.
     async fn store_updates(
         &self,
-        jetstream: &JetStream,
+        host: &StreamHost,
         replica: &Replica,
         (mut feed, level): (Feed, FeatureLevel),
     ) -> Result<(), Failed> {
@@ -119,8 +115,8 @@ impl Follower {
                 update = feed.next() => update?,
                 () = self.leader_changed.notified() => return Ok(()),
             };
-            self.puller.lock().on_response(&update.answer, jetstream.clock().now());
-            store(jetstream, replica, update).await?;
+            self.puller.lock().on_response(&update.answer, host.clock().now());
+            store(host, replica, update).await?;
             self.puller.lock().on_stored();
             let (stored, confirmed, has_new_level) = replica.read(|machine, _| {
                 (machine.last_seq().0, standby::confirmed_seq(machine), machine.level() != level)
@@ -148,24 +144,24 @@ impl Follower {
     pub(super) fn leave(self: Arc<Self>) {
         tasks::spawn("leave an origin", async move {
             for _ in 0..LEAVE_ATTEMPTS {
-                let Some(jetstream) = self.jetstream.upgrade() else { return };
+                let Some(host) = self.host.upgrade() else { return };
                 let position = Some(StandbyPosition::default());
-                if self.origin.subscribe(&jetstream, self.request(true), position).await.is_ok() {
+                if self.origin.subscribe(&host, self.request(true), position).await.is_ok() {
                     return;
                 }
-                drop(jetstream);
+                drop(host);
                 tokio::time::sleep(LEAVE_PAUSE).await;
             }
         });
     }
 
-    pub(super) fn describe(&self, jetstream: &JetStream) -> StreamSourceInfo {
-        let standing = self.puller.lock().status(jetstream.clock().now());
+    pub(super) fn describe(&self, server: &Server) -> StreamSourceInfo {
+        let standing = self.puller.lock().status(server.clock().now());
         crate::mirror::with_status(&self.source, standing)
     }
 
-    pub(super) fn lag(&self, jetstream: &JetStream) -> Lag {
-        self.origin.lag(&self.describe(jetstream))
+    pub(super) fn lag(&self, server: &Server) -> Lag {
+        self.origin.lag(&self.describe(server))
     }
 }
 

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
 
-use crate::JetStream;
+use crate::replication::Replicator;
 use crate::replication::store::store;
 use crate::stream::Replica;
 
@@ -62,7 +62,7 @@ impl Imports {
 
 /// Takes an encoded [`ImportPart`] for a stream that this server leads.
 pub(crate) async fn take(
-    jetstream: &JetStream,
+    replicator: &Replicator,
     replica: &Replica,
     body: &[u8],
 ) -> Result<ImportResponse, ApiError> {
@@ -70,10 +70,10 @@ pub(crate) async fn take(
         return Err(ApiError::replication_refused("the stream is not the target of a migration"));
     }
     let part = ImportPart::decode(body).map_err(ApiError::replication_refused)?;
-    if let Some(bytes) = jetstream.replication().imports.add(replica.group_id(), part)? {
+    if let Some(bytes) = replicator.shared.imports.add(replica.group_id(), part)? {
         let update = Update::decode(bytes).map_err(ApiError::replication_refused)?;
         check(replica, &update)?;
-        store(jetstream, replica, update).await?;
+        store(&replicator.host, replica, update).await?;
     }
     let state = replica.read(|machine, _| machine.state());
     Ok(ImportResponse { first_seq: state.first_seq.0, last_seq: state.last_seq.0, messages: state.messages })

@@ -17,9 +17,9 @@ use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use prost::Message;
 use tokio::sync::{mpsc, watch};
 
-use crate::JetStream;
 use crate::mirror::origin::track_reader;
-use crate::replication::{fencing, tunnel};
+use crate::replication::{Replicator, fencing, tunnel};
+use crate::server::Server;
 use crate::stream::LeaderHandle;
 
 /// A reader sends its first frame with the channel.
@@ -51,10 +51,10 @@ impl From<ApiError> for Ended {
 }
 
 /// Serves one channel.
-pub(super) async fn accept(jetstream: Weak<JetStream>, incoming: Incoming) {
+pub(super) async fn accept(replicator: Weak<Replicator>, incoming: Incoming) {
     let Incoming { site, account, channel: Channel { mut sender, mut receiver, .. } } = incoming;
     let Ok(Ok(Some(frame))) = tokio::time::timeout(SUBSCRIBE_TIMEOUT, receiver.recv()).await else { return };
-    let Some(jetstream) = jetstream.upgrade() else { return };
+    let Some(replicator) = replicator.upgrade() else { return };
     let Some(subscribe) = authenticated(frame, &site, &account) else {
         return tracing::warn!("refused a feed to site {site}: its subscription is malformed");
     };
@@ -66,7 +66,7 @@ pub(super) async fn accept(jetstream: Weak<JetStream>, incoming: Incoming) {
         {}
         outgoing.close();
     };
-    let serve = route(&jetstream, &account, subscribe, Ends { progress, updates });
+    let serve = route(&replicator, &account, subscribe, Ends { progress, updates });
     // Either branch ends the feed, so nothing is resumed after it is cancelled.
     tokio::select! {
         _ = futures::future::join(serve, send) => {}
@@ -97,33 +97,28 @@ async fn receive_progress(receiver: &mut ChannelReceiver, report: &watch::Sender
 }
 
 /// Serves the feed here, through the leader, or tells the reader where the leader is.
-async fn route(jetstream: &Arc<JetStream>, account: &AccountName, subscribe: Subscribe, ends: Ends) {
-    let group = jetstream.directory().group(account, &subscribe.request.stream);
-    let leader = group.and_then(|group| jetstream.directory().leader(group));
-    match leader.filter(|leader| *leader != jetstream.node()) {
+async fn route(replicator: &Replicator, account: &AccountName, subscribe: Subscribe, ends: Ends) {
+    let group = replicator.host.directory().group(account, &subscribe.request.stream);
+    let leader = group.and_then(|group| replicator.host.directory().leader(group));
+    match leader.filter(|leader| *leader != replicator.host.node()) {
         Some(leader) if subscribe.may_tunnel => {
-            tunnel::carry(jetstream.peers(), leader, &subscribe, ends).await
+            tunnel::carry(replicator.host.peers(), leader, &subscribe, ends).await
         }
-        Some(_) | None => serve(jetstream, account, subscribe, ends).await,
+        Some(_) | None => serve(replicator, account, subscribe, ends).await,
     }
 }
 
 /// Serves a feed until it ends, and then tells the reader why.
-pub(super) async fn serve(
-    jetstream: &Arc<JetStream>,
-    account: &AccountName,
-    subscribe: Subscribe,
-    ends: Ends,
-) {
-    let group = jetstream.directory().group(account, &subscribe.request.stream);
-    let ended = match group.and_then(|group| jetstream.local_leader(group)) {
-        Some(led) => Box::pin(stream(jetstream, &led, subscribe, &ends)).await,
+pub(super) async fn serve(replicator: &Replicator, account: &AccountName, subscribe: Subscribe, ends: Ends) {
+    let group = replicator.host.directory().group(account, &subscribe.request.stream);
+    let ended = match group.and_then(|group| replicator.host.local_leader(group)) {
+        Some(led) => Box::pin(stream(replicator, &led, subscribe, &ends)).await,
         // A server that has just started may not know the stream yet.
-        None if group.is_some() || !*jetstream.meta().caught_up().borrow() => Ended::NotLeader,
+        None if group.is_some() || !*replicator.host.meta().caught_up().borrow() => Ended::NotLeader,
         None => Ended::Refused(ApiError::stream_not_found()),
     };
     let last = match ended {
-        Ended::NotLeader => redirect(jetstream, group),
+        Ended::NotLeader => redirect(&replicator.host, group),
         Ended::Refused(error) => Update::refused(&error),
         Ended::Closed => return,
     };
@@ -131,22 +126,21 @@ pub(super) async fn serve(
     let _ = ends.updates.send(last.encode_to_vec().into()).await;
 }
 
-fn redirect(jetstream: &JetStream, group: Option<GroupId>) -> Update {
-    let leader = group.and_then(|group| jetstream.directory().leader(group));
-    let leader =
-        leader.filter(|leader| *leader != jetstream.node()).map(|leader| jetstream.nodes().name(leader));
+fn redirect(server: &Server, group: Option<GroupId>) -> Update {
+    let leader = group.and_then(|group| server.directory().leader(group));
+    let leader = leader.filter(|leader| *leader != server.node()).map(|leader| server.nodes().name(leader));
     let answer = FetchAnswer { elsewhere: true, ..FetchAnswer::default() };
     Update { answer, leader: leader.unwrap_or_default(), ..Update::default() }
 }
 
-async fn stream(jetstream: &Arc<JetStream>, led: &LeaderHandle, subscribe: Subscribe, ends: &Ends) -> Ended {
+async fn stream(replicator: &Replicator, led: &LeaderHandle, subscribe: Subscribe, ends: &Ends) -> Ended {
     let request = subscribe.request.clone();
     let reader = request.reader.clone().unwrap_or_default();
     let standby = RemoteStream { site: reader.site, stream: reader.stream };
     let position = subscribe.standby.as_ref().map(|position| (position.last_seq, position.confirmed_seq));
     let registered = match position {
-        Some(_) => register(jetstream, led, &subscribe, &standby).await,
-        None => track_reader(jetstream, &led.replica, &request).await,
+        Some(_) => register(&replicator.host, led, &subscribe, &standby).await,
+        None => track_reader(&replicator.host, &led.replica, &request).await,
     };
     if let Err(error) = registered {
         return error.into();
@@ -156,35 +150,35 @@ async fn stream(jetstream: &Arc<JetStream>, led: &LeaderHandle, subscribe: Subsc
         return Ended::Closed;
     }
     let sender = match led.replica.read(|machine, _| FeedSender::new(machine, subscribe)) {
-        Ok(sender) => sender.sharing(&jetstream.replication().copy_budget),
+        Ok(sender) => sender.sharing(&replicator.shared.copy_budget),
         Err(error) => return error.into(),
     };
     let reports = async {
         match position {
             Some(position) => confirm(led, standby, position, ends.progress.clone()).await,
-            None => settle(jetstream, led, request, ends.progress.clone()).await,
+            None => settle(&replicator.host, led, request, ends.progress.clone()).await,
         }
     };
     // Each branch ends the feed, so nothing is resumed after it is cancelled.
     tokio::select! {
         biased;
         ended = reports => ended,
-        ended = send_updates(jetstream, led, sender, ends) => ended,
+        ended = send_updates(&replicator.host, led, sender, ends) => ended,
         () = deposed(led) => Ended::NotLeader,
     }
 }
 
 /// Records in the stream's log that a standby follows it, or no longer does.
 async fn register(
-    jetstream: &JetStream,
+    server: &Server,
     LeaderHandle { replica, .. }: &LeaderHandle,
     subscribe: &Subscribe,
     standby: &RemoteStream,
 ) -> Result<(), ApiError> {
-    jetstream.meta().read(|meta| meta.require_level("a standby in another site", FeatureLevel::V2))?;
+    server.meta().read(|meta| meta.require_level("a standby in another site", FeatureLevel::V2))?;
     let leaves = subscribe.request.reader.as_ref().is_some_and(|reader| reader.leaves);
     if let Some(position) = &subscribe.standby {
-        fencing::check_history(jetstream, replica, position, &standby.site).await?;
+        fencing::check_history(server, replica, position, &standby.site).await?;
     }
     let command = replica.read(|machine, _| {
         if machine.level() < FeatureLevel::V2 {
@@ -203,16 +197,11 @@ async fn register(
         Ok((!is_known).then(|| SiteCommand::AddStandby(standby.clone())))
     })?;
     let Some(command) = command else { return Ok(()) };
-    let command = StreamCommand::Site { now: replica.now(jetstream.clock()), command };
+    let command = StreamCommand::Site { now: replica.now(server.clock()), command };
     replica.propose(&command).await.map(drop).map_err(|_| ApiError::not_available())
 }
 
-async fn send_updates(
-    jetstream: &JetStream,
-    led: &LeaderHandle,
-    mut sender: FeedSender,
-    ends: &Ends,
-) -> Ended {
+async fn send_updates(server: &Server, led: &LeaderHandle, mut sender: FeedSender, ends: &Ends) -> Ended {
     let mut progress = ends.progress.clone();
     // Keeps a fetched message cached until it is read.
     let mut _fetch;
@@ -227,7 +216,7 @@ async fn send_updates(
         if progress.has_changed().unwrap_or(false) {
             sender.on_progress(&progress.borrow_and_update());
         }
-        let now = led.replica.now(jetstream.clock());
+        let now = led.replica.now(server.clock());
         match led.replica.read(|machine, view| sender.poll(machine, view, now)) {
             Ok(Next::Send(update)) => {
                 if ends.updates.send(update.encode_to_vec().into()).await.is_err() {
@@ -278,7 +267,7 @@ async fn confirm(
 
 /// Lets a work-queue or interest origin remove what an ordinary mirror or source has committed.
 async fn settle(
-    jetstream: &JetStream,
+    server: &Server,
     led: &LeaderHandle,
     mut request: FetchRequest,
     mut progress: watch::Receiver<Progress>,
@@ -288,7 +277,7 @@ async fn settle(
         if let Some(reader) = &mut request.reader {
             (reader.stored, reader.identity) = (stored_seq, identity);
         }
-        if let Err(error) = track_reader(jetstream, &led.replica, &request).await {
+        if let Err(error) = track_reader(server, &led.replica, &request).await {
             return error.into();
         }
     }

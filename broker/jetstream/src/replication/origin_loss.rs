@@ -11,8 +11,8 @@ use levee_protocol::api::{ApiError, Endpoint};
 use serde::de::IgnoredAny;
 use tokio::sync::watch;
 
+use crate::replication::Replicator;
 use crate::stream::Replica;
-use crate::{JetStream, api};
 
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -36,7 +36,7 @@ impl LossRecorder {
     /// The task that has meta record what is learned from now on.
     pub(super) fn record(
         &self,
-        jetstream: Arc<JetStream>,
+        replicator: Arc<Replicator>,
         replica: Arc<Replica>,
     ) -> impl Future<Output = ()> + use<> {
         let mut learned = self.0.subscribe();
@@ -49,7 +49,7 @@ impl LossRecorder {
                     if origin_loss == recorded {
                         break;
                     }
-                    match record(&jetstream, &replica, origin_loss).await {
+                    match record(&replicator, &replica, origin_loss).await {
                         Ok(()) => recorded = origin_loss,
                         Err(error) => {
                             if !std::mem::replace(&mut has_warned, true) {
@@ -70,12 +70,12 @@ impl LossRecorder {
 
 /// Returns when the stream's leader has the change.
 async fn record(
-    jetstream: &Arc<JetStream>,
+    replicator: &Replicator,
     replica: &Replica,
     origin_loss: Option<OriginLoss>,
 ) -> Result<(), ApiError> {
     let assignment = replica.assignment();
     let request = RefreshRequest { group: Some(assignment.group.0), origin_loss };
     let endpoint = (Endpoint::SiteRefresh, assignment.config.name.as_str());
-    api::internal::request::<IgnoredAny>(jetstream, &assignment.account, endpoint, &request).await.map(drop)
+    replicator.api.request::<IgnoredAny>(&assignment.account, endpoint, &request).await.map(drop)
 }

@@ -2,7 +2,7 @@
 //! that can not have one.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -18,8 +18,9 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::Instant;
 
-use crate::replication::{STREAM_NOT_FOUND, request_at};
-use crate::{JetStream, api};
+use crate::remote_request::request_at;
+use crate::replication::{Replicator, STREAM_NOT_FOUND};
+use crate::server::Server;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A stream that got no standby is considered again after this long, or when its namesake here changes.
@@ -59,14 +60,15 @@ struct Names {
 }
 
 /// Runs for as long as the server does, and acts while it leads the meta group.
-pub(super) async fn run(jetstream: Weak<JetStream>) {
+pub(super) async fn run(replicator: Weak<Replicator>) {
     let mut skipped: BTreeMap<(AccountName, String), BTreeMap<String, Skipped>> = BTreeMap::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(jetstream) = jetstream.upgrade() else { return };
-        let is_leading = jetstream.meta().group().is_some_and(|meta| meta.leadership().borrow().leading);
+        let Some(replicator) = replicator.upgrade() else { return };
+        let is_leading =
+            replicator.host.meta().group().is_some_and(|meta| meta.leadership().borrow().leading);
         let rules: Vec<_> = if is_leading {
-            jetstream.meta().read(|meta| meta.protect_rules().cloned().collect())
+            replicator.host.meta().read(|meta| meta.protect_rules().cloned().collect())
         } else {
             Vec::new()
         };
@@ -74,12 +76,12 @@ pub(super) async fn run(jetstream: Weak<JetStream>) {
         for (account, rule) in rules {
             let key = (account, rule.from.clone());
             let mut streams = before.remove(&key).unwrap_or_default();
-            protect_site(&jetstream, &key.0, &rule, &mut streams).await;
+            protect_site(&replicator, &key.0, &rule, &mut streams).await;
             skipped.insert(key, streams);
         }
         let conflicts =
             skipped.iter().map(|(key, streams)| (key.clone(), conflicts(&key.1, streams))).collect();
-        *jetstream.replication().unprotected.0.lock() = conflicts;
+        *replicator.shared.unprotected.0.lock() = conflicts;
     }
 }
 
@@ -91,14 +93,14 @@ fn conflicts(site: &str, streams: &BTreeMap<String, Skipped>) -> Vec<Unprotected
 }
 
 async fn protect_site(
-    jetstream: &Arc<JetStream>,
+    replicator: &Replicator,
     account: &AccountName,
     rule: &ProtectRule,
     skipped: &mut BTreeMap<String, Skipped>,
 ) {
     let site = &rule.from;
     // `levee site status` shows a site that can not be reached. What is known of its streams stays.
-    let Ok(missing) = missing(jetstream, account, site).await else { return };
+    let Ok(missing) = missing(&replicator.host, account, site).await else { return };
     skipped.retain(|name, _| missing.contains_key(name));
     let is_due = |(name, namesake): &(String, Namesake)| {
         skipped.get(name).is_none_or(|known| known.at.elapsed() >= SKIP_TIME || known.namesake != *namesake)
@@ -107,7 +109,7 @@ async fn protect_site(
     for streams in due.chunks(CONCURRENCY) {
         let attempts: Vec<_> = streams
             .iter()
-            .map(|(name, namesake)| protect(jetstream, account, rule, name, *namesake))
+            .map(|(name, namesake)| protect(replicator, account, rule, name, *namesake))
             .collect();
         let outcomes = join_all(attempts).await;
         // One of the sites has no leader now.
@@ -135,21 +137,21 @@ async fn protect_site(
 
 /// The streams of `site` that have no standby here.
 async fn missing(
-    jetstream: &Arc<JetStream>,
+    server: &Server,
     account: &AccountName,
     site: &str,
 ) -> Result<BTreeMap<String, Namesake>, ApiError> {
     let mut names = Vec::new();
     loop {
         let body = json!({ "offset": names.len() });
-        let page: Names = request_at(jetstream, (site, account), (Endpoint::StreamNames, ""), &body).await?;
+        let page: Names = request_at(server, (site, account), (Endpoint::StreamNames, ""), &body).await?;
         let before = names.len();
         names.extend(page.streams.unwrap_or_default());
         if names.len() >= page.total || names.len() == before {
             break;
         }
     }
-    Ok(jetstream.meta().read(|meta| {
+    Ok(server.meta().read(|meta| {
         let standbys = meta
             .streams(account)
             .map(|stream| &stream.config)
@@ -165,7 +167,7 @@ async fn missing(
 
 /// False if the stream is not one that gets a standby.
 async fn protect(
-    jetstream: &Arc<JetStream>,
+    replicator: &Replicator,
     account: &AccountName,
     rule: &ProtectRule,
     name: &str,
@@ -173,18 +175,18 @@ async fn protect(
 ) -> Result<bool, ApiError> {
     let request = InfoRequest { config: true, ..InfoRequest::default() };
     let origin: Replication =
-        request_at(jetstream, (&rule.from, account), (Endpoint::SiteInfo, name), &request).await?;
+        request_at(&replicator.host, (&rule.from, account), (Endpoint::SiteInfo, name), &request).await?;
     let is_writable = matches!(origin.role, Role::Origin | Role::Mirror);
     let config = origin.origin_config.as_deref();
-    let Some(config) = config.filter(|config| is_writable && may_protect(config, jetstream.domain()).is_ok())
+    let Some(config) =
+        config.filter(|config| is_writable && may_protect(config, replicator.host.domain()).is_ok())
     else {
         return Ok(false);
     };
     if namesake.is_none() {
-        return create_standby(jetstream, account, rule, config).await.map(|()| true);
+        return create_standby(replicator, account, rule, config).await.map(|()| true);
     }
-    let local: Replication =
-        api::internal::request(jetstream, account, (Endpoint::SiteInfo, name), &()).await?;
+    let local: Replication = replicator.api.request(account, (Endpoint::SiteInfo, name), &()).await?;
     // The status of a copy of the same stream says what is left to do.
     if local.lineage.zip(origin.lineage).is_some_and(|(local, origin)| local.identity == origin.identity) {
         return Ok(false);
@@ -193,16 +195,15 @@ async fn protect(
 }
 
 async fn create_standby(
-    jetstream: &Arc<JetStream>,
+    replicator: &Replicator,
     account: &AccountName,
     rule: &ProtectRule,
     origin: &StreamConfig,
 ) -> Result<(), ApiError> {
-    let servers = i32::try_from(jetstream.meta().read(|meta| meta.nodes().count())).unwrap_or(i32::MAX);
+    let servers = i32::try_from(replicator.host.meta().read(|meta| meta.nodes().count())).unwrap_or(i32::MAX);
     let replicas = if rule.replicas > 0 { rule.replicas } else { origin.num_replicas.min(servers) };
     let (name, standby) = (origin.name.as_str(), standby_config(origin, &rule.from, replicas));
-    api::internal::request::<IgnoredAny>(jetstream, account, (Endpoint::StreamCreate, name), &standby)
-        .await?;
+    replicator.api.request::<IgnoredAny>(account, (Endpoint::StreamCreate, name), &standby).await?;
     tracing::info!("created a standby of stream '{name}' of site {}", rule.from);
     Ok(())
 }

@@ -12,18 +12,13 @@ use levee_protocol::record::Block;
 use levee_raft::ProposeError;
 use levee_storage::kind::BLOCK;
 
-use crate::stream::Replica;
-use crate::{JetStream, quota};
+use crate::stream::{Replica, StreamHost, usage};
 
 /// Returns when the standby has committed the update. After a failure it may have committed a part.
-pub(super) async fn store(
-    jetstream: &JetStream,
-    replica: &Replica,
-    mut update: Update,
-) -> Result<(), ApiError> {
+pub(super) async fn store(host: &StreamHost, replica: &Replica, mut update: Update) -> Result<(), ApiError> {
     let messages = update.answer.messages().map_err(ApiError::replication_refused)?;
     if let Some(changes) = replica.read(|machine, _| standby::take_changes(machine, &mut update)) {
-        let (now, command) = (replica.now(jetstream.clock()), SiteCommand::Follow(changes));
+        let (now, command) = (replica.now(host.clock()), SiteCommand::Follow(changes));
         if let Reply::Rejected(error) =
             replica.propose(&StreamCommand::Site { now, command }).await.map_err(failed)?
         {
@@ -31,9 +26,9 @@ pub(super) async fn store(
         }
     }
     if update.seeded.is_empty() {
-        return store_messages(jetstream, replica, &update, messages.as_ref()).await;
+        return store_messages(host, replica, &update, messages.as_ref()).await;
     }
-    let seed = replica.assignment().seed.and_then(|seed| jetstream.replica(seed.group));
+    let seed = replica.assignment().seed.and_then(|seed| host.replica(seed.group));
     // The next subscription lists only what the seed still has.
     let seed = seed.ok_or_else(ApiError::not_available)?;
     let unreadable = |error: &dyn Display| {
@@ -53,23 +48,23 @@ pub(super) async fn store(
         }
         let part = part.map_err(|error| unreadable(&error))?;
         let messages = part.answer.messages().map_err(ApiError::stream_general)?;
-        store_messages(jetstream, replica, &part, messages.as_ref()).await?;
+        store_messages(host, replica, &part, messages.as_ref()).await?;
     }
     Ok(())
 }
 
 async fn store_messages(
-    jetstream: &JetStream,
+    host: &StreamHost,
     replica: &Replica,
     update: &Update,
     messages: Option<&Block>,
 ) -> Result<(), ApiError> {
     loop {
-        let now = replica.now(jetstream.clock());
+        let now = replica.now(host.clock());
         let next = replica.read(|machine, _| standby::next_block(machine, update, messages, now))?;
         let Some(block) = next else { return Ok(()) };
         // A block without messages may complete a cut whose removals free a full standby.
-        let admit = |_| quota::admit(jetstream, &replica.assignment(), block.as_bytes().len());
+        let admit = |_| usage::admit(host, &replica.assignment(), block.as_bytes().len());
         let _charge = messages.map(admit).transpose()?;
         let (_, reply) = replica.group().propose(BLOCK, block.as_bytes().clone()).await.map_err(failed)?;
         // A block whose claim is outdated changes nothing, and the next one starts from what the log has.

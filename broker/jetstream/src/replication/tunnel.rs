@@ -21,7 +21,7 @@ use prost::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
-use crate::JetStream;
+use crate::replication::Replicator;
 use crate::replication::origin::{self, Ends};
 
 /// How long the leader holds a poll while there is no update.
@@ -131,19 +131,19 @@ pub(super) async fn carry(peers: &Peers, leader: NodeId, subscribe: &Subscribe, 
     }
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(FeedTunnelRpc, jetstream, answer_peer);
+pub(crate) fn register_rpcs(replicator: &Arc<Replicator>) {
+    replicator.host.peers().serve(FeedTunnelRpc, replicator, answer_peer);
 }
 
-async fn answer_peer(jetstream: Arc<JetStream>, request: Request) -> Option<Update> {
-    answer(&jetstream, request).await.map(Update)
+async fn answer_peer(replicator: Arc<Replicator>, request: Request) -> Option<Update> {
+    answer(&replicator, request).await.map(Update)
 }
 
-async fn answer(jetstream: &Arc<JetStream>, Request { kind, id, body }: Request) -> Option<Bytes> {
+async fn answer(replicator: &Arc<Replicator>, Request { kind, id, body }: Request) -> Option<Bytes> {
     if kind == kind::OPEN {
-        return open(jetstream, id, Subscribe::decode(body).ok()?).map(|()| Bytes::new());
+        return open(replicator, id, Subscribe::decode(body).ok()?).map(|()| Bytes::new());
     }
-    let tunnel = jetstream.replication().tunnels.0.lock().get(&id).cloned()?;
+    let tunnel = replicator.shared.tunnels.0.lock().get(&id).cloned()?;
     *tunnel.used.lock() = clock::monotonic();
     match kind {
         kind::POLL => {
@@ -159,16 +159,16 @@ async fn answer(jetstream: &Arc<JetStream>, Request { kind, id, body }: Request)
     }
 }
 
-fn open(jetstream: &Arc<JetStream>, id: u64, subscribe: Subscribe) -> Option<()> {
+fn open(replicator: &Arc<Replicator>, id: u64, subscribe: Subscribe) -> Option<()> {
     let account = AccountName::parse(&subscribe.request.account).ok()?;
     let (report, progress) = watch::channel(Progress::default());
     let (updates, outgoing) = mpsc::channel(1);
     let tunnel = Arc::new(Tunnel { report, updates: outgoing.into(), used: clock::monotonic().into() });
-    jetstream.replication().tunnels.0.lock().insert(id, Arc::clone(&tunnel));
-    let jetstream = Arc::clone(jetstream);
+    replicator.shared.tunnels.0.lock().insert(id, Arc::clone(&tunnel));
+    let replicator = Arc::clone(replicator);
     tasks::spawn("serve a tunneled feed", async move {
         let serve = async {
-            origin::serve(&jetstream, &account, subscribe, Ends { progress, updates }).await;
+            origin::serve(&replicator, &account, subscribe, Ends { progress, updates }).await;
             // Its last update is still to be polled.
             std::future::pending().await
         };
@@ -183,7 +183,7 @@ fn open(jetstream: &Arc<JetStream>, id: u64, subscribe: Subscribe) -> Option<()>
             () = serve => {}
             () = idle => {}
         }
-        jetstream.replication().tunnels.0.lock().remove(&id);
+        replicator.shared.tunnels.0.lock().remove(&id);
     });
     Some(())
 }

@@ -20,8 +20,10 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::export::{Fetched, Unfetched, Version};
-use crate::replication::request_at;
-use crate::{JetStream, api};
+use crate::nodes::Nodes;
+use crate::remote_request::request_at;
+use crate::resources::Resources;
+use crate::server::Server;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Accounts that are copied at a time.
@@ -65,60 +67,60 @@ struct Inputs {
 }
 
 /// Runs for as long as the server does, and acts while it leads the meta group.
-pub async fn run(jetstream: Weak<JetStream>) {
+pub async fn run(resources: Weak<Resources>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(jetstream) = jetstream.upgrade() else { return };
-        let followed = followed(&jetstream);
+        let Some(resources) = resources.upgrade() else { return };
+        let followed = followed(&resources.server);
         let is_needed =
             |key: &Key, copier: &mut Arc<_>| followed.contains(key) || Arc::strong_count(copier) > 1;
-        jetstream.resources().copiers.0.lock().retain(is_needed);
-        let jetstream = &jetstream;
-        let copy = |(account, site): Key| async move { drop(copy(jetstream, &account, &site).await) };
+        resources.copiers.0.lock().retain(is_needed);
+        let resources = &resources;
+        let copy = |(account, site): Key| async move { drop(copy(resources, &account, &site).await) };
         futures::stream::iter(followed).for_each_concurrent(CONCURRENCY, copy).await;
     }
 }
 
 /// The accounts that have standbys here, with the sites of the origins.
-fn followed(jetstream: &JetStream) -> BTreeSet<Key> {
-    let leads = jetstream.meta().group().is_some_and(|meta| meta.leadership().borrow().leading);
-    if !leads || !jetstream.links().has_remotes() || !may_copy(jetstream) {
+fn followed(server: &Server) -> BTreeSet<Key> {
+    let leads = server.meta().group().is_some_and(|meta| meta.leadership().borrow().leading);
+    if !leads || !server.links().has_remotes() || !may_copy(server) {
         return BTreeSet::new();
     }
-    let mut followed: BTreeSet<Key> = jetstream.meta().read(|meta| {
+    let mut followed: BTreeSet<Key> = server.meta().read(|meta| {
         let standbys = meta.all_streams().filter_map(|one| Some((&one.account, one.config.standby_of()?)));
         let distinct: BTreeSet<_> = standbys.collect();
         distinct.into_iter().map(|(account, site)| (account.clone(), site.to_owned())).collect()
     });
-    followed.retain(|(_, site)| jetstream.links().is_remote(site));
+    followed.retain(|(_, site)| server.links().is_remote(site));
     followed
 }
 
-pub(super) fn may_copy(jetstream: &JetStream) -> bool {
-    jetstream.meta().read(|meta| meta.level() >= FeatureLevel::V3)
+pub(super) fn may_copy(nodes: &Nodes) -> bool {
+    nodes.meta().read(|meta| meta.level() >= FeatureLevel::V3)
 }
 
 /// Copies the changes that `site` acknowledged before the call. `None` if that takes too long for an API request; the next
 /// call continues. Must run on the meta leader.
 pub(crate) async fn copy_for_request(
-    jetstream: &Arc<JetStream>,
+    resources: &Arc<Resources>,
     account: &AccountName,
     site: &str,
 ) -> Option<Arc<Report>> {
-    tokio::time::timeout(REQUEST_TIME_MAX, copy(jetstream, account, site)).await.ok()
+    tokio::time::timeout(REQUEST_TIME_MAX, copy(resources, account, site)).await.ok()
 }
 
 /// Takes the last changes to the resources of a stream whose origin is fenced, so that a planned promotion loses none.
 pub(crate) async fn copy_now(
-    jetstream: &Arc<JetStream>,
+    resources: &Arc<Resources>,
     account: &AccountName,
     site: &str,
     stream: &str,
 ) -> Result<(), ApiError> {
-    if !may_copy(jetstream) {
+    if !may_copy(&resources.server) {
         return Ok(());
     }
-    let report = copy_for_request(jetstream, account, site).await;
+    let report = copy_for_request(resources, account, site).await;
     let is_behind = |one: &&ResourceStatus| one.stream == stream && one.state == ResourceState::Behind;
     let why = match report.as_deref() {
         None => "the copying has not finished".to_owned(),
@@ -135,23 +137,20 @@ pub(crate) async fn copy_now(
 }
 
 /// The copies here, without a comparison.
-pub(crate) fn unverified(jetstream: &JetStream, account: &AccountName, site: &str) -> Vec<ResourceStatus> {
-    resource_copies::unverified(
-        &local_resources(jetstream, account),
-        &local_streams(jetstream, account, site),
-    )
+pub(crate) fn unverified(nodes: &Nodes, account: &AccountName, site: &str) -> Vec<ResourceStatus> {
+    resource_copies::unverified(&local_resources(nodes, account), &local_streams(nodes, account, site))
 }
 
 /// Cancel safe: each change is complete in itself.
-async fn copy(jetstream: &Arc<JetStream>, account: &AccountName, site: &str) -> Arc<Report> {
+async fn copy(resources: &Arc<Resources>, account: &AccountName, site: &str) -> Arc<Report> {
     let called = clock::monotonic();
     let key = (account.clone(), site.to_owned());
-    let copier = Arc::clone(jetstream.resources().copiers.0.lock().entry(key).or_default());
+    let copier = Arc::clone(resources.copiers.0.lock().entry(key).or_default());
     let mut copier = copier.lock().await;
     // The calls that waited meanwhile share one round.
     if copier.begun.is_none_or(|begun| begun <= called) {
         let begun = clock::monotonic();
-        if let Some(report) = copier.round(&Round { jetstream, account, site }).await {
+        if let Some(report) = copier.round(&Round { resources, account, site }).await {
             copier.log(account, site, &report);
             copier.report = Arc::new(report);
         }
@@ -161,7 +160,7 @@ async fn copy(jetstream: &Arc<JetStream>, account: &AccountName, site: &str) -> 
 }
 
 struct Round<'a> {
-    jetstream: &'a Arc<JetStream>,
+    resources: &'a Arc<Resources>,
     account: &'a AccountName,
     site: &'a str,
 }
@@ -169,19 +168,19 @@ struct Round<'a> {
 impl Copier {
     /// `None` if the last report still holds.
     async fn round(&mut self, round: &Round<'_>) -> Option<Report> {
-        let Round { jetstream, account, site } = *round;
-        if let Err(unfetched) = self.fetched.update(jetstream, account, site).await {
+        let Round { resources, account, site } = *round;
+        if let Err(unfetched) = self.fetched.update(&resources.server, account, site).await {
             self.settled = None;
             return Some(Report {
-                statuses: unverified(jetstream, account, site),
+                statuses: unverified(&resources.server, account, site),
                 unfetched: Some(unfetched),
             });
         }
         let inputs = Inputs {
-            local: jetstream.meta().read(|meta| Version::of(meta.resources_of(account))),
+            local: resources.server.meta().read(|meta| Version::of(meta.resources_of(account))),
             remote: Version::of(self.fetched.resources.iter()),
-            streams: local_streams(jetstream, account, site),
-            may_copy: may_copy(jetstream),
+            streams: local_streams(&resources.server, account, site),
+            may_copy: may_copy(&resources.server),
         };
         if self.settled.take().as_ref() == Some(&inputs) {
             self.settled = Some(inputs);
@@ -225,12 +224,12 @@ impl Copier {
 
 impl Round<'_> {
     fn plan(&self, fetched: &Fetched) -> Plan {
-        let Self { jetstream, account, site } = *self;
-        let cluster = jetstream.nodes().cluster_uid().unwrap_or_default();
-        let resources = local_resources(jetstream, account);
-        let here = SiteResources { site: jetstream.domain(), cluster: &cluster, resources: &resources };
+        let Self { resources, account, site } = *self;
+        let cluster = resources.server.nodes().cluster_uid().unwrap_or_default();
+        let local = local_resources(&resources.server, account);
+        let here = SiteResources { site: resources.server.domain(), cluster: &cluster, resources: &local };
         let there = SiteResources { site, cluster: &fetched.cluster, resources: &fetched.resources };
-        resource_copies::plan(account, here, there, &local_streams(jetstream, account, site))
+        resource_copies::plan(account, here, there, &local_streams(&resources.server, account, site))
     }
 
     /// Returns why the steps of a stream were not all applied.
@@ -261,12 +260,13 @@ impl Round<'_> {
     /// A site that has lost its data has no resources, and the copies must not follow that. So changes are taken only from
     /// the standby's origin, or from the same cluster after it has deleted that stream.
     async fn check_origin(&self, stream: &str, is_known_cluster: bool) -> Result<(), ApiError> {
-        let Self { jetstream, account, site } = *self;
+        let Self { resources, account, site } = *self;
         let endpoint = (Endpoint::SiteInfo, stream);
         let refuse = |why: &str| Err(ApiError::replication_refused(format_args!("site {site} {why}")));
         let origin =
-            request_at::<Replication>(jetstream, (site, account), endpoint, &serde_json::json!({})).await;
-        let standby: Replication = api::internal::request(jetstream, account, endpoint, &()).await?;
+            request_at::<Replication>(&resources.server, (site, account), endpoint, &serde_json::json!({}))
+                .await;
+        let standby: Replication = resources.api.request(account, endpoint, &()).await?;
         let identity = |stream: &Replication| stream.lineage.as_ref().map(|lineage| lineage.identity.clone());
         match origin {
             _ if standby.role != Role::Standby => Err(ApiError::not_available()),
@@ -282,7 +282,7 @@ impl Round<'_> {
     }
 
     async fn propose(&self, change: ResourceChange) -> Result<(), ApiError> {
-        match self.jetstream.meta().propose(&MetaCommand::ChangeResource(change)).await {
+        match self.resources.server.meta().propose(&MetaCommand::ChangeResource(change)).await {
             Ok(MetaReply::ResourceChanged) => Ok(()),
             Ok(MetaReply::Rejected(error)) => Err(error),
             Ok(_) | Err(_) => Err(ApiError::not_available()),
@@ -303,14 +303,14 @@ fn below_level(
     statuses
 }
 
-fn local_resources(jetstream: &JetStream, account: &AccountName) -> Vec<Resource> {
-    jetstream.meta().read(|meta| meta.resources_of(account).cloned().collect())
+fn local_resources(nodes: &Nodes, account: &AccountName) -> Vec<Resource> {
+    nodes.meta().read(|meta| meta.resources_of(account).cloned().collect())
 }
 
-fn local_streams(jetstream: &JetStream, account: &AccountName, site: &str) -> BTreeMap<String, LocalStream> {
+fn local_streams(nodes: &Nodes, account: &AccountName, site: &str) -> BTreeMap<String, LocalStream> {
     let entry = |config: &StreamConfig| {
         let is_standby = config.standby_of() == Some(site);
         (config.name.clone(), if is_standby { LocalStream::Standby } else { LocalStream::Other })
     };
-    jetstream.meta().read(|meta| meta.streams(account).map(|stream| entry(&stream.config)).collect())
+    nodes.meta().read(|meta| meta.streams(account).map(|stream| entry(&stream.config)).collect())
 }

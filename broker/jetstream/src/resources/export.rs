@@ -12,7 +12,9 @@ use levee_protocol::ids::AccountName;
 use serde::{Deserialize, Serialize};
 
 use super::{Request, call_leader};
-use crate::{JetStream, remote_api};
+use crate::nodes::Nodes;
+use crate::remote_request;
+use crate::server::Server;
 
 /// Every subject that crosses a link for a client starts with `$JS.`, `$KV.` or `$OBJ.`.
 pub(crate) const SUBJECT: &str = "$LEVEE.RESOURCES";
@@ -79,12 +81,12 @@ impl Fetched {
     /// Fetches what has changed. Cancel safe: it always holds all resources up to some revision.
     pub(super) async fn update(
         &mut self,
-        jetstream: &JetStream,
+        server: &Server,
         account: &AccountName,
         site: &str,
     ) -> Result<(), Unfetched> {
         for _ in 0..PAGES_MAX {
-            let page = request(jetstream, account, site, Version::of(self.resources.iter())).await?;
+            let page = request(server, account, site, Version::of(self.resources.iter())).await?;
             if std::mem::replace(&mut self.cluster, page.cluster) != self.cluster
                 && !self.resources.is_empty()
             {
@@ -110,13 +112,14 @@ impl Fetched {
 }
 
 async fn request(
-    jetstream: &JetStream,
+    server: &Server,
     account: &AccountName,
     site: &str,
     known: Version,
 ) -> Result<Page, Unfetched> {
     let body = serde_json::to_vec(&known).expect("a version is plain JSON");
-    let response = remote_api::request_as_server(jetstream, site, account, (SUBJECT, &body), REQUEST_TIMEOUT);
+    let response =
+        remote_request::request_as_server(server.links(), site, account, (SUBJECT, &body), REQUEST_TIMEOUT);
     let response = response.await.map_err(Unfetched::Failed)?.ok_or(Unfetched::Unsupported)?;
     match serde_json::from_slice(&response) {
         Ok(Response::Page(page)) => Ok(page),
@@ -128,23 +131,23 @@ async fn request(
 }
 
 /// Responds to a server of another site, which the link has authenticated and allowed the account.
-pub(crate) async fn respond(jetstream: &JetStream, account: &AccountName, request: &[u8]) -> Vec<u8> {
-    let leader = jetstream.meta().group().and_then(|group| group.leadership().borrow().leader);
-    let levels = leader.and_then(|leader| jetstream.peers().levels(leader));
+pub(crate) async fn respond(nodes: &Nodes, account: &AccountName, request: &[u8]) -> Vec<u8> {
+    let leader = nodes.meta().group().and_then(|group| group.leadership().borrow().leader);
+    let levels = leader.and_then(|leader| nodes.peers().levels(leader));
     let response = match serde_json::from_slice(request) {
         Err(_) => Response::Failed(ApiError::bad_request()),
         Ok(_) if levels.is_some_and(|levels| levels.max < FeatureLevel::V3) => Response::Unsupported,
-        Ok(known) => page(jetstream, account, known).await.map_or_else(Response::Failed, Response::Page),
+        Ok(known) => page(nodes, account, known).await.map_or_else(Response::Failed, Response::Page),
     };
     serde_json::to_vec(&response).expect("a response is plain JSON")
 }
 
 /// Includes every change that found its stream writable before the call.
-async fn page(jetstream: &JetStream, account: &AccountName, known: Version) -> Result<Page, ApiError> {
-    call_leader(jetstream, Request::Settle { settle: account.clone() }).await?;
-    let cluster = jetstream.nodes().cluster_uid().ok_or_else(ApiError::not_available)?;
+async fn page(nodes: &Nodes, account: &AccountName, known: Version) -> Result<Page, ApiError> {
+    call_leader(nodes, Request::Settle { settle: account.clone() }).await?;
+    let cluster = nodes.cluster_uid().ok_or_else(ApiError::not_available)?;
     let mut page = Page { cluster, revisions: None, resources: Vec::new() };
-    jetstream.meta().read(|meta| {
+    nodes.meta().read(|meta| {
         if Version::of(meta.resources_of(account)) == known {
             return;
         }

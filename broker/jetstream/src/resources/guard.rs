@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
 use super::copier::may_copy;
-use crate::{JetStream, api};
+use crate::resources::Resources;
 
 /// The changes in progress, by account. Each holds a read lock.
 #[derive(Default)]
@@ -33,18 +33,18 @@ impl Changes {
 
 /// Checks a change on the meta leader. The caller keeps the result until the change is applied.
 pub(crate) async fn admit(
-    jetstream: &Arc<JetStream>,
+    resources: &Resources,
     change: &ResourceChange,
 ) -> Result<OwnedRwLockReadGuard<()>, ApiError> {
     let account = &change.account;
-    let lock = Arc::clone(jetstream.resources().changes.0.lock().entry(account.clone()).or_default());
+    let lock = Arc::clone(resources.changes.0.lock().entry(account.clone()).or_default());
     let admitted = lock.read_owned().await;
-    let (streams, deletes_own) = jetstream.meta().read(|meta| {
+    let (streams, deletes_own) = resources.server.meta().read(|meta| {
         let is_own = meta.resource(account, &change.path).is_some_and(|resource| !resource.is_copy());
         (meta.streams_of_change(change), is_own && change.body.is_none())
     });
     for stream in streams {
-        match check_writable(jetstream, account, &stream).await {
+        match check_writable(resources, account, &stream).await {
             // That resolves a conflict in favor of the other site.
             Err(error) if deletes_own && error.err_code == ApiError::stream_is_standby("").err_code => {}
             checked => checked?,
@@ -55,25 +55,26 @@ pub(crate) async fn admit(
 
 /// Fails if the resources of a stream belong to another site. A stream that does not exist is writable.
 pub(crate) async fn check_writable(
-    jetstream: &Arc<JetStream>,
+    resources: &Resources,
     account: &AccountName,
     stream: &str,
 ) -> Result<(), ApiError> {
     let Ok(name) = StreamName::parse(stream) else { return Ok(()) };
-    let origin = jetstream
+    let origin = resources
+        .server
         .meta()
         .read(|meta| meta.stream(account, &name).map(|stream| stream.config.standby_of().map(str::to_owned)));
     match origin {
-        Some(Some(site)) if may_copy(jetstream) => {
+        Some(Some(site)) if may_copy(&resources.server) => {
             let description = format!(
                 "the stream {stream} is a standby, and its resources are copies; change them in site {site}"
             );
             return Err(ApiError { description, ..ApiError::stream_is_standby(&site) });
         }
-        Some(None) if jetstream.links().has_remotes() => {}
+        Some(None) if resources.server.links().has_remotes() => {}
         _ => return Ok(()),
     }
-    match api::internal::request::<Replication>(jetstream, account, (Endpoint::SiteInfo, stream), &()).await {
+    match resources.api.request::<Replication>(account, (Endpoint::SiteInfo, stream), &()).await {
         Ok(Replication { role: Role::Fenced, site, epoch, .. }) => Err(ApiError::stream_fenced(site, epoch)),
         // It has rejoined since meta was read, or is being promoted.
         Ok(Replication { role: Role::Standby, .. }) => Err(ApiError::not_available()),

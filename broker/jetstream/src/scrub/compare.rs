@@ -19,7 +19,9 @@ use super::digest::{self, Digest, DigestRequest, DigestResponse, DigestRpc};
 use super::pass::name;
 use super::progress::{Part, Progress};
 use super::verdict::{self, Observed, Verdict};
-use crate::JetStream;
+use crate::nodes::Nodes;
+use crate::scrub::Scrubber;
+use crate::server::Server;
 
 /// How often a range is tried before the comparison goes on without a replica that fails.
 const ATTEMPTS: u32 = 5;
@@ -28,41 +30,40 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const REBUILD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether this server compares the stream: the servers that can take part share their streams by group number.
-pub(super) fn is_coordinator(jetstream: &JetStream, stream: &StreamAssignment) -> bool {
+pub(super) fn is_coordinator(server: &Server, stream: &StreamAssignment) -> bool {
     let mut nodes: Vec<NodeId> =
-        stream.replicas.iter().copied().filter(|node| obstacle(jetstream, *node).is_none()).collect();
+        stream.replicas.iter().copied().filter(|node| obstacle(server, *node).is_none()).collect();
     nodes.sort_unstable();
     let turn = stream.group.0.checked_rem(nodes.len() as u64);
-    stream.replicas.len() > 1 && turn.is_some_and(|turn| nodes[turn as usize] == jetstream.node())
+    stream.replicas.len() > 1 && turn.is_some_and(|turn| nodes[turn as usize] == server.node())
 }
 
 /// The reason why a server cannot take part in a scrub.
-pub(super) fn obstacle(jetstream: &JetStream, node: NodeId) -> Option<&'static str> {
-    if !jetstream.nodes().is_connected(node) {
+pub(super) fn obstacle(nodes: &Nodes, node: NodeId) -> Option<&'static str> {
+    if !nodes.is_connected(node) {
         return Some("it is offline");
     }
-    (!jetstream.peers().supports(node, FeatureLevel::V2)).then_some("it runs an earlier release")
+    (!nodes.peers().supports(node, FeatureLevel::V2)).then_some("it runs an earlier release")
 }
 
 /// Compares the stream if this server coordinates it.
 pub(super) async fn run(
-    jetstream: &JetStream,
+    scrubber: &Scrubber,
     progress: &Progress,
     part: &mut Part<'_>,
     stream: &StreamAssignment,
 ) {
-    let problems = &jetstream.scrubber().problems;
-    if !is_coordinator(jetstream, stream) {
+    let problems = &scrubber.problems;
+    if !is_coordinator(&scrubber.host, stream) {
         return problems.forget_disagreement(stream.group);
     }
     if stream.restoring || stream.moving.is_some() {
         return progress.skip(format!("{} was not compared: it is being moved or restored", name(stream)));
     }
-    let mut comparison =
-        Comparison { jetstream, stream, nodes: stream.replicas.clone(), dropped: Vec::new() };
+    let mut comparison = Comparison { scrubber, stream, nodes: stream.replicas.clone(), dropped: Vec::new() };
     let verdict = comparison.compare_all(part).await;
     let replicas_now =
-        jetstream.meta().read(|meta| Some(meta.stream_of_group(stream.group)?.replicas.clone()));
+        scrubber.host.meta().read(|meta| Some(meta.stream_of_group(stream.group)?.replicas.clone()));
     match replicas_now {
         None => return,
         // The verdict is that of a quorum that no longer counts.
@@ -71,7 +72,7 @@ pub(super) async fn run(
         }
         Some(_) => {}
     }
-    let server = |node| jetstream.nodes().name(node);
+    let server = |node| scrubber.host.nodes().name(node);
     for (node, reason) in &comparison.dropped {
         progress.skip(format!("{} was not compared with server {}: {reason}", name(stream), server(*node)));
     }
@@ -83,7 +84,8 @@ pub(super) async fn run(
         Verdict::Outlier { node, seq } => {
             problems.forget_disagreement(stream.group);
             let request = Proto(Outlier { group: stream.group.0, seq });
-            if !jetstream
+            if !scrubber
+                .host
                 .peers()
                 .call(node, RebuildOutlierRpc, request, REBUILD_TIMEOUT)
                 .await
@@ -107,7 +109,7 @@ pub(super) async fn run(
 }
 
 struct Comparison<'a> {
-    jetstream: &'a JetStream,
+    scrubber: &'a Scrubber,
     stream: &'a StreamAssignment,
     /// The replicas that still take part.
     nodes: Vec<NodeId>,
@@ -185,13 +187,13 @@ impl Comparison<'_> {
     async fn request(&self, node: NodeId, request: DigestRequest) -> Result<Digest, String> {
         let mut reason = String::new();
         for attempt in 0..ATTEMPTS {
-            if let Some(obstacle) = obstacle(self.jetstream, node) {
+            if let Some(obstacle) = obstacle(&self.scrubber.host, node) {
                 return Err(obstacle.to_owned());
             }
             if attempt > 0 {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            match self.jetstream.peers().call(node, DigestRpc, Proto(request), digest::TIMEOUT).await {
+            match self.scrubber.host.peers().call(node, DigestRpc, Proto(request), digest::TIMEOUT).await {
                 Ok(Proto(DigestResponse { digest: Some(digest), .. })) => return Ok(digest),
                 Ok(Proto(DigestResponse { error, .. })) if !error.is_empty() => reason = error,
                 Ok(_) | Err(_) => return Err("it does not respond".to_owned()),
@@ -223,15 +225,15 @@ struct Outlier {
     seq: u64,
 }
 
-pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(RebuildOutlierRpc, jetstream, rebuild);
+pub(super) fn register_rpcs(scrubber: &Arc<Scrubber>) {
+    scrubber.host.peers().serve(RebuildOutlierRpc, scrubber, rebuild);
 }
 
-async fn rebuild(jetstream: Arc<JetStream>, Proto(Outlier { group, seq }): Proto<Outlier>) -> bool {
-    let Some(replica) = jetstream.replica(GroupId(group)) else { return false };
+async fn rebuild(scrubber: Arc<Scrubber>, Proto(Outlier { group, seq }): Proto<Outlier>) -> bool {
+    let Some(replica) = scrubber.host.replica(GroupId(group)) else { return false };
     counter!(SCRUB_MISMATCHES).increment(1);
-    jetstream.scrubber().problems.record_outlier(&replica, seq);
+    scrubber.problems.record_outlier(&replica, seq);
     let cause = format!("it differs from a quorum of the replicas at sequence {seq}");
-    jetstream.groups().request_rebuild(GroupId(group), &cause);
+    scrubber.host.groups().request_rebuild(GroupId(group), &cause);
     true
 }

@@ -16,7 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use super::compare::obstacle;
 use super::progress::Progress;
-use crate::JetStream;
+use crate::scrub::Scrubber;
+use crate::server::Server;
 
 /// Short enough for the response to reach a client that waits five seconds.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,16 +41,16 @@ pub(crate) enum Command {
 }
 
 /// Starts a pass on all servers, or on those that hold the requested stream.
-pub(crate) async fn start(jetstream: &JetStream, request: &ScrubRequest) -> Result<ScrubStatus, ApiError> {
+pub(crate) async fn start(server: &Server, request: &ScrubRequest) -> Result<ScrubStatus, ApiError> {
     if request.stream.is_empty() {
         if !request.account.is_empty() {
             return Err(ApiError::scrub_refused("an account was given without a stream"));
         }
-        return Ok(send_to_all(jetstream, &Command::Start { group: None, scope: request.clone() }).await);
+        return Ok(send_to_all(server, &Command::Start { group: None, scope: request.clone() }).await);
     }
-    let stream = jetstream.meta().read(|machine| find_stream(machine, request))?;
+    let stream = server.meta().read(|machine| find_stream(machine, request))?;
     let scope = ScrubRequest { account: stream.account.to_string(), stream: stream.config.name };
-    Ok(send(jetstream, stream.replicas, &Command::Start { group: Some(stream.group.0), scope }).await)
+    Ok(send(server, stream.replicas, &Command::Start { group: Some(stream.group.0), scope }).await)
 }
 
 fn find_stream(machine: &MetaMachine, request: &ScrubRequest) -> Result<StreamAssignment, ApiError> {
@@ -67,30 +68,25 @@ fn find_stream(machine: &MetaMachine, request: &ScrubRequest) -> Result<StreamAs
 }
 
 /// Sends a command to the members of the cluster, including those that this server's meta state does not have yet.
-pub(crate) async fn send_to_all(jetstream: &JetStream, command: &Command) -> ScrubStatus {
-    let nodes: BTreeSet<NodeId> = jetstream.meta().read(|machine| {
-        let unregistered =
-            jetstream.nodes().reachable().into_iter().filter(|node| !machine.was_removed(*node));
+pub(crate) async fn send_to_all(server: &Server, command: &Command) -> ScrubStatus {
+    let nodes: BTreeSet<NodeId> = server.meta().read(|machine| {
+        let unregistered = server.nodes().reachable().into_iter().filter(|node| !machine.was_removed(*node));
         machine.nodes().map(|node| node.id).chain(unregistered).collect()
     });
-    send(jetstream, nodes, command).await
+    send(server, nodes, command).await
 }
 
-async fn send(
-    jetstream: &JetStream,
-    nodes: impl IntoIterator<Item = NodeId>,
-    command: &Command,
-) -> ScrubStatus {
+async fn send(server: &Server, nodes: impl IntoIterator<Item = NodeId>, command: &Command) -> ScrubStatus {
     let call = |node| async move {
         let failed = |error: &str| ServerScrub {
-            name: jetstream.nodes().name(node),
+            name: server.nodes().name(node),
             error: error.to_owned(),
             ..ServerScrub::default()
         };
-        if let Some(obstacle) = obstacle(jetstream, node) {
+        if let Some(obstacle) = obstacle(server, node) {
             return failed(obstacle);
         }
-        let response = jetstream.peers().call(node, ScrubRpc, Json(command.clone()), CALL_TIMEOUT).await;
+        let response = server.peers().call(node, ScrubRpc, Json(command.clone()), CALL_TIMEOUT).await;
         response.map_or_else(|_| failed("it does not respond"), |Json(status)| status)
     };
     let mut servers = join_all(nodes.into_iter().map(call)).await;
@@ -98,29 +94,29 @@ async fn send(
     ScrubStatus { servers }
 }
 
-pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(ScrubRpc, jetstream, respond);
+pub(super) fn register_rpcs(scrubber: &Arc<Scrubber>) {
+    scrubber.host.peers().serve(ScrubRpc, scrubber, respond);
 }
 
-async fn respond(jetstream: Arc<JetStream>, Json(command): Json<Command>) -> Json<ServerScrub> {
+async fn respond(scrubber: Arc<Scrubber>, Json(command): Json<Command>) -> Json<ServerScrub> {
     let error = match command {
-        Command::Start { group, scope } => start_here(&jetstream, group.map(GroupId), scope).err(),
+        Command::Start { group, scope } => start_here(&scrubber, group.map(GroupId), scope).err(),
         Command::Stop => {
-            stop_here(&jetstream);
+            stop_here(&scrubber);
             None
         }
         Command::Status => None,
     };
-    Json(ServerScrub { error: error.unwrap_or_default().to_owned(), ..status_here(&jetstream) })
+    Json(ServerScrub { error: error.unwrap_or_default().to_owned(), ..status_here(&scrubber) })
 }
 
 /// Joins a requested pass with the same scope, so that a request can be repeated. A scheduled pass gives way and resumes
 /// later.
-fn start_here(jetstream: &JetStream, only: Option<GroupId>, scope: ScrubRequest) -> Result<(), &'static str> {
-    if jetstream.nodes().cluster_uid().is_none() {
+fn start_here(scrubber: &Scrubber, only: Option<GroupId>, scope: ScrubRequest) -> Result<(), &'static str> {
+    if scrubber.host.nodes().cluster_uid().is_none() {
         return Err("it has not joined the cluster");
     }
-    let (scrubber, now) = (jetstream.scrubber(), jetstream.clock().now());
+    let now = scrubber.host.clock().now();
     let mut passes = scrubber.passes.lock();
     if let Some(running) = passes.requested.as_ref().filter(|pass| pass.is_running()) {
         return if running.only == only { Ok(()) } else { Err("it is running another requested pass") };
@@ -133,8 +129,8 @@ fn start_here(jetstream: &JetStream, only: Option<GroupId>, scope: ScrubRequest)
     Ok(())
 }
 
-fn stop_here(jetstream: &JetStream) {
-    let (scrubber, now) = (jetstream.scrubber(), jetstream.clock().now());
+fn stop_here(scrubber: &Scrubber) {
+    let now = scrubber.host.clock().now();
     let running = {
         let passes = scrubber.passes.lock();
         passes.requested.iter().chain(&passes.scheduled).find(|pass| pass.is_running()).cloned()
@@ -143,12 +139,11 @@ fn stop_here(jetstream: &JetStream) {
     running.end(PassState::Stopped, now);
     // Otherwise the schedule would resume it within a minute.
     if running.only.is_none() {
-        scrubber.schedule.postpone(jetstream.storage(), now);
+        scrubber.schedule.postpone(scrubber.host.storage(), now);
     }
 }
 
-fn status_here(jetstream: &JetStream) -> ServerScrub {
-    let scrubber = jetstream.scrubber();
+fn status_here(scrubber: &Scrubber) -> ServerScrub {
     // The passes are read first, so that the rest is complete for a pass that has ended.
     let (requested, scheduled) = {
         let passes = scrubber.passes.lock();
@@ -159,7 +154,7 @@ fn status_here(jetstream: &JetStream) -> ServerScrub {
     problems.truncate(LISTED_MAX);
     let (saved, interval) = (scrubber.schedule.get(), scrubber.settings.lock().interval);
     ServerScrub {
-        name: jetstream.identity().name.clone(),
+        name: scrubber.host.identity().name.clone(),
         error: String::new(),
         requested,
         scheduled,

@@ -12,13 +12,14 @@ use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::RecordRef;
+use levee_runtime::blocking::run_blocking;
 use prost::Message;
 use sha2::{Digest as _, Sha256};
 use tokio::time::Instant;
 
 use super::{STEP_BYTES, pacer};
-use crate::JetStream;
-use crate::stream::{Replica, run_blocking};
+use crate::scrub::Scrubber;
+use crate::stream::{Replica, StreamHost};
 
 /// The most messages in one digest. It bounds the response and the time under the stream's lock.
 const MESSAGES_MAX: usize = 4096;
@@ -97,31 +98,28 @@ pub(super) struct MessageHash {
     pub(super) hash: u64,
 }
 
-pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(DigestRpc, jetstream, respond);
+pub(super) fn register_rpcs(scrubber: &Arc<Scrubber>) {
+    scrubber.host.peers().serve(DigestRpc, scrubber, respond);
 }
 
-async fn respond(jetstream: Arc<JetStream>, Proto(request): Proto<DigestRequest>) -> Proto<DigestResponse> {
-    let digest = match caught_up_replica(&jetstream, &request).await {
+async fn respond(scrubber: Arc<Scrubber>, Proto(request): Proto<DigestRequest>) -> Proto<DigestResponse> {
+    let digest = match caught_up_replica(&scrubber.host, &request).await {
         Ok(replica) => run_blocking(|| compute(&replica, &request)),
         Err(error) => Err(error),
     };
     Proto(match digest {
         Ok(digest) => {
-            jetstream.scrubber().pace(digest.bytes).await;
+            scrubber.pace(digest.bytes).await;
             DigestResponse { digest: Some(digest), error: String::new() }
         }
         Err(error) => DigestResponse { digest: None, error: error.to_owned() },
     })
 }
 
-async fn caught_up_replica(
-    jetstream: &JetStream,
-    request: &DigestRequest,
-) -> Result<Arc<Replica>, &'static str> {
+async fn caught_up_replica(host: &StreamHost, request: &DigestRequest) -> Result<Arc<Replica>, &'static str> {
     let began = Instant::now();
     loop {
-        let replica = jetstream.replica(GroupId(request.group)).ok_or("its replica is not open")?;
+        let replica = host.replica(GroupId(request.group)).ok_or("its replica is not open")?;
         if replica.applied_next().is_some_and(|applied_next| applied_next >= request.applied_next) {
             return Ok(replica);
         }

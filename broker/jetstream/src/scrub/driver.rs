@@ -12,36 +12,35 @@ use tokio::time::Instant;
 
 use super::pass;
 use super::progress::Progress;
-use crate::{JetStream, advisory};
+use crate::advisory;
+use crate::scrub::Scrubber;
 
 /// No scheduled pass begins this soon after the server's start, when its replicas are catching up, or after another pass.
 /// It is also how often the wall clock is checked, which may jump.
 const QUIET_TIME: Duration = Duration::from_secs(60);
 
-pub(super) async fn run(jetstream: &JetStream) {
-    let scrubber = jetstream.scrubber();
+pub(super) async fn run(scrubber: &Scrubber) {
     loop {
         let last_completed = scrubber.schedule.get().last_completed;
         gauge!(SCRUB_LAST_COMPLETED).set(last_completed.map_or(0.0, |at| at.0 as f64 / 1e9));
-        let (progress, resume_at) = next_pass(jetstream).await;
+        let (progress, resume_at) = next_pass(scrubber).await;
         gauge!(SCRUB_RUNNING).set(1.0);
         tracing::info!("scrub started");
         // A pass may be dropped at any await: it changes nothing but its progress.
         tokio::select! {
             biased;
             () = progress.ended() => tracing::info!("scrub stopped"),
-            () = pass::run(jetstream, &progress, resume_at) => complete(jetstream, &progress),
+            () = pass::run(scrubber, &progress, resume_at) => complete(scrubber, &progress),
         }
         gauge!(SCRUB_RUNNING).set(0.0);
     }
 }
 
 /// Waits for a request or the due time. Returns the pass, and the group at which it resumes an interrupted one.
-async fn next_pass(jetstream: &JetStream) -> (Arc<Progress>, Option<GroupId>) {
-    let scrubber = jetstream.scrubber();
+async fn next_pass(scrubber: &Scrubber) -> (Arc<Progress>, Option<GroupId>) {
     let idle_since = Instant::now();
     loop {
-        let (now, saved) = (jetstream.clock().now(), scrubber.schedule.get());
+        let (now, saved) = (scrubber.host.clock().now(), scrubber.schedule.get());
         let interval = scrubber.settings.lock().interval;
         let wait = interval.map_or(QUIET_TIME, |interval| {
             let quiet = interval.min(QUIET_TIME).saturating_sub(idle_since.elapsed());
@@ -61,10 +60,10 @@ async fn next_pass(jetstream: &JetStream) -> (Arc<Progress>, Option<GroupId>) {
     }
 }
 
-fn complete(jetstream: &JetStream, progress: &Progress) {
-    let (scrubber, now) = (jetstream.scrubber(), jetstream.clock().now());
+fn complete(scrubber: &Scrubber, progress: &Progress) {
+    let now = scrubber.host.clock().now();
     if progress.only.is_none() {
-        scrubber.schedule.completed(jetstream.storage(), now);
+        scrubber.schedule.completed(scrubber.host.storage(), now);
         counter!(SCRUB_PASSES).increment(1);
     }
     let problems = scrubber.problems.list();
@@ -79,10 +78,10 @@ fn complete(jetstream: &JetStream, progress: &Progress) {
         "scrub completed"
     );
     let advisory = Advisory::ScrubComplete {
-        server: jetstream.identity().name.clone(),
+        server: scrubber.host.identity().name.clone(),
         pass: Box::new(pass),
         problems: problems.len() as u64,
         unresolved: unresolved as u64,
     };
-    advisory::publish_one(jetstream, &jetstream.accounts().operator(), &advisory);
+    advisory::publish_one(&scrubber.host, &scrubber.host.accounts().operator(), &advisory);
 }

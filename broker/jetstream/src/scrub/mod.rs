@@ -42,14 +42,16 @@ use self::pacer::ReadLimit;
 use self::problems::Problems;
 use self::progress::Progress;
 use self::schedule::Schedule;
-use crate::JetStream;
+use crate::rebuild::Rebuilds;
+use crate::stream::StreamHost;
 
 /// About how many bytes one step reads. Each step blocks a thread, and the rate limit applies between steps.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// The state that the scrub's tasks share with request handlers.
-#[derive(Default)]
+/// The scrub of this server: the state that its tasks share with request handlers.
 pub struct Scrubber {
+    host: Arc<StreamHost>,
+    rebuilds: Arc<Rebuilds>,
     settings: Mutex<Scrub>,
     passes: Mutex<Passes>,
     /// Wakes the driver after a request or a reload.
@@ -67,6 +69,19 @@ struct Passes {
 }
 
 impl Scrubber {
+    pub(crate) fn new(host: Arc<StreamHost>, rebuilds: Arc<Rebuilds>) -> Arc<Self> {
+        Arc::new(Self {
+            host,
+            rebuilds,
+            settings: Mutex::default(),
+            passes: Mutex::default(),
+            changed: Notify::default(),
+            schedule: Schedule::default(),
+            pacer: ReadLimit::default(),
+            problems: Problems::default(),
+        })
+    }
+
     /// Applies a configuration, at the start or after a reload. A running pass continues at the new rate.
     pub fn configure(&self, config: &Config) {
         *self.settings.lock() = config.levee.scrub;
@@ -87,16 +102,16 @@ impl Scrubber {
 
 /// Returns the task that runs passes and reports corruption. Call it as soon as the Raft groups are attached, so that it
 /// sees the repairs of the first replicas that open.
-pub fn start(jetstream: Arc<JetStream>) -> impl Future<Output = ()> {
-    reporter::watch_repairs(&jetstream);
-    jetstream.scrubber().schedule.load(jetstream.storage(), jetstream.clock().now());
+pub fn start(scrubber: Arc<Scrubber>) -> impl Future<Output = ()> {
+    reporter::watch_repairs(&scrubber);
+    scrubber.schedule.load(scrubber.host.storage(), scrubber.host.clock().now());
     async move {
-        futures::future::join(reporter::run(&jetstream), driver::run(&jetstream)).await;
+        futures::future::join(reporter::run(&scrubber), driver::run(&scrubber)).await;
     }
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    control::register_rpcs(jetstream);
-    digest::register_rpcs(jetstream);
-    compare::register_rpcs(jetstream);
+pub(crate) fn register_rpcs(scrubber: &Arc<Scrubber>) {
+    control::register_rpcs(scrubber);
+    digest::register_rpcs(scrubber);
+    compare::register_rpcs(scrubber);
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::GroupId;
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::metric_names::{SCRUB_BYTES, SCRUB_CORRUPT_FILES};
 use levee_storage::{Error, VerifyPosition};
 use metrics::counter;
@@ -12,8 +13,8 @@ use tokio::time::Instant;
 
 use super::progress::{Part, Progress};
 use super::{STEP_BYTES, compare, reporter};
-use crate::JetStream;
-use crate::stream::run_blocking;
+use crate::scrub::Scrubber;
+use crate::stream::StreamHost;
 
 /// How often the position is saved. Each save is an fsync.
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
@@ -28,42 +29,41 @@ struct Planned {
     compare_bytes: u64,
 }
 
-pub(super) async fn run(jetstream: &JetStream, progress: &Progress, resume_at: Option<GroupId>) {
-    let scrubber = jetstream.scrubber();
+pub(super) async fn run(scrubber: &Scrubber, progress: &Progress, resume_at: Option<GroupId>) {
     // Until then the meta state may lack streams, and the replicas are not open. Without a quorum the pass goes ahead.
-    let _ = tokio::time::timeout(REPAIR_TIMEOUT, jetstream.meta().caught_up().wait_for(|is| *is)).await;
+    let _ = tokio::time::timeout(REPAIR_TIMEOUT, scrubber.host.meta().caught_up().wait_for(|is| *is)).await;
     scrubber.problems.forget_resolved();
-    let plan = plan(jetstream, progress.only, resume_at.unwrap_or(GroupId::META));
+    let plan = plan(&scrubber.host, progress.only, resume_at.unwrap_or(GroupId::META));
     let total: u64 = plan.iter().map(|planned| planned.verify_bytes + planned.compare_bytes).sum();
     progress.update(|report| report.work_total = total);
     if progress.only.is_none()
         && resume_at.is_none()
-        && let Err(error) = verify_files(jetstream, progress).await
+        && let Err(error) = verify_files(scrubber, progress).await
     {
         progress.skip(format!("the database's files were not verified: {error}"));
     }
     let mut saved_at = Instant::now();
     for planned in plan {
         if progress.only.is_none() && saved_at.elapsed() >= SAVE_INTERVAL {
-            scrubber.schedule.reached(jetstream.storage(), planned.group);
+            scrubber.schedule.reached(scrubber.host.storage(), planned.group);
             saved_at = Instant::now();
         }
-        check_group(jetstream, progress, &planned).await;
+        check_group(scrubber, progress, &planned).await;
     }
-    reporter::refresh(jetstream);
+    reporter::refresh(scrubber);
 }
 
 /// The meta group and the streams that are assigned to this server, in the order of their groups.
-fn plan(jetstream: &JetStream, only: Option<GroupId>, from: GroupId) -> Vec<Planned> {
+fn plan(host: &StreamHost, only: Option<GroupId>, from: GroupId) -> Vec<Planned> {
     let is_selected = |group: GroupId| group >= from && only.is_none_or(|only| only == group);
-    let mut plan: Vec<Planned> = jetstream.meta().read(|machine| {
+    let mut plan: Vec<Planned> = host.meta().read(|machine| {
         let held = machine.all_streams().filter(|stream| {
             is_selected(stream.group)
-                && (stream.replicas.contains(&jetstream.node()) || jetstream.replica(stream.group).is_some())
+                && (stream.replicas.contains(&host.node()) || host.replica(stream.group).is_some())
         });
         let planned = |stream: &StreamAssignment| {
-            let bytes = jetstream.replica(stream.group).map_or(0, |replica| replica.bytes());
-            let compare_bytes = if compare::is_coordinator(jetstream, stream) { bytes } else { 0 };
+            let bytes = host.replica(stream.group).map_or(0, |replica| replica.bytes());
+            let compare_bytes = if compare::is_coordinator(host, stream) { bytes } else { 0 };
             Planned { group: stream.group, verify_bytes: bytes, compare_bytes }
         };
         held.map(planned).collect()
@@ -75,8 +75,8 @@ fn plan(jetstream: &JetStream, only: Option<GroupId>, from: GroupId) -> Vec<Plan
     plan
 }
 
-async fn verify_files(jetstream: &JetStream, progress: &Progress) -> Result<(), Error> {
-    let mut files = jetstream.storage().scrub_files();
+async fn verify_files(scrubber: &Scrubber, progress: &Progress) -> Result<(), Error> {
+    let mut files = scrubber.host.storage().scrub_files();
     let mut part = None;
     loop {
         let step = run_blocking(|| files.step(STEP_BYTES))?;
@@ -86,9 +86,9 @@ async fn verify_files(jetstream: &JetStream, progress: &Progress) -> Result<(), 
         });
         for file in step.repaired {
             counter!(SCRUB_CORRUPT_FILES).increment(1);
-            jetstream.scrubber().problems.record_file(file);
+            scrubber.problems.record_file(file);
         }
-        account(jetstream, progress, current, step.bytes).await;
+        account(scrubber, progress, current, step.bytes).await;
         if step.is_done {
             part.into_iter().for_each(Part::finish);
             return Ok(());
@@ -96,13 +96,13 @@ async fn verify_files(jetstream: &JetStream, progress: &Progress) -> Result<(), 
     }
 }
 
-async fn check_group(jetstream: &JetStream, progress: &Progress, planned: &Planned) {
+async fn check_group(scrubber: &Scrubber, progress: &Progress, planned: &Planned) {
     let group = planned.group;
-    let assignment = || jetstream.meta().read(|machine| machine.stream_of_group(group).cloned());
+    let assignment = || scrubber.host.meta().read(|machine| machine.stream_of_group(group).cloned());
     let mut part = progress.part(planned.verify_bytes);
-    match verify_group(jetstream, progress, &mut part, group).await {
+    match verify_group(scrubber, progress, &mut part, group).await {
         Ok(()) => progress.update(|report| report.replicas_verified += u64::from(group != GroupId::META)),
-        Err(Error::Lost(_)) => jetstream.scrubber().problems.record_loss(group),
+        Err(Error::Lost(_)) => scrubber.problems.record_loss(group),
         Err(error) => match assignment() {
             Some(stream) => progress.skip(format!("{} was not verified: {error}", name(&stream))),
             None if group == GroupId::META => {
@@ -115,26 +115,26 @@ async fn check_group(jetstream: &JetStream, progress: &Progress, planned: &Plann
     part.finish();
     let mut part = progress.part(planned.compare_bytes);
     if let Some(stream) = assignment() {
-        compare::run(jetstream, progress, &mut part, &stream).await;
+        compare::run(scrubber, progress, &mut part, &stream).await;
     }
     part.finish();
 }
 
 /// Storage records what it finds, which starts the repair.
 async fn verify_group(
-    jetstream: &JetStream,
+    scrubber: &Scrubber,
     progress: &Progress,
     part: &mut Part<'_>,
     group: GroupId,
 ) -> Result<(), Error> {
-    let storage = jetstream.storage();
-    if run_blocking(|| jetstream.groups().is_lost(group)).unwrap_or(false) {
+    let storage = scrubber.host.storage();
+    if run_blocking(|| scrubber.host.groups().is_lost(group)).unwrap_or(false) {
         return Err(Error::Lost(group));
     }
     let mut next = Some(VerifyPosition::default());
     while let Some(from) = next {
         let step = run_blocking(|| storage.verify(group, from, STEP_BYTES))?;
-        account(jetstream, progress, part, step.bytes).await;
+        account(scrubber, progress, part, step.bytes).await;
         next = step.next;
     }
     let began = Instant::now();
@@ -142,16 +142,16 @@ async fn verify_group(
         tokio::time::sleep(REPAIR_POLL_INTERVAL).await;
     }
     if storage.is_corrupt(group) {
-        jetstream.scrubber().problems.record_findings(group);
+        scrubber.problems.record_findings(group);
     }
     Ok(())
 }
 
-async fn account(jetstream: &JetStream, progress: &Progress, part: &mut Part<'_>, bytes: u64) {
+async fn account(scrubber: &Scrubber, progress: &Progress, part: &mut Part<'_>, bytes: u64) {
     part.advance(bytes);
     progress.update(|report| report.bytes_verified += bytes);
     counter!(SCRUB_BYTES).increment(bytes);
-    jetstream.scrubber().pace(bytes).await;
+    scrubber.pace(bytes).await;
 }
 
 /// A stream as reports and log lines name it.

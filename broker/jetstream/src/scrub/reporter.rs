@@ -14,7 +14,9 @@ use levee_storage::{Finding, RepairState, Storage};
 use metrics::{counter, gauge};
 
 use super::problems::{Entry, Evidence, Key, merged};
-use crate::{JetStream, advisory};
+use crate::advisory;
+use crate::scrub::Scrubber;
+use crate::server::Server;
 
 /// How often unresolved problems are checked. Rebuilds and deletions send no event.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,25 +26,25 @@ const BATCH_DELAY: Duration = Duration::from_millis(50);
 const FINDINGS_MAX: usize = 4096;
 
 /// Records the events of all repairs from now on.
-pub(super) fn watch_repairs(jetstream: &Arc<JetStream>) {
-    let weak = Arc::downgrade(jetstream);
-    jetstream.groups().on_repair(Box::new(move |event| {
+pub(super) fn watch_repairs(scrubber: &Arc<Scrubber>) {
+    let weak = Arc::downgrade(scrubber);
+    scrubber.host.groups().on_repair(Box::new(move |event| {
         let count = event.findings.len() as u64;
         match event.outcome {
             RepairOutcome::Found => counter!(CORRUPTION_FOUND).increment(count),
             RepairOutcome::Repaired(_) => counter!(CORRUPTION_REPAIRED).increment(count),
             _ => {}
         }
-        if let Some(jetstream) = weak.upgrade() {
-            jetstream.scrubber().problems.record_repair(event);
+        if let Some(scrubber) = weak.upgrade() {
+            scrubber.problems.record_repair(event);
         }
     }));
 }
 
-pub(super) async fn run(jetstream: &JetStream) {
-    let changed = &jetstream.scrubber().problems.changed;
+pub(super) async fn run(scrubber: &Scrubber) {
+    let changed = &scrubber.problems.changed;
     loop {
-        if refresh(jetstream) == 0 {
+        if refresh(scrubber) == 0 {
             changed.notified().await;
         } else {
             let _ = tokio::time::timeout(POLL_INTERVAL, changed.notified()).await;
@@ -58,8 +60,8 @@ pub(super) fn is_first_repair_pending(storage: &Storage, group: GroupId) -> bool
 }
 
 /// Updates the outcomes of the unresolved problems, and returns how many remain.
-pub(super) fn refresh(jetstream: &JetStream) -> usize {
-    let problems = &jetstream.scrubber().problems;
+pub(super) fn refresh(scrubber: &Scrubber) -> usize {
+    let problems = &scrubber.problems;
     let is_unresolved = |entry: &Entry| !entry.problem.outcome.is_resolved();
     let unresolved: Vec<(Key, Entry)> = {
         let entries = problems.entries.lock();
@@ -70,7 +72,7 @@ pub(super) fn refresh(jetstream: &JetStream) -> usize {
             .collect()
     };
     for (key, entry) in unresolved {
-        let problem = assess(jetstream, key.0, &entry);
+        let problem = assess(scrubber, key.0, &entry);
         let mut entries = problems.entries.lock();
         // With newer evidence, the reporter is about to run again.
         let Some(current) = entries.get_mut(&key).filter(|current| current.version == entry.version) else {
@@ -85,7 +87,7 @@ pub(super) fn refresh(jetstream: &JetStream) -> usize {
         let is_news = current.announced.replace(problem.outcome) != Some(problem.outcome);
         drop(entries);
         if is_news {
-            announce(jetstream, problem);
+            announce(&scrubber.host, problem);
         }
     }
     let count = problems.entries.lock().values().filter(|entry| is_unresolved(entry)).count();
@@ -94,14 +96,16 @@ pub(super) fn refresh(jetstream: &JetStream) -> usize {
 }
 
 /// The problem as it is now. `None` if it no longer concerns this server.
-fn assess(jetstream: &JetStream, group: GroupId, Entry { problem, evidence, .. }: &Entry) -> Option<Problem> {
+fn assess(scrubber: &Scrubber, group: GroupId, Entry { problem, evidence, .. }: &Entry) -> Option<Problem> {
     let mut problem = problem.clone();
     if problem.kind == ProblemKind::CorruptFile {
         return Some(Problem { outcome: Outcome::Repaired, ..problem });
     }
-    let stream = jetstream.meta().read(|machine| machine.stream_of_group(group).cloned());
+    let stream = scrubber.host.meta().read(|machine| machine.stream_of_group(group).cloned());
     match &stream {
-        Some(stream) if stream.replicas.contains(&jetstream.node()) || jetstream.replica(group).is_some() => {
+        Some(stream)
+            if stream.replicas.contains(&scrubber.host.node()) || scrubber.host.replica(group).is_some() =>
+        {
             (problem.account, problem.stream) = (stream.account.to_string(), stream.config.name.clone());
         }
         None if group == GroupId::META => {}
@@ -111,29 +115,29 @@ fn assess(jetstream: &JetStream, group: GroupId, Entry { problem, evidence, .. }
         return (stream?.replicas == *disagreeing)
             .then_some(Problem { outcome: Outcome::NoQuorum, ..problem });
     }
-    let findings = jetstream.storage().findings_after(group, None, FINDINGS_MAX);
+    let findings = scrubber.host.storage().findings_after(group, None, FINDINGS_MAX);
     let worst = findings.iter().map(outcome_of).max();
     problem.outcome =
-        worst.unwrap_or_else(|| outcome_without_findings(jetstream, group, stream.as_ref(), evidence));
+        worst.unwrap_or_else(|| outcome_without_findings(scrubber, group, stream.as_ref(), evidence));
     // Name what is still unreadable, not what has been repaired meanwhile.
     if problem.outcome > Outcome::Repairing {
         let left = findings.iter().filter_map(|finding| finding.sequences);
         problem.sequences = merged(left.map(|(first, last)| (first.0, last.0)));
     }
     let names = |nodes: &BTreeSet<NodeId>| {
-        nodes.iter().map(|node| jetstream.nodes().name(*node)).collect::<Vec<_>>().join(", ")
+        nodes.iter().map(|node| scrubber.host.nodes().name(*node)).collect::<Vec<_>>().join(", ")
     };
     problem.detail = match problem.outcome {
         Outcome::Repairing if evidence.is_rebuilt => "rebuilding from the other replicas".to_owned(),
         Outcome::Repaired if evidence.is_rebuilt => "rebuilt from the other replicas".to_owned(),
-        Outcome::Repaired if evidence.copied_from.iter().eq([&jetstream.node()]) => {
+        Outcome::Repaired if evidence.copied_from.iter().eq([&scrubber.host.node()]) => {
             "from a copy that the server still had open or cached".to_owned()
         }
         Outcome::Repaired if !evidence.copied_from.is_empty() => {
             format!("copied from {}", names(&evidence.copied_from))
         }
         Outcome::Waiting | Outcome::NoGoodCopy if worst.is_none() => {
-            jetstream.rebuilds().problem(group).unwrap_or_default()
+            scrubber.rebuilds.problem(group).unwrap_or_default()
         }
         Outcome::Waiting if !evidence.awaited.is_empty() => {
             format!("no response from {}", names(&evidence.awaited))
@@ -152,7 +156,7 @@ fn outcome_of(finding: &Finding) -> Outcome {
 }
 
 fn outcome_without_findings(
-    jetstream: &JetStream,
+    scrubber: &Scrubber,
     group: GroupId,
     stream: Option<&StreamAssignment>,
     evidence: &Evidence,
@@ -160,7 +164,7 @@ fn outcome_without_findings(
     if !evidence.is_rebuilt {
         return if evidence.had_no_copy { Outcome::Removed } else { Outcome::Repaired };
     }
-    let rebuilds = jetstream.rebuilds();
+    let rebuilds = &scrubber.rebuilds;
     if rebuilds.is_blocked(group) {
         let is_only_copy = stream.is_some_and(|stream| stream.replicas.len() == 1);
         return if is_only_copy { Outcome::NoGoodCopy } else { Outcome::Waiting };
@@ -169,21 +173,21 @@ fn outcome_without_findings(
         return Outcome::Repairing;
     }
     let is_replaced = evidence.outlier.as_ref().is_none_or(|outlier| {
-        jetstream.replica(group).is_some_and(|replica| Arc::as_ptr(&replica) != outlier.as_ptr())
+        scrubber.host.replica(group).is_some_and(|replica| Arc::as_ptr(&replica) != outlier.as_ptr())
     });
-    let is_current = jetstream.groups().group(group).is_some_and(|group| group.is_current());
+    let is_current = scrubber.host.groups().group(group).is_some_and(|group| group.is_current());
     if is_replaced && is_current { Outcome::Repaired } else { Outcome::Repairing }
 }
 
 /// Publishes in the operator's account, and in the stream's.
-fn announce(jetstream: &JetStream, problem: Problem) {
-    let operator = jetstream.accounts().operator();
+fn announce(server: &Server, problem: Problem) {
+    let operator = server.accounts().operator();
     let owner = AccountName::parse(&problem.account)
         .ok()
         .filter(|owner| !problem.stream.is_empty() && *owner != operator);
     let advisory =
-        Advisory::Corruption { server: jetstream.identity().name.clone(), problem: Box::new(problem) };
+        Advisory::Corruption { server: server.identity().name.clone(), problem: Box::new(problem) };
     for account in owner.into_iter().chain([operator]) {
-        advisory::publish_one(jetstream, &account, &advisory);
+        advisory::publish_one(server, &account, &advisory);
     }
 }

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use levee_protocol::ids::GroupId;
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::rng::Rng;
 use levee_storage::Storage;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-
-use crate::stream::run_blocking;
 
 const ROW: &str = "scrub";
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_broker_core::meta::MetaReply;
+use levee_broker_core::mirror::readers;
 use levee_broker_core::stream::Reply;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
@@ -13,11 +14,11 @@ use levee_protocol::api::RetentionPolicy;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_protocol::ids::{GroupId, NodeId};
+use levee_protocol::mirror::FetchRequest;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::JetStream;
-use crate::mirror::origin;
+use crate::server::Server;
 use crate::stream::Replica;
 
 /// Delay before a failed change is retried.
@@ -42,7 +43,7 @@ struct MoveCompleteRequest {
 }
 
 /// Runs for as long as this node leads the stream.
-pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, changed: Arc<Notify>) {
+pub(super) async fn run(server: Arc<Server>, replica: Arc<Replica>, changed: Arc<Notify>) {
     loop {
         let assignment = replica.assignment();
         let (revision, level, adopted) = replica.read(|machine, _| {
@@ -55,7 +56,7 @@ pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, change
         }
         let noted = revision == assignment.revision && level >= assignment.level;
         // Rare paths are boxed, because every led stream has one of these futures, mostly idle.
-        let follows = (adopted && noted) || Box::pin(configure(&jetstream, &replica, &assignment)).await;
+        let follows = (adopted && noted) || Box::pin(configure(&server, &replica, &assignment)).await;
         // On an almost full disk, a stream may move away even though its log cannot record the revision.
         if !follows && !adopted {
             // Leadership is ending or the disk is full: retry while still the leader.
@@ -65,10 +66,10 @@ pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, change
         let wanted: BTreeSet<NodeId> = assignment.replicas.iter().copied().collect();
         let name = &assignment.config.name;
         // A leader that removed itself still leads briefly. Its successor reports the completed move.
-        let has_arrived = assignment.moving.is_some() && wanted.contains(&jetstream.node());
+        let has_arrived = assignment.moving.is_some() && wanted.contains(&server.node());
         if !replica.group().consists_of(&wanted) {
             tokio::select! {
-                change = Box::pin(replica.set_members(&jetstream, wanted)) => if let Err(error) = change {
+                change = Box::pin(replica.set_members(&server, wanted)) => if let Err(error) = change {
                     tracing::warn!("replicas of stream '{name}' can't be changed yet: {error}");
                     tokio::time::sleep(RETRY).await;
                 },
@@ -80,7 +81,7 @@ pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, change
             }
             continue;
         }
-        if has_arrived && !Box::pin(report_move_complete(&jetstream, &assignment)).await {
+        if has_arrived && !Box::pin(report_move_complete(&server, &assignment)).await {
             tokio::select! {
                 () = tokio::time::sleep(RETRY) => {}
                 () = changed.notified() => {}
@@ -92,7 +93,7 @@ pub(super) async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, change
 }
 
 /// Proposes the assigned level and configuration. False if it must be retried.
-async fn configure(jetstream: &JetStream, replica: &Replica, assignment: &StreamAssignment) -> bool {
+async fn configure(server: &Server, replica: &Replica, assignment: &StreamAssignment) -> bool {
     let (level, retention) =
         replica.read(|machine, _| (machine.level(), machine.config().map(|config| config.retention)));
     // First, because the configuration may use features of that level.
@@ -104,11 +105,11 @@ async fn configure(jetstream: &JetStream, replica: &Replica, assignment: &Stream
         && assignment.config.retention == RetentionPolicy::Interest;
     // Interest retention at once removes what no consumer needs, including messages that mirrors and sourcing
     // streams have not copied yet.
-    if begins && !origin::preregister_readers(jetstream, replica).await {
+    if begins && !preregister_readers(server, replica).await {
         return false;
     }
     let command = StreamCommand::Configure {
-        now: replica.now(jetstream.clock()),
+        now: replica.now(server.clock()),
         created: assignment.created,
         revision: assignment.revision,
         config: Box::new(assignment.config.clone()),
@@ -125,37 +126,63 @@ async fn configure(jetstream: &JetStream, replica: &Replica, assignment: &Stream
 }
 
 /// Reports a completed move to the meta leader. False if it was not recorded.
-async fn report_move_complete(jetstream: &Arc<JetStream>, assignment: &StreamAssignment) -> bool {
+async fn report_move_complete(server: &Server, assignment: &StreamAssignment) -> bool {
     let arrival = MoveCompleteRequest { group: assignment.group, replicas: assignment.replicas.clone() };
-    let leader = jetstream.meta().group().and_then(|meta| meta.leadership().borrow().leader);
+    let leader = server.meta().group().and_then(|meta| meta.leadership().borrow().leader);
     match leader {
-        Some(leader) if leader == jetstream.node() => propose_end_move(jetstream, arrival).await,
+        Some(leader) if leader == server.node() => propose_end_move(server, arrival).await,
         Some(leader) => {
             let answer =
-                jetstream.peers().call(leader, MoveCompleteRpc, Json(arrival), MOVE_COMPLETE_TIMEOUT).await;
+                server.peers().call(leader, MoveCompleteRpc, Json(arrival), MOVE_COMPLETE_TIMEOUT).await;
             answer == Ok(Some(true))
         }
         None => false,
     }
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(MoveCompleteRpc, jetstream, answer_move_complete);
+pub(crate) fn register_rpcs(server: &Arc<Server>) {
+    server.peers().serve(MoveCompleteRpc, server, answer_move_complete);
 }
 
-async fn answer_move_complete(
-    jetstream: Arc<JetStream>,
-    Json(arrival): Json<MoveCompleteRequest>,
-) -> Option<bool> {
-    propose_end_move(&jetstream, arrival).await.then_some(true)
+async fn answer_move_complete(server: Arc<Server>, Json(arrival): Json<MoveCompleteRequest>) -> Option<bool> {
+    propose_end_move(&server, arrival).await.then_some(true)
 }
 
 async fn propose_end_move(
-    jetstream: &JetStream,
+    server: &Server,
     MoveCompleteRequest { group, replicas }: MoveCompleteRequest,
 ) -> bool {
-    let command = MetaCommand::EndMove { now: jetstream.clock().now(), group, replicas };
-    matches!(jetstream.meta().propose(&command).await, Ok(MetaReply::MoveEnded))
+    let command = MetaCommand::EndMove { now: server.clock().now(), group, replicas };
+    matches!(server.meta().propose(&command).await, Ok(MetaReply::MoveEnded))
+}
+
+/// Registers the stream's readers through its log, before it switches to consumer-based retention. Returns
+/// false if the call must be retried.
+pub async fn preregister_readers(server: &Server, replica: &Replica) -> bool {
+    let assignment = replica.assignment();
+    let questions: Vec<FetchRequest> = server.meta().read(|meta| {
+        let streams = meta.streams(&assignment.account);
+        streams
+            .flat_map(|stream| readers::initial_requests(stream, &assignment.config.name, server.domain()))
+            .collect()
+    });
+    for question in questions {
+        let now = replica.now(server.clock());
+        let command =
+            match replica.read(|machine, view| readers::preregister_command(machine, view, &question, now)) {
+                Ok(Some(command)) => command,
+                Ok(None) => continue,
+                Err(error) => {
+                    tracing::error!("stream '{}' can't be read: {error}", assignment.config.name);
+                    return false;
+                }
+            };
+        // If the consumer is rejected, its reader gets the error on its next request.
+        if replica.propose(&command).await.is_err() {
+            return false;
+        }
+    }
+    true
 }
 
 #[cfg(test)]

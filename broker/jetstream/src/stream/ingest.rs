@@ -22,6 +22,7 @@ pub mod internal_publish;
 pub(crate) mod queue;
 pub(crate) mod release;
 mod republishing;
+mod standbys;
 mod zero_loss;
 
 use std::collections::VecDeque;
@@ -47,15 +48,14 @@ use tokio::sync::{Notify, oneshot};
 pub(crate) use self::admission::{Admission, take_forwarded, take_tracked};
 use self::republishing::Republishing;
 use self::zero_loss::Unconfirmed;
-use crate::JetStream;
-use crate::quota::{self, Charge};
-use crate::replication::Standbys;
+use crate::quota::Charge;
 use crate::spans::{self, TracedBlock};
-use crate::stream::Replica;
 use crate::stream::forward::receipt::Fate;
 use crate::stream::ingest::compose::{Acks, Composed, Composer};
 use crate::stream::ingest::deferred_acks::Answer;
 use crate::stream::ingest::queue::{Arrived, Queue};
+use crate::stream::ingest::standbys::Standbys;
+use crate::stream::{Replica, StreamHost, usage};
 
 /// Most read chunks in a block that is acked on the apply path. With more, writing to clients would delay the
 /// next apply.
@@ -76,7 +76,7 @@ pub struct Ingest {
     group: GroupId,
     raft_term: u64,
     replica: Weak<Replica>,
-    jetstream: Weak<JetStream>,
+    host: Weak<StreamHost>,
     queue: Mutex<Queue>,
     /// Notified when there is something to propose or to ack.
     ready: Notify,
@@ -175,18 +175,18 @@ impl From<ProposeError> for Refused {
 impl Ingest {
     /// An empty queue, for the leader of this term.
     #[must_use]
-    pub fn new(
+    pub(crate) fn for_leader(
         stream: PubAckStream,
         raft_term: u64,
         replica: &Arc<Replica>,
-        jetstream: &Arc<JetStream>,
+        host: &Arc<StreamHost>,
     ) -> Arc<Self> {
         Arc::new(Self {
             stream,
             group: replica.group_id(),
             raft_term,
             replica: Arc::downgrade(replica),
-            jetstream: Arc::downgrade(jetstream),
+            host: Arc::downgrade(host),
             queue: Mutex::new(Queue::default()),
             ready: Notify::new(),
             room: Notify::new(),
@@ -216,7 +216,7 @@ impl Ingest {
         if !batch.items.iter().any(is_fast_in(&batch.chunk)) {
             return batch;
         }
-        let (Some(replica), Some(jetstream)) = (self.replica.upgrade(), self.jetstream.upgrade()) else {
+        let (Some(replica), Some(host)) = (self.replica.upgrade(), self.host.upgrade()) else {
             return batch;
         };
         let refusal = |config: &StreamConfig| {
@@ -233,7 +233,7 @@ impl Ingest {
         PubAck::encode_rejection(&self.stream.name, &error, &mut text);
         let (fast, rest): (Vec<InboundItem>, Vec<InboundItem>) =
             std::mem::take(&mut batch.items).into_iter().partition(is_fast_in(&batch.chunk));
-        let mut route = jetstream.router().batch();
+        let mut route = host.router().batch();
         for to in fast.iter().filter(|_| !no_ack).map(|item| item.reply.of(&batch.chunk)) {
             route.answer(account, to, &text);
         }
@@ -268,12 +268,12 @@ impl Ingest {
 
     /// The ingest task: proposes and acks whatever is not handled inline, until dropped.
     pub async fn run(self: Arc<Self>) {
-        let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) else {
+        let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) else {
             return;
         };
-        let mut composer = Composer::new(&jetstream, replica.read(|machine, _| machine.last_seq()));
+        let mut composer = Composer::new(&host, replica.read(|machine, _| machine.last_seq()));
         composer.republishing = Arc::clone(&self.republishing);
-        drop((jetstream, replica));
+        drop((host, replica));
         let mut room = RepublishCapacity::terminated();
         let mut kept: Fuse<BoxFuture<'static, ()>> = Fuse::terminated();
         let mut unconfirmed_until = None;
@@ -401,24 +401,19 @@ impl Ingest {
         taken
     }
 
-    fn admit(
-        &self,
-        jetstream: &JetStream,
-        replica: &Replica,
-        batches: &[Arrived],
-    ) -> Result<Charge, ApiError> {
+    fn admit(&self, host: &StreamHost, replica: &Replica, batches: &[Arrived]) -> Result<Charge, ApiError> {
         let assignment = replica.assignment();
         self.check_sync_site(replica, assignment.config.sync_site())?;
-        quota::admit_messages(jetstream, &assignment, batches.iter().map(|arrived| &arrived.batch))
+        usage::admit_messages(host, &assignment, batches.iter().map(|arrived| &arrived.batch))
     }
 
     fn propose(self: &Arc<Self>, replica: &Replica, batches: Vec<Arrived>) {
-        let Some(jetstream) = self.jetstream.upgrade() else { return };
-        let charge = match self.admit(&jetstream, replica, &batches) {
+        let Some(host) = self.host.upgrade() else { return };
+        let charge = match self.admit(&host, replica, &batches) {
             Ok(charge) => charge,
             Err(error) => return self.done(BlockSource::Plain(batches), Err(Refused::With(error))),
         };
-        let memory = jetstream.storage().buffer_pool();
+        let memory = host.storage().buffer_pool();
         // Not the length of the chunks: those have messages of other streams, too, and the block stays for a while.
         let mut block = memory.builder(batches.iter().map(|arrived| stored_bytes(&arrived.batch)).sum());
         for Arrived { batch, .. } in &batches {
@@ -426,7 +421,7 @@ impl Ingest {
                 block.push(batch.subject(item), &stored_header(batch.header(item)), batch.payload(item));
             }
         }
-        let block = memory.finish(block, replica.now(jetstream.clock()));
+        let block = memory.finish(block, replica.now(host.clock()));
         self.propose_block(replica, &block, BlockSource::Plain(batches), charge);
     }
 
@@ -437,22 +432,22 @@ impl Ingest {
         composer: &mut Composer,
         batches: Vec<Arrived>,
     ) {
-        let Some(jetstream) = self.jetstream.upgrade() else { return };
-        let charge = match self.admit(&jetstream, replica, &batches) {
+        let Some(host) = self.host.upgrade() else { return };
+        let charge = match self.admit(&host, replica, &batches) {
             Ok(charge) => charge,
             Err(error) => return self.done(BlockSource::Plain(batches), Err(Refused::With(error))),
         };
-        let now = replica.now(jetstream.clock());
+        let now = replica.now(host.clock());
         let charged: usize = batches.iter().map(|arrived| stored_bytes(&arrived.batch)).sum();
         let arrived = batches.iter().map(|arrived| (arrived.account.clone(), arrived.batch.clone()));
         let (composed, mut at_once) = replica
             .read(|machine, view| composer.compose(&self.stream, composition, (machine, view), arrived, now));
-        at_once.advise(&jetstream, &self.stream);
+        at_once.advise(&host, &self.stream);
         let is_partial = !at_once.left.is_empty();
         self.put_back(std::mem::take(&mut at_once.left));
         if !no_acks(replica) {
             let mut answering = self.answering.lock();
-            let route = answering.route.get_or_insert_with(|| jetstream.router().batch());
+            let route = answering.route.get_or_insert_with(|| host.router().batch());
             at_once.send(&self.stream, route);
         }
         match composed {
@@ -463,7 +458,7 @@ impl Ingest {
                 // buffered.
                 let waited = block.as_bytes().len().saturating_sub(charged);
                 // If they exceed the quota, the whole block is rejected.
-                match quota::admit(&jetstream, &replica.assignment(), waited) {
+                match usage::admit(&host, &replica.assignment(), waited) {
                     Ok(more) => self.propose_block(replica, &block, asked, (charge, more)),
                     Err(error) => self.done(asked, Err(Refused::With(error))),
                 }
@@ -556,12 +551,11 @@ impl Ingest {
                 self.queue.lock().mark_answered(batches.len());
             }
             BlockSource::Composed { composed, batches, is_partial } => {
-                let (Some(replica), Some(jetstream)) = (self.replica.upgrade(), self.jetstream.upgrade())
-                else {
+                let (Some(replica), Some(host)) = (self.replica.upgrade(), self.host.upgrade()) else {
                     return false;
                 };
                 let acks = if no_acks(&replica) { Acks::None } else { Acks::Sent };
-                let route = answering.route.get_or_insert_with(|| jetstream.router().batch());
+                let route = answering.route.get_or_insert_with(|| host.router().batch());
                 if let Err(Refused::Unconfirmed { stored, .. }) = &outcome
                     && let Some(Reply::Publish(replies)) = stored.downcast_ref()
                 {
@@ -603,9 +597,9 @@ impl Ingest {
     }
 
     fn send(&self, answers: Vec<Answer>) {
-        let Some(jetstream) = self.jetstream.upgrade() else { return };
+        let Some(host) = self.host.upgrade() else { return };
         let mut answering = self.answering.lock();
-        let route = answering.route.get_or_insert_with(|| jetstream.router().batch());
+        let route = answering.route.get_or_insert_with(|| host.router().batch());
         deferred_acks::send(answers, route);
     }
 
@@ -635,13 +629,13 @@ impl Ingest {
             self.release(batches, Fate::Answered);
         }
         // With `no_ack`, a failed expectation is not reported either.
-        if let (Some(replica), Some(jetstream)) = (self.replica.upgrade(), self.jetstream.upgrade())
+        if let (Some(replica), Some(host)) = (self.replica.upgrade(), self.host.upgrade())
             && !no_acks(&replica)
         {
             let route = answering.route.get_or_insert_with(|| {
                 // Wake the ingest task, which frees this when the stream is idle.
                 self.ready.notify_one();
-                jetstream.router().batch()
+                host.router().batch()
             });
             self.stream.answer(route, &mut answering.text, batches, replies);
         }
@@ -790,6 +784,7 @@ mod tests {
     use levee_runtime::testing::wait_until;
 
     use super::*;
+    use crate::JetStream;
     use crate::meta::testing::{lead, serving};
     use crate::services::StreamServices;
     use crate::stream::forward::receipt::Origin;
@@ -811,7 +806,7 @@ mod tests {
         let jetstream = serving().await;
         let replica = leading(&jetstream, "s", None).await.replica;
         let stream = PubAckStream { name: "S".into(), domain: String::new() };
-        let ingest = Ingest::new(stream, 1, &replica, &jetstream);
+        let ingest = Ingest::for_leader(stream, 1, &replica, jetstream.host());
         (jetstream, replica, ingest)
     }
 
@@ -833,7 +828,7 @@ mod tests {
     async fn nothing_is_proposed_while_too_much_waits_to_be_answered() {
         let (jetstream, _replica, ingest) = idle().await;
         let (mut composer, mut room) =
-            (Composer::new(&jetstream, Seq::NONE), RepublishCapacity::terminated());
+            (Composer::new(jetstream.host(), Seq::NONE), RepublishCapacity::terminated());
         for _ in 0..=UNANSWERED_BYTES_MAX / 1_000_000 {
             ingest.done(BlockSource::Plain(large_block()), Err(Refused::OutcomeUnknown));
         }

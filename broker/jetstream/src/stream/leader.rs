@@ -1,9 +1,10 @@
-//! State that exists only while this node leads a stream: the ingest, the ticker, the consumers, and adoption
-//! of meta assignments. Built on gaining leadership, dropped on losing it.
+//! State that exists only while this node leads a stream: the ingest, the ticker, the consumers, adoption of meta
+//! assignments, and the [duties](super::duty) of higher layers. Built on gaining leadership, dropped on losing it.
 
 mod consumer_host;
 mod handover;
 
+use std::any::Any;
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,17 +25,14 @@ use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 
 pub use self::consumer_host::ConsumerHost;
-use crate::JetStream;
-use crate::api::ReadQueue;
-use crate::backup::restore;
 use crate::consumer::Consumers;
 use crate::consumer::driver::{Driver, Ended, Request};
 use crate::consumer::progress::Collector;
-use crate::mirror::Receivers;
-use crate::replication::Duties;
+use crate::server::Server;
+use crate::stream::duty::Duty;
 use crate::stream::ingest::{Ingest, PubAckStream};
-use crate::stream::{Replica, adoption, announce, ticker};
-use crate::tiering::TierTasks;
+use crate::stream::read_queue::ReadQueue;
+use crate::stream::{Replica, StreamHost, adoption, announce, ticker};
 
 /// Delay before the leader state is rebuilt within one leadership.
 const REBUILD_PAUSE: Duration = Duration::from_millis(50);
@@ -42,7 +40,7 @@ const REBUILD_PAUSE: Duration = Duration::from_millis(50);
 /// The leader-only state of a stream.
 pub struct Leader {
     replica: Weak<Replica>,
-    jetstream: Weak<JetStream>,
+    host: Weak<StreamHost>,
     /// The leadership epoch it was built for.
     epoch: u64,
     /// Entries of the log before this one were applied before it began.
@@ -62,12 +60,8 @@ pub struct Leader {
     pub(crate) consumers: Arc<Consumers<ConsumerHost>>,
     /// Consumers that a request is creating or updating exclusively.
     claimed: Mutex<BTreeSet<ConsumerName>>,
-    /// The readers of the streams that this one mirrors or sources.
-    receivers: Receivers,
-    /// The tasks of the stream's role between sites.
-    duties: Duties,
-    /// The tasks that upload and delete the stream's objects.
-    pub(crate) tier_tasks: TierTasks,
+    /// What higher layers do while this node leads.
+    duties: Vec<Box<dyn Duty>>,
     /// Notifies this stream's readers of a stored message or the end of leadership.
     moved: Notify,
     tick_changed: Arc<Notify>,
@@ -78,25 +72,24 @@ pub struct Leader {
 /// Tracks the group's leadership while the replica is open. A leader serves only once it knows that the
 /// stream still exists: a node that was down learns of deletions from meta. Until then the stream counts as
 /// leaderless.
-pub fn watch(jetstream: &Arc<JetStream>, replica: Arc<Replica>) {
-    let mut caught_up = jetstream.meta().caught_up();
-    let jetstream = Arc::downgrade(jetstream);
+pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
+    let mut caught_up = host.meta().caught_up();
+    let host = Arc::downgrade(host);
     let mut leadership = replica.group().leadership();
     let replica = Arc::downgrade(&replica);
-    let doubt = Arc::new(Notify::new());
+    let rebuild_requested = Arc::new(Notify::new());
     tasks::spawn("stream leadership", async move {
-        let mut told = 0;
+        let mut announced_epoch = 0;
         loop {
             let mut pause = None;
             let is_held_back;
             {
-                let (Some(jetstream), Some(replica)) = (jetstream.upgrade(), replica.upgrade()) else {
+                let (Some(host), Some(replica)) = (host.upgrade(), replica.upgrade()) else {
                     return;
                 };
                 let mut now = *leadership.borrow_and_update();
                 let leader = replica.leader();
-                is_held_back =
-                    now.leading && leader.is_none() && !jetstream.meta().may_serve(replica.group_id());
+                is_held_back = now.leading && leader.is_none() && !host.meta().may_serve(replica.group_id());
                 now.leading &= !is_held_back;
                 let stays = leader.as_ref().is_some_and(|leader| {
                     now.leading && leader.epoch == now.epoch && !leader.needs_rebuild.load(Ordering::Acquire)
@@ -114,28 +107,28 @@ pub fn watch(jetstream: &Arc<JetStream>, replica: Arc<Replica>) {
                             leader.leadership_lost();
                         }
                         // The next leader may have announced itself before this node noticed the loss.
-                        let next = jetstream.directory().ready_leader(replica.group_id());
-                        if next.is_some_and(|next| next != jetstream.node()) {
-                            jetstream.pulls().notify_leader_change(replica.group_id());
+                        let next = host.directory().ready_leader(replica.group_id());
+                        if next.is_some_and(|next| next != host.node()) {
+                            host.pulls().notify_leader_change(replica.group_id());
                         }
                         if now.quorum_lost {
-                            announce::leadership(&jetstream, &replica, false);
+                            announce::leadership(host.server(), &replica, false);
                         }
                     }
                     if now.leading && pause.is_none() {
-                        Leader::start(&jetstream, &replica, &now, &doubt);
-                        jetstream.pulls().notify_leader_change(replica.group_id());
+                        Leader::start(&host, &replica, &now, &rebuild_requested);
+                        host.pulls().notify_leader_change(replica.group_id());
                         // A rebuild within one leadership is not announced.
-                        if std::mem::replace(&mut told, now.epoch) != now.epoch {
-                            announce::leadership(&jetstream, &replica, true);
+                        if std::mem::replace(&mut announced_epoch, now.epoch) != now.epoch {
+                            announce::leadership(host.server(), &replica, true);
                         }
                     }
                 }
-                jetstream.on_leadership_change(replica.group_id(), &now);
+                host.on_leadership_change(replica.group_id(), &now);
             }
             tokio::select! {
                 changed = leadership.changed() => if changed.is_err() { return },
-                () = doubt.notified(), if pause.is_none() => {}
+                () = rebuild_requested.notified(), if pause.is_none() => {}
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 Ok(()) = caught_up.changed(), if is_held_back => {}
             }
@@ -144,32 +137,33 @@ pub fn watch(jetstream: &Arc<JetStream>, replica: Arc<Replica>) {
 }
 
 impl Leader {
-    fn start(jetstream: &Arc<JetStream>, replica: &Arc<Replica>, now: &Leadership, doubt: &Arc<Notify>) {
-        let acks = PubAckStream {
-            name: replica.assignment().config.name.clone(),
-            domain: jetstream.domain().to_owned(),
-        };
+    fn start(
+        host: &Arc<StreamHost>,
+        replica: &Arc<Replica>,
+        now: &Leadership,
+        rebuild_requested: &Arc<Notify>,
+    ) {
+        let acks =
+            PubAckStream { name: replica.assignment().config.name.clone(), domain: host.domain().to_owned() };
         // The previous leader's clock may have been ahead of this node's.
-        let clock = jetstream.clock().continuing_from(replica.read(|machine, _| machine.clock()));
+        let clock = host.clock().continuing_from(replica.read(|machine, _| machine.clock()));
         let leader = Arc::new_cyclic(|leader| {
-            let consumers = consumer_host::consumers(jetstream, replica, leader.clone(), clock.clone());
+            let consumers = consumer_host::consumers(host, replica, leader.clone(), clock.clone());
             Self {
                 clock: clock.clone(),
                 epoch: now.epoch,
                 first_index: replica.group().applied_next(),
-                since: jetstream.clock().now(),
+                since: host.clock().now(),
                 needs_rebuild: AtomicBool::new(false),
-                rebuild_requested: Arc::clone(doubt),
+                rebuild_requested: Arc::clone(rebuild_requested),
                 replica: Arc::downgrade(replica),
-                jetstream: Arc::downgrade(jetstream),
-                ingest: Ingest::new(acks, now.raft_term, replica, jetstream),
+                host: Arc::downgrade(host),
+                ingest: Ingest::for_leader(acks, now.raft_term, replica, host),
                 progress: Arc::clone(consumers.progress()),
                 reads: ReadQueue::default(),
                 consumers,
                 claimed: Mutex::default(),
-                receivers: Receivers::default(),
-                duties: Duties::default(),
-                tier_tasks: TierTasks::default(),
+                duties: host.duties().for_leader(),
                 moved: Notify::new(),
                 tick_changed: Arc::new(Notify::new()),
                 assignment_changed: Arc::new(Notify::new()),
@@ -178,25 +172,30 @@ impl Leader {
         });
         leader.spawn_essential("stream ingest", Arc::clone(&leader.ingest).run());
         // Data of an account that lost JetStream is left untouched.
-        if jetstream.accounts().may_have_streams(&replica.assignment().account) {
-            let (jetstream, replica) = (Arc::clone(jetstream), Arc::clone(replica));
-            let ticker = ticker::run(jetstream, replica, clock, Arc::clone(&leader.tick_changed));
+        if host.accounts().may_have_streams(&replica.assignment().account) {
+            let (host, replica) = (Arc::clone(host), Arc::clone(replica));
+            let ticker = ticker::run(host, replica, clock, Arc::clone(&leader.tick_changed));
             leader.tasks.spawn("stream ticker", ticker);
         }
         leader.consumers.start_proposing(Arc::clone(replica), now.raft_term);
-        if replica.assignment().restoring {
-            let abandoned = restore::delete_if_abandoned(Arc::clone(jetstream), replica.group_id());
-            leader.tasks.spawn("abandoned restore", abandoned);
-        }
-        leader.duties.announce(jetstream, replica, &leader);
+        leader.duties.iter().for_each(|duty| duty.start(replica, &leader));
         replica.set_leader(Some(Arc::clone(&leader)));
         // From here on the leader is notified of assignment changes.
         leader.tasks.spawn(
             "stream adoption",
-            adoption::run(Arc::clone(jetstream), Arc::clone(replica), Arc::clone(&leader.assignment_changed)),
+            adoption::run(
+                Arc::clone(host.server()),
+                Arc::clone(replica),
+                Arc::clone(&leader.assignment_changed),
+            ),
         );
-        leader.configure_receivers();
+        leader.configure_duties();
         leader.consumers.start_drivers(replica);
+    }
+
+    /// Spawns a task that ends with this leader.
+    pub(crate) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.tasks.spawn(name, task);
     }
 
     /// Spawns an essential task. If it ends unexpectedly or panics, the leader state is rebuilt from the log.
@@ -237,20 +236,18 @@ impl Leader {
     /// Handles the events of one batch of applied entries.
     pub fn on_events(&self, events: &[Event]) {
         if events.iter().any(|event| matches!(event, Event::Configured)) {
-            self.configure_receivers();
+            self.configure_duties();
             self.warn_of_stranded_consumers();
         }
         self.consumers.on_events(events);
-        self.tier_tasks.on_events(events);
+        self.duties.iter().for_each(|duty| duty.on_events(events));
         self.tick_changed.notify_one();
         self.moved.notify_waiters();
     }
 
-    fn configure_receivers(&self) {
-        if let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) {
-            self.receivers.configure(&jetstream, &replica);
-            self.duties.configure(&jetstream, &replica, self);
-            self.tier_tasks.configure(&jetstream, &replica);
+    fn configure_duties(&self) {
+        if let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) {
+            self.duties.iter().for_each(|duty| duty.configure(&host, &replica, self));
         }
     }
 
@@ -267,20 +264,15 @@ impl Leader {
         }
     }
 
-    /// Fills in the status of the stream's mirror or sources, also if it is a standby.
-    pub fn describe_origins(&self, jetstream: &JetStream, info: &mut StreamInfo) {
-        self.receivers.describe(info);
-        self.duties.describe(jetstream, info);
+    /// Fills in what the duties report: the status of the stream's mirror or sources, also if it is a standby, and of its tier.
+    pub fn describe_origins(&self, server: &Server, info: &mut StreamInfo) {
+        self.duties.iter().for_each(|duty| duty.describe(server, info));
     }
 
-    /// The tasks of the stream's role between sites.
-    pub(crate) fn duties(&self) -> &Duties {
-        &self.duties
-    }
-
-    /// The readers of the streams that this one mirrors or sources.
-    pub fn receivers(&self) -> &Receivers {
-        &self.receivers
+    /// This leader's duty of a kind that is registered.
+    pub(crate) fn duty<D: Duty>(&self) -> &D {
+        let found = self.duties.iter().find_map(|duty| (&**duty as &dyn Any).downcast_ref());
+        found.expect("duties are registered before a replica opens")
     }
 
     /// Completes when a message is stored or leadership ends.
@@ -329,13 +321,12 @@ impl Leader {
             self.consumers.start_drivers(&replica);
         }
         // A stream that was being restored begins to read its origins.
-        self.configure_receivers();
+        self.configure_duties();
     }
 
     /// Ends leadership of a deleted stream and notifies waiting clients.
     pub fn stream_deleted(&self) {
-        self.receivers.leave();
-        self.duties.leave();
+        self.duties.iter().for_each(|duty| duty.on_stream_deleted());
         self.end(Ended::Deleted);
     }
 
@@ -363,9 +354,7 @@ impl Leader {
     fn end(&self, why: Ended) {
         self.consumers.end_drivers(why);
         self.ingest.close();
-        self.receivers.stop();
-        self.duties.stop();
-        self.tier_tasks.stop();
+        self.duties.iter().for_each(|duty| duty.stop());
         self.moved.notify_waiters();
         self.consumers.stop_tasks();
         self.tasks.stop();
@@ -416,6 +405,7 @@ mod tests {
     use levee_runtime::testing::wait_until;
 
     use super::*;
+    use crate::JetStream;
     use crate::meta::testing::{lead, serving};
     use crate::stream::LeaderHandle;
 

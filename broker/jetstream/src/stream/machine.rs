@@ -7,20 +7,21 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use levee_broker_core::rows::{RowKind, StateRow};
 use levee_broker_core::stream::{Change, Loading, MessageView, ReadFailed, StreamMachine};
-use levee_protocol::command::{StreamCommand, Undecodable};
+use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{GroupId, Seq};
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
-use levee_raft::{APPLIED_ROW_KIND, CommittedEntry, ReplicatedMachine, Reply};
+use levee_raft::{CommittedEntry, ReplicatedMachine, Reply};
+use levee_runtime::blocking::{SHORT_WAIT, run_blocking};
 use levee_runtime::tasks;
 use levee_storage::{Batch, Error, MessageStore, Storage};
 use parking_lot::RwLockWriteGuard;
 
+pub use crate::checkpoint::{read_rows, write_rows};
+use crate::checkpoint::{require_store_format, undecodable};
 use crate::stream::repair_wait::RepairedMessages;
-use crate::stream::{RELOADING, Replica, SHORT_WAIT, run_blocking};
-use crate::upgrade::require_store_format;
+use crate::stream::{RELOADING, Replica};
 
 /// Number of messages that can be scanned in under a millisecond.
 const INLINE_SCAN_MAX: u64 = 4096;
@@ -83,37 +84,6 @@ pub fn load(storage: &Storage, group: GroupId) -> Result<StreamMachine, Error> {
     let mut loading = Loading::default();
     read_rows(storage, group, |kind, key, value| loading.take(kind, key, value))?;
     loading.finish().map_err(|error| undecodable(group, &error))
-}
-
-/// Gives all checkpointed rows of `group` to `take`, in order.
-pub fn read_rows(
-    storage: &Storage,
-    group: GroupId,
-    mut take: impl FnMut(RowKind, &[u8], &[u8]) -> Result<(), Undecodable>,
-) -> Result<(), Error> {
-    let mut refused = None;
-    storage.state_rows(group, &mut |kind, key, value| {
-        // Skip the group's own row, the applied index.
-        if refused.is_none() && kind != APPLIED_ROW_KIND {
-            refused = RowKind::from_number(kind).and_then(|kind| take(kind, key, value)).err();
-        }
-    })?;
-    refused.map_or(Ok(()), |error| Err(undecodable(group, &error)))
-}
-
-fn undecodable(group: GroupId, error: &Undecodable) -> Error {
-    Error::Undecodable(format!("state of group {group}: {error}"))
-}
-
-/// Adds rows to a checkpoint.
-pub fn write_rows(batch: &mut Batch, group: GroupId, rows: Vec<StateRow>) {
-    for row in rows {
-        match &row.value {
-            Some(value) => batch.put_state(group, row.kind as u8, &row.key, value),
-            None if row.deletes_kind() => batch.delete_state_rows(group, row.kind as u8),
-            None => batch.delete_state(group, row.kind as u8, &row.key),
-        }
-    }
 }
 
 /// A command's view of the messages. Most commands read few; a long scan continues as blocking work.
@@ -318,6 +288,7 @@ mod tests {
     use std::sync::mpsc::{channel, sync_channel};
     use std::time::Duration;
 
+    use levee_broker_core::rows::RowKind;
     use levee_protocol::api::{PurgeRequest, StreamConfig};
     use levee_protocol::command::meta::StreamAssignment;
     use levee_protocol::ids::{AccountName, NodeId};

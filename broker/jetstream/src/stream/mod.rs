@@ -5,27 +5,33 @@
 //! checks.
 
 pub mod adoption;
-mod announce;
+pub mod announce;
+mod announcements;
+pub(crate) mod duty;
 pub mod forward;
-pub mod health;
+pub mod forwarder;
+mod host;
 pub mod ingest;
 pub mod leader;
 pub mod machine;
 pub mod members;
 pub mod no_responders;
 mod read_failures;
+pub(crate) mod read_queue;
 pub mod reads;
 pub mod remote_info;
 mod repair_wait;
+pub mod replicas;
 pub(crate) mod skips;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod ticker;
+pub(crate) mod tier_reads;
+pub mod usage;
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use levee_broker_core::stream::{Event, MessageView, ReadFailed, StreamMachine};
@@ -35,17 +41,14 @@ use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Block, Record, RecordRef};
 use levee_protocol::time::Timestamp;
 use levee_raft::Group;
+use levee_runtime::blocking::{SHORT_WAIT, run_blocking};
 use levee_runtime::clock::Clock;
 use levee_storage::{MessageStore, Storage};
-use parking_lot::{Mutex, MutexGuard, RwLock};
-use tokio::runtime::{Handle, RuntimeFlavor};
+use parking_lot::{Mutex, RwLock};
 
+pub use self::host::StreamHost;
 pub use self::leader::Leader;
-use crate::backup::cursor::ArchiveCursor;
-use crate::tiering::reads::{Objects, TierReader};
-
-/// A longer wait for a stream's lock continues as blocking work: the holder is scanning the whole stream.
-pub(crate) const SHORT_WAIT: Duration = Duration::from_millis(1);
+use crate::stream::tier_reads::{Objects, TierReader};
 
 /// The value of `Replica::applied_next` while a snapshot replaces the state.
 const RELOADING: u64 = u64::MAX;
@@ -73,7 +76,7 @@ pub struct Replica {
     /// Events from apply since the last flush; only a leader reads them.
     events: Mutex<Vec<Event>>,
     /// The cursors of archives in progress.
-    archive_cursors: Mutex<Vec<Weak<ArchiveCursor>>>,
+    archive_cursors: Mutex<Vec<Weak<dyn ArchiveReader>>>,
     pub(crate) tier_reader: TierReader,
     leader: ArcSwapOption<Leader>,
 }
@@ -208,8 +211,8 @@ impl Replica {
     }
 
     /// Registers an archive's cursor to be notified before each removal, until it is dropped.
-    pub(crate) fn register_cursor(&self, reading: &Arc<ArchiveCursor>) {
-        self.archive_cursors.lock().push(Arc::downgrade(reading));
+    pub(crate) fn register_cursor(&self, cursor: Weak<dyn ArchiveReader>) {
+        self.archive_cursors.lock().push(cursor);
     }
 
     /// Whether an archive of the stream is in progress.
@@ -217,7 +220,7 @@ impl Replica {
         !self.archive_cursors().is_empty()
     }
 
-    fn archive_cursors(&self) -> Vec<Arc<ArchiveCursor>> {
+    fn archive_cursors(&self) -> Vec<Arc<dyn ArchiveReader>> {
         let mut readings = self.archive_cursors.lock();
         readings.retain(|reading| reading.strong_count() > 0);
         readings.iter().filter_map(Weak::upgrade).collect()
@@ -236,17 +239,17 @@ impl Replica {
     }
 }
 
-/// Runs blocking work. On a multi-threaded runtime, this thread's other tasks move to another worker.
-pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
-    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
-}
+/// An archive in progress, which must contain the messages that the stream had at its start. The replica calls it while
+/// it applies commands.
+pub(crate) trait ArchiveReader: Send + Sync {
+    /// Takes note of the stream's objects. Called at the start, and after each command.
+    fn follow_manifest(&self, machine: &StreamMachine);
 
-/// Takes a lock whose holder may be waiting for a stream.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.try_lock_for(SHORT_WAIT).unwrap_or_else(|| run_blocking(|| mutex.lock()))
+    /// Copies the unread messages of an inclusive range that is still in the store and about to be removed.
+    fn copy_before_removal(&self, first: Seq, last: Seq, view: &dyn MessageView);
+
+    /// Aborts the archive.
+    fn abort(&self, why: &str);
 }
 
 /// A stream on the node that leads it.

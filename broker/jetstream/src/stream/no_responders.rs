@@ -4,14 +4,14 @@
 use std::sync::Arc;
 
 use levee_protocol::ids::AccountName;
-use levee_protocol::wire::headers::HeaderBuilder;
-use levee_router::{Inbound, InboundItem, MessageRef, RouteBatch, Router};
+pub use levee_router::no_responders;
+use levee_router::{Inbound, InboundItem, Router};
 
-use crate::JetStream;
+use crate::server::Server;
 
 /// Sends "no responders" for each of these dropped messages that has a reply subject.
-pub fn reject_all(jetstream: &JetStream, account: &AccountName, batch: &Inbound, items: &[InboundItem]) {
-    let mut route = jetstream.router().batch();
+pub fn reject_all(server: &Server, account: &AccountName, batch: &Inbound, items: &[InboundItem]) {
+    let mut route = server.router().batch();
     for item in items.iter().filter(|item| !batch.reply(item).is_empty()) {
         no_responders(&mut route, account, batch.reply(item), batch.subject(item));
     }
@@ -34,11 +34,4 @@ pub(crate) fn reject_pull(router: &Arc<Router>, account: &AccountName, to: &[u8]
     if !to.is_empty() && !router.account(account).imports_service(subject) {
         no_responders(&mut router.batch(), account, to, subject);
     }
-}
-
-/// Sends the 503 status for a request on `subject` to the reply subject `to`.
-pub fn no_responders(route: &mut RouteBatch, account: &AccountName, to: &[u8], subject: &[u8]) {
-    let mut header = HeaderBuilder::status(503, "");
-    header.push("Nats-Subject", subject);
-    route.send(account, to, MessageRef { subject: to, header: &header.finish(), ..MessageRef::default() });
 }

@@ -13,11 +13,12 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
 use levee_raft::Group;
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::tasks;
 use levee_storage::MessageStore;
 
+use crate::stream::Replica;
 use crate::stream::repair_wait::RepairedMessages;
-use crate::stream::{Replica, run_blocking};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 

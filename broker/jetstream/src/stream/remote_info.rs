@@ -17,9 +17,10 @@ use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::JetStream;
+use crate::nodes::Nodes;
+use crate::server::Server;
 use crate::stream::members::{cluster_info, holders};
-use crate::stream::{LeaderHandle, Replica, ticker};
+use crate::stream::{LeaderHandle, Replica, StreamHost, ticker};
 
 /// How long a create or update waits for the stream's leader. Clients wait five seconds.
 const LEADER_INFO_TIMEOUT: Duration = Duration::from_millis(4500);
@@ -37,9 +38,9 @@ const DELETED: u64 = u64::MAX;
 
 /// Stream info from a local replica, most accurate on the leader. Metadata is as stored.
 #[must_use]
-pub fn of(jetstream: &JetStream, replica: &Replica) -> StreamInfo {
+pub fn of(server: &Server, replica: &Replica) -> StreamInfo {
     let assignment = replica.assignment();
-    let now = replica.now(jetstream.clock());
+    let now = replica.now(server.clock());
     let (config, created, state, tier) = replica.read(|machine, view| {
         let config = machine.config().unwrap_or(&assignment.config).clone();
         (config, assignment.created, machine.state(), machine.tier_info(now, view))
@@ -49,29 +50,23 @@ pub fn of(jetstream: &JetStream, replica: &Replica) -> StreamInfo {
         created,
         state,
         tier,
-        domain: jetstream.domain().to_owned(),
-        cluster: cluster_info(jetstream, replica),
-        ts: jetstream.clock().now(),
+        domain: server.domain().to_owned(),
+        cluster: cluster_info(server, replica),
+        ts: server.clock().now(),
         ..StreamInfo::default()
     };
     if let Some(leader) = replica.leader() {
-        leader.describe_origins(jetstream, &mut info);
-        if let Some(tier) = &mut info.tier {
-            tier.error = leader.tier_tasks.error();
-        }
+        leader.describe_origins(server, &mut info);
     }
     info
 }
 
 /// Stream info for a client, once the leader and the other nodes have adopted the assignment.
-pub async fn decided(
-    jetstream: &Arc<JetStream>,
-    assignment: &StreamAssignment,
-) -> Result<StreamInfo, ApiError> {
+pub async fn decided(host: &StreamHost, assignment: &StreamAssignment) -> Result<StreamInfo, ApiError> {
     let StreamAssignment { group, revision, .. } = *assignment;
-    let mut infos = from_leaders(jetstream, BTreeMap::from([(group, revision)]), LEADER_INFO_TIMEOUT).await;
+    let mut infos = from_leaders(host, BTreeMap::from([(group, revision)]), LEADER_INFO_TIMEOUT).await;
     let mut info = infos.remove(&group).ok_or_else(ApiError::not_available)?;
-    reachable(jetstream, group, revision).await;
+    reachable(host, group, revision).await;
     info.config = info.config.shown();
     Ok(info)
 }
@@ -123,9 +118,9 @@ enum Detail {
 }
 
 impl Detail {
-    fn of(self, jetstream: &JetStream, replica: &Replica) -> StreamInfo {
+    fn of(self, server: &Server, replica: &Replica) -> StreamInfo {
         match self {
-            Self::All => of(jetstream, replica),
+            Self::All => of(server, replica),
             Self::Size => {
                 StreamInfo { state: replica.read(|machine, _| machine.state()), ..StreamInfo::default() }
             }
@@ -151,7 +146,7 @@ impl Detail {
 /// Infos of streams, each from its leader, once it has adopted at least the given revision of its assignment.
 /// Streams whose leader can't be reached in time are missing.
 pub async fn from_leaders(
-    jetstream: &Arc<JetStream>,
+    host: &StreamHost,
     mut wanted: BTreeMap<GroupId, u64>,
     timeout: Duration,
 ) -> BTreeMap<GroupId, StreamInfo> {
@@ -159,8 +154,8 @@ pub async fn from_leaders(
     let deadline = clock::monotonic() + timeout;
     let gather = async {
         while let Some(&first) = wanted.keys().next() {
-            let mut wait = jetstream.directory().leader_wait(first, deadline);
-            query_leaders(jetstream, &wanted, (timeout, Detail::All), &mut found).await;
+            let mut wait = host.directory().leader_wait(first, deadline);
+            query_leaders(host, &wanted, (timeout, Detail::All), &mut found).await;
             wanted.retain(|group, _| !found.contains_key(group));
             if wanted.is_empty() || !wait.next_attempt(POLL_INTERVAL).await {
                 return;
@@ -175,31 +170,27 @@ pub async fn from_leaders(
 /// Best-effort bytes and consumer counts of streams, with no other state. Queries each currently known leader
 /// once.
 pub async fn available_sizes(
-    jetstream: &Arc<JetStream>,
+    host: &StreamHost,
     wanted: BTreeMap<GroupId, u64>,
 ) -> BTreeMap<GroupId, StreamState> {
     let mut found = BTreeMap::new();
-    query_leaders(jetstream, &wanted, (ADOPTION_TIMEOUT, Detail::Size), &mut found).await;
+    query_leaders(host, &wanted, (ADOPTION_TIMEOUT, Detail::Size), &mut found).await;
     found.into_iter().map(|(group, info)| (group, info.state)).collect()
 }
 
 /// Infos of leaderless streams, each from the most advanced replica. The latest messages may be missing.
 pub async fn from_replicas(
-    jetstream: &Arc<JetStream>,
+    host: &StreamHost,
     streams: &[&StreamAssignment],
 ) -> BTreeMap<GroupId, StreamInfo> {
     let mut by_node: BTreeMap<NodeId, Vec<(GroupId, u64)>> = BTreeMap::new();
     for stream in streams {
-        for node in holders(stream).filter(|node| jetstream.nodes().is_connected(**node)) {
+        for node in holders(stream).filter(|node| host.nodes().is_connected(**node)) {
             by_node.entry(*node).or_default().push((stream.group, 0));
         }
     }
     let calls = by_node.into_iter().map(|(node, wanted)| {
-        query_node(
-            jetstream,
-            node,
-            StreamInfosRequest { wanted, patience_ms: 0, held: true, detail: Detail::All },
-        )
+        query_node(host, node, StreamInfosRequest { wanted, patience_ms: 0, held: true, detail: Detail::All })
     });
     let mut found: BTreeMap<GroupId, StreamInfo> = BTreeMap::new();
     for (group, info) in futures::future::join_all(calls).await.into_iter().flatten() {
@@ -212,20 +203,20 @@ pub async fn from_replicas(
 
 /// Adds each leader's response to `found` as it arrives, because another leader may time out.
 async fn query_leaders(
-    jetstream: &Arc<JetStream>,
+    host: &StreamHost,
     wanted: &BTreeMap<GroupId, u64>,
     (timeout, detail): (Duration, Detail),
     found: &mut BTreeMap<GroupId, StreamInfo>,
 ) {
     let mut by_node: BTreeMap<NodeId, Vec<(GroupId, u64)>> = BTreeMap::new();
     for (group, revision) in wanted {
-        if let Some(node) = jetstream.directory().leader(*group) {
+        if let Some(node) = host.directory().leader(*group) {
             by_node.entry(node).or_default().push((*group, *revision));
         }
     }
     let patience_ms = timeout.as_millis().try_into().unwrap_or(u64::MAX);
     let calls = by_node.into_iter().map(|(node, wanted)| {
-        query_node(jetstream, node, StreamInfosRequest { wanted, patience_ms, held: false, detail })
+        query_node(host, node, StreamInfosRequest { wanted, patience_ms, held: false, detail })
     });
     let mut answers: FuturesUnordered<_> = calls.collect();
     while let Some(infos) = answers.next().await {
@@ -234,60 +225,60 @@ async fn query_leaders(
 }
 
 async fn query_node(
-    jetstream: &Arc<JetStream>,
+    host: &StreamHost,
     node: NodeId,
     request: StreamInfosRequest,
 ) -> Vec<(GroupId, StreamInfo)> {
-    if node == jetstream.node() {
-        return local_infos(jetstream, &request).await;
+    if node == host.node() {
+        return local_infos(host, &request).await;
     }
     let timeout = Duration::from_millis(request.patience_ms);
-    match jetstream.peers().call(node, StreamInfosRpc, Json(request), timeout + RESPONSE_TIMEOUT).await {
+    match host.peers().call(node, StreamInfosRpc, Json(request), timeout + RESPONSE_TIMEOUT).await {
         Ok(response) => response.infos,
         Err(_) => Vec::new(),
     }
 }
 
 /// Waits until no connected node serves a deleted stream any more, or the requests time out.
-pub async fn await_deleted(jetstream: &Arc<JetStream>, group: GroupId) {
-    reachable(jetstream, group, DELETED).await;
+pub async fn await_deleted(server: &Server, group: GroupId) {
+    reachable(server, group, DELETED).await;
 }
 
 /// Waits until every connected node can forward publishes to this revision of the stream, because the client
 /// may then publish through any node. Nodes that time out are skipped.
-pub async fn reachable(jetstream: &Arc<JetStream>, group: GroupId, revision: u64) {
+pub async fn reachable(server: &Server, group: GroupId, revision: u64) {
     let request = ReachableRequest { group, revision };
-    let others = meta_followers(jetstream)
+    let others = meta_followers(server)
         .into_iter()
-        .chain(proxies(jetstream))
-        .map(|node| jetstream.peers().call(node, ReachableRpc, request, REACHABLE_TIMEOUT));
-    futures::join!(reachable_here(jetstream, group, revision), futures::future::join_all(others));
+        .chain(proxies(server))
+        .map(|node| server.peers().call(node, ReachableRpc, request, REACHABLE_TIMEOUT));
+    futures::join!(reachable_here(server, group, revision), futures::future::join_all(others));
 }
 
 /// Connected peers that follow the meta log. A removed node does so until its replicas have moved.
-fn meta_followers(jetstream: &JetStream) -> Vec<NodeId> {
-    let mut nodes = jetstream.nodes().reachable();
-    jetstream.meta().read(|machine| {
+fn meta_followers(server: &Server) -> Vec<NodeId> {
+    let mut nodes = server.nodes().reachable();
+    server.meta().read(|machine| {
         nodes.retain(|node| machine.node(*node).is_some() || machine.was_removed(*node));
     });
-    nodes.retain(|node| *node != jetstream.node());
+    nodes.retain(|node| *node != server.node());
     nodes
 }
 
 /// Connected nodes without JetStream that keep a copy of the stream directory.
-fn proxies(jetstream: &JetStream) -> Vec<NodeId> {
-    let peers = jetstream.peers();
+fn proxies(nodes: &Nodes) -> Vec<NodeId> {
+    let peers = nodes.peers();
     let without_jetstream = peers.peers().into_iter().filter(|peer| !peer.jetstream).map(|peer| peer.node);
     without_jetstream.filter(|node| peers.supports(*node, FeatureLevel::V2)).collect()
 }
 
-async fn reachable_here(jetstream: &JetStream, group: GroupId, revision: u64) {
-    let mut wait = jetstream.directory().leader_wait(group, clock::monotonic() + REACHABLE_TIMEOUT);
+async fn reachable_here(server: &Server, group: GroupId, revision: u64) {
+    let mut wait = server.directory().leader_wait(group, clock::monotonic() + REACHABLE_TIMEOUT);
     // Two nodes that just joined may not be connected to each other yet.
-    let is_near = |node| jetstream.nodes().is_connected(node);
+    let is_near = |node| server.nodes().is_connected(node);
     let is_reachable = || match revision {
-        DELETED => jetstream.directory().is_gone(group),
-        revision => jetstream.directory().leader_as_of(group, revision).is_some_and(is_near),
+        DELETED => server.directory().is_gone(group),
+        revision => server.directory().leader_as_of(group, revision).is_some_and(is_near),
     };
     while !is_reachable() && wait.next_attempt(POLL_INTERVAL).await {}
 }
@@ -319,39 +310,33 @@ impl Body for ReachableRequest {
     }
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(ReachableRpc, jetstream, answer_reachable);
-    jetstream.peers().serve(StreamInfosRpc, jetstream, answer_stream_infos);
+pub(crate) fn register_rpcs(host: &Arc<StreamHost>) {
+    host.peers().serve(ReachableRpc, host, answer_reachable);
+    host.peers().serve(StreamInfosRpc, host, answer_stream_infos);
 }
 
-async fn answer_reachable(jetstream: Arc<JetStream>, request: ReachableRequest) {
-    reachable_here(&jetstream, request.group, request.revision).await;
+async fn answer_reachable(host: Arc<StreamHost>, request: ReachableRequest) {
+    reachable_here(&host, request.group, request.revision).await;
 }
 
-async fn answer_stream_infos(
-    jetstream: Arc<JetStream>,
-    Json(request): Json<StreamInfosRequest>,
-) -> StreamInfos {
-    StreamInfos { infos: local_infos(&jetstream, &request).await, detail: request.detail }
+async fn answer_stream_infos(host: Arc<StreamHost>, Json(request): Json<StreamInfosRequest>) -> StreamInfos {
+    StreamInfos { infos: local_infos(&host, &request).await, detail: request.detail }
 }
 
-async fn local_infos(jetstream: &Arc<JetStream>, request: &StreamInfosRequest) -> Vec<(GroupId, StreamInfo)> {
+async fn local_infos(host: &StreamHost, request: &StreamInfosRequest) -> Vec<(GroupId, StreamInfo)> {
     if !request.held {
-        return local_leader_infos(jetstream, request).await;
+        return local_leader_infos(host, request).await;
     }
-    let replicas = request.wanted.iter().filter_map(|(group, _)| jetstream.replica(*group));
-    replicas.map(|replica| (replica.group_id(), request.detail.of(jetstream, &replica))).collect()
+    let replicas = request.wanted.iter().filter_map(|(group, _)| host.replica(*group));
+    replicas.map(|replica| (replica.group_id(), request.detail.of(host, &replica))).collect()
 }
 
-async fn local_leader_infos(
-    jetstream: &Arc<JetStream>,
-    request: &StreamInfosRequest,
-) -> Vec<(GroupId, StreamInfo)> {
+async fn local_leader_infos(host: &StreamHost, request: &StreamInfosRequest) -> Vec<(GroupId, StreamInfo)> {
     let wanted = &request.wanted;
     // Adoption takes milliseconds, and there is no point in waiting if another node leads.
     let timeout = Duration::from_millis(request.patience_ms.min(500));
     if matches!(request.detail, Detail::All) {
-        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(jetstream, wanted)).await;
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, catch_up(host, wanted)).await;
     }
     let mut waited = Duration::ZERO;
     loop {
@@ -359,7 +344,7 @@ async fn local_leader_infos(
         let found: Vec<(GroupId, StreamInfo)> = wanted
             .iter()
             .filter_map(|(group, revision)| {
-                let LeaderHandle { replica, .. } = jetstream.local_leader(*group)?;
+                let LeaderHandle { replica, .. } = host.local_leader(*group)?;
                 let assignment = replica.assignment();
                 let adopted = assignment.revision >= *revision
                     && replica.read(|machine, _| {
@@ -368,7 +353,7 @@ async fn local_leader_infos(
                         machine.config() == Some(&assignment.config)
                             && (is_last || *revision == 0 || !machine.is_shrinking())
                     });
-                adopted.then(|| (*group, request.detail.of(jetstream, &replica)))
+                adopted.then(|| (*group, request.detail.of(host, &replica)))
             })
             .collect();
         if found.len() == wanted.len() || is_last {
@@ -380,13 +365,13 @@ async fn local_leader_infos(
 }
 
 /// Has earlier acks applied and expired messages removed in the streams that this node leads, so that they are not counted.
-async fn catch_up(jetstream: &JetStream, wanted: &[(GroupId, u64)]) {
-    let streams = wanted.iter().filter_map(|(group, _)| jetstream.local_leader(*group));
+async fn catch_up(host: &StreamHost, wanted: &[(GroupId, u64)]) {
+    let streams = wanted.iter().filter_map(|(group, _)| host.local_leader(*group));
     let streams = streams.map(|LeaderHandle { replica, leader }| async move {
         if replica.read(|machine, _| machine.acks_remove()) {
             leader.progress.acks_applied().await;
         }
-        ticker::remove_expired(&replica, jetstream.clock()).await;
+        ticker::remove_expired(&replica, host.clock()).await;
     });
     futures::future::join_all(streams).await;
 }

@@ -10,11 +10,12 @@ use levee_broker_core::stream::{MessageView, ReadFailed};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::clock;
 use levee_storage::{Error, RepairState};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-use crate::stream::{Replica, run_blocking};
+use crate::stream::Replica;
 
 /// Below the time that a client waits for a response.
 const WAIT_MAX: Duration = Duration::from_secs(3);

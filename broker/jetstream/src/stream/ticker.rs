@@ -14,8 +14,7 @@ use levee_runtime::rng::Rng;
 use levee_storage::SpaceClass;
 use tokio::sync::Notify;
 
-use crate::stream::Replica;
-use crate::{JetStream, quota};
+use crate::stream::{Replica, StreamHost, usage};
 
 /// Two ticks are at least this far apart: expiry works in batches.
 const TICK_SPACING: Duration = Duration::from_millis(100);
@@ -31,7 +30,7 @@ const AHEAD_MAX: Nanos = Nanos::from_secs(60);
 
 /// Proposes a `Tick` whenever one is due, followed by scheduled messages and delete markers. Runs until
 /// dropped. `changed` signals that the next tick may be due sooner.
-pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock, changed: Arc<Notify>) {
+pub async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, clock: Clock, changed: Arc<Notify>) {
     let ahead = clock.ahead();
     if ahead > AHEAD_MAX {
         tracing::warn!(
@@ -40,7 +39,7 @@ pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock,
             ahead.to_std().as_secs()
         );
     }
-    let mut route = jetstream.router().batch();
+    let mut route = host.router().batch();
     let mut chance = Rng::new();
     let mut has_more = false;
     // First, so that no schedule fires that expired while the stream had no leader.
@@ -48,7 +47,7 @@ pub async fn run(jetstream: Arc<JetStream>, replica: Arc<Replica>, clock: Clock,
     loop {
         // Also before the first sleep: the previous leader may have left some. Publishes expire messages too,
         // so markers may be owed without a tick.
-        let is_stuck = !publish_scheduled(&jetstream, &replica, &clock, &mut route, &mut chance).await;
+        let is_stuck = !publish_scheduled(&host, &replica, &clock, &mut route, &mut chance).await;
         while let Some(block) = owed_markers(&replica, &clock)
             && propose(&replica, &block, &mut route, &mut chance).await == Ok(true)
         {}
@@ -115,7 +114,7 @@ async fn wait(replica: &Replica, clock: &Clock, changed: &Notify) {
 /// Stores the scheduled messages that are due. False if some stay due: they cannot be read, exceed a node or
 /// account quota, or wait for the wall clock or a republish destination.
 async fn publish_scheduled(
-    jetstream: &JetStream,
+    host: &StreamHost,
     replica: &Replica,
     clock: &Clock,
     route: &mut RouteBatch,
@@ -136,12 +135,12 @@ async fn publish_scheduled(
                 return false;
             }
         };
-        let admitted = quota::admit(jetstream, &replica.assignment(), block.as_bytes().len());
+        let admitted = usage::admit(host, &replica.assignment(), block.as_bytes().len());
         // Held until the block's outcome is known.
         let Ok(_charge) = admitted else { return false };
         match propose(replica, &block, route, chance).await {
             Ok(true) => {}
-            Ok(false) => return jetstream.storage().has_space(SpaceClass::Messages),
+            Ok(false) => return host.storage().has_space(SpaceClass::Messages),
             Err(_) => return false,
         }
     }
@@ -178,6 +177,7 @@ mod tests {
     use levee_storage::kind::BLOCK;
 
     use super::*;
+    use crate::JetStream;
     use crate::meta::testing::{lead, serving};
     use crate::stream::testing::create_consumer;
 

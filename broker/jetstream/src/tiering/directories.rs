@@ -19,7 +19,8 @@ use levee_tier::Tier;
 use tokio::time::Instant;
 
 use super::sweeper::{SECOND_SWEEP_AFTER, SWEEP_INTERVAL};
-use crate::JetStream;
+use crate::nodes::Nodes;
+use crate::server::Server;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The second sweep after a deletion finds the uploads that were in flight. Slow ones are left to the third.
@@ -27,13 +28,13 @@ const IN_FLIGHT_WAIT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The directory for a stream's objects. `None` before the node belongs to a cluster.
-pub(super) fn of_stream(jetstream: &JetStream, stream: &StreamAssignment) -> Option<String> {
-    Some(format!("{}/{}-{}", of_cluster(jetstream)?, stream.group.0, stream.created.0))
+pub(super) fn of_stream(nodes: &Nodes, stream: &StreamAssignment) -> Option<String> {
+    Some(format!("{}/{}-{}", of_cluster(nodes)?, stream.group.0, stream.created.0))
 }
 
 /// A recovery from a lost quorum keeps it.
-fn of_cluster(jetstream: &JetStream) -> Option<String> {
-    Some(generation::first_uid(&jetstream.nodes().cluster_uid()?).to_owned())
+fn of_cluster(nodes: &Nodes) -> Option<String> {
+    Some(generation::first_uid(&nodes.cluster_uid()?).to_owned())
 }
 
 fn group_of(directory: &str) -> Option<GroupId> {
@@ -43,22 +44,22 @@ fn group_of(directory: &str) -> Option<GroupId> {
 }
 
 /// Runs for as long as the node does.
-pub async fn delete_abandoned(jetstream: Weak<JetStream>, tier: Arc<Tier>) {
+pub async fn delete_abandoned(server: Weak<Server>, tier: Arc<Tier>) {
     // The count of deleted streams at the last check; `None` while this node does not lead.
     let mut seen = None;
     let (mut due, mut sweeps, mut is_failing) = (Instant::now(), 0, false);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(jetstream) = jetstream.upgrade() else { return };
-        let leads = jetstream.meta().group().is_some_and(|group| group.leadership().borrow().leading);
-        let deleted = leads.then(|| jetstream.meta().read(MetaMachine::deleted_streams));
+        let Some(server) = server.upgrade() else { return };
+        let leads = server.meta().group().is_some_and(|group| group.leadership().borrow().leading);
+        let deleted = leads.then(|| server.meta().read(MetaMachine::deleted_streams));
         if std::mem::replace(&mut seen, deleted) != deleted {
             (due, sweeps) = (Instant::now(), 0);
         }
         if deleted.is_none_or(|deleted| deleted == 0) || Instant::now() < due {
             continue;
         }
-        let swept = sweep(&jetstream, &tier).await;
+        let swept = sweep(&server, &tier).await;
         if let (Err(error), false) = (&swept, is_failing) {
             tracing::warn!("can not delete the objects of deleted streams yet: {error}");
         }
@@ -74,11 +75,11 @@ pub async fn delete_abandoned(jetstream: Weak<JetStream>, tier: Arc<Tier>) {
     }
 }
 
-async fn sweep(jetstream: &JetStream, tier: &Tier) -> Result<(), levee_tier::Error> {
-    let Some(cluster) = of_cluster(jetstream) else { return Ok(()) };
+async fn sweep(nodes: &Nodes, tier: &Tier) -> Result<(), levee_tier::Error> {
+    let Some(cluster) = of_cluster(nodes) else { return Ok(()) };
     for directory in tier.list_directories(&cluster).await? {
         let is_deleted = group_of(&directory).is_some_and(|group| {
-            jetstream.meta().read(|meta| meta.was_allocated(group) && meta.stream_of_group(group).is_none())
+            nodes.meta().read(|meta| meta.was_allocated(group) && meta.stream_of_group(group).is_none())
         });
         if is_deleted {
             let objects = tier.list(&format!("{cluster}/{directory}")).await?;

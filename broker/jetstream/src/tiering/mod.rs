@@ -11,7 +11,6 @@
 
 pub mod directories;
 pub mod packer;
-pub(crate) mod reads;
 mod retry;
 mod sweeper;
 mod uploader;
@@ -21,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use levee_broker_core::stream::Event;
 use levee_protocol::api::tiering::{self, LocalRetention};
-use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::api::{ApiError, StreamConfig, StreamInfo};
 use levee_protocol::command::tier::ObjectId;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, StreamName};
@@ -30,14 +29,15 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::retry::Failures;
-use crate::JetStream;
-use crate::stream::Replica;
+use crate::server::Server;
+use crate::stream::duty::{Duty, DutyRegistry};
+use crate::stream::{Leader, Replica, StreamHost};
 
 const NOT_CONFIGURED: &str = "needs an object store: set levee { tiering { url } } on every server";
 
 /// The tier's tasks of a stream that this node leads. A stream that is not tiered has none.
 #[derive(Default)]
-pub(crate) struct TierTasks {
+struct TierTasks {
     shared: Arc<Shared>,
     is_started: AtomicBool,
     tasks: tasks::Scope,
@@ -64,27 +64,40 @@ impl Shared {
     }
 }
 
+/// Makes the leader of every tiered stream upload and delete its objects.
+pub(crate) fn register_duty(duties: &DutyRegistry) {
+    duties.register(TierTasks::default);
+}
+
 impl TierTasks {
+    /// The current failures, for stream info. Empty if there is none.
+    fn error(&self) -> String {
+        self.shared.failures.describe()
+    }
+}
+
+impl Duty for TierTasks {
     /// Starts the tasks if the stream is or was tiered. Called whenever its configuration may have changed.
-    pub(crate) fn configure(&self, jetstream: &Arc<JetStream>, replica: &Arc<Replica>) {
+    fn configure(&self, host: &Arc<StreamHost>, replica: &Arc<Replica>, _: &Leader) {
         let is_tiered = replica.read(|machine, _| {
             machine.tier().epoch() > 0 || machine.config().and_then(LocalRetention::of).is_some()
         });
         if !is_tiered || self.is_started.swap(true, Ordering::AcqRel) {
             return;
         }
-        let Some(tier) = jetstream.tier() else {
+        let Some(tier) = host.tier() else {
             let error = format!("metadata {} {NOT_CONFIGURED}", tiering::KEY);
             return self.shared.failures.record(retry::Work::Upload, replica, error);
         };
         let shared = || Arc::clone(&self.shared);
-        let uploader = uploader::run(Arc::clone(jetstream), Arc::clone(replica), Arc::clone(tier), shared());
+        let uploader =
+            uploader::run(Arc::clone(host.server()), Arc::clone(replica), Arc::clone(tier), shared());
         self.tasks.spawn("tier uploader", uploader);
         self.tasks.spawn("tier sweeper", sweeper::run(Arc::clone(replica), Arc::clone(tier), shared()));
     }
 
     /// Handles the events of one batch of applied entries.
-    pub(crate) fn on_events(&self, events: &[Event]) {
+    fn on_events(&self, events: &[Event]) {
         if !self.is_started.load(Ordering::Acquire) {
             return;
         }
@@ -96,13 +109,14 @@ impl TierTasks {
         self.shared.changed.notify_one();
     }
 
-    /// The current failures, for stream info. Empty if there is none.
-    pub(crate) fn error(&self) -> String {
-        self.shared.failures.describe()
+    fn describe(&self, _: &Server, info: &mut StreamInfo) {
+        if let Some(tier) = &mut info.tier {
+            tier.error = self.error();
+        }
     }
 
     /// Stops the tasks for good. The next leader collects what they leave behind.
-    pub(crate) fn stop(&self) {
+    fn stop(&self) {
         self.is_started.store(true, Ordering::Release);
         self.tasks.stop();
     }
@@ -110,12 +124,12 @@ impl TierTasks {
 
 /// Validates `levee.local_retention` in the configuration of a create or update request.
 pub(crate) fn check_config(
-    jetstream: &JetStream,
+    server: &Server,
     account: &AccountName,
     config: &StreamConfig,
 ) -> Result<(), ApiError> {
     let retention = LocalRetention::check(config)?;
-    jetstream.meta().read(|meta| {
+    server.meta().read(|meta| {
         let old = StreamName::parse(&config.name).ok().and_then(|name| meta.stream(account, &name));
         if let Some(old) = old {
             LocalRetention::check_update(&old.config, config)?;
@@ -127,6 +141,6 @@ pub(crate) fn check_config(
             return Ok(());
         }
         meta.require_level("tiered storage", FeatureLevel::V2)?;
-        jetstream.tier().map(drop).ok_or_else(|| tiering::refused(NOT_CONFIGURED))
+        server.tier().map(drop).ok_or_else(|| tiering::refused(NOT_CONFIGURED))
     })
 }

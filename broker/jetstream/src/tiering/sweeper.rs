@@ -11,13 +11,14 @@ use std::time::Duration;
 use levee_broker_core::stream::tier::object_path;
 use levee_protocol::command::tier::ObjectId;
 use levee_protocol::ids::Seq;
+use levee_runtime::blocking::run_blocking;
 use levee_storage::Failpoint;
 use levee_tier::Tier;
 use tokio::time::Instant;
 
 use super::Shared;
 use super::retry::{Retry, Work};
-use crate::stream::{Replica, run_blocking};
+use crate::stream::Replica;
 
 /// The second sweep of an epoch finds the uploads that the previous leader still had in flight.
 pub(super) const SECOND_SWEEP_AFTER: Duration = Duration::from_secs(120);

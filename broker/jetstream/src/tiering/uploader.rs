@@ -14,6 +14,7 @@ use levee_broker_core::stream::tier::{UploadPlan, object_path};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::tier::{ObjectId, TierCommand, TierObject, UploadedObject};
 use levee_protocol::ids::Seq;
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::rng::Rng;
 use levee_storage::Failpoint;
 use levee_tier::Tier;
@@ -22,8 +23,8 @@ use tokio::time::Instant;
 use super::packer::{Packed, Packer, Unpacked};
 use super::retry::{Retry, Work};
 use super::{Shared, directories};
-use crate::JetStream;
-use crate::stream::{Replica, run_blocking};
+use crate::server::Server;
+use crate::stream::Replica;
 
 /// The objects of one stream that are uploaded at the same time.
 const CONCURRENT_UPLOADS_MAX: usize = 4;
@@ -35,7 +36,7 @@ const SMALL_OBJECT_PAUSE: Duration = Duration::from_secs(1);
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 struct Uploader {
-    jetstream: Arc<JetStream>,
+    server: Arc<Server>,
     replica: Arc<Replica>,
     tier: Arc<Tier>,
     shared: Arc<Shared>,
@@ -48,14 +49,9 @@ struct Uploader {
 }
 
 /// Runs until it is dropped.
-pub(super) async fn run(
-    jetstream: Arc<JetStream>,
-    replica: Arc<Replica>,
-    tier: Arc<Tier>,
-    shared: Arc<Shared>,
-) {
+pub(super) async fn run(server: Arc<Server>, replica: Arc<Replica>, tier: Arc<Tier>, shared: Arc<Shared>) {
     let mut uploader = Uploader {
-        jetstream,
+        server,
         replica: Arc::clone(&replica),
         tier,
         shared: Arc::clone(&shared),
@@ -93,7 +89,7 @@ impl Uploader {
         if Instant::now() < self.paused_until {
             return Ok(Some(self.paused_until));
         }
-        let now = self.replica.now(self.jetstream.clock());
+        let now = self.replica.now(self.server.clock());
         let plan = run_blocking(|| self.replica.read(|machine, view| machine.upload_plan(now, view)));
         match plan.map_err(|error| error.to_string())? {
             UploadPlan::Wait(due) => {
@@ -108,8 +104,8 @@ impl Uploader {
 
     async fn upload(&mut self, last: Seq, mut bytes: u64) -> Result<(), String> {
         let epoch = self.epoch().await?;
-        let jetstream = Arc::clone(&self.jetstream);
-        let slots = &jetstream.permits().tier_uploads;
+        let server = Arc::clone(&self.server);
+        let slots = &server.permits().tier_uploads;
         let mut permits: Vec<_> = slots.acquire().await.into_iter().collect();
         let mut from = self.replica.read(|machine, _| machine.tier().last().next());
         let (mut objects, mut has_full_object) = (Vec::new(), false);
@@ -168,8 +164,8 @@ impl Uploader {
         let Some((old, path)) = stale else { return Ok(false) };
         self.next_stale = old.last.next();
         let epoch = self.epoch().await?;
-        let jetstream = Arc::clone(&self.jetstream);
-        let permit = jetstream.permits().tier_uploads.acquire().await;
+        let server = Arc::clone(&self.server);
+        let permit = server.permits().tier_uploads.acquire().await;
         let unpacked = Unpacked::read(&self.tier, path, &old).await.map_err(|error| error.to_string())?;
         let packed = run_blocking(|| {
             let mut packer = self.replica.read(|machine, _| Packer::new(machine, old.first, old.last));
@@ -223,7 +219,7 @@ impl Uploader {
         if let Some(epoch) = self.epoch {
             return Ok(epoch);
         }
-        let directory = directories::of_stream(&self.jetstream, &self.replica.assignment());
+        let directory = directories::of_stream(&self.server, &self.replica.assignment());
         let directory = directory.ok_or("this server belongs to no cluster")?;
         let Reply::TierEpoch(epoch) = self.propose(TierCommand::BeginEpoch { directory }).await? else {
             return Err("the stream is not configured yet".to_owned());
@@ -236,7 +232,7 @@ impl Uploader {
     }
 
     async fn propose(&self, command: TierCommand) -> Result<Reply, String> {
-        let command = StreamCommand::Tier { now: self.replica.now(self.jetstream.clock()), command };
+        let command = StreamCommand::Tier { now: self.replica.now(self.server.clock()), command };
         self.replica.propose(&command).await.map_err(|error| error.to_string())
     }
 }

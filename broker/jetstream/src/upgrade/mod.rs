@@ -18,39 +18,15 @@ use levee_protocol::api::upgrade::{ServerBuild, UpgradeFinalized, UpgradeStatus}
 use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
-use levee_storage::Storage;
 
 use crate::JetStream;
+use crate::nodes::Nodes;
+use crate::stream::StreamHost;
 
 /// The smallest number of replicas that keeps a quorum while one server is down.
 const REDUNDANT_REPLICAS: usize = 3;
 /// How long finalizing waits for the other servers to apply the new level. It has taken effect either way.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Marks the store as unreadable for releases without `level`. Called before state of that level is checkpointed.
-pub(crate) fn require_store_format(
-    storage: &Storage,
-    level: FeatureLevel,
-) -> Result<(), levee_storage::Error> {
-    match level {
-        FeatureLevel::V1 => Ok(()),
-        FeatureLevel::V2 => storage.require_format(3),
-        _ => storage.require_format(4),
-    }
-}
-
-/// Sets the level of a cluster that has just been bootstrapped. Runs on the meta leader before it registers the first node, so
-/// a cluster with nodes is never taken for a new one. False if it has to be retried.
-pub(crate) async fn start_new_cluster(jetstream: &JetStream) -> bool {
-    let (is_new, current) = jetstream.meta().read(|machine| (machine.is_new(), machine.level()));
-    if !is_new {
-        return true;
-    }
-    let peers = jetstream.peers();
-    let supported = peers.all_peers().into_iter().filter_map(|peer| peers.levels(peer.node));
-    let level = supported.map(|levels| levels.max).fold(FeatureLevel::LATEST, Ord::min);
-    level <= current || jetstream.meta().propose(&MetaCommand::RaiseLevel { level }).await.is_ok()
-}
 
 /// Keeps builds that are too old for the cluster's level from connecting, for as long as the server runs.
 pub async fn follow_level(jetstream: Arc<JetStream>) {
@@ -71,10 +47,10 @@ pub async fn follow_level(jetstream: Arc<JetStream>) {
 }
 
 /// The status of the upgrade, as this server sees it.
-pub(crate) async fn status(jetstream: &Arc<JetStream>) -> UpgradeStatus {
-    let level = jetstream.meta().read(|machine| machine.level());
-    let servers = servers(jetstream);
-    let restart_blockers = restart::blockers(jetstream, &servers).await;
+pub(crate) async fn status(host: &StreamHost) -> UpgradeStatus {
+    let level = host.meta().read(|machine| machine.level());
+    let servers = servers(host);
+    let restart_blockers = restart::blockers(host, &servers).await;
     let finalize_blockers =
         if level < FeatureLevel::LATEST { finalize_blockers(&servers) } else { Vec::new() };
     let mut servers: Vec<ServerBuild> = servers.into_values().collect();
@@ -90,19 +66,19 @@ pub(crate) async fn status(jetstream: &Arc<JetStream>) -> UpgradeStatus {
 }
 
 /// Raises the cluster to the newest level if every server supports it. Runs on the meta leader, and may be repeated.
-pub(crate) async fn finalize(jetstream: &JetStream) -> Result<UpgradeFinalized, ApiError> {
-    let (previous_level, level) = (jetstream.meta().read(|machine| machine.level()), FeatureLevel::LATEST);
+pub(crate) async fn finalize(nodes: &Nodes) -> Result<UpgradeFinalized, ApiError> {
+    let (previous_level, level) = (nodes.meta().read(|machine| machine.level()), FeatureLevel::LATEST);
     if previous_level < level {
-        let blockers = finalize_blockers(&servers(jetstream));
+        let blockers = finalize_blockers(&servers(nodes));
         if !blockers.is_empty() {
             return Err(ApiError::upgrade_not_finalized(blockers.join("; ")));
         }
-        let raised = jetstream.meta().propose(&MetaCommand::RaiseLevel { level }).await;
+        let raised = nodes.meta().propose(&MetaCommand::RaiseLevel { level }).await;
         raised.map_err(|_| ApiError::not_available())?;
         tracing::info!("upgrade finalized: the feature level rises from {previous_level} to {level}");
         // Followers apply the entry a moment later, and the operator's next request may go to one of them.
-        let wait = |node| jetstream.peers().call(node, LevelAppliedRpc, Proto(level.0), APPLY_TIMEOUT);
-        join_all(jetstream.nodes().alive().into_iter().map(wait)).await;
+        let wait = |node| nodes.peers().call(node, LevelAppliedRpc, Proto(level.0), APPLY_TIMEOUT);
+        join_all(nodes.alive().into_iter().map(wait)).await;
     }
     Ok(UpgradeFinalized { previous_level, level })
 }
@@ -131,9 +107,9 @@ async fn answer_level_applied(jetstream: Arc<JetStream>, Proto(level): Proto<u32
 }
 
 /// The members of the cluster, and connected non-members: servers without JetStream, joining or removed.
-fn servers(jetstream: &JetStream) -> BTreeMap<NodeId, ServerBuild> {
+fn servers(nodes: &Nodes) -> BTreeMap<NodeId, ServerBuild> {
     let mut servers = BTreeMap::new();
-    jetstream.meta().read(|machine| {
+    nodes.meta().read(|machine| {
         for node in machine.nodes() {
             servers.insert(node.id, ServerBuild { name: node.name.clone(), ..ServerBuild::default() });
         }
@@ -142,11 +118,11 @@ fn servers(jetstream: &JetStream) -> BTreeMap<NodeId, ServerBuild> {
             servers.entry(*node).and_modify(|server| server.unreplicated_streams += 1);
         }
     });
-    let peers = jetstream.peers();
+    let peers = nodes.peers();
     let others = peers.all_peers().into_iter().map(|peer| (peer.node, peer.name, peer.version));
-    let this = (jetstream.node(), jetstream.identity().name.clone(), LEVEE_VERSION.to_owned());
+    let this = (nodes.node(), nodes.identity().name.clone(), LEVEE_VERSION.to_owned());
     for (node, name, version) in others.chain([this]) {
-        let online = node == jetstream.node() || peers.is_connected(node);
+        let online = node == nodes.node() || peers.is_connected(node);
         if online || servers.contains_key(&node) {
             let server = servers.entry(node).or_default();
             *server =

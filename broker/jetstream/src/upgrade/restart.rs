@@ -14,8 +14,9 @@ use levee_protocol::ids::{GroupId, NodeId};
 use prost::Message;
 
 use crate::JetStream;
-use crate::stream::health::{self, HealthQuery};
-use crate::stream::remote_info;
+use crate::health::{self, HealthQuery};
+use crate::nodes::Nodes;
+use crate::stream::{StreamHost, remote_info};
 
 /// Short enough for the response to reach a client that waits five seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -55,23 +56,17 @@ async fn answer_health(jetstream: Arc<JetStream>, (): ()) -> Proto<HealthReport>
 }
 
 /// The reasons why no server should be stopped now.
-pub(super) async fn blockers(
-    jetstream: &Arc<JetStream>,
-    servers: &BTreeMap<NodeId, ServerBuild>,
-) -> Vec<String> {
+pub(super) async fn blockers(host: &StreamHost, servers: &BTreeMap<NodeId, ServerBuild>) -> Vec<String> {
     let offline = servers.values().filter(|server| !server.online);
     let mut blockers: Vec<String> =
         offline.map(|server| format!("server {} is offline", server.name)).collect();
     if !blockers.is_empty() {
         return blockers;
     }
-    let (reporting, first_release): (Vec<NodeId>, Vec<NodeId>) = jetstream
-        .nodes()
-        .alive()
-        .into_iter()
-        .partition(|node| jetstream.peers().supports(*node, FeatureLevel::V2));
-    let reports = join_all(reporting.iter().map(|node| reported_by(jetstream, *node)));
-    let (reported, observed) = join(reports, seen_by_leaders(jetstream, &first_release)).await;
+    let (reporting, first_release): (Vec<NodeId>, Vec<NodeId>) =
+        host.nodes().alive().into_iter().partition(|node| host.peers().supports(*node, FeatureLevel::V2));
+    let reports = join_all(reporting.iter().map(|node| reported_by(host, *node)));
+    let (reported, observed) = join(reports, seen_by_leaders(host, &first_release)).await;
     blockers.extend(reported.into_iter().flatten().chain(observed));
     if blockers.len() > BLOCKERS_MAX {
         blockers.truncate(BLOCKERS_MAX);
@@ -80,9 +75,9 @@ pub(super) async fn blockers(
     blockers
 }
 
-async fn reported_by(jetstream: &JetStream, node: NodeId) -> Vec<String> {
-    let name = jetstream.nodes().name(node);
-    match jetstream.peers().call(node, HealthRpc, (), CHECK_TIMEOUT).await {
+async fn reported_by(nodes: &Nodes, node: NodeId) -> Vec<String> {
+    let name = nodes.name(node);
+    match nodes.peers().call(node, HealthRpc, (), CHECK_TIMEOUT).await {
         Ok(Proto(HealthReport { checked: true, problems })) => {
             problems.iter().map(|problem| format!("server {name}: {problem}")).collect()
         }
@@ -91,15 +86,15 @@ async fn reported_by(jetstream: &JetStream, node: NodeId) -> Vec<String> {
 }
 
 /// The first release does not report its health to peers, so the leaders of the streams on `nodes` are asked instead.
-async fn seen_by_leaders(jetstream: &Arc<JetStream>, nodes: &[NodeId]) -> Vec<String> {
-    let streams: BTreeMap<GroupId, String> = jetstream.meta().read(|machine| {
+async fn seen_by_leaders(host: &StreamHost, nodes: &[NodeId]) -> Vec<String> {
+    let streams: BTreeMap<GroupId, String> = host.meta().read(|machine| {
         let held =
             machine.all_streams().filter(|stream| stream.replicas.iter().any(|node| nodes.contains(node)));
         let served = held.filter(|stream| !stream.restoring);
         served.map(|stream| (stream.group, format!("{} > {}", stream.account, stream.config.name))).collect()
     });
     let wanted = streams.keys().map(|group| (*group, 0)).collect();
-    let infos = remote_info::from_leaders(jetstream, wanted, CHECK_TIMEOUT).await;
+    let infos = remote_info::from_leaders(host, wanted, CHECK_TIMEOUT).await;
     let blocker = |(group, name)| Some(format!("stream '{name}' {}", restart_risk(infos.get(group))?));
     streams.iter().filter_map(blocker).collect()
 }

@@ -40,7 +40,7 @@ use levee_config::levee::ConsoleMode;
 use levee_config::{Config, Listen};
 use levee_frontend::nats::{Encryption, SubscriptionView, Totals};
 use levee_jetstream::ApiCalls;
-use levee_jetstream::stream::health::{HealthProblem, HealthQuery};
+use levee_jetstream::health::{HealthProblem, HealthQuery};
 use levee_protocol::api::{PeerInfo, StorageType};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::{Nanos, Timestamp};

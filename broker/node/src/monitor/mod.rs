@@ -21,7 +21,7 @@ use levee_frontend::listener::AcceptGate;
 use levee_frontend::nats::{ConnectionView, Sessions, SubscriptionView, Totals};
 use levee_jetstream::JetStream;
 use levee_jetstream::consumer::follower;
-use levee_jetstream::stream::health::{self, HealthProblem, HealthQuery};
+use levee_jetstream::health::{self, HealthProblem, HealthQuery};
 use levee_jetstream::stream::{Replica, members};
 use levee_protocol::api::{ClusterInfo, ConsumerInfo, StorageType, StreamInfo, StreamState, level};
 use levee_protocol::ids::{AccountName, ConsumerName, NodeId};

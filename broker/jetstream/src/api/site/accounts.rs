@@ -18,8 +18,8 @@ use serde_json::Value;
 use crate::api::context::{ApiResult, Context};
 use crate::api::internal;
 use crate::api::site::body;
-use crate::remote_api;
-use crate::replication::REQUEST_TIMEOUT;
+use crate::remote_request;
+use crate::remote_request::REQUEST_TIMEOUT;
 
 pub(super) fn list(cx: &Context<'_>) -> ApiResult {
     let StatusRequest { offset } = body(cx)?;
@@ -58,7 +58,7 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
         let client = ClientInfo { acc: account.as_str().to_owned(), ..cx.client.clone() };
         return internal::exchange(cx.jetstream, (&account, &client), &subject, &body).await;
     }
-    match remote_api::request(cx.jetstream, &site, &account, &subject, Bytes::from(body), REQUEST_TIMEOUT)
+    match remote_request::request(cx.jetstream, &site, &account, &subject, Bytes::from(body), REQUEST_TIMEOUT)
         .await
     {
         Ok(response) => Ok(response.into()),

@@ -17,13 +17,13 @@ use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 use levee_protocol::ids::StreamName;
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::clock;
 use tokio::time::Instant;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{require_link, validate};
-use crate::api::{internal, tiers};
-use crate::stream::run_blocking;
+use crate::api::tiers;
 
 /// How long the streams' leaders have to report, all together. A stream without one must not make the check time out.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -81,7 +81,7 @@ async fn report(cx: &Context<'_>, name: &str, request: &InfoRequest, begun: Inst
     if let Err(error) = StreamName::parse(name) {
         return failed(error.to_string());
     }
-    let info = internal::request(cx.jetstream, cx.account, (Endpoint::SiteInfo, name), request);
+    let info = cx.jetstream.local_api().request(cx.account, (Endpoint::SiteInfo, name), request);
     match tokio::time::timeout_at(begun + REPORT_TIMEOUT, info).await {
         Ok(Ok(replication)) => replication,
         Ok(Err(error)) => failed(error.description),

@@ -20,7 +20,6 @@ use levee_protocol::feature_level::FeatureLevel;
 
 use crate::advisory;
 use crate::api::context::{ApiResult, Context};
-use crate::api::internal;
 use crate::stream::remote_info;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
@@ -98,7 +97,7 @@ fn assignment(cx: &Context<'_>) -> Result<StreamAssignment, ApiError> {
 
 /// The state of that stream, from its leader.
 async fn replication(cx: &Context<'_>, request: InfoRequest) -> Result<Replication, ApiError> {
-    internal::request(cx.jetstream, cx.account, (Endpoint::SiteInfo, cx.request.stream), &request).await
+    cx.jetstream.local_api().request(cx.account, (Endpoint::SiteInfo, cx.request.stream), &request).await
 }
 
 /// Gives the stream a configuration that is derived from another site's, and returns when it is in force.

@@ -5,7 +5,6 @@ use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::internal;
 use crate::api::site::{assignment, body, change_role, replication};
 use crate::resources::copier;
 use crate::stream::remote_info;
@@ -25,7 +24,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         }
         Role::Origin | Role::Mirror => {}
         Role::Fenced => {
-            internal::request::<Replication>(cx.jetstream, cx.account, (Endpoint::SiteReclaim, name), &())
+            cx.jetstream
+                .local_api()
+                .request::<Replication>(cx.account, (Endpoint::SiteReclaim, name), &())
                 .await?;
         }
         // An earlier request was decided, and the stream is about to follow.
@@ -58,7 +59,7 @@ async fn promote_standby(
         return refuse("the origin is not fenced yet, or the standby has not caught up with it".to_owned());
     }
     if request.planned {
-        copier::copy_now(cx.jetstream, cx.account, &request.from, cx.request.stream).await?;
+        copier::copy_now(cx.jetstream.resources(), cx.account, &request.from, cx.request.stream).await?;
     }
     let was_zero_loss = origin.sync_site().is_some();
     let sync_site = (was_zero_loss && request.planned).then_some(request.from.as_str());

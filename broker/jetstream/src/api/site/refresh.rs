@@ -8,7 +8,6 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::internal::request;
 use crate::api::site::{assignment, body, change_role, replication};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
@@ -41,16 +40,17 @@ async fn release(cx: &Context<'_>, seed: Seed) -> Result<(), ApiError> {
     let Some(name) = name else { return Ok(()) };
     let (jetstream, account) = (cx.jetstream, cx.account);
     let after = InfoRequest { after_seq: seed.through, ..InfoRequest::default() };
-    let left: Replication = request(jetstream, account, (Endpoint::SiteInfo, &name), &after).await?;
+    let left: Replication =
+        jetstream.local_api().request(account, (Endpoint::SiteInfo, &name), &after).await?;
     if left.stream != name {
         // Its log has not taken the new name yet, and refuses a purge.
         return Err(ApiError::not_available());
     }
     if left.messages_after == 0 {
-        request::<IgnoredAny>(jetstream, account, (Endpoint::StreamDelete, &name), &()).await?;
+        jetstream.local_api().request::<IgnoredAny>(account, (Endpoint::StreamDelete, &name), &()).await?;
     } else if left.messages > left.messages_after {
         let purge = PurgeRequest { seq: seed.through + 1, ..PurgeRequest::default() };
-        request::<IgnoredAny>(jetstream, account, (Endpoint::StreamPurge, &name), &purge).await?;
+        jetstream.local_api().request::<IgnoredAny>(account, (Endpoint::StreamPurge, &name), &purge).await?;
     }
     Ok(())
 }

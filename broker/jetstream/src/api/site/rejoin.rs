@@ -9,8 +9,8 @@ use levee_protocol::command::meta::RoleChange;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{assignment, body, change_role, replication, require_link, validate};
-use crate::api::{internal, tiers};
-use crate::replication::request_at;
+use crate::api::tiers;
+use crate::remote_request::request_at;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let (RejoinRequest { from, dry_run }, current) = (body(cx)?, assignment(cx)?);
@@ -25,7 +25,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         // From here on its messages do not change.
         let identity = local.lineage.as_ref().map(|lineage| lineage.identity.clone()).unwrap_or_default();
         let fence = FenceRequest { site: from.clone(), identity, epoch: origin.epoch, planned: true };
-        local = internal::request(cx.jetstream, cx.account, (Endpoint::SiteFence, name), &fence).await?;
+        local = cx.jetstream.local_api().request(cx.account, (Endpoint::SiteFence, name), &fence).await?;
     }
     let (rejoin, common_seq) = plan(&local, &origin, &from)?;
     let diverged_messages = match rejoin {

@@ -10,7 +10,7 @@ use crate::resources::export::Unfetched;
 pub(super) async fn resources(cx: &Context<'_>) -> ApiResult {
     let ResourcesRequest { from, offset } = body(cx)?;
     require_link(cx, &from)?;
-    let copied = copier::copy_for_request(cx.jetstream, cx.account, &from).await;
+    let copied = copier::copy_for_request(cx.jetstream.resources(), cx.account, &from).await;
     let is_copying = copied.is_none();
     let report = copied.unwrap_or_else(|| {
         Report { statuses: copier::unverified(cx.jetstream, cx.account, &from), unfetched: None }.into()

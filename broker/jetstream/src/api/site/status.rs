@@ -10,7 +10,7 @@ use levee_protocol::command::MetaCommand;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{body, require_link};
-use crate::api::{internal, stream_create};
+use crate::api::stream_create;
 
 /// A stream without a leader must not make the whole status time out.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,7 +32,7 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     let streams = join_all(page.into_iter().map(|stream| reported(cx, stream)));
     let (links, streams) = join(cx.jetstream.links().cluster_status(), streams).await;
     let unprotected =
-        if offset == 0 { cx.jetstream.replication().unprotected.of(cx.account) } else { Vec::new() };
+        if offset == 0 { cx.jetstream.replicator().shared.unprotected.of(cx.account) } else { Vec::new() };
     Ok(cx.request.endpoint.success(&SiteStatus { links, streams, unprotected, ..status }))
 }
 
@@ -54,7 +54,7 @@ fn configured(config: &StreamConfig) -> Replication {
 }
 
 async fn reported(cx: &Context<'_>, configured: Replication) -> Replication {
-    let info = internal::request(cx.jetstream, cx.account, (Endpoint::SiteInfo, &configured.stream), &());
+    let info = cx.jetstream.local_api().request(cx.account, (Endpoint::SiteInfo, &configured.stream), &());
     match tokio::time::timeout(STREAM_TIMEOUT, info).await {
         Ok(Ok(replication)) => Replication { origin_loss: configured.origin_loss, ..replication },
         Ok(Err(error)) => Replication { error: error.description, ..configured },

@@ -4,12 +4,13 @@ use levee_protocol::api::ApiError;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, LeaderNotice};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
+use levee_runtime::blocking::run_blocking;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{body, require_link};
-use crate::replication::{self, fencing, import};
+use crate::replication::{self, RoleTasks, fencing, import};
+use crate::stream::LeaderHandle;
 use crate::stream::ingest::drain;
-use crate::stream::{LeaderHandle, run_blocking};
 
 pub(super) fn info(cx: &Context<'_>) -> ApiResult {
     respond(cx, &cx.local_leader()?, &body(cx)?)
@@ -18,7 +19,7 @@ pub(super) fn info(cx: &Context<'_>) -> ApiResult {
 pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
     let (request, led) = (body::<FenceRequest>(cx)?, cx.local_leader()?);
     require_link(cx, &request.site)?;
-    let drained = drain::before_fence(cx.jetstream, &led, &request).await?;
+    let drained = drain::before_fence(cx.jetstream.host(), &led, &request).await?;
     let fenced = fencing::accept(cx.jetstream, &led.replica, request).await;
     drained.finish().await;
     fenced?;
@@ -39,12 +40,15 @@ pub(super) async fn reclaim(cx: &Context<'_>) -> ApiResult {
 
 pub(super) fn leader(cx: &Context<'_>) -> ApiResult {
     let led = cx.local_leader()?;
-    led.leader.duties().on_origin_leader(&body::<LeaderNotice>(cx)?.server);
+    led.leader.duty::<RoleTasks>().on_origin_leader(&body::<LeaderNotice>(cx)?.server);
     respond(cx, &led, &InfoRequest::default())
 }
 
 pub(super) async fn import(cx: &Context<'_>) -> ApiResult {
-    Ok(cx.request.endpoint.success(&import::take(cx.jetstream, &cx.local_leader()?.replica, cx.body).await?))
+    Ok(cx
+        .request
+        .endpoint
+        .success(&import::take(cx.jetstream.replicator(), &cx.local_leader()?.replica, cx.body).await?))
 }
 
 fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoRequest) -> ApiResult {

@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 
 use levee_broker_core::stream::StreamMachine;
 use levee_protocol::subject::Filter;
+use levee_runtime::blocking::run_blocking;
 use levee_runtime::rng::Rng;
 use tokio::sync::Semaphore;
 
-use crate::api::json_bytes;
-use crate::stream::{Replica, run_blocking};
+use crate::json_size::json_bytes;
+use crate::stream::Replica;
 
 /// Subjects scanned before the stream's lock is released: about a millisecond.
 const CHUNK_SUBJECTS: usize = if cfg!(test) { 32 } else { 8 << 10 };

@@ -3,11 +3,11 @@
 use bytes::Bytes;
 use levee_broker_core::consumer::Dispatch;
 use levee_router::RouteBatch;
+use levee_runtime::blocking::lock;
 
 use super::{Driver, Request};
 use crate::consumer::Context;
 use crate::consumer::host::Host;
-use crate::stream::lock;
 
 impl<H: Host> Driver<H> {
     /// The reply subjects of the requests that are not served yet.

@@ -6,13 +6,13 @@ use levee_broker_core::consumer::{Dispatch, PendingScan};
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_protocol::api::ConsumerInfo;
 use levee_protocol::time::Timestamp;
+use levee_runtime::blocking::lock;
 use levee_runtime::clock;
 use tokio::time::Instant;
 
 use super::{Driver, interest, sleep};
 use crate::consumer::counting;
 use crate::consumer::host::{Dispatcher, Host, StreamReplica};
-use crate::stream::lock;
 
 impl<H: Host> Driver<H> {
     /// Takes the consumer info from before the first delivery, without cluster info. Only the first caller

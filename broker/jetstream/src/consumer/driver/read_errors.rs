@@ -5,11 +5,11 @@ use std::time::Duration;
 use levee_broker_core::stream::ReadFailed;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::Nanos;
+use levee_runtime::blocking::lock;
 use levee_tier::Fetch;
 
 use super::Driver;
 use crate::consumer::host::{Host, StreamReplica};
-use crate::stream::lock;
 
 /// The delay before a failed read is repeated.
 const READ_RETRY: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Hot path: the protocol between a node's [forwarder](crate::forwarder) and a stream's ingest. A ticket goes with
+//! Hot path: the protocol between a node's [forwarder](crate::stream::forwarder) and a stream's ingest. A ticket goes with
 //! each batch of publishes, and one receipt per block and node comes back.
 //!
 //! ```text

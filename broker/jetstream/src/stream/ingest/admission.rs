@@ -10,7 +10,7 @@ use levee_protocol::api::ApiError;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_router::{Arrival, Inbound};
 
-use crate::JetStream;
+use crate::stream::StreamHost;
 use crate::stream::forward::receipt::{self, Fate, Origin, Ticket};
 use crate::stream::forward::{self, Malformed};
 use crate::stream::ingest::Ingest;
@@ -27,10 +27,10 @@ pub(crate) enum Admission {
 }
 
 /// Handles a peer's [`Forward::TrackedPublish`].
-pub(crate) fn take_tracked(jetstream: &JetStream, node: NodeId, mut frame: Bytes) -> Result<(), Malformed> {
+pub(crate) fn take_tracked(host: &StreamHost, node: NodeId, mut frame: Bytes) -> Result<(), Malformed> {
     let ticket = Ticket::split_from(&mut frame)?;
     let (account, group, batch) = forward::decode(frame)?;
-    let admission = jetstream.local_leader(group).map_or(Admission::Returned, |led| {
+    let admission = host.local_leader(group).map_or(Admission::Returned, |led| {
         let ingest = &led.leader.ingest;
         let admission = ingest.enqueue(&account, batch, (node, ticket), Arrival::Forwarded);
         ingest.propose_or_wake(ingest.queue.lock());
@@ -42,7 +42,7 @@ pub(crate) fn take_tracked(jetstream: &JetStream, node: NodeId, mut frame: Bytes
         Admission::Returned => Fate::Returned,
     };
     // The peer notices a broken link itself.
-    let _ = jetstream.peers().forward(node, Forward::Receipt, receipt::encode(group, fate, [ticket.token]));
+    let _ = host.peers().forward(node, Forward::Receipt, receipt::encode(group, fate, [ticket.token]));
     Ok(())
 }
 
@@ -50,14 +50,14 @@ pub(crate) fn take_tracked(jetstream: &JetStream, node: NodeId, mut frame: Bytes
 ///
 /// A batch that this node can't take is refused, not relayed: the peer sends its next batches straight to the new leader,
 /// where they would overtake it.
-pub(crate) fn take_forwarded(jetstream: &JetStream, frame: Bytes) -> Result<(), Malformed> {
+pub(crate) fn take_forwarded(host: &StreamHost, frame: Bytes) -> Result<(), Malformed> {
     let (account, group, batch) = forward::decode(frame)?;
-    let accepted = match jetstream.local_leader(group) {
+    let accepted = match host.local_leader(group) {
         Some(led) => led.leader.ingest.accept_untracked(&account, batch),
         None => Err(batch),
     };
     if let Err(batch) = accepted {
-        jetstream.forwarder().answer_unavailable(&account, group, &batch);
+        host.forwarder().answer_unavailable(&account, group, &batch);
     }
     Ok(())
 }
@@ -160,8 +160,8 @@ impl Ingest {
     /// A peer's link can't be stopped for one stream, so what exceeds the queue's bound is rejected.
     fn refuse_overflow(&self, account: &AccountName, batch: &Inbound) {
         metrics::counter!(levee_runtime::metric_names::FORWARDS_REFUSED).increment(batch.items.len() as u64);
-        if let Some(jetstream) = self.jetstream.upgrade() {
-            jetstream.forwarder().answer_error(account, self.group, batch, &ApiError::too_many_requests());
+        if let Some(host) = self.host.upgrade() {
+            host.forwarder().answer_error(account, self.group, batch, &ApiError::too_many_requests());
         }
     }
 }

@@ -19,8 +19,7 @@ use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::JetStream;
-use crate::stream::LeaderHandle;
+use crate::stream::{LeaderHandle, StreamHost};
 
 /// How a barrier ended. The error is [`ApiError::not_available`] if the leader has stepped down.
 pub(crate) type Verdict = Result<(), ApiError>;
@@ -34,33 +33,33 @@ pub struct PendingBarriers {
 
 /// Completes when the stream has processed all earlier publishes; never if a remote leader is lost. `None` if
 /// the stream has no leader.
-pub(crate) fn request(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, Verdict>> {
+pub(crate) fn request(host: &Arc<StreamHost>, group: GroupId) -> Option<BoxFuture<'static, Verdict>> {
     // The request must not overtake publishes that are held for the next leader.
-    let Some(sent) = jetstream.forwarder().held_are_sent(group) else {
-        return request_from_leader(jetstream, group);
+    let Some(sent) = host.forwarder().held_are_sent(group) else {
+        return request_from_leader(host, group);
     };
-    let jetstream = Arc::downgrade(jetstream);
+    let host = Arc::downgrade(host);
     Some(Box::pin(async move {
         sent.await;
-        let told = jetstream.upgrade().and_then(|jetstream| request_from_leader(&jetstream, group));
+        let told = host.upgrade().and_then(|host| request_from_leader(&host, group));
         told.ok_or_else(ApiError::not_available)?.await
     }))
 }
 
-fn request_from_leader(jetstream: &Arc<JetStream>, group: GroupId) -> Option<BoxFuture<'static, Verdict>> {
-    if let Some(LeaderHandle { leader, .. }) = jetstream.local_leader(group) {
+fn request_from_leader(host: &Arc<StreamHost>, group: GroupId) -> Option<BoxFuture<'static, Verdict>> {
+    if let Some(LeaderHandle { leader, .. }) = host.local_leader(group) {
         return Some(Box::pin(leader.ingest.barrier_for_copies()));
     }
-    let leader = jetstream.directory().leader(group).filter(|leader| *leader != jetstream.node())?;
-    let questions = jetstream.pending_barriers();
+    let leader = host.directory().leader(group).filter(|leader| *leader != host.node())?;
+    let questions = host.pending_barriers();
     let token = questions.last.fetch_add(1, Ordering::Relaxed) + 1;
     let (tell, told) = oneshot::channel();
     questions.open.lock().insert(token, tell);
-    let open = BarrierGuard { jetstream: Arc::clone(jetstream), token };
+    let open = BarrierGuard { host: Arc::clone(host), token };
     let mut frame = BytesMut::with_capacity(16);
     frame.put_u64_le(token);
     frame.put_u64_le(group.0);
-    jetstream.peers().forward(leader, Forward::BarrierRequest, frame.freeze()).ok()?;
+    host.peers().forward(leader, Forward::BarrierRequest, frame.freeze()).ok()?;
     Some(Box::pin(async move {
         let verdict = told.await;
         drop(open);
@@ -70,35 +69,35 @@ fn request_from_leader(jetstream: &Arc<JetStream>, group: GroupId) -> Option<Box
 
 /// Unregisters a barrier request when its waiter is dropped.
 struct BarrierGuard {
-    jetstream: Arc<JetStream>,
+    host: Arc<StreamHost>,
     token: u64,
 }
 
 impl Drop for BarrierGuard {
     fn drop(&mut self) {
-        self.jetstream.pending_barriers().open.lock().remove(&self.token);
+        self.host.pending_barriers().open.lock().remove(&self.token);
     }
 }
 
 /// Handles a peer's [`Forward::BarrierRequest`].
-pub fn on_request(jetstream: &Arc<JetStream>, node: NodeId, mut frame: Bytes) {
+pub fn on_request(host: &Arc<StreamHost>, node: NodeId, mut frame: Bytes) {
     if frame.remaining() < 16 {
         return;
     }
     let (token, group) = (frame.get_u64_le(), GroupId(frame.get_u64_le()));
-    let Some(LeaderHandle { leader, .. }) = jetstream.local_leader(group) else { return };
+    let Some(LeaderHandle { leader, .. }) = host.local_leader(group) else { return };
     let told = leader.ingest.barrier_for_copies();
-    let jetstream = Arc::downgrade(jetstream);
+    let host = Arc::downgrade(host);
     tasks::spawn("reply to a publish barrier", async move {
         let refusal = told
             .await
             .err()
             .map(|error| serde_json::to_vec(&error).expect("an error is plain JSON"))
             .unwrap_or_default();
-        if let Some(jetstream) = jetstream.upgrade() {
+        if let Some(host) = host.upgrade() {
             let reply = [&token.to_le_bytes()[..], &refusal].concat();
             // The peer notices a broken link itself.
-            let _ = jetstream.peers().forward(node, Forward::BarrierReply, reply.into());
+            let _ = host.peers().forward(node, Forward::BarrierReply, reply.into());
         }
     });
 }

@@ -22,12 +22,13 @@ use levee_runtime::clock;
 use levee_runtime::rng::Rng;
 use tokio::time::Instant;
 
-use crate::stream::Replica;
+use crate::advisory;
+use crate::server::Server;
 use crate::stream::ingest::PubAckStream;
 use crate::stream::ingest::batches::{BatchPermit, Batches, Offer};
 use crate::stream::ingest::deferred_acks::{Answer, CopyWait, DeferredAcks};
 use crate::stream::ingest::republishing::{CopyCheck, Republishing, Sender, destination};
-use crate::{JetStream, advisory};
+use crate::stream::{Replica, StreamHost};
 
 const BATCH_ID_BYTES_MAX: usize = 64;
 /// A block is closed at this size and the rest goes into the next one. Committed batches and the totals in
@@ -124,7 +125,7 @@ pub(crate) struct Composed {
 
 /// The composing half of an ingest.
 pub(crate) struct Composer {
-    jetstream: Arc<JetStream>,
+    host: Arc<StreamHost>,
     batches: Batches,
     fast: FastBatches<BatchPermit>,
     /// The epoch for the fast batches' timestamps.
@@ -154,9 +155,9 @@ pub(crate) struct ImmediateResults {
 impl ImmediateResults {
     /// Publishes advisories for aborted batches. The caller must hold neither the replica's lock nor the
     /// response lock: a stream that captures advisories, possibly this one, takes both.
-    pub(crate) fn advise(&mut self, jetstream: &JetStream, stream: &PubAckStream) {
+    pub(crate) fn advise(&mut self, server: &Server, stream: &PubAckStream) {
         for (account, batch, why) in self.abandoned.drain(..) {
-            advisory::batch_abandoned(jetstream, &account, &stream.name, &batch, why);
+            advisory::batch_abandoned(server, &account, &stream.name, &batch, why);
         }
     }
 
@@ -197,13 +198,13 @@ struct Draft<'a> {
 }
 
 impl Composer {
-    pub(crate) fn new(jetstream: &Arc<JetStream>, inherited: Seq) -> Self {
-        let limits = jetstream.limits().batches;
-        let batches = Batches::new(limits, Arc::clone(&jetstream.permits().open_batches));
+    pub(crate) fn new(host: &Arc<StreamHost>, inherited: Seq) -> Self {
+        let limits = host.limits().batches;
+        let batches = Batches::new(limits, Arc::clone(&host.permits().open_batches));
         let fast = FastBatches::new(limits.fast_per_stream_max, limits.idle_max);
         let since = clock::monotonic();
         Self {
-            jetstream: Arc::clone(jetstream),
+            host: Arc::clone(host),
             batches,
             fast,
             since,
@@ -224,11 +225,11 @@ impl Composer {
         now: Timestamp,
     ) -> (Option<Composed>, ImmediateResults) {
         let block = BlockBuilder::default();
-        let (jetstream, mut arrived) = (Arc::clone(&self.jetstream), arrived.peekable());
+        let (host, mut arrived) = (Arc::clone(&self.host), arrived.peekable());
         // A fenced stream's own error names the new origin.
         let first = arrived.peek().filter(|_| composition.republishes() && !machine.is_frozen());
         let copy_check = first.and_then(|(account, _)| {
-            self.republishing.check(jetstream.directory(), account, machine.is_replicated())
+            self.republishing.check(host.directory(), account, machine.is_replicated())
         });
         let (sums, chains) = (PendingSums::new(), BTreeMap::new());
         let mut draft = Draft { composition, block, sums, machine, view, chains, copy_check };
@@ -359,10 +360,8 @@ impl Composer {
                 return;
             }
             Ok(fast) => {
-                let (open, max) = (
-                    &self.jetstream.permits().open_fast_batches,
-                    self.jetstream.limits().batches.fast_on_node_max,
-                );
+                let (open, max) =
+                    (&self.host.permits().open_fast_batches, self.host.limits().batches.fast_on_node_max);
                 let place = || BatchPermit::take(open, max);
                 let ticket = self.fast.offer(&fast, place, self.since.elapsed(), &mut said);
                 self.fast.note_reply(fast.id, &reply);
@@ -448,7 +447,7 @@ impl Composer {
     pub(crate) fn expire(&mut self, account: &AccountName, stream: &str) {
         self.fast.expire(self.since.elapsed());
         for id in self.batches.expire(clock::monotonic()) {
-            advisory::batch_abandoned(&self.jetstream, account, stream, &id, Abandoned::Timeout);
+            advisory::batch_abandoned(&self.host, account, stream, &id, Abandoned::Timeout);
         }
     }
 
@@ -518,7 +517,7 @@ impl Composer {
             let through = replies.iter().filter_map(acked_seq).max().unwrap_or(Seq::NONE);
             let wait = |destination: &(GroupId, bool)| -> CopyWait {
                 let name = stream.name.clone();
-                let stored = self.republishing.copies_stored(&self.jetstream, *destination, through);
+                let stored = self.republishing.copies_stored(&self.host, *destination, through);
                 let rejection = move |error| {
                     let mut text = Vec::new();
                     PubAck::encode_rejection(&name, &error, &mut text);
@@ -526,7 +525,7 @@ impl Composer {
                 };
                 stored.map_err(rejection).boxed()
             };
-            let modes = into.iter().map(|group| (*group, self.jetstream.directory().is_zero_loss(*group)));
+            let modes = into.iter().map(|group| (*group, self.host.directory().is_zero_loss(*group)));
             let (zero_loss, others): (Vec<_>, Vec<_>) = modes.partition(|(_, is_zero_loss)| *is_zero_loss);
             let required = zero_loss.iter().filter(|_| !answers.is_empty()).map(wait).collect();
             self.deferred_acks.send_after((required, || others.iter().map(wait).collect()), answers, route);
@@ -562,7 +561,7 @@ impl Composer {
             let is_replicated =
                 composition.republishes() && replica.read(|machine, _| machine.is_replicated());
             let mut published = |subject: &[u8]| {
-                into.extend(destination(self.jetstream.directory(), account, subject, is_replicated));
+                into.extend(destination(self.host.directory(), account, subject, is_replicated));
             };
             for record in &missed {
                 // The previous sequence on its subject is no longer known.
@@ -747,6 +746,7 @@ mod tests {
     use levee_storage::MemoryDisk;
 
     use super::*;
+    use crate::JetStream;
     use crate::meta::testing::lonely;
     use crate::stream::testing::Logged;
 
@@ -775,7 +775,7 @@ mod tests {
 
         // The leader that stores it, the same leader on a retry, and the next leader.
         for (inherited, is_copied) in [(Seq::NONE, true), (Seq::NONE, false), (Seq(1), true)] {
-            let mut composer = Composer::new(&jetstream, inherited);
+            let mut composer = Composer::new(jetstream.host(), inherited);
             let arrived = std::iter::once((account.clone(), Inbound::one(message)));
             let (composed, _) = replica
                 .read(|machine, view| composer.compose(&stream, &composition, (machine, view), arrived, now));
@@ -810,7 +810,7 @@ mod tests {
         };
         let mut told = LocalClient::subscribe(jetstream.router(), &account, b"i.>", 1 << 20);
         let mut route = jetstream.router().batch();
-        let mut composer = Composer::new(&jetstream, Seq::NONE);
+        let mut composer = Composer::new(jetstream.host(), Seq::NONE);
         // The first is stored, then retried along with others.
         let mut arrived = VecDeque::from([increment("a", "")]);
         let batch = [("a", "i.b.9.fail.1.0.$FI"), ("b", "i.b.9.fail.2.1.$FI"), ("c", "i.b.9.fail.3.2.$FI")];
@@ -843,7 +843,7 @@ mod tests {
     async fn a_header_that_can_be_read_in_two_ways_is_refused_where_headers_are_changed() {
         let config = StreamConfig { allow_msg_counter: true, ..StreamConfig::default() };
         let (jetstream, Logged { replica, .. }, composition, stream) = composing(config);
-        let mut composer = Composer::new(&jetstream, Seq::NONE);
+        let mut composer = Composer::new(jetstream.host(), Seq::NONE);
         let header = b"NATS/1.0\r\nNats-Counter-Sources: x\nNats-Incr: 5\r\nNats-Incr: 1\r\n\r\n";
         let message =
             Inbound::one(MessageRef { subject: b"s", reply: b"r", header, ..MessageRef::default() });
@@ -862,7 +862,7 @@ mod tests {
     async fn overflow_goes_into_the_next_block_in_order() {
         let config = StreamConfig { allow_atomic: true, ..StreamConfig::default() };
         let (jetstream, Logged { replica, .. }, composition, stream) = composing(config);
-        let mut composer = Composer::new(&jetstream, Seq::NONE);
+        let mut composer = Composer::new(jetstream.host(), Seq::NONE);
         // Each is shorter than the one before it by a byte.
         let body = vec![0; COMPOSED_BYTES_MAX / 4];
         let longest = Inbound::one(MessageRef { subject: b"s", payload: &body, ..MessageRef::default() });
@@ -894,7 +894,7 @@ mod tests {
     async fn a_block_has_no_more_batches_without_holes_than_it_can_tell_apart() {
         let config = StreamConfig { allow_batched: true, ..StreamConfig::default() };
         let (jetstream, Logged { replica, .. }, composition, stream) = composing(config);
-        let mut composer = Composer::new(&jetstream, Seq::NONE);
+        let mut composer = Composer::new(jetstream.host(), Seq::NONE);
         let places = (0..=CHAINS_MAX).map(|batch| (batch, "1.0")).chain([(0, "2.1")]);
         let arrived = places.map(|(batch, place)| {
             let reply = format!("i.{batch}.9.fail.{place}.$FI");

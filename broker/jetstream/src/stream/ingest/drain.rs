@@ -20,9 +20,9 @@ use levee_protocol::subject;
 use levee_runtime::clock::monotonic;
 use prost::Message;
 
-use crate::JetStream;
+use crate::nodes::Nodes;
 use crate::stream::ingest::release::Paused;
-use crate::stream::{LeaderHandle, Replica};
+use crate::stream::{LeaderHandle, Replica, StreamHost};
 
 /// Leaves time for the fence itself within a client's five seconds.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,7 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Keeps a drained stream and its upstream streams stopped.
 #[must_use]
 pub(crate) struct Drained<'a> {
-    jetstream: &'a Arc<JetStream>,
+    host: &'a Arc<StreamHost>,
     led: &'a LeaderHandle,
     upstream: Vec<GroupId>,
     paused: Option<Paused>,
@@ -42,17 +42,17 @@ pub(crate) struct Drained<'a> {
 
 /// Drains a stream that this server leads, if the request is a planned fence of it. After an error it must not be fenced.
 pub(crate) async fn before_fence<'a>(
-    jetstream: &'a Arc<JetStream>,
+    host: &'a Arc<StreamHost>,
     led: &'a LeaderHandle,
     request: &FenceRequest,
 ) -> Result<Drained<'a>, ApiError> {
-    let mut drained = Drained { jetstream, led, upstream: Vec::new(), paused: None };
+    let mut drained = Drained { host, led, upstream: Vec::new(), paused: None };
     let is_meant =
         led.replica.read(|machine, _| !machine.is_frozen() && machine.lineage().identity == request.identity);
     if !(request.planned && is_meant) {
         return Ok(drained);
     }
-    drained.upstream = upstream_of(jetstream, &led.replica);
+    drained.upstream = upstream_of(host, &led.replica);
     let late = |_| {
         Err(ApiError::replication_refused("its republished copies or delete markers were not stored in time"))
     };
@@ -111,23 +111,23 @@ impl Drained<'_> {
         if ingest.queue.lock().is_closed() {
             return Err(ApiError::not_available());
         }
-        republishing.flush(self.jetstream).await.map(drop)
+        republishing.flush(self.host).await.map(drop)
     }
 
     /// Returns how many blocks with copies each upstream stream has had.
     async fn call_upstream(&self, request: Request, timeout: Duration) -> Result<Vec<u64>, ApiError> {
-        let (jetstream, peers) = (self.jetstream, self.jetstream.peers());
+        let (host, peers) = (self.host, self.host.peers());
         let call = async |group: &GroupId| {
             // A stream without a leader stores nothing, and an earlier release does not take part.
-            let takes_part = |node: &_| *node == jetstream.node() || peers.supports(*node, FeatureLevel::V3);
-            let Some(leader) = jetstream.directory().leader(*group).filter(takes_part) else { return Ok(0) };
+            let takes_part = |node: &_| *node == host.node() || peers.supports(*node, FeatureLevel::V3);
+            let Some(leader) = host.directory().leader(*group).filter(takes_part) else { return Ok(0) };
             let request = Proto(Request { group: group.0, ..request.clone() });
             let why = match peers.call(leader, DrainRpc, request, timeout).await {
                 Ok(Some(Proto(Response { blocks_copied: Some(blocks), error: None }))) => return Ok(blocks),
                 Ok(Some(Proto(Response { error: Some(why), .. }))) => why,
                 Ok(_) | Err(_) => "its leader does not answer".to_owned(),
             };
-            let name = jetstream.directory().name(*group).unwrap_or_default();
+            let name = host.directory().name(*group).unwrap_or_default();
             Err(ApiError::replication_refused(format_args!(
                 "stream '{name}', which republishes into it: {why}"
             )))
@@ -141,9 +141,9 @@ impl Drained<'_> {
 }
 
 /// The streams whose republished copies can reach this one. It is among them if it is part of a cycle.
-fn upstream_of(jetstream: &JetStream, replica: &Replica) -> Vec<GroupId> {
+fn upstream_of(nodes: &Nodes, replica: &Replica) -> Vec<GroupId> {
     let assignment = replica.assignment();
-    let mut republishers: BTreeMap<GroupId, (String, Vec<String>)> = jetstream.meta().read(|meta| {
+    let mut republishers: BTreeMap<GroupId, (String, Vec<String>)> = nodes.meta().read(|meta| {
         let streams = meta.streams(&assignment.account);
         streams
             .filter_map(|stream| {
@@ -216,18 +216,18 @@ struct Response {
     error: Option<String>,
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(DrainRpc, jetstream, answer);
+pub(crate) fn register_rpcs(host: &Arc<StreamHost>) {
+    host.peers().serve(DrainRpc, host, answer);
 }
 
-async fn answer(jetstream: Arc<JetStream>, Proto(request): Proto<Request>) -> Option<Proto<Response>> {
-    let LeaderHandle { replica, leader } = jetstream.local_leader(GroupId(request.group))?;
+async fn answer(host: Arc<StreamHost>, Proto(request): Proto<Request>) -> Option<Proto<Response>> {
+    let LeaderHandle { replica, leader } = host.local_leader(GroupId(request.group))?;
     let (fenced, republishing) = (GroupId(request.fenced), &leader.ingest.republishing);
     let is_frozen = replica.read(|machine, _| machine.is_frozen());
     if request.resumes || is_frozen {
         if let Some(refusal) = request.refusal.filter(|_| !is_frozen) {
             republishing.refuse_until_probed(
-                Arc::downgrade(&jetstream),
+                Arc::downgrade(&host),
                 fenced,
                 ApiError::replication_refused(refusal),
             );
@@ -241,7 +241,7 @@ async fn answer(jetstream: Arc<JetStream>, Proto(request): Proto<Request>) -> Op
         while republishing.has_own_writes() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        republishing.flush(&jetstream).await
+        republishing.flush(&host).await
     };
     Some(Proto(match tokio::time::timeout(DRAIN_TIMEOUT, flushed).await.ok()? {
         Ok(blocks) => Response { blocks_copied: Some(blocks), error: None },

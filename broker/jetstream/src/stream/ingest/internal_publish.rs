@@ -18,25 +18,17 @@ use levee_router::{Inbound, InboundItem, MessageRef};
 use levee_runtime::clock::monotonic;
 use levee_runtime::rng::Rng;
 
+pub use crate::consumer::host::Published;
+use crate::server::Server;
 use crate::stream::ingest::compose::acked_seq;
 use crate::stream::ingest::zero_loss::CONFIRM_TIMEOUT;
-use crate::stream::{LeaderHandle, forward};
-use crate::{JetStream, quota};
+use crate::stream::{LeaderHandle, StreamHost, forward, usage};
 
 /// How long to wait for the outcome. After that it is unknown whether the message is stored.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 const STORED: &[u8] = b"stored";
 const DUPLICATE: &[u8] = b"duplicate";
-
-/// The outcome of a successful publish.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Published {
-    /// It was stored now.
-    Stored,
-    /// A message with the same id was already stored.
-    Duplicate,
-}
 
 /// Why a message is not known to be stored.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -56,18 +48,18 @@ impl NotStored {
 
 /// Stores a message in the stream that captures its subject.
 pub async fn publish(
-    jetstream: &Arc<JetStream>,
+    server: &Server,
     account: &AccountName,
     message: MessageRef<'_>,
 ) -> Result<Published, NotStored> {
-    let Some(group) = jetstream.directory().capturing(account, message.subject) else {
+    let Some(group) = server.directory().capturing(account, message.subject) else {
         return Err(NotStored::because("no stream captures the subject"));
     };
-    let Some(leader) = jetstream.directory().leader(group) else {
+    let Some(leader) = server.directory().leader(group) else {
         return Err(NotStored::because("the stream has no leader now"));
     };
     let request = Request { account: account.clone(), group, batch: Inbound::one(message) };
-    match jetstream.peers().call(leader, PublishRpc, request, CALL_TIMEOUT).await {
+    match server.peers().call(leader, PublishRpc, request, CALL_TIMEOUT).await {
         Ok(Some(Outcome(outcome))) => outcome,
         Ok(None) | Err(_) => Err(NotStored::because("the stream's leader does not answer")),
     }
@@ -122,16 +114,16 @@ impl Body for Outcome {
     }
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(PublishRpc, jetstream, answer);
+pub(crate) fn register_rpcs(host: &Arc<StreamHost>) {
+    host.peers().serve(PublishRpc, host, answer);
 }
 
-async fn answer(jetstream: Arc<JetStream>, Request { group, batch, .. }: Request) -> Option<Outcome> {
-    Some(Outcome(store(&jetstream, group, &batch).await))
+async fn answer(host: Arc<StreamHost>, Request { group, batch, .. }: Request) -> Option<Outcome> {
+    Some(Outcome(store(&host, group, &batch).await))
 }
 
-async fn store(jetstream: &Arc<JetStream>, group: GroupId, batch: &Inbound) -> Result<Published, NotStored> {
-    let led = jetstream.local_leader(group);
+async fn store(host: &StreamHost, group: GroupId, batch: &Inbound) -> Result<Published, NotStored> {
+    let led = host.local_leader(group);
     let LeaderHandle { replica, leader } =
         led.ok_or_else(|| NotStored::because("the stream is led by another server now"))?;
     let [item] = batch.items[..] else { return Err(NotStored::because("not one message")) };
@@ -143,16 +135,16 @@ async fn store(jetstream: &Arc<JetStream>, group: GroupId, batch: &Inbound) -> R
     // Otherwise a standby that is stuck would get the message again each time its id leaves the duplicate window.
     ingest.until_confirmed(&replica, last_seq.0, deadline).await.map_err(refused)?;
     ingest.check_sync_site(&replica, replica.assignment().config.sync_site()).map_err(refused)?;
-    let admitted = quota::admit_messages(jetstream, &replica.assignment(), [batch]);
+    let admitted = usage::admit_messages(host, &replica.assignment(), [batch]);
     let charge = admitted.map_err(refused)?;
     let mut chance = Rng::new();
     let composition = replica.read(|machine, _| machine.composition().cloned());
-    let now = replica.now(jetstream.clock());
+    let now = replica.now(host.clock());
     let block = block(composition.as_deref(), batch, &item, &mut chance).finish(now);
     if replica.read(|machine, _| would_drop(machine, block.record(0).subject)) {
         return Err(NotStored::because("no consumer waits for it, and its stream keeps nothing else"));
     }
-    let outcome = ingest.write_own(&replica, &block, &mut jetstream.router().batch(), &mut chance).await;
+    let outcome = ingest.write_own(&replica, &block, &mut host.router().batch(), &mut chance).await;
     drop(charge);
     let replies = outcome
         .map_err(|error| error.map_or_else(|| NotStored::because("the outcome is unknown"), refused))?;

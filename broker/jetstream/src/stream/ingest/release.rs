@@ -119,8 +119,8 @@ impl Ingest {
     /// Reports the fate of batches to the nodes that sent them, or to their publishers if no node keeps a copy. Must not
     /// be called with the queue locked.
     pub(super) fn release(&self, batches: &[Arrived], fate: Fate) {
-        let Some(jetstream) = self.jetstream.upgrade() else { return };
-        let (forwarder, here) = (jetstream.forwarder(), jetstream.node());
+        let Some(host) = self.host.upgrade() else { return };
+        let (forwarder, here) = (host.forwarder(), host.node());
         let mut remote: BTreeMap<NodeId, Vec<u64>> = BTreeMap::new();
         let mut has_local = false;
         for Arrived { account, batch, origin, .. } in batches {
@@ -139,8 +139,7 @@ impl Ingest {
         }
         for (node, tokens) in remote {
             // The peer notices a broken link itself.
-            let _ =
-                jetstream.peers().forward(node, Forward::Receipt, receipt::encode(self.group, fate, tokens));
+            let _ = host.peers().forward(node, Forward::Receipt, receipt::encode(self.group, fate, tokens));
         }
         if has_local {
             let tokens = batches.iter().filter_map(|arrived| match arrived.origin {
@@ -153,14 +152,9 @@ impl Ingest {
 
     /// Answers messages that were to be proposed again when the leader ended.
     pub(super) fn abandon(&self, again: &VecDeque<(AccountName, Inbound)>) {
-        let Some(jetstream) = self.jetstream.upgrade() else { return };
+        let Some(host) = self.host.upgrade() else { return };
         for (account, batch) in again {
-            jetstream.forwarder().answer_error(
-                account,
-                self.group,
-                batch,
-                &ApiError::publish_outcome_unknown(),
-            );
+            host.forwarder().answer_error(account, self.group, batch, &ApiError::publish_outcome_unknown());
         }
     }
 }

@@ -22,13 +22,12 @@ use levee_storage::kind::BLOCK;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::JetStream;
 use crate::directory::Directory;
-use crate::stream::Replica;
 use crate::stream::ingest::barrier::{self, Verdict};
 use crate::stream::ingest::compose::republish;
 use crate::stream::ingest::queue::Arrived;
 use crate::stream::ingest::{Ingest, Refused, replies_of};
+use crate::stream::{Replica, StreamHost};
 
 /// The errors of zero-loss mode, of a fenced stream and of a standby.
 const ROLE_ERRORS: [u16; 4] = [60030, 60031, 60032, 60033];
@@ -134,12 +133,12 @@ impl Republishing {
     /// if it is in zero-loss mode and has not confirmed them in time.
     pub(super) fn copies_stored(
         self: &Arc<Self>,
-        jetstream: &Arc<JetStream>,
+        host: &Arc<StreamHost>,
         (group, is_zero_loss): (GroupId, bool),
         through: Seq,
     ) -> BoxFuture<'static, Verdict> {
-        let verdict = verdict(jetstream, group);
-        let (this, jetstream) = (Arc::clone(self), Arc::downgrade(jetstream));
+        let verdict = verdict(host, group);
+        let (this, host) = (Arc::clone(self), Arc::downgrade(host));
         Box::pin(async move {
             let Err(error) = verdict.await else { return Ok(()) };
             let is_unknown = error == ApiError::not_available();
@@ -147,10 +146,10 @@ impl Republishing {
                 return Ok(());
             }
             this.note_uncopied(through);
-            let name = jetstream.upgrade().and_then(|jetstream| jetstream.directory().name(group));
+            let name = host.upgrade().and_then(|host| host.directory().name(group));
             let answer = ApiError::republish_unconfirmed(name.unwrap_or_default(), &error.description);
             if !is_unknown {
-                this.refuse_until_probed(jetstream, group, error);
+                this.refuse_until_probed(host, group, error);
             }
             Err(answer)
         })
@@ -159,7 +158,7 @@ impl Republishing {
     /// Refuses messages whose copies go to `group`, until that stream takes copies again or has no subjects.
     pub(super) fn refuse_until_probed(
         self: &Arc<Self>,
-        jetstream: Weak<JetStream>,
+        host: Weak<StreamHost>,
         group: GroupId,
         error: ApiError,
     ) {
@@ -170,11 +169,11 @@ impl Republishing {
         tasks::spawn("probe a republish destination", async move {
             while this.strong_count() > 0 {
                 tokio::time::sleep(PROBE_INTERVAL).await;
-                let Some(jetstream) = jetstream.upgrade() else { return };
+                let Some(host) = host.upgrade() else { return };
                 let captures =
-                    jetstream.directory().subjects(group).is_some_and(|stream| !stream.subjects.is_empty());
-                let probe = verdict(&jetstream, group);
-                drop(jetstream);
+                    host.directory().subjects(group).is_some_and(|stream| !stream.subjects.is_empty());
+                let probe = verdict(&host, group);
+                drop(host);
                 if !captures || probe.await.is_ok() {
                     break;
                 }
@@ -199,18 +198,18 @@ impl Republishing {
     }
 
     /// Waits until the destinations have stored all copies so far. Returns how many blocks have had copies.
-    pub(super) async fn flush(&self, jetstream: &Arc<JetStream>) -> Result<u64, ApiError> {
+    pub(super) async fn flush(&self, host: &Arc<StreamHost>) -> Result<u64, ApiError> {
         let (blocks_copied, copied_at) = {
             let mut state = self.0.lock();
-            state.copied_at.retain(|group, _| !jetstream.directory().is_gone(*group));
+            state.copied_at.retain(|group, _| !host.directory().is_gone(*group));
             (state.blocks_copied, state.copied_at.clone())
         };
         let barriers = copied_at.iter().map(|(group, at)| {
             let is_recent = at.elapsed() < COPY_LIFETIME;
-            verdict(jetstream, *group).map(move |verdict| match verdict {
+            verdict(host, *group).map(move |verdict| match verdict {
                 Err(error) if is_recent => Err(ApiError::replication_refused(format_args!(
                     "stream '{}' has not stored its republished copies: {}",
-                    jetstream.directory().name(*group).unwrap_or_default(),
+                    host.directory().name(*group).unwrap_or_default(),
                     error.description
                 ))),
                 Ok(()) | Err(_) => Ok(()),
@@ -289,8 +288,7 @@ impl Ingest {
         route: &mut RouteBatch,
         rng: &mut Rng,
     ) -> Result<Vec<PublishReply>, Option<ApiError>> {
-        let (jetstream, account) =
-            (self.jetstream.upgrade().ok_or(None)?, replica.assignment().account.clone());
+        let (host, account) = (self.host.upgrade().ok_or(None)?, replica.assignment().account.clone());
         let republisher = || {
             replica.read(|machine, _| {
                 machine
@@ -302,7 +300,7 @@ impl Ingest {
         // Before the check, so that a drain either refuses this write or waits for it.
         let _write = self.republishing.begin_write();
         if let Some((composition, is_replicated)) = republisher()
-            && let Some(check) = self.republishing.check(jetstream.directory(), &account, is_replicated)
+            && let Some(check) = self.republishing.check(host.directory(), &account, is_replicated)
         {
             // A drain waits for pending markers, so they are never refused.
             let is_exempt =
@@ -319,7 +317,7 @@ impl Ingest {
         if let Some((composition, is_replicated)) = republisher() {
             let mut destinations = BTreeSet::new();
             let mut published = |subject: &[u8]| {
-                destinations.extend(destination(jetstream.directory(), &account, subject, is_replicated))
+                destinations.extend(destination(host.directory(), &account, subject, is_replicated))
             };
             republish(route, &account, (&composition, block), &replies, rng, &mut published);
             route.flush();
@@ -379,8 +377,8 @@ pub(super) fn destination(
 }
 
 /// Sends a barrier now, and waits for its verdict.
-fn verdict(jetstream: &Arc<JetStream>, group: GroupId) -> impl Future<Output = Verdict> + use<> {
-    let (barrier, deadline) = (barrier::request(jetstream, group), monotonic() + VERDICT_TIMEOUT);
+fn verdict(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Output = Verdict> + use<> {
+    let (barrier, deadline) = (barrier::request(host, group), monotonic() + VERDICT_TIMEOUT);
     async move {
         let barrier = barrier.ok_or_else(ApiError::not_available)?;
         tokio::time::timeout_at(deadline, barrier).await.unwrap_or_else(|_| Err(ApiError::not_available()))

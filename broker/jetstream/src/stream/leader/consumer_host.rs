@@ -12,15 +12,15 @@ use levee_router::{MessageRef, RouteBatch};
 use levee_runtime::clock::Clock;
 use levee_tier::Fetch;
 
+use crate::advisory;
 use crate::consumer::host::{Host, PlainDispatcher, Published, StreamReplica};
 use crate::consumer::{Consumers, Context};
 use crate::stream::ingest::internal_publish::{self, NotStored};
-use crate::stream::{Leader, Replica, announce};
-use crate::{JetStream, advisory};
+use crate::stream::{Leader, Replica, StreamHost, announce};
 
 /// The broker's [`Host`]. Its references are weak, because the node owns the replica, which owns the leader.
 pub struct ConsumerHost {
-    jetstream: Weak<JetStream>,
+    host: Weak<StreamHost>,
     replica: Weak<Replica>,
     leader: Weak<Leader>,
     account: AccountName,
@@ -29,21 +29,21 @@ pub struct ConsumerHost {
 
 /// Creates the consumers of `leader`, which runs on `clock`.
 pub(super) fn consumers(
-    jetstream: &Arc<JetStream>,
+    host: &Arc<StreamHost>,
     replica: &Arc<Replica>,
     leader: Weak<Leader>,
     clock: Clock,
 ) -> Arc<Consumers<ConsumerHost>> {
     let account = replica.assignment().account.clone();
-    let host = ConsumerHost {
-        jetstream: Arc::downgrade(jetstream),
+    let consumer_host = ConsumerHost {
+        host: Arc::downgrade(host),
         replica: Arc::downgrade(replica),
         leader,
         account: account.clone(),
         group: replica.group_id(),
     };
-    let (router, scans) = (Arc::clone(jetstream.router()), Arc::clone(&jetstream.permits().scans));
-    Consumers::new(Context { host, router, account, clock, scans })
+    let (router, scans) = (Arc::clone(host.router()), Arc::clone(&host.permits().scans));
+    Consumers::new(Context { host: consumer_host, router, account, clock, scans })
 }
 
 impl Host for ConsumerHost {
@@ -51,13 +51,13 @@ impl Host for ConsumerHost {
     type Dispatcher = PlainDispatcher;
 
     fn replica(&self) -> Option<Arc<Replica>> {
-        self.replica.upgrade().filter(|_| self.jetstream.strong_count() > 0)
+        self.replica.upgrade().filter(|_| self.host.strong_count() > 0)
     }
 
     /// Not before meta confirms a restore, nor if the account has lost JetStream.
     fn may_deliver(&self, replica: &Replica) -> bool {
-        let is_served = |jetstream: Arc<JetStream>| jetstream.accounts().may_have_streams(&self.account);
-        !replica.assignment().restoring && self.jetstream.upgrade().is_some_and(is_served)
+        let is_served = |host: Arc<StreamHost>| host.accounts().may_have_streams(&self.account);
+        !replica.assignment().restoring && self.host.upgrade().is_some_and(is_served)
     }
 
     fn take_over(&self, ledger: &Ledger, machine: &StreamMachine, now: Timestamp) -> PlainDispatcher {
@@ -65,34 +65,34 @@ impl Host for ConsumerHost {
     }
 
     async fn store_dead_letter(&self, letter: &DeadLetter) -> Result<Published, String> {
-        let jetstream = self.jetstream.upgrade().ok_or_else(|| NotStored::stopping().to_string())?;
+        let host = self.host.upgrade().ok_or_else(|| NotStored::stopping().to_string())?;
         let (subject, header, payload) = (&letter.subject[..], &letter.header[..], &letter.payload[..]);
         let message = MessageRef { subject, reply: &[], header, payload };
-        internal_publish::publish(&jetstream, &self.account, message).await.map_err(|error| error.to_string())
+        internal_publish::publish(&host, &self.account, message).await.map_err(|error| error.to_string())
     }
 
     fn track_pull(&self, reply: &[u8]) {
-        if let Some(jetstream) = self.jetstream.upgrade() {
-            jetstream.pulls().track(&self.account, self.group, reply);
+        if let Some(host) = self.host.upgrade() {
+            host.pulls().track(&self.account, self.group, reply);
         }
     }
 
     fn advise(&self, route: &mut RouteBatch, stream: &str, consumer: &ConsumerName, advice: &Advisory) {
-        if let Some(jetstream) = self.jetstream.upgrade() {
-            advisory::consumer(&jetstream, route, &self.account, stream, consumer, advice);
+        if let Some(host) = self.host.upgrade() {
+            advisory::consumer(&host, route, &self.account, stream, consumer, advice);
         }
     }
 
     fn on_created(&self, consumer: &ConsumerName) {
-        if let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) {
-            announce::new_consumer(&jetstream, &replica, consumer);
+        if let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) {
+            announce::new_consumer(&host, &replica, consumer);
         }
     }
 
     fn on_deleted(&self, consumer: &ConsumerName) {
-        if let (Some(jetstream), Some(replica)) = (self.jetstream.upgrade(), self.replica.upgrade()) {
+        if let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) {
             let stream = replica.stream_name();
-            advisory::consumer_action(&jetstream, &self.account, &stream, consumer.as_str(), Action::Delete);
+            advisory::consumer_action(&host, &self.account, &stream, consumer.as_str(), Action::Delete);
         }
     }
 

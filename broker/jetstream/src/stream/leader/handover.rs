@@ -9,15 +9,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
+use levee_cluster::Peers;
 use levee_protocol::api::AckPolicy;
 use levee_protocol::ids::{ConsumerName, NodeId};
 use levee_raft::{Group, Urgency};
 use levee_router::local_client::LocalClient;
 use levee_runtime::nuid;
 
-use crate::JetStream;
 use crate::consumer::pause::PausedConsumers;
 use crate::consumer::pulls;
+use crate::nodes::Nodes;
 use crate::stream::Replica;
 use crate::stream::leader::Leader;
 
@@ -55,19 +56,19 @@ impl Replica {
     /// caught up, and are then held as for any other handover.
     pub(crate) async fn set_members(
         &self,
-        jetstream: &JetStream,
+        nodes: &Nodes,
         members: BTreeSet<NodeId>,
     ) -> Result<(), levee_raft::Error> {
         let group = self.group();
-        let Some(leader) = self.leader().filter(|_| !members.contains(&jetstream.node())) else {
-            add_connected_voters(jetstream, group, &members).await?;
+        let Some(leader) = self.leader().filter(|_| !members.contains(&nodes.node())) else {
+            add_connected_voters(nodes.peers(), group, &members).await?;
             return group.set_members(members).await;
         };
         let voters = group.status().voters;
         try_join_all(members.difference(&voters).map(|node| catch_up(group, *node))).await?;
         leader.drop_served_pulls(self).await;
         // Without a quorum of the new members the change is refused, again and again, and must not stall publishers.
-        let connected = members.iter().filter(|node| jetstream.peers().is_connected(**node)).count();
+        let connected = members.iter().filter(|node| nodes.peers().is_connected(**node)).count();
         let _paused = if 2 * connected > members.len() { Some(leader.ingest.pause().await) } else { None };
         group.set_members(members).await?;
         // A removed leader steps down a moment later.
@@ -80,12 +81,12 @@ impl Replica {
 /// If the group only grows and an added node is offline, makes voters of the others first, so that publishes reach a quorum
 /// of the new replica count meanwhile. That takes enough of them for a quorum of the same size.
 async fn add_connected_voters(
-    jetstream: &JetStream,
+    peers: &Peers,
     group: &Group,
     members: &BTreeSet<NodeId>,
 ) -> Result<(), levee_raft::Error> {
     let voters = group.status().voters;
-    let may_vote = |node: &NodeId| voters.contains(node) || jetstream.peers().is_connected(*node);
+    let may_vote = |node: &NodeId| voters.contains(node) || peers.is_connected(*node);
     let next: BTreeSet<NodeId> = members.iter().copied().filter(may_vote).collect();
     let is_step = voters.is_subset(&next) && (voters.len() + 1..members.len()).contains(&next.len());
     if is_step && next.len() / 2 == members.len() / 2 { group.change_voters(next).await } else { Ok(()) }
@@ -105,9 +106,9 @@ async fn catch_up(group: &Group, node: NodeId) -> Result<(), levee_raft::Error> 
 impl Leader {
     /// Spares the clients of served pull requests the status that announces the next leader.
     async fn drop_served_pulls(&self, replica: &Replica) {
-        if let Some(jetstream) = self.jetstream.upgrade().filter(|_| self.consumers.was_pulled()) {
+        if let Some(host) = self.host.upgrade().filter(|_| self.consumers.was_pulled()) {
             let waiting = || self.consumers.waiting_inboxes();
-            pulls::drop_served(jetstream.peers(), jetstream.node(), replica.group_id(), waiting).await;
+            pulls::drop_served(host.peers(), host.node(), replica.group_id(), waiting).await;
         }
     }
 
@@ -128,10 +129,10 @@ impl Leader {
 
     /// Waits until all reported consumer progress is committed, using the mechanism of a confirmed ack.
     async fn progress_committed(&self, replica: &Replica) {
-        let Some(jetstream) = self.jetstream.upgrade() else { return };
+        let Some(host) = self.host.upgrade() else { return };
         let subject = Bytes::from(format!("_INBOX.{}", nuid::generate(INBOX_CHARS)));
         let account = &replica.assignment().account;
-        let mut inbox = LocalClient::subscribe(jetstream.router(), account, &subject, INBOX_BYTES_MAX);
+        let mut inbox = LocalClient::subscribe(host.router(), account, &subject, INBOX_BYTES_MAX);
         self.progress.report(None, vec![subject], Urgency::Now);
         while inbox.next().is_none() {
             inbox.arrival().await;

@@ -1,7 +1,7 @@
 //! `/healthz`: health checks, reported as a status and an error message.
 
 use axum::http::StatusCode;
-use levee_jetstream::stream::health::{HealthProblem, HealthQuery};
+use levee_jetstream::health::{HealthProblem, HealthQuery};
 use levee_reports::healthz::{Healthz, Problem};
 
 use super::{InvalidParameter, MonitoringSource, Parameters};

@@ -6,7 +6,7 @@ use std::time::Duration;
 use levee_config::levee::Levee;
 use levee_config::{Config, LEVEE_VERSION, NATS_VERSION};
 use levee_jetstream::JetStream;
-use levee_jetstream::stream::health::HealthQuery;
+use levee_jetstream::health::HealthQuery;
 use levee_jetstream::stream::members;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_raft::{Group, GroupStatus, ReplicaStatus};

@@ -27,11 +27,13 @@ use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::time::Instant;
 
 use crate::meta::Meta;
-use crate::rebuild::{self, stream::Next};
-use crate::stream::Replica;
+use crate::rebuild::Rebuilds;
+use crate::rebuild::stream::Next;
+use crate::server::Server;
 use crate::stream::leader::{self, Leader};
 use crate::stream::machine::Machine;
-use crate::{JetStream, repair};
+use crate::stream::{Replica, StreamHost};
+use crate::{rebuild, repair};
 
 /// Retry interval for a replica that failed to open, or that its group may still need.
 const RETRY: Duration = Duration::from_secs(1);
@@ -42,6 +44,12 @@ const OPENING_MAX: usize = 8;
 const IS_REMOVED_TIMEOUT: Duration = Duration::from_secs(2);
 /// The age of a stream from which a founder that opens it expects a leader, even if none has announced itself yet.
 const FOUNDER_LATE_AFTER: Duration = Duration::from_secs(1);
+
+/// What opening and closing a replica needs.
+struct Reconciler {
+    host: Arc<StreamHost>,
+    rebuilds: Arc<Rebuilds>,
+}
 
 /// The reconciler's state across groups and passes.
 struct ReconcileState {
@@ -61,16 +69,17 @@ struct ReconcileState {
 }
 
 /// Follows the meta state for as long as the node runs.
-pub async fn run(jetstream: Arc<JetStream>) {
-    let (mut changes, mut caught_up) = (jetstream.meta().changes(), jetstream.meta().caught_up());
-    let (meta, tasks) = (Arc::clone(jetstream.meta()), Scope::default());
+pub async fn run(host: Arc<StreamHost>, rebuilds: Arc<Rebuilds>) {
+    let reconciler = Arc::new(Reconciler { host, rebuilds });
+    let (mut changes, mut caught_up) = (reconciler.host.meta().changes(), reconciler.host.meta().caught_up());
+    let (meta, tasks) = (Arc::clone(reconciler.host.meta()), Scope::default());
     tasks.spawn("catch up with meta", async move { meta.catch_up().await });
-    repair::log_events(&jetstream);
+    repair::log_events(reconciler.host.server());
     let (openings, mut opened) = Openings::new();
     let mut look = ReconcileState {
         openings,
         removals: Scope::default(),
-        leftovers: stored_groups(jetstream.storage()),
+        leftovers: stored_groups(reconciler.host.storage()),
         new_from: None,
         unresponsive: BTreeSet::new(),
         repaired: BTreeSet::new(),
@@ -81,36 +90,36 @@ pub async fn run(jetstream: Arc<JetStream>) {
         look.unresponsive.clear();
         // Read first, so that the state in this pass includes every stream that an earlier run may have held.
         let is_current = *caught_up.borrow();
-        let (touched, next_group) = jetstream.meta().take_touched();
+        let (touched, next_group) = reconciler.host.meta().take_touched();
         let touched = match touched {
             Touched::Groups(groups) => groups,
-            Touched::All => all_groups(&jetstream).union(&look.leftovers).copied().collect(),
+            Touched::All => all_groups(&reconciler.host).union(&look.leftovers).copied().collect(),
         };
         // Update the directory for all groups before opening any, so that publishes are routed to their
         // leaders.
         for group in &touched {
             look.openings.backoffs.remove(group);
-            let assignment = assignment_of(jetstream.meta(), *group);
-            let before = jetstream.directory().literal_subjects(*group);
-            jetstream.directory().adopt(*group, assignment.as_ref());
+            let assignment = assignment_of(reconciler.host.meta(), *group);
+            let before = reconciler.host.directory().literal_subjects(*group);
+            reconciler.host.directory().adopt(*group, assignment.as_ref());
             // Push consumers may deliver into the stream.
             for (account, subject) in
-                before.symmetric_difference(&jetstream.directory().literal_subjects(*group))
+                before.symmetric_difference(&reconciler.host.directory().literal_subjects(*group))
             {
-                jetstream.router().watchers().notify(account, subject.as_bytes());
+                reconciler.host.router().watchers().notify(account, subject.as_bytes());
             }
             if assignment.is_none() {
-                jetstream.pulls().remove_stream(*group);
+                reconciler.host.pulls().remove_stream(*group);
             }
         }
         // Retries come last, so that they do not delay other groups.
         for group in touched.iter().chain(std::mem::take(&mut again).difference(&touched)) {
-            if !reconcile_group(&jetstream, *group, &mut look).await {
+            if !reconcile_group(&reconciler, *group, &mut look).await {
                 left.insert(*group);
             }
         }
         look.new_from = is_current.then_some(next_group);
-        jetstream.replicas().set_reconciled(left.is_empty() && look.openings.groups.is_empty());
+        reconciler.host.replicas().set_reconciled(left.is_empty() && look.openings.groups.is_empty());
         tokio::select! {
             () = tokio::time::sleep(RETRY), if !left.is_empty() => again.append(&mut left),
             changed = changes.changed() => match changed {
@@ -119,16 +128,16 @@ pub async fn run(jetstream: Arc<JetStream>) {
             },
             // Streams created from then on are known to be new.
             caught = caught_up.changed(), if !is_current => if caught.is_err() { return },
-            overruled = jetstream.groups().wait_for_diverged() => again.extend(overruled),
-            lost = jetstream.rebuilds().wait_for_streams() => again.extend(lost),
-            repaired = jetstream.groups().wait_for_repaired() => {
+            overruled = reconciler.host.groups().wait_for_diverged() => again.extend(overruled),
+            lost = reconciler.rebuilds.wait_for_streams() => again.extend(lost),
+            repaired = reconciler.host.groups().wait_for_repaired() => {
                 look.openings.backoffs.retain(|group, _| !repaired.contains(group));
                 again.extend(&repaired);
                 look.repaired.extend(repaired);
             }
             Some((group, is_open)) = opened.recv() => {
                 look.openings.ended(group, is_open);
-                if jetstream.rebuilds().problem(group).is_some() {
+                if reconciler.rebuilds.problem(group).is_some() {
                     look.openings.limit_backoff(group, rebuild::RETRY_MAX);
                 }
                 if !is_open {
@@ -136,7 +145,7 @@ pub async fn run(jetstream: Arc<JetStream>) {
                     look.leftovers.insert(group);
                 }
                 // The assignment may have changed meanwhile.
-                let is_due = is_open || jetstream.rebuilds().is_requested(group);
+                let is_due = is_open || reconciler.rebuilds.is_requested(group);
                 if is_due { &mut again } else { &mut left }.insert(group);
             }
         }
@@ -170,15 +179,16 @@ impl Openings {
     }
 
     /// Starts opening a stream. Returns false if it is in backoff and must be retried later.
-    fn start(&mut self, jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> bool {
+    fn start(&mut self, reconciler: &Arc<Reconciler>, assignment: StreamAssignment) -> bool {
         let group = assignment.group;
         if self.is_backing_off(group) {
             return false;
         }
-        let (jetstream, turns, done) = (Arc::clone(jetstream), Arc::clone(&self.permits), self.done.clone());
+        let (reconciler, turns, done) =
+            (Arc::clone(reconciler), Arc::clone(&self.permits), self.done.clone());
         self.groups.insert(group);
         self.tasks.spawn("open a stream", async move {
-            let is_open = open_or_rebuild(&jetstream, assignment, &turns).await;
+            let is_open = open_or_rebuild(&reconciler, assignment, &turns).await;
             // The receiver is gone when the node stops.
             let _ = done.send((group, is_open)).await;
         });
@@ -219,39 +229,39 @@ fn stored_groups(storage: &Storage) -> BTreeSet<GroupId> {
 }
 
 /// Groups of the streams that are in meta, in the directory, or open on this node.
-fn all_groups(jetstream: &JetStream) -> BTreeSet<GroupId> {
+fn all_groups(host: &StreamHost) -> BTreeSet<GroupId> {
     let mut groups: BTreeSet<_> =
-        jetstream.meta().read(|machine| machine.all_streams().map(|assignment| assignment.group).collect());
-    groups.extend(jetstream.directory().groups());
-    groups.extend(jetstream.replicas().all().iter().map(|replica| replica.group_id()));
+        host.meta().read(|machine| machine.all_streams().map(|assignment| assignment.group).collect());
+    groups.extend(host.directory().groups());
+    groups.extend(host.replicas().all().iter().map(|replica| replica.group_id()));
     groups
 }
 
 /// Reconciles one group with the meta state. Returns false if it must be retried.
-async fn reconcile_group(jetstream: &Arc<JetStream>, group: GroupId, look: &mut ReconcileState) -> bool {
+async fn reconcile_group(reconciler: &Arc<Reconciler>, group: GroupId, look: &mut ReconcileState) -> bool {
     if look.openings.groups.contains(&group) {
         // It is reconciled again once it is open.
         return true;
     }
-    if jetstream.rebuilds().is_requested(group) {
-        let is_stored = jetstream.replica(group).is_some() || look.leftovers.contains(&group);
-        match assignment_of(jetstream.meta(), group).filter(|_| is_stored) {
+    if reconciler.rebuilds.is_requested(group) {
+        let is_stored = reconciler.host.replica(group).is_some() || look.leftovers.contains(&group);
+        match assignment_of(reconciler.host.meta(), group).filter(|_| is_stored) {
             Some(assignment) => {
                 look.openings.backoffs.remove(&group);
-                return look.openings.start(jetstream, assignment);
+                return look.openings.start(reconciler, assignment);
             }
-            None => jetstream.rebuilds().forget(group),
+            None => reconciler.rebuilds.forget(group),
         }
     }
-    if look.repaired.remove(&group) && close_if_stopped(jetstream, group).await {
+    if look.repaired.remove(&group) && close_if_stopped(&reconciler.host, group).await {
         look.leftovers.insert(group);
     }
-    if !close_if_moved(jetstream, group, look).await {
+    if !close_if_moved(&reconciler.host, group, look).await {
         return false;
     }
-    let node = jetstream.node();
-    let assignment = assignment_of(jetstream.meta(), group);
-    let replica = jetstream.replica(group);
+    let node = reconciler.host.node();
+    let assignment = assignment_of(reconciler.host.meta(), group);
+    let replica = reconciler.host.replica(group);
     if replica.is_some() {
         look.leftovers.remove(&group);
     }
@@ -260,23 +270,23 @@ async fn reconcile_group(jetstream: &Arc<JetStream>, group: GroupId, look: &mut 
         && replica.is_none()
         && let Some(founded) = assignment.as_ref().and_then(|assignment| initial_assignment(node, assignment))
     {
-        return look.openings.start(jetstream, founded);
+        return look.openings.start(reconciler, founded);
     }
     let elsewhere = assignment.clone().filter(|assignment| !assignment.replicas.contains(&node));
     match (assignment.filter(|assignment| assignment.replicas.contains(&node)), replica) {
         (None, None) if look.leftovers.contains(&group) => {
-            reconcile_leftover(jetstream, group, elsewhere, look).await
+            reconcile_leftover(reconciler, group, elsewhere, look).await
         }
         (None, None) => true,
         // Meta has just moved it.
         (None, Some(_)) if elsewhere.is_some() => false,
         (None, Some(deleted)) => {
-            close(jetstream, &deleted, &look.removals);
+            close(reconciler, &deleted, &look.removals);
             true
         }
         (Some(assignment), Some(replica)) if replica.group().is_diverged() => {
             let name = assignment.config.name.clone();
-            let started = reset_replica(jetstream, &replica, assignment).await;
+            let started = reset_replica(reconciler, &replica, assignment).await;
             match &started {
                 Ok(()) => tracing::warn!(
                     "stream '{name}', in memory: this server's replica diverged from the leader and was reset; resyncing"
@@ -291,7 +301,7 @@ async fn reconcile_group(jetstream: &Arc<JetStream>, group: GroupId, look: &mut 
             update_assignment(&replica, assignment);
             true
         }
-        (Some(assignment), None) => look.openings.start(jetstream, assignment),
+        (Some(assignment), None) => look.openings.start(reconciler, assignment),
     }
 }
 
@@ -308,31 +318,31 @@ fn initial_assignment(node: NodeId, assignment: &StreamAssignment) -> Option<Str
 }
 
 /// Closes a replica that has stopped, so that it is opened again from its last checkpoint. Returns whether it did.
-async fn close_if_stopped(jetstream: &JetStream, group: GroupId) -> bool {
-    let Some(replica) = jetstream.replica(group).filter(|replica| replica.group().has_stopped()) else {
+async fn close_if_stopped(host: &StreamHost, group: GroupId) -> bool {
+    let Some(replica) = host.replica(group).filter(|replica| replica.group().has_stopped()) else {
         return false;
     };
-    jetstream.replicas().remove(&replica, Leader::leadership_lost);
-    jetstream.groups().close(group).await;
+    host.replicas().remove(&replica, Leader::leadership_lost);
+    host.groups().close(group).await;
     true
 }
 
 /// Closes a replica that is now assigned to other nodes, once its group has removed it. Its data stays.
 /// Returns false while the replica is still needed.
-async fn close_if_moved(jetstream: &Arc<JetStream>, group: GroupId, look: &mut ReconcileState) -> bool {
-    let Some(replica) = jetstream.replica(group) else { return true };
-    let is_elsewhere = |assignment: &StreamAssignment| !assignment.replicas.contains(&jetstream.node());
-    let Some(elsewhere) = assignment_of(jetstream.meta(), group).filter(is_elsewhere) else { return true };
+async fn close_if_moved(host: &StreamHost, group: GroupId, look: &mut ReconcileState) -> bool {
+    let Some(replica) = host.replica(group) else { return true };
+    let is_elsewhere = |assignment: &StreamAssignment| !assignment.replicas.contains(&host.node());
+    let Some(elsewhere) = assignment_of(host.meta(), group).filter(is_elsewhere) else { return true };
     // If it leads, it carries out the move to the other nodes.
     update_assignment(&replica, elsewhere);
-    if !is_removed_from_group(jetstream, group, Some(&replica), look).await {
+    if !is_removed_from_group(host, group, Some(&replica), look).await {
         return false;
     }
     // The response may be stale: this replica may have been added back since, and acknowledged entries that
     // few others have. From here on it acknowledges nothing, so the next response stays true.
-    jetstream.replicas().set_reconciled(false);
-    jetstream.replicas().remove(&replica, Leader::leadership_lost);
-    jetstream.groups().close(group).await;
+    host.replicas().set_reconciled(false);
+    host.replicas().remove(&replica, Leader::leadership_lost);
+    host.groups().close(group).await;
     look.leftovers.insert(group);
     true
 }
@@ -340,37 +350,37 @@ async fn close_if_moved(jetstream: &Arc<JetStream>, group: GroupId, look: &mut R
 /// Reconciles the stored data of a group that is now assigned to other nodes, or whose stream was deleted.
 /// Returns false if it must be retried.
 async fn reconcile_leftover(
-    jetstream: &Arc<JetStream>,
+    reconciler: &Arc<Reconciler>,
     group: GroupId,
     elsewhere: Option<StreamAssignment>,
     look: &mut ReconcileState,
 ) -> bool {
-    if !jetstream.meta().read(|machine| machine.was_allocated(group)) {
+    if !reconciler.host.meta().read(|machine| machine.was_allocated(group)) {
         // This node's meta state does not have the stream yet. Its arrival triggers another pass.
         return false;
     }
     let Some(assignment) = elsewhere else {
-        remove_deleted(jetstream, group, "a deleted stream".to_owned(), &look.removals);
+        remove_deleted(reconciler, group, "a deleted stream".to_owned(), &look.removals);
         look.leftovers.remove(&group);
         return true;
     };
     let name = assignment.config.name.clone();
-    if !is_removed_from_group(jetstream, group, None, look).await {
-        let is_started = look.openings.start(jetstream, assignment);
+    if !is_removed_from_group(&reconciler.host, group, None, look).await {
+        let is_started = look.openings.start(reconciler, assignment);
         if is_started {
             tracing::info!("stream '{name}' is moving to other servers, which have not taken it over yet");
         }
         return is_started;
     }
     // Restarting from an older meta state, this node would bootstrap the stream again, empty and as a voter.
-    if let Some(meta) = jetstream.meta().group()
+    if let Some(meta) = reconciler.host.meta().group()
         && let Err(error) = meta.checkpoint().await
     {
         tracing::warn!("stream '{name}' is on other servers now; its replica here stays for now: {error}");
         return false;
     }
     // Awaited, because the stream may be assigned to this node again.
-    remove(jetstream, group, &format!("stream '{name}', which is on other servers now,")).await;
+    remove(reconciler, group, &format!("stream '{name}', which is on other servers now,")).await;
     look.leftovers.remove(&group);
     true
 }
@@ -378,17 +388,17 @@ async fn reconcile_leftover(
 /// Whether this node has been removed from the group. Only the leader knows: a log that is catching up may
 /// end before the entry that added this node, and the leader relies on this node's acknowledgements.
 async fn is_removed_from_group(
-    jetstream: &JetStream,
+    server: &Server,
     group: GroupId,
     replica: Option<&Replica>,
     look: &mut ReconcileState,
 ) -> bool {
-    let node = jetstream.node();
+    let node = server.node();
     if replica.is_some_and(|replica| replica.group().leadership().borrow().leading) {
         tracing::debug!(%group, "this server still leads a group that is assigned to other servers");
         return false;
     }
-    let Some(leader) = jetstream.directory().leader(group).filter(|leader| *leader != node) else {
+    let Some(leader) = server.directory().leader(group).filter(|leader| *leader != node) else {
         tracing::debug!(%group, "the group's leader is unknown; keeping the local replica for now");
         return false;
     };
@@ -396,7 +406,7 @@ async fn is_removed_from_group(
         return false;
     }
     let request = IsRemovedRequest { group, node };
-    let answer = jetstream.peers().call(leader, IsRemovedRpc, request, IS_REMOVED_TIMEOUT).await;
+    let answer = server.peers().call(leader, IsRemovedRpc, request, IS_REMOVED_TIMEOUT).await;
     tracing::debug!(%group, %leader, ?answer, "queried whether this server was removed from the group");
     if answer.is_err() {
         look.unresponsive.insert(leader);
@@ -430,15 +440,15 @@ impl Body for IsRemovedRequest {
     }
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(IsRemovedRpc, jetstream, handle_is_removed);
+pub(crate) fn register_rpcs(host: &Arc<StreamHost>) {
+    host.peers().serve(IsRemovedRpc, host, handle_is_removed);
 }
 
 async fn handle_is_removed(
-    jetstream: Arc<JetStream>,
+    host: Arc<StreamHost>,
     IsRemovedRequest { group, node }: IsRemovedRequest,
 ) -> bool {
-    jetstream.local_leader(group).is_some_and(|led| {
+    host.local_leader(group).is_some_and(|led| {
         let is_wanted = led.replica.assignment().replicas.contains(&node);
         !is_wanted && led.replica.group().has_left(node)
     })
@@ -455,14 +465,14 @@ fn update_assignment(replica: &Replica, assignment: StreamAssignment) {
 
 /// Opens a replica, after emptying it if it has lost state. Returns whether it is open.
 async fn open_or_rebuild(
-    jetstream: &Arc<JetStream>,
+    reconciler: &Arc<Reconciler>,
     assignment: StreamAssignment,
     turns: &Semaphore,
 ) -> bool {
-    let opened = match rebuild::stream::prepare(jetstream, &assignment).await {
+    let opened = match rebuild::stream::prepare(&reconciler.rebuilds, &assignment).await {
         Ok(Next::Open) => {
             let _turn = turns.acquire().await;
-            open(jetstream, assignment.clone()).await
+            open(reconciler, assignment.clone()).await
         }
         Ok(Next::Keep) => return true,
         Ok(Next::Retry) => return false,
@@ -475,35 +485,40 @@ async fn open_or_rebuild(
         OpenFailed::Raft(error) => error,
         OpenFailed::Load(_) => return false,
     };
-    rebuild::stream::request_if_lost(jetstream, &assignment, &error);
+    rebuild::stream::request_if_lost(&reconciler.rebuilds, &assignment, &error);
     false
 }
 
-async fn open(jetstream: &Arc<JetStream>, assignment: StreamAssignment) -> Result<(), OpenFailed> {
+async fn open(reconciler: &Arc<Reconciler>, assignment: StreamAssignment) -> Result<(), OpenFailed> {
     let group_id = assignment.group;
     let sync = match assignment.config.storage {
         StorageType::File => levee_storage::Sync::Always,
         StorageType::Memory => levee_storage::Sync::Never,
     };
-    let birth = match join_mode(jetstream.node(), &assignment) {
-        JoinMode::Bootstrap(founders) if founders.len() > 1 && may_have_leader(jetstream, &assignment) => {
+    let birth = match join_mode(reconciler.host.node(), &assignment) {
+        JoinMode::Bootstrap(founders)
+            if founders.len() > 1 && may_have_leader(&reconciler.host, &assignment) =>
+        {
             JoinMode::BootstrapLate(founders)
         }
         birth => birth,
     };
-    let storage = Arc::clone(jetstream.storage());
+    let storage = Arc::clone(reconciler.host.storage());
     let replica = tokio::task::spawn_blocking(move || Replica::load(&storage, assignment))
         .await
         .map_err(|error| OpenFailed::Load(error.to_string()))??;
-    let group =
-        jetstream.groups().open(group_id, sync, Box::new(Machine::new(Arc::clone(&replica))), birth).await?;
+    let group = reconciler
+        .host
+        .groups()
+        .open(group_id, sync, Box::new(Machine::new(Arc::clone(&replica))), birth)
+        .await?;
     replica.attach(group);
-    if let Some(tier) = jetstream.tier() {
+    if let Some(tier) = reconciler.host.tier() {
         replica.tier_reader.attach(tier);
     }
-    jetstream.replicas().insert(Arc::clone(&replica));
-    rebuild::stream::follow_progress(jetstream, &replica);
-    leader::watch(jetstream, replica);
+    reconciler.host.replicas().insert(Arc::clone(&replica));
+    rebuild::stream::follow_progress(&reconciler.rebuilds, &replica);
+    leader::watch(&reconciler.host, replica);
     Ok(())
 }
 
@@ -522,43 +537,43 @@ fn join_mode(node: NodeId, assignment: &StreamAssignment) -> JoinMode {
 }
 
 /// Whether the other founders may have elected a leader without this node, for example while it was offline.
-fn may_have_leader(jetstream: &JetStream, assignment: &StreamAssignment) -> bool {
-    jetstream.directory().leader(assignment.group).is_some()
-        || jetstream.clock().now().since(assignment.created).to_std() > FOUNDER_LATE_AFTER
+fn may_have_leader(server: &Server, assignment: &StreamAssignment) -> bool {
+    server.directory().leader(assignment.group).is_some()
+        || server.clock().now().since(assignment.created).to_std() > FOUNDER_LATE_AFTER
 }
 
 async fn reset_replica(
-    jetstream: &Arc<JetStream>,
+    reconciler: &Arc<Reconciler>,
     replica: &Arc<Replica>,
     assignment: StreamAssignment,
 ) -> Result<(), OpenFailed> {
     // Unregistered until it is open again.
-    jetstream.replicas().remove(replica, Leader::leadership_lost);
-    jetstream.groups().reset(replica.group_id()).await?;
-    open(jetstream, assignment).await
+    reconciler.host.replicas().remove(replica, Leader::leadership_lost);
+    reconciler.host.groups().reset(replica.group_id()).await?;
+    open(reconciler, assignment).await
 }
 
-fn close(jetstream: &Arc<JetStream>, replica: &Replica, removals: &Scope) {
-    jetstream.replicas().remove(replica, Leader::stream_deleted);
+fn close(reconciler: &Arc<Reconciler>, replica: &Replica, removals: &Scope) {
+    reconciler.host.replicas().remove(replica, Leader::stream_deleted);
     replica.group().prepare_removal();
     let what = format!("stream '{}', which is deleted,", replica.assignment().config.name);
-    remove_deleted(jetstream, replica.group_id(), what, removals);
+    remove_deleted(reconciler, replica.group_id(), what, removals);
 }
 
 /// Removes a deleted stream's data in the background. This is safe while other streams open, because group
 /// ids are never reused.
-fn remove_deleted(jetstream: &Arc<JetStream>, group: GroupId, what: String, removals: &Scope) {
-    let jetstream = Arc::clone(jetstream);
+fn remove_deleted(reconciler: &Arc<Reconciler>, group: GroupId, what: String, removals: &Scope) {
+    let reconciler = Arc::clone(reconciler);
     removals.spawn("remove a deleted stream", async move {
-        let _place = jetstream.permits().removals.acquire().await;
-        remove(&jetstream, group, &what).await;
+        let _place = reconciler.host.permits().removals.acquire().await;
+        remove(&reconciler, group, &what).await;
         tracing::debug!(%group, "removed the local data of {what}");
     });
 }
 
-async fn remove(jetstream: &JetStream, group: GroupId, what: &str) {
-    jetstream.rebuilds().forget(group);
-    if let Err(error) = jetstream.groups().remove(group).await {
+async fn remove(reconciler: &Reconciler, group: GroupId, what: &str) {
+    reconciler.rebuilds.forget(group);
+    if let Err(error) = reconciler.host.groups().remove(group).await {
         tracing::error!("data of {what} could not be removed and still takes space: {error}");
     }
 }

@@ -12,14 +12,14 @@ use levee_cluster::site::{ChannelSender, LinkError};
 use levee_router::MessageRef;
 
 /// Small enough that a large message on a slow link does not look like a silent site.
-pub(super) const PIECE_BYTES: usize = 64 << 10;
+pub(crate) const PIECE_BYTES: usize = 64 << 10;
 const HEAD_BYTES: usize = 21;
 /// The largest `max_payload`, and the headers that a server adds to a message.
 const BODY_BYTES_MAX: usize = 129 << 20;
 
 /// The numbers are part of the protocol between sites.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     /// The client that sent the requests that follow, as JSON in the payload.
     Client = 1,
     /// A request, a publish or an ack. With id 0 it wants no response.
@@ -37,17 +37,17 @@ pub(super) enum Kind {
 }
 
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(super) struct Frame {
-    pub(super) kind: Kind,
-    pub(super) id: u64,
-    pub(super) subject: Bytes,
-    pub(super) reply: Bytes,
-    pub(super) header: Bytes,
-    pub(super) payload: Bytes,
+pub(crate) struct Frame {
+    pub(crate) kind: Kind,
+    pub(crate) id: u64,
+    pub(crate) subject: Bytes,
+    pub(crate) reply: Bytes,
+    pub(crate) header: Bytes,
+    pub(crate) payload: Bytes,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-pub(super) enum Malformed {
+pub(crate) enum Malformed {
     #[error("an API frame has the unknown kind {0}")]
     Kind(u8),
     #[error("an API frame of {0} bytes exceeds the limit of {BODY_BYTES_MAX}")]
@@ -56,7 +56,7 @@ pub(super) enum Malformed {
     Subject,
 }
 
-pub(super) fn encode(out: &mut Vec<u8>, kind: Kind, id: u64, message: MessageRef<'_>) {
+pub(crate) fn encode(out: &mut Vec<u8>, kind: Kind, id: u64, message: MessageRef<'_>) {
     let MessageRef { subject, reply, header, payload } = message;
     out.put_u8(kind as u8);
     out.put_u64_le(id);
@@ -70,7 +70,7 @@ pub(super) fn encode(out: &mut Vec<u8>, kind: Kind, id: u64, message: MessageRef
 }
 
 /// Sends encoded frames.
-pub(super) async fn send(sender: &mut ChannelSender, frames: Vec<u8>) -> Result<(), LinkError> {
+pub(crate) async fn send(sender: &mut ChannelSender, frames: Vec<u8>) -> Result<(), LinkError> {
     let mut frames = Bytes::from(frames);
     while !frames.is_empty() {
         sender.send(frames.split_to(frames.len().min(PIECE_BYTES))).await?;
@@ -80,17 +80,17 @@ pub(super) async fn send(sender: &mut ChannelSender, frames: Vec<u8>) -> Result<
 
 /// Reassembles frames. It allocates for the bytes that arrive, not for the lengths that a frame claims.
 #[derive(Default)]
-pub(super) struct Decoder {
+pub(crate) struct Decoder {
     buffer: BytesMut,
 }
 
 impl Decoder {
-    pub(super) fn push(&mut self, piece: &[u8]) {
+    pub(crate) fn push(&mut self, piece: &[u8]) {
         self.buffer.extend_from_slice(piece);
     }
 
     /// `None` until the next frame is complete.
-    pub(super) fn next_frame(&mut self) -> Result<Option<Frame>, Malformed> {
+    pub(crate) fn next_frame(&mut self) -> Result<Option<Frame>, Malformed> {
         let Some(mut head) = self.buffer.get(..HEAD_BYTES) else { return Ok(None) };
         let kind = match head.get_u8() {
             1 => Kind::Client,

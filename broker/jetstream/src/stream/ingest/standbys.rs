@@ -34,7 +34,7 @@ struct Standby {
 }
 
 /// One open feed to a standby.
-pub(super) struct Connected<'a> {
+pub(crate) struct Connected<'a> {
     standbys: &'a Standbys,
     standby: RemoteStream,
 }
@@ -46,14 +46,14 @@ impl Default for Standbys {
 }
 
 impl Standbys {
-    pub(super) fn connect(&self, standby: RemoteStream) -> Connected<'_> {
+    pub(crate) fn connect(&self, standby: RemoteStream) -> Connected<'_> {
         let new = || Standby { feeds: 0, stored_seq: 0, confirmed_seq: 0, last_contact: clock::monotonic() };
         self.0.lock().known.entry(standby.clone()).or_insert_with(new).feeds += 1;
         Connected { standbys: self, standby }
     }
 
     /// Gives standbys time to connect, because zero-loss mode may have just begun.
-    pub(super) fn restart_grace(&self) {
+    pub(crate) fn restart_grace(&self) {
         self.0.lock().since = clock::monotonic();
     }
 
@@ -71,7 +71,7 @@ impl Standbys {
     }
 
     /// How far each registered standby is behind.
-    pub(super) fn lags(&self, machine: &StreamMachine, view: &dyn MessageView) -> Vec<Lag> {
+    pub(crate) fn lags(&self, machine: &StreamMachine, view: &dyn MessageView) -> Vec<Lag> {
         let lag = |standby: &RemoteStream| {
             let lag = Lag { site: standby.site.clone(), stream: standby.stream.clone(), ..Lag::default() };
             let known = self
@@ -107,7 +107,7 @@ impl State {
 
 impl Connected<'_> {
     /// The standby has committed everything up to `stored_seq`, and what replaced the messages up to `confirmed_seq`.
-    pub(super) fn confirm(&self, stored_seq: u64, confirmed_seq: u64) {
+    pub(crate) fn confirm(&self, stored_seq: u64, confirmed_seq: u64) {
         if let Some(standby) = self.standbys.0.lock().known.get_mut(&self.standby) {
             // Not the maximum: a standby that was deleted and created again starts over.
             (standby.stored_seq, standby.last_contact) = (stored_seq, clock::monotonic());

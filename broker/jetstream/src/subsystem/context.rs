@@ -7,8 +7,8 @@ use levee_protocol::api::{AccountLimits, ApiError, Request, ServerLimits};
 use levee_protocol::ids::{AccountName, ConsumerName, StreamName};
 use levee_raft::ProposeError;
 
-use crate::JetStream;
 use crate::stream::LeaderHandle;
+use crate::subsystem::JetStream;
 
 /// One request, on the node that handles it.
 pub struct Context<'a> {

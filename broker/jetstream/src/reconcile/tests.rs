@@ -13,7 +13,8 @@ use levee_storage::MemoryDisk;
 use parking_lot::Mutex;
 
 use super::*;
-use crate::meta::testing::{create, jetstream, lead, lonely, peers, serving};
+use crate::JetStream;
+use crate::meta::testing::{self, create, jetstream, lead, lonely, peers, serving};
 
 #[test]
 fn a_late_founder_bootstraps_unless_it_was_replaced_meanwhile() {
@@ -92,10 +93,14 @@ fn look(openings: Openings) -> ReconcileState {
     }
 }
 
+fn reconciler(jetstream: &JetStream) -> Arc<Reconciler> {
+    Arc::new(Reconciler { host: Arc::clone(jetstream.host()), rebuilds: Arc::clone(jetstream.rebuilds()) })
+}
+
 fn delete(jetstream: &JetStream, stream: &str) {
     let name = StreamName::parse(stream).unwrap();
     let delete = MetaCommand::DeleteStream { now: Timestamp(2), account: AccountName::global(), name };
-    jetstream.meta().machine.write().apply(3, &delete);
+    testing::apply(jetstream.meta(), 3, &delete);
 }
 
 /// Reconciles a replica that is assigned elsewhere, while its leader gives these successive responses on
@@ -110,12 +115,12 @@ async fn left_after(answers: [&'static str; 2]) -> (bool, bool) {
         .await;
     let assignment = create(&jetstream, "MOVED", NodeId(1));
     let group = assignment.group;
-    open(&jetstream, assignment).await.unwrap();
+    open(&reconciler(&jetstream), assignment).await.unwrap();
     jetstream.directory().leads(group, 1, NodeId(1));
     let (openings, _opened) = Openings::new();
     let mut look = look(openings);
 
-    assert!(reconcile_group(&jetstream, group, &mut look).await);
+    assert!(reconcile_group(&reconciler(&jetstream), group, &mut look).await);
 
     let has_data = jetstream.storage().groups().unwrap().contains(&group);
     (has_data, look.openings.groups.contains(&group))
@@ -140,7 +145,7 @@ async fn a_stream_is_served_only_when_meta_is_known_to_have_it_still() {
             && jetstream.directory().ready_leader(stream.group).is_some()
     };
     for stream in [&kept, &deleted] {
-        open(&jetstream, stream.clone()).await.unwrap();
+        open(&reconciler(&jetstream), stream.clone()).await.unwrap();
     }
     wait_until("both are led", || leads(&kept) && leads(&deleted)).await;
     // Longer than it takes to start a stream's leader tasks.
@@ -148,7 +153,7 @@ async fn a_stream_is_served_only_when_meta_is_known_to_have_it_still() {
     assert!(!serves(&kept) && !serves(&deleted));
 
     delete(&jetstream, "DELETED");
-    jetstream.meta().caught_up.send_replace(true);
+    testing::mark_caught_up(jetstream.meta());
 
     wait_until("the stream that is there is served", || serves(&kept)).await;
     assert!(leads(&deleted) && !serves(&deleted));
@@ -159,12 +164,12 @@ async fn other_streams_do_not_wait_until_a_deleted_one_is_removed() {
     let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
     let deleted = create(&jetstream, "DELETED", NodeId(1));
     let group = deleted.group;
-    open(&jetstream, deleted).await.unwrap();
+    open(&reconciler(&jetstream), deleted).await.unwrap();
     delete(&jetstream, "DELETED");
     let (openings, _opened) = Openings::new();
     let mut look = look(openings);
 
-    let settled = reconcile_group(&jetstream, group, &mut look).now_or_never();
+    let settled = reconcile_group(&reconciler(&jetstream), group, &mut look).now_or_never();
 
     assert_eq!(settled, Some(true));
     let is_removed = || !jetstream.storage().groups().unwrap().contains(&group);
@@ -179,7 +184,7 @@ fn create_moved(jetstream: &JetStream) -> GroupId {
     let group = create(jetstream, "MOVED", from).group;
     let (account, name) = (AccountName::global(), StreamName::parse("MOVED").unwrap());
     let command = MetaCommand::MoveReplica { now: Timestamp(2), account, name, from, alive: vec![from, to] };
-    jetstream.meta().machine.write().apply(3, &command);
+    testing::apply(jetstream.meta(), 3, &command);
     assert_eq!(assignment_of(jetstream.meta(), group).unwrap().replicas, [to]);
     group
 }
@@ -195,7 +200,7 @@ async fn a_stream_that_was_created_and_moved_between_two_passes_gets_a_leader() 
     }
 
     let group = create_moved(&jetstream);
-    jetstream.meta().changed.send_modify(|count| *count += 1);
+    testing::notify_change(jetstream.meta());
 
     wait_until("it is led where it was created", || jetstream.local_leader(group).is_some()).await;
 }
@@ -209,7 +214,7 @@ async fn a_stream_that_may_have_moved_off_this_node_is_not_bootstrapped_here_aga
 
     for (new_from, begins) in [(None, false), (Some(GroupId(group.0 + 1)), false), (Some(group), true)] {
         look.new_from = new_from;
-        assert!(reconcile_group(&jetstream, group, &mut look).await);
+        assert!(reconcile_group(&reconciler(&jetstream), group, &mut look).await);
         assert_eq!(look.openings.groups.contains(&group), begins, "{new_from:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! The stream replicas that are open on this node. The [reconciler](super::meta::reconcile) adds and removes
+//! The stream replicas that are open on this node. The [reconciler](crate::reconcile) adds and removes
 //! them; all other code only looks them up.
 
 use std::collections::BTreeMap;

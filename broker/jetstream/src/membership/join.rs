@@ -6,18 +6,8 @@ use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{self, Rpc};
 use levee_protocol::ids::NodeId;
 
-use crate::JetStream;
-use crate::meta::bootstrap::{Bootstrap, JoinRequester};
-
-/// Requests a peer's promise to join the cluster with this uid, which the caller bootstraps.
-pub(super) struct AdoptRpc;
-
-impl Rpc for AdoptRpc {
-    const KIND: Call = Call::Adopt;
-    const IF_MALFORMED: &'static [u8] = rpc::NO;
-    type Request = String;
-    type Response = bool;
-}
+use crate::meta::bootstrap::{AdoptRpc, Bootstrap, JoinRequester};
+use crate::server::Server;
 
 /// The meta leader's request to join the cluster with this uid.
 pub(super) struct InviteRpc;
@@ -29,23 +19,23 @@ impl Rpc for InviteRpc {
     type Response = bool;
 }
 
-pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
-    let joiner = Arc::new(Joiner { jetstream: Arc::downgrade(jetstream), bootstrap: Arc::clone(bootstrap) });
+pub(crate) fn register_rpcs(server: &Arc<Server>, bootstrap: &Arc<Bootstrap>) {
+    let joiner = Arc::new(Joiner { server: Arc::downgrade(server), bootstrap: Arc::clone(bootstrap) });
     let adopter = Arc::clone(&joiner);
-    jetstream.peers().on_call(AdoptRpc, move |from, uid| std::future::ready(adopter.promise(from, &uid)));
-    jetstream
+    server.peers().on_call(AdoptRpc, move |from, uid| std::future::ready(adopter.promise(from, &uid)));
+    server
         .peers()
         .on_call(InviteRpc, move |_, uid| std::future::ready(joiner.join(&uid, JoinRequester::Leader)));
 }
 
 struct Joiner {
-    jetstream: Weak<JetStream>,
+    server: Weak<Server>,
     bootstrap: Arc<Bootstrap>,
 }
 
 impl Joiner {
     fn promise(&self, founder: NodeId, uid: &str) -> bool {
-        let name = self.jetstream.upgrade().and_then(|jetstream| jetstream.peers().name(founder));
+        let name = self.server.upgrade().and_then(|server| server.peers().name(founder));
         name.is_some_and(|name| self.join(uid, JoinRequester::Founder(&name)))
     }
 
@@ -53,8 +43,8 @@ impl Joiner {
     fn join(&self, uid: &str, requester: JoinRequester<'_>) -> bool {
         match self.bootstrap.adopt(uid, requester) {
             Ok(true) => {
-                if let Some(jetstream) = self.jetstream.upgrade() {
-                    jetstream.nodes().advertise_membership();
+                if let Some(server) = self.server.upgrade() {
+                    server.nodes().advertise_membership();
                 }
                 true
             }

@@ -12,7 +12,9 @@ use levee_raft::{Group, GroupStatus};
 use levee_runtime::clock;
 use tokio::time::Instant;
 
-use crate::JetStream;
+use crate::meta::Meta;
+use crate::nodes::Nodes;
+use crate::server::Server;
 
 /// How long a node must have been connected before the quorum may depend on it.
 const PROBATION: Duration = Duration::from_secs(300);
@@ -33,15 +35,15 @@ pub(super) struct Voters {
 
 impl Voters {
     /// Changes the voters if they are not as they should be.
-    pub(super) async fn adjust(&mut self, jetstream: &JetStream, group: &Group) {
+    pub(super) async fn adjust(&mut self, server: &Server, group: &Group) {
         let status = group.status();
-        let members = self.members(jetstream, group, &status);
-        let wanted = if has_first_release(jetstream) {
+        let members = self.members(server, group, &status);
+        let wanted = if has_first_release(server) {
             // Its leaders make every node a voter, and its health check fails on a learner.
             let votes = |member: &&Member| member.votes || member.health <= Health::Current;
             members.iter().filter(votes).map(|member| member.node).collect()
         } else {
-            voters::choose(jetstream.node(), &members)
+            voters::choose(server.node(), &members)
         };
         // The two differ during a change, which an earlier leader may have left incomplete.
         let is_settled = status.voters == group.stable_voters();
@@ -53,26 +55,26 @@ impl Voters {
             self.too_many_since = None;
         }
         if (!is_settled || wanted != status.voters)
-            && let Err(reason) = change(jetstream, group, wanted).await
+            && let Err(reason) = change(server, group, wanted).await
         {
             tracing::warn!("the voters of the meta group can't be changed yet: {reason}");
         }
     }
 
-    fn members(&mut self, jetstream: &JetStream, group: &Group, status: &GroupStatus) -> Vec<Member> {
+    fn members(&mut self, server: &Server, group: &Group, status: &GroupStatus) -> Vec<Member> {
         let peers: BTreeMap<NodeId, PeerView> =
-            jetstream.peers().peers().into_iter().map(|peer| (peer.node, peer)).collect();
+            server.peers().peers().into_iter().map(|peer| (peer.node, peer)).collect();
         let nodes: BTreeSet<NodeId> = status.voters.union(&status.learners).copied().collect();
         self.absent_since.retain(|node, _| nodes.contains(node) && !peers.contains_key(node));
         let mut member = |node: NodeId| {
             let (peer, votes) = (peers.get(&node), status.voters.contains(&node));
             let (is_removed, zone) =
-                jetstream.meta().read(|machine| (machine.was_removed(node), zone_of(machine, node)));
+                server.meta().read(|machine| (machine.was_removed(node), zone_of(machine, node)));
             let health = match peer {
                 _ if is_removed => Health::Gone,
-                _ if node == jetstream.node() => Health::Proven,
+                _ if node == server.node() => Health::Proven,
                 Some(_) if !group.is_caught_up(node) => Health::Behind,
-                Some(peer) if is_proven(jetstream, peer, status.voters.len()) => Health::Proven,
+                Some(peer) if is_proven(server.meta(), peer, status.voters.len()) => Health::Proven,
                 Some(_) => Health::Current,
                 None => {
                     let absent_for = self.absent_since.entry(node).or_insert_with(clock::monotonic).elapsed();
@@ -86,19 +88,19 @@ impl Voters {
 }
 
 /// Gives a learner a vote so that it can lead. It takes the seat of another follower, if there is one to spare.
-pub(crate) async fn promote(jetstream: &JetStream, group: &Group, learner: NodeId) -> Result<(), String> {
+pub(crate) async fn promote(nodes: &Nodes, group: &Group, learner: NodeId) -> Result<(), String> {
     let mut voters = group.status().voters;
-    let followers = voters.iter().copied().filter(|node| *node != jetstream.node());
-    let displaced = followers.min_by_key(|node| jetstream.peers().is_connected(*node));
+    let followers = voters.iter().copied().filter(|node| *node != nodes.node());
+    let displaced = followers.min_by_key(|node| nodes.peers().is_connected(*node));
     if let Some(displaced) = displaced.filter(|_| !voters.len().is_multiple_of(2)) {
         voters.remove(&displaced);
     }
     voters.insert(learner);
-    change(jetstream, group, voters).await
+    change(nodes, group, voters).await
 }
 
-async fn change(jetstream: &JetStream, group: &Group, voters: BTreeSet<NodeId>) -> Result<(), String> {
-    let mut names: Vec<String> = voters.iter().map(|node| jetstream.nodes().name(*node)).collect();
+async fn change(nodes: &Nodes, group: &Group, voters: BTreeSet<NodeId>) -> Result<(), String> {
+    let mut names: Vec<String> = voters.iter().map(|node| nodes.name(*node)).collect();
     names.sort_unstable();
     let changed = tokio::time::timeout(CHANGE_TIMEOUT, group.choose_voters(voters)).await;
     changed.map_err(|_| "the change timed out".to_owned())?.map_err(|error| error.to_string())?;
@@ -107,10 +109,10 @@ async fn change(jetstream: &JetStream, group: &Group, voters: BTreeSet<NodeId>) 
 }
 
 /// A stream with more replicas than meta has voters ends the probation of its nodes: its owner relies on them already.
-fn is_proven(jetstream: &JetStream, peer: &PeerView, voters: usize) -> bool {
+fn is_proven(meta: &Meta, peer: &PeerView, voters: usize) -> bool {
     let probation = if peer.is_configured { PROBATION_IF_CONFIGURED } else { PROBATION };
     peer.connected_for >= probation
-        || jetstream.meta().read(|machine| {
+        || meta.read(|machine| {
             let mut streams = machine.all_streams();
             streams.any(|stream| stream.replicas.len() > voters && stream.replicas.contains(&peer.node))
         })
@@ -122,8 +124,8 @@ fn zone_of(machine: &MetaMachine, node: NodeId) -> Option<String> {
 }
 
 /// Whether a member runs the first release, or did when it was last connected.
-fn has_first_release(jetstream: &JetStream) -> bool {
-    let is_old = |node| jetstream.peers().levels(node).is_some_and(|levels| levels.max < FeatureLevel::V2);
-    let members: Vec<NodeId> = jetstream.meta().read(|machine| machine.nodes().map(|node| node.id).collect());
+fn has_first_release(nodes: &Nodes) -> bool {
+    let is_old = |node| nodes.peers().levels(node).is_some_and(|levels| levels.max < FeatureLevel::V2);
+    let members: Vec<NodeId> = nodes.meta().read(|machine| machine.nodes().map(|node| node.id).collect());
     members.into_iter().any(is_old)
 }

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use levee_protocol::api::{ApiError, PubAck, PublishIntent, fast_batch};
 use levee_protocol::ids::{AccountName, GroupId};
-use levee_router::{Inbound, InboundItem};
+use levee_router::{Inbound, InboundItem, no_responders};
 
 use crate::directory::PublishSettings;
-use crate::forwarder::Forwarder;
-use crate::forwarder::pending::Batch;
-use crate::stream::no_responders::no_responders;
+use crate::stream::forwarder::Forwarder;
+use crate::stream::forwarder::pending::Batch;
 
 /// How long a stream must still remember a message id for the message to be resent: the hold time, and the wait in the
 /// next leader's queue.

@@ -32,12 +32,11 @@ use levee_runtime::{clock, tasks};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
-use crate::JetStream;
 use crate::directory::Directory;
-use crate::forwarder::pending::{Batch, Destination, Effects, Pending, Sent};
-use crate::stream::forward;
 use crate::stream::forward::receipt::{self, Fate, Ticket};
+use crate::stream::forwarder::pending::{Batch, Destination, Effects, Pending, Sent};
 use crate::stream::ingest::{Admission, Ingest};
+use crate::stream::{StreamHost, forward};
 
 /// How often streams are checked while any of them holds batches.
 const STALLED_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -53,7 +52,7 @@ pub struct Forwarder {
     peers: Arc<Peers>,
     directory: Arc<Directory>,
     /// Empty on a node without JetStream.
-    jetstream: Weak<JetStream>,
+    host: Weak<StreamHost>,
     streams: RwLock<Streams>,
     /// Starts at random, so that a receipt for an earlier process matches nothing.
     last_token: AtomicU64,
@@ -94,14 +93,14 @@ impl Forwarder {
         router: Arc<Router>,
         peers: Arc<Peers>,
         directory: Arc<Directory>,
-        jetstream: Weak<JetStream>,
+        host: Weak<StreamHost>,
     ) -> Arc<Self> {
         let forwarder = Arc::new(Self {
             node,
             router,
             peers,
             directory,
-            jetstream,
+            host,
             streams: RwLock::default(),
             last_token: AtomicU64::new(Rng::new().draw() >> 1),
             wake: Arc::default(),
@@ -204,7 +203,7 @@ impl Forwarder {
 
     /// The current leader of a stream, if publishes can be sent to it.
     fn route(&self, group: GroupId) -> Option<(Destination, Route)> {
-        if let Some(led) = self.jetstream.upgrade().and_then(|jetstream| jetstream.local_leader(group)) {
+        if let Some(led) = self.host.upgrade().and_then(|host| host.local_leader(group)) {
             let ingest = Arc::clone(&led.leader.ingest);
             let destination =
                 Destination { node: self.node, raft_term: ingest.raft_term(), connection: None };
@@ -270,11 +269,11 @@ impl Forwarder {
 
     /// Whether Raft's node heartbeats, which are more frequent than a link's, find a former destination unresponsive.
     fn has_failed(&self, former: Destination) -> bool {
-        let Some(jetstream) = self.jetstream.upgrade().filter(|_| former.connection.is_some()) else {
+        let Some(host) = self.host.upgrade().filter(|_| former.connection.is_some()) else {
             return false;
         };
         // Only the members of the meta group are sure to exchange them.
-        *jetstream.meta().caught_up().borrow() && jetstream.groups().has_failed(former.node)
+        *host.meta().caught_up().borrow() && host.groups().has_failed(former.node)
     }
 
     /// Whether a former destination will send no more receipts. One that is still connected does, and they are awaited:

@@ -12,8 +12,8 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_runtime::clock;
 
-use crate::forwarder::pending::Pending;
-use crate::forwarder::{Forwarder, STALLED_POLL_INTERVAL};
+use crate::stream::forwarder::pending::Pending;
+use crate::stream::forwarder::{Forwarder, STALLED_POLL_INTERVAL};
 
 /// How long a stop waits for publishes to settle.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

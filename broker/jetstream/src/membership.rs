@@ -2,6 +2,9 @@
 //! and decommissions removed nodes once they hold no data. It runs on every node but acts only on the leader,
 //! except for [`dial_members`], with which every node finds the others.
 
+pub(crate) mod join;
+pub(crate) mod voters;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,15 +17,19 @@ use levee_cluster::kinds::{Call, Forward};
 use levee_cluster::rpc::{self, Body, Malformed, Rpc};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::NodeRegistration;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_raft::{Group, GroupStatus};
 use levee_runtime::{clock, tasks};
 
+use crate::advisory;
+use crate::membership::join::InviteRpc;
+use crate::membership::voters::Voters;
 use crate::meta::Meta;
 use crate::meta::bootstrap::MembershipAdvert;
-use crate::meta::join::InviteRpc;
-use crate::meta::voters::Voters;
-use crate::{JetStream, advisory, upgrade};
+use crate::nodes::Nodes;
+use crate::server::Server;
+use crate::stream::StreamHost;
 
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(2);
 const REGISTRATION_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -54,47 +61,43 @@ pub fn log_join_refusals(peers: &Peers, name: String) {
 }
 
 /// Keeps dialing the nodes in the meta state at their registered addresses, for as long as this node runs.
-pub async fn dial_members(jetstream: Arc<JetStream>) {
+pub async fn dial_members(host: Arc<StreamHost>) {
     loop {
         let address = |node: &NodeRegistration| (node.id, node.cluster_address.clone());
-        jetstream
-            .peers()
-            .dial_members(jetstream.meta().read(|machine| machine.nodes().map(address).collect()));
+        host.peers().dial_members(host.meta().read(|machine| machine.nodes().map(address).collect()));
         let name = |node: &NodeRegistration| (node.id, node.name.clone());
-        jetstream
-            .peers()
-            .set_member_names(jetstream.meta().read(|machine| machine.nodes().map(name).collect()));
+        host.peers().set_member_names(host.meta().read(|machine| machine.nodes().map(name).collect()));
         tokio::time::sleep(SEEK_INTERVAL).await;
     }
 }
 
 /// Manages the membership for as long as the node runs.
-pub async fn run(jetstream: Arc<JetStream>) {
+pub async fn run(host: Arc<StreamHost>) {
     let mut voters = Voters::default();
     let mut refused = Refused::new();
     let mut filled = (Vec::new(), 0);
     let mut led = false;
     loop {
-        let Some(group) = jetstream.meta().group() else {
+        let Some(group) = host.meta().group() else {
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         };
         let mut leadership = group.leadership();
         let leads = leadership.borrow_and_update().leading;
-        if leads && !led && jetstream.identity().has_cluster_name() {
-            advisory::meta_leadership(&jetstream, group);
+        if leads && !led && host.identity().has_cluster_name() {
+            advisory::meta_leadership(&host, group);
         }
         led = leads;
         if !leads {
             voters = Voters::default();
         }
-        if leads && upgrade::start_new_cluster(&jetstream).await {
+        if leads && start_new_cluster(&host).await {
             // A recovery changes it.
-            let uid = jetstream.nodes().cluster_uid().unwrap_or_default();
-            admit_nodes(&jetstream, group, &uid, &mut refused).await;
-            voters.adjust(&jetstream, group).await;
-            decommission_removed(&jetstream, group, &uid).await;
-            add_missing_replicas(&jetstream, &mut filled).await;
+            let uid = host.nodes().cluster_uid().unwrap_or_default();
+            admit_nodes(&host, group, &uid, &mut refused).await;
+            voters.adjust(&host, group).await;
+            decommission_removed(&host, group, &uid).await;
+            add_missing_replicas(&host, &mut filled).await;
         }
         // A node that has just bootstrapped a cluster registers itself at once, because nothing can be
         // created before that.
@@ -107,23 +110,21 @@ pub async fn run(jetstream: Arc<JetStream>) {
 /// Waits on the meta leader until `wanted` nodes can hold replicas, but only while connected nodes are still
 /// being registered. This keeps a cluster that has just started from rejecting a request that it could serve
 /// a moment later.
-pub async fn wait_for_nodes(jetstream: &JetStream, wanted: usize) {
+pub async fn wait_for_nodes(nodes: &Nodes, wanted: usize) {
     let arrive = async {
-        while jetstream.nodes().alive().len() < wanted {
-            let on_their_way =
-                jetstream.peers().peers().into_iter().filter(|peer| peer.jetstream).any(|peer| {
-                    // A node without a cluster is about to be invited.
-                    let comes = MembershipAdvert::decode(&peer.meta).is_some_and(|standing| {
-                        standing.uid.is_none() || standing.uid == jetstream.nodes().cluster_uid()
-                    });
-                    // A node with another node's name cannot join until that node is removed.
-                    let is_missing = |machine: &MetaMachine| {
-                        machine.nodes().all(|node| node.id != peer.node && node.name != peer.name)
-                            && !machine.was_removed(peer.node)
-                    };
-                    comes && jetstream.meta().read(is_missing)
-                });
-            let is_here = jetstream.meta().read(|machine| machine.node(jetstream.node()).is_some());
+        while nodes.alive().len() < wanted {
+            let on_their_way = nodes.peers().peers().into_iter().filter(|peer| peer.jetstream).any(|peer| {
+                // A node without a cluster is about to be invited.
+                let comes = MembershipAdvert::decode(&peer.meta)
+                    .is_some_and(|standing| standing.uid.is_none() || standing.uid == nodes.cluster_uid());
+                // A node with another node's name cannot join until that node is removed.
+                let is_missing = |machine: &MetaMachine| {
+                    machine.nodes().all(|node| node.id != peer.node && node.name != peer.name)
+                        && !machine.was_removed(peer.node)
+                };
+                comes && nodes.meta().read(is_missing)
+            });
+            let is_here = nodes.meta().read(|machine| machine.node(nodes.node()).is_some());
             if is_here && !on_their_way {
                 return;
             }
@@ -134,15 +135,15 @@ pub async fn wait_for_nodes(jetstream: &JetStream, wanted: usize) {
     let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, arrive).await;
 }
 
-async fn admit_nodes(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refused: &mut Refused) {
-    let mut present = vec![jetstream.identity().registration()];
-    present.retain(|node| !was_removed(jetstream.meta(), node.id));
-    for peer in jetstream.peers().peers() {
+async fn admit_nodes(server: &Server, group: &Group, uid: &str, refused: &mut Refused) {
+    let mut present = vec![server.identity().registration()];
+    present.retain(|node| !was_removed(server.meta(), node.id));
+    for peer in server.peers().peers() {
         let Some(standing) = MembershipAdvert::decode(&peer.meta).filter(|_| peer.jetstream) else {
             continue;
         };
         match standing.uid.as_deref() {
-            Some(bound) if bound == uid && was_removed(jetstream.meta(), peer.node) => {}
+            Some(bound) if bound == uid && was_removed(server.meta(), peer.node) => {}
             Some(bound) if bound == uid => present.push(NodeRegistration {
                 id: peer.node,
                 name: peer.name.clone(),
@@ -151,11 +152,11 @@ async fn admit_nodes(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refus
                 unique_tag: standing.unique_tag,
             }),
             Some(_) => {}
-            None => invite(jetstream, peer.node, &peer.name, uid).await,
+            None => invite(server.peers(), peer.node, &peer.name, uid).await,
         }
     }
     for node in present {
-        if !is_registered(jetstream.meta(), &node) && !register(jetstream, &node, refused).await {
+        if !is_registered(server.meta(), &node) && !register(server, &node, refused).await {
             continue;
         }
         let GroupStatus { voters, learners, .. } = group.status();
@@ -178,20 +179,19 @@ async fn admit_nodes(jetstream: &Arc<JetStream>, group: &Group, uid: &str, refus
 /// the meta state names the recipients, and are then ordered to leave. A removed node that returns is only a
 /// learner: it may disappear at any moment, and losing it along with others could cost the quorum. An
 /// unreachable node is simply removed from the group.
-async fn decommission_removed(jetstream: &Arc<JetStream>, group: &Group, uid: &str) {
+async fn decommission_removed(nodes: &Nodes, group: &Group, uid: &str) {
     let GroupStatus { voters, learners, .. } = group.status();
     let bound = |meta: &[u8]| {
         MembershipAdvert::decode(meta).is_some_and(|standing| standing.uid.as_deref() == Some(uid))
     };
-    let present = jetstream.peers().peers().into_iter().filter(|peer| peer.jetstream && bound(&peer.meta));
+    let present = nodes.peers().peers().into_iter().filter(|peer| peer.jetstream && bound(&peer.meta));
     let mut removed: BTreeSet<NodeId> =
         present.map(|peer| peer.node).chain(voters.union(&learners).copied()).collect();
-    removed.retain(|node| was_removed(jetstream.meta(), *node));
+    removed.retain(|node| was_removed(nodes.meta(), *node));
     for node in removed {
-        if node == jetstream.node() {
-            let is_other = |other: &&NodeId| {
-                !was_removed(jetstream.meta(), **other) && jetstream.peers().is_connected(**other)
-            };
+        if node == nodes.node() {
+            let is_other =
+                |other: &&NodeId| !was_removed(nodes.meta(), **other) && nodes.peers().is_connected(**other);
             if let Some(to) = voters.iter().find(is_other)
                 && let Err(error) = group.transfer(*to).await
             {
@@ -199,13 +199,13 @@ async fn decommission_removed(jetstream: &Arc<JetStream>, group: &Group, uid: &s
             }
             return;
         }
-        let is_here = jetstream.peers().is_connected(node);
+        let is_here = nodes.peers().is_connected(node);
         let has_something =
-            is_here && (holds_streams(jetstream.meta(), node) || !can_leave(jetstream, node, uid).await);
+            is_here && (holds_streams(nodes.meta(), node) || !can_leave(nodes, node, uid).await);
         let is_member = voters.contains(&node) || learners.contains(&node);
         if is_member == has_something {
             if is_here && !is_member {
-                call_leave(jetstream, node, LEAVE, uid).await;
+                call_leave(nodes.peers(), node, LEAVE, uid).await;
             }
             continue;
         }
@@ -235,18 +235,18 @@ async fn decommission_removed(jetstream: &Arc<JetStream>, group: &Group, uid: &s
 
 /// Assigns replicas on new nodes to streams that lost one to a node removal. Does nothing if the nodes and
 /// streams are unchanged since `last`.
-async fn add_missing_replicas(jetstream: &JetStream, last: &mut (Vec<NodeId>, u64)) {
-    let now = (jetstream.nodes().reachable(), *jetstream.meta().changes().borrow());
+async fn add_missing_replicas(server: &Server, last: &mut (Vec<NodeId>, u64)) {
+    let now = (server.nodes().reachable(), *server.meta().changes().borrow());
     if *last == now {
         return;
     }
     let alive = now.0.clone();
-    if !jetstream.meta().read(|machine| machine.can_add_missing_replicas(&alive)) {
+    if !server.meta().read(|machine| machine.can_add_missing_replicas(&alive)) {
         *last = now;
         return;
     }
-    let command = MetaCommand::FillUp { now: jetstream.clock().now(), alive };
-    if let Err(error) = jetstream.meta().propose(&command).await {
+    let command = MetaCommand::FillUp { now: server.clock().now(), alive };
+    if let Err(error) = server.meta().propose(&command).await {
         tracing::debug!("can't add replicas to under-replicated streams yet: {error}");
     }
 }
@@ -259,13 +259,13 @@ fn holds_streams(meta: &Meta, node: NodeId) -> bool {
     meta.read(|machine| machine.all_streams().any(|stream| stream.replicas.contains(&node)))
 }
 
-async fn can_leave(jetstream: &JetStream, node: NodeId, uid: &str) -> bool {
-    call_leave(jetstream, node, CAN_LEAVE, uid).await
+async fn can_leave(nodes: &Nodes, node: NodeId, uid: &str) -> bool {
+    call_leave(nodes.peers(), node, CAN_LEAVE, uid).await
 }
 
-async fn call_leave(jetstream: &JetStream, node: NodeId, what: u8, uid: &str) -> bool {
+async fn call_leave(peers: &Peers, node: NodeId, what: u8, uid: &str) -> bool {
     let request = LeaveRequest { what, uid: uid.to_owned() };
-    jetstream.peers().call(node, LeaveRpc, request, LEAVE_TIMEOUT).await.unwrap_or(false)
+    peers.call(node, LeaveRpc, request, LEAVE_TIMEOUT).await.unwrap_or(false)
 }
 
 /// From the meta leader to a removed node. The response is true once all its data is transferred.
@@ -299,11 +299,11 @@ impl Body for LeaveRequest {
 }
 
 /// Responds to the meta leader after this node's removal, and stops the node when instructed to leave.
-pub fn register_leave_rpc(jetstream: &Arc<JetStream>, leaving: &Arc<Leaving>, stop: &tasks::Stop) {
-    let (weak, leaving, stop) = (Arc::downgrade(jetstream), Arc::clone(leaving), stop.clone());
-    jetstream.peers().on_call(LeaveRpc, move |_, request| {
+pub fn register_leave_rpc(host: &Arc<StreamHost>, leaving: &Arc<Leaving>, stop: &tasks::Stop) {
+    let (weak, leaving, stop) = (Arc::downgrade(host), Arc::clone(leaving), stop.clone());
+    host.peers().on_call(LeaveRpc, move |_, request| {
         let (answer, goes) =
-            weak.upgrade().map_or((false, false), |jetstream| leaving.handle_request(&jetstream, &request));
+            weak.upgrade().map_or((false, false), |host| leaving.handle_request(&host, &request));
         if goes {
             tracing::error!(
                 "this server was removed from the cluster and stops; to take part again it has to be started with an empty store_dir"
@@ -322,10 +322,8 @@ pub struct Leaving {
 
 impl Leaving {
     /// Handles a [`LeaveRpc`]. Returns the response, and whether this is the first accepted order to leave.
-    fn handle_request(&self, jetstream: &JetStream, request: &LeaveRequest) -> (bool, bool) {
-        if jetstream.nodes().cluster_uid().is_none_or(|own| own != request.uid)
-            || !jetstream.replicas().holds_none()
-        {
+    fn handle_request(&self, host: &StreamHost, request: &LeaveRequest) -> (bool, bool) {
+        if host.nodes().cluster_uid().is_none_or(|own| own != request.uid) || !host.replicas().holds_none() {
             return (false, false);
         }
         let goes = request.what == LEAVE && !self.is_ordered.swap(true, Ordering::AcqRel);
@@ -344,8 +342,8 @@ impl Leaving {
     }
 }
 
-async fn invite(jetstream: &Arc<JetStream>, node: NodeId, name: &str, uid: &str) {
-    match jetstream.peers().call(node, InviteRpc, uid.to_owned(), INVITE_TIMEOUT).await {
+async fn invite(peers: &Peers, node: NodeId, name: &str, uid: &str) {
+    match peers.call(node, InviteRpc, uid.to_owned(), INVITE_TIMEOUT).await {
         Ok(true) => tracing::info!("server {name} accepted our invitation"),
         Ok(false) => tracing::warn!(
             "server {name} belongs to another cluster; it must be started with an empty store_dir"
@@ -358,14 +356,14 @@ fn is_registered(meta: &Meta, node: &NodeRegistration) -> bool {
     meta.read(|machine| machine.node(node.id).is_some_and(|known| known == node))
 }
 
-async fn register(jetstream: &JetStream, node: &NodeRegistration, refused: &mut Refused) -> bool {
-    let command = MetaCommand::RegisterNode { now: jetstream.clock().now(), node: node.clone() };
-    match jetstream.meta().propose(&command).await {
+async fn register(server: &Server, node: &NodeRegistration, refused: &mut Refused) -> bool {
+    let command = MetaCommand::RegisterNode { now: server.clock().now(), node: node.clone() };
+    match server.meta().propose(&command).await {
         Ok(MetaReply::NameTaken { by }) => {
             if refused.get(&node.id).is_none_or(|told| clock::since(*told) > REFUSAL_NOTICE_INTERVAL) {
                 refused.insert(node.id, clock::ticks());
                 // A lost notification is repeated later.
-                let _ = jetstream.peers().forward(node.id, Forward::NameTaken, by.to_string().into());
+                let _ = server.peers().forward(node.id, Forward::NameTaken, by.to_string().into());
                 tracing::error!(
                     "server {0} ({1}) can't join: the name belongs to node {by}, which had another store directory; if that one is lost, remove it: `levee server remove {0}`; if not, give the new server another server_name",
                     node.name,
@@ -380,6 +378,19 @@ async fn register(jetstream: &JetStream, node: &NodeRegistration, refused: &mut 
     }
 }
 
+/// Sets the level of a cluster that has just been bootstrapped. Runs on the meta leader before it registers the first node, so
+/// a cluster with nodes is never taken for a new one. False if it has to be retried.
+async fn start_new_cluster(nodes: &Nodes) -> bool {
+    let (is_new, current) = nodes.meta().read(|machine| (machine.is_new(), machine.level()));
+    if !is_new {
+        return true;
+    }
+    let peers = nodes.peers();
+    let supported = peers.all_peers().into_iter().filter_map(|peer| peers.levels(peer.node));
+    let level = supported.map(|levels| levels.max).fold(FeatureLevel::LATEST, Ord::min);
+    level <= current || nodes.meta().propose(&MetaCommand::RaiseLevel { level }).await.is_ok()
+}
+
 #[cfg(test)]
 mod tests {
     use levee_protocol::ids::GroupId;
@@ -390,7 +401,7 @@ mod tests {
 
     use super::*;
     use crate::meta::machine::Machine;
-    use crate::meta::testing::{create, leads, lonely, open_meta};
+    use crate::meta::testing::{self, create, leads, lonely, open_meta};
 
     #[tokio::test(start_paused = true)]
     async fn a_node_that_can_not_join_because_of_its_name_is_not_waited_for() {
@@ -425,7 +436,7 @@ mod tests {
             // The node has the only replica of this stream.
             create(&jetstream, &format!("S{node}"), node);
             let remove = MetaCommand::RemoveNode { now: Timestamp(3), node, alive: vec![here] };
-            jetstream.meta().machine.write().apply(3, &remove);
+            testing::apply(jetstream.meta(), 3, &remove);
             let other = lonely(node, &MemoryDisk::new(), &network);
             let machine = Box::new(Machine::new(Arc::clone(other.meta())));
             other.groups().open(GroupId::META, Sync::Always, machine, JoinMode::Joining).await.unwrap();

@@ -18,8 +18,8 @@ use levee_protocol::time::{Nanos, Timestamp};
 use parking_lot::Mutex;
 use prost::Message;
 
-use crate::JetStream;
-use crate::replication::loops;
+use crate::mirror::loops;
+use crate::server::Server;
 
 /// Updates in flight to all feeds of a server that are catching up.
 const BUDGET_BYTES: u64 = 96 << 20;
@@ -84,7 +84,7 @@ impl RemoteOrigin {
     /// Subscribes, and returns when the origin's leader has accepted.
     pub(crate) async fn subscribe(
         &self,
-        jetstream: &Arc<JetStream>,
+        server: &Server,
         request: FetchRequest,
         standby: Option<StandbyPosition>,
     ) -> Result<Feed, Failed> {
@@ -92,7 +92,7 @@ impl RemoteOrigin {
         let mut subscribe = Subscribe { request, standby, ..Subscribe::default() };
         for _ in 0..REDIRECTS_MAX {
             let leader = self.status.lock().leader.take();
-            let mut feed = self.open(jetstream, leader.as_deref()).await?;
+            let mut feed = self.open(server, leader.as_deref()).await?;
             subscribe.window_bytes = feed.window_bytes();
             subscribe.may_tunnel = leader.is_some_and(|leader| leader != feed.channel.server);
             feed.send(subscribe.encode_to_vec()).await;
@@ -104,7 +104,7 @@ impl RemoteOrigin {
             }
             if feed.updates.front().is_some_and(|first| first.has_origins) {
                 let reader = subscribe.request.reader.as_ref().map_or("", |reader| reader.stream.as_str());
-                loops::check(jetstream, &self.account, reader, &self.source).await?;
+                loops::check(server, &self.account, reader, &self.source).await?;
             }
             if !subscribe.may_tunnel {
                 self.status.lock().leader = Some(feed.channel.server.clone());
@@ -114,11 +114,11 @@ impl RemoteOrigin {
         Err(None)
     }
 
-    async fn open(&self, jetstream: &JetStream, server: Option<&str>) -> Result<Feed, Failed> {
-        let opened = jetstream.links().open(&self.site, &self.account, Service::Feed, server).await;
+    async fn open(&self, server: &Server, leader: Option<&str>) -> Result<Feed, Failed> {
+        let opened = server.links().open(&self.site, &self.account, Service::Feed, leader).await;
         let channel = opened.map_err(|error| link_failed(&error))?;
         self.status.lock().open_feeds += 1;
-        let mut share = Share { busy_feeds: Arc::clone(&jetstream.replication().busy_feeds), is_busy: false };
+        let mut share = Share { busy_feeds: Arc::clone(&server.permits().busy_feeds), is_busy: false };
         share.set_busy(true);
         Ok(Feed {
             site: self.site.clone(),
@@ -132,7 +132,7 @@ impl RemoteOrigin {
     }
 
     /// Records the origin's leader. False if that is no news.
-    pub(super) fn set_leader(&self, server: &str) -> bool {
+    pub(crate) fn set_leader(&self, server: &str) -> bool {
         self.status.lock().leader.replace(server.to_owned()).as_deref() != Some(server)
     }
 
@@ -183,7 +183,7 @@ impl Feed {
     }
 
     /// Like [`report`](Self::report), for a standby.
-    pub(super) async fn confirm(&mut self, stored_seq: u64, confirmed_seq: u64) {
+    pub(crate) async fn confirm(&mut self, stored_seq: u64, confirmed_seq: u64) {
         let progress = self.reader.progress(self.window_bytes(), stored_seq, String::new());
         self.send(Progress { confirmed_seq: Some(confirmed_seq), ..progress }.encode_to_vec()).await;
     }

@@ -8,6 +8,7 @@ use levee_storage::SpaceClass;
 use serde::Serialize;
 
 use crate::JetStream;
+use crate::nodes::Nodes;
 
 /// The scope of a health check.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -114,7 +115,7 @@ pub fn problems(jetstream: &JetStream, question: &HealthQuery) -> Vec<HealthProb
 }
 
 /// The reason why this node's replica of a group is not healthy yet, if any.
-fn replica_problem(jetstream: &JetStream, group: &Group, leader: NodeId) -> Option<&'static str> {
+fn replica_problem(nodes: &Nodes, group: &Group, leader: NodeId) -> Option<&'static str> {
     if group.is_unreadable() {
         return Some("this replica cannot read its messages");
     }
@@ -122,20 +123,20 @@ fn replica_problem(jetstream: &JetStream, group: &Group, leader: NodeId) -> Opti
         return Some("this replica is catching up");
     }
     // Learners of the meta group may never vote.
-    if group.id() != GroupId::META && !group.stable_voters().contains(&jetstream.node()) {
+    if group.id() != GroupId::META && !group.stable_voters().contains(&nodes.node()) {
         return Some("this replica does not vote yet");
     }
     // Without a link, publishes from this node's clients can't reach the leader.
-    (!jetstream.nodes().is_connected(leader)).then_some("its leader is not connected to this server")
+    (!nodes.is_connected(leader)).then_some("its leader is not connected to this server")
 }
 
 /// The local streams that the query selects, except those being restored.
 fn selected_streams(
     machine: &MetaMachine,
-    jetstream: &JetStream,
+    nodes: &Nodes,
     question: &HealthQuery,
 ) -> Result<Vec<CheckedStream>, HealthProblem> {
-    let is_here = |stream: &&StreamAssignment| stream.replicas.contains(&jetstream.node());
+    let is_here = |stream: &&StreamAssignment| stream.replicas.contains(&nodes.node());
     let named = |stream: &StreamAssignment| CheckedStream {
         group: stream.group,
         account: stream.account.clone(),

@@ -1,4 +1,4 @@
-//! Leader announcements, which keep every node's [`Directory`](super::directory::Directory) current. A leader
+//! Leader announcements, which keep every node's [`Directory`](crate::directory::Directory) current. A leader
 //! announces itself when it is ready to serve, and to each peer that connects.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -7,48 +7,48 @@ use levee_cluster::kinds::Forward;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::Leadership;
 
-use crate::JetStream;
+use crate::stream::StreamHost;
 
-impl JetStream {
+impl StreamHost {
     /// Handles a leadership change of a local replica.
     pub fn on_leadership_change(&self, group: GroupId, leadership: &Leadership) {
         match leadership.leader {
             Some(leader) if leadership.leading => {
-                self.directory.leads(group, leadership.raft_term, leader);
+                self.directory().leads(group, leadership.raft_term, leader);
                 announce(self.peers(), &[(group, leadership.raft_term)], None);
             }
             Some(leader) if leader != self.node() => {
-                self.directory.elected(group, leadership.raft_term, leader);
+                self.directory().elected(group, leadership.raft_term, leader);
             }
             Some(_) | None => {
-                self.directory.leaderless(group, leadership.raft_term, self.node());
+                self.directory().leaderless(group, leadership.raft_term, self.node());
             }
         }
-        self.forwarder.link_changed();
+        self.forwarder().link_changed();
     }
 
     /// Sends a newly connected peer the groups that this node leads, and their storage usage.
     pub fn on_peer_up(&self, node: NodeId) {
-        announce(self.peers(), &self.replicas.groups_led(), Some(node));
-        self.quota.schedule_full_report(node);
+        announce(self.peers(), &self.replicas().groups_led(), Some(node));
+        self.quota().schedule_full_report(node);
     }
 
     /// Handles a peer's disconnect. The Raft groups detect by themselves whether its process ended.
     pub fn on_peer_down(&self, node: NodeId) {
-        self.directory.node_down(node);
-        self.forwarder.link_changed();
+        self.directory().node_down(node);
+        self.forwarder().link_changed();
     }
 
     /// Announces the groups that this node leads to all peers.
     pub fn announce_all(&self) {
-        let led = self.replicas.groups_led();
+        let led = self.replicas().groups_led();
         if !led.is_empty() {
             announce(self.peers(), &led, None);
         }
     }
 
     /// Handles a peer's [`Forward::Leads`].
-    pub(super) fn on_announcements(&self, node: NodeId, mut frame: Bytes) {
+    pub(crate) fn on_announcements(&self, node: NodeId, mut frame: Bytes) {
         while frame.remaining() >= 16 {
             let (group, raft_term) = (GroupId(frame.get_u64_le()), frame.get_u64_le());
             self.on_leader_announced(group, raft_term, node);
@@ -57,9 +57,9 @@ impl JetStream {
 
     /// Another node is ready to lead a group.
     fn on_leader_announced(&self, group: GroupId, raft_term: u64, leader: NodeId) {
-        if self.directory.leads(group, raft_term, leader) {
-            self.pulls.notify_leader_change(group);
-            self.forwarder.link_changed();
+        if self.directory().leads(group, raft_term, leader) {
+            self.pulls().notify_leader_change(group);
+            self.forwarder().link_changed();
         }
         // This node may have been the leader until it was removed from the group.
         if let Some(replica) = self.replica(group) {

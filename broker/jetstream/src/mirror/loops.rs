@@ -4,14 +4,12 @@
 //! may source each other as long as no subject passes all filters on the way. Subjects that are rewritten are not followed,
 //! as within a cluster.
 
-use std::sync::Arc;
-
 use levee_protocol::api::{ApiError, Endpoint, StreamConfig, StreamInfo, StreamSource};
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::subject::Filter;
 
-use crate::JetStream;
-use crate::replication::request_at;
+use crate::remote_request::request_at;
+use crate::server::Server;
 
 /// Streams that one check visits.
 const VISITS_MAX: usize = 256;
@@ -26,12 +24,12 @@ struct Path {
 
 /// Fails if `source`, an origin of the local stream `reader`, leads back to it.
 pub(super) async fn check(
-    jetstream: &Arc<JetStream>,
+    server: &Server,
     account: &AccountName,
     reader: &str,
     source: &StreamSource,
 ) -> Result<(), ApiError> {
-    let start = (jetstream.domain().to_owned(), reader.to_owned());
+    let start = (server.domain().to_owned(), reader.to_owned());
     let mut paths = Path { streams: vec![start.clone()], filters: Vec::new() }.extended(source);
     for _ in 0..VISITS_MAX {
         let Some(path) = paths.pop() else { break };
@@ -43,7 +41,7 @@ pub(super) async fn check(
         if before.contains(last) {
             continue;
         }
-        let Some(config) = config_of(jetstream, account, last).await else { continue };
+        let Some(config) = config_of(server, account, last).await else { continue };
         if config.subject_transform.is_none() && !config.sealed {
             paths
                 .extend(config.mirror.iter().chain(&config.sources).flat_map(|source| path.extended(source)));
@@ -54,17 +52,16 @@ pub(super) async fn check(
 
 /// `None` if the stream does not exist, or its site can not be reached from here.
 async fn config_of(
-    jetstream: &Arc<JetStream>,
+    server: &Server,
     account: &AccountName,
     (site, name): &(String, String),
 ) -> Option<StreamConfig> {
     let stream = StreamName::parse(name).ok()?;
-    if site == jetstream.domain() {
-        return jetstream.meta().read(|meta| Some(meta.stream(account, &stream)?.config.clone()));
+    if site == server.domain() {
+        return server.meta().read(|meta| Some(meta.stream(account, &stream)?.config.clone()));
     }
     let body = serde_json::json!({});
-    let info =
-        request_at::<StreamInfo>(jetstream, (site, account), (Endpoint::StreamInfo, name), &body).await;
+    let info = request_at::<StreamInfo>(server, (site, account), (Endpoint::StreamInfo, name), &body).await;
     info.ok().map(|info| info.config)
 }
 

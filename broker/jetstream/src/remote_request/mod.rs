@@ -1,0 +1,142 @@
+//! API requests that this server itself sends to another site, each on a channel of its own. The requests of clients take the
+//! same format through `remote_api`, which also serves both kinds.
+
+pub(crate) mod frame;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use levee_cluster::site::{LinkError, Links, Service};
+use levee_protocol::api::{ApiError, Endpoint, envelope};
+use levee_protocol::ids::AccountName;
+use levee_protocol::wire::headers::HeaderBlock;
+use levee_router::MessageRef;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::local_api::subject;
+use crate::remote_request::frame::{Decoder, Kind};
+use crate::server::Server;
+
+pub(crate) const CLOSED: &str = "it closed the channel";
+const NO_ENDPOINT: &str = "it has no such endpoint; it may run an older release";
+/// Clients wait five seconds, and the other site answers within four if a stream has no leader.
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
+
+/// Sends an API request to another site.
+pub async fn request_at<T: DeserializeOwned>(
+    server: &Server,
+    (site, account): (&str, &AccountName),
+    (endpoint, stream): (Endpoint, &str),
+    body: &impl Serialize,
+) -> Result<T, ApiError> {
+    let body = Bytes::from(serde_json::to_vec(body).map_err(ApiError::stream_general)?);
+    let subject = subject(endpoint, stream);
+    let response = request(server, site, account, &subject, body, REQUEST_TIMEOUT).await?;
+    serde_json::from_slice(&response)
+        .map_err(|error| ApiError::stream_general(format_args!("the response of site {site}: {error}")))
+}
+
+/// Sends one request of this server to another site and returns the response. `subject` is the one that a client of that
+/// site would use, `$JS.API...`.
+///
+/// An error response of the other site is returned as that error. A request that got no response fails with error 60025,
+/// and may or may not have been carried out; one that the configuration of a link forbids, with 60026.
+pub async fn request(
+    server: &Server,
+    site: &str,
+    account: &AccountName,
+    subject: &str,
+    payload: Bytes,
+    timeout: Duration,
+) -> Result<Bytes, ApiError> {
+    #[derive(Deserialize)]
+    struct Failure {
+        error: ApiError,
+    }
+
+    let message = MessageRef { subject: subject.as_bytes(), payload: &payload, ..MessageRef::default() };
+    let response = exchange_within(timeout, server.links(), site, account, message).await?;
+    if envelope::is_failure(&response)
+        && let Ok(Failure { error }) = serde_json::from_slice(&response)
+    {
+        return Err(error);
+    }
+    Ok(response)
+}
+
+/// Sends a request that only servers can make, and that [`incoming`] answers itself. `None` if the other site does not know it.
+pub(crate) async fn request_as_server(
+    links: &Arc<Links>,
+    site: &str,
+    account: &AccountName,
+    (subject, payload): (&str, &[u8]),
+    timeout: Duration,
+) -> Result<Option<Bytes>, ApiError> {
+    let message = MessageRef { subject: subject.as_bytes(), payload, ..MessageRef::default() };
+    match exchange_within(timeout, links, site, account, message).await {
+        Err(error) if error == ApiError::remote_request_failed(site, NO_ENDPOINT) => Ok(None),
+        response => response.map(Some),
+    }
+}
+
+async fn exchange_within(
+    timeout: Duration,
+    links: &Links,
+    site: &str,
+    account: &AccountName,
+    message: MessageRef<'_>,
+) -> Result<Bytes, ApiError> {
+    let timed_out = |_| Err(ApiError::remote_request_failed(site, format!("no response within {timeout:?}")));
+    tokio::time::timeout(timeout, exchange(links, site, account, message)).await.unwrap_or_else(timed_out)
+}
+
+/// Uses a channel of its own, so the request does not queue behind those of clients.
+async fn exchange(
+    links: &Links,
+    site: &str,
+    account: &AccountName,
+    message: MessageRef<'_>,
+) -> Result<Bytes, ApiError> {
+    let failed = |cause: &str| ApiError::remote_request_failed(site, cause);
+    let mut channel =
+        links.open(site, account, Service::Api, None).await.map_err(|error| link_error(site, &error))?;
+    let mut out = Vec::new();
+    frame::encode(&mut out, Kind::Request, 1, message);
+    let sent = frame::send(&mut channel.sender, out).await;
+    let mut decoder = Decoder::default();
+    loop {
+        // A refusal explains a failed send, and arrives here.
+        let piece = channel.receiver.recv().await.map_err(|error| link_error(site, &error))?;
+        let Some(piece) = piece else {
+            return Err(sent.err().map_or_else(|| failed(CLOSED), |error| link_error(site, &error)));
+        };
+        decoder.push(&piece);
+        while let Some(frame) = decoder.next_frame().map_err(|error| failed(&error.to_string()))? {
+            if frame.kind != Kind::Message {
+                continue;
+            }
+            return match HeaderBlock(&frame.header).status() {
+                Some((503, _)) => Err(failed(NO_ENDPOINT)),
+                Some((code, text)) => {
+                    Err(failed(&format!("status {code} {}", String::from_utf8_lossy(text))))
+                }
+                None => Ok(frame.payload),
+            };
+        }
+    }
+}
+
+/// A 503 if a retry may succeed, otherwise a 403.
+pub(crate) fn link_error(site: &str, error: &LinkError) -> ApiError {
+    match error {
+        LinkError::Unreachable { cause, .. } => {
+            ApiError::remote_request_failed(site, format!("it is unreachable: {cause}"))
+        }
+        LinkError::Closed { .. } => ApiError::remote_request_failed(site, CLOSED),
+        _ if error.is_retryable() => ApiError::remote_request_failed(site, error),
+        // Either site may be the one that refuses, and the link's text says which.
+        _ => ApiError { description: error.to_string(), ..ApiError::remote_request_refused(site, "") },
+    }
+}

@@ -1,0 +1,159 @@
+//! The facilities of this server that JetStream uses and that know no replica.
+
+use std::ops::Deref;
+use std::sync::{Arc, OnceLock};
+
+use arc_swap::{ArcSwap, Guard};
+use levee_cluster::site::Links;
+use levee_config::account::Accounts;
+use levee_config::stream_limits::Limits;
+use levee_raft::Groups;
+use levee_router::Router;
+use levee_runtime::clock::Clock;
+use levee_storage::Storage;
+use levee_tier::Tier;
+
+use crate::directory::Directory;
+use crate::nodes::Nodes;
+use crate::permits::Permits;
+
+/// This server's store, connections and settings. It dereferences to its [`Nodes`].
+pub struct Server {
+    nodes: Nodes,
+    clock: Clock,
+    storage: Arc<Storage>,
+    groups: OnceLock<Arc<Groups>>,
+    tier: OnceLock<Arc<Tier>>,
+    router: Arc<Router>,
+    links: Arc<Links>,
+    pub(crate) directory: Arc<Directory>,
+    accounts: ArcSwap<Accounts>,
+    limits: Limits,
+    permits: Permits,
+}
+
+impl Server {
+    pub(crate) fn new(
+        nodes: Nodes,
+        clock: Clock,
+        storage: Arc<Storage>,
+        router: Arc<Router>,
+        accounts: Accounts,
+        limits: Limits,
+    ) -> Arc<Self> {
+        nodes.peers().set_clock(clock.clone());
+        Arc::new(Self {
+            links: Links::new(nodes.domain(), &nodes.identity().name, nodes.peers()),
+            nodes,
+            clock,
+            storage,
+            groups: OnceLock::new(),
+            tier: OnceLock::new(),
+            router,
+            directory: Arc::new(Directory::new()),
+            accounts: ArcSwap::from_pointee(accounts),
+            limits,
+            permits: Permits::default(),
+        })
+    }
+
+    /// The Raft groups exist once the node belongs to a cluster.
+    pub fn attach_groups(&self, groups: Arc<Groups>) {
+        assert!(self.groups.set(groups).is_ok(), "groups are attached once");
+    }
+
+    /// Sets the object store, before any replica is opened.
+    pub fn attach_tier(&self, tier: Arc<Tier>) {
+        assert!(self.tier.set(tier).is_ok(), "the tier is attached once");
+    }
+
+    /// The nodes of the cluster.
+    #[must_use]
+    pub fn nodes(&self) -> &Nodes {
+        &self.nodes
+    }
+
+    /// The node's clock.
+    #[must_use]
+    pub fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    /// The node's store.
+    #[must_use]
+    pub fn storage(&self) -> &Arc<Storage> {
+        &self.storage
+    }
+
+    /// The node's Raft groups. Only called after the node belongs to a cluster.
+    #[must_use]
+    pub fn groups(&self) -> &Arc<Groups> {
+        self.groups.get().expect("groups are attached before anything opens one")
+    }
+
+    /// The object store of tiered streams, if one is configured.
+    #[must_use]
+    pub fn tier(&self) -> Option<&Arc<Tier>> {
+        self.tier.get()
+    }
+
+    /// The message router.
+    #[must_use]
+    pub fn router(&self) -> &Arc<Router> {
+        &self.router
+    }
+
+    /// The links to other sites.
+    #[must_use]
+    pub fn links(&self) -> &Arc<Links> {
+        &self.links
+    }
+
+    /// Which streams exist and who leads them.
+    #[must_use]
+    pub fn directory(&self) -> &Directory {
+        &self.directory
+    }
+
+    /// The current accounts. Do not hold the guard for long.
+    #[must_use]
+    pub fn accounts(&self) -> Guard<Arc<Accounts>> {
+        self.accounts.load()
+    }
+
+    /// Configured limits other than storage.
+    #[must_use]
+    pub fn limits(&self) -> &Limits {
+        &self.limits
+    }
+
+    /// The limits on concurrent work.
+    pub fn permits(&self) -> &Permits {
+        &self.permits
+    }
+
+    /// Replaces the accounts, and returns the former ones.
+    pub(crate) fn swap_accounts(&self, accounts: Accounts) -> Arc<Accounts> {
+        self.accounts.swap(Arc::new(accounts))
+    }
+
+    /// The node's Raft groups, if it belongs to a cluster yet.
+    pub(crate) fn groups_if_attached(&self) -> Option<&Arc<Groups>> {
+        self.groups.get()
+    }
+
+    /// Closes all groups, if there are any yet, and checkpoints their in-memory state.
+    pub(crate) async fn close_groups(&self) {
+        if let Some(groups) = self.groups.get() {
+            groups.shutdown().await;
+        }
+    }
+}
+
+impl Deref for Server {
+    type Target = Nodes;
+
+    fn deref(&self) -> &Nodes {
+        &self.nodes
+    }
+}

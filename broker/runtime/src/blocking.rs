@@ -1,0 +1,22 @@
+//! Work that may hold up a worker thread of the runtime.
+
+use std::time::Duration;
+
+use parking_lot::{Mutex, MutexGuard};
+use tokio::runtime::{Handle, RuntimeFlavor};
+
+/// A longer wait for a stream's lock continues as blocking work: the holder is scanning the whole stream.
+pub const SHORT_WAIT: Duration = Duration::from_millis(1);
+
+/// Runs blocking work. On a multi-threaded runtime, this thread's other tasks move to another worker.
+pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
+        _ => work(),
+    }
+}
+
+/// Takes a lock whose holder may be waiting for a stream.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.try_lock_for(SHORT_WAIT).unwrap_or_else(|| run_blocking(|| mutex.lock()))
+}
