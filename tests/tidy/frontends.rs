@@ -22,7 +22,7 @@ const EXEMPT: &[(&str, &str)] = &[
     ("auth/src/callout.rs", "nats-server's claims of an authorization request"),
     ("router/src/sink.rs", "a released variant of `ConnectionKind`"),
     ("jetstream/src/api/mod.rs", "lists every variant of `Endpoint`"),
-    ("jetstream/src/resources.rs", "a released error message"),
+    ("jetstream-base/src/resources.rs", "a released error message"),
     ("node/src/error.rs", "released variants of `StartError`"),
     ("node/src/monitor/http.rs", "a released field of `ServerFacts`"),
     ("node/src/monitor/mod.rs", "fills that field"),

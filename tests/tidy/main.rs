@@ -50,7 +50,8 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-streams", &["levee-router"]),
     ("levee-cluster", &["levee-router"]),
     ("levee-frontend", &["levee-reports", "levee-cluster"]),
-    ("levee-jetstream", &["levee-streams", "levee-cluster"]),
+    ("levee-jetstream-base", &["levee-cluster"]),
+    ("levee-jetstream", &["levee-jetstream-base", "levee-streams"]),
     ("levee-node", &["levee-frontend", "levee-jetstream"]),
     ("levee-gateway", &["levee-events", "levee-node"]),
     ("levee-console", &["levee-gateway"]),
@@ -122,7 +123,7 @@ const NAMES: &[(&str, &[&str])] = &[
     (
         "has_cluster_name",
         &[
-            "broker/jetstream/src/identity.rs",
+            "broker/jetstream-base/src/identity.rs",
             "broker/jetstream/src/api/",
             "broker/node/src/monitor/groups.rs",
             "broker/node/src/monitor/mod.rs",

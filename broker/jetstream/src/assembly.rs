@@ -44,7 +44,7 @@ impl JetStream {
         quota: Quota,
         limits: Limits,
     ) -> Arc<Self> {
-        let nodes = Nodes { identity, peers, meta, bootstrap };
+        let nodes = Nodes::new(identity, peers, meta, bootstrap);
         let host = StreamHost::new(Server::new(nodes, clock, storage, router, accounts, limits), quota);
         let (backups, rebuilds) = (Backups::new(Arc::clone(&host)), Rebuilds::new(Arc::clone(&host)));
         let jetstream = Arc::new_cyclic(|jetstream: &Weak<Self>| {

@@ -14,51 +14,39 @@
 //! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
-pub mod advisory;
 pub mod api;
-pub mod api_stats;
 mod assembly;
 pub mod backup;
 pub mod balance;
-mod checkpoint;
 pub mod consumer;
-pub mod directory;
 pub mod health;
-mod identity;
-mod json_size;
-mod lanes;
-mod leader_wait;
-mod leaf_interest;
-mod local_api;
 pub mod membership;
 pub mod meta;
 pub mod mirror;
-pub mod nodes;
 mod peer_frames;
-mod peer_info;
-mod permits;
 pub mod proxy;
-pub mod quota;
 pub mod readiness;
 pub mod rebuild;
 pub mod reconcile;
 pub mod recovery;
 mod released;
 pub mod remote_api;
-mod remote_request;
 mod repair;
 pub mod replication;
-pub mod resources;
 pub mod rpcs;
 pub mod scrub;
-pub mod server;
 pub mod services;
 mod shutdown;
-mod spans;
 pub mod stream;
 mod subsystem;
 pub mod tiering;
 pub mod upgrade;
+
+pub use levee_jetstream_base::{advisory, api_stats, directory, nodes, quota, resources, server};
+use levee_jetstream_base::{
+    checkpoint, identity, json_size, lanes, leader_wait, leaf_interest, local_api, peer_info, permits,
+    remote_request, spans,
+};
 
 pub use self::api_stats::ApiCalls;
 pub use self::identity::Identity;

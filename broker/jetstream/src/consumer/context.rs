@@ -6,7 +6,7 @@ use levee_protocol::ids::AccountName;
 use levee_router::Router;
 use levee_runtime::clock::Clock;
 
-use crate::consumer::counting::ScanPermits;
+use crate::consumer::ScanPermits;
 
 /// The dependencies of a stream's consumers during one leadership.
 pub struct Context<H> {

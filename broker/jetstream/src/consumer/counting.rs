@@ -11,22 +11,6 @@ use crate::consumer::host::StreamReplica;
 /// Number of portions read before the permit is released.
 const PORTIONS_PER_PERMIT: usize = 32;
 
-/// A node's limits on concurrent scans. The semaphores are never closed.
-pub struct ScanPermits {
-    /// Background scans. Each occupies a thread.
-    pub(super) background: Semaphore,
-    /// Scans for consumer info requests, which do not queue behind background scans.
-    pub(super) info: Semaphore,
-    /// Scans for the monitoring reports of followers.
-    pub(super) followers: Semaphore,
-}
-
-impl Default for ScanPermits {
-    fn default() -> Self {
-        Self { background: Semaphore::new(4), info: Semaphore::new(4), followers: Semaphore::new(2) }
-    }
-}
-
 /// Completes a scan in time slices, so that short scans do not wait for long ones and the calling task can do
 /// other work in between. Returns `None` if the result is no longer wanted.
 pub(crate) async fn complete(

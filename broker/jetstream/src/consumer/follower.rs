@@ -6,8 +6,8 @@ use levee_protocol::time::Timestamp;
 use levee_runtime::clock;
 use tokio::time::Instant;
 
-use crate::consumer::counting::{self, ScanPermits};
 use crate::consumer::host::StreamReplica;
+use crate::consumer::{ScanPermits, counting};
 
 /// Counts the messages that the replicated state leaves undelivered. A follower keeps no count between calls, so a
 /// filter may require a scan: `None` if that does not end by the deadline, or if a read fails.

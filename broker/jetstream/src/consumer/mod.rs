@@ -24,4 +24,4 @@ mod timers;
 
 pub use self::consumers::Consumers;
 pub use self::context::Context;
-pub use self::counting::ScanPermits;
+pub use crate::permits::ScanPermits;

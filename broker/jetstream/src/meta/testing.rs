@@ -9,6 +9,7 @@ pub use levee_cluster::testing::{peers, peers_beside};
 use levee_config::Config;
 use levee_config::account::Accounts;
 use levee_config::stream_limits::Limits;
+pub use levee_jetstream_base::meta::testing::{apply, mark_caught_up, notify_change};
 use levee_protocol::api::{AccountLimits, ServerLimits, StreamConfig};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
@@ -123,9 +124,8 @@ pub fn create(jetstream: &JetStream, name: &str, on: NodeId) -> StreamAssignment
         limits: AccountLimits::default(),
         restoring: false,
     };
-    let mut meta = jetstream.meta().machine.write();
-    meta.apply(1, &MetaCommand::RegisterNode { now, node });
-    match meta.apply(2, &create) {
+    apply(jetstream.meta(), 1, &MetaCommand::RegisterNode { now, node });
+    match apply(jetstream.meta(), 2, &create) {
         MetaReply::Created(assignment) => *assignment,
         other => panic!("{other:?}"),
     }
@@ -183,19 +183,4 @@ pub async fn lead(jetstream: &JetStream, account: &AccountName, config: StreamCo
     };
     wait_until("the stream is led", is_ready).await;
     jetstream.local_leader(group).unwrap()
-}
-
-/// Applies a command to this copy of the meta state only, and notifies nobody.
-pub fn apply(meta: &Meta, index: u64, command: &MetaCommand) -> MetaReply {
-    meta.machine.write().apply(index, command)
-}
-
-/// Wakes the watchers of the meta state.
-pub fn notify_change(meta: &Meta) {
-    meta.changed.send_modify(|count| *count += 1);
-}
-
-/// Makes this copy count as having caught up.
-pub fn mark_caught_up(meta: &Meta) {
-    meta.caught_up.send_replace(true);
 }

@@ -77,7 +77,7 @@ fn fence(recovery: &Recovery, FenceRequest { expected_uid, mut record }: FenceRe
         return Ok(());
     }
     recovery.host.peers().set_survivors(&record.survivors);
-    nodes.bootstrap.rebind(&record.uid).map_err(|error| error.to_string())?;
+    nodes.bootstrap().rebind(&record.uid).map_err(|error| error.to_string())?;
     nodes.advertise_membership();
     recovery.host.peers().disconnect_other_clusters();
     tracing::warn!("the cluster is being recovered without {:?}; its id is now {}", record.lost, record.uid);

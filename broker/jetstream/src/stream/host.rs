@@ -33,7 +33,7 @@ impl StreamHost {
                 server.node(),
                 Arc::clone(server.router()),
                 Arc::clone(server.peers()),
-                Arc::clone(&server.directory),
+                server.shared_directory(),
                 host.clone(),
             ),
             pulls: Pulls::new(Arc::clone(server.router())),

@@ -16,23 +16,27 @@ const SUBJECT_BYTES_MAX: usize = 1024;
 
 /// The time, if tracing is on.
 #[inline]
-pub(crate) fn now() -> Option<Timestamp> {
+pub fn now() -> Option<Timestamp> {
     Tracer::installed().map(|_| clock::wall())
 }
 
 /// A block that is proposed while tracing is on.
-pub(crate) struct TracedBlock {
-    pub(crate) account: AccountName,
-    pub(crate) stream: String,
-    pub(crate) block: Block,
+pub struct TracedBlock {
+    /// The stream's account.
+    pub account: AccountName,
+    /// The stream's name.
+    pub stream: String,
+    /// The messages.
+    pub block: Block,
     /// When the leader received each batch of the block, and the batch's number of messages.
-    pub(crate) arrivals: Vec<(Timestamp, usize)>,
-    pub(crate) proposed: Timestamp,
+    pub arrivals: Vec<(Timestamp, usize)>,
+    /// When the block was proposed.
+    pub proposed: Timestamp,
 }
 
 impl TracedBlock {
     /// Records a publish span and a commit span for each sampled message.
-    pub(crate) fn finish(self, outcome: &Result<(u64, levee_raft::Reply), ProposeError>) {
+    pub fn finish(self, outcome: &Result<(u64, levee_raft::Reply), ProposeError>) {
         let (Some(tracer), Some(end)) = (Tracer::installed(), now()) else { return };
         let (replies, failure) = match outcome.as_ref().map(|(_, reply)| reply.downcast_ref()) {
             Ok(Some(Reply::Publish(replies))) => (&replies[..], None),
@@ -98,13 +102,7 @@ impl TracedBlock {
 
 /// Records the span of a delivery that began at `start`, if its message is sampled.
 #[cold]
-pub(crate) fn delivered(
-    start: Timestamp,
-    account: &AccountName,
-    stream: &str,
-    consumer: &str,
-    delivery: &Delivery,
-) {
+pub fn delivered(start: Timestamp, account: &AccountName, stream: &str, consumer: &str, delivery: &Delivery) {
     let (Some(tracer), record) = (Tracer::installed(), &delivery.record) else { return };
     let Some(Trace::Propagated { trace, publisher: parent } | Trace::Derived { trace, publish: parent }) =
         tracer.sample(&record.header, stream, Some((record.seq, record.timestamp)))

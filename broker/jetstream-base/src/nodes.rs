@@ -6,19 +6,25 @@ use std::sync::Arc;
 use levee_cluster::Peers;
 use levee_protocol::ids::NodeId;
 
-use crate::Identity;
+use crate::identity::Identity;
 use crate::meta::Meta;
 use crate::meta::bootstrap::{Bootstrap, Membership, MembershipAdvert};
 
 /// The nodes of the cluster, this one included.
 pub struct Nodes {
-    pub(super) identity: Identity,
-    pub(super) peers: Arc<Peers>,
-    pub(super) meta: Arc<Meta>,
-    pub(super) bootstrap: Arc<Bootstrap>,
+    identity: Identity,
+    peers: Arc<Peers>,
+    meta: Arc<Meta>,
+    bootstrap: Arc<Bootstrap>,
 }
 
 impl Nodes {
+    /// The view of the node with this `identity`.
+    #[must_use]
+    pub fn new(identity: Identity, peers: Arc<Peers>, meta: Arc<Meta>, bootstrap: Arc<Bootstrap>) -> Self {
+        Self { identity, peers, meta, bootstrap }
+    }
+
     /// The node's fixed settings.
     #[must_use]
     pub fn identity(&self) -> &Identity {
@@ -49,6 +55,12 @@ impl Nodes {
         &self.meta
     }
 
+    /// The record of this node's membership.
+    #[must_use]
+    pub fn bootstrap(&self) -> &Bootstrap {
+        &self.bootstrap
+    }
+
     /// Whether `node` is this node or a connected peer.
     #[must_use]
     pub fn is_connected(&self, node: NodeId) -> bool {
@@ -77,7 +89,7 @@ impl Nodes {
     }
 
     /// The members of the cluster that are not among `online`.
-    pub(crate) fn members_except(&self, online: &[NodeId]) -> Vec<NodeId> {
+    pub fn members_except(&self, online: &[NodeId]) -> Vec<NodeId> {
         self.meta
             .read(|machine| machine.nodes().map(|node| node.id).filter(|id| !online.contains(id)).collect())
     }

@@ -1,7 +1,7 @@
 //! API requests that this server itself sends to another site, each on a channel of its own. The requests of clients take the
 //! same format through `remote_api`, which also serves both kinds.
 
-pub(crate) mod frame;
+pub mod frame;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +19,11 @@ use crate::local_api::subject;
 use crate::remote_request::frame::{Decoder, Kind};
 use crate::server::Server;
 
-pub(crate) const CLOSED: &str = "it closed the channel";
+/// The cause of a failure when the other site ends the channel first.
+pub const CLOSED: &str = "it closed the channel";
 const NO_ENDPOINT: &str = "it has no such endpoint; it may run an older release";
 /// Clients wait five seconds, and the other site answers within four if a stream has no leader.
-pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
 
 /// Sends an API request to another site.
 pub async fn request_at<T: DeserializeOwned>(
@@ -67,7 +68,7 @@ pub async fn request(
 }
 
 /// Sends a request that only servers can make, and that [`incoming`] answers itself. `None` if the other site does not know it.
-pub(crate) async fn request_as_server(
+pub async fn request_as_server(
     links: &Arc<Links>,
     site: &str,
     account: &AccountName,
@@ -129,7 +130,7 @@ async fn exchange(
 }
 
 /// A 503 if a retry may succeed, otherwise a 403.
-pub(crate) fn link_error(site: &str, error: &LinkError) -> ApiError {
+pub fn link_error(site: &str, error: &LinkError) -> ApiError {
     match error {
         LinkError::Unreachable { cause, .. } => {
             ApiError::remote_request_failed(site, format!("it is unreachable: {cause}"))

@@ -67,7 +67,7 @@ pub fn stream_action(server: &Server, account: &AccountName, stream: &str, actio
 }
 
 /// Publishes an [`Advisory::StandbyUpdated`] in the stream's account, and in the system account for the operator.
-pub(crate) fn standby_updated(server: &Server, account: &AccountName, advisory: &Advisory) {
+pub fn standby_updated(server: &Server, account: &AccountName, advisory: &Advisory) {
     publish_one(server, account, advisory);
     if server.accounts().system() != account {
         publish_one(server, server.accounts().system(), advisory);
@@ -117,7 +117,7 @@ pub fn out_of_storage(server: &Server) {
 
 /// Publishes a group's event in its account, and in the system account with the account's name added. The
 /// members are listed only if there is interest, because there may be many groups to report on.
-pub(crate) fn publish_to_account_and_system(
+pub fn publish_to_account_and_system(
     server: &Server,
     account: &AccountName,
     group: &Group,
@@ -236,23 +236,63 @@ fn publish(server: &Server, route: &mut RouteBatch, account: &AccountName, advis
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use levee_cluster::testing;
+    use levee_config::Config;
+    use levee_config::account::Accounts;
+    use levee_config::stream_limits::Limits;
+    use levee_protocol::api::ServerLimits;
     use levee_protocol::ids::NodeId;
-    use levee_raft::LocalNetwork;
+    use levee_router::Router;
     use levee_router::local_client::LocalClient;
-    use levee_storage::MemoryDisk;
+    use levee_runtime::clock::Clock;
+    use levee_storage::{MemoryDisk, Storage};
     use serde_json::Value;
 
     use super::*;
-    use crate::meta::testing::lonely;
+    use crate::identity::Identity;
+    use crate::meta::Meta;
+    use crate::meta::bootstrap::Bootstrap;
+
+    fn server() -> Arc<Server> {
+        let (node, config, storage) = (NodeId(1), Config::default(), Storage::in_memory(MemoryDisk::new()));
+        let identity = Identity {
+            node,
+            name: "n1".to_owned(),
+            server_id: String::new(),
+            cluster: String::new(),
+            domain: String::new(),
+            cluster_address: String::new(),
+            limits: ServerLimits::default(),
+            tags: Vec::new(),
+            unique_tag: String::new(),
+        };
+        let bootstrap = Bootstrap::open(node, identity.name.clone(), Arc::clone(&storage)).unwrap();
+        let nodes = Nodes::new(
+            identity,
+            testing::peers(node, "", Vec::new()),
+            Meta::load(&storage).unwrap(),
+            bootstrap,
+        );
+        Server::new(
+            nodes,
+            Clock::system(),
+            storage,
+            Router::new(),
+            Accounts::of(&config),
+            Limits::of(&config),
+        )
+    }
 
     #[tokio::test]
     async fn an_audit_truncates_a_long_response() {
-        let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
+        let server = server();
         let account = AccountName::global();
         let mut audits =
-            LocalClient::subscribe(jetstream.router(), &account, b"$JS.EVENT.ADVISORY.API", 8 << 20);
+            LocalClient::subscribe(server.router(), &account, b"$JS.EVENT.ADVISORY.API", 8 << 20);
         let mut shown = |answer: &[u8]| {
-            api_audit(&jetstream, &account, &ClientInfo::default(), b"call", (b"{}", answer));
+            api_audit(&server, &account, &ClientInfo::default(), b"call", (b"{}", answer));
             let audit: Value = serde_json::from_slice(&audits.next().unwrap().payload).unwrap();
             audit["response"].as_str().map_or(0, str::len)
         };

@@ -1,7 +1,7 @@
 //! Sizes of JSON, for responses and advisories that must fit a message.
 
 /// An upper bound on the size of `text` as a JSON string.
-pub(crate) fn json_bytes(text: &[u8]) -> usize {
+pub fn json_bytes(text: &[u8]) -> usize {
     let bytes = |byte: &u8| match byte {
         0..=0x1f => 6,
         b'"' | b'\\' => 2,

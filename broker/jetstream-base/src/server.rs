@@ -26,14 +26,15 @@ pub struct Server {
     tier: OnceLock<Arc<Tier>>,
     router: Arc<Router>,
     links: Arc<Links>,
-    pub(crate) directory: Arc<Directory>,
+    directory: Arc<Directory>,
     accounts: ArcSwap<Accounts>,
     limits: Limits,
     permits: Permits,
 }
 
 impl Server {
-    pub(crate) fn new(
+    /// A server without Raft groups or an object store yet.
+    pub fn new(
         nodes: Nodes,
         clock: Clock,
         storage: Arc<Storage>,
@@ -115,6 +116,12 @@ impl Server {
         &self.directory
     }
 
+    /// The directory, for a part that outlives a borrow of this server.
+    #[must_use]
+    pub fn shared_directory(&self) -> Arc<Directory> {
+        Arc::clone(&self.directory)
+    }
+
     /// The current accounts. Do not hold the guard for long.
     #[must_use]
     pub fn accounts(&self) -> Guard<Arc<Accounts>> {
@@ -133,17 +140,17 @@ impl Server {
     }
 
     /// Replaces the accounts, and returns the former ones.
-    pub(crate) fn swap_accounts(&self, accounts: Accounts) -> Arc<Accounts> {
+    pub fn swap_accounts(&self, accounts: Accounts) -> Arc<Accounts> {
         self.accounts.swap(Arc::new(accounts))
     }
 
     /// The node's Raft groups, if it belongs to a cluster yet.
-    pub(crate) fn groups_if_attached(&self) -> Option<&Arc<Groups>> {
+    pub fn groups_if_attached(&self) -> Option<&Arc<Groups>> {
         self.groups.get()
     }
 
     /// Closes all groups, if there are any yet, and checkpoints their in-memory state.
-    pub(crate) async fn close_groups(&self) {
+    pub async fn close_groups(&self) {
         if let Some(groups) = self.groups.get() {
             groups.shutdown().await;
         }

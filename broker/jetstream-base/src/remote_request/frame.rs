@@ -12,14 +12,14 @@ use levee_cluster::site::{ChannelSender, LinkError};
 use levee_router::MessageRef;
 
 /// Small enough that a large message on a slow link does not look like a silent site.
-pub(crate) const PIECE_BYTES: usize = 64 << 10;
+pub const PIECE_BYTES: usize = 64 << 10;
 const HEAD_BYTES: usize = 21;
 /// The largest `max_payload`, and the headers that a server adds to a message.
 const BODY_BYTES_MAX: usize = 129 << 20;
 
 /// The numbers are part of the protocol between sites.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Kind {
+pub enum Kind {
     /// The client that sent the requests that follow, as JSON in the payload.
     Client = 1,
     /// A request, a publish or an ack. With id 0 it wants no response.
@@ -36,27 +36,39 @@ pub(crate) enum Kind {
     Heartbeat = 7,
 }
 
+/// One decoded frame.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Frame {
-    pub(crate) kind: Kind,
-    pub(crate) id: u64,
-    pub(crate) subject: Bytes,
-    pub(crate) reply: Bytes,
-    pub(crate) header: Bytes,
-    pub(crate) payload: Bytes,
+pub struct Frame {
+    /// What it carries.
+    pub kind: Kind,
+    /// The request or subscription that it belongs to.
+    pub id: u64,
+    /// The message's subject.
+    pub subject: Bytes,
+    /// The message's reply subject.
+    pub reply: Bytes,
+    /// The message's headers.
+    pub header: Bytes,
+    /// The message's body.
+    pub payload: Bytes,
 }
 
+/// Why a frame does not decode.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-pub(crate) enum Malformed {
+pub enum Malformed {
+    /// Its kind is unknown.
     #[error("an API frame has the unknown kind {0}")]
     Kind(u8),
+    /// It exceeds the size limit.
     #[error("an API frame of {0} bytes exceeds the limit of {BODY_BYTES_MAX}")]
     TooLarge(usize),
+    /// A subject is invalid.
     #[error("an API frame has white space or control characters in a subject")]
     Subject,
 }
 
-pub(crate) fn encode(out: &mut Vec<u8>, kind: Kind, id: u64, message: MessageRef<'_>) {
+/// Appends one frame to `out`.
+pub fn encode(out: &mut Vec<u8>, kind: Kind, id: u64, message: MessageRef<'_>) {
     let MessageRef { subject, reply, header, payload } = message;
     out.put_u8(kind as u8);
     out.put_u64_le(id);
@@ -70,7 +82,7 @@ pub(crate) fn encode(out: &mut Vec<u8>, kind: Kind, id: u64, message: MessageRef
 }
 
 /// Sends encoded frames.
-pub(crate) async fn send(sender: &mut ChannelSender, frames: Vec<u8>) -> Result<(), LinkError> {
+pub async fn send(sender: &mut ChannelSender, frames: Vec<u8>) -> Result<(), LinkError> {
     let mut frames = Bytes::from(frames);
     while !frames.is_empty() {
         sender.send(frames.split_to(frames.len().min(PIECE_BYTES))).await?;
@@ -80,17 +92,18 @@ pub(crate) async fn send(sender: &mut ChannelSender, frames: Vec<u8>) -> Result<
 
 /// Reassembles frames. It allocates for the bytes that arrive, not for the lengths that a frame claims.
 #[derive(Default)]
-pub(crate) struct Decoder {
+pub struct Decoder {
     buffer: BytesMut,
 }
 
 impl Decoder {
-    pub(crate) fn push(&mut self, piece: &[u8]) {
+    /// Adds the next bytes of the channel.
+    pub fn push(&mut self, piece: &[u8]) {
         self.buffer.extend_from_slice(piece);
     }
 
     /// `None` until the next frame is complete.
-    pub(crate) fn next_frame(&mut self) -> Result<Option<Frame>, Malformed> {
+    pub fn next_frame(&mut self) -> Result<Option<Frame>, Malformed> {
         let Some(mut head) = self.buffer.get(..HEAD_BYTES) else { return Ok(None) };
         let kind = match head.get_u8() {
             1 => Kind::Client,

@@ -23,7 +23,8 @@ pub fn read_rows(
     refused.map_or(Ok(()), |error| Err(undecodable(group, &error)))
 }
 
-pub(crate) fn undecodable(group: GroupId, error: &Undecodable) -> Error {
+/// The error for a group's checkpoint that does not decode.
+pub fn undecodable(group: GroupId, error: &Undecodable) -> Error {
     Error::Undecodable(format!("state of group {group}: {error}"))
 }
 
@@ -39,7 +40,7 @@ pub fn write_rows(batch: &mut Batch, group: GroupId, rows: Vec<StateRow>) {
 }
 
 /// Marks the store as unreadable for releases without `level`. Called before state of that level is checkpointed.
-pub(crate) fn require_store_format(storage: &Storage, level: FeatureLevel) -> Result<(), Error> {
+pub fn require_store_format(storage: &Storage, level: FeatureLevel) -> Result<(), Error> {
     match level {
         FeatureLevel::V1 => Ok(()),
         FeatureLevel::V2 => storage.require_format(3),

@@ -214,12 +214,12 @@ impl Quota {
     }
 
     /// The node's bound for streams of this kind, in bytes.
-    pub(crate) fn max(&self, storage: StorageType) -> Option<u64> {
+    pub fn max(&self, storage: StorageType) -> Option<u64> {
         self.bound(storage).max
     }
 
     /// Whether the node's bound lets streams of this kind store more.
-    pub(crate) fn has_room(&self, storage: StorageType) -> bool {
+    pub fn has_room(&self, storage: StorageType) -> bool {
         let bound = self.bound(storage);
         !bound.is_off() && !bound.is_reached()
     }
@@ -388,25 +388,26 @@ impl Drop for Charge {
 }
 
 /// The replicas on this node, whose sizes are sampled.
-pub(crate) trait LocalReplicas {
+pub trait LocalReplicas {
     /// The sizes as of each replica's last command. A stream may be locked for long, and this must not block.
     fn sizes(&self) -> Vec<ReplicaSize>;
 }
 
 /// What one replica stores.
-pub(crate) struct ReplicaSize {
-    pub(crate) assignment: Arc<StreamAssignment>,
+pub struct ReplicaSize {
+    /// The stream.
+    pub assignment: Arc<StreamAssignment>,
     /// What counts toward the node's limit.
-    pub(crate) local_bytes: u64,
+    pub local_bytes: u64,
     /// What counts toward the account's limit, which includes tiered messages.
-    pub(crate) total_bytes: u64,
+    pub total_bytes: u64,
     /// The term in which this node leads the stream, if it does.
-    pub(crate) led_in: Option<u64>,
+    pub led_in: Option<u64>,
 }
 
 impl Quota {
     /// Admits and charges `bytes`. Before it refuses, it samples again, because space may have been freed.
-    pub(crate) fn admit_or_resample(
+    pub fn admit_or_resample(
         &self,
         stream: &StreamAssignment,
         bytes: usize,
@@ -426,12 +427,12 @@ impl Quota {
     }
 
     /// Whether the stream's account has a limit that the stream counts toward.
-    pub(crate) fn is_bounded(&self, stream: &StreamAssignment) -> bool {
+    pub fn is_bounded(&self, stream: &StreamAssignment) -> bool {
         allowance_of(&self.accounts.load(), stream).is_some()
     }
 
     /// Replaces the account limits and samples usage immediately.
-    pub(crate) fn change_accounts(
+    pub fn change_accounts(
         &self,
         accounts: impl IntoIterator<Item = (QuotaScope, AccountLimits)>,
         meta: &Meta,
@@ -461,7 +462,7 @@ impl Quota {
     }
 
     /// Samples usage and reports it to peers for as long as the node runs.
-    pub(crate) async fn watch(&self, server: &Server, replicas: &impl LocalReplicas) {
+    pub async fn watch(&self, server: &Server, replicas: &impl LocalReplicas) {
         let (mut led, mut was_full) = (UsageByStream::new(), Full::default());
         let (mut written, mut quiet) = (0, 0);
         for round in 0_u32.. {
@@ -527,6 +528,15 @@ impl Used {
     }
 }
 
+#[cfg(any(test, feature = "testing"))]
+impl Quota {
+    /// Forces file storage to be full or not, regardless of usage.
+    pub fn fill(&self, is_full: bool) {
+        self.resample_at.store(u64::MAX, Ordering::Relaxed);
+        self.file.reached.store(is_full, Ordering::Relaxed);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use levee_broker_core::meta::MetaReply;
@@ -540,14 +550,6 @@ mod tests {
 
     const ONE: GroupId = GroupId::FIRST_STREAM;
     const TWO: GroupId = GroupId(ONE.0 + 1);
-
-    impl Quota {
-        /// Forces file storage to be full or not, regardless of usage.
-        pub(crate) fn fill(&self, is_full: bool) {
-            self.resample_at.store(u64::MAX, Ordering::Relaxed);
-            self.file.reached.store(is_full, Ordering::Relaxed);
-        }
-    }
 
     fn stream(account: &str, storage: StorageType, num_replicas: i32) -> StreamAssignment {
         let (account, group) = (AccountName::parse(account).unwrap(), GroupId(7));

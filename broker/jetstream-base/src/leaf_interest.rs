@@ -25,7 +25,7 @@ fn api_filters() -> BTreeSet<String> {
 }
 
 /// Announces the streams of a directory.
-pub(crate) struct LeafInterest {
+pub struct LeafInterest {
     router: Arc<Router>,
     node: NodeId,
     /// `$JS.<domain>.API.`, if there is a domain.
@@ -34,12 +34,7 @@ pub(crate) struct LeafInterest {
 
 impl LeafInterest {
     /// Follows the directory's changes. `domain` may be empty.
-    pub(crate) fn follow(
-        directory: &Directory,
-        router: &Arc<Router>,
-        node: NodeId,
-        domain: &str,
-    ) -> Arc<Self> {
+    pub fn follow(directory: &Directory, router: &Arc<Router>, node: NodeId, domain: &str) -> Arc<Self> {
         let domain_prefix = (!domain.is_empty()).then(|| format!("{}.", call::domain_prefix(domain)));
         let interest = Arc::new(Self { router: Arc::clone(router), node, domain_prefix });
         let observer = Arc::downgrade(&interest);
@@ -52,7 +47,7 @@ impl LeafInterest {
     }
 
     /// Announces everything of an account that has got its first link.
-    pub(crate) fn announce(&self, directory: &Directory, account: &AccountName) {
+    pub fn announce(&self, directory: &Directory, account: &AccountName) {
         let api = api_filters().into_iter().flat_map(|request| self.api_subjects(&request));
         let api = api.map(|filter| Served { filter, is_preferred_here: true });
         self.router.leaves().serve(account, ("JetStream API", 0), || api.collect());

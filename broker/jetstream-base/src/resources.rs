@@ -7,7 +7,7 @@
 //! | `guard` | refuses changes to those of a standby or fenced stream |
 
 pub mod copier;
-pub(crate) mod export;
+pub mod export;
 mod guard;
 
 use std::sync::Arc;
@@ -42,7 +42,8 @@ pub struct Resources {
 }
 
 impl Resources {
-    pub(crate) fn new(server: Arc<Server>, api: LocalApi) -> Arc<Self> {
+    /// No copy has been made yet.
+    pub fn new(server: Arc<Server>, api: LocalApi) -> Arc<Self> {
         Arc::new(Self {
             server,
             api,
@@ -71,7 +72,8 @@ impl Rpc for ResourcesRpc {
     type Response = Option<Json<Result<u64, ApiError>>>;
 }
 
-pub(crate) fn register_rpcs(resources: &Arc<Resources>) {
+/// Serves other nodes' changes while this one leads the meta group.
+pub fn register_rpcs(resources: &Arc<Resources>) {
     resources.server.peers().serve(ResourcesRpc, resources, respond);
 }
 

@@ -30,13 +30,16 @@ pub struct Directory {
 }
 
 /// Called, with no lock held, after a stream or its leader changed.
-pub(crate) type Observer = Box<dyn Fn(&Directory, &AccountName, GroupId) + Send + Sync>;
+pub type Observer = Box<dyn Fn(&Directory, &AccountName, GroupId) + Send + Sync>;
 
 /// What decides the subjects on which a stream is reached.
-pub(crate) struct StreamSubjects {
-    pub(crate) name: String,
-    pub(crate) subjects: Vec<String>,
-    pub(crate) allows_direct: bool,
+pub struct StreamSubjects {
+    /// The stream's name.
+    pub name: String,
+    /// The subjects that it captures.
+    pub subjects: Vec<String>,
+    /// Whether it serves direct gets.
+    pub allows_direct: bool,
 }
 
 #[derive(Default)]
@@ -61,11 +64,15 @@ struct StreamEntry {
 
 /// The settings of a stream that decide how its publishers are answered.
 #[derive(Clone, Debug)]
-pub(crate) struct PublishSettings {
-    pub(crate) name: String,
-    pub(crate) no_ack: bool,
-    pub(crate) duplicate_window: Duration,
-    pub(crate) is_replicated: bool,
+pub struct PublishSettings {
+    /// The stream's name.
+    pub name: String,
+    /// Whether publishes go unacknowledged.
+    pub no_ack: bool,
+    /// How long it remembers message ids.
+    pub duplicate_window: Duration,
+    /// Whether it has more than one replica.
+    pub is_replicated: bool,
 }
 
 #[derive(Default)]
@@ -121,7 +128,7 @@ impl Directory {
     }
 
     /// Sets the observer. There is only one.
-    pub(crate) fn observe(&self, observer: Observer) {
+    pub fn observe(&self, observer: Observer) {
         let _ = self.observer.set(observer);
     }
 
@@ -150,12 +157,12 @@ impl Directory {
     }
 
     /// Begins a wait that notices changes of a stream's leader and of its assignment.
-    pub(crate) fn leader_wait(&self, group: GroupId, deadline: Instant) -> LeaderWait<'_> {
+    pub fn leader_wait(&self, group: GroupId, deadline: Instant) -> LeaderWait<'_> {
         self.waiters.wait(group, deadline)
     }
 
     /// The groups of an account's streams.
-    pub(crate) fn groups_of(&self, account: &AccountName) -> Vec<GroupId> {
+    pub fn groups_of(&self, account: &AccountName) -> Vec<GroupId> {
         let streams = self.streams.read();
         streams
             .by_group
@@ -166,7 +173,7 @@ impl Directory {
     }
 
     /// A stream's subjects.
-    pub(crate) fn subjects(&self, group: GroupId) -> Option<StreamSubjects> {
+    pub fn subjects(&self, group: GroupId) -> Option<StreamSubjects> {
         self.streams.read().by_group.get(&group).map(|known| StreamSubjects {
             name: known.settings.name.clone(),
             subjects: known.subjects.clone(),
@@ -190,13 +197,13 @@ impl Directory {
     }
 
     /// The standby whose origin captures a subject.
-    pub(crate) fn standby_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<GroupId> {
+    pub fn standby_capturing(&self, account: &AccountName, subject: &[u8]) -> Option<GroupId> {
         let streams = self.streams.read();
         streams.by_account.get(account)?.standby_captures.find_match(subject, |_| true).copied()
     }
 
     /// Whether [`standby_capturing`](Self::standby_capturing) finds anything in this account.
-    pub(crate) fn has_standby_subjects(&self, account: &AccountName) -> bool {
+    pub fn has_standby_subjects(&self, account: &AccountName) -> bool {
         self.streams
             .read()
             .by_account
@@ -205,18 +212,18 @@ impl Directory {
     }
 
     /// Whether a stream is in zero-loss mode.
-    pub(crate) fn is_zero_loss(&self, group: GroupId) -> bool {
+    pub fn is_zero_loss(&self, group: GroupId) -> bool {
         self.streams.read().by_group.get(&group).is_some_and(|known| known.is_zero_loss)
     }
 
     /// Whether a stream has exactly this filter among its subjects.
-    pub(crate) fn lists_subject(&self, account: &AccountName, filter: &[u8]) -> bool {
+    pub fn lists_subject(&self, account: &AccountName, filter: &[u8]) -> bool {
         let streams = self.streams.read();
         streams.by_account.get(account).is_some_and(|streams| !streams.captures.get(filter).is_empty())
     }
 
     /// The subjects without wildcards of a group's stream, each with its account.
-    pub(crate) fn literal_subjects(&self, group: GroupId) -> BTreeSet<(AccountName, String)> {
+    pub fn literal_subjects(&self, group: GroupId) -> BTreeSet<(AccountName, String)> {
         let streams = self.streams.read();
         let Some(StreamEntry { account, subjects, .. }) = streams.by_group.get(&group) else {
             return BTreeSet::new();
@@ -232,7 +239,7 @@ impl Directory {
     }
 
     /// How the publishers of a stream are answered.
-    pub(crate) fn publish_settings(&self, group: GroupId) -> Option<PublishSettings> {
+    pub fn publish_settings(&self, group: GroupId) -> Option<PublishSettings> {
         self.streams.read().by_group.get(&group).map(|known| known.settings.clone())
     }
 
@@ -262,7 +269,7 @@ impl Directory {
     }
 
     /// A group's last known leader, with its term.
-    pub(crate) fn leader_id(&self, group: GroupId) -> Option<(u64, NodeId)> {
+    pub fn leader_id(&self, group: GroupId) -> Option<(u64, NodeId)> {
         let belief = *self.leaders.read().get(&group)?;
         Some((belief.raft_term, belief.leader()?))
     }

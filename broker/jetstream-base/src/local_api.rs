@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 pub struct LocalApi(Weak<dyn Responder>);
 
 impl LocalApi {
-    pub(crate) fn new(responder: Weak<dyn Responder>) -> Self {
+    /// A client whose requests fail once `responder` is gone.
+    pub fn new(responder: Weak<dyn Responder>) -> Self {
         Self(responder)
     }
 
@@ -40,7 +41,7 @@ impl LocalApi {
 }
 
 /// The API's side of a [`LocalApi`].
-pub(crate) trait Responder: Send + Sync {
+pub trait Responder: Send + Sync {
     /// Handles a request, and returns the response as it is, even if that is an error.
     fn respond<'a>(
         self: Arc<Self>,
@@ -56,7 +57,7 @@ struct Failure {
 }
 
 /// The subject of an endpoint for a stream, or of one that names none.
-pub(crate) fn subject(endpoint: Endpoint, stream: &str) -> String {
+pub fn subject(endpoint: Endpoint, stream: &str) -> String {
     let target = if stream.is_empty() { endpoint.target(&[]) } else { endpoint.target(&[stream]) };
     target.subject()
 }

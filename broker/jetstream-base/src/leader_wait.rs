@@ -23,7 +23,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 /// One request's wait for a leader. It notices every change since its creation, so create it before the attempt.
-pub(crate) struct LeaderWait<'a> {
+pub struct LeaderWait<'a> {
     changes: Changes<'a>,
     deadline: Instant,
 }
@@ -36,13 +36,13 @@ enum Changes<'a> {
 
 impl LeaderWait<'_> {
     /// Follows the leadership that a local replica sees. Without a replica, only the retry interval ends a pause.
-    pub(crate) fn of_replica(leadership: Option<watch::Receiver<Leadership>>, deadline: Instant) -> Self {
+    pub fn of_replica(leadership: Option<watch::Receiver<Leadership>>, deadline: Instant) -> Self {
         Self { changes: leadership.map_or(Changes::None, Changes::Replica), deadline }
     }
 
     /// Returns true when the leader has changed, after `retry_interval`, or at the deadline, whichever is first. Returns
     /// false at once if the deadline has passed. Cancel safe.
-    pub(crate) async fn next_attempt(&mut self, retry_interval: Duration) -> bool {
+    pub async fn next_attempt(&mut self, retry_interval: Duration) -> bool {
         let now = clock::monotonic();
         if now >= self.deadline {
             return false;

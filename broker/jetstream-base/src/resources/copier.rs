@@ -40,10 +40,11 @@ pub(super) struct Copiers(Mutex<BTreeMap<Key, Arc<tokio::sync::Mutex<Copier>>>>)
 
 /// The result of one round of copying.
 #[derive(Default)]
-pub(crate) struct Report {
-    pub(crate) statuses: Vec<ResourceStatus>,
+pub struct Report {
+    /// The state of each resource.
+    pub statuses: Vec<ResourceStatus>,
     /// Why the other site's resources are unknown.
-    pub(crate) unfetched: Option<Unfetched>,
+    pub unfetched: Option<Unfetched>,
 }
 
 #[derive(Default)]
@@ -102,7 +103,7 @@ pub(super) fn may_copy(nodes: &Nodes) -> bool {
 
 /// Copies the changes that `site` acknowledged before the call. `None` if that takes too long for an API request; the next
 /// call continues. Must run on the meta leader.
-pub(crate) async fn copy_for_request(
+pub async fn copy_for_request(
     resources: &Arc<Resources>,
     account: &AccountName,
     site: &str,
@@ -111,7 +112,7 @@ pub(crate) async fn copy_for_request(
 }
 
 /// Takes the last changes to the resources of a stream whose origin is fenced, so that a planned promotion loses none.
-pub(crate) async fn copy_now(
+pub async fn copy_now(
     resources: &Arc<Resources>,
     account: &AccountName,
     site: &str,
@@ -137,7 +138,7 @@ pub(crate) async fn copy_now(
 }
 
 /// The copies here, without a comparison.
-pub(crate) fn unverified(nodes: &Nodes, account: &AccountName, site: &str) -> Vec<ResourceStatus> {
+pub fn unverified(nodes: &Nodes, account: &AccountName, site: &str) -> Vec<ResourceStatus> {
     resource_copies::unverified(&local_resources(nodes, account), &local_streams(nodes, account, site))
 }
 

@@ -17,7 +17,7 @@ use crate::remote_request;
 use crate::server::Server;
 
 /// Every subject that crosses a link for a client starts with `$JS.`, `$KV.` or `$OBJ.`.
-pub(crate) const SUBJECT: &str = "$LEVEE.RESOURCES";
+pub const SUBJECT: &str = "$LEVEE.RESOURCES";
 /// Longer than the other site waits for its meta leader, so that it can say why it sends no page.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 /// The size at which a page is closed.
@@ -64,9 +64,10 @@ struct Page {
 
 /// Why another site's resources are unknown.
 #[derive(Debug)]
-pub(crate) enum Unfetched {
+pub enum Unfetched {
     /// It runs a release that does not export them.
     Unsupported,
+    /// The request failed.
     Failed(ApiError),
 }
 
@@ -131,7 +132,7 @@ async fn request(
 }
 
 /// Responds to a server of another site, which the link has authenticated and allowed the account.
-pub(crate) async fn respond(nodes: &Nodes, account: &AccountName, request: &[u8]) -> Vec<u8> {
+pub async fn respond(nodes: &Nodes, account: &AccountName, request: &[u8]) -> Vec<u8> {
     let leader = nodes.meta().group().and_then(|group| group.leadership().borrow().leader);
     let levels = leader.and_then(|leader| nodes.peers().levels(leader));
     let response = match serde_json::from_slice(request) {

@@ -32,7 +32,7 @@ impl Changes {
 }
 
 /// Checks a change on the meta leader. The caller keeps the result until the change is applied.
-pub(crate) async fn admit(
+pub(super) async fn admit(
     resources: &Resources,
     change: &ResourceChange,
 ) -> Result<OwnedRwLockReadGuard<()>, ApiError> {
@@ -54,7 +54,7 @@ pub(crate) async fn admit(
 }
 
 /// Fails if the resources of a stream belong to another site. A stream that does not exist is writable.
-pub(crate) async fn check_writable(
+pub(super) async fn check_writable(
     resources: &Resources,
     account: &AccountName,
     stream: &str,

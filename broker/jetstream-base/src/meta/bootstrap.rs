@@ -232,7 +232,7 @@ impl Bootstrap {
     }
 
     /// Moves this node to the uid that a recovery from a lost quorum has given its cluster.
-    pub(crate) fn rebind(&self, uid: &str) -> Result<(), levee_storage::Error> {
+    pub fn rebind(&self, uid: &str) -> Result<(), levee_storage::Error> {
         let mut changing = self.changing.lock();
         let Membership::Member { origin, .. } = self.membership() else { return Ok(()) };
         self.set(&mut changing, Membership::Member { uid: uid.to_owned(), origin })
@@ -450,7 +450,7 @@ async fn keep_counting(mut routes: Routes<'_>, nodes: &AtomicUsize) {
 }
 
 /// Requests a peer's promise to join the cluster with this uid, which the caller bootstraps.
-pub(crate) struct AdoptRpc;
+pub struct AdoptRpc;
 
 impl Rpc for AdoptRpc {
     const KIND: Call = Call::Adopt;
@@ -462,10 +462,10 @@ impl Rpc for AdoptRpc {
 #[cfg(test)]
 mod tests {
     use levee_cluster::routes::Responder;
+    use levee_cluster::testing;
     use levee_storage::MemoryDisk;
 
     use super::*;
-    use crate::meta::testing;
 
     /// The texts are those of the first release and must not change.
     #[test]
