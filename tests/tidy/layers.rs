@@ -6,11 +6,68 @@ use crate::{SourceFile, code, demand_none, product_sources};
 const REST: &str = "*";
 
 /// The sources of a crate and its layers, from the bottom up. A module imports only from those before it.
-const ORDERS: &[(&str, &[&str])] = &[
-    ("broker/runtime/src/", &[REST, "net"]),
-    ("broker/config/src/", &["jwt", REST, "account"]),
-    ("broker/cluster/src/", &[REST, "site"]),
-    ("broker/node/src/", &["resolver", "monitor", REST, "offline"]),
+const ORDERS: &[(&str, &[&[&str]])] = &[
+    ("broker/runtime/src/", &[&[REST, "net"]]),
+    ("broker/config/src/", &[&["jwt", REST, "account"]]),
+    ("broker/cluster/src/", &[&[REST, "site"]]),
+    ("broker/jetstream-base/src/", &[JETSTREAM_BASE, &[REST]]),
+    ("broker/jetstream/src/", &[JETSTREAM_BASE, JETSTREAM, &[REST]]),
+    ("broker/node/src/", &[&["resolver", "monitor", REST, "offline"]]),
+];
+
+/// `levee-jetstream` names these through its own root.
+const JETSTREAM_BASE: &[&str] = &[
+    "identity",
+    "Identity",
+    "api_stats",
+    "ApiCalls",
+    "json_size",
+    "lanes",
+    "spans",
+    "permits",
+    "checkpoint",
+    "local_api",
+    "leader_wait",
+    "directory",
+    "leaf_interest",
+    "meta",
+    "nodes",
+    "server",
+    "peer_info",
+    "advisory",
+    "quota",
+    "remote_request",
+    "resources",
+];
+
+const JETSTREAM: &[&str] = &[
+    "consumer",
+    "stream",
+    // The duties of leaders.
+    "tiering",
+    "mirror",
+    "replication",
+    "backup",
+    // Maintenance.
+    "repair",
+    "rebuild",
+    "scrub",
+    "balance",
+    "membership",
+    "recovery",
+    "reconcile",
+    "proxy",
+    // Only what follows sees the whole subsystem.
+    "subsystem",
+    "JetStream",
+    "health",
+    "readiness",
+    "upgrade",
+    "api",
+    "remote_api",
+    "services",
+    "peer_frames",
+    "rpcs",
 ];
 
 fn is_name_char(c: char) -> bool {
@@ -76,7 +133,7 @@ fn modules_import_only_from_lower_layers() {
     let files = product_sources();
 
     let findings = ORDERS.iter().flat_map(|(sources, layers)| {
-        files.iter().flat_map(move |file| wrong_imports(file, sources, layers))
+        files.iter().flat_map(move |file| wrong_imports(file, sources, &layers.concat()))
     });
     demand_none(&findings.collect::<Vec<_>>());
 }

@@ -151,6 +151,9 @@ const UNFINISHED: &[&str] = &["todo!", "unimplemented!", "dbg!"];
 /// Lines of a file, its tests apart. At this size look for the file hiding inside.
 const LINES_MAX: usize = 800;
 
+/// Lines of a crate, its tests apart. A larger one is slow to compile and hard to survey: move a layer out.
+const CRATE_LINES_MAX: usize = 35_000;
+
 struct SourceFile {
     /// From the root, with `/`.
     path: String,
@@ -402,22 +405,39 @@ fn files_hold_one_idea() {
     demand_none(&sources.iter().filter_map(too_long).collect::<Vec<_>>());
 }
 
+/// The files and lines of code by the directory of their crate.
+fn crate_sizes(sources: &[SourceFile]) -> BTreeMap<&str, (usize, usize)> {
+    let mut crates: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+    for file in sources {
+        let (files, lines) = crates.entry(file.path.split("/src/").next().unwrap_or_default()).or_default();
+        *files += 1;
+        *lines += code(&file.text).len();
+    }
+    crates
+}
+
+fn too_large(sources: &[SourceFile]) -> Vec<String> {
+    let large = crate_sizes(sources).into_iter().filter(|(_, (_, lines))| *lines > CRATE_LINES_MAX);
+    large
+        .map(|(name, (_, lines))| {
+            format!("{name}: {lines} lines before its tests; the limit is {CRATE_LINES_MAX}")
+        })
+        .collect()
+}
+
+#[test]
+fn crates_stay_small() {
+    demand_none(&too_large(&product_sources()));
+}
+
 /// Not a rule: lines of code by crate and the longest files, to notice drift by.
 #[test]
 fn size_report() {
     let sources = product_sources();
-    let mut crates: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-    let mut sizes = Vec::new();
-    for file in &sources {
-        let name = file.path.split("/src/").next().unwrap_or_default();
-        let lines = code(&file.text).len();
-        let entry = crates.entry(name).or_default();
-        *entry = (entry.0 + 1, entry.1 + lines);
-        sizes.push((lines, file.path.as_str()));
-    }
+    let mut sizes: Vec<_> = sources.iter().map(|file| (code(&file.text).len(), file.path.as_str())).collect();
     sizes.sort_unstable_by(|a, b| b.cmp(a));
     let mut report = String::new();
-    for (name, (files, lines)) in crates {
+    for (name, (files, lines)) in crate_sizes(&sources) {
         writeln!(report, "{lines:6} lines in {files:3} files  {name}").expect("writing to a string");
     }
     for (lines, path) in sizes.iter().take(10) {
@@ -484,6 +504,9 @@ fn the_rules_find_what_they_are_for() {
     );
     assert!(too_long(&file("a.rs", &"x\n".repeat(LINES_MAX + 1))).is_some());
     assert!(too_long(&file("a.rs", &"x\n".repeat(LINES_MAX))).is_none());
+    let full = || file("a/src/lib.rs", &"x\n".repeat(CRATE_LINES_MAX));
+    assert_eq!(too_large(&[full(), file("a/src/x.rs", "x\n")]).len(), 1);
+    assert_eq!(too_large(&[full(), file("a/b/src/x.rs", "x\n")]).len(), 0);
 
     let manifest = "[package]\nname = \"levee-protocol\"\n[dependencies]\nbytes.workspace = true\n\
                     levee-storage = { path = \"../storage\" }\n[dev-dependencies]\ntokio = \"1\"\n\
