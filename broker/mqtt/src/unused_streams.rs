@@ -10,15 +10,16 @@ use levee_jetstream::JetStream;
 use levee_jetstream::api::context::{ApiResult, Context};
 use levee_jetstream::api::frontends::{request_at, require_link};
 use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::response::MessageFound;
 use levee_protocol::api::site::resources::{
     MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS, MqttReplaced, ReplaceMqttRequest,
 };
 use levee_protocol::api::site::{Replication, Role};
-use levee_protocol::api::{ApiError, Endpoint, StreamInfo};
-use levee_protocol::ids::{AccountName, StreamName};
+use levee_protocol::api::{ApiError, Endpoint, GetRequest, MessageSelector, StreamInfo, code};
+use levee_protocol::ids::{AccountName, Seq, StreamName};
 use levee_runtime::tasks;
 use serde::de::IgnoredAny;
-use serde_json::{Value, json};
+use serde_json::json;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Without its sessions no client can connect, so that stream is deleted first.
@@ -157,16 +158,18 @@ async fn contents(
         _ => "retained messages",
     };
     // An empty message only deletes its predecessor.
-    let mut seq = 1;
+    let mut seq = Seq(1);
     for _ in 0..=MARKERS_MAX {
-        let next = json!({ "seq": seq, "next_by_subj": ">" });
-        match jetstream.local_api().request::<Value>(account, (Endpoint::MessageGet, stream), &next).await {
-            Err(error) if error == ApiError::no_message_found() => return Ok(None),
+        let next = GetRequest::from(MessageSelector::NextFrom(seq, ">"));
+        match jetstream
+            .local_api()
+            .request::<MessageFound>(account, (Endpoint::MessageGet, stream), &next)
+            .await
+        {
+            Err(error) if error.err_code == code::NO_MESSAGE_FOUND => return Ok(None),
             Err(error) => return Err(error),
-            Ok(found) => match found["message"]["seq"].as_u64() {
-                Some(marker) if found["message"]["data"].is_null() => seq = marker + 1,
-                _ => break,
-            },
+            Ok(MessageFound { message }) if message.payload.is_empty() => seq = message.seq.next(),
+            Ok(_) => break,
         }
     }
     Ok(Some(what))

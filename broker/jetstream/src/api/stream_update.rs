@@ -2,16 +2,13 @@
 
 use levee_broker_core::meta::{MetaReply, TooFewOnline};
 use levee_broker_core::stream::check_consumer_limits;
-use levee_protocol::api::Endpoint;
 use levee_protocol::api::advisory::{Action, Advisory};
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::stream_config::ConsumerLimits;
-use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig};
+use levee_protocol::api::{ApiError, ConsumerConfig, NamesRequest, ResponseError, StreamConfig, call};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{NodeId, StreamName};
-use serde::Deserialize;
-use serde_json::json;
 
 use crate::advisory;
 use crate::api::context::{ApiResult, Context};
@@ -120,36 +117,23 @@ async fn check_consumers(cx: &Context<'_>, config: &StreamConfig) -> Result<(), 
     if config.consumer_limits == ConsumerLimits::default() {
         return Ok(());
     }
-    let subject = Endpoint::ConsumerList.target(&[&config.name]).subject();
     let mut consumers: Vec<ConsumerConfig> = Vec::new();
     loop {
-        let body = json!({ "offset": consumers.len() }).to_string();
+        let request = NamesRequest { offset: consumers.len() as i64, ..NamesRequest::default() };
+        let list = call::consumer_list(&config.name, &request);
+        let subject = list.target.subject();
         // Requested like a client would, because the stream's leader knows the consumers.
         let caller = api::Caller { account: cx.account, client: cx.client };
-        let ask = api::try_once(cx.jetstream, caller, subject.as_bytes(), body.as_bytes(), 1, None);
+        let ask = api::try_once(cx.jetstream, caller, subject.as_bytes(), &list.body, 1, None);
         let page = Box::pin(ask).await.ok_or_else(ApiError::not_available)??;
-        let page: Page = serde_json::from_slice(&page).map_err(|_| ApiError::not_available())?;
-        if let Some(error) = page.error {
-            return Err(error);
-        }
+        let page = list.decode(&page).map_err(|error| match error {
+            ResponseError::Api(error) => error,
+            ResponseError::Malformed(_) => ApiError::not_available(),
+        })?;
         let before = consumers.len();
-        consumers.extend(page.consumers.into_iter().map(|consumer| consumer.config));
+        consumers.extend(page.consumers.into_iter().filter_map(|consumer| consumer.config));
         if consumers.len() >= page.total || consumers.len() == before {
             return check_consumer_limits(config, consumers.iter());
         }
     }
-}
-
-/// A page of the list of consumers.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Page {
-    error: Option<ApiError>,
-    total: usize,
-    consumers: Vec<Listed>,
-}
-
-#[derive(Deserialize)]
-struct Listed {
-    config: ConsumerConfig,
 }
