@@ -26,6 +26,7 @@ pub struct NatsPorts {
 }
 
 impl NatsPorts {
+    /// Serves the client port, and the WebSocket port if there is one.
     pub fn new(
         config: &Config,
         addresses: &Addresses,

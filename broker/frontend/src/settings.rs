@@ -53,6 +53,7 @@ pub(super) fn urls(config: &Config, advertise: Option<&str>, listen: &Listen) ->
     }
 }
 
+/// The limits of each client connection.
 pub fn session_limits(config: &Config) -> SessionLimits {
     let unlimited =
         |limit: Option<u64>| limit.map_or(0, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
@@ -162,6 +163,7 @@ fn needs_certificate(config: &Config, login: &Login) -> bool {
             || types.leafnode && maps(config.leafnodes.tls.as_ref()))
 }
 
+/// The `INFO` that clients get first.
 pub fn server_info(
     config: &Config,
     addresses: &Addresses,

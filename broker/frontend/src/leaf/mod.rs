@@ -53,6 +53,7 @@ pub struct LeafFrontend {
 }
 
 impl LeafFrontend {
+    /// Accepts leaf nodes on `listener`, if there is one, and dials the configured remotes.
     pub fn new(links: Arc<LeafLinks>, listener: Option<TcpListener>, subjects: FrontendSubjects) -> Self {
         links.frontend_subjects.store(Arc::new(subjects));
         Self { links, listener, dialers: Mutex::default() }
