@@ -220,14 +220,14 @@ mod tests {
     async fn a_node_that_only_replication_connects_with_its_leader_is_not_healthy() {
         let network = LocalNetwork::new(7);
         let nodes = testing::three(&network).await;
-        let said = |node: &JetStream| {
+        let reported = |node: &JetStream| {
             let problems = problems(node, &HealthQuery::default());
             problems.first().map(|problem| problem.error.clone()).unwrap_or_default()
         };
 
         for (node, _) in &nodes {
             wait_until("only the leader is healthy", || {
-                let error = said(node);
+                let error = reported(node);
                 if testing::leads(node) { error.is_empty() } else { error.contains("is not connected") }
             })
             .await;

@@ -360,7 +360,10 @@ async fn register(server: &Server, node: &NodeRegistration, refused: &mut Refuse
     let command = MetaCommand::RegisterNode { now: server.clock().now(), node: node.clone() };
     match server.meta().propose(&command).await {
         Ok(MetaReply::NameTaken { by }) => {
-            if refused.get(&node.id).is_none_or(|told| clock::since(*told) > REFUSAL_NOTICE_INTERVAL) {
+            if refused
+                .get(&node.id)
+                .is_none_or(|logged_at| clock::since(*logged_at) > REFUSAL_NOTICE_INTERVAL)
+            {
                 refused.insert(node.id, clock::ticks());
                 // A lost notification is repeated later.
                 let _ = server.peers().forward(node.id, Forward::NameTaken, by.to_string().into());

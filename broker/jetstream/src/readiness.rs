@@ -32,7 +32,7 @@ pub async fn wait(jetstream: &JetStream) {
     let (began, was_bound) = (Instant::now(), jetstream.nodes().cluster_uid().is_some());
     let mut fewest = usize::MAX;
     let mut moved_at = began;
-    let mut told = false;
+    let mut is_logged = false;
     loop {
         let missing = missing(jetstream.meta(), jetstream.directory());
         if (missing == Some(0) && !waits_for_level(jetstream.meta(), began))
@@ -44,8 +44,8 @@ pub async fn wait(jetstream: &JetStream) {
         let is_outside = began.elapsed() < JOIN_TIMEOUT
             && is_waiting_to_join(jetstream)
             && !jetstream.rebuilds().is_blocked(GroupId::META);
-        if is_outside && !told && began.elapsed() >= PROGRESS_TIMEOUT {
-            told = true;
+        if is_outside && !is_logged && began.elapsed() >= PROGRESS_TIMEOUT {
+            is_logged = true;
             tracing::warn!(
                 "not accepting clients until this server has joined the JetStream cluster, or for a minute"
             );

@@ -15,6 +15,7 @@ use crate::stream::ingest::{drain, internal_publish};
 use crate::stream::{adoption, remote_info};
 use crate::{JetStream, api, balance, reconcile, recovery, replication, resources, scrub, upgrade};
 
+/// Registers the handler of each request between servers.
 pub fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     join::register_rpcs(jetstream.server(), bootstrap);
     api::register_rpcs(jetstream);

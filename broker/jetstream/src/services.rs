@@ -278,7 +278,7 @@ mod tests {
 
         assert_eq!(inbox.next(), None);
         jetstream.pulls().notify_leader_change(stream.group);
-        let told = inbox.next().expect("there is a leader again");
-        assert!(told.header.starts_with(b"NATS/1.0 409 Leadership Change"), "{told:?}");
+        let notice = inbox.next().expect("there is a leader again");
+        assert!(notice.header.starts_with(b"NATS/1.0 409 Leadership Change"), "{notice:?}");
     }
 }

@@ -273,7 +273,7 @@ impl Bootstrap {
         draw_uid: &(dyn Fn() -> String + Send + Sync),
     ) -> Result<Membership, levee_storage::Error> {
         let (mut waited, mut lonely) = (Duration::ZERO, Duration::ZERO);
-        let (mut told, mut has_met_cluster) = (None, false);
+        let (mut logged, mut has_met_cluster) = (None, false);
         loop {
             if let member @ Membership::Member { .. } = self.membership() {
                 return Ok(member);
@@ -304,11 +304,11 @@ impl Bootstrap {
                 if self.try_bootstrap(peers, &fresh, majority, draw_uid).await? {
                     continue;
                 }
-            } else if told != Some((configured, has_met_cluster))
+            } else if logged != Some((configured, has_met_cluster))
                 && configured > 0
                 && waited >= STRAGGLER_TIMEOUT
             {
-                told = Some((configured, has_met_cluster));
+                logged = Some((configured, has_met_cluster));
                 if has_met_cluster {
                     tracing::info!("JetStream waits to be invited to the cluster of the other servers");
                 } else if configured == 1 {

@@ -112,10 +112,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_very_slow_client_times_out_like_an_idle_one() {
         let chunks = async |bytes: usize| {
-            let mut patience = WaitBudget::default();
+            let mut wait_budget = WaitBudget::default();
             let mut count = 0;
-            while count < 100 && patience.wait(tokio::time::sleep(IDLE_TIMEOUT * 9 / 10)).await.is_some() {
-                patience.earn(bytes);
+            while count < 100 && wait_budget.wait(tokio::time::sleep(IDLE_TIMEOUT * 9 / 10)).await.is_some() {
+                wait_budget.earn(bytes);
                 count += 1;
             }
             count

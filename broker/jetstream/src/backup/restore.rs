@@ -350,15 +350,15 @@ impl Restore {
         };
         let bounds = Bounds { message_bytes_max: ENTRY_BYTES_MAX, document_bytes_max: ENTRY_BYTES_MAX };
         let mut reader = Reader::new(bounds);
-        let (mut expected, mut patience) = (Expected::State, WaitBudget::default());
+        let (mut expected, mut wait_budget) = (Expected::State, WaitBudget::default());
         loop {
-            let Message { reply: to, payload } = match patience.wait(self.open.inbox.next()).await {
+            let Message { reply: to, payload } = match wait_budget.wait(self.open.inbox.next()).await {
                 Some(Some(message)) => message,
                 Some(None) if self.open.inbox.is_overrun() => return Err(Failed::Overrun),
                 Some(None) => return Err(Failed::Superseded),
                 None => return Err(Failed::Stalled(self.name.clone())),
             };
-            patience.earn(payload.len());
+            wait_budget.earn(payload.len());
             *reply = to;
             if reply.is_empty() {
                 return Err(Failed::NoReply(self.name.clone()));

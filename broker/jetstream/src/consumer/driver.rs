@@ -154,8 +154,8 @@ impl Inbox {
 
     /// Whether the contents count as activity, so that more is likely to follow.
     fn has_activity(&self) -> bool {
-        let told = self.stream_moved || self.ledger_changed || self.interest_changed || self.unpinned;
-        told || !self.requests.is_empty()
+        let is_signaled = self.stream_moved || self.ledger_changed || self.interest_changed || self.unpinned;
+        is_signaled || !self.requests.is_empty()
     }
 }
 
@@ -579,9 +579,9 @@ impl<H: Host> Driver<H> {
                 match request.kind {
                     RequestKind::Pull => self.pull(&mut dispatch, route, &request.batch, item, now),
                     RequestKind::Ack => {
-                        let told =
+                        let new_advisories =
                             self.ack(&mut dispatch, route, &request.batch, item, now, &mut confirmations);
-                        advisories.extend(told);
+                        advisories.extend(new_advisories);
                     }
                 }
             }

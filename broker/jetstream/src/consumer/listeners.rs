@@ -256,12 +256,12 @@ impl<T: Clone> Table<T> {
     }
 
     fn stored<'a>(&mut self, first: Seq, subjects: impl Iterator<Item = &'a [u8]>) {
-        let Self { listeners, unfiltered, by_filter, armed: attentive, notifications: told, .. } = self;
+        let Self { listeners, unfiltered, by_filter, armed: attentive, notifications, .. } = self;
         let mut tell = |place: ListenerId, seq: Seq| {
             let listener = listeners.get_mut(place as usize).and_then(Option::as_mut);
             if let Some(listener) = listener.filter(|listener| listener.is_armed) {
                 listener.is_armed = false;
-                told.push((listener.handle.clone(), Some(seq)));
+                notifications.push((listener.handle.clone(), Some(seq)));
                 return true;
             }
             false
@@ -318,17 +318,17 @@ mod tests {
         subjects: &[&str],
     ) -> Vec<(&'static str, Option<u64>)> {
         listeners.stored(Seq(first), subjects.iter().map(|subject| subject.as_bytes()));
-        told(listeners)
+        notified(listeners)
     }
 
-    fn told(listeners: &Listeners<&'static str>) -> Vec<(&'static str, Option<u64>)> {
-        let mut told: Vec<_> = listeners
+    fn notified(listeners: &Listeners<&'static str>) -> Vec<(&'static str, Option<u64>)> {
+        let mut notified: Vec<_> = listeners
             .take_notifications()
             .into_iter()
             .map(|(who, seq)| (who, seq.map(|seq| seq.0)))
             .collect();
-        told.sort_unstable();
-        told
+        notified.sort_unstable();
+        notified
     }
 
     fn is_empty(listeners: &Listeners<&'static str>) -> bool {
@@ -388,14 +388,14 @@ mod tests {
         watch("two", &[4]);
 
         listeners.removed(Seq(1), Seq(3));
-        assert_eq!(told(&listeners), [("one", None)]);
+        assert_eq!(notified(&listeners), [("one", None)]);
         watch("one", &[9]);
         watch("two", &[]);
         listeners.removed(Seq(4), Seq(8));
-        assert!(told(&listeners).is_empty());
+        assert!(notified(&listeners).is_empty());
         listeners.unwatch(&name("one"), || false);
         listeners.removed(Seq(9), Seq(9));
-        assert!(told(&listeners).is_empty());
+        assert!(notified(&listeners).is_empty());
     }
 
     #[test]

@@ -231,8 +231,8 @@ mod tests {
         assert!(pulls.streams.lock()[&STREAM].subjects.len() <= REPLIES_MIN);
         pulls.notify_leader_change(STREAM);
         pulls.notify_leader_change(STREAM);
-        let told = inbox.next().expect("the client is notified");
-        assert!(told.header.starts_with(b"NATS/1.0 409 Leadership Change"), "{told:?}");
+        let notice = inbox.next().expect("the client is notified");
+        assert!(notice.header.starts_with(b"NATS/1.0 409 Leadership Change"), "{notice:?}");
         assert_eq!(inbox.next(), None);
     }
 

@@ -334,7 +334,7 @@ impl Receiver {
         is_attached: bool,
         proposer: &mut Proposer,
     ) -> Result<(), NotStored> {
-        let Proposer { route, rng: chance, rejected: refused, backpressure } = proposer;
+        let Proposer { route, rng, rejected: refused, backpressure } = proposer;
         let messages = answer.messages().map_err(|error| NotStored(Some(ApiError::stream_general(error))))?;
         let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) else {
             return Err(NotStored(None));
@@ -352,9 +352,9 @@ impl Receiver {
                 None
             };
             return match skipped {
-                Some(block) => propose(&replica, &block, route, chance)
-                    .await?
-                    .map_err(|(_, error)| NotStored(Some(error))),
+                Some(block) => {
+                    propose(&replica, &block, route, rng).await?.map_err(|(_, error)| NotStored(Some(error)))
+                }
                 None => Ok(()),
             };
         };
@@ -389,7 +389,7 @@ impl Receiver {
                 }
                 let stored = self.copier.stored(machine, &copied);
                 let copied = copied.truncated(stored.saturating_add(backpressure.window()));
-                self.copier.block((machine, view), &copied, now, &mut || chance.draw())
+                self.copier.block((machine, view), &copied, now, &mut || rng.draw())
             });
             // An oversized message can never be stored, so do not write it to the log on every retry.
             if let Ok(Ok(Some(block))) = &next
@@ -398,7 +398,7 @@ impl Receiver {
                 return Err(NotStored(Some(error)));
             }
             match next {
-                Ok(Ok(Some(block))) => match propose(&replica, &block, route, chance).await {
+                Ok(Ok(Some(block))) => match propose(&replica, &block, route, rng).await {
                     Ok(Ok(())) => backpressure.on_stored(messages_of(&block)),
                     Ok(Err((position, error))) => {
                         let record = block.record_owned(position, Seq::NONE);
@@ -473,10 +473,10 @@ async fn propose(
     replica: &Replica,
     block: &Block,
     route: &mut RouteBatch,
-    chance: &mut Rng,
+    rng: &mut Rng,
 ) -> Result<Result<(), (u32, ApiError)>, NotStored> {
     let ingest = replica.leader().map(|leader| Arc::clone(&leader.ingest)).ok_or(NotStored(None))?;
-    let replies = ingest.write_own(replica, block, route, chance).await.map_err(NotStored)?;
+    let replies = ingest.write_own(replica, block, route, rng).await.map_err(NotStored)?;
     // Otherwise republished messages would pile up in memory, or be dropped on the way to another node.
     if let Some(full) = route.capacity() {
         with_republish_timeout(full).await;

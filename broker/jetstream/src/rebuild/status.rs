@@ -18,7 +18,7 @@ use crate::rebuild::Rebuilds;
 /// Interval between log lines about progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a rebuild may wait before that is an error. Other servers may be starting or electing a leader.
-const PATIENCE: Duration = Duration::from_secs(3);
+const REPORT_DELAY: Duration = Duration::from_secs(3);
 
 /// What a replica belongs to, for the log.
 pub(super) enum Subject {
@@ -101,7 +101,7 @@ impl Statuses {
         let (obstacle, advice) = explain(rebuilds, subject, error);
         let is_final = matches!((subject, error), (Subject::Stream { .. }, RebuildError::OnlyCopy));
         let is_new = self.update(group, |status| {
-            (is_final || status.since.elapsed() >= PATIENCE)
+            (is_final || status.since.elapsed() >= REPORT_DELAY)
                 && status.obstacle.replace(obstacle.clone()).as_ref() != Some(&obstacle)
         });
         if is_new {

@@ -706,9 +706,9 @@ impl PubAckStream {
     }
 
     /// Encodes a response to a fast batch's publisher.
-    pub(super) fn encode_fast(&self, batch: &str, said: &FastResponse) -> Vec<u8> {
+    pub(super) fn encode_fast(&self, batch: &str, response: &FastResponse) -> Vec<u8> {
         let mut text = Vec::new();
-        match said {
+        match response {
             FastResponse::Ack { seq, msgs } => return fast_batch::flow_ack(*seq, *msgs),
             FastResponse::Gap { expected, seq } => return fast_batch::flow_gap(*expected, *seq),
             FastResponse::Error { seq, error } => return fast_batch::flow_error(*seq, error),

@@ -442,11 +442,11 @@ mod tests {
             assert_eq!(client.next(), None);
         }
 
-        let mut told = 0;
-        let are_told = || {
-            told += client.by_ref().count();
-            told == 3
+        let mut refused = 0;
+        let are_refused = || {
+            refused += client.by_ref().count();
+            refused == 3
         };
-        wait_until("all are told that nobody is there", are_told).await;
+        wait_until("all are told that nobody is there", are_refused).await;
     }
 }

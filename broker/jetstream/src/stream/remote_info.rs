@@ -404,8 +404,8 @@ mod tests {
         let frame = Detail::Size.encode(&[(GroupId(1000), info)]);
 
         assert!(frame.len() < 64, "{} bytes", frame.len());
-        let told: Vec<(GroupId, StreamInfo)> = serde_json::from_slice(&frame).unwrap();
-        assert_eq!(told[0].1.state, state);
+        let decoded: Vec<(GroupId, StreamInfo)> = serde_json::from_slice(&frame).unwrap();
+        assert_eq!(decoded[0].1.state, state);
     }
 
     #[tokio::test(start_paused = true)]

@@ -40,16 +40,16 @@ pub async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, clock: Clock, cha
         );
     }
     let mut route = host.router().batch();
-    let mut chance = Rng::new();
+    let mut rng = Rng::new();
     let mut has_more = false;
     // First, so that no schedule fires that expired while the stream had no leader.
     remove_overdue(&replica, &clock).await;
     loop {
         // Also before the first sleep: the previous leader may have left some. Publishes expire messages too,
         // so markers may be owed without a tick.
-        let is_stuck = !publish_scheduled(&host, &replica, &clock, &mut route, &mut chance).await;
+        let is_stuck = !publish_scheduled(&host, &replica, &clock, &mut route, &mut rng).await;
         while let Some(block) = owed_markers(&replica, &clock)
-            && propose(&replica, &block, &mut route, &mut chance).await == Ok(true)
+            && propose(&replica, &block, &mut route, &mut rng).await == Ok(true)
         {}
         if !has_more {
             if is_stuck {
@@ -118,7 +118,7 @@ async fn publish_scheduled(
     replica: &Replica,
     clock: &Clock,
     route: &mut RouteBatch,
-    chance: &mut Rng,
+    rng: &mut Rng,
 ) -> bool {
     loop {
         let (now, ahead) = (replica.now(clock), clock.ahead());
@@ -138,7 +138,7 @@ async fn publish_scheduled(
         let admitted = usage::admit(host, &replica.assignment(), block.as_bytes().len());
         // Held until the block's outcome is known.
         let Ok(_charge) = admitted else { return false };
-        match propose(replica, &block, route, chance).await {
+        match propose(replica, &block, route, rng).await {
             Ok(true) => {}
             Ok(false) => return host.storage().has_space(SpaceClass::Messages),
             Err(_) => return false,
@@ -156,11 +156,11 @@ async fn propose(
     replica: &Replica,
     block: &Block,
     route: &mut RouteBatch,
-    chance: &mut Rng,
+    rng: &mut Rng,
 ) -> Result<bool, ApiError> {
     // This task starts a moment before the leader serves.
     let Some(ingest) = replica.leader().map(|leader| Arc::clone(&leader.ingest)) else { return Ok(false) };
-    match ingest.write_own(replica, block, route, chance).await {
+    match ingest.write_own(replica, block, route, rng).await {
         Ok(replies) => Ok(replies.iter().any(|reply| *reply != PublishReply::Outdated)),
         // Leadership is ending.
         Err(None) => Ok(false),

@@ -145,8 +145,8 @@ impl Listing<'_> {
     /// A pivot near the median; `None` if hardly any subjects are left.
     fn pivot(&self, positions: &[u32]) -> Option<Vec<u8>> {
         // Sampled at random: clients choose the order of subjects, and could force lopsided partitions.
-        let mut chance = Rng::new();
-        let sample: Vec<u32> = (0..SAMPLE).map(|_| positions[chance.below(positions.len())]).collect();
+        let mut rng = Rng::new();
+        let sample: Vec<u32> = (0..SAMPLE).map(|_| positions[rng.below(positions.len())]).collect();
         let mut subjects = Vec::new();
         self.visit(&sample, |_, subject, _| subjects.push(subject.to_vec()));
         subjects.sort_unstable();

@@ -222,13 +222,13 @@ mod tests {
 
         assert!(take(RequestKind::Ack, b"$JS.ACK.S.C.1.1.1.1.0", b"+WPI"));
 
-        let mut told = None;
+        let mut received = None;
         let is_told = || {
-            told = client.next();
-            told.is_some()
+            received = client.next();
+            received.is_some()
         };
         wait_until("the ack is answered", is_told).await;
-        assert!(told.is_some_and(|told| told.header.is_empty() && told.payload.is_empty()));
+        assert!(received.is_some_and(|received| received.header.is_empty() && received.payload.is_empty()));
         drop(stopped);
         let is_delivered = || client.next().is_some_and(|message| &message.subject[..] == b"s.a");
         wait_until("it delivers", is_delivered).await;

@@ -41,8 +41,8 @@ pub(crate) fn request(host: &Arc<StreamHost>, group: GroupId) -> Option<BoxFutur
     let host = Arc::downgrade(host);
     Some(Box::pin(async move {
         sent.await;
-        let told = host.upgrade().and_then(|host| request_from_leader(&host, group));
-        told.ok_or_else(ApiError::not_available)?.await
+        let barrier_passed = host.upgrade().and_then(|host| request_from_leader(&host, group));
+        barrier_passed.ok_or_else(ApiError::not_available)?.await
     }))
 }
 
@@ -53,15 +53,15 @@ fn request_from_leader(host: &Arc<StreamHost>, group: GroupId) -> Option<BoxFutu
     let leader = host.directory().leader(group).filter(|leader| *leader != host.node())?;
     let questions = host.pending_barriers();
     let token = questions.last.fetch_add(1, Ordering::Relaxed) + 1;
-    let (tell, told) = oneshot::channel();
-    questions.open.lock().insert(token, tell);
+    let (notify, barrier_passed) = oneshot::channel();
+    questions.open.lock().insert(token, notify);
     let open = BarrierGuard { host: Arc::clone(host), token };
     let mut frame = BytesMut::with_capacity(16);
     frame.put_u64_le(token);
     frame.put_u64_le(group.0);
     host.peers().forward(leader, Forward::BarrierRequest, frame.freeze()).ok()?;
     Some(Box::pin(async move {
-        let verdict = told.await;
+        let verdict = barrier_passed.await;
         drop(open);
         verdict.unwrap_or_else(|_| Err(ApiError::not_available()))
     }))
@@ -86,10 +86,10 @@ pub fn on_request(host: &Arc<StreamHost>, node: NodeId, mut frame: Bytes) {
     }
     let (token, group) = (frame.get_u64_le(), GroupId(frame.get_u64_le()));
     let Some(LeaderHandle { leader, .. }) = host.local_leader(group) else { return };
-    let told = leader.ingest.barrier_for_copies();
+    let barrier_passed = leader.ingest.barrier_for_copies();
     let host = Arc::downgrade(host);
     tasks::spawn("reply to a publish barrier", async move {
-        let refusal = told
+        let refusal = barrier_passed
             .await
             .err()
             .map(|error| serde_json::to_vec(&error).expect("an error is plain JSON"))
@@ -105,10 +105,10 @@ pub fn on_request(host: &Arc<StreamHost>, node: NodeId, mut frame: Bytes) {
 /// Handles a peer's [`Forward::BarrierReply`].
 pub fn on_reply(pending_barriers: &PendingBarriers, mut frame: Bytes) {
     if frame.remaining() >= 8
-        && let Some(tell) = pending_barriers.open.lock().remove(&frame.get_u64_le())
+        && let Some(notify) = pending_barriers.open.lock().remove(&frame.get_u64_le())
     {
         let refusal = || serde_json::from_slice(&frame).unwrap_or_else(|_| ApiError::not_available());
         // The waiter may have timed out.
-        let _ = tell.send(if frame.is_empty() { Ok(()) } else { Err(refusal()) });
+        let _ = notify.send(if frame.is_empty() { Ok(()) } else { Err(refusal()) });
     }
 }

@@ -350,7 +350,7 @@ impl Composer {
         let account = piece.account.clone();
         let header = piece.header().to_vec();
         let intent = PublishIntent::parse(&header).unwrap_or_default();
-        let mut said = Vec::new();
+        let mut fast_responses = Vec::new();
         let (id, ticket) = match self
             .check_copy(&piece, draft)
             .and_then(|()| self.checked_fast(&piece, &reply, &header, draft))
@@ -363,17 +363,17 @@ impl Composer {
                 let (open, max) =
                     (&self.host.permits().open_fast_batches, self.host.limits().batches.fast_on_node_max);
                 let place = || BatchPermit::take(open, max);
-                let ticket = self.fast.offer(&fast, place, self.since.elapsed(), &mut said);
+                let ticket = self.fast.offer(&fast, place, self.since.elapsed(), &mut fast_responses);
                 self.fast.note_reply(fast.id, &reply);
                 (fast.id, ticket)
             }
             Err(error) => {
-                said.push(FastResponse::Refused(error));
+                fast_responses.push(FastResponse::Refused(error));
                 ("", None)
             }
         };
-        for said in said {
-            at_once.fast.push((account.clone(), reply.clone(), stream.encode_fast(id, &said)));
+        for response in fast_responses {
+            at_once.fast.push((account.clone(), reply.clone(), stream.encode_fast(id, &response)));
         }
         let Some(ticket) = ticket else { return };
         let (last, sum) = draft.push(&piece, &intent, RecordFlags::PUBLISHED, &mut self.rng);
@@ -489,13 +489,13 @@ impl Composer {
                     again.extend(asker.to_requeue());
                     continue;
                 }
-                let mut said = Vec::new();
-                let final_reply = self.fast.settle(ticket, reply, &mut said);
+                let mut fast_responses = Vec::new();
+                let final_reply = self.fast.settle(ticket, reply, &mut fast_responses);
                 self.fast.note_reply(ticket.id(), &asker.reply);
-                for said in said.iter().filter(|_| acks == Acks::Sent) {
-                    let to = final_reply.as_ref().filter(|_| matches!(said, FastResponse::Ended { .. }));
-                    let text = stream.encode_fast(ticket.id(), said);
-                    let is_ack = matches!(said, FastResponse::Ack { .. } | FastResponse::Ended { .. });
+                for response in fast_responses.iter().filter(|_| acks == Acks::Sent) {
+                    let to = final_reply.as_ref().filter(|_| matches!(response, FastResponse::Ended { .. }));
+                    let text = stream.encode_fast(ticket.id(), response);
+                    let is_ack = matches!(response, FastResponse::Ack { .. } | FastResponse::Ended { .. });
                     tell(route, &asker.account, to.unwrap_or(&asker.reply), &text, is_ack);
                 }
                 continue;
@@ -632,7 +632,7 @@ pub(super) fn republish(
     account: &AccountName,
     (composition, block): (&Composition, &Block),
     replies: &[PublishReply],
-    chance: &mut Rng,
+    rng: &mut Rng,
     published: &mut dyn FnMut(&[u8]),
 ) {
     if !composition.republishes() {
@@ -641,7 +641,7 @@ pub(super) fn republish(
     for (position, reply) in (0..block.count()).zip(replies) {
         let PublishReply::Stored { seq, before: Some(before) } = *reply else { continue };
         let stored = (&block.record(position), seq, before);
-        publish_copy(route, account, composition, stored, chance, published);
+        publish_copy(route, account, composition, stored, rng, published);
     }
 }
 
@@ -651,10 +651,10 @@ fn publish_copy(
     account: &AccountName,
     composition: &Composition,
     (record, seq, before): (&RecordRef<'_>, Seq, Seq),
-    chance: &mut Rng,
+    rng: &mut Rng,
     published: &mut dyn FnMut(&[u8]),
 ) {
-    let Some(again) = composition.republished(record, (seq, before), &mut || chance.draw()) else { return };
+    let Some(again) = composition.republished(record, (seq, before), &mut || rng.draw()) else { return };
     let payload = if again.with_body { record.payload } else { b"" };
     let (subject, header) = (&again.subject[..], &again.header[..]);
     route.publish(account, MessageRef { subject, header, payload, ..MessageRef::default() });
@@ -692,9 +692,9 @@ impl Draft<'_> {
         piece: &ComposerMessage,
         intent: &PublishIntent<'_>,
         flags: RecordFlags,
-        chance: &mut Rng,
+        rng: &mut Rng,
     ) -> (u32, String) {
-        let subject = self.composition.subject(piece.subject(), &mut || chance.draw());
+        let subject = self.composition.subject(piece.subject(), &mut || rng.draw());
         let header = self.composition.header(piece.composed_header(), intent);
         let position = u32::try_from(self.block.len()).expect("a block has a few thousand records");
         match self.sum(&subject, piece, intent) {
@@ -808,7 +808,7 @@ mod tests {
             let (header, reply) = (header.as_bytes(), reply.as_bytes());
             (account.clone(), Inbound::one(MessageRef { subject: b"s", reply, header, payload: b"" }))
         };
-        let mut told = LocalClient::subscribe(jetstream.router(), &account, b"i.>", 1 << 20);
+        let mut inbox_client = LocalClient::subscribe(jetstream.router(), &account, b"i.>", 1 << 20);
         let mut route = jetstream.router().batch();
         let mut composer = Composer::new(jetstream.host(), Seq::NONE);
         // The first is stored, then retried along with others.
@@ -835,7 +835,7 @@ mod tests {
         assert_eq!(blocks, [1, 3, 2]);
         let last = replica.read(|machine, view| view.record(machine.last_seq())).unwrap().unwrap();
         assert_eq!((last.seq, &last.payload[..]), (Seq(3), &b"{\"val\":\"3\"}"[..]));
-        let end = told.next().unwrap().payload;
+        let end = inbox_client.next().unwrap().payload;
         assert!(end.ends_with(b"\"batch\":\"b\",\"count\":3}"), "{end:?}");
     }
 

@@ -123,8 +123,8 @@ mod tests {
         vec![Answer { account: AccountName::global(), to, text: text.into(), is_ack: true }]
     }
 
-    fn after(told: oneshot::Receiver<()>) -> Vec<CopyWait> {
-        vec![Box::pin(async move { told.await.map_err(|_| b"refused".to_vec()) })]
+    fn after(copied: oneshot::Receiver<()>) -> Vec<CopyWait> {
+        vec![Box::pin(async move { copied.await.map_err(|_| b"refused".to_vec()) })]
     }
 
     fn text(answers: Option<Vec<Answer>>) -> Option<String> {
@@ -156,20 +156,20 @@ mod tests {
     async fn acks_are_not_deferred_for_a_while_after_a_timeout() {
         let mut route = Router::new().batch();
         let mut held = DeferredAcks::default();
-        let (never, told) = oneshot::channel();
+        let (never, copied) = oneshot::channel();
         let begun = clock::monotonic();
 
-        held.send_after((Vec::new(), || after(told)), answer("late"), &mut route);
+        held.send_after((Vec::new(), || after(copied)), answer("late"), &mut route);
         assert_eq!(text(Some(held.next().await)).as_deref(), Some("late"));
         assert_eq!(begun.elapsed(), DEFER_TIMEOUT);
         held.send_after((Vec::new(), || unreachable!("it is not asked")), answer("at once"), &mut route);
         assert!(held.is_empty());
 
         tokio::time::advance(BYPASS_AFTER_TIMEOUT).await;
-        let (tell, told) = oneshot::channel();
-        held.send_after((Vec::new(), || after(told)), answer("again"), &mut route);
+        let (notify, copied) = oneshot::channel();
+        held.send_after((Vec::new(), || after(copied)), answer("again"), &mut route);
         assert!(!held.is_empty());
-        drop((never, tell));
+        drop((never, notify));
         assert_eq!(text(Some(held.next().await)).as_deref(), Some("refused"));
     }
 }

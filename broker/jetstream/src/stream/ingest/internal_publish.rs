@@ -137,14 +137,14 @@ async fn store(host: &StreamHost, group: GroupId, batch: &Inbound) -> Result<Pub
     ingest.check_sync_site(&replica, replica.assignment().config.sync_site()).map_err(refused)?;
     let admitted = usage::admit_messages(host, &replica.assignment(), [batch]);
     let charge = admitted.map_err(refused)?;
-    let mut chance = Rng::new();
+    let mut rng = Rng::new();
     let composition = replica.read(|machine, _| machine.composition().cloned());
     let now = replica.now(host.clock());
-    let block = block(composition.as_deref(), batch, &item, &mut chance).finish(now);
+    let block = block(composition.as_deref(), batch, &item, &mut rng).finish(now);
     if replica.read(|machine, _| would_drop(machine, block.record(0).subject)) {
         return Err(NotStored::because("no consumer waits for it, and its stream keeps nothing else"));
     }
-    let outcome = ingest.write_own(&replica, &block, &mut host.router().batch(), &mut chance).await;
+    let outcome = ingest.write_own(&replica, &block, &mut host.router().batch(), &mut rng).await;
     drop(charge);
     let replies = outcome
         .map_err(|error| error.map_or_else(|| NotStored::because("the outcome is unknown"), refused))?;
@@ -174,7 +174,7 @@ fn block(
     composition: Option<&Composition>,
     batch: &Inbound,
     item: &InboundItem,
-    chance: &mut Rng,
+    rng: &mut Rng,
 ) -> BlockBuilder {
     let (subject, header, payload) = (batch.subject(item), batch.header(item), batch.payload(item));
     let mut block = BlockBuilder::with_capacity(batch.chunk.len());
@@ -182,7 +182,7 @@ fn block(
         None => block.push(subject, header, payload),
         Some(composition) => {
             let intent = PublishIntent::parse(header).unwrap_or_default();
-            let subject = composition.subject(subject, &mut || chance.draw());
+            let subject = composition.subject(subject, &mut || rng.draw());
             let header = composition.header(header.into(), &intent);
             block.push_flagged(RecordFlags::PUBLISHED, &subject, &header, payload);
         }

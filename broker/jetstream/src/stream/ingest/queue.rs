@@ -229,13 +229,13 @@ impl Queue {
 
     /// A barrier that completes when everything received so far is answered.
     pub(crate) fn barrier(&mut self) -> oneshot::Receiver<()> {
-        let (tell, told) = oneshot::channel();
+        let (notify, passed) = oneshot::channel();
         if self.answered < self.received {
-            self.barriers.push_back((self.received, tell));
+            self.barriers.push_back((self.received, notify));
         } else {
-            let _ = tell.send(());
+            let _ = notify.send(());
         }
-        told
+        passed
     }
 
     /// Counts read chunks as answered. They are answered in arrival order, except those of atomic batches,
@@ -243,9 +243,9 @@ impl Queue {
     pub(crate) fn mark_answered(&mut self, batches: usize) {
         self.answered += batches as u64;
         while self.barriers.front().is_some_and(|(came, _)| *came <= self.answered)
-            && let Some((_, tell)) = self.barriers.pop_front()
+            && let Some((_, notify)) = self.barriers.pop_front()
         {
-            let _ = tell.send(());
+            let _ = notify.send(());
         }
     }
 
@@ -344,14 +344,14 @@ mod tests {
     #[test]
     fn a_barrier_completes_when_earlier_batches_are_answered() {
         let mut queue = queue(2);
-        let mut told = queue.barrier();
+        let mut passed = queue.barrier();
         let (account, batch) = arrived();
         queue.push(&account, batch, Arrival::Client, Origin::Untracked);
 
         queue.mark_answered(1);
-        assert!(told.try_recv().is_err());
+        assert!(passed.try_recv().is_err());
         queue.mark_answered(1);
-        assert_eq!(told.try_recv(), Ok(()));
+        assert_eq!(passed.try_recv(), Ok(()));
         queue.mark_answered(1);
         assert_eq!(queue.barrier().try_recv(), Ok(()), "nothing is left");
     }
@@ -359,7 +359,7 @@ mod tests {
     #[test]
     fn a_barrier_waits_for_requeued_batches() {
         let mut queue = queue(2);
-        let mut told = queue.barrier();
+        let mut passed = queue.barrier();
 
         // Both came back, one of them to be proposed again.
         assert_eq!(queue.take().unwrap().len(), 2);
@@ -368,11 +368,11 @@ mod tests {
         queue.mark_answered(2);
         queue.finish_proposal();
         let mut late = queue.barrier();
-        assert!(told.try_recv().is_err() && late.try_recv().is_err());
+        assert!(passed.try_recv().is_err() && late.try_recv().is_err());
 
         assert_eq!(queue.take().unwrap().len(), 1);
         queue.mark_answered(1);
-        assert_eq!((told.try_recv(), late.try_recv()), (Ok(()), Ok(())));
+        assert_eq!((passed.try_recv(), late.try_recv()), (Ok(()), Ok(())));
     }
 
     #[test]

@@ -335,10 +335,10 @@ impl Ingest {
 
     /// A [`barrier`](Self::barrier) that fails if the stream may have refused copies that came before it, or would now.
     pub(super) fn barrier_for_copies(self: &Arc<Self>) -> impl Future<Output = Verdict> + use<> {
-        let (told, asked_at, ingest) = (self.barrier(), monotonic(), Arc::downgrade(self));
+        let (passed, asked_at, ingest) = (self.barrier(), monotonic(), Arc::downgrade(self));
         async move {
             let ingest =
-                told.await.ok().and_then(|()| ingest.upgrade()).ok_or_else(ApiError::not_available)?;
+                passed.await.ok().and_then(|()| ingest.upgrade()).ok_or_else(ApiError::not_available)?;
             let last_refusal = ingest.republishing.0.lock().last_refusal.clone();
             if let Some((_, error)) = last_refusal.filter(|(at, _)| *at + REFUSAL_MEMORY >= asked_at) {
                 return Err(error);
