@@ -28,6 +28,17 @@ async def consumer_has(node, condition):
     await client.close()
 
 
+async def commit_acks(node):
+    """Consumer info shows acks that are not durable yet. A request to create the consumer waits for them."""
+    client = await node.nats()
+    config = {"durable_name": "trigger:orders:t", "ack_policy": "explicit"}
+    request = {"stream_name": "BUS_orders", "action": "create", "config": config}
+    subject = "$JS.API.CONSUMER.CREATE.BUS_orders.trigger:orders:t"
+    response = await client.request(subject, json.dumps(request).encode(), timeout=10)
+    assert json.loads(response.data)["error"]["err_code"] == 10148
+    await client.close()
+
+
 async def restart(node):
     node.kill()
     node.start()
@@ -69,6 +80,7 @@ async def test_a_pause_survives_a_restart_and_ends_when_the_trigger_changes(node
     await consumer_has(
         node, lambda info, record: record.get("paused_until") and info["ack_floor"]["stream_seq"]
     )
+    await commit_acks(node)
 
     await restart(node)
 
