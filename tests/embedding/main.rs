@@ -3,6 +3,7 @@
 
 mod line;
 mod released_paths;
+mod streams;
 
 use async_nats::jetstream::{self, stream};
 use levee_broker::config::{Config, Disk, Flags};
