@@ -245,6 +245,7 @@ impl PeerInterest {
     }
 
     /// The number of subjects and queue groups.
+    #[expect(clippy::len_without_is_empty, reason = "it is a count, not a collection")]
     pub fn len(&self) -> usize {
         self.known.values().map(HashMap::len).sum()
     }

@@ -297,6 +297,12 @@ pub struct RouteCache {
     guard: Option<Arc<PermissionChecker>>,
 }
 
+impl Default for RouteCache {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl RouteCache {
     /// An empty cache.
     pub fn new() -> Self {

@@ -71,7 +71,7 @@ impl Subscriber {
     /// A NATS client that never reads.
     #[cfg(any(test, feature = "testing"))]
     pub fn for_test(cid: u64, max_pending: usize) -> Arc<Self> {
-        let client = ClientInfo::unnamed(cid, "127.0.0.1:1".parse().unwrap());
+        let client = ClientInfo::unnamed(cid, ([127, 0, 0, 1], 1).into());
         Self::new(client, Arc::new(Outbound::without_socket(max_pending)), Encoding::NatsText)
     }
 

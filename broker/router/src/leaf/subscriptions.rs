@@ -53,6 +53,7 @@ impl LeafSubscriptions {
     }
 
     /// The number of subjects and queue groups.
+    #[expect(clippy::len_without_is_empty, reason = "it is a count, not a collection")]
     pub fn len(&self) -> usize {
         self.link.subscriptions.lock().len()
     }
