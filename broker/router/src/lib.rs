@@ -76,7 +76,7 @@ use crate::peer_queue::Link;
 
 /// Approximate size to which a node's reports on client messages and requests are truncated. Streams and
 /// peers handle them like client publishes, but `max_payload` does not bound them.
-pub const REPORT_BYTES_MAX: usize = if cfg!(test) { 64 << 10 } else { 8 << 20 };
+pub const REPORT_BYTES_MAX: usize = 8 << 20;
 
 /// The node's routing table.
 pub struct Router {

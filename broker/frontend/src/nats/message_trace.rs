@@ -198,7 +198,7 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_trace_of_very_many_subscriptions_is_truncated() {
-        const COUNT: usize = 100;
+        const COUNT: usize = 4000;
         let (server, subject) = (Server::start(), "x".repeat(REPORT_BYTES_MAX / COUNT));
         let mut client = server.client().await;
         client.send("SUB told told\r\n").await;

@@ -116,7 +116,7 @@ impl Client {
 
     pub async fn line(&mut self) -> String {
         loop {
-            if let Some(at) = self.unread.iter().position(|byte| *byte == b'\n') {
+            if let Some(at) = memchr::memchr(b'\n', &self.unread) {
                 return String::from_utf8(self.unread.drain(..=at).collect()).unwrap();
             }
             assert!(self.fill().await, "the connection ended: {:?}", String::from_utf8_lossy(&self.unread));
