@@ -12,7 +12,7 @@ const ORDERS: &[(&str, &[&[&str]])] = &[
     ("broker/cluster/src/", &[&[REST, "site"]]),
     ("broker/jetstream-base/src/", &[JETSTREAM_BASE, &[REST]]),
     ("broker/jetstream/src/", &[JETSTREAM_BASE, JETSTREAM, &[REST]]),
-    ("broker/node/src/", &[&["resolver", "monitor", REST, "offline"]]),
+    ("broker/node/src/", &[&["resolver", "protocols", "monitor", REST, "offline"]]),
 ];
 
 /// `levee-jetstream` names these through its own root.
