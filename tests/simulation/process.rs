@@ -10,8 +10,8 @@ use crate::entropy;
 use crate::plan::{InjectedBug, Plan};
 use crate::run;
 
-/// Timeout for one run. A run takes about a second.
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// Only detects a hang. The longest runs take about ten seconds of CPU time, on cores that other tests share.
+const TIMEOUT: Duration = Duration::from_secs(180);
 const AT_ONCE: usize = 2;
 
 /// The parameters that identify a run.
