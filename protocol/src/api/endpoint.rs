@@ -32,6 +32,7 @@ enum Shape {
     StreamThenConsumerAndRest,
     Account,
     AccountAndStream,
+    AccountThenRest,
 }
 
 /// The body that a request must have.
@@ -196,6 +197,10 @@ endpoints! {
     ScrubStop "LEVEE.SCRUB.STOP" Nothing Local Empty System "levee_scrub_response" "";
     /// The servers' scrubs and the corruption that they know of.
     ScrubStatus "LEVEE.SCRUB.STATUS" Nothing Local Empty System "levee_scrub_response" "";
+    /// The servers' access to the object store, and whether this cluster owns its objects.
+    TierStatus "LEVEE.TIER.STATUS" Nothing Local Empty System "levee_tier_status_response" "";
+    /// Make this cluster the owner of its objects, after a recovery or a copy.
+    TierAdopt "LEVEE.TIER.ADOPT" Nothing Local Json System "levee_tier_status_response" "";
     /// Links, and the replication state of the account's streams.
     SiteStatus "LEVEE.SITE.STATUS" Nothing Meta Json Anyone "levee_site_status_response" "";
     /// Give a standby to every stream that another site creates.
@@ -226,6 +231,20 @@ endpoints! {
     SiteRefresh "LEVEE.SITE.REFRESH" Stream Meta Json Anyone "levee_site_refresh_response" "";
     /// Fill the target of a migration.
     SiteImport "LEVEE.SITE.IMPORT" Stream Stream Special Anyone "levee_site_import_response" "";
+    /// The streams of the account, for a backup.
+    BackupContents "LEVEE.BACKUP.CONTENTS" Nothing Meta Empty Anyone "levee_backup_contents_response" "";
+    /// Read a page of a stream as of one commit.
+    BackupRead "LEVEE.BACKUP.READ" Stream Stream Special Anyone "levee_backup_read_response" "";
+    /// The accounts that have something to back up.
+    BackupAccounts "LEVEE.BACKUP.ACCOUNTS" Nothing Meta Empty System "levee_backup_accounts_response" "";
+    /// Make a request of a backup or restore in another account.
+    BackupAccount "LEVEE.BACKUP.ACCOUNT" AccountThenRest Local Special System "levee_backup_account_response" "";
+    /// Read an account's gateway resources with their secrets.
+    BackupResources "LEVEE.BACKUP.RESOURCES" Account Meta Json System "levee_backup_resources_response" "";
+    /// Restore one of them.
+    BackupPut "LEVEE.BACKUP.PUT" Account Meta Json System "levee_backup_put_response" "";
+    /// Record that a backup begins or is complete.
+    BackupReport "LEVEE.BACKUP.REPORT" Nothing Meta Json System "levee_backup_report_response" "";
 }
 
 impl Endpoint {
@@ -331,7 +350,7 @@ pub struct Request<'a> {
     pub stream: &'a str,
     /// The consumer it names.
     pub consumer: &'a str,
-    /// The remaining tokens: the filter of a consumer to create, or the subject of a direct get.
+    /// The remaining tokens: the filter of a consumer to create, the subject of a direct get, or an enclosed request.
     pub rest: &'a str,
     /// The account it names.
     pub account: &'a str,
@@ -363,6 +382,9 @@ impl Shape {
             }),
             Self::Account => {
                 (!first.is_empty() && after_first.is_empty()).then_some(Request { account: first, ..none })
+            }
+            Self::AccountThenRest => {
+                (!after_first.is_empty()).then_some(Request { account: first, rest: after_first, ..none })
             }
             Self::AccountAndStream => (!second.is_empty() && after_second.is_empty()).then_some(Request {
                 account: first,
@@ -439,7 +461,7 @@ mod tests {
                 Shape::Stream | Shape::StreamThenRest | Shape::StreamThenConsumerAndRest | Shape::Account => {
                     ".S"
                 }
-                Shape::StreamAndConsumer | Shape::AccountAndStream => ".S.C",
+                Shape::StreamAndConsumer | Shape::AccountAndStream | Shape::AccountThenRest => ".S.C",
             };
             let subject = format!("$JS.API.{}{arguments}", endpoint.words());
             assert_eq!(Endpoint::parse(&subject, None).map(|request| request.endpoint), Some(*endpoint));

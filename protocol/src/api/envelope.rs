@@ -27,6 +27,7 @@ use crate::api::stream_request::{
     MoveRequest, NamesRequest, PeerRequest, PurgeRequest, RestoreRequest, ServerPeerRequest, SnapshotRequest,
     StepDownRequest, StreamConfigRequest, StreamInfoRequest,
 };
+use crate::api::tiering::TierAdoptRequest;
 
 /// How unknown request fields are handled.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -206,6 +207,7 @@ plain_bodies!(
     StepDownRequest,
     StreamConfig,
     StreamInfoRequest,
+    TierAdoptRequest,
     UnpinRequest,
 );
 

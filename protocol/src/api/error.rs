@@ -319,6 +319,9 @@ api_errors! {
     60076 409 skip_refused(reason) "{reason}";
     60080 400 scrub_refused(reason) "{reason}";
     60090 409 recovery_refused(reason) "{reason}";
+    60100 409 tier_adoption_refused(reason) "{reason}";
+    60105 503 backup_cut_ended(reason) "the stream must be read again: {reason}" => BACKUP_CUT_ENDED;
+    60106 409 stream_being_restored(backup) "the stream is incomplete until its restore from backup {backup} has finished";
 }
 
 #[cfg(test)]
@@ -328,7 +331,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 251);
+        assert_eq!(ERRORS.len(), 254);
     }
 
     #[test]

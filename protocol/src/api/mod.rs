@@ -26,6 +26,7 @@
 //! | [`advisory`] | events |
 //! | [`site`] | standbys, promotion and rejoin between sites |
 //! | [`consumer_conflict`] | consumers that a promotion can not keep as they are |
+//! | [`backup`] | what `levee backup` reads and restores |
 //! | [`leader_tags`] | a stream's preference for the servers that lead it |
 //! | [`rebalance`] | plans and moves that even out the servers' replicas |
 //! | [`recovery`] | recovery from a lost quorum |
@@ -36,6 +37,7 @@
 pub mod account_info;
 pub mod ack;
 pub mod advisory;
+pub mod backup;
 pub mod call;
 pub mod consumer_check;
 pub mod consumer_config;

@@ -46,6 +46,12 @@ pub struct RecoveryPlan {
     pub resumes: bool,
     /// Whether it also finalizes a rolling upgrade.
     pub finalizes_upgrade: bool,
+    /// What is at risk besides the streams' latest messages, in sentences. The list is cut short when there are many.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub risks: Vec<String>,
+    /// Whether the cluster deletes nothing in its object store afterwards, until `levee tier adopt` is run.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub suspends_tier_deletions: bool,
 }
 
 /// One server of a [`RecoveryPlan`].

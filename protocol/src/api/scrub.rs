@@ -18,6 +18,9 @@ pub struct ScrubRequest {
     /// The stream's account. Required only if several accounts have a stream of that name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub account: String,
+    /// Whether to download and verify the objects of tiered streams. Otherwise only their presence and size are checked.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub tier: bool,
 }
 
 /// The response of all three endpoints.

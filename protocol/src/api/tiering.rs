@@ -141,6 +141,70 @@ pub struct TierInfo {
     pub error: String,
 }
 
+/// The response of `$JS.API.LEVEE.TIER.STATUS` and `.ADOPT`.
+#[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TierStatus {
+    /// The cluster's servers, by name.
+    pub servers: Vec<TierServer>,
+    /// The servers that have used the cluster's objects and are not connected to it, by the responding server's last check.
+    pub others: Vec<OtherTierUser>,
+}
+
+/// One server of a [`TierStatus`].
+#[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TierServer {
+    /// The server name.
+    pub name: String,
+    /// Its `levee.tiering.url`. Empty if it has none.
+    pub url: String,
+    /// The number of adoptions that it knows to be its cluster's.
+    pub epoch: u64,
+    /// What it may do in the object store.
+    pub access: TierAccess,
+    /// Why it is not the owner, or what else is wrong.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub problem: String,
+}
+
+/// What a server may do with its cluster's objects.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TierAccess {
+    /// It has not reached the object store, or did not respond.
+    #[default]
+    Unknown,
+    /// It has no `levee.tiering`.
+    NotConfigured,
+    /// It uploads and deletes.
+    Owner,
+    /// A recovered or copied cluster refers to the same objects. It uploads, and deletes nothing.
+    Shared,
+    /// Another cluster has adopted the objects. It neither uploads nor deletes.
+    Superseded,
+    /// Its URL does not lead to the store that it used before. It neither uploads nor deletes.
+    WrongStore,
+}
+
+/// A server whose claim is in the object store, and which is not connected to the cluster.
+#[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OtherTierUser {
+    /// Its server name, or its id if the name is unknown.
+    pub name: String,
+    /// The time since it last renewed its claim, by the object store's clock.
+    pub idle: Nanos,
+}
+
+/// The request of `$JS.API.LEVEE.TIER.ADOPT`.
+#[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct TierAdoptRequest {
+    /// Adopt the objects even if a server outside the cluster has used them in the last minutes.
+    pub force: bool,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -307,6 +307,7 @@ impl MetaCommand {
             Self::SetProtectRule { .. } => 34,
             Self::Recover { .. } => 40,
             Self::ChangeResource(_) => 41,
+            Self::ReplaceNode { .. } => 42,
         }
     }
 }

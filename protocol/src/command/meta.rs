@@ -185,6 +185,18 @@ pub enum MetaCommand {
     },
     /// Writes or deletes a resource. Feature level 2.
     ChangeResource(ResourceChange),
+    /// Permanently removes a node that has lost its store, and gives its name and its replicas to a new node. Changes nothing
+    /// if a stream's messages depend on the lost node. Feature level 3.
+    ReplaceNode {
+        /// The leader's time.
+        now: Timestamp,
+        /// The node that has the name now.
+        lost: NodeId,
+        /// The new node.
+        node: NodeRegistration,
+        /// Nodes that the leader considered alive.
+        alive: Vec<NodeId>,
+    },
 }
 
 /// A change of a document that a frontend keeps in the meta state.

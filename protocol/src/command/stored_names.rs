@@ -48,6 +48,7 @@ fn meta_commands_keep_their_names() {
     for (variant, fields) in [
         ("RegisterNode", format!(r#""node": {NODE}"#)),
         ("RemoveNode", r#""node": 3, "alive": [1, 2]"#.to_owned()),
+        ("ReplaceNode", format!(r#""lost": 3, "node": {NODE}, "alive": [1, 2]"#)),
         ("CreateStream", format!(r#"{stream}, "restoring": true"#)),
         ("UpdateStream", format!(r#"{stream}, "leader": 1"#)),
         ("DeleteStream", named.to_owned()),

@@ -12,6 +12,7 @@ use crate::api::site::{
     StatusRequest,
 };
 use crate::api::skip::{SkipRequest, SkipResponse};
+use crate::api::tiering::{TierAdoptRequest, TierStatus};
 use crate::api::upgrade::{UpgradeFinalized, UpgradeStatus};
 
 /// The servers' versions and the cluster's feature level.
@@ -66,6 +67,18 @@ pub fn recover_start(request: &RecoveryRequest) -> Call<RecoveryStatus> {
 #[must_use]
 pub fn recover_status() -> Call<RecoveryStatus> {
     typed(Endpoint::RecoverStatus, &[], Vec::new())
+}
+
+/// The servers' access to the object store.
+#[must_use]
+pub fn tier_status() -> Call<TierStatus> {
+    typed(Endpoint::TierStatus, &[], Vec::new())
+}
+
+/// Makes the cluster the only owner of its tiered objects.
+#[must_use]
+pub fn tier_adopt(request: &TierAdoptRequest) -> Call<TierStatus> {
+    typed(Endpoint::TierAdopt, &[], json(request))
 }
 
 /// Starts a scrub.

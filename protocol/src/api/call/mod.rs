@@ -12,6 +12,7 @@
 //!
 //! The functions that build calls are not generic, so each document's decoder is compiled once, in this crate.
 
+mod backup;
 mod decode;
 mod jetstream;
 mod levee;
@@ -24,6 +25,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+pub use self::backup::*;
 pub use self::decode::{PubAckResponse, ResponseError, check};
 pub use self::jetstream::*;
 pub use self::levee::*;

@@ -1,0 +1,51 @@
+//! The calls of `levee backup`.
+
+use prost::Message as _;
+
+use super::{Call, Target, command, json, typed};
+use crate::api::backup::{
+    Accounts, Contents, Put, PutRequest, ReadRequest, Report, Resources, ResourcesRequest,
+};
+use crate::api::endpoint::Endpoint;
+
+/// The prefix under which the system account makes the requests of a backup or restore in another account.
+#[must_use]
+pub fn backup_prefix(prefix: &str, account: &str) -> String {
+    Endpoint::BackupAccount.target(&[account]).subject_under(prefix)
+}
+
+/// What the account has to back up.
+#[must_use]
+pub fn backup_contents() -> Call<Contents> {
+    typed(Endpoint::BackupContents, &[], Vec::new())
+}
+
+/// The target and the body of a request for a [`Page`](crate::api::backup::Page), which is not JSON.
+#[must_use]
+pub fn backup_read(stream: &str, request: &ReadRequest) -> (Target, Vec<u8>) {
+    (Endpoint::BackupRead.target(&[stream]), request.encode_to_vec())
+}
+
+/// The accounts that have something to back up.
+#[must_use]
+pub fn backup_accounts() -> Call<Accounts> {
+    typed(Endpoint::BackupAccounts, &[], Vec::new())
+}
+
+/// A page of an account's gateway resources, with their secrets.
+#[must_use]
+pub fn backup_resources(account: &str, request: &ResourcesRequest) -> Call<Resources> {
+    typed(Endpoint::BackupResources, &[account], json(request))
+}
+
+/// Restores one gateway resource.
+#[must_use]
+pub fn backup_put(account: &str, request: &PutRequest) -> Call<Put> {
+    typed(Endpoint::BackupPut, &[account], json(request))
+}
+
+/// Records that a backup of all accounts begins or is complete.
+#[must_use]
+pub fn backup_report(request: &Report) -> Call<()> {
+    command(Endpoint::BackupReport.target(&[]), json(request))
+}
