@@ -16,6 +16,9 @@ pub use self::seaweedfs::{ACCESS_KEY_ID, SECRET_ACCESS_KEY};
 use crate::place::Dir;
 use crate::{skip, tools};
 
+/// The servers' `grace_period`: the shortest, so that tests see objects deleted.
+pub const GRACE_PERIOD: &str = "500ms";
+
 /// One test's object store.
 #[derive(Debug)]
 pub struct ObjectStore(Kind);
@@ -55,6 +58,12 @@ impl ObjectStore {
     /// The contents of the `levee.tiering` block that uses this store.
     #[must_use]
     pub fn settings(&self) -> String {
+        format!("grace_period: \"{GRACE_PERIOD}\", {}", self.location())
+    }
+
+    /// The part of [`Self::settings`] that released servers know.
+    #[must_use]
+    pub fn location(&self) -> String {
         match &self.0 {
             Kind::S3 { prefix, proxy, .. } => format!(
                 "url: \"s3://{}/{prefix}\", endpoint: \"http://{}\", access_key_id: {ACCESS_KEY_ID}, \
@@ -63,6 +72,20 @@ impl ObjectStore {
                 proxy.address()
             ),
             Kind::Directory(dir) => format!("url: \"file://{}\"", mounted(dir).display()),
+        }
+    }
+
+    /// The environment in which `levee backup` uses this store.
+    #[must_use]
+    pub fn backup_variables(&self) -> Vec<(&'static str, String)> {
+        match &self.0 {
+            Kind::S3 { prefix, proxy, .. } => vec![
+                ("LEVEE_BACKUP_URL", format!("s3://{}/{prefix}", seaweedfs::BUCKET)),
+                ("AWS_ENDPOINT_URL", format!("http://{}", proxy.address())),
+                ("AWS_ACCESS_KEY_ID", ACCESS_KEY_ID.to_owned()),
+                ("AWS_SECRET_ACCESS_KEY", SECRET_ACCESS_KEY.to_owned()),
+            ],
+            Kind::Directory(dir) => vec![("LEVEE_BACKUP_URL", mounted(dir).display().to_string())],
         }
     }
 
@@ -105,15 +128,17 @@ impl ObjectStore {
         Ok(())
     }
 
-    /// The names and sizes of the objects. Like the methods below, this also works while the store is stopped.
+    /// The names and sizes of the objects, without the servers' claims. Like the methods below, this also works while the store is stopped.
     ///
     /// # Errors
     /// When they can not be listed.
     pub fn objects(&self) -> Result<BTreeMap<String, u64>> {
-        match &self.0 {
-            Kind::S3 { server, prefix, .. } => server.list(prefix),
-            Kind::Directory(dir) => Ok(files_below(&root(dir))),
-        }
+        let mut objects = match &self.0 {
+            Kind::S3 { server, prefix, .. } => server.list(prefix)?,
+            Kind::Directory(dir) => files_below(&root(dir)),
+        };
+        objects.retain(|name, _| !name.contains("/claims/"));
+        Ok(objects)
     }
 
     /// The bytes of an object.

@@ -1,18 +1,21 @@
 //! Requests to the store through `object_store`, with its errors reduced to ours.
 
 mod directory;
+pub(crate) mod files;
 mod s3;
+mod transport;
 
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use futures::TryStreamExt;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
 
+use crate::progress::slowest;
 use crate::{Error, InvalidSettings, Location, Object, Settings};
 
 /// An object in a listing.
@@ -70,6 +73,33 @@ impl Backend {
             ),
             Ok(_) | Err(_) => unavailable(error),
         })
+    }
+
+    /// Reads a whole object. One of more than `bytes_max` is corrupt.
+    pub(crate) async fn get(&self, name: &str, bytes_max: u64) -> Result<Bytes, Error> {
+        let failed =
+            |error| if is_missing(&error) { Error::Missing(name.to_owned()) } else { unavailable(error) };
+        let found = self.store().await?.get(&Path::from(name)).await.map_err(failed)?;
+        if found.meta.size > bytes_max {
+            return Err(Error::corrupt(name, format_args!("it has more than {bytes_max} bytes")));
+        }
+        found.bytes().await.map_err(failed)
+    }
+
+    /// How long a transfer of this size may show no progress. A file system's calls show none.
+    pub(crate) fn unseen(&self, bytes: u64) -> Duration {
+        match self {
+            Self::S3(_) => Duration::ZERO,
+            Self::Directory(_) => slowest(bytes),
+        }
+    }
+
+    /// How long a listing may show no progress.
+    pub(crate) const fn list_silence_max(&self) -> Duration {
+        match self {
+            Self::S3(_) => Duration::from_secs(60),
+            Self::Directory(_) => Duration::from_secs(600),
+        }
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {

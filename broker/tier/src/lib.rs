@@ -5,7 +5,8 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `tier.rs` | the entry point, with its own threads, concurrency limits and timeouts |
+//! | `tier.rs` | the entry point, with its own threads |
+//! | `window.rs`, `progress.rs` | concurrency that adapts to the link, and timeouts on lack of progress |
 //! | `format.rs` | sealed frames of record blocks |
 //! | `cache.rs`, `read_ahead.rs` | frames in memory, shared fetches, and the detection of sequential readers |
 //! | `backend.rs`, `backend/` | requests to S3 or to a directory |
@@ -18,11 +19,14 @@ mod cache;
 mod error;
 mod format;
 mod metrics;
+mod progress;
 mod read_ahead;
 mod settings;
 mod tier;
+mod window;
 
 pub use backend::Listed;
+pub use backend::files::Files;
 pub use cache::{Fetch, Hit};
 pub use error::{Error, InvalidSettings};
 pub use format::{Frame, Object, ObjectBuilder, ObjectLayout};

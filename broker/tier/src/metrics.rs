@@ -13,6 +13,8 @@ pub(crate) enum Operation {
     Get,
     Delete,
     List,
+    /// Any request for a marker.
+    Check,
 }
 
 impl Operation {
@@ -22,14 +24,15 @@ impl Operation {
             Self::Get => "get",
             Self::Delete => "delete",
             Self::List => "list",
+            Self::Check => "check",
         }
     }
 }
 
 /// Starts the counters at zero, so that `increase()` sees the first error.
 pub(crate) fn register() {
-    for operation in
-        [Operation::Put, Operation::Get, Operation::Delete, Operation::List].map(Operation::label)
+    for operation in [Operation::Put, Operation::Get, Operation::Delete, Operation::List, Operation::Check]
+        .map(Operation::label)
     {
         counter!("levee_tier_requests_total", "operation" => operation).increment(0);
         counter!("levee_tier_request_errors_total", "operation" => operation, "kind" => "unavailable")

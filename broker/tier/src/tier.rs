@@ -3,6 +3,8 @@
 //! Requests run on a small runtime of their own. Encryption, TLS, request signing and a hung mount therefore never occupy a
 //! thread that serves clients, and synchronous code can start a fetch.
 
+mod markers;
+
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,28 +14,29 @@ use futures::{StreamExt, TryStreamExt};
 use levee_protocol::record::{Block, BlockBuilder};
 use levee_protocol::time::Timestamp;
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use crate::backend::Backend;
 use crate::cache::{Cache, Slot};
 use crate::format::{Blocks, random};
 use crate::metrics::{self, Operation};
+use crate::progress::unless_stalled;
+use crate::window::{Permit, Window};
 use crate::{
     Error, Fetch, Hit, InvalidSettings, Listed, Location, Object, ObjectBuilder, ObjectLayout, Settings,
 };
 
 const WORKERS_MAX: usize = 4;
-/// Concurrent reads. Further ones wait, and the wait counts towards their timeout.
+/// The most concurrent reads and uploads, on a fast link. Further ones wait, and further read-ahead is dropped.
 const READS_MAX: usize = 64;
-/// How many of those may be read-ahead. Further read-ahead is dropped.
-const READS_AHEAD_MAX: usize = 32;
-/// Concurrent uploads, deletions and listings. Further ones wait.
-const WRITES_MAX: usize = 8;
-/// A request may take this long, plus the time for its bytes at the slowest rate.
-const TIMEOUT: Duration = Duration::from_secs(10);
-const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
-const LIST_TIMEOUT: Duration = Duration::from_secs(600);
+const UPLOADS_MAX: usize = 8;
+/// Concurrent deletions and listings. Further ones wait.
+const UPKEEP_MAX: usize = 8;
+/// A request fails after this long without progress.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// A read gives up its place in the queue after this long. Readers that still want the frame ask again.
+const READ_QUEUE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Readers get the error of a failed fetch for this long, so that they do not flood a store that is recovering.
 const FAILURE_LIFETIME: Duration = Duration::from_millis(500);
 
@@ -44,15 +47,16 @@ pub struct Tier {
     handle: Handle,
     /// `None` only while it is dropped.
     runtime: Option<Runtime>,
-    reads_ahead: Arc<Semaphore>,
     hits: Counter,
 }
 
 struct Shared {
     backend: Backend,
     cache: Cache,
-    reads: Semaphore,
-    writes: Semaphore,
+    reads: Arc<Window>,
+    uploads: Arc<Window>,
+    upkeep: Semaphore,
+    failed: Notify,
 }
 
 impl Tier {
@@ -61,12 +65,14 @@ impl Tier {
         let shared = Arc::new(Shared {
             backend: Backend::new(settings)?,
             cache: Cache::new(settings.cache_bytes),
-            reads: Semaphore::new(READS_MAX),
-            writes: Semaphore::new(WRITES_MAX),
+            reads: Window::new(8, 2..=READS_MAX),
+            uploads: Window::new(1, 1..=UPLOADS_MAX),
+            upkeep: Semaphore::new(UPKEEP_MAX),
+            failed: Notify::new(),
         });
         let runtime = Builder::new_multi_thread()
             .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX))
-            .max_blocking_threads(READS_MAX + WRITES_MAX)
+            .max_blocking_threads(READS_MAX + UPLOADS_MAX + UPKEEP_MAX)
             .thread_name("levee-tier")
             .enable_all()
             .build()
@@ -77,7 +83,6 @@ impl Tier {
             location: settings.location.clone(),
             handle: runtime.handle().clone(),
             runtime: Some(runtime),
-            reads_ahead: Arc::new(Semaphore::new(READS_AHEAD_MAX)),
             hits: counter!("levee_tier_cache_hits_total"),
         })
     }
@@ -93,18 +98,19 @@ impl Tier {
     pub async fn put(&self, name: &str, object: ObjectBuilder) -> Result<ObjectLayout, Error> {
         let (shared, name) = (Arc::clone(&self.shared), name.to_owned());
         self.run(async move {
-            let _permit = shared.writes.acquire().await;
-            let limit = timeout(object.bytes());
-            request(Operation::Put, limit, async {
-                let sealed = tokio::task::spawn_blocking(|| object.seal()).await;
-                let (layout, parts) = sealed.map_err(|error| Error::Unavailable(error.to_string()))?;
-                shared.backend.put(&name, parts).await?;
-                metrics::uploaded(layout.bytes());
-                Ok(layout)
-            })
-            .await
+            let sealed = tokio::task::spawn_blocking(|| object.seal()).await;
+            let (layout, parts) = sealed.map_err(|error| Error::Unavailable(error.to_string()))?;
+            let permit = shared.uploads.acquire().await;
+            shared.transfer(Operation::Put, permit, layout.bytes(), shared.backend.put(&name, parts)).await?;
+            metrics::uploaded(layout.bytes());
+            Ok(layout)
         })
         .await
+    }
+
+    /// Waits until a request finds the store unavailable. For a single caller. Cancel safe.
+    pub async fn request_failed(&self) {
+        self.shared.failed.notified().await;
     }
 
     /// Deletes an object and its cached frames. A missing object is no error.
@@ -112,8 +118,8 @@ impl Tier {
         let (shared, name) = (Arc::clone(&self.shared), name.to_owned());
         self.run(async move {
             shared.cache.remove_object(&name);
-            let _permit = shared.writes.acquire().await;
-            request(Operation::Delete, TIMEOUT, shared.backend.delete(&name)).await
+            let _permit = shared.upkeep.acquire().await;
+            shared.request(Operation::Delete, SILENCE_MAX, shared.backend.delete(&name)).await
         })
         .await
     }
@@ -121,15 +127,21 @@ impl Tier {
     /// Deletes objects, several at a time. Stops at the first error.
     pub async fn delete_all(&self, names: impl IntoIterator<Item = String>) -> Result<(), Error> {
         let names = futures::stream::iter(Vec::from_iter(names)).map(Ok);
-        names.try_for_each_concurrent(WRITES_MAX / 2, |name| async move { self.delete(&name).await }).await
+        names.try_for_each_concurrent(UPKEEP_MAX / 2, |name| async move { self.delete(&name).await }).await
     }
 
     /// Lists the last path segments of the directories right below one.
     pub async fn list_directories(&self, prefix: &str) -> Result<Vec<String>, Error> {
         let (shared, prefix) = (Arc::clone(&self.shared), prefix.to_owned());
         self.run(async move {
-            let _permit = shared.writes.acquire().await;
-            request(Operation::List, LIST_TIMEOUT, shared.backend.list_directories(&prefix)).await
+            let _permit = shared.upkeep.acquire().await;
+            shared
+                .request(
+                    Operation::List,
+                    shared.backend.list_silence_max(),
+                    shared.backend.list_directories(&prefix),
+                )
+                .await
         })
         .await
     }
@@ -138,8 +150,10 @@ impl Tier {
     pub async fn list(&self, prefix: &str) -> Result<Vec<Listed>, Error> {
         let (shared, prefix) = (Arc::clone(&self.shared), prefix.to_owned());
         self.run(async move {
-            let _permit = shared.writes.acquire().await;
-            request(Operation::List, LIST_TIMEOUT, shared.backend.list(&prefix)).await
+            let _permit = shared.upkeep.acquire().await;
+            shared
+                .request(Operation::List, shared.backend.list_silence_max(), shared.backend.list(&prefix))
+                .await
         })
         .await
     }
@@ -191,7 +205,7 @@ impl Tier {
         for (object, frame) in
             crate::read_ahead::window(&self.shared.cache, previous, (object, frame), following)
         {
-            let Ok(permit) = Arc::clone(&self.reads_ahead).try_acquire_owned() else { return };
+            let Some(permit) = self.shared.reads.try_acquire_spare() else { return };
             if let (slot, true) = self.shared.cache.slot(&object, frame) {
                 self.fill(slot, object, frame, Some(permit));
             }
@@ -204,11 +218,17 @@ impl Tier {
         self.run(async move {
             let mut blocks = Vec::new();
             for frame in 0..object.frame_count() {
-                blocks.extend(shared.read(&object, frame).await?);
+                blocks.extend(shared.read(&object, frame, None).await?);
             }
             Ok(blocks)
         })
         .await
+    }
+
+    /// Reads the blocks of the frame that holds the first block with at least this id, past the cache.
+    pub async fn read_frame(&self, object: &Object, id: u64) -> Result<Vec<(u64, Block)>, Error> {
+        let (shared, object) = (Arc::clone(&self.shared), object.clone());
+        self.run(async move { shared.read(&object, object.frame_of(id)?, None).await }).await
     }
 
     /// See [`Settings::probe`].
@@ -229,11 +249,10 @@ impl Tier {
         deleted.map_err(|error| ("delete", error))
     }
 
-    fn fill(&self, slot: Arc<Slot>, object: Object, frame: usize, permit: Option<OwnedSemaphorePermit>) {
+    fn fill(&self, slot: Arc<Slot>, object: Object, frame: usize, permit: Option<Permit>) {
         let shared = Arc::clone(&self.shared);
         self.handle.spawn(async move {
-            let fetched = shared.read(&object, frame).await;
-            drop(permit);
+            let fetched = shared.read(&object, frame, permit).await;
             let has_failed = fetched.is_err();
             // Only this task sets it.
             let _ = slot.fetched.set(fetched);
@@ -262,33 +281,51 @@ impl Drop for Tier {
 }
 
 impl Shared {
-    async fn read(&self, object: &Object, frame: usize) -> Result<Blocks, Error> {
+    async fn read(&self, object: &Object, frame: usize, permit: Option<Permit>) -> Result<Blocks, Error> {
+        let permit = match permit {
+            Some(permit) => permit,
+            None => tokio::time::timeout(READ_QUEUE_TIMEOUT, self.reads.acquire())
+                .await
+                .map_err(|_| Error::Unavailable("too many reads are waiting for it".to_owned()))?,
+        };
         let range = object.range(frame);
-        request(Operation::Get, timeout(range.end - range.start), async {
-            let _permit = self.reads.acquire().await;
+        self.transfer(Operation::Get, permit, range.end - range.start, async {
             let bytes = self.backend.read(object, range.clone()).await?;
             metrics::downloaded(bytes.len() as u64);
             object.open(frame, bytes)
         })
         .await
     }
-}
 
-/// Runs a request with a time limit, and counts it.
-async fn request<T>(
-    operation: Operation,
-    limit: Duration,
-    work: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
-    let started = Instant::now();
-    let timed_out = |_| Error::Unavailable(format!("no response within {} s", limit.as_secs()));
-    let result = tokio::time::timeout(limit, work).await.map_err(timed_out).flatten();
-    metrics::request_ended(operation, started.elapsed(), result.as_ref().err());
-    result
-}
+    /// Runs an upload or a download, and adapts its window to the time that it took.
+    async fn transfer<T>(
+        &self,
+        operation: Operation,
+        permit: Permit,
+        bytes: u64,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let started = Instant::now();
+        let result = self.request(operation, SILENCE_MAX + self.backend.unseen(bytes), work).await;
+        permit.finish(bytes, started.elapsed(), result.is_ok());
+        result
+    }
 
-fn timeout(bytes: u64) -> Duration {
-    TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
+    /// Runs a request until it ends or stalls, and counts it.
+    async fn request<T>(
+        &self,
+        operation: Operation,
+        silence_max: Duration,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let started = Instant::now();
+        let result = unless_stalled(silence_max, work).await;
+        metrics::request_ended(operation, started.elapsed(), result.as_ref().err());
+        if matches!(result, Err(Error::Unavailable(_))) {
+            self.failed.notify_one();
+        }
+        result
+    }
 }
 
 #[cfg(test)]

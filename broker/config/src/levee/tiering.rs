@@ -1,10 +1,15 @@
 //! The `levee.tiering` block: the object store of tiered streams.
 
+use std::time::Duration;
+
 use levee_tier::{AccessKey, Credentials, Location, Settings};
 
+use super::Levee;
 use crate::Config;
 use crate::grammar::{Entry, Problem};
-use crate::options::{Read, all_or_problems, block_of, boolean, credential, each, other, storage_size, text};
+use crate::options::{
+    Read, all_or_problems, block_of, boolean, credential, duration, each, other, storage_size, text,
+};
 
 /// A smaller cache would have no room for read-ahead.
 const CACHE_BYTES_MIN: u64 = 16_000_000;
@@ -22,7 +27,7 @@ struct Draft {
     cache_bytes: Option<u64>,
 }
 
-pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Settings, Vec<Problem>> {
+pub(super) fn read(config: &mut Config, entry: &Entry, levee: &mut Levee) -> Result<(), Vec<Problem>> {
     let mut draft = Draft::default();
     all_or_problems(each(block_of(entry, "levee.tiering")?, |entry, key| {
         let done = match key {
@@ -35,11 +40,14 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<Settings, Vec<P
             "instance_credentials" => boolean(entry).map(|on| draft.instance_credentials = on),
             "ca_file" => text(entry).map(|path| draft.ca_file = Some(path)),
             "cache_size" => cache_bytes(entry).map(|bytes| draft.cache_bytes = Some(bytes)),
+            "grace_period" => grace_period(config, entry).map(|period| levee.tier_grace_period = period),
             _ => other(config, entry, key, &[], &[], "levee.tiering."),
         };
         done.map_err(|problem| vec![problem])
     }))?;
-    draft.finish().map_err(|reason| vec![entry.problem(format!("levee.tiering {reason}"))])
+    let settings = draft.finish().map_err(|reason| vec![entry.problem(format!("levee.tiering {reason}"))])?;
+    levee.tiering = Some(settings);
+    Ok(())
 }
 
 impl Draft {
@@ -84,4 +92,13 @@ fn endpoint(entry: &Entry) -> Read<String> {
 fn cache_bytes(entry: &Entry) -> Read<u64> {
     let bytes = storage_size(entry)?.filter(|bytes| *bytes >= CACHE_BYTES_MIN);
     bytes.ok_or_else(|| entry.problem("levee.tiering.cache_size must be at least 16MB"))
+}
+
+/// Below the minimum, a server could delete an object before the server with a copy of its store has checked once.
+fn grace_period(config: &mut Config, entry: &Entry) -> Read<Duration> {
+    let period = duration(&mut config.warnings, entry, "grace_period")?;
+    if !(Duration::from_millis(500)..=Duration::from_secs(30 * 24 * 3600)).contains(&period) {
+        return Err(entry.problem("levee.tiering.grace_period must be between 500ms and 720h"));
+    }
+    Ok(period)
 }

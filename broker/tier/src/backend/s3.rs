@@ -8,6 +8,7 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, Certificate, ClientOptions, ObjectStore, RetryConfig};
 
+use super::transport::Connector;
 use crate::settings::parse_endpoint;
 use crate::{AccessKey, Credentials, InvalidSettings, Settings};
 
@@ -30,8 +31,6 @@ pub(super) fn client(
     settings: &Settings,
     environment: Environment<'_>,
 ) -> Result<Arc<dyn ObjectStore>, InvalidSettings> {
-    // reqwest uses the process's provider. An error says that there is one already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let store = builder(settings, environment)?.with_bucket_name(bucket).build();
     let store = store.map_err(|error| InvalidSettings(error.to_string()))?;
     Ok(Arc::new(PrefixStore::new(store, prefix)))
@@ -47,6 +46,11 @@ fn builder(settings: &Settings, environment: Environment<'_>) -> Result<AmazonS3
     // Not every compatible store has bulk deletes.
     let mut builder = AmazonS3Builder::new().with_retry(retry).with_disable_bulk_delete(true);
     let mut options = ClientOptions::new().with_timeout_disabled().with_connect_timeout(CONNECT_TIMEOUT);
+    let mut uploads = reqwest::Client::builder()
+        .user_agent("levee")
+        .connect_timeout(CONNECT_TIMEOUT)
+        .http1_only()
+        .https_only(true);
 
     if let Some(region) = setting(&settings.region, ["AWS_REGION", "AWS_DEFAULT_REGION"]) {
         check_token("region", &region)?;
@@ -58,12 +62,22 @@ fn builder(settings: &Settings, environment: Environment<'_>) -> Result<AmazonS3
         // Loading the system's authorities fails on a system that has none.
         let uses_no_tls = is_plain && settings.credentials != Credentials::Instance;
         options = options.with_allow_http(is_plain).with_no_system_certificates(uses_no_tls);
+        if is_plain {
+            uploads = uploads.https_only(false).tls_certs_only([]);
+        }
         builder = builder.with_endpoint(endpoint);
     }
     if let Some(path) = settings.ca_file.clone().or_else(|| variable("AWS_CA_BUNDLE").map(PathBuf::from)) {
-        options = authorities(&path)?.into_iter().fold(options, ClientOptions::with_root_certificate);
+        let found = authorities(&path, Certificate::from_pem_bundle)?;
+        options = found.into_iter().fold(options, ClientOptions::with_root_certificate);
+        uploads = uploads.tls_certs_merge(authorities(&path, reqwest::Certificate::from_pem_bundle)?);
     }
-    builder = builder.with_client_options(options);
+    // reqwest uses the process's provider. An error says that there is one already.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let uploads = uploads
+        .build()
+        .map_err(|error| InvalidSettings(format!("can not create an HTTP client: {error}")))?;
+    builder = builder.with_client_options(options).with_http_connector(Connector(uploads));
 
     let key = match &settings.credentials {
         Credentials::Key(key) => key.clone(),
@@ -101,11 +115,14 @@ fn check_token(what: &str, value: &str) -> Result<(), InvalidSettings> {
     Err(InvalidSettings(format!("the {what} has a space, a line break or a character outside ASCII")))
 }
 
-fn authorities(path: &std::path::Path) -> Result<Vec<Certificate>, InvalidSettings> {
+fn authorities<T, E: std::fmt::Display>(
+    path: &std::path::Path,
+    parse: fn(&[u8]) -> Result<Vec<T>, E>,
+) -> Result<Vec<T>, InvalidSettings> {
     let invalid =
         |reason: &dyn std::fmt::Display| InvalidSettings(format!("CA file {}: {reason}", path.display()));
     let pem = std::fs::read(path).map_err(|error| invalid(&error))?;
-    let found = Certificate::from_pem_bundle(&pem).map_err(|error| invalid(&error))?;
+    let found = parse(&pem).map_err(|error| invalid(&error))?;
     if found.is_empty() { Err(invalid(&"it has no certificate")) } else { Ok(found) }
 }
 

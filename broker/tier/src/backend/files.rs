@@ -1,0 +1,45 @@
+//! Whole objects under names that the caller chooses, for backups.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::{Backend, Listed};
+use crate::progress::unless_stalled;
+use crate::{Error, InvalidSettings, Settings};
+
+/// A request fails after this long without progress.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// A read from a directory gets the time for at most this many bytes, however many it may return.
+const UNSEEN_BYTES_MAX: u64 = 16 << 20;
+
+/// A bucket or directory, without the tier's object format, cache and threads. Requests run on the caller's runtime.
+pub struct Files(Backend);
+
+impl Files {
+    /// Checks the settings. It sends no request.
+    pub fn open(settings: &Settings) -> Result<Self, InvalidSettings> {
+        Backend::new(settings).map(Self)
+    }
+
+    /// Stores an object durably, in place of any other of its name. A reader sees one of them whole.
+    pub async fn put(&self, name: &str, bytes: Bytes) -> Result<(), Error> {
+        unless_stalled(SILENCE_MAX + self.0.unseen(bytes.len() as u64), self.0.put(name, vec![bytes])).await
+    }
+
+    /// Reads an object. One of more than `bytes_max` is corrupt.
+    pub async fn get(&self, name: &str, bytes_max: u64) -> Result<Bytes, Error> {
+        let unseen = self.0.unseen(bytes_max.min(UNSEEN_BYTES_MAX));
+        unless_stalled(SILENCE_MAX + unseen, self.0.get(name, bytes_max)).await
+    }
+
+    /// Deletes an object. A missing one is no error.
+    pub async fn delete(&self, name: &str) -> Result<(), Error> {
+        unless_stalled(SILENCE_MAX, self.0.delete(name)).await
+    }
+
+    /// Lists the objects below a directory, at any depth and in no order.
+    pub async fn list(&self, prefix: &str) -> Result<Vec<Listed>, Error> {
+        unless_stalled(self.0.list_silence_max(), self.0.list(prefix)).await
+    }
+}
