@@ -37,6 +37,14 @@ impl Tiered {
         Ok(Self { cluster, store, client })
     }
 
+    /// Starts a server that is down, and connects to it.
+    pub(crate) async fn restart(&mut self, node: usize) -> Result<()> {
+        self.cluster.start(node)?;
+        self.cluster.ready().await?;
+        self.client = self.cluster.client(node).await?;
+        Ok(())
+    }
+
     /// Creates a stream on all nodes, and fills it.
     pub(crate) async fn filled<'a>(&'a self, name: &'a str) -> Result<Stream<'a>> {
         let stream = self.stream(name);
@@ -98,6 +106,23 @@ impl Stream<'_> {
         self.turn_on_tiering().await?;
         self.publish(FIRST_PART + 1..=COUNT).await?;
         self.uploaded().await
+    }
+
+    /// Creates the stream with one replica and 50 messages, of which most are in one object.
+    pub(crate) async fn fill_briefly(self) -> Result<()> {
+        self.create(1).await?;
+        self.publish(1..=50).await?;
+        self.turn_on_tiering().await
+    }
+
+    /// Waits until the tier's error in stream info has this text.
+    pub(crate) async fn reports(self, text: &str) -> Result<()> {
+        wait_until(&format!("{} reports '{text}'", self.name), PATIENCE, async || {
+            let tier = self.tier().await?;
+            ensure!(tier["error"].as_str().is_some_and(|error| error.contains(text)), "{tier}");
+            Ok(Some(()))
+        })
+        .await
     }
 
     pub(crate) async fn turn_on_tiering(self) -> Result<()> {

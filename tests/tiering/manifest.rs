@@ -57,3 +57,8 @@ pub(crate) async fn levee(cluster: &Cluster, arguments: &[&str]) -> Result<(i32,
     let text = String::from_utf8([output.stdout, output.stderr].concat())?;
     Ok((output.status.code().context("it was killed")?, text))
 }
+
+/// Like [`levee`], for a command that connects to a server.
+pub(crate) async fn run(cluster: &Cluster, node: usize, arguments: &[&str]) -> Result<(i32, String)> {
+    levee(cluster, &[arguments, &["--no-context", "-s", &cluster.node(node).url()]].concat()).await
+}

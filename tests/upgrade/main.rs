@@ -6,6 +6,7 @@ mod gateway;
 mod load;
 mod release;
 mod sites;
+mod tiering;
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::{api_ok, lead, read_all, read_replica, replicas_current};

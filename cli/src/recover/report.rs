@@ -31,6 +31,15 @@ pub(super) fn plan(plan: &RecoveryPlan) -> String {
             text,
             "The meta group continues from {source}: changes to streams that {source} has not received are lost."
         );
+        text.push_str("So are such changes to buses, triggers and the event gateway's other resources.\n");
+    }
+    for risk in &plan.risks {
+        let _ = writeln!(text, "{}", printable(risk));
+    }
+    if plan.suspends_tier_deletions {
+        text.push_str(
+            "The cluster will delete nothing in its object store until `levee tier adopt` is run.\n",
+        );
     }
     if plan.servers.iter().any(|server| !server.survives) {
         text.push_str("Lost servers can never return. If one can still be started, start it instead.\n");
@@ -50,6 +59,9 @@ pub(super) fn done(plan: &RecoveryPlan) -> String {
     let mut text = "The cluster has recovered.\n".to_owned();
     if plan.servers.iter().any(|server| !server.survives) {
         text.push_str("Start new servers with empty store directories, and the streams return to their replica counts.\n");
+    }
+    if plan.suspends_tier_deletions {
+        text.push_str("When you need nothing more from the lost servers' stores, run `levee tier adopt`.\n");
     }
     if plan.streams_lost > 0 {
         let streams = count(plan.streams_lost as u64, "stream");

@@ -13,6 +13,7 @@ use levee_runtime::{clock, tasks};
 use levee_storage::Storage;
 use serde::{Deserialize, Serialize};
 
+use super::error::{Error, Response, to_response};
 use crate::membership::Leaving;
 use crate::recovery::Recovery;
 use crate::server::Server;
@@ -42,7 +43,7 @@ pub(super) struct FenceRpc;
 impl Rpc for FenceRpc {
     const KIND: Call = Call::RecoveryFence;
     type Request = Json<FenceRequest>;
-    type Response = Json<Result<(), String>>;
+    type Response = Response<()>;
 }
 
 #[derive(Deserialize, Serialize)]
@@ -55,29 +56,29 @@ pub(super) struct FenceRequest {
 pub(super) fn register_rpcs(recovery: &Arc<Recovery>) {
     recovery.host.peers().serve(FenceRpc, recovery, |recovery, Json(request)| async move {
         let fenced = tokio::task::spawn_blocking(move || fence(&recovery, request)).await;
-        Json(fenced.unwrap_or_else(|error| Err(error.to_string())))
+        to_response(fenced.unwrap_or_else(|error| Err(error.into())))
     });
 }
 
 /// Blocks until the change is synced.
-fn fence(recovery: &Recovery, FenceRequest { expected_uid, mut record }: FenceRequest) -> Result<(), String> {
+fn fence(recovery: &Recovery, FenceRequest { expected_uid, mut record }: FenceRequest) -> Result<(), Error> {
     let nodes = recovery.host.nodes();
     let _fencing = recovery.fencing.lock();
     if nodes.cluster_uid().as_ref() != Some(&expected_uid) {
-        return Err("it takes part in another recovery".to_owned());
+        return Err(Error::OtherRecovery);
     }
     if let Some(interrupted) = load(recovery.host.storage())?.filter(|earlier| !earlier.is_finished) {
         record.lost.extend(interrupted.lost);
     }
     // First, so that a node with the new uid always knows the survivors that may still have the old one.
     let row = serde_json::to_vec(&record).expect("plain data encodes");
-    recovery.host.storage().put_node_row(ROW, &row).map_err(|error| error.to_string())?;
+    recovery.host.storage().put_node_row(ROW, &row)?;
     if record.is_finished {
         recovery.host.peers().set_survivors(&BTreeSet::new());
         return Ok(());
     }
     recovery.host.peers().set_survivors(&record.survivors);
-    nodes.bootstrap().rebind(&record.uid).map_err(|error| error.to_string())?;
+    nodes.bootstrap().rebind(&record.uid)?;
     nodes.advertise_membership();
     recovery.host.peers().disconnect_other_clusters();
     tracing::warn!("the cluster is being recovered without {:?}; its id is now {}", record.lost, record.uid);
@@ -102,7 +103,7 @@ pub fn resume_fence(recovery: &Recovery, transport: &Arc<GrpcTransport>) {
     }
 }
 
-pub(super) fn is_unfinished(server: &Server) -> Result<bool, String> {
+pub(super) fn is_unfinished(server: &Server) -> Result<bool, Error> {
     Ok(load(server.storage())?.is_some_and(|record| !record.is_finished))
 }
 
@@ -111,11 +112,9 @@ pub fn was_lost(server: &Server, name: &str) -> bool {
     matches!(load(server.storage()), Ok(Some(record)) if record.lost.contains(name))
 }
 
-fn load(storage: &Storage) -> Result<Option<Record>, String> {
-    let unreadable =
-        |error: &dyn std::error::Error| format!("the record of the last recovery can't be read: {error}");
-    let row = storage.node_row(ROW).map_err(|error| unreadable(&error))?;
-    row.map(|row| serde_json::from_slice(&row)).transpose().map_err(|error| unreadable(&error))
+fn load(storage: &Storage) -> Result<Option<Record>, Error> {
+    let row = storage.node_row(ROW).map_err(|error| Error::Record(error.into()))?;
+    row.map(|row| serde_json::from_slice(&row)).transpose().map_err(|error| Error::Record(error.into()))
 }
 
 /// Stops this node when a peer shows that the cluster was recovered without it. Otherwise old nodes that return together would

@@ -7,11 +7,15 @@
 //! |---|---|
 //! | `survey` | what each survivor holds |
 //! | `plan` | which groups lack a quorum, and from which replica each continues |
+//! | `risks` | what else a recovery puts at risk |
 //! | `steps` | the coordinator's steps, and their handlers |
 //! | `fence` | the new cluster uid, which keeps the lost nodes out |
+//! | `error` | why a recovery is refused or stops |
 
+mod error;
 mod fence;
 mod plan;
+mod risks;
 mod steps;
 mod survey;
 
@@ -25,6 +29,7 @@ use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use self::error::Error;
 pub use self::fence::{resume_fence, stop_when_left_behind, was_lost};
 use self::plan::Survivors;
 use crate::server::Server;
@@ -77,9 +82,9 @@ pub(crate) struct Prepared {
 }
 
 /// Surveys the connected nodes. The error says why there is nothing to recover, or why it can't be done now.
-pub(crate) async fn prepare(server: &Server) -> Result<Prepared, String> {
+pub(crate) async fn prepare(server: &Server) -> Result<Prepared, Error> {
     if server.nodes().cluster_uid().is_none() {
-        return Err("this server has not joined a cluster; connect to a server that has".to_owned());
+        return Err(Error::NotJoined);
     }
     let survivors = survey::collect(server, &survey::connected(server), PLAN_TIMEOUT).await?;
     let plan = survivors.plan()?;
@@ -88,10 +93,10 @@ pub(crate) async fn prepare(server: &Server) -> Result<Prepared, String> {
 }
 
 /// Runs the recovery in the background, so that it does not depend on the operator's connection.
-pub(crate) fn start(recovery: &Arc<Recovery>, Prepared { plan, survivors }: Prepared) -> Result<(), String> {
+pub(crate) fn start(recovery: &Arc<Recovery>, Prepared { plan, survivors }: Prepared) -> Result<(), Error> {
     let mut status = recovery.status.lock();
     if matches!(*status, RecoveryStatus::Running { .. }) {
-        return Err("a recovery is running on this server".to_owned());
+        return Err(Error::RunningHere);
     }
     *status = RecoveryStatus::Running { step: "starting".to_owned() };
     drop(status);
@@ -106,7 +111,7 @@ pub(crate) fn start(recovery: &Arc<Recovery>, Prepared { plan, survivors }: Prep
             }
             Err(reason) => {
                 tracing::error!("the recovery stopped half-way: {reason}; run `levee recover` again");
-                RecoveryStatus::Failed { reason }
+                RecoveryStatus::Failed { reason: reason.to_string() }
             }
         };
         *recovery.status.lock() = status;

@@ -7,6 +7,8 @@ use levee_protocol::api::recovery::{RecoveryPlan, RecoveryServer, RecoveryStream
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 
+use super::error::Error;
+use super::risks;
 use super::survey::{ListedStream, ReplicaState, Survey};
 
 /// The most streams that a plan lists.
@@ -54,7 +56,11 @@ impl Survivors {
         let counts = |voter: &&NodeId| {
             let may_vote =
                 |survey: &Survey| survey.replicas.get(&group).is_some_and(|replica| replica.may_vote);
-            self.0.get(*voter).is_some_and(|survey| is_led || may_vote(survey))
+            match self.0.get(*voter) {
+                Some(survey) => is_led || may_vote(survey),
+                // An empty server that was waiting joins during the recovery, and has no survey.
+                None => is_led && self.0[&source].connected.contains(*voter),
+            }
         };
         let configs = &self.0[&source].replicas[&group].voters;
         let has_quorum = |voters: &BTreeSet<NodeId>| 2 * voters.iter().filter(counts).count() > voters.len();
@@ -66,15 +72,17 @@ impl Survivors {
     }
 
     /// The plan, or why there is none.
-    pub(super) fn plan(&self) -> Result<RecoveryPlan, String> {
+    pub(super) fn plan(&self) -> Result<RecoveryPlan, Error> {
         self.check_settled()?;
         let with_meta = self.holders(GroupId::META).into_iter().map(|node| &self.0[&node]);
         let meta = with_meta.max_by_key(|survey| survey.meta_applied);
-        let meta = meta.ok_or("no connected server has the cluster's list of streams")?;
+        let meta = meta.ok_or(Error::NoMetaState)?;
         let mut plan = RecoveryPlan {
             servers: self.servers(meta),
             resumes: self.0.values().any(|survey| survey.is_unfinished),
             finalizes_upgrade: meta.level < FeatureLevel::V2,
+            risks: risks::list(self, meta),
+            suspends_tier_deletions: self.0.values().any(|survey| survey.has_tier),
             ..RecoveryPlan::default()
         };
         if let Verdict::Blocked { source, .. } = self.verdict(GroupId::META) {
@@ -84,8 +92,9 @@ impl Survivors {
             self.add_stream(&mut plan, *group, stream);
         }
         if plan.meta_source.is_none() && plan.streams_recoverable == 0 && !plan.resumes {
-            return Err("nothing to recover: the meta group has a quorum, and so has every stream with a replica on a connected server".to_owned());
+            return Err(Error::NothingToRecover);
         }
+        risks::check_tier_guards(self)?;
         let order =
             |stream: &RecoveryStream| (stream.source.is_some(), stream.account.clone(), stream.name.clone());
         plan.streams.sort_by_cached_key(order);
@@ -94,21 +103,17 @@ impl Survivors {
     }
 
     /// Refuses while a plan would miss a server or a replica that is not lost.
-    fn check_settled(&self) -> Result<(), String> {
+    fn check_settled(&self) -> Result<(), Error> {
         let nodes = self.nodes();
         for Survey { name, connected, is_coordinating, is_starting, unopened, .. } in self.0.values() {
             if *is_coordinating {
-                return Err(format!("a recovery is running on server {name}"));
+                return Err(Error::RunningOn(name.clone()));
             }
             if *connected != nodes {
-                return Err(format!(
-                    "server {name} is connected to other servers than this one is; try again when all survivors reach each other"
-                ));
+                return Err(Error::PartlyConnected(name.clone()));
             }
             if *is_starting && *unopened > 0 {
-                return Err(format!(
-                    "server {name} is still opening {unopened} of its replicas; try again later"
-                ));
+                return Err(Error::Opening { server: name.clone(), unopened: *unopened });
             }
         }
         Ok(())
@@ -137,7 +142,7 @@ impl Survivors {
                 None
             }
         };
-        let ListedStream { account, name, replicas } = stream.clone();
+        let ListedStream { account, name, replicas, .. } = stream.clone();
         plan.streams.push(RecoveryStream { account, name, replicas, source });
     }
 

@@ -16,6 +16,7 @@ use levee_protocol::ids::{GroupId, NodeId};
 use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 
+use super::error::{Error, Response, from_response, to_response};
 use super::fence::{FenceRequest, FenceRpc, Record};
 use super::plan::{Survivors, Verdict};
 use super::survey;
@@ -35,7 +36,7 @@ struct ForceRpc;
 impl Rpc for ForceRpc {
     const KIND: Call = Call::RecoveryForce;
     type Request = Json<ForceRequest>;
-    type Response = Json<Result<(), String>>;
+    type Response = Response<()>;
 }
 
 #[derive(Deserialize, Serialize)]
@@ -50,7 +51,7 @@ struct RemoveRpc;
 impl Rpc for RemoveRpc {
     const KIND: Call = Call::RecoveryRemove;
     type Request = Json<RemoveRequest>;
-    type Response = Json<Result<(), String>>;
+    type Response = Response<()>;
 }
 
 #[derive(Deserialize, Serialize)]
@@ -62,10 +63,10 @@ struct RemoveRequest {
 pub(super) fn register_rpcs(recovery: &Arc<Recovery>) {
     let peers = recovery.host.peers();
     peers.serve(ForceRpc, recovery, |recovery, Json(request)| async move {
-        Json(force(&recovery.host, request).await)
+        to_response(force(&recovery.host, request).await)
     });
     peers.serve(RemoveRpc, recovery, |recovery, Json(request)| async move {
-        Json(remove(&recovery.host, request).await)
+        to_response(remove(&recovery.host, request).await)
     });
 }
 
@@ -74,7 +75,7 @@ pub(super) async fn run(
     recovery: &Recovery,
     planned: &Survivors,
     lost: BTreeSet<String>,
-) -> Result<(), String> {
+) -> Result<(), Error> {
     let survivors = planned.nodes();
     let uid = next_uid(planned.0.values().map(|survey| survey.uid.as_str()), &survivors);
     let coordinator =
@@ -92,7 +93,7 @@ pub(super) async fn run(
     let (current, _) = coordinator.wait_for_none(unsettled).await?;
 
     recovery.report("removing the lost servers");
-    let leader = current.leader(GroupId::META).ok_or("the meta group lost its leader again")?;
+    let leader = current.leader(GroupId::META).ok_or(Error::MetaLeaderLost)?;
     let streams: Vec<GroupId> = current.0[&leader].streams.keys().copied().collect();
     let holders = streams.iter().map(|group| (*group, current.holders(*group)));
     let holders = holders.filter(|(_, holders)| !holders.is_empty()).collect();
@@ -125,7 +126,7 @@ struct Coordinator<'a> {
 
 impl Coordinator<'_> {
     /// Gives a leader to those of `groups` that are blocked, and waits until all with a replica have one.
-    async fn elect(&self, current: &Survivors, groups: &[GroupId]) -> Result<(), String> {
+    async fn elect(&self, current: &Survivors, groups: &[GroupId]) -> Result<(), Error> {
         let mut blocked: BTreeMap<NodeId, Vec<(GroupId, u64)>> = BTreeMap::new();
         for group in groups {
             if let Verdict::Blocked { source, raft_term } = current.verdict(*group) {
@@ -154,12 +155,12 @@ impl Coordinator<'_> {
         };
         match self.wait_for_none(leaderless).await? {
             (_, 0) => Ok(()),
-            (_, left) => Err(format!("{left} groups did not elect a leader")),
+            (_, left) => Err(Error::Leaderless(left)),
         }
     }
 
     /// Surveys until `count` is 0 or has stopped falling. Returns the last survey and its count.
-    async fn wait_for_none(&self, count: impl Fn(&Survivors) -> usize) -> Result<(Survivors, usize), String> {
+    async fn wait_for_none(&self, count: impl Fn(&Survivors) -> usize) -> Result<(Survivors, usize), Error> {
         let (mut fewest, mut fell_at) = (usize::MAX, clock::monotonic());
         loop {
             let current = self.survey().await?;
@@ -174,39 +175,39 @@ impl Coordinator<'_> {
         }
     }
 
-    async fn survey(&self) -> Result<Survivors, String> {
+    async fn survey(&self) -> Result<Survivors, Error> {
         survey::collect(&self.recovery.host, &self.record.survivors, CALL_TIMEOUT).await
     }
 
-    async fn call<R>(&self, node: NodeId, rpc: R, request: R::Request) -> Result<(), String>
+    async fn call<R>(&self, node: NodeId, rpc: R, request: R::Request) -> Result<(), Error>
     where
-        R: Rpc<Response = Json<Result<(), String>>>,
+        R: Rpc<Response = Response<()>>,
     {
         let response = self.recovery.host.peers().call(node, rpc, request, CALL_TIMEOUT).await;
-        let done = response.map_err(|error| error.to_string()).and_then(|Json(done)| done);
-        done.map_err(|reason| format!("server {}: {reason}", self.planned.0[&node].name))
+        from_response(response)
+            .map_err(|cause| Error::Step { server: self.planned.0[&node].name.clone(), cause })
     }
 }
 
-async fn force(server: &Server, ForceRequest { uid, groups }: ForceRequest) -> Result<(), String> {
+async fn force(server: &Server, ForceRequest { uid, groups }: ForceRequest) -> Result<(), Error> {
     if server.nodes().cluster_uid() != Some(uid) {
-        return Err("it takes part in another recovery".to_owned());
+        return Err(Error::OtherRecovery);
     }
     let force = |(id, raft_term): (GroupId, u64)| async move {
         // A stream may have been deleted since the survey.
         let Some(group) = server.groups().group(id) else { return Ok(()) };
-        group.force_leadership(raft_term).await.map_err(|error| error.to_string())?;
+        group.force_leadership(raft_term).await?;
         let what = server
             .directory()
             .name(id)
             .map_or_else(|| "the meta group".to_owned(), |name| format!("stream '{name}'"));
         tracing::warn!("{what} lost its quorum and continues from this server's replica");
-        Ok::<(), String>(())
+        Ok::<(), Error>(())
     };
     try_join_all(groups.into_iter().map(force)).await.map(drop)
 }
 
-async fn remove(server: &Server, RemoveRequest { survivors, holders }: RemoveRequest) -> Result<(), String> {
+async fn remove(server: &Server, RemoveRequest { survivors, holders }: RemoveRequest) -> Result<(), Error> {
     let meta = server.meta();
     let (level, mut lost) = meta.read(|machine| {
         let mut nodes: BTreeSet<NodeId> = machine.nodes().map(|node| node.id).collect();
@@ -224,9 +225,7 @@ async fn remove(server: &Server, RemoveRequest { survivors, holders }: RemoveReq
     let recover =
         MetaCommand::Recover { now: server.clock().now(), lost: lost.into_iter().collect(), holders };
     for command in raise.into_iter().chain([recover]) {
-        meta.propose(&command)
-            .await
-            .map_err(|error| format!("the meta group did not commit the removal: {error}"))?;
+        meta.propose(&command).await.map_err(Error::NotRemoved)?;
     }
     Ok(())
 }

@@ -6,13 +6,16 @@ use std::time::Duration;
 
 use futures::future::try_join_all;
 use levee_cluster::kinds::Call;
-use levee_cluster::rpc::{Json, Rpc};
+use levee_cluster::rpc::Rpc;
 use levee_protocol::api::recovery::{RecoveryStatus, SurvivingReplica};
+use levee_protocol::api::tiering::LocalRetention;
+use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{ElectionState, Group};
 use serde::{Deserialize, Serialize};
 
+use super::error::{Error, Response, from_response, to_response};
 use super::fence;
 use super::plan::Survivors;
 use crate::meta::bootstrap::MembershipAdvert;
@@ -45,13 +48,34 @@ pub(super) struct Survey {
     pub(super) replicas: BTreeMap<GroupId, ReplicaState>,
     /// Streams that it stores and has not opened.
     pub(super) unopened: usize,
+    pub(super) has_tier: bool,
+    /// False for the releases that delete objects without regard to other clusters.
+    pub(super) checks_tier_ownership: bool,
 }
 
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
 pub(super) struct ListedStream {
     pub(super) account: String,
     pub(super) name: String,
     pub(super) replicas: usize,
+    pub(super) is_tiered: bool,
+    /// The streams of the same account and site that it mirrors or sources.
+    pub(super) origins: Vec<String>,
+}
+
+impl ListedStream {
+    fn of(stream: &StreamAssignment) -> Self {
+        let config = &stream.config;
+        let origins = config.mirror.iter().chain(&config.sources).filter(|origin| origin.external.is_none());
+        Self {
+            account: stream.account.to_string(),
+            name: config.name.clone(),
+            replicas: stream.replicas.len(),
+            is_tiered: LocalRetention::of(config).is_some(),
+            origins: origins.map(|origin| origin.name.clone()).collect(),
+        }
+    }
 }
 
 /// An [`ElectionState`], and the replica's contents.
@@ -64,6 +88,9 @@ pub(super) struct ReplicaState {
     pub(super) may_vote: bool,
     pub(super) leads: bool,
     pub(super) contents: SurvivingReplica,
+    /// The last sequence in the object store. 0 if it has no objects.
+    pub(super) tiered_through: u64,
+    pub(super) standbys: usize,
 }
 
 /// Answered with the reason if the peer can't read its store.
@@ -72,13 +99,13 @@ struct SurveyRpc;
 impl Rpc for SurveyRpc {
     const KIND: Call = Call::RecoverySurvey;
     type Request = ();
-    type Response = Json<Result<Survey, String>>;
+    type Response = Response<Survey>;
 }
 
 pub(super) fn register_rpcs(recovery: &Arc<Recovery>) {
     recovery.host.peers().serve(SurveyRpc, recovery, |recovery, ()| async move {
         let surveyed = tokio::task::spawn_blocking(move || survey(&recovery)).await;
-        Json(surveyed.unwrap_or_else(|error| Err(error.to_string())))
+        to_response(surveyed.unwrap_or_else(|error| Err(error.into())))
     });
 }
 
@@ -90,14 +117,10 @@ pub(super) fn connected(nodes: &Nodes) -> BTreeSet<NodeId> {
 }
 
 /// A recovery raises the feature level, which every connected server has to support.
-pub(super) fn check_builds(nodes: &Nodes) -> Result<(), String> {
+pub(super) fn check_builds(nodes: &Nodes) -> Result<(), Error> {
     let peers = nodes.peers();
     let old = peers.peers().into_iter().find(|peer| !peers.supports(peer.node, FeatureLevel::V2));
-    old.map_or(Ok(()), |peer| Err(needs_upgrade(&peer.name)))
-}
-
-fn needs_upgrade(server: &str) -> String {
-    format!("server {server} runs a release that can't take part in a recovery; upgrade it first")
+    old.map_or(Ok(()), |peer| Err(Error::NeedsUpgrade(peer.name)))
 }
 
 /// Fails unless all `nodes` respond.
@@ -105,24 +128,22 @@ pub(super) async fn collect(
     server: &Server,
     nodes: &BTreeSet<NodeId>,
     timeout: Duration,
-) -> Result<Survivors, String> {
-    let ask = |node: NodeId| async move {
+) -> Result<Survivors, Error> {
+    let request = |node: NodeId| async move {
         let name = || server.peers().name(node).unwrap_or_else(|| server.nodes().name(node));
         if !server.peers().supports(node, FeatureLevel::V2) {
-            return Err(needs_upgrade(&name()));
+            return Err(Error::NeedsUpgrade(name()));
         }
         let response = server.peers().call(node, SurveyRpc, (), timeout).await;
-        let survey = response.map_err(|error| error.to_string()).and_then(|Json(survey)| survey);
-        survey
-            .map(|survey| (node, survey))
-            .map_err(|reason| format!("server {} did not report its state: {reason}", name()))
+        let survey = from_response(response).map_err(|cause| Error::NoSurvey { server: name(), cause })?;
+        Ok((node, survey))
     };
-    Ok(Survivors(try_join_all(nodes.iter().copied().map(ask)).await?.into_iter().collect()))
+    Ok(Survivors(try_join_all(nodes.iter().copied().map(request)).await?.into_iter().collect()))
 }
 
 /// Blocks on the store and on the streams' locks.
-fn survey(recovery: &Recovery) -> Result<Survey, String> {
-    let groups = recovery.host.groups_if_attached().ok_or("it is starting")?;
+fn survey(recovery: &Recovery) -> Result<Survey, Error> {
+    let groups = recovery.host.groups_if_attached().ok_or(Error::Starting)?;
     let mut survey = Survey {
         name: recovery.host.identity().name.clone(),
         uid: recovery.host.nodes().cluster_uid().unwrap_or_default(),
@@ -130,6 +151,8 @@ fn survey(recovery: &Recovery) -> Result<Survey, String> {
         is_coordinating: matches!(recovery.status(), RecoveryStatus::Running { .. }),
         is_unfinished: fence::is_unfinished(&recovery.host)?,
         is_starting: recovery.started.elapsed() < OPENING_TIME,
+        has_tier: recovery.host.tier().is_some(),
+        checks_tier_ownership: true,
         ..Survey::default()
     };
     if let Some(meta) = groups.group(GroupId::META) {
@@ -140,22 +163,26 @@ fn survey(recovery: &Recovery) -> Result<Survey, String> {
     recovery.host.meta().read(|machine| {
         survey.level = machine.level();
         survey.members = machine.nodes().map(|node| (node.id, node.name.clone())).collect();
-        for stream in machine.all_streams() {
-            let (account, name) = (stream.account.to_string(), stream.config.name.clone());
-            survey
-                .streams
-                .insert(stream.group, ListedStream { account, name, replicas: stream.replicas.len() });
-        }
+        survey.streams =
+            machine.all_streams().map(|stream| (stream.group, ListedStream::of(stream))).collect();
     });
     for replica in recovery.host.replicas().all() {
-        let state = ReplicaState { contents: contents_of(&replica), ..state_of(replica.group()) };
+        let (tiered_through, standbys) = replica.read(|machine, _| {
+            (machine.tier().objects().keys().next_back().copied().unwrap_or(0), machine.standbys().len())
+        });
+        let state = ReplicaState {
+            contents: contents_of(&replica),
+            tiered_through,
+            standbys,
+            ..state_of(replica.group())
+        };
         survey.replicas.insert(replica.group_id(), state);
     }
     let is_unopened = |group: &&GroupId| {
         let is_known = **group == GroupId::META || survey.streams.contains_key(*group);
         is_known && !survey.replicas.contains_key(*group) && !groups.is_lost(**group).unwrap_or(false)
     };
-    let stored = recovery.host.storage().groups().map_err(|error| error.to_string())?;
+    let stored = recovery.host.storage().groups()?;
     survey.unopened = stored.iter().filter(is_unopened).count();
     Ok(survey)
 }
@@ -163,7 +190,7 @@ fn survey(recovery: &Recovery) -> Result<Survey, String> {
 fn state_of(group: &Group) -> ReplicaState {
     let ElectionState { raft_term, last, voters, may_vote } = group.election_state();
     let leads = group.leadership().borrow().leading;
-    ReplicaState { raft_term, last, voters, may_vote, leads, contents: SurvivingReplica::default() }
+    ReplicaState { raft_term, last, voters, may_vote, leads, ..ReplicaState::default() }
 }
 
 fn contents_of(replica: &Replica) -> SurvivingReplica {

@@ -5,8 +5,10 @@
 //! ```
 //!
 //! A group is never allocated twice. So a directory whose group was allocated and has no stream is garbage for good, however old
-//! this node's meta state is, and an empty meta state condemns nothing.
+//! this node's meta state is, and an empty meta state condemns nothing. Like all garbage, it is deleted only after a grace
+//! period in which no other cluster has claimed the objects (decision 94).
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -18,9 +20,10 @@ use levee_storage::Failpoint;
 use levee_tier::Tier;
 use tokio::time::Instant;
 
-use super::sweeper::{SECOND_SWEEP_AFTER, SWEEP_INTERVAL};
+use super::sweeper::{DELETES_PER_STEP, SECOND_SWEEP_AFTER, SWEEP_INTERVAL};
 use crate::nodes::Nodes;
-use crate::server::Server;
+use crate::stream::StreamHost;
+use crate::tier_ownership::Ownership;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The second sweep after a deletion finds the uploads that were in flight. Slow ones are left to the third.
@@ -44,50 +47,82 @@ fn group_of(directory: &str) -> Option<GroupId> {
 }
 
 /// Runs for as long as the node does.
-pub async fn delete_abandoned(server: Weak<Server>, tier: Arc<Tier>) {
+pub async fn delete_abandoned(host: Weak<StreamHost>, tier: Arc<Tier>) {
     // The count of deleted streams at the last check; `None` while this node does not lead.
     let mut seen = None;
-    let (mut due, mut sweeps, mut is_failing) = (Instant::now(), 0, false);
+    let (mut due, mut sweeps, mut is_failing) = (Instant::now(), 0_u32, false);
+    // The directories of deleted streams, and when this leader found each.
+    let mut abandoned = BTreeMap::new();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(server) = server.upgrade() else { return };
-        let leads = server.meta().group().is_some_and(|group| group.leadership().borrow().leading);
-        let deleted = leads.then(|| server.meta().read(MetaMachine::deleted_streams));
+        let Some(host) = host.upgrade() else { return };
+        let leads = host.meta().group().is_some_and(|group| group.leadership().borrow().leading);
+        let deleted = leads.then(|| host.meta().read(MetaMachine::deleted_streams));
         if std::mem::replace(&mut seen, deleted) != deleted {
             (due, sweeps) = (Instant::now(), 0);
         }
-        if deleted.is_none_or(|deleted| deleted == 0) || Instant::now() < due {
+        let is_sweep_due = due <= Instant::now();
+        if deleted.is_none_or(|deleted| deleted == 0) || (is_failing && !is_sweep_due) {
             continue;
         }
-        let swept = sweep(&server, &tier).await;
+        let mut swept = if is_sweep_due { find(&host, &tier, &mut abandoned).await } else { Ok(()) };
+        if swept.is_ok() {
+            swept = delete(&tier, host.tier_ownership(), &mut abandoned).await;
+        }
         if let (Err(error), false) = (&swept, is_failing) {
             tracing::warn!("can not delete the objects of deleted streams yet: {error}");
         }
         is_failing = swept.is_err();
-        sweeps += u32::from(!is_failing);
-        due = Instant::now()
-            + match sweeps {
-                _ if is_failing => RETRY_INTERVAL,
-                1 => IN_FLIGHT_WAIT,
-                2 => SECOND_SWEEP_AFTER,
-                _ => SWEEP_INTERVAL,
-            };
+        if is_failing {
+            due = Instant::now() + RETRY_INTERVAL;
+        } else if is_sweep_due {
+            sweeps += 1;
+            due = Instant::now()
+                + match sweeps {
+                    1 => IN_FLIGHT_WAIT,
+                    2 => SECOND_SWEEP_AFTER,
+                    _ => SWEEP_INTERVAL,
+                };
+        }
     }
 }
 
-async fn sweep(nodes: &Nodes, tier: &Tier) -> Result<(), levee_tier::Error> {
+/// Adds the directories of deleted streams to `abandoned`.
+async fn find(
+    nodes: &Nodes,
+    tier: &Tier,
+    abandoned: &mut BTreeMap<String, Instant>,
+) -> Result<(), levee_tier::Error> {
     let Some(cluster) = of_cluster(nodes) else { return Ok(()) };
     for directory in tier.list_directories(&cluster).await? {
         let is_deleted = group_of(&directory).is_some_and(|group| {
             nodes.meta().read(|meta| meta.was_allocated(group) && meta.stream_of_group(group).is_none())
         });
         if is_deleted {
-            let objects = tier.list(&format!("{cluster}/{directory}")).await?;
-            let names: Vec<String> = objects.into_iter().map(|object| object.name).collect();
+            abandoned.entry(format!("{cluster}/{directory}")).or_insert_with(Instant::now);
+        }
+    }
+    Ok(())
+}
+
+/// Deletes the directories whose grace period has ended.
+async fn delete(
+    tier: &Tier,
+    ownership: &Ownership,
+    abandoned: &mut BTreeMap<String, Instant>,
+) -> Result<(), levee_tier::Error> {
+    let due = abandoned.iter().filter(|(_, found_at)| ownership.may_delete(**found_at));
+    for (directory, found_at) in due.map(|(name, at)| (name.clone(), *at)).collect::<Vec<_>>() {
+        for step in tier.list(&directory).await?.chunks(DELETES_PER_STEP) {
+            if !ownership.may_delete(found_at) {
+                return Ok(());
+            }
+            let names: Vec<String> = step.iter().map(|object| object.name.clone()).collect();
             Failpoint::TierDeleting.reached();
             tier.delete_all(names).await?;
             Failpoint::TierDeleted.reached();
         }
+        abandoned.remove(&directory);
     }
     Ok(())
 }

@@ -6,19 +6,26 @@
 //! | `packer` | messages to the blocks and the summary of one object |
 //! | `sweeper` | the leader's task that deletes dropped objects and orphans |
 //! | `directories` | the names of streams' directories, and the deletion of those of deleted streams |
-//! | `reads` | tiered messages for readers, from the cache or after a fetch |
 //! | `retry` | backoff, and the failures that stream info shows |
+//! | `checker` | each server's task that renews its claim and judges the others |
+//! | `leadership` | keeps a server that cannot read the objects from leading |
+//! | `control` | the requests of `levee tier` |
 
+pub mod checker;
+pub(crate) mod control;
 pub mod directories;
+mod leadership;
 pub mod packer;
 mod retry;
 mod sweeper;
 mod uploader;
 
-use std::sync::Arc;
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock, Weak};
 
 use levee_broker_core::stream::Event;
+use levee_protocol::api::skip::name_sequences;
 use levee_protocol::api::tiering::{self, LocalRetention};
 use levee_protocol::api::{ApiError, StreamConfig, StreamInfo};
 use levee_protocol::command::tier::ObjectId;
@@ -27,11 +34,13 @@ use levee_protocol::ids::{AccountName, StreamName};
 use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use self::retry::Failures;
 use crate::server::Server;
 use crate::stream::duty::{Duty, DutyRegistry};
 use crate::stream::{Leader, Replica, StreamHost};
+use crate::tier_ownership::Ownership;
 
 const NOT_CONFIGURED: &str = "needs an object store: set levee { tiering { url } } on every server";
 
@@ -40,6 +49,8 @@ const NOT_CONFIGURED: &str = "needs an object store: set levee { tiering { url }
 struct TierTasks {
     shared: Arc<Shared>,
     is_started: AtomicBool,
+    /// What stream info reports on, once the stream is tiered.
+    observed: OnceLock<(Weak<Replica>, Arc<Ownership>)>,
     tasks: tasks::Scope,
 }
 
@@ -48,8 +59,8 @@ struct TierTasks {
 struct Shared {
     /// Wakes the uploader: the stream has changed.
     changed: Notify,
-    /// Objects that are not in the manifest and never will be.
-    garbage: Mutex<Vec<ObjectId>>,
+    /// Objects that are not in the manifest and never will be, and when this leader found that out.
+    garbage: Mutex<HashMap<ObjectId, Instant>>,
     /// Set when an epoch has begun, so that the orphans of earlier ones can be found.
     is_sweep_due: AtomicBool,
     /// Wakes the sweeper.
@@ -59,7 +70,7 @@ struct Shared {
 
 impl Shared {
     fn discard(&self, id: ObjectId) {
-        self.garbage.lock().push(id);
+        self.garbage.lock().entry(id).or_insert_with(Instant::now);
         self.has_garbage.notify_one();
     }
 }
@@ -69,10 +80,28 @@ pub(crate) fn register_duty(duties: &DutyRegistry) {
     duties.register(TierTasks::default);
 }
 
+/// Why uploads or deletions of a stream that this server leads are failing. Empty if none is.
+pub(crate) fn failures(leader: &Leader) -> String {
+    leader.duty::<TierTasks>().shared.failures.describe()
+}
+
 impl TierTasks {
     /// The current failures, for stream info. Empty if there is none.
     fn error(&self) -> String {
-        self.shared.failures.describe()
+        let mut errors = vec![self.shared.failures.describe()];
+        if let Some((replica, ownership)) = self.observed.get()
+            && let Some(replica) = replica.upgrade()
+        {
+            errors.push(ownership.problem());
+            errors.extend(replica.read(|machine, _| machine.tiering_obstacle()).map(str::to_owned));
+            let lost: Vec<_> = replica.tier_damage().iter().map(|unreadable| unreadable.range).collect();
+            if !lost.is_empty() {
+                let lost = name_sequences(&lost);
+                errors.push(format!("the object store has no good copy of {lost}; see `levee skip`"));
+            }
+        }
+        errors.retain(|error| !error.is_empty());
+        errors.join("; ")
     }
 }
 
@@ -85,15 +114,17 @@ impl Duty for TierTasks {
         if !is_tiered || self.is_started.swap(true, Ordering::AcqRel) {
             return;
         }
+        let ownership = host.tier_ownership();
+        self.observed.get_or_init(|| (Arc::downgrade(replica), Arc::clone(ownership)));
         let Some(tier) = host.tier() else {
             let error = format!("metadata {} {NOT_CONFIGURED}", tiering::KEY);
             return self.shared.failures.record(retry::Work::Upload, replica, error);
         };
         let shared = || Arc::clone(&self.shared);
-        let uploader =
-            uploader::run(Arc::clone(host.server()), Arc::clone(replica), Arc::clone(tier), shared());
+        let uploader = uploader::run(Arc::clone(host), Arc::clone(replica), Arc::clone(tier), shared());
         self.tasks.spawn("tier uploader", uploader);
-        self.tasks.spawn("tier sweeper", sweeper::run(Arc::clone(replica), Arc::clone(tier), shared()));
+        let sweeper = sweeper::run(Arc::clone(replica), Arc::clone(tier), Arc::clone(ownership), shared());
+        self.tasks.spawn("tier sweeper", sweeper);
     }
 
     /// Handles the events of one batch of applied entries.
