@@ -39,10 +39,17 @@ const SUCCESSOR_LAG_MAX: u64 = 128;
 /// longest.
 pub(crate) const CAMPAIGN_DEFERRAL: Duration = Duration::from_secs(5);
 
+/// Where a replica fails to read. Each is set and cleared by its own observer.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+struct Unreadable {
+    disk: bool,
+    elsewhere: bool,
+}
+
 /// The groups whose data is unreadable, on this node and on others.
 #[derive(Debug, Default)]
 pub(crate) struct Impairments {
-    own: Mutex<BTreeSet<GroupId>>,
+    own: Mutex<BTreeMap<GroupId, Unreadable>>,
     reported: Mutex<BTreeMap<NodeId, BTreeSet<GroupId>>>,
     /// Set when a leader has resigned, which the next node heartbeat must report.
     has_resigned: AtomicBool,
@@ -58,7 +65,7 @@ impl Impairments {
         }
         let mut report = BytesMut::new();
         report.put_u8(shortage);
-        own.iter().take(REPORTED_MAX).for_each(|group| report.put_number(group.0));
+        own.keys().take(REPORTED_MAX).for_each(|group| report.put_number(group.0));
         report.freeze()
     }
 
@@ -69,10 +76,20 @@ impl Impairments {
         self.reported.lock().insert(node, groups.take(REPORTED_MAX).collect());
     }
 
-    /// Records whether this node's replica is unreadable. Returns whether that changed.
+    /// Records whether this node's replica fails to read its disk. Returns whether that changed.
     pub(crate) fn set_unreadable(&self, group: GroupId, is_unreadable: bool) -> bool {
+        self.update(group, |unreadable| unreadable.disk = is_unreadable)
+    }
+
+    fn update(&self, group: GroupId, change: impl FnOnce(&mut Unreadable)) -> bool {
         let mut own = self.own.lock();
-        if is_unreadable { own.insert(group) } else { own.remove(&group) }
+        let before = own.remove(&group).unwrap_or_default();
+        let mut after = before;
+        change(&mut after);
+        if after != Unreadable::default() {
+            own.insert(group, after);
+        }
+        before != after
     }
 
     /// Whether a leader resigned since the last call.
@@ -146,7 +163,7 @@ impl GroupCore {
     fn fitness(&self, node: NodeId) -> Fitness {
         let impairments = &self.election_triggers.impairments;
         if node == self.node {
-            let is_unreadable = impairments.own.lock().contains(&self.id);
+            let is_unreadable = impairments.own.lock().contains_key(&self.id);
             return Fitness { writes: Writes::of(shortage(&self.storage)), is_unreadable };
         }
         let is_unreadable =
@@ -191,10 +208,18 @@ impl Group {
         self.0.election_triggers.impairments.set_unreadable(self.0.id, is_unreadable)
     }
 
+    /// Like [`Self::set_unreadable`], for data that the group keeps outside the node's store. Neither clears the other.
+    pub fn set_cut_off(&self, is_cut_off: bool) {
+        self.0
+            .election_triggers
+            .impairments
+            .update(self.0.id, |unreadable| unreadable.elsewhere = is_cut_off);
+    }
+
     /// Whether this replica is recorded as failing to read its stored data.
     #[must_use]
     pub fn is_unreadable(&self) -> bool {
-        self.0.election_triggers.impairments.own.lock().contains(&self.0.id)
+        self.0.election_triggers.impairments.own.lock().contains_key(&self.0.id)
     }
 
     /// Whether `node` would keep the leadership, and not pass it on because its disk is full or its data
@@ -250,7 +275,7 @@ impl Groups {
             return;
         }
         let (now, delay) = (Instant::now(), self.config.heartbeat * CONFIRMATIONS);
-        for group in self.groups_where(|id| is_short || unreadable.contains(&id)) {
+        for group in self.groups_where(|id| is_short || unreadable.contains_key(&id)) {
             let Some(successor) = group.fitter_successor() else { continue };
             let at = earlier.get(&group.id()).copied().unwrap_or(now + delay);
             if now < at {
@@ -303,6 +328,17 @@ mod tests {
     }
 
     #[test]
+    fn a_repaired_disk_does_not_clear_the_mark_for_data_elsewhere() {
+        let (impairments, group) = (Impairments::default(), GroupId(7));
+        impairments.update(group, |unreadable| unreadable.elsewhere = true);
+
+        assert!(impairments.set_unreadable(group, true) && impairments.set_unreadable(group, false));
+        assert!(impairments.own.lock().contains_key(&group));
+        impairments.update(group, |unreadable| unreadable.elsewhere = false);
+        assert!(impairments.own.lock().is_empty());
+    }
+
+    #[test]
     fn a_report_begins_with_the_shortage_and_names_the_unreadable_groups() {
         let disk = MemoryDisk::new();
         disk.set_free(Some(0));
@@ -311,11 +347,12 @@ mod tests {
         assert!(sender.report(&fit).is_empty());
         assert_eq!(sender.report(&full)[..], [WRITES_NONE]);
 
-        sender.own.lock().extend([GroupId(16), GroupId(300)]);
+        let groups = BTreeSet::from([GroupId(16), GroupId(300)]);
+        assert!(groups.iter().all(|group| sender.set_unreadable(*group, true)));
         let report = sender.report(&fit);
         receiver.record(NodeId(2), &report);
 
         assert_eq!(report[0], 0);
-        assert_eq!(receiver.reported.lock()[&NodeId(2)], *sender.own.lock());
+        assert_eq!(receiver.reported.lock()[&NodeId(2)], groups);
     }
 }

@@ -37,6 +37,7 @@ use levee_protocol::subject::has_empty_token;
 use levee_protocol::time::Timestamp;
 use levee_raft::{Proposal, ProposeError};
 use levee_runtime::{clock, tasks};
+use levee_storage::SpaceClass;
 use levee_storage::kind::{BLOCK, INLINE};
 use serde::{Deserialize, Serialize};
 use tokio::task::unconstrained;
@@ -44,6 +45,7 @@ use tokio::task::unconstrained;
 use crate::advisory::{publish_one, stream_action};
 use crate::backup::packing::BlockPacker;
 use crate::backup::permits::WaitBudget;
+use crate::backup::room::{NoRoom, UploadWait};
 use crate::backup::{Backups, ENTRY_BYTES_MAX, Message, TransferRegistration};
 use crate::nodes::Nodes;
 use crate::quota::Charge;
@@ -455,8 +457,7 @@ impl Restore {
         {
             self.await_oldest_block().await?;
         }
-        let admitted = usage::admit(&self.backups.host, &self.replica.assignment(), block.len());
-        let charge = admitted.map_err(|_| Failed::Refused(self.storage.exceeded()))?;
+        let charge = self.admit(block.len()).await?;
         let mut proposal = self.replica.group().propose(BLOCK, block.clone());
         match unconstrained(&mut proposal).now_or_never() {
             None => {
@@ -469,6 +470,28 @@ impl Restore {
                 self.propose_and_wait(block, BLOCK).await
             }
             Some(outcome) => applied(outcome),
+        }
+    }
+
+    /// Charges a block to the storage limits. If they or the disk are full, a tiered stream waits for its uploader.
+    async fn admit(&mut self, bytes: usize) -> Result<Charge, Failed> {
+        let mut wait = UploadWait::begin();
+        loop {
+            let has_space = self.storage == StorageType::Memory
+                || self.backups.host.storage().has_space(SpaceClass::Messages);
+            if has_space
+                && let Ok(charge) = usage::admit(&self.backups.host, &self.replica.assignment(), bytes)
+            {
+                return Ok(charge);
+            }
+            // They hold charges, and the uploader sees only what is applied.
+            self.await_all_blocks().await?;
+            wait.pause(&self.replica, self.now()).await.map_err(|why| match why {
+                NoRoom::NothingToUpload => Failed::Refused(self.storage.exceeded()),
+                NoRoom::UploadsStalled => {
+                    Failed::content("local storage is full, and uploads to the object store make no progress")
+                }
+            })?;
         }
     }
 

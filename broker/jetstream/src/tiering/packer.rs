@@ -24,13 +24,21 @@ pub struct Unpacked(Vec<(u64, Block)>);
 impl Unpacked {
     /// Downloads an object, past the cache.
     pub async fn read(tier: &Tier, name: String, object: &TierObject) -> Result<Self, Error> {
-        let Some(layout) = ObjectLayout::decode(&object.layout) else {
-            return Err(Error::Corrupt {
-                name,
-                reason: "its layout in the manifest does not decode".to_owned(),
-            });
-        };
-        tier.read_all(&Object::new(name, layout)).await.map(Self)
+        tier.read_all(&open(name, object)?).await.map(Self)
+    }
+
+    /// Downloads only the frames that hold these sequences, one for each. Another frame may be corrupt.
+    pub(super) async fn read_frames(
+        tier: &Tier,
+        name: String,
+        object: &TierObject,
+        seqs: &[Seq],
+    ) -> Result<Self, Error> {
+        let (object, mut blocks) = (open(name, object)?, Vec::new());
+        for seq in seqs {
+            blocks.extend(tier.read_frame(&object, seq.0).await?);
+        }
+        Ok(Self(blocks))
     }
 
     /// The messages in order.
@@ -39,6 +47,13 @@ impl Unpacked {
             let first = (last + 1).saturating_sub(u64::from(block.count()));
             (0..block.count()).map(move |at| (Seq(first + u64::from(at)), block.record(at)))
         })
+    }
+}
+
+fn open(name: String, object: &TierObject) -> Result<Object, Error> {
+    match ObjectLayout::decode(&object.layout) {
+        Some(layout) => Ok(Object::new(name, layout)),
+        None => Err(Error::Corrupt { name, reason: "its layout in the manifest does not decode".to_owned() }),
     }
 }
 

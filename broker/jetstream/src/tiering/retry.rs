@@ -1,6 +1,7 @@
 //! Backoff for a leader's work on the tier, and the failures that stream info shows meanwhile.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -37,7 +38,7 @@ pub(super) struct Failures(Mutex<BTreeMap<Work, String>>);
 
 impl Failures {
     /// Only the first failure in a row is logged.
-    pub(super) fn record(&self, work: Work, replica: &Replica, error: String) {
+    pub(super) fn record(&self, work: Work, replica: &Replica, error: impl Display) {
         let error = format!("can not {}: {error}", work.action());
         if self.0.lock().insert(work, error.clone()).is_none() {
             tracing::warn!("tiered stream '{}' {error}", replica.assignment().config.name);
@@ -81,7 +82,7 @@ impl Retry {
         &mut self,
         failures: &Failures,
         replica: &Replica,
-        result: Result<T, String>,
+        result: Result<T, impl Display>,
     ) -> Option<T> {
         match result {
             Ok(value) => {

@@ -9,11 +9,13 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::join_all;
-use levee_broker_core::stream::Reply;
 use levee_broker_core::stream::tier::{UploadPlan, object_path};
+use levee_broker_core::stream::{ReadFailed, Reply};
+use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::tier::{ObjectId, TierCommand, TierObject, UploadedObject};
 use levee_protocol::ids::Seq;
+use levee_raft::ProposeError;
 use levee_runtime::blocking::run_blocking;
 use levee_runtime::rng::Rng;
 use levee_storage::Failpoint;
@@ -23,8 +25,9 @@ use tokio::time::Instant;
 use super::packer::{Packed, Packer, Unpacked};
 use super::retry::{Retry, Work};
 use super::{Shared, directories};
-use crate::server::Server;
-use crate::stream::Replica;
+use crate::stream::tier_damage::live_frames;
+use crate::stream::{Replica, StreamHost};
+use crate::tier_ownership::UploadRefused;
 
 /// The objects of one stream that are uploaded at the same time.
 const CONCURRENT_UPLOADS_MAX: usize = 4;
@@ -35,8 +38,31 @@ const SMALL_OBJECT_PAUSE: Duration = Duration::from_secs(1);
 /// Poll interval when nothing is due, in case the clock was adjusted or the feature level raised.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
+/// Why an upload or a rewrite failed. Clients see the text in stream info.
+#[derive(Debug, thiserror::Error)]
+enum UploadFailed {
+    #[error(transparent)]
+    Refused(#[from] UploadRefused),
+    #[error(transparent)]
+    Plan(#[from] ReadFailed),
+    #[error("local messages are unreadable; the server's log has the cause")]
+    Unreadable,
+    #[error(transparent)]
+    Tier(#[from] levee_tier::Error),
+    #[error("{0:?} lacks its messages")]
+    Incomplete(Box<TierObject>),
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    #[error("{}", .0.description)]
+    Rejected(ApiError),
+    #[error("this server belongs to no cluster")]
+    NoCluster,
+    #[error("the stream is not configured yet")]
+    NotConfigured,
+}
+
 struct Uploader {
-    server: Arc<Server>,
+    host: Arc<StreamHost>,
     replica: Arc<Replica>,
     tier: Arc<Tier>,
     shared: Arc<Shared>,
@@ -46,18 +72,20 @@ struct Uploader {
     paused_until: Instant,
     /// Rewrites take turns from this sequence on, so that an unreadable object does not hold up the others.
     next_stale: Seq,
+    has_committed: bool,
 }
 
 /// Runs until it is dropped.
-pub(super) async fn run(server: Arc<Server>, replica: Arc<Replica>, tier: Arc<Tier>, shared: Arc<Shared>) {
+pub(super) async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, tier: Arc<Tier>, shared: Arc<Shared>) {
     let mut uploader = Uploader {
-        server,
+        host,
         replica: Arc::clone(&replica),
         tier,
         shared: Arc::clone(&shared),
         epoch: None,
         paused_until: Instant::now(),
         next_stale: Seq::NONE,
+        has_committed: false,
     };
     let (mut uploads, mut rewrites) = (Retry::new(Work::Upload), Retry::new(Work::Rewrite));
     loop {
@@ -81,7 +109,7 @@ pub(super) async fn run(server: Arc<Server>, replica: Arc<Replica>, tier: Arc<Ti
 
 impl Uploader {
     /// Uploads some of the messages that are due. Returns when to call again if the stream does not change.
-    async fn upload_due(&mut self) -> Result<Option<Instant>, String> {
+    async fn upload_due(&mut self) -> Result<Option<Instant>, UploadFailed> {
         if self.replica.read(|machine, _| machine.tier().epoch() > 0) {
             // Also without an upload, because only then can the previous leader's orphans be collected.
             self.epoch().await?;
@@ -89,9 +117,9 @@ impl Uploader {
         if Instant::now() < self.paused_until {
             return Ok(Some(self.paused_until));
         }
-        let now = self.replica.now(self.server.clock());
+        let now = self.replica.now(self.host.clock());
         let plan = run_blocking(|| self.replica.read(|machine, view| machine.upload_plan(now, view)));
-        match plan.map_err(|error| error.to_string())? {
+        match plan? {
             UploadPlan::Wait(due) => {
                 Ok(due.map(|due| Instant::now() + due.since(now).to_std().min(IDLE_MAX)))
             }
@@ -102,10 +130,11 @@ impl Uploader {
         }
     }
 
-    async fn upload(&mut self, last: Seq, mut bytes: u64) -> Result<(), String> {
+    async fn upload(&mut self, last: Seq, mut bytes: u64) -> Result<(), UploadFailed> {
+        self.check_ownership().await?;
         let epoch = self.epoch().await?;
-        let server = Arc::clone(&self.server);
-        let slots = &server.permits().tier_uploads;
+        let host = Arc::clone(&self.host);
+        let slots = &host.permits().tier_uploads;
         let mut permits: Vec<_> = slots.acquire().await.into_iter().collect();
         let mut from = self.replica.read(|machine, _| machine.tier().last().next());
         let (mut objects, mut has_full_object) = (Vec::new(), false);
@@ -137,7 +166,7 @@ impl Uploader {
     }
 
     /// Packs the local messages of one object, and returns whether it is full. `None` if they were all removed.
-    fn pack_local(&self, first: Seq, last: Seq, bytes: u64) -> Result<Option<(Packed, bool)>, String> {
+    fn pack_local(&self, first: Seq, last: Seq, bytes: u64) -> Result<Option<(Packed, bool)>, UploadFailed> {
         let mut packer = self.replica.read(|machine, _| Packer::new(machine, first, last));
         let Some(from) = packer.next_live() else { return Ok(None) };
         let scanned = self.replica.stored_messages().scan_uncached(from, &mut |seq, record| {
@@ -148,32 +177,33 @@ impl Uploader {
         if let Err(error) = scanned {
             // The error may name files, which clients must not see.
             tracing::error!("stream '{}': {error}", self.replica.assignment().config.name);
-            return Err("local messages are unreadable; the server's log has the cause".to_owned());
+            return Err(UploadFailed::Unreadable);
         }
         let is_full = packer.has_reached(u64::MAX);
         Ok(packer.finish().map(|packed| (packed, is_full)))
     }
 
     /// Replaces one stale object by one with only its live messages. False if there is none.
-    async fn rewrite_next(&mut self) -> Result<bool, String> {
+    async fn rewrite_next(&mut self) -> Result<bool, UploadFailed> {
         let stale = self.replica.read(|machine, _| {
             let tier = machine.tier();
             let old = tier.stale_from(self.next_stale).chain(tier.stale_from(Seq::NONE)).next()?;
-            Some((old.clone(), tier.path(old)))
+            Some((old.clone(), tier.path(old), live_frames(machine, old)))
         });
-        let Some((old, path)) = stale else { return Ok(false) };
+        let Some((old, path, frames)) = stale else { return Ok(false) };
         self.next_stale = old.last.next();
+        self.check_ownership().await?;
         let epoch = self.epoch().await?;
-        let server = Arc::clone(&self.server);
-        let permit = server.permits().tier_uploads.acquire().await;
-        let unpacked = Unpacked::read(&self.tier, path, &old).await.map_err(|error| error.to_string())?;
+        let host = Arc::clone(&self.host);
+        let permit = host.permits().tier_uploads.acquire().await;
+        let unpacked = Unpacked::read_frames(&self.tier, path, &old, &frames).await?;
         let packed = run_blocking(|| {
             let mut packer = self.replica.read(|machine, _| Packer::new(machine, old.first, old.last));
             unpacked.messages().for_each(|(seq, record)| packer.offer(seq, &record));
             packer.finish()
         });
         let Some(packed) = packed else {
-            return if self.has_live(&old) { Err(format!("{old:?} lacks its messages")) } else { Ok(true) };
+            return if self.has_live(&old) { Err(UploadFailed::Incomplete(Box::new(old))) } else { Ok(true) };
         };
         let uploaded = self.put(epoch, packed, Some(old.id)).await?;
         drop(permit);
@@ -185,14 +215,13 @@ impl Uploader {
         epoch: u64,
         packed: Packed,
         replaces: Option<ObjectId>,
-    ) -> Result<UploadedObject, String> {
+    ) -> Result<UploadedObject, UploadFailed> {
         let Packed { object, summary, first, last, messages, erasures, .. } = packed;
         let id = ObjectId { epoch, nonce: Rng::new().draw() };
         let path = self.replica.read(|machine, _| object_path(machine.tier().directory(), id));
-        let layout = self.tier.put(&path, object).await.map_err(|error| {
+        let layout = self.tier.put(&path, object).await.inspect_err(|_| {
             // It may have been stored anyway.
             self.shared.discard(id);
-            error.to_string()
         })?;
         Failpoint::TierUploaded.reached();
         let object =
@@ -200,14 +229,22 @@ impl Uploader {
         Ok(UploadedObject { object, replaces, erasures, summary })
     }
 
-    async fn commit(&mut self, uploaded: UploadedObject) -> Result<(), String> {
+    async fn commit(&mut self, uploaded: UploadedObject) -> Result<(), UploadFailed> {
         let object = uploaded.object.clone();
         let epoch = self.epoch.take();
         let reply = self.propose(TierCommand::Commit(Box::new(uploaded))).await?;
         self.epoch = epoch.filter(|epoch| self.replica.read(|machine, _| machine.tier().epoch() == *epoch));
-        let Reply::Rejected(error) = reply else { return Ok(()) };
+        let Reply::Rejected(error) = reply else {
+            self.host.tier_ownership().note_upload(!std::mem::replace(&mut self.has_committed, true));
+            return Ok(());
+        };
         self.shared.discard(object.id);
-        if self.has_live(&object) { Err(error.description) } else { Ok(()) }
+        if self.has_live(&object) { Err(UploadFailed::Rejected(error)) } else { Ok(()) }
+    }
+
+    async fn check_ownership(&self) -> Result<(), UploadFailed> {
+        let assignment = self.replica.assignment();
+        Ok(self.host.tier_ownership().permit_upload(&assignment.replicas).await?)
     }
 
     fn has_live(&self, object: &TierObject) -> bool {
@@ -215,14 +252,14 @@ impl Uploader {
     }
 
     /// This leader's epoch. Begins one if there is none.
-    async fn epoch(&mut self) -> Result<u64, String> {
+    async fn epoch(&mut self) -> Result<u64, UploadFailed> {
         if let Some(epoch) = self.epoch {
             return Ok(epoch);
         }
-        let directory = directories::of_stream(&self.server, &self.replica.assignment());
-        let directory = directory.ok_or("this server belongs to no cluster")?;
+        let directory = directories::of_stream(&self.host, &self.replica.assignment());
+        let directory = directory.ok_or(UploadFailed::NoCluster)?;
         let Reply::TierEpoch(epoch) = self.propose(TierCommand::BeginEpoch { directory }).await? else {
-            return Err("the stream is not configured yet".to_owned());
+            return Err(UploadFailed::NotConfigured);
         };
         Failpoint::TierBegun.reached();
         self.epoch = Some(epoch);
@@ -231,8 +268,8 @@ impl Uploader {
         Ok(epoch)
     }
 
-    async fn propose(&self, command: TierCommand) -> Result<Reply, String> {
-        let command = StreamCommand::Tier { now: self.replica.now(self.server.clock()), command };
-        self.replica.propose(&command).await.map_err(|error| error.to_string())
+    async fn propose(&self, command: TierCommand) -> Result<Reply, UploadFailed> {
+        let command = StreamCommand::Tier { now: self.replica.now(self.host.clock()), command };
+        Ok(self.replica.propose(&command).await?)
     }
 }

@@ -1,7 +1,9 @@
 //! What the leader should upload, and when. Messages are uploaded when they leave the local retention, in objects that are as
 //! large as that allows.
 
+use levee_protocol::api::site::Role;
 use levee_protocol::api::tiering::{self, LocalRetention, TierInfo};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
 
@@ -42,12 +44,28 @@ impl StreamMachine {
     /// Which messages stay local. `None` if the stream uploads none.
     #[must_use]
     pub fn local_retention(&self) -> Option<LocalRetention> {
-        let retention = self.settings.as_ref()?.local_retention.filter(|_| !self.level.is_v1())?;
+        self.settings.as_ref()?.local_retention.filter(|_| self.tiering_obstacle().is_none())
+    }
+
+    /// Why the stream uploads nothing although it has a local retention.
+    #[must_use]
+    pub fn tiering_obstacle(&self) -> Option<&'static str> {
+        self.settings.as_ref()?.local_retention?;
+        if self.level.is_v1() {
+            return Some("tiering needs feature level 2; see `levee upgrade`");
+        }
         // A promotion adopts the origin's configuration, and finds the positions in its sources in message headers.
-        let origin = self.origin_config();
-        let reads_later =
-            origin.is_some_and(|origin| !origin.sources.is_empty() || tiering::conflict(origin).is_some());
-        (!reads_later).then_some(retention)
+        let origin = self.origin_config()?;
+        if tiering::conflict(origin).is_some() {
+            Some("a standby stays local if its origin has counters, message schedules or memory storage")
+        } else if origin.sources.is_empty() {
+            None
+        } else if self.role() == Role::Standby {
+            Some("a standby stays local if its origin has sources, because a promotion reads its messages")
+        } else {
+            (self.level < FeatureLevel::V3)
+                .then_some("tiering a stream with sources needs feature level 3; see `levee upgrade`")
+        }
     }
 
     /// The stored bytes of the messages that are not tiered.
@@ -105,7 +123,7 @@ impl StreamMachine {
             last_seq: self.tier().last(),
             upload_lag_bytes,
             pending_rewrites: stale as u64,
-            error: String::new(),
+            error: self.tiering_obstacle().unwrap_or_default().to_owned(),
         })
     }
 

@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use levee_protocol::api::tiering::KEY;
-use levee_protocol::api::{ConsumerConfig, ConsumerCreateAction, DeliverPolicy, PurgeRequest, StreamConfig};
+use levee_protocol::api::{
+    ConsumerConfig, ConsumerCreateAction, DeliverPolicy, PurgeRequest, StreamConfig, StreamSource,
+};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::tier::{ObjectId, TierObject};
 use levee_protocol::feature_level::FeatureLevel;
@@ -116,6 +118,23 @@ fn a_secure_delete_makes_its_object_stale_also_during_the_upload() {
     tier_range(&mut bench, 6, 10);
     bench.apply(&erase(3));
     assert_eq!(stale(&bench), [(1, 5)]);
+}
+
+#[test]
+fn a_stream_with_sources_is_tiered_from_level_3_and_says_so_before() {
+    let sources = vec![StreamSource { name: "O".into(), ..StreamSource::default() }];
+    let mut bench = stream(StreamConfig { sources, ..config("1h") });
+    publish(&mut bench, 10, 1, NOW);
+    assert!(bench.machine.tiering_obstacle().unwrap().contains("feature level 3"));
+    assert_eq!(rejection(tier_range(&mut bench, 1, 5)), "the stream is no longer tiered");
+
+    bench.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V3 });
+
+    assert_eq!(tier_range(&mut bench, 1, 5).reply, Reply::None);
+    // As in a rejoin: the headers that hold the position may be in the tier.
+    bench.machine.sources.set_position("O", 7);
+    bench.machine.forget_source_positions();
+    assert_eq!(bench.machine.source("O").seq, 7);
 }
 
 #[test]
