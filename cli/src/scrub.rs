@@ -30,6 +30,9 @@ pub(crate) struct Scrub {
     /// The stream's account, if several accounts have a stream of that name.
     #[arg(long, value_name = "NAME", requires = "stream")]
     account: Option<String>,
+    /// Also download and verify the objects of tiered streams. Without it, only their presence and size are checked.
+    #[arg(long, conflicts_with_all = ["status", "stop"])]
+    tier: bool,
     /// Start nothing; show each server's latest pass and the known corruption.
     #[arg(long, conflicts_with = "stream")]
     status: bool,
@@ -81,6 +84,7 @@ impl Scrub {
         let request = ScrubRequest {
             stream: self.stream.clone().unwrap_or_default(),
             account: self.account.clone().unwrap_or_default(),
+            tier: self.tier,
         };
         // An unset shell variable must not start a pass over everything.
         anyhow::ensure!(self.stream.is_none() || !request.stream.is_empty(), "the stream's name is empty");

@@ -12,7 +12,7 @@ use crate::api_error::explain_unavailable;
 use crate::connection::Connection;
 use crate::progress::confirm;
 
-/// Remove the corrupt messages of a stream of which no replica has a good copy.
+/// Remove the messages of a stream of which neither a replica nor the object store has a good copy.
 ///
 /// Consumers then go on. It shows the messages and asks first. Intact messages are never removed.
 #[derive(Debug, clap::Args)]

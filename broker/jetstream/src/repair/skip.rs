@@ -22,10 +22,12 @@ use levee_storage::{Finding, RepairState};
 
 use crate::nodes::Nodes;
 use crate::server::Server;
-use crate::stream::StreamHost;
 use crate::stream::skips::SkipsBeforeEntries;
+use crate::stream::{Replica, StreamHost};
+use crate::tier_ownership::Ownership;
 
-const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
+/// Leaves the leader time to ask the object store.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const SKIP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Lists the lost messages of a stream, and removes them if `confirmed` covers them all.
@@ -92,6 +94,14 @@ async fn plan(peers: &Peers, stream: &StreamAssignment) -> Result<Plan, ApiError
             "the stream has lost log entries or state, and not only messages; restore it from a backup or an export",
         ));
     }
+    if let Some((_, status)) =
+        statuses.iter().find(|(_, status)| !status.tier_doubt.is_empty() && status.lost.is_empty())
+    {
+        return Err(ApiError::skip_refused(format!(
+            "the tiered messages may still exist: {}",
+            status.tier_doubt
+        )));
+    }
     let stopped_at = statuses.first().and_then(|(_, status)| status.stopped_at);
     let have_all_stopped = stopped_at.is_some()
         && statuses.len() == stream.replicas.len()
@@ -138,6 +148,9 @@ struct Status {
     /// The log entry that the replica cannot apply.
     #[prost(uint64, optional, tag = "5")]
     stopped_at: Option<u64>,
+    /// Why the leader cannot confirm that its unreadable tiered messages are lost.
+    #[prost(string, tag = "6")]
+    tier_doubt: String,
 }
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -192,13 +205,32 @@ async fn handle_status(host: Arc<StreamHost>, Proto(group): Proto<u64>) -> Proto
         findings.into_iter().partition(|finding| finding.state == RepairState::NoGoodCopy);
     // A block that only the log needs waits for a purge, and no command reads it.
     let is_open = |finding: &Finding| finding.sequences.is_some() || finding.state != RepairState::Waiting;
+    let (tiered, tier_doubt) = match &led {
+        Some(led) => lost_in_tier(&led.replica, host.tier_ownership()).await,
+        None => Default::default(),
+    };
     Proto(Status {
-        lost: Finding::sequences_of(&lost).into_iter().map(Range::from).collect(),
+        tier_doubt,
+        lost: Finding::sequences_of(&lost).into_iter().chain(tiered).map(Range::from).collect(),
         is_repairing: others.iter().any(is_open),
         has_lost_state: lost.iter().any(|finding| finding.sequences.is_none()),
         is_leader: led.is_some(),
         stopped_at: host.storage().stopped_at(group).filter(|_| led.is_none()),
     })
+}
+
+/// The tiered messages that the object store confirms to be lost, or else why they may not be.
+async fn lost_in_tier(replica: &Replica, ownership: &Ownership) -> (Vec<(Seq, Seq)>, String) {
+    if ownership.doubts_store() && !replica.tier_damage().is_empty() {
+        return (
+            Vec::new(),
+            "the servers may not use the right object store; see `levee tier status`".to_owned(),
+        );
+    }
+    match replica.confirm_tier_damage().await {
+        Ok(lost) => (lost, String::new()),
+        Err(error) => (Vec::new(), error.to_string()),
+    }
 }
 
 async fn handle_skip(host: Arc<StreamHost>, Proto(order): Proto<Order>) -> bool {
@@ -218,22 +250,36 @@ async fn handle_skip(host: Arc<StreamHost>, Proto(order): Proto<Order>) -> bool 
     done.is_ok()
 }
 
-async fn propose(host: &StreamHost, group: GroupId, ranges: Vec<(Seq, Seq)>) -> Result<(), String> {
-    let led = host.local_leader(group).ok_or("this server no longer leads it")?;
+/// Why lost messages were not skipped.
+#[derive(Debug, thiserror::Error)]
+enum SkipFailed {
+    #[error("this server no longer leads it")]
+    NotLeader,
+    #[error("its replica here is being opened again")]
+    Reopening,
+    #[error(transparent)]
+    Propose(#[from] levee_raft::ProposeError),
+    #[error(transparent)]
+    Rejected(#[from] ApiError),
+    #[error(transparent)]
+    Storage(#[from] levee_storage::Error),
+}
+
+async fn propose(host: &StreamHost, group: GroupId, ranges: Vec<(Seq, Seq)>) -> Result<(), SkipFailed> {
+    let led = host.local_leader(group).ok_or(SkipFailed::NotLeader)?;
     let command = StreamCommand::SkipLost { now: led.replica.now(host.clock()), ranges };
-    match led.replica.propose(&command).await.map_err(|error| error.to_string())? {
-        Reply::Rejected(error) => Err(error.to_string()),
+    match led.replica.propose(&command).await? {
+        Reply::Rejected(error) => Err(error.into()),
         _ => Ok(()),
     }
 }
 
-fn record(server: &Server, group: GroupId, index: u64, lost: &[(Seq, Seq)]) -> Result<(), String> {
+fn record(server: &Server, group: GroupId, index: u64, lost: &[(Seq, Seq)]) -> Result<(), SkipFailed> {
     let storage = server.storage();
     if storage.stopped_at(group) != Some(index) {
-        return Err("its replica here is being opened again".to_owned());
+        return Err(SkipFailed::Reopening);
     }
-    run_blocking(|| SkipsBeforeEntries::record(storage, group, index, lost))
-        .map_err(|error| error.to_string())?;
+    run_blocking(|| SkipsBeforeEntries::record(storage, group, index, lost))?;
     server.groups().request_reopening(group);
     Ok(())
 }

@@ -11,6 +11,7 @@ use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::api::ApiError;
 use levee_protocol::api::scrub::{LISTED_MAX, PassState, ScrubRequest, ScrubStatus, ServerScrub};
 use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -49,7 +50,8 @@ pub(crate) async fn start(server: &Server, request: &ScrubRequest) -> Result<Scr
         return Ok(send_to_all(server, &Command::Start { group: None, scope: request.clone() }).await);
     }
     let stream = server.meta().read(|machine| find_stream(machine, request))?;
-    let scope = ScrubRequest { account: stream.account.to_string(), stream: stream.config.name };
+    let scope =
+        ScrubRequest { account: stream.account.to_string(), stream: stream.config.name, tier: request.tier };
     Ok(send(server, stream.replicas, &Command::Start { group: Some(stream.group.0), scope }).await)
 }
 
@@ -86,6 +88,11 @@ async fn send(server: &Server, nodes: impl IntoIterator<Item = NodeId>, command:
         if let Some(obstacle) = obstacle(server, node) {
             return failed(obstacle);
         }
+        if matches!(command, Command::Start { scope, .. } if scope.tier)
+            && !server.peers().supports(node, FeatureLevel::V3)
+        {
+            return failed("it runs an earlier release, which does not verify the object store");
+        }
         let response = server.peers().call(node, ScrubRpc, Json(command.clone()), CALL_TIMEOUT).await;
         response.map_or_else(|_| failed("it does not respond"), |Json(status)| status)
     };
@@ -119,7 +126,8 @@ fn start_here(scrubber: &Scrubber, only: Option<GroupId>, scope: ScrubRequest) -
     let now = scrubber.host.clock().now();
     let mut passes = scrubber.passes.lock();
     if let Some(running) = passes.requested.as_ref().filter(|pass| pass.is_running()) {
-        return if running.only == only { Ok(()) } else { Err("it is running another requested pass") };
+        let is_same = running.only == only && running.report().scope.tier == scope.tier;
+        return if is_same { Ok(()) } else { Err("it is running another requested pass") };
     }
     if let Some(scheduled) = &passes.scheduled {
         scheduled.end(PassState::Stopped, now);

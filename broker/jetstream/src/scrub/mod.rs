@@ -12,6 +12,7 @@
 //! | `pacer` | the rate limit |
 //! | `digest` | the digest of a range of one replica's messages |
 //! | `compare` | the comparison of a stream's replicas |
+//! | `objects` | the check of a tiered stream's objects |
 //! | `verdict` | which replica differs from the quorum |
 //! | `problems` | the corruption that this server knows of, whatever found it |
 //! | `reporter` | its advisories and metrics |
@@ -21,6 +22,7 @@ mod compare;
 pub(crate) mod control;
 mod digest;
 mod driver;
+mod objects;
 mod pacer;
 mod pass;
 mod problems;

@@ -12,7 +12,7 @@ use metrics::counter;
 use tokio::time::Instant;
 
 use super::progress::{Part, Progress};
-use super::{STEP_BYTES, compare, reporter};
+use super::{STEP_BYTES, compare, objects, reporter};
 use crate::scrub::Scrubber;
 use crate::stream::StreamHost;
 
@@ -118,6 +118,9 @@ async fn check_group(scrubber: &Scrubber, progress: &Progress, planned: &Planned
         compare::run(scrubber, progress, &mut part, &stream).await;
     }
     part.finish();
+    if let Some(replica) = scrubber.host.replica(group) {
+        objects::run(scrubber, scrubber.host.tier_ownership(), progress, &replica).await;
+    }
 }
 
 /// Storage records what it finds, which starts the repair.

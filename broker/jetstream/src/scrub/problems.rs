@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use crate::stream::Replica;
 
-/// Files belong to no group, and are kept under the meta group's number.
+/// Files belong to no group, and are kept under the meta group's number. A stream's files are its tiered objects.
 pub(super) type Key = (GroupId, ProblemKind);
 
 #[derive(Default)]
@@ -49,6 +49,8 @@ pub(super) struct Evidence {
     pub(super) outlier: Option<Weak<Replica>>,
     /// The stream's replicas when they differed without a quorum.
     pub(super) disagreeing: Option<Vec<NodeId>>,
+    /// The damage is in the object store.
+    pub(super) is_tiered: bool,
 }
 
 impl Problems {
@@ -83,6 +85,13 @@ impl Problems {
     /// Records a corrupt file that storage has replaced. Groups that lost rows with it get problems of their own.
     pub(super) fn record_file(&self, file: String) {
         self.record((GroupId::META, ProblemKind::CorruptFile), |entry| entry.problem.detail = file);
+    }
+
+    /// Records that objects of a stream are missing or corrupt. All servers share them, so `/healthz` leaves that out.
+    pub(super) fn record_objects(&self, group: GroupId) {
+        self.record((group, ProblemKind::CorruptFile), |Entry { problem, evidence, .. }| {
+            (problem.kind, evidence.is_tiered) = (ProblemKind::Corrupt, true);
+        });
     }
 
     /// Records that the local replica differs from a quorum.

@@ -111,6 +111,9 @@ fn assess(scrubber: &Scrubber, group: GroupId, Entry { problem, evidence, .. }: 
         None if group == GroupId::META => {}
         _ => return None,
     }
+    if evidence.is_tiered {
+        return scrubber.host.replica(group).map(|replica| super::objects::assess(&replica, problem));
+    }
     if let Some(disagreeing) = &evidence.disagreeing {
         return (stream?.replicas == *disagreeing)
             .then_some(Problem { outcome: Outcome::NoQuorum, ..problem });

@@ -9,6 +9,7 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::stream::Replica;
+use crate::stream::tier_damage::Damage;
 
 /// Below the time that a client waits for a response. The fetch itself continues, so that a retry may find it done.
 const WAIT_MAX: Duration = Duration::from_secs(3);
@@ -35,6 +37,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub(crate) struct TierReader {
     tier: OnceLock<Arc<Tier>>,
     logged_at: Mutex<Option<Instant>>,
+    pub(crate) damage: Damage,
 }
 
 /// Why a tiered message can't be read. The text is for clients, so it names no address or path.
@@ -72,7 +75,7 @@ impl<'a> Objects<'a> {
     }
 
     /// `None` if the object is of a newer format.
-    fn open(self, object: &TierObject) -> Option<Object> {
+    pub(crate) fn open(self, object: &TierObject) -> Option<Object> {
         Some(Object::new(object_path(self.directory, object.id), ObjectLayout::decode(&object.layout)?))
     }
 }
@@ -105,6 +108,10 @@ impl PlacedBlock {
 impl TierReader {
     pub(crate) fn attach(&self, tier: &Arc<Tier>) {
         self.tier.get_or_init(|| Arc::clone(tier));
+    }
+
+    pub(crate) fn tier(&self) -> Option<&Arc<Tier>> {
+        self.tier.get()
     }
 
     pub(crate) fn messages<'a>(
@@ -210,13 +217,28 @@ impl MessageView for TieredMessages<'_> {
 }
 
 impl Replica {
+    /// Whether some of the stream's messages are in the object store.
+    pub(crate) fn has_tiered_messages(&self) -> bool {
+        // The two counters change one after the other, so only the state machine can confirm a difference.
+        self.total_bytes.load(Ordering::Acquire) != self.bytes()
+            && self.read(|machine, _| !machine.tier().objects().is_empty())
+    }
+
     /// Waits until a read that failed with [`ReadFailed::Tiered`] is worth repeating. The message stays cached while the
     /// result is held. Cancel safe.
     pub(crate) async fn fetch_tiered(&self, seq: Seq) -> Result<Option<Fetch>, FetchFailed> {
         let object_id = |machine: &StreamMachine| Objects::of(machine).holding(seq).map(|object| object.id);
-        let (id, begun) = self
-            .read(|machine, _| (object_id(machine), self.tier_reader.begin_fetch(Objects::of(machine), seq)));
-        match wait(seq, begun).await {
+        let (object, begun) = self.read(|machine, _| {
+            let objects = Objects::of(machine);
+            (objects.holding(seq).cloned(), self.tier_reader.begin_fetch(objects, seq))
+        });
+        let (id, fetched) = (object.as_ref().map(|object| object.id), wait(seq, begun).await);
+        match (&object, &fetched) {
+            (Some(object), Ok(_)) => self.tier_reader.damage.record(object, seq, Ok(())),
+            (Some(object), Err((_, Some(cause)))) => self.tier_reader.damage.record(object, seq, Err(cause)),
+            _ => {}
+        }
+        match fetched {
             // The object was rewritten or dropped meanwhile, and then deleted.
             Err(_) if self.read(|machine, _| object_id(machine)) != id => Ok(None),
             fetched => fetched.map_err(|failure| self.report(seq, failure)),
