@@ -311,6 +311,8 @@ pub(crate) async fn a_recreated_source_is_read_from_its_beginning(ground: &Groun
     let name = ground.name("ALL");
     let all = stream(ground, &name, json!({"sources": [{"name": origin.name}]})).await?;
     reaches(&all, 2).await?;
+    let mirror = stream(ground, &ground.name("BEHIND"), json!({"mirror": {"name": origin.name}})).await?;
+    reaches(&mirror, 2).await?;
 
     api_ok(&ground.client, &format!("STREAM.DELETE.{}", origin.name), &Value::Null).await?;
     let origin = stream(ground, &origin.name, json!({"subjects": [format!("{}.>", origin.name)]})).await?;
@@ -318,6 +320,20 @@ pub(crate) async fn a_recreated_source_is_read_from_its_beginning(ground: &Groun
 
     reaches(&all, 3).await?;
     assert_eq!(bodies(&all).await?, ["1", "2", "3"]);
+    if ground.cluster.program().is_levee() {
+        wait_until("the mirror reports what it skips", PATIENCE, async || {
+            Ok(info(&mirror).await?["mirror"]["error"]
+                .to_string()
+                .contains("sequences up to 2")
+                .then_some(()))
+        })
+        .await?;
+        for body in ["4", "5"] {
+            origin.publish("a", body, &[]).await?;
+        }
+        reaches(&mirror, 3).await?;
+        assert_eq!(bodies(&mirror).await?, ["1", "2", "5"]);
+    }
     Ok(())
 }
 

@@ -66,6 +66,47 @@ async fn a_standby_that_is_ahead_of_a_recovered_origin_stops_until_it_rejoins() 
 }
 
 #[tokio::test]
+async fn a_mirror_that_is_ahead_of_a_recovered_queue_stops_and_the_queue_keeps_the_new_messages() -> Result<()>
+{
+    let mut sites = Sites::linked(3, 1).await?;
+    let (east, west) = (sites.east.client().await?, sites.west.client().await?);
+    let queue = Stream::origin(&east, "Q", json!({ "num_replicas": 3, "retention": "workqueue" })).await?;
+    let idle = Stream::origin(&east, "IDLE", json!({ "num_replicas": 3 })).await?;
+    let ahead = Stream::mirror(&west, "east", "Q", json!({})).await?;
+    let level = Stream::mirror(&west, "east", "IDLE", json!({})).await?;
+    for (origin, mirror) in [(&queue, &ahead), (&idle, &level)] {
+        origin.fill("a", 1..=2).await?;
+        mirror.holds(2).await?;
+        replicas_current(&east, &origin.name, 3).await?;
+    }
+    sites.east.cluster.stop(2).await?;
+    queue.fill("a", 3..=4).await?;
+    ahead.holds(4).await?;
+
+    sites.west.kill()?;
+    sites.east.kill()?;
+    sites.east.cluster.start(2)?;
+    wait_until("east is recovered", PATIENCE, async || {
+        sites.east.levee(&["recover", "--yes"]).await?.success().map(Some)
+    })
+    .await?;
+    let east = sites.east.client().await?;
+    let (queue, idle) = (Stream::named(&east, "Q"), Stream::named(&east, "IDLE"));
+    queue.fill("a", 13..=15).await?;
+    idle.fill("a", [13]).await?;
+    sites.west.restart().await?;
+
+    let has_stopped = |info: &Value| info["mirror"]["error"].to_string().contains("after 2 again");
+    assert_eq!(ahead.info_until("it stops", has_stopped).await?["state"]["last_seq"], 4);
+    assert_eq!(level.equals(&idle).await?, [1, 2, 3]);
+    ahead.api("STREAM.DELETE", json!({})).await?;
+    queue.info_until("its reader has left", |info| info["state"]["consumer_count"] == 0).await?;
+    let copy = Stream::mirror(&west, "east", "Q", json!({})).await?;
+    assert_eq!(sequences(&copy.holds(3).await?), [3, 4, 5]);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_standby_notices_that_its_origin_runs_on_an_older_copy_of_its_store() -> Result<()> {
     let mut sites = Sites::linked(1, 1).await?;
     let origin = Stream::origin(&sites.east.client().await?, "O", json!({})).await?;
@@ -88,6 +129,31 @@ async fn a_standby_notices_that_its_origin_runs_on_an_older_copy_of_its_store() 
     sites.west.restart().await?;
 
     rejoins_after(&sites, &origin, &standby, 0).await
+}
+
+#[tokio::test]
+async fn a_stream_from_a_backup_never_accepts_writes_beside_the_site_that_took_over() -> Result<()> {
+    let sites = Sites::with(Plan::new(1, 1).proxied()).await?;
+    sites.wait_for_link().await?;
+    let origin = Stream::origin(&sites.east.client().await?, "O", json!({})).await?;
+    let standby = Stream::standby(&sites.west.client().await?, "east", "O", 1).await?;
+    origin.fill("a", 1..=2).await?;
+    standby.holds(2).await?;
+    let [key, url] = ["key", "backups"].map(|name| sites.east.cluster.dir().join(name).display().to_string());
+    std::fs::write(&key, "the key of this test, which is long enough")?;
+    let restore = ["backup", "restore", "--from", &url, "--key-file", &key, "--overwrite"];
+    sites.east.levee(&["backup", "create", "--to", &url, "--key-file", &key]).await?.success()?;
+
+    sites.proxy().cut();
+    standby.promote("east").await?;
+    sites.east.levee(&restore).await?.success()?;
+    sites.proxy().heal();
+
+    origin.replication_until("the restored stream yields", |state| state["role"] == "fenced").await?;
+    let refused = sites.east.levee(&restore).await?;
+    ensure!(refused.code == Some(3) && refused.stdout.contains("its origin is in site west"), "{refused:?}");
+    assert_eq!(origin.api("LEVEE.SITE.INFO", json!({})).await?["role"], "fenced");
+    standby.fill("a", [3]).await
 }
 
 /// The standby has four messages and the origin five, which are known to be the same up to `common_seq`.

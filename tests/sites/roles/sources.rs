@@ -58,7 +58,8 @@ async fn a_queue_keeps_what_its_readers_lack_whichever_is_promoted_first() -> Re
 }
 
 #[tokio::test]
-async fn a_source_that_is_ahead_of_its_promoted_origin_gets_the_new_messages() -> Result<()> {
+async fn a_source_that_is_ahead_of_its_promoted_origin_gets_the_new_messages_and_a_mirror_stops() -> Result<()>
+{
     let sites = Sites::with(Plan::new(1, 1).proxied()).await?;
     let origin = Pair::new(&sites, "O", json!({})).await?;
     let sources = json!({ "sources": [{ "name": "O" }] });
@@ -66,22 +67,35 @@ async fn a_source_that_is_ahead_of_its_promoted_origin_gets_the_new_messages() -
         Pair::new(&sites, "P", sources.clone()).await?,
         Stream::create(&origin.east.client, "S", sources).await?,
     );
+    let mirror = Stream::create(&origin.east.client, "M", json!({ "mirror": { "name": "O" } })).await?;
+    let mirror = Pair::protect(&sites, mirror).await?;
+    let staying_mirror =
+        Stream::create(&origin.east.client, "N", json!({ "mirror": { "name": "O" } })).await?;
     origin.east.fill("a", [1]).await?;
     origin.west.holds(1).await?;
     sites.proxy().cut();
     origin.east.fill("a", 2..=3).await?;
     promoted.east.holds(3).await?;
     staying.holds(3).await?;
+    mirror.east.holds(3).await?;
+    staying_mirror.holds(3).await?;
 
     origin.west.promote("east").await?;
     origin.west.fill("a", 4..=6).await?;
     sites.proxy().heal();
     promoted.west.holds(3).await?;
     promoted.west.promote("east").await?;
+    mirror.west.holds(3).await?;
+    mirror.west.promote("east").await?;
     origin.rejoin().await?;
 
     for reader in [&promoted.west, &staying] {
         assert_eq!(payloads(&reader.holds(6).await?), ["1", "2", "3", "4", "5", "6"], "{}", reader.name);
+    }
+    for mirror in [&mirror.west, &staying_mirror] {
+        mirror
+            .info_until("it stops", |info| info["mirror"]["error"].to_string().contains("after 1 again"))
+            .await?;
     }
     Ok(())
 }

@@ -192,7 +192,7 @@ impl Copier {
         let mut sums = AggregatedSums::default();
         let mut records = Vec::with_capacity(seqs.len());
         let (mut refused, mut bytes) = (None, 0);
-        let (identity, _) = super::epochs::split(copied.identity);
+        let identity = super::identity_of(copied.identity);
         for (position, seq) in (0..copied.block.count()).zip(copied.seqs).skip(first) {
             let record = copied.block.record(position);
             let subject = self.subject(machine.composition(), record.subject, draw);

@@ -1,26 +1,65 @@
-//! Keeps a source's position valid when its origin is promoted.
+//! Keeps the position of a mirror or source valid when its origin is promoted, recovered or restored.
 //!
-//! A promoted standby gives the sequences that it never received to new messages. A source that has copied the old ones must go
-//! back to the promotion, or it skips the new ones. So a position names its epoch, as `<identity>/<epoch>`. To the stream's
-//! log each epoch is then another incarnation of the origin, which shares the messages up to the promotion.
+//! The origin then gives the sequences that it lacks to new messages. A source that has copied the old ones must go back to
+//! the promotion, or it skips the new ones. A mirror cannot go back, and stops. So a position names its epoch, as
+//! `<identity>/<number>.<time>`. To the stream's log each epoch is then another incarnation of the origin, which shares the
+//! messages up to the promotion.
 //!
 //! A position that was recovered from a message header has no epoch. It belongs to the epoch in which the reader stored its last
 //! message.
 
-use levee_protocol::feed::Lineage;
+use std::fmt;
+
+use levee_protocol::api::ApiError;
+use levee_protocol::feed::{Lineage, Promotion};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::time::Timestamp;
 
 use crate::stream::StreamMachine;
 use crate::stream::mirror::Origin;
 
-/// What one source knows of its origin's promotions.
+/// What one reader knows of its origin's promotions.
 #[derive(Debug)]
 pub struct OriginEpochs {
     /// As of the last response. `None` if the origin does not report it.
     lineage: Option<Lineage>,
     /// When a position without an epoch was stored, at the latest.
     stored_at: Timestamp,
+}
+
+/// An epoch of the origin.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct Epoch {
+    number: u64,
+    /// When it began. Two restores of one backup begin epochs of the same number.
+    at: i64,
+}
+
+impl Epoch {
+    const FIRST: Self = Self { number: 1, at: 0 };
+
+    fn begun_by(promotion: Option<&Promotion>) -> Self {
+        promotion.map_or(Self::FIRST, |promotion| Self { number: promotion.epoch, at: promotion.at })
+    }
+
+    /// The last sequence of this epoch that all later epochs have kept. `None` if there is no later one.
+    fn shared_seq(self, lineage: &Lineage) -> Option<u64> {
+        let promotions = || lineage.promotions.iter();
+        let is_known = promotions().any(|promotion| Self::begun_by(Some(promotion)) == self);
+        let is_later = |new: &&Promotion| new.epoch > self.number || (!is_known && new.at > self.at);
+        promotions().filter(is_later).map(|promotion| promotion.after_seq).min()
+    }
+
+    /// The part of a position in this epoch that the origin still has.
+    pub(super) fn limit(self, seq: u64, lineage: &Lineage) -> u64 {
+        self.shared_seq(lineage).map_or(seq, |shared| shared.min(seq))
+    }
+}
+
+impl fmt::Display for Epoch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{}", self.number, self.at)
+    }
 }
 
 impl OriginEpochs {
@@ -51,8 +90,29 @@ impl OriginEpochs {
     /// The stored position as a fetch names it: without the sequences that a promotion has given to other messages.
     #[must_use]
     pub fn position(&self, has: &Origin) -> Origin {
-        let shared = self.epoch_of(has).map_or(u64::MAX, |(lineage, epoch)| shared_seq(lineage, epoch));
-        Origin { identity: split(&has.identity).0.to_owned(), created: has.created, seq: has.seq.min(shared) }
+        let seq = self.epoch_of(has).map_or(has.seq, |(lineage, epoch)| epoch.limit(has.seq, lineage));
+        Origin { identity: identity_of(&has.identity).to_owned(), created: has.created, seq }
+    }
+
+    /// Fails if the origin has given sequences that this mirror has passed to other messages.
+    pub fn check_mirror(&self, mirror: &StreamMachine) -> Result<(), ApiError> {
+        let (Some(lineage), mut has) = (&self.lineage, mirror.source("")) else { return Ok(()) };
+        let start_seq =
+            mirror.config().and_then(|config| config.mirror.as_ref()).map_or(0, |of| of.opt_start_seq);
+        // Without a label, only the time of a message tells its epoch. The mirror may have skipped to its last sequence.
+        let has_epoch = split(&has.identity).1.is_some() || mirror.is_live(mirror.last_seq());
+        if has.identity.is_empty() {
+            has.identity.clone_from(&lineage.identity);
+        }
+        let shared = self.position(&has).seq;
+        if !has_epoch || shared == has.seq || has.seq < start_seq {
+            return Ok(());
+        }
+        Err(ApiError::stream_general(format_args!(
+            "the origin was restored, recovered or promoted, and uses the sequences after {shared} again; this mirror is at \
+             sequence {} and would skip new messages: save what you need of it, then delete it and create it again",
+            has.seq
+        )))
     }
 
     /// The identity under which the reader reports `has` to the origin.
@@ -66,12 +126,16 @@ impl OriginEpochs {
     /// with the incarnation of `has`.
     #[must_use]
     pub fn incarnation(&self, answer: &FetchAnswer, has: &Origin) -> Origin {
-        let own = self.epoch_of(has).map_or(0, |(_, epoch)| epoch);
+        // The reader's own epoch is the later one if the origin is a standby that has not seen the promotion yet.
+        let own = self.epoch_of(has).filter(|(lineage, epoch)| epoch.shared_seq(lineage).is_none());
         let identity = match &self.lineage {
-            Some(lineage) => format!("{}/{}", answer.identity, lineage.epoch().max(own)),
+            Some(lineage) => {
+                let epoch = own.map_or_else(|| Epoch::begun_by(lineage.promotions.last()), |(_, own)| own);
+                format!("{}/{epoch}", answer.identity)
+            }
             None => answer.identity.clone(),
         };
-        if split(&has.identity).0 != answer.identity {
+        if identity_of(&has.identity) != answer.identity {
             return Origin { identity, created: answer.born, seq: answer.restored_to };
         }
         // The log accepts another incarnation only if it is a later one.
@@ -80,11 +144,11 @@ impl OriginEpochs {
     }
 
     /// The epoch of a position in the origin whose lineage is known.
-    fn epoch_of(&self, has: &Origin) -> Option<(&Lineage, u64)> {
+    fn epoch_of(&self, has: &Origin) -> Option<(&Lineage, Epoch)> {
         let (identity, epoch) = split(&has.identity);
         let lineage = self.lineage.as_ref().filter(|lineage| lineage.identity == identity)?;
         let by_time = || lineage.promotions.iter().rfind(|promotion| promotion.at <= self.stored_at.0);
-        Some((lineage, epoch.or_else(|| by_time().map(|promotion| promotion.epoch)).unwrap_or(1)))
+        Some((lineage, epoch.unwrap_or_else(|| Epoch::begun_by(by_time()))))
     }
 }
 
@@ -100,27 +164,27 @@ pub(super) fn stored_at_origin(origin: &StreamMachine, request: &FetchRequest, r
         return reader.stored.min(origin.restored_to());
     }
     // A reader that follows epochs names its own from its second request on.
-    let epoch = epoch.or_else(|| request.follows_epochs.then_some(1));
-    reader.stored.min(epoch.map_or(u64::MAX, |epoch| shared_seq(&lineage, epoch)))
+    let epoch = epoch.or_else(|| request.follows_epochs.then_some(Epoch::FIRST));
+    epoch.map_or(reader.stored, |epoch| epoch.limit(reader.stored, &lineage))
+}
+
+/// The identity in a position's incarnation, without the epoch.
+#[must_use]
+pub fn identity_of(incarnation: &str) -> &str {
+    split(incarnation).0
 }
 
 /// The identity and the epoch in a position's incarnation.
-pub(super) fn split(incarnation: &str) -> (&str, Option<u64>) {
-    let labeled =
-        incarnation.split_once('/').and_then(|(identity, epoch)| Some((identity, Some(epoch.parse().ok()?))));
+pub(super) fn split(incarnation: &str) -> (&str, Option<Epoch>) {
+    let labeled = incarnation.split_once('/').and_then(|(identity, epoch)| {
+        let (number, at) = epoch.split_once('.')?;
+        Some((identity, Some(Epoch { number: number.parse().ok()?, at: at.parse().ok()? })))
+    });
     labeled.unwrap_or((incarnation, None))
-}
-
-/// The last sequence of `epoch` that all later epochs have kept.
-fn shared_seq(lineage: &Lineage, epoch: u64) -> u64 {
-    let later = lineage.promotions.iter().filter(|promotion| promotion.epoch > epoch);
-    later.map(|promotion| promotion.after_seq).min().unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::feed::Promotion;
-
     use super::*;
 
     /// From an origin that was promoted after sequence 10 at time 100, and after sequence 20 at time 200.
@@ -134,10 +198,13 @@ mod tests {
     #[test]
     fn a_position_goes_back_to_the_first_promotion_after_its_epoch() {
         for (identity, stored_at, expected) in [
-            ("id/1", 300, 10),
-            ("id/2", 0, 20),
-            ("id/3", 0, 25),
-            ("id/4", 0, 25),
+            ("id/1.0", 300, 10),
+            ("id/2.100", 0, 20),
+            ("id/3.200", 0, 25),
+            ("id/4.300", 0, 25),
+            // Epochs of a history that a restore has replaced.
+            ("id/3.150", 0, 20),
+            ("id/7.50", 0, 10),
             ("id", 50, 10),
             ("id", 150, 20),
             ("id", 250, 25),
@@ -161,7 +228,7 @@ mod tests {
     fn a_reader_keeps_its_position_with_an_origin_of_an_earlier_release() {
         let (answer, has) = (
             FetchAnswer { lineage: None, ..answer() },
-            Origin { identity: "id/3".into(), created: 7, seq: 25 },
+            Origin { identity: "id/3.200".into(), created: 7, seq: 25 },
         );
         let mut epochs = OriginEpochs::new(Timestamp::ZERO);
 

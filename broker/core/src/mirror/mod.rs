@@ -19,5 +19,5 @@ mod tests;
 
 pub use attachment::{Attachment, AttachmentBroken, Delivered, FlowReply};
 pub use copier::{Copied, Copier};
-pub use epochs::OriginEpochs;
+pub use epochs::{OriginEpochs, identity_of};
 pub use puller::{FetchMode, MirrorStatus, Puller};

@@ -95,7 +95,9 @@ pub fn tracking_command(
     if stored <= floor {
         // A mirror resumes after its last message from the previous incarnation, and never copies the new
         // messages with those sequences.
-        let skips = reader.mirrors && has < reader.stored && floor < Seq(reader.stored);
+        let known = epochs::identity_of(&reader.identity);
+        let is_recreated = !known.is_empty() && known != identity;
+        let skips = reader.mirrors && is_recreated && has < reader.stored && floor < Seq(reader.stored);
         let seq = Seq(reader.stored).next();
         return Ok(skips.then_some(StreamCommand::ResetConsumer { now, name, seq }));
     }

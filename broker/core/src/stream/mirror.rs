@@ -14,6 +14,7 @@ use std::ops::ControlFlow;
 use levee_protocol::api::stream_source::sourced;
 use levee_protocol::api::{ApiError, PublishIntent, Ttl};
 use levee_protocol::command::{OriginClaim, Undecodable};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordFlags, RecordRef};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
@@ -97,8 +98,20 @@ impl Sources {
     }
 
     /// Clears all positions.
-    pub(super) fn clear(&mut self) {
+    fn clear(&mut self) {
         self.dirty.extend(std::mem::take(&mut self.origins).into_keys());
+    }
+
+    /// Restores the earlier positions that are ahead of those found in message headers.
+    fn keep_later(&mut self, earlier: BTreeMap<String, Origin>) {
+        for (key, earlier) in earlier {
+            if let Some(found) = self.origins.get_mut(&key)
+                && earlier.is_of(&found.identity)
+                && earlier.seq > found.seq
+            {
+                *found = earlier;
+            }
+        }
     }
 
     fn mirrored_to(&self) -> u64 {
@@ -192,6 +205,10 @@ impl StreamMachine {
         let mut origin = self.sources.origins.get(key).cloned().unwrap_or_default();
         if key.is_empty() && self.config().is_some_and(|config| config.mirror.is_some()) {
             origin.seq = self.messages.last;
+            // As a standby, it has recorded the mirror that it followed. It does not know that one's origin.
+            if self.recorded_lineage().is_some_and(|own| own.identity == origin.identity) {
+                origin.identity.clear();
+            }
         }
         origin
     }
@@ -222,6 +239,20 @@ impl StreamMachine {
         Occupancy { revision: self.revision, last: self.messages.last, count: self.messages.count }
     }
 
+    /// Forgets the positions in the sources, which a promotion finds again in the messages. A stream with tiered messages
+    /// keeps them as lower bounds, because a promotion cannot read the headers of those.
+    pub(super) fn forget_source_positions(&mut self) {
+        if !self.has_tiered_positions() {
+            return self.sources.clear();
+        }
+        self.sources.origins.remove("");
+        self.sources.dirty.insert(String::new());
+    }
+
+    fn has_tiered_positions(&self) -> bool {
+        self.level >= FeatureLevel::V3 && self.tier().last() > Seq::NONE
+    }
+
     /// Rescans copied messages when a new configuration gives effect to their headers: TTLs, schedules and,
     /// in mirrored messages, the origin's positions in sources that now belong to this stream. Published
     /// messages need no rescan, because they were rejected if they used a disabled feature.
@@ -232,7 +263,8 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<(), ReadFailed> {
         let (old, new) = (&before.config, &settings.config);
-        if old.mirror.is_some() && new.mirror.is_none() {
+        let ends_mirror = old.mirror.is_some() && new.mirror.is_none();
+        if ends_mirror {
             self.sources.end_mirror(self.messages.last);
         }
         let first = self.messages.first;
@@ -241,7 +273,15 @@ impl StreamMachine {
         let schedule = has_copies && new.allow_msg_schedules && !old.allow_msg_schedules;
         // The positions for messages sourced after this are already in the state.
         let unknown_to = self.restored_to.max(self.sources.mirrored_to());
-        let sources = if first <= unknown_to { self.sources.unknown(settings) } else { Vec::new() };
+        let has_lower_bounds = ends_mirror && self.has_tiered_positions();
+        let lower_bounds = if has_lower_bounds { self.sources.origins.clone() } else { BTreeMap::new() };
+        let sources = if first > unknown_to {
+            Vec::new()
+        } else if has_lower_bounds {
+            settings.sources.clone()
+        } else {
+            self.sources.unknown(settings)
+        };
         let last = if expire || schedule { self.messages.last } else { unknown_to };
         if self.messages.count == 0 || !(expire || schedule || !sources.is_empty()) {
             return Ok(());
@@ -263,7 +303,9 @@ impl StreamMachine {
                 self.rescan_schedule(settings, seq.0, &record, &intent);
             }
             ControlFlow::Continue(())
-        })
+        })?;
+        self.sources.keep_later(lower_bounds);
+        Ok(())
     }
 
     /// Applies a block of messages copied from another stream.

@@ -3,7 +3,6 @@
 
 use levee_broker_core::stream::Reply;
 use levee_protocol::api::endpoint::Endpoint;
-use levee_protocol::api::stream_source::short_hash;
 use levee_protocol::api::{AckPolicy, ApiError, ConsumerConfig, RetentionPolicy};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{AccountName, ConsumerName, Seq, StreamName};
@@ -13,7 +12,7 @@ use levee_runtime::nuid;
 
 use crate::JetStream;
 use crate::api::context::Context;
-use crate::consumer::sourcing::{PUSHED_KEY, is_pushed};
+use crate::consumer::sourcing::{PUSHED_KEY, incarnation_id, is_pushed};
 use crate::stream::LeaderHandle;
 
 /// Names the incarnation of a stream, so that a source notices when its origin was created anew.
@@ -112,7 +111,7 @@ impl IdentityCheck {
         let name = StreamName::parse(request.stream).ok()?;
         let created =
             jetstream.meta().read(|meta| meta.stream(account, &name).map(|stream| stream.created))?;
-        let identity = short_hash(&created.0.to_string());
+        let identity = incarnation_id(created);
         let is_outdated = !presented.is_empty() && presented != identity;
         let refusal =
             is_outdated.then(|| request.endpoint.failure(&ApiError::stream_identity_mismatch(&identity)));

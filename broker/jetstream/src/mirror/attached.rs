@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use levee_broker_core::mirror::{Attachment, FlowReply};
 use levee_protocol::api::SourceConsumer;
-use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
+use levee_protocol::mirror::{FetchAnswer, FetchRequest};
 use levee_protocol::subject;
 use levee_router::local_client::LocalClient;
 use levee_router::{MessageRef, Router};
@@ -42,12 +42,11 @@ impl Attached {
 impl Link for Attached {
     fn fetch(&self, request: FetchRequest) -> BoxFuture<'_, FetchAnswer> {
         Box::pin(async move {
-            let Some(reader) = &request.reader else { return unreachable() };
             let Some(host) = self.cluster.host.upgrade() else { return unreachable() };
             let mut state = self.state.lock().await;
             let attachment = state.attachment.take().filter(|known| known.continues(request.from));
             let (Some(mut attachment), Some(inbox)) = (attachment, &mut state.inbox) else {
-                return self.attach(&host, reader, &mut state).await;
+                return self.attach(&host, &request, &mut state).await;
             };
             let mut reply = |reply| self.reply(host.router(), &reply);
             let answer = next_response(&host, &request, inbox, &mut attachment, &mut reply).await;
@@ -59,7 +58,7 @@ impl Link for Attached {
 
 impl Attached {
     /// Subscribes, then resets the consumer to its ack floor.
-    async fn attach(&self, server: &Server, reader: &Reader, state: &mut State) -> FetchAnswer {
+    async fn attach(&self, server: &Server, request: &FetchRequest, state: &mut State) -> FetchAnswer {
         if let Some(before) = state.attached_at {
             tokio::time::sleep_until(before + ATTACH_INTERVAL).await;
         }
@@ -72,8 +71,12 @@ impl Attached {
         }));
         // Discard deliveries from before the reset.
         while inbox.next().is_some() {}
-        let request =
-            FetchRequest { consumer: name.clone(), reader: Some(reader.clone()), ..FetchRequest::default() };
+        let request = FetchRequest {
+            consumer: name.clone(),
+            reader: request.reader.clone(),
+            follows_epochs: request.follows_epochs,
+            ..FetchRequest::default()
+        };
         let answer = self.cluster.fetch(request).await;
         if answer.elsewhere || answer.refusal().is_some() {
             return answer;
@@ -106,6 +109,7 @@ mod tests {
     use std::sync::Weak;
 
     use levee_protocol::ids::AccountName;
+    use levee_protocol::mirror::Reader;
     use levee_protocol::time::Timestamp;
 
     use super::*;

@@ -10,13 +10,14 @@ mod api;
 use std::sync::{Arc, Weak};
 
 use futures::future::BoxFuture;
-use levee_broker_core::mirror::{Attachment, FlowReply};
+use levee_broker_core::mirror::{Attachment, FlowReply, identity_of};
 use levee_protocol::api::stream_source::short_hash;
 use levee_protocol::api::{
     AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, Endpoint,
     SourceConsumer, StreamSource, call, code,
 };
 use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::feed::Lineage;
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -29,6 +30,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use self::api::{IDENTITY_HEADER, INVALID_SUBJECT, OriginApi, Response};
+use crate::consumer::sourcing::{incarnation_id, shown_lineage};
 use crate::mirror::deliveries::{ATTACH_INTERVAL, PENDING_BYTES_MAX, next_response};
 use crate::mirror::link::{Link, unreachable};
 use crate::nodes::Nodes;
@@ -58,6 +60,8 @@ pub(super) struct External {
 struct State {
     consumer: Option<Consumer>,
     attached_at: Option<Instant>,
+    /// The identity under which the origin's messages are stored, and the one that the origin expects in a request.
+    alias: Option<(String, String)>,
 }
 
 /// The origin's consumer that this node receives from.
@@ -119,18 +123,36 @@ impl External {
         let subject = self.deliver_subject(reader);
         let inbox =
             LocalClient::subscribe(server.router(), &self.account, subject.as_bytes(), PENDING_BYTES_MAX);
-        let Response { info, identity } = match &self.source.consumer {
+        let known = identity_of(&reader.identity);
+        let presented =
+            state.alias.as_ref().filter(|(of, _)| of == known).map_or(known, |(_, alias)| alias).to_owned();
+        let Response { info, identity: current } = match &self.source.consumer {
             Some(consumer) => reset(&mut api, &self.source.name, consumer, reader).await?,
-            None => self.create(&mut api, self.config(server, request, reader, subject), reader).await?,
+            None => {
+                self.create(&mut api, self.config(server, request, reader, subject), reader, &presented)
+                    .await?
+            }
         };
+        let lineage = info.config.as_ref().filter(|_| request.follows_epochs).and_then(shown_lineage);
+        // The identity in the header changes with a restore or a promotion. That of the stream's first creation does not.
+        let identity = match &lineage {
+            Some(lineage) if !current.is_empty() && current != known => {
+                incarnation_id(Timestamp(lineage.born))
+            }
+            Some(_) | None => current.clone(),
+        };
+        // The origin took the reader for one of another stream, and the consumer starts at the beginning.
+        let starts_too_early = !known.is_empty() && identity == known && current != presented;
+        state.alias = Some((identity.clone(), current));
         let now = server.clock().now();
-        let mut attachment =
-            Attachment::new(&self.source.name, &info.name, start_of(&info, identity, now), now);
-        let first = attachment.take(now);
+        let lineage = lineage.map(|lineage| Lineage { identity: identity.clone(), ..lineage });
+        let origin = FetchAnswer { lineage, ..start_of(&info, identity, now) };
+        let mut attachment = Attachment::new(&self.source.name, &info.name, origin, now);
+        let first = if starts_too_early { unreachable() } else { attachment.take(now) };
         let is_ephemeral =
             info.config.is_some_and(|config| !config.is_durable()) && self.source.consumer.is_none();
-        state.consumer =
-            Some(Consumer { name: info.name, is_ephemeral, api, inbox, attachment: Some(attachment) });
+        let attachment = (!starts_too_early).then_some(attachment);
+        state.consumer = Some(Consumer { name: info.name, is_ephemeral, api, inbox, attachment });
         Ok(first)
     }
 
@@ -140,9 +162,9 @@ impl External {
         api: &mut OriginApi,
         mut config: ConsumerConfig,
         reader: &Reader,
+        mut identity: &str,
     ) -> Result<Response, Error> {
         let mut level = if reader.mirrors { LEVEL_SOURCING } else { LEVEL_IDENTITY };
-        let mut identity = reader.identity.as_str();
         loop {
             let mut header = HeaderBuilder::new();
             if level >= LEVEL_SOURCING {
@@ -186,7 +208,9 @@ impl External {
         reader: &Reader,
         deliver_subject: String,
     ) -> ConsumerConfig {
-        let start_seq = if reader.stored > 0 { reader.stored + 1 } else { request.start_seq };
+        // A source goes back when its origin uses sequences again.
+        let stored = reader.stored.min(request.from.saturating_sub(1));
+        let start_seq = if stored > 0 { stored + 1 } else { request.start_seq };
         let start_time = request.start_time.filter(|_| start_seq == 0).map(Timestamp);
         let (filter_subject, filter_subjects) = match &request.filters[..] {
             [one] => (one.clone(), Vec::new()),

@@ -125,7 +125,10 @@ async fn attach(host: &StreamHost, account: &AccountName, request: &FetchRequest
         Reply::Rejected(error) => return Some(FetchAnswer::refused(&error)),
         _ => return None,
     };
-    let attached = replica.read(|machine, view| server::attached(machine, view, &name, from));
+    let attached = replica.read(|machine, view| {
+        let lineage = request.follows_epochs.then(|| machine.lineage());
+        server::attached(machine, view, &name, from).map(|answer| FetchAnswer { lineage, ..answer })
+    });
     Some(attached.unwrap_or_else(|error| FetchAnswer::refused(&ApiError::stream_general(error))))
 }
 

@@ -5,7 +5,7 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use levee_broker_core::mirror::{Copied, Copier, FetchMode, OriginEpochs, Puller, readers};
+use levee_broker_core::mirror::{Copied, Copier, FetchMode, OriginEpochs, Puller, identity_of, readers};
 use levee_broker_core::stream::PublishReply;
 use levee_broker_core::stream::mirror::{Occupancy, Origin};
 use levee_protocol::api::site::Lag;
@@ -171,8 +171,8 @@ impl Receiver {
                 Err(NotStored(None))
             } else if let Some(error) = answer.refusal() {
                 Err(NotStored(Some(error)))
-            } else if !self.continues_in_epoch(&answer) {
-                Err(NotStored(None))
+            } else if let Err(not_stored) = self.check_epoch(&answer) {
+                Err(not_stored)
             } else {
                 self.on_response(&answer);
                 let store = self.store_with_backpressure(&answer, is_attached, &mut proposer);
@@ -240,8 +240,7 @@ impl Receiver {
     fn next_request(&self, how: FetchMode) -> Option<FetchRequest> {
         let now = self.host.upgrade()?.clock().now();
         let replica = self.replica.upgrade()?;
-        let (has, last_seq, level) =
-            replica.read(|machine, _| (machine.source(self.key()), machine.last_seq().0, machine.level()));
+        let (has, last_seq) = replica.read(|machine, _| (machine.source(self.key()), machine.last_seq().0));
         let leader = replica.leader();
         let is_confirmed =
             |seq| leader.as_ref().is_some_and(|leader| leader.ingest.is_confirmed(&replica, seq));
@@ -250,8 +249,7 @@ impl Receiver {
             None => has.seq,
         };
         let reader = Some(Reader { stored, ..self.reader(&replica, &has) });
-        // An earlier release that leads this stream would take a position with an epoch for one in another origin.
-        let follows_epochs = !self.mirrors() && level >= FeatureLevel::V3;
+        let follows_epochs = follows_epochs(&replica);
         Some(FetchRequest { reader, follows_epochs, ..self.puller.lock().next_request(how, now) })
     }
 
@@ -269,13 +267,62 @@ impl Receiver {
         }
     }
 
-    /// False if the origin was promoted, so that the request may have skipped messages.
-    fn continues_in_epoch(&self, answer: &FetchAnswer) -> bool {
+    /// Fails if the origin has begun an epoch, so that the request may have skipped messages.
+    fn check_epoch(&self, answer: &FetchAnswer) -> Result<(), NotStored> {
         let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) else {
-            return false;
+            return Err(NotStored(None));
         };
         let (has, now) = (stored_position(&replica, &self.copier), replica.now(host.clock()));
-        self.epochs.lock().on_response(answer, &has, now)
+        let mut epochs = self.epochs.lock();
+        let continues = epochs.on_response(answer, &has, now);
+        if self.mirrors() {
+            replica
+                .read(|machine, _| epochs.check_mirror(machine))
+                .map_err(|error| NotStored(Some(error)))?;
+        }
+        if self.mirrors() && self.copier.source().consumer.is_none() {
+            self.check_recreation(&replica, &has, answer)?;
+        }
+        if continues { Ok(()) } else { Err(NotStored(None)) }
+    }
+
+    /// A mirror continues after its last sequence when its origin is created again, as in nats-server. This reports what it skips.
+    fn check_recreation(
+        &self,
+        replica: &Replica,
+        has: &Origin,
+        answer: &FetchAnswer,
+    ) -> Result<(), NotStored> {
+        let known = identity_of(&has.identity);
+        let is_recreated = !known.is_empty() && !answer.identity.is_empty() && known != answer.identity;
+        let first_new = answer.first_seq.max(answer.restored_to + 1).max(self.copier.source().opt_start_seq);
+        if !is_recreated || first_new > has.seq {
+            return Ok(());
+        }
+        let text = format!(
+            "the origin was created again, and this mirror skips its sequences up to {}: delete the mirror and create it again to \
+             get them",
+            has.seq
+        );
+        if answer.last_seq < has.seq {
+            return Err(NotStored(Some(ApiError::stream_general(text))));
+        }
+        if !answer.seqs.is_empty() {
+            tracing::warn!(
+                "stream '{}' continues to mirror '{}': {text}",
+                replica.assignment().config.name,
+                self.origin()
+            );
+        }
+        Ok(())
+    }
+
+    /// The incarnation of the origin under which to store a response.
+    fn incarnation(&self, replica: &Replica, answer: &FetchAnswer) -> Origin {
+        let has = stored_position(replica, &self.copier);
+        let origin = self.epochs.lock().incarnation(answer, &has);
+        // A mirror that becomes a standby adopts the creation time.
+        if self.mirrors() { Origin { created: answer.born, ..origin } } else { origin }
     }
 
     fn on_response(&self, answer: &FetchAnswer) {
@@ -288,7 +335,8 @@ impl Receiver {
     fn failed(&self, error: Option<ApiError>) -> Option<Duration> {
         let replica = self.replica.upgrade()?;
         let has = stored_position(&replica, &self.copier);
-        let has = self.epochs.lock().position(&has);
+        // A mirror cannot go back.
+        let has = if self.mirrors() { has } else { self.epochs.lock().position(&has) };
         let mut puller = self.puller.lock();
         if let Some(error) = &error
             && puller.is_new_error(error)
@@ -344,6 +392,8 @@ impl Receiver {
             let begins = answer.from.max(answer.first_seq);
             let skipped = if self.mirrors() && !is_attached {
                 let now = replica.now(host.clock());
+                let identity = self.incarnation(&replica, answer).identity;
+                let answer = &FetchAnswer { identity, ..answer.clone() };
                 replica.read(|machine, _| match self.copier.check_gap(machine, begins) {
                     Some(error) => Err(NotStored(Some(error))),
                     None => Ok(self.copier.skip(machine, answer, now)),
@@ -358,8 +408,7 @@ impl Receiver {
                 None => Ok(()),
             };
         };
-        let has = stored_position(&replica, &self.copier);
-        let origin = self.epochs.lock().incarnation(answer, &has);
+        let origin = self.incarnation(&replica, answer);
         let copied = Copied {
             identity: &origin.identity,
             born: origin.created,
@@ -438,11 +487,12 @@ impl Receiver {
         let Some(replica) = self.replica.upgrade() else { return };
         let reader =
             Reader { leaves: true, ..self.reader(&replica, &stored_position(&replica, &self.copier)) };
+        let follows_epochs = follows_epochs(&replica);
+        let request = FetchRequest { reader: Some(reader), follows_epochs, ..FetchRequest::default() };
         tasks::spawn("leave an origin", async move {
             for _ in 0..LEAVE_ATTEMPTS {
                 if successors.iter().all(|successor| successor.is_known()) {
-                    let request = FetchRequest { reader: Some(reader.clone()), ..FetchRequest::default() };
-                    let answer = self.link.fetch(request).await;
+                    let answer = self.link.fetch(request.clone()).await;
                     if !answer.elsewhere && answer.refusal().is_none_or(|error| error.err_code == NOT_FOUND) {
                         return;
                     }
@@ -456,6 +506,11 @@ impl Receiver {
 /// The stream's stored position in the origin.
 fn stored_position(replica: &Replica, copier: &Copier) -> Origin {
     replica.read(|machine, _| machine.source(copier.key()))
+}
+
+/// An earlier release that leads this stream would take a position with an epoch for one in another origin.
+fn follows_epochs(replica: &Replica) -> bool {
+    replica.read(|machine, _| machine.level()) >= FeatureLevel::V3
 }
 
 fn leads(replica: &Replica) -> bool {

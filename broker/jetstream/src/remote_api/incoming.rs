@@ -74,6 +74,21 @@ async fn serve_channel(jetstream: Arc<JetStream>, incoming: Incoming) {
     }
 }
 
+/// Why this server closes a channel.
+#[derive(Debug, thiserror::Error)]
+enum Closed {
+    #[error(transparent)]
+    Malformed(#[from] frame::Malformed),
+    #[error("its responses are no longer sent")]
+    WriterEnded,
+    #[error("a deliver subject is not a literal subject")]
+    InvalidSubject,
+    #[error("it has more than {} subscriptions", 2 * SUBSCRIPTIONS_MAX)]
+    TooManySubscriptions,
+    #[error("more than max_pending bytes wait to be sent to it")]
+    Overflowed,
+}
+
 /// Passes the requests of a channel to this server's services.
 struct Requests {
     jetstream: Arc<JetStream>,
@@ -98,11 +113,11 @@ struct Run {
 
 impl Requests {
     /// An error is a violation of the protocol. The links log why a connection ended.
-    async fn read(mut self, receiver: &mut ChannelReceiver) -> Result<(), String> {
+    async fn read(mut self, receiver: &mut ChannelReceiver) -> Result<(), Closed> {
         let mut decoder = Decoder::default();
         while let Ok(Some(piece)) = receiver.recv().await {
             decoder.push(&piece);
-            while let Some(frame) = decoder.next_frame().map_err(|error| error.to_string())? {
+            while let Some(frame) = decoder.next_frame()? {
                 self.take(&frame).await?;
             }
             self.flush().await;
@@ -110,7 +125,7 @@ impl Requests {
         Ok(())
     }
 
-    async fn take(&mut self, frame: &Frame) -> Result<(), String> {
+    async fn take(&mut self, frame: &Frame) -> Result<(), Closed> {
         let id = frame.id;
         match frame.kind {
             Kind::Client => {
@@ -132,7 +147,7 @@ impl Requests {
                     id,
                     MessageRef { payload: &payload, ..MessageRef::default() },
                 );
-                self.private.send(out).await.map_err(|_| "its responses are no longer sent")?;
+                self.private.send(out).await.map_err(|_| Closed::WriterEnded)?;
             }
             Kind::Request if id == 0 => self.request(frame, "").await,
             Kind::Request => self.request(frame, &format!("{}r.{id}", self.prefix)).await,
@@ -148,13 +163,13 @@ impl Requests {
         Ok(())
     }
 
-    fn subscribe(&mut self, id: u64, subject: &[u8], queue: &[u8]) -> Result<(), String> {
+    fn subscribe(&mut self, id: u64, subject: &[u8], queue: &[u8]) -> Result<(), Closed> {
         if !is_valid_literal(subject) {
-            return Err("a deliver subject is not a literal subject".to_owned());
+            return Err(Closed::InvalidSubject);
         }
         // The sending side refuses its clients before it gets here: this many pulls, and as many deliver subjects.
         if self.subscriptions.len() >= 2 * SUBSCRIPTIONS_MAX {
-            return Err(format!("it has more than {} subscriptions", 2 * SUBSCRIPTIONS_MAX));
+            return Err(Closed::TooManySubscriptions);
         }
         self.subscriptions.insert(id, self.subscriber.subscribe(&self.account, subject, queue, id));
         Ok(())
@@ -196,7 +211,10 @@ impl Requests {
     /// The reason why an endpoint is not served to another site.
     fn refusal(&self, endpoint: Endpoint, subject: &[u8]) -> Option<String> {
         // It would reach accounts that the link does not list, and a second link.
-        if endpoint == Endpoint::SiteAccount {
+        if matches!(
+            endpoint,
+            Endpoint::SiteAccount | Endpoint::BackupAccount | Endpoint::BackupResources | Endpoint::BackupPut
+        ) {
             return Some(
                 "requests for other accounts do not cross a link; connect to a server of that site"
                     .to_owned(),
@@ -213,7 +231,7 @@ impl Requests {
         if !is_allowed {
             return Some(format!("{} needs the system account", endpoint.words()));
         }
-        matches!(endpoint, Endpoint::StreamSnapshot | Endpoint::StreamRestore)
+        matches!(endpoint, Endpoint::StreamSnapshot | Endpoint::StreamRestore | Endpoint::BackupRead)
             .then(|| "backups and restores do not cross a link; connect to a server of that site".to_owned())
     }
 
@@ -233,11 +251,11 @@ async fn write(
     mut responses: LocalClient,
     mut deliveries: LocalClient,
     mut private: mpsc::Receiver<Vec<u8>>,
-) -> Result<(), String> {
+) -> Result<(), Closed> {
     let mut heartbeat_at = clock::monotonic() + HEARTBEAT_INTERVAL;
     loop {
         if responses.has_overflowed() || deliveries.has_overflowed() {
-            return Err("more than max_pending bytes wait to be sent to it".to_owned());
+            return Err(Closed::Overflowed);
         }
         let mut out = Vec::new();
         // Both get a share of each round, so neither starves the other.
