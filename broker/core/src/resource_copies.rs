@@ -103,7 +103,7 @@ impl Resource {
     }
 
     /// Its document as the gateway wrote it, without the opening brace.
-    fn members(&self) -> &str {
+    pub(crate) fn members(&self) -> &str {
         self.body.strip_prefix(COPY_PREFIX).or_else(|| self.body.strip_prefix('{')).unwrap_or_default()
     }
 }

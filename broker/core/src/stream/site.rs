@@ -21,7 +21,9 @@
 //! | `cut` | the removals that a standby defers until it has the messages that caused them |
 //! | `erasures` | secure deletes, at an origin and at its standbys |
 //! | `journal` | recent changes of an origin, for its feeds |
+//! | `backup_cut` | what `levee backup` takes from a stream besides its messages |
 
+mod backup_cut;
 mod consumers;
 mod cut;
 mod erasures;
@@ -168,13 +170,19 @@ impl StreamMachine {
         self.site.state.lineage.clone().unwrap_or_else(own)
     }
 
+    /// The recorded lineage, which a stream has only if it took part in a failover or followed an origin.
+    pub(super) fn recorded_lineage(&self) -> Option<&Lineage> {
+        self.site.state.lineage.as_ref()
+    }
+
     /// The lineage that a standby has adopted from its origin, if it has reached one.
     #[must_use]
     pub fn followed_lineage(&self) -> Option<Lineage> {
         // An ordinary mirror that was made a standby knows only its origin's identity.
         let mirrored = || {
             let origin = self.source("");
-            let lineage = Lineage { identity: origin.identity, born: origin.created, promotions: Vec::new() };
+            let identity = crate::mirror::identity_of(&origin.identity).to_owned();
+            let lineage = Lineage { identity, born: origin.created, promotions: Vec::new() };
             (!lineage.identity.is_empty()).then_some(lineage)
         };
         self.site.state.lineage.clone().or_else(mirrored)

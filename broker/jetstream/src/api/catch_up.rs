@@ -46,6 +46,7 @@ async fn wait_for_acks(cx: &Context<'_>, led: &LeaderHandle) {
         Endpoint::ConsumerInfo | Endpoint::ConsumerList => return led.leader.progress.acks_processed().await,
         // These act on consumers' ledgers, or make another node take over from them.
         Endpoint::ConsumerReset
+        | Endpoint::BackupRead
         | Endpoint::SiteFence
         | Endpoint::StreamSnapshot
         | Endpoint::StreamStepDown

@@ -8,6 +8,7 @@
 
 mod account_info;
 mod account_purge;
+mod backup;
 mod catch_up;
 mod consumer_create;
 mod consumer_delete;
@@ -43,6 +44,7 @@ mod stream_purge;
 mod stream_restore;
 mod stream_snapshot;
 mod stream_update;
+mod tier_owner;
 mod tiered_get;
 mod tiers;
 mod unavailable;
@@ -185,8 +187,7 @@ fn audit(
 ) {
     let subject = call.subject(item);
     let Some(request) = parse(jetstream, subject) else { return };
-    if request.endpoint == Endpoint::SiteImport {
-        // Its body is a batch of messages, and not text.
+    if backup::carries_data(&request) {
         return;
     }
     if request.endpoint != Endpoint::MessageGet || envelope::is_failure(answer) {
@@ -474,6 +475,7 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
     if cx.request.endpoint.needs_cluster() && !cx.jetstream.identity().has_cluster_name() {
         return Err(ApiError::cluster_required());
     }
+    backup::check_whole(cx)?;
     catch_up::before(cx).await;
     match cx.request.endpoint {
         Endpoint::AccountInfo => account_info::handle(cx).await,
@@ -515,6 +517,8 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::RebalancePlan => rebalance::plan(cx).await,
         Endpoint::RebalanceMove => rebalance::start_move(cx).await,
         Endpoint::RebalanceStatus => rebalance::status(cx),
+        Endpoint::TierStatus => Box::pin(tier_owner::status(cx)).await,
+        Endpoint::TierAdopt => Box::pin(tier_owner::adopt(cx)).await,
         Endpoint::ScrubStart => scrub::start(cx).await,
         Endpoint::ScrubStop => scrub::stop(cx).await,
         Endpoint::ScrubStatus => scrub::status(cx).await,
@@ -533,6 +537,13 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         | Endpoint::SiteRejoin
         | Endpoint::SiteRefresh
         | Endpoint::SiteImport => Box::pin(site::handle(cx)).await,
+        Endpoint::BackupContents
+        | Endpoint::BackupRead
+        | Endpoint::BackupAccounts
+        | Endpoint::BackupAccount
+        | Endpoint::BackupResources
+        | Endpoint::BackupPut
+        | Endpoint::BackupReport => Box::pin(backup::handle(cx)).await,
         Endpoint::MetaRescue => Box::pin(recover::rescue(cx)).await,
         Endpoint::RecoverPlan => Box::pin(recover::plan(cx)).await,
         Endpoint::RecoverStart => Box::pin(recover::start(cx)).await,
@@ -702,23 +713,23 @@ mod tests {
     async fn a_request_that_waits_for_a_leader_blocks_no_other() {
         let (turns, leader_waits) = (Arc::new(Semaphore::new(1)), Semaphore::new(2));
         let begun = clock::monotonic();
-        let nobody: ApiResult = Err(ApiError::not_available());
-        let somebody: ApiResult = Ok(b"info".to_vec());
+        let no_leader: ApiResult = Err(ApiError::not_available());
+        let info: ApiResult = Ok(b"info".to_vec());
         let wait = || LeaderWait::of_replica(None, begun + LEADER_TIMEOUT);
 
-        let waits = try_until_answered(&turns, &leader_waits, begun, wait, |_| ready(Some(nobody.clone())));
+        let waits =
+            try_until_answered(&turns, &leader_waits, begun, wait, |_| ready(Some(no_leader.clone())));
         let comes_later = async {
             tokio::time::sleep(LEADER_RETRY_INTERVAL / 2).await;
             let answer =
-                try_until_answered(&turns, &leader_waits, begun, wait, |_| ready(Some(somebody.clone())))
-                    .await;
+                try_until_answered(&turns, &leader_waits, begun, wait, |_| ready(Some(info.clone()))).await;
             (answer, begun.elapsed())
         };
         let (refused, (answer, after)) = tokio::join!(waits, comes_later);
 
-        assert_eq!(answer, Some(somebody));
+        assert_eq!(answer, Some(info));
         assert!(after < LEADER_RETRY_INTERVAL, "it waited {after:?}");
-        assert_eq!(refused, Some(nobody));
+        assert_eq!(refused, Some(no_leader));
         assert!(begun.elapsed() >= LEADER_TIMEOUT);
     }
 

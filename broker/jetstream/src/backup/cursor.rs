@@ -26,8 +26,20 @@ const SLICE_BYTES: usize = 256 << 10;
 const COPIES_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// Approximate memory overhead of a copy.
 const COPY_BYTES: usize = 256;
-const TOO_MUCH_REMOVED: &str = "too much was removed from the stream before it was sent: begin again when less is \
-                                overwritten or purged, or over a faster connection";
+
+/// Why an archive cannot be completed.
+#[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
+pub(crate) enum Aborted {
+    #[error(
+        "too much was removed from the stream before it was sent: begin again when less is overwritten or purged, or over a \
+         faster connection"
+    )]
+    TooMuchRemoved,
+    #[error(transparent)]
+    Read(#[from] ReadFailed),
+    #[error("{0}")]
+    ByReplica(String),
+}
 
 /// The part of a stream that an archive has yet to read.
 pub(crate) struct ArchiveCursor(Mutex<CursorState>);
@@ -43,13 +55,23 @@ struct CursorState {
     tiered: TieredPart,
     /// The tiered message before which the last slice ended, because it was not cached.
     missed: Option<Seq>,
-    /// Why the archive was aborted.
-    aborted: Option<String>,
+    aborted: Option<Aborted>,
+}
+
+/// Takes the messages that a cursor reads.
+pub(crate) trait MessageSink {
+    fn add(&mut self, seq: Seq, record: RecordRef<'_>);
+}
+
+impl MessageSink for Writer {
+    fn add(&mut self, seq: Seq, record: RecordRef<'_>) {
+        self.message(record.subject, record.timestamp.0, seq.0, record.header, record.payload);
+    }
 }
 
 /// The messages read in one step.
 struct Slice<'a> {
-    writer: &'a mut Writer,
+    writer: &'a mut dyn MessageSink,
     bytes: usize,
     /// Where the next one begins, once this one is full.
     next: Option<Seq>,
@@ -82,7 +104,7 @@ impl ArchiveCursor {
     }
 
     /// Adds the next slice of messages to the archive. True if there are more.
-    pub(crate) fn slice(&self, replica: &Replica, writer: &mut Writer) -> Result<bool, String> {
+    pub(crate) fn slice(&self, replica: &Replica, writer: &mut dyn MessageSink) -> Result<bool, Aborted> {
         replica.read(|machine, view| {
             let mut state = self.0.lock();
             let mut tiered = std::mem::take(&mut state.tiered);
@@ -113,7 +135,7 @@ impl ArchiveReader for ArchiveCursor {
     }
 
     fn abort(&self, why: &str) {
-        self.0.lock().abort(why.to_owned());
+        self.0.lock().abort(Aborted::ByReplica(why.to_owned()));
     }
 }
 
@@ -122,8 +144,8 @@ impl CursorState {
         &mut self,
         is_wanted: &dyn Fn(Seq) -> bool,
         view: &dyn MessageView,
-        writer: &mut Writer,
-    ) -> Result<bool, String> {
+        writer: &mut dyn MessageSink,
+    ) -> Result<bool, Aborted> {
         if let Some(why) = &self.aborted {
             return Err(why.clone());
         }
@@ -144,7 +166,7 @@ impl CursorState {
         match read {
             Err(ReadFailed::Tiered(seq)) if seq > last => {}
             Err(ReadFailed::Tiered(seq)) => (self.missed, slice.next) = (Some(seq), Some(seq)),
-            read => read.map_err(|error| error.to_string())?,
+            read => read?,
         }
         let is_last = slice.next.is_none() && self.add_copies(end, &mut slice).is_continue();
         self.next = slice.next.unwrap_or(end);
@@ -163,11 +185,11 @@ impl CursorState {
         ControlFlow::Continue(())
     }
 
-    fn copy(&mut self, mut first: Seq, last: Seq, view: &dyn MessageView) -> Result<(), String> {
+    fn copy(&mut self, mut first: Seq, last: Seq, view: &dyn MessageView) -> Result<(), Aborted> {
         let last_tiered = self.tiered.objects().last;
         if first <= last_tiered {
             if self.tiered.removed_ranges() >= COPIES_BYTES_MAX / COPY_BYTES {
-                return Err(TOO_MUCH_REMOVED.to_owned());
+                return Err(Aborted::TooMuchRemoved);
             }
             self.tiered.on_removed(first, last.min(last_tiered));
             first = last_tiered.next();
@@ -179,7 +201,7 @@ impl CursorState {
         let count = usize::try_from(last.0 - first.0 + 1).unwrap_or(usize::MAX);
         // Fail without reading if the overhead alone exceeds the limit.
         if count > room / COPY_BYTES {
-            return Err(TOO_MUCH_REMOVED.to_owned());
+            return Err(Aborted::TooMuchRemoved);
         }
         let known = self.copies.len();
         let read = if count == 1 {
@@ -198,11 +220,11 @@ impl CursorState {
                 ControlFlow::Continue(())
             })
         };
-        read.map_err(|error| error.to_string())?;
+        read?;
         if self.copied_bytes > COPIES_BYTES_MAX {
-            return Err(TOO_MUCH_REMOVED.to_owned());
+            return Err(Aborted::TooMuchRemoved);
         }
-        if self.copies.len() - known == count { Ok(()) } else { Err(ReadFailed::missing(first).to_string()) }
+        if self.copies.len() - known == count { Ok(()) } else { Err(ReadFailed::missing(first).into()) }
     }
 
     fn add_copy(&mut self, seq: Seq, record: RecordRef<'_>) {
@@ -210,7 +232,7 @@ impl CursorState {
         self.copies.insert(seq, record.copied(seq));
     }
 
-    fn abort(&mut self, why: String) {
+    fn abort(&mut self, why: Aborted) {
         self.copies = BTreeMap::new();
         self.copied_bytes = 0;
         self.aborted = Some(why);
@@ -229,7 +251,7 @@ impl Slice<'_> {
     }
 
     fn add(&mut self, seq: Seq, record: RecordRef<'_>) {
-        self.writer.message(record.subject, record.timestamp.0, seq.0, record.header, record.payload);
+        self.writer.add(seq, record);
     }
 }
 
@@ -324,7 +346,7 @@ mod tests {
         keys.put(&["a"], b'2', 1);
 
         let given_up = reading.slice(&keys.0.replica, &mut Writer::new());
-        assert_eq!(given_up, Err(TOO_MUCH_REMOVED.to_owned()));
+        assert_eq!(given_up, Err(Aborted::TooMuchRemoved));
         assert!(reading.0.lock().copies.is_empty());
         assert_eq!(keys.0.replica.read(|machine, _| machine.state().messages), 1);
     }

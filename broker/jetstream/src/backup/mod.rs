@@ -8,15 +8,18 @@
 //! |---|---|
 //! | [`snapshot`] | sends the archive of a stream in chunks, at the pace of their acks |
 //! | `cursor` | reads the stream in slices, and copies messages removed meanwhile |
+//! | `cuts` | the pages that `levee backup` reads instead of an archive |
 //! | [`restore`] | receives chunks and proposes their contents to the new stream |
 //! | `packing` | packs archived messages into blocks |
 //! | `permits` | transfer permits per account, and client timeouts |
 
 pub(crate) mod cursor;
+pub(crate) mod cuts;
 mod duty;
 mod packing;
 mod permits;
 pub mod restore;
+pub(crate) mod room;
 pub mod snapshot;
 mod tiered;
 
@@ -73,6 +76,7 @@ pub struct Transfers {
     /// Permits for restores. Each may buffer an entry of [`ENTRY_BYTES_MAX`], however small its compressed
     /// form.
     restore_permits: Arc<TransferPermits>,
+    cuts: cuts::Cuts,
 }
 
 /// The queue of a client's messages to one transfer.

@@ -214,7 +214,7 @@ impl Sending {
             });
             let (read, more) = read.await.map_err(|error| SnapshotAborted::Failed(error.to_string()))?;
             writer = read;
-            if !more.map_err(SnapshotAborted::Failed)? {
+            if !more.map_err(|error| SnapshotAborted::Failed(error.to_string()))? {
                 break;
             }
             if host.replica(self.open.inbox.group).is_none() {

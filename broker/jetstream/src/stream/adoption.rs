@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::{join, join_all};
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::mirror::readers;
 use levee_broker_core::stream::Reply;
@@ -94,15 +95,16 @@ pub(super) async fn run(server: Arc<Server>, replica: Arc<Replica>, changed: Arc
 
 /// Proposes the assigned level and configuration. False if it must be retried.
 async fn configure(server: &Server, replica: &Replica, assignment: &StreamAssignment) -> bool {
-    let (level, retention) =
-        replica.read(|machine, _| (machine.level(), machine.config().map(|config| config.retention)));
+    let (level, retention, is_frozen) = replica.read(|machine, _| {
+        (machine.level(), machine.config().map(|config| config.retention), machine.is_frozen())
+    });
     // First, because the configuration may use features of that level.
     let raise = StreamCommand::RaiseLevel { level: assignment.level };
     if level < assignment.level && replica.propose(&raise).await.is_err() {
         return false;
     }
-    let begins = retention == Some(RetentionPolicy::Limits)
-        && assignment.config.retention == RetentionPolicy::Interest;
+    let has_interest = assignment.config.retention == RetentionPolicy::Interest;
+    let begins = has_interest && retention == Some(RetentionPolicy::Limits);
     // Interest retention at once removes what no consumer needs, including messages that mirrors and sourcing
     // streams have not copied yet.
     if begins && !preregister_readers(server, replica).await {
@@ -114,7 +116,14 @@ async fn configure(server: &Server, replica: &Replica, assignment: &StreamAssign
         revision: assignment.revision,
         config: Box::new(assignment.config.clone()),
     };
-    let reply = replica.propose(&command).await;
+    // A standby tracks no readers, and accepts their consumers only once it is promoted. They follow the configuration in the
+    // log at once, because a publish before them would be acked and dropped.
+    let is_promoted = has_interest && is_frozen && assignment.config.standby_of().is_none();
+    let registrations = if is_promoted { registrations(server, replica) } else { Some(Vec::new()) };
+    let Some(registrations) = registrations else { return false };
+    let registered = join_all(registrations.iter().map(|command| replica.propose(command)));
+    // A reader whose registration fails repeats it with its next request, and gets the error then.
+    let (reply, _) = join(replica.propose(&command), registered).await;
     if let Ok(Reply::Rejected(error)) = &reply {
         tracing::error!(
             "stream '{}' rejected its assigned configuration: {}",
@@ -159,30 +168,33 @@ async fn propose_end_move(
 /// Registers the stream's readers through its log, before it switches to consumer-based retention. Returns
 /// false if the call must be retried.
 pub async fn preregister_readers(server: &Server, replica: &Replica) -> bool {
+    let Some(registrations) = registrations(server, replica) else { return false };
+    for command in &registrations {
+        // If the consumer is rejected, its reader gets the error on its next request.
+        if replica.propose(command).await.is_err() {
+            return false;
+        }
+    }
+    true
+}
+
+/// The commands that create the missing consumers of the readers in the stream's account. `None` if it cannot be read.
+fn registrations(server: &Server, replica: &Replica) -> Option<Vec<StreamCommand>> {
     let assignment = replica.assignment();
-    let questions: Vec<FetchRequest> = server.meta().read(|meta| {
+    let requests: Vec<FetchRequest> = server.meta().read(|meta| {
         let streams = meta.streams(&assignment.account);
         streams
             .flat_map(|stream| readers::initial_requests(stream, &assignment.config.name, server.domain()))
             .collect()
     });
-    for question in questions {
-        let now = replica.now(server.clock());
-        let command =
-            match replica.read(|machine, view| readers::preregister_command(machine, view, &question, now)) {
-                Ok(Some(command)) => command,
-                Ok(None) => continue,
-                Err(error) => {
-                    tracing::error!("stream '{}' can't be read: {error}", assignment.config.name);
-                    return false;
-                }
-            };
-        // If the consumer is rejected, its reader gets the error on its next request.
-        if replica.propose(&command).await.is_err() {
-            return false;
-        }
-    }
-    true
+    let now = replica.now(server.clock());
+    let commands = requests.iter().filter_map(|request| {
+        replica.read(|machine, view| readers::preregister_command(machine, view, request, now)).transpose()
+    });
+    commands
+        .collect::<Result<_, _>>()
+        .inspect_err(|error| tracing::error!("stream '{}' can't be read: {error}", assignment.config.name))
+        .ok()
 }
 
 #[cfg(test)]

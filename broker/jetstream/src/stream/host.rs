@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use levee_config::account::Accounts;
 use levee_protocol::ids::GroupId;
+use levee_tier::Tier;
 
 use crate::consumer::pulls::Pulls;
 use crate::quota::Quota;
@@ -14,6 +15,7 @@ use crate::stream::forwarder::Forwarder;
 use crate::stream::ingest::barrier::PendingBarriers;
 use crate::stream::replicas::Replicas;
 use crate::stream::{LeaderHandle, Replica, usage};
+use crate::tier_ownership::Ownership;
 
 /// The replicas on this server, and the way of publishes and pulls to their leaders. It dereferences to its [`Server`].
 pub struct StreamHost {
@@ -23,6 +25,7 @@ pub struct StreamHost {
     forwarder: Arc<Forwarder>,
     pulls: Pulls,
     pending_barriers: PendingBarriers,
+    tier_ownership: Arc<Ownership>,
     duties: DutyRegistry,
 }
 
@@ -41,6 +44,7 @@ impl StreamHost {
             replicas: Replicas::default(),
             quota,
             pending_barriers: PendingBarriers::default(),
+            tier_ownership: Arc::default(),
             duties: DutyRegistry::default(),
         })
     }
@@ -90,6 +94,17 @@ impl StreamHost {
     #[must_use]
     pub(crate) fn pending_barriers(&self) -> &PendingBarriers {
         &self.pending_barriers
+    }
+
+    /// Sets the object store, before any replica is opened.
+    pub fn attach_tier(&self, tier: Arc<Tier>) {
+        self.tier_ownership.configure(tier.location());
+        self.set_tier(tier);
+    }
+
+    /// What this server may do in the object store.
+    pub(crate) fn tier_ownership(&self) -> &Arc<Ownership> {
+        &self.tier_ownership
     }
 
     /// The kinds of work that each leader starts.

@@ -26,6 +26,7 @@ pub(crate) mod skips;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod ticker;
+pub(crate) mod tier_damage;
 pub(crate) mod tier_reads;
 pub mod usage;
 

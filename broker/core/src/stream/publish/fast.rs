@@ -119,6 +119,11 @@ impl<P> FastBatches<P> {
         Self { open: BTreeMap::new(), open_max, idle_max }
     }
 
+    /// Changes the limits. Open batches stay open, however many they are.
+    pub fn set_limits(&mut self, open_max: usize, idle_max: Duration) {
+        (self.open_max, self.idle_max) = (open_max, idle_max);
+    }
+
     /// Accepts a message. The first message of a batch needs a permit from `place`. Returns a ticket if the
     /// message is to be stored. In either case, the caller sends the responses in `responses` to the publisher.
     pub fn offer(

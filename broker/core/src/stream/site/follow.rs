@@ -64,7 +64,7 @@ impl StreamMachine {
         if let Some((origin, config)) = changes.origin.as_ref().zip(config) {
             if self.site.state.drained_seq.is_some() && origin.drained_seq.is_none() {
                 // The switchover was called off, and the origin's sources move on.
-                self.sources.clear();
+                self.forget_source_positions();
             }
             let mut lineage = origin.lineage.clone();
             if self.level < FeatureLevel::V3 {

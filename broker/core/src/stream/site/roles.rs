@@ -97,7 +97,7 @@ impl StreamMachine {
                 };
                 self.site.journal.restart();
                 // A promotion finds the positions again in the messages, which the other site has added to.
-                self.sources.clear();
+                self.forget_source_positions();
                 self.schedules.clear();
             }
             Role::Standby if !becomes_standby && old.mirror == new.mirror => self.forget_origin(),
@@ -111,11 +111,14 @@ impl StreamMachine {
             let site = standby.standby_of().filter(|site| *site != IMPORT_SITE);
             let origin = site.zip(standby.mirror.as_ref());
             let epoch = lineage.epoch().saturating_add(1);
+            // A restore marks its lineage with a rollback, which only feature level 3 keeps. The restored stream must not
+            // displace a site that has taken over from the lost one.
+            let is_restore = site.is_none() && lineage.promotions.last().is_some_and(|last| last.is_rollback);
             let state = self.site.edit();
             state.unfenced = origin
                 .map(|(site, mirror)| RemoteStream { site: site.to_owned(), stream: mirror.name.clone() });
             (state.lineage, state.origin_config, state.drained_seq) = (Some(lineage), None, None);
-            self.begin_epoch(epoch);
+            self.append_epoch(epoch, self.messages.last, is_restore);
         }
         // Searches by time rely on ascending timestamps, and the other site's clock may be ahead.
         self.clock = self.clock.max(self.messages.last_time);

@@ -24,7 +24,7 @@ const ID_CHARS_MAX: usize = 64;
 pub(crate) struct Batches {
     open: BTreeMap<String, Batch>,
     bytes: usize,
-    limits: BatchLimits,
+    pub(super) limits: BatchLimits,
     /// Open batches on the whole node.
     on_node: Arc<AtomicUsize>,
 }

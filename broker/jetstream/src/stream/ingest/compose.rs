@@ -199,7 +199,7 @@ struct Draft<'a> {
 
 impl Composer {
     pub(crate) fn new(host: &Arc<StreamHost>, inherited: Seq) -> Self {
-        let limits = host.limits().batches;
+        let limits = host.batch_limits();
         let batches = Batches::new(limits, Arc::clone(&host.permits().open_batches));
         let fast = FastBatches::new(limits.fast_per_stream_max, limits.idle_max);
         let since = clock::monotonic();
@@ -224,6 +224,10 @@ impl Composer {
         arrived: impl Iterator<Item = (AccountName, Inbound)>,
         now: Timestamp,
     ) -> (Option<Composed>, ImmediateResults) {
+        // A reload may have changed them.
+        let limits = self.host.batch_limits();
+        self.batches.limits = limits;
+        self.fast.set_limits(limits.fast_per_stream_max, limits.idle_max);
         let block = BlockBuilder::default();
         let (host, mut arrived) = (Arc::clone(&self.host), arrived.peekable());
         // A fenced stream's own error names the new origin.
@@ -361,7 +365,7 @@ impl Composer {
             }
             Ok(fast) => {
                 let (open, max) =
-                    (&self.host.permits().open_fast_batches, self.host.limits().batches.fast_on_node_max);
+                    (&self.host.permits().open_fast_batches, self.batches.limits.fast_on_node_max);
                 let place = || BatchPermit::take(open, max);
                 let ticket = self.fast.offer(&fast, place, self.since.elapsed(), &mut fast_responses);
                 self.fast.note_reply(fast.id, &reply);

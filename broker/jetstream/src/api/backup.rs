@@ -1,0 +1,199 @@
+//! `$JS.API.LEVEE.BACKUP.*`. The requests and responses are documented in [`levee_protocol::api::backup`].
+
+use std::collections::BTreeSet;
+
+use levee_broker_core::meta::backups::may_back_up;
+use levee_protocol::api::advisory::ClientInfo;
+use levee_protocol::api::backup::{
+    Accounts, Contents, Put, PutRequest, RANGES_MAX, READER_BYTES_MAX, ReadRequest, Report, Resources,
+    ResourcesRequest,
+};
+use levee_protocol::api::call::SUBJECT_START;
+use levee_protocol::api::response::Done;
+use levee_protocol::api::{ApiError, Endpoint, Request};
+use levee_protocol::command::meta::ResourceChange;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::AccountName;
+use prost::Message as _;
+use serde::de::DeserializeOwned;
+
+use crate::api::context::{ApiResult, Context};
+use crate::api::internal;
+use crate::backup::cuts;
+use crate::resources;
+
+/// A page of resources is closed at this size.
+const PAGE_BYTES: usize = 1 << 20;
+/// What a backup and a restore request in an account.
+const IN_ACCOUNTS: [Endpoint; 10] = [
+    Endpoint::BackupContents,
+    Endpoint::BackupRead,
+    Endpoint::StreamInfo,
+    Endpoint::StreamList,
+    Endpoint::ConsumerList,
+    Endpoint::StreamCreate,
+    Endpoint::StreamDelete,
+    Endpoint::SiteInfo,
+    Endpoint::SiteImport,
+    Endpoint::SitePromote,
+];
+
+pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    match cx.request.endpoint {
+        Endpoint::BackupContents => contents(cx).await,
+        Endpoint::BackupRead => read(cx).await,
+        Endpoint::BackupAccounts => accounts(cx).await,
+        Endpoint::BackupAccount => in_account(cx).await,
+        Endpoint::BackupResources => export(cx).await,
+        Endpoint::BackupPut => put(cx).await,
+        Endpoint::BackupReport => report(cx).await,
+        _ => Err(ApiError::bad_request()),
+    }
+}
+
+/// Whether the request or its response has messages or secrets, which no advisory may repeat.
+pub(super) fn carries_data(request: &Request<'_>) -> bool {
+    let endpoint = enclosed(request).map_or(request.endpoint, |(_, endpoint)| endpoint);
+    matches!(
+        endpoint,
+        Endpoint::SiteImport | Endpoint::BackupRead | Endpoint::BackupResources | Endpoint::BackupPut
+    )
+}
+
+/// Refuses to read a stream that a restore has filled only in part. It allows no direct gets.
+pub(super) fn check_whole(cx: &Context<'_>) -> Result<(), ApiError> {
+    use Endpoint::{BackupRead, ConsumerCreate, ConsumerDurableCreate, MessageGet, StreamSnapshot};
+    if matches!(
+        cx.request.endpoint,
+        MessageGet | ConsumerCreate | ConsumerDurableCreate | StreamSnapshot | BackupRead
+    ) && let Ok(led) = cx.local_leader()
+        && let Some(backup) = led.replica.assignment().config.restoring_from()
+    {
+        return Err(ApiError::stream_being_restored(backup));
+    }
+    Ok(())
+}
+
+async fn contents(cx: &Context<'_>) -> ApiResult {
+    let cluster = settled_cluster(cx).await?;
+    let (streams, resources) = cx.jetstream.meta().read(|meta| {
+        let streams = meta.streams(cx.account).filter(|stream| !stream.restoring);
+        (
+            streams.map(|stream| stream.config.name.clone()).collect(),
+            meta.resources_to_back_up(cx.account).count(),
+        )
+    });
+    let is_operator = *cx.account == cx.jetstream.accounts().operator();
+    let account = cx.account.to_string();
+    Ok(cx.request.endpoint.success(&Contents { account, is_operator, cluster, streams, resources }))
+}
+
+async fn accounts(cx: &Context<'_>) -> ApiResult {
+    let cluster = settled_cluster(cx).await?;
+    let accounts = cx.jetstream.meta().read(|meta| {
+        let with_resources = meta.resources().filter(|one| may_back_up(&one.path)).map(|one| &one.account);
+        let all: BTreeSet<_> =
+            meta.all_streams().map(|stream| &stream.account).chain(with_resources).collect();
+        all.into_iter().map(ToString::to_string).collect()
+    });
+    Ok(cx.request.endpoint.success(&Accounts { cluster, accounts }))
+}
+
+/// The cluster's uid, once the meta state here has all that was committed. A deposed leader would omit new streams.
+async fn settled_cluster(cx: &Context<'_>) -> Result<String, ApiError> {
+    let meta = cx.jetstream.meta().group().ok_or_else(ApiError::not_available)?;
+    meta.read_barrier().await.map_err(|_| ApiError::not_available())?;
+    cx.jetstream.nodes().cluster_uid().ok_or_else(ApiError::not_available)
+}
+
+async fn read(cx: &Context<'_>) -> ApiResult {
+    let is_bounded = |request: &ReadRequest| {
+        request.reader.len() <= READER_BYTES_MAX
+            && request.base.as_ref().is_none_or(|base| base.ranges.len() <= RANGES_MAX)
+    };
+    let request = ReadRequest::decode(cx.body).ok().filter(is_bounded).ok_or_else(ApiError::bad_request)?;
+    let replica = cx.local_leader()?.replica;
+    if request.page == 0 {
+        tracing::debug!("a backup reads stream '{}' of account {}", cx.request.stream, cx.account);
+    }
+    cuts::read(cx.jetstream.transfers(), replica, request).await
+}
+
+async fn in_account(cx: &Context<'_>) -> ApiResult {
+    let account = named_account(cx)?;
+    let request = enclosed(&cx.request).filter(|(_, endpoint)| IN_ACCOUNTS.contains(endpoint));
+    // In its own account, a user would get around the permissions for the enclosed subject.
+    let (subject, _) = request.filter(|_| account != *cx.account).ok_or_else(ApiError::bad_request)?;
+    let client = ClientInfo { acc: account.to_string(), ..cx.client.clone() };
+    internal::exchange(cx.jetstream, (&account, &client), &subject, cx.body).await
+}
+
+/// The subject and endpoint of the request that the system account makes in another one.
+fn enclosed(request: &Request<'_>) -> Option<(String, Endpoint)> {
+    let subject =
+        (request.endpoint == Endpoint::BackupAccount).then(|| [SUBJECT_START, request.rest].concat())?;
+    let endpoint = Endpoint::parse(&subject, None)?.endpoint;
+    Some((subject, endpoint))
+}
+
+async fn export(cx: &Context<'_>) -> ApiResult {
+    let (account, ResourcesRequest { offset }) = (named_account(cx)?, body(cx)?);
+    settled_cluster(cx).await?;
+    let (mut page, mut bytes) = (Resources::default(), 0);
+    cx.jetstream.meta().read(|meta| {
+        for resource in meta.resources_to_back_up(&account) {
+            if page.total >= offset && bytes < PAGE_BYTES {
+                bytes += resource.body.len();
+                page.resources.push(meta.backed_up(resource));
+            }
+            (page.total, page.revision) = (page.total + 1, page.revision.max(resource.revision));
+        }
+    });
+    let (count, user) = (page.resources.len(), &cx.client.user);
+    tracing::info!("user {user:?} has read {count} gateway resources of account {account} for a backup");
+    Ok(cx.request.endpoint.success(&page))
+}
+
+async fn put(cx: &Context<'_>) -> ApiResult {
+    let (account, PutRequest { resource, overwrite }) = (named_account(cx)?, body(cx)?);
+    if !may_back_up(&resource.path) || !resource.body.starts_with('{') {
+        return Err(ApiError::bad_request());
+    }
+    let current = cx.jetstream.meta().read(|meta| {
+        let current = meta.resource(&account, &resource.path)?;
+        Some((current.revision, meta.backed_up(current).body == resource.body))
+    });
+    let is_conflict = current.is_some_and(|(_, is_equal)| !is_equal && !overwrite);
+    if current.is_none_or(|(_, is_equal)| !is_equal && overwrite) {
+        let (path, user) = (resource.path.join("/"), &cx.client.user);
+        tracing::info!("user {user:?} restores gateway resource {path} of account {account}");
+        let revision = current.map_or(0, |(revision, _)| revision);
+        let change = ResourceChange { account, path: resource.path, revision, body: Some(resource.body) };
+        resources::change(cx.jetstream, change).await?;
+    }
+    Ok(cx.request.endpoint.success(&Put { is_conflict }))
+}
+
+async fn report(cx: &Context<'_>) -> ApiResult {
+    let (Report { is_complete }, now) = (body(cx)?, cx.jetstream.clock().now());
+    let change = cx.jetstream.meta().read(|meta| {
+        meta.require_level("the metric for the age of a backup", FeatureLevel::V3)?;
+        Ok::<_, ApiError>((is_complete || meta.last_backup().is_none()).then(|| meta.record_backup(now)))
+    })?;
+    if let Some(change) = change {
+        resources::change(cx.jetstream, change).await?;
+    }
+    Ok(cx.request.endpoint.success(&Done::OK))
+}
+
+fn named_account(cx: &Context<'_>) -> Result<AccountName, ApiError> {
+    let account = AccountName::parse(cx.request.account).ok();
+    account
+        .filter(|account| cx.jetstream.accounts().may_have_streams(account))
+        .ok_or_else(ApiError::not_enabled_for_account)
+}
+
+/// The parser's message could quote a secret.
+fn body<T: DeserializeOwned>(cx: &Context<'_>) -> Result<T, ApiError> {
+    serde_json::from_slice(cx.body).map_err(|_| ApiError::bad_request())
+}
