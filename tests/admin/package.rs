@@ -64,10 +64,11 @@ async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> R
         assert_eq!(shell(dir, &script).await?.trim(), completion);
     }
     // The unit's programs and man page must exist, so it is pointed at the unpacked ones.
-    let verify = "sed \"s|=/usr/bin/levee|=$PWD/root/usr/bin/levee|\" root/lib/systemd/system/levee.service >levee.service\n\
-                  systemd-analyze verify --man=no ./levee.service";
+    let verify = "for unit in levee.service levee-backup.service levee-backup.timer; do\n\
+                  sed \"s|=/usr/bin/levee|=$PWD/root/usr/bin/levee|\" root/lib/systemd/system/$unit >$unit; done\n\
+                  systemd-analyze verify --man=no ./levee.service ./levee-backup.service ./levee-backup.timer";
     let complaints = shell(dir, verify).await?;
-    ensure!(!complaints.contains("levee.service"), "{complaints}");
+    ensure!(!complaints.contains("levee.service") && !complaints.contains("levee-backup."), "{complaints}");
 
     output(Command::new(in_repository("tests/admin/installed")).arg(dir.join("root/usr/bin/levee")))
         .await

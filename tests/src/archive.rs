@@ -70,12 +70,29 @@ pub async fn backup(client: &Client, stream: &str, fields: &Value) -> Result<Bac
 /// # Errors
 /// When there is no response.
 pub async fn restore(client: &Client, request: &Value, archive: &[u8], chunk: usize) -> Result<Value> {
+    restore_with_pause(client, request, (archive, chunk), async || Ok(())).await
+}
+
+/// Like [`restore`], and awaits `pause` before the last chunk of the archive.
+///
+/// # Errors
+/// As [`restore`], and when `pause` fails.
+pub async fn restore_with_pause(
+    client: &Client,
+    request: &Value,
+    (archive, chunk): (&[u8], usize),
+    pause: impl AsyncFn() -> Result<()>,
+) -> Result<Value> {
     let stream = request["config"]["name"].as_str().context("a name")?;
     let begun = api(client, &format!("STREAM.RESTORE.{stream}"), request).await?;
     let Some(subject) = begun["deliver_subject"].as_str().filter(|subject| !subject.is_empty()) else {
         return Ok(begun);
     };
-    for chunk in archive.chunks(chunk).chain([&b""[..]]) {
+    let count = archive.len().div_ceil(chunk);
+    for (number, chunk) in (1..).zip(archive.chunks(chunk).chain([&b""[..]])) {
+        if number == count {
+            pause().await?;
+        }
         let answer = client.request(subject.to_owned(), chunk.to_vec().into());
         let answer = timeout(PATIENCE, answer).await.context("the answer to a chunk")??;
         if !answer.payload.is_empty() {

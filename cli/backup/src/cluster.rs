@@ -1,0 +1,160 @@
+//! Requests in the accounts that the user reaches, and their retries.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_nats::connection::State;
+use async_nats::{ConnectOptions, Event, ServerError};
+use bytes::Bytes;
+use levee_client::Client;
+use levee_protocol::api::backup::Contents;
+use levee_protocol::api::{Call, Target, call, code};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::Error;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The subjects that the server has refused. It reports those on the connection, and does not respond to the request.
+#[derive(Clone, Default)]
+pub struct Denials(Arc<watch::Sender<BTreeSet<String>>>);
+
+impl Denials {
+    /// Makes a connection record them.
+    #[must_use]
+    pub fn watch(&self, options: ConnectOptions) -> ConnectOptions {
+        let denied = Arc::clone(&self.0);
+        options.event_callback(move |event| {
+            if let Event::ServerError(ServerError::Other(text)) = event
+                && let Some((_, subject)) = text.split_once("Permissions Violation for Publish to ")
+            {
+                denied.send_if_modified(|denied| denied.insert(subject.trim_matches('"').to_owned()));
+            }
+            async {}
+        })
+    }
+}
+
+/// A cluster, as one user sees it.
+pub struct Cluster {
+    api: Api,
+    /// The user's account. `None` for the system account.
+    pub(crate) own: Option<Contents>,
+}
+
+/// The JetStream API of one account.
+#[derive(Clone)]
+pub(crate) struct Api {
+    client: Client,
+    denials: Denials,
+    /// How long a request is retried.
+    pub(crate) wait: Duration,
+}
+
+/// The retries of one step.
+pub(crate) struct Retries<'a> {
+    api: &'a Api,
+    deadline: Option<Instant>,
+}
+
+impl Cluster {
+    /// Finds out what the user is. A step that fails for want of a leader is retried for `wait`.
+    pub async fn new(client: Client, denials: Denials, wait: Duration) -> Result<Self, Error> {
+        let api = Api { client, denials, wait };
+        let first = match api.call_once(&call::backup_contents()).await {
+            Err(error) if error.has_code(&[code::NOT_AVAILABLE]) => api.call(call::backup_contents()).await,
+            first => first,
+        };
+        match first {
+            Err(error) if error.has_code(&[code::NOT_ENABLED_FOR_ACCOUNT]) => {
+                // An ordinary account without JetStream gets no response.
+                match api.call_once(&call::backup_accounts()).await {
+                    Err(error) if !error.has_code(&[code::NOT_AVAILABLE]) => Err(error),
+                    Ok(_) | Err(_) => Ok(Self { api, own: None }),
+                }
+            }
+            own => Ok(Self { own: Some(own?), api }),
+        }
+    }
+
+    /// The API of an account. A user of an ordinary one reaches only its own, whatever the name.
+    pub(crate) fn account(&self, name: &str) -> Api {
+        let client = &self.api.client;
+        match self.own {
+            Some(_) => self.api.clone(),
+            None => Api {
+                client: client.with_prefix(call::backup_prefix(client.prefix(), name)),
+                ..self.api.clone()
+            },
+        }
+    }
+
+    /// The API of the system account, if the user may call it.
+    pub(crate) fn operator(&self) -> Option<&Api> {
+        self.own.as_ref().is_none_or(|own| own.is_operator).then_some(&self.api)
+    }
+}
+
+impl Api {
+    /// Sends an idempotent request until it has an outcome.
+    pub(crate) async fn call<R>(&self, call: Call<R>) -> Result<R, Error> {
+        let mut retries = self.retries();
+        loop {
+            match self.call_once(&call).await {
+                Err(error) => retries.pause(error).await?,
+                done => return done,
+            }
+        }
+    }
+
+    /// Like [`Self::call`]. `None` if the stream does not exist.
+    pub(crate) async fn find<R>(&self, call: Call<R>) -> Result<Option<R>, Error> {
+        match self.call(call).await {
+            Err(error) if error.has_code(&[code::STREAM_NOT_FOUND]) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    pub(crate) async fn call_once<R>(&self, call: &Call<R>) -> Result<R, Error> {
+        Ok(call.decode(&self.request(&call.target, call.body.clone()).await?)?)
+    }
+
+    pub(crate) async fn request(&self, target: &Target, body: Vec<u8>) -> Result<Bytes, Error> {
+        let (subject, mut denied) = (self.client.subject(target), self.denials.0.subscribe());
+        let is_denied = async { denied.wait_for(|denied| denied.contains(&subject)).await.is_ok() };
+        tokio::select! {
+            response = self.client.request(subject.clone(), body.into()) => Ok(response?),
+            true = is_denied => Err(Error::Denied(subject.clone())),
+        }
+    }
+
+    pub(crate) fn max_payload(&self) -> usize {
+        self.client.nats().max_payload()
+    }
+
+    pub(crate) const fn retries(&self) -> Retries<'_> {
+        Retries { api: self, deadline: None }
+    }
+}
+
+impl Retries<'_> {
+    /// Waits for the next attempt, or gives the error back if there is none.
+    pub(crate) async fn pause(&mut self, error: Error) -> Result<(), Error> {
+        if !error.is_transient() {
+            return Err(error);
+        }
+        if Instant::now() >= *self.deadline.get_or_insert_with(|| Instant::now() + self.api.wait) {
+            let is_connected = self.api.client.nats().connection_state() == State::Connected;
+            return Err(if is_connected { error } else { Error::Disconnected });
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        Ok(())
+    }
+
+    /// The step has made progress, and gets the whole time again.
+    pub(crate) const fn reset(&mut self) {
+        self.deadline = None;
+    }
+}

@@ -1,0 +1,90 @@
+//! Why a command, or its work on one stream, fails.
+
+use levee_protocol::api::{ResponseError, code};
+
+/// A failure. The texts have no secrets.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The object store did not respond, or refused a request.
+    #[error("{0}")]
+    Store(String),
+    /// An object is missing, or is not what was stored.
+    #[error("the backup is damaged: {name} {reason}")]
+    Damaged {
+        /// The object's path below the URL.
+        name: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// The repository is encrypted under another key.
+    #[error("wrong key: the backups at {0} were made with another one")]
+    WrongKey(String),
+    /// A later release wrote the repository.
+    #[error("the backups have format {0}, which this release can not read; use a later one")]
+    NewerFormat(u32),
+    /// Another command writes to the repository.
+    #[error("{0} is using the repository; if it was killed, its lock expires within two minutes")]
+    Locked(String),
+    /// Another command may have taken this one's lock for abandoned.
+    #[error("the lock on the repository could not be renewed; run the command again")]
+    LockLost,
+    /// A request to the cluster failed.
+    #[error(transparent)]
+    Cluster(#[from] levee_client::Error),
+    /// The connection has been down for as long as the command waits.
+    #[error("the connection to the cluster is lost; run the command again to continue")]
+    Disconnected,
+    /// The server refused a subject.
+    #[error("the user lacks a permission for {0}")]
+    Denied(String),
+    /// The command does not do what was asked, for this reason.
+    #[error("{0}")]
+    Refused(String),
+}
+
+impl Error {
+    pub(crate) fn damaged(name: &str, reason: impl ToString) -> Self {
+        Self::Damaged { name: name.to_owned(), reason: reason.to_string() }
+    }
+
+    pub(crate) fn malformed(reason: impl ToString) -> Self {
+        Self::Cluster(levee_client::Error::Malformed(reason.to_string()))
+    }
+
+    /// Whether the cluster responded with one of these codes.
+    pub(crate) fn has_code(&self, codes: &[u16]) -> bool {
+        matches!(self, Self::Cluster(error) if codes.iter().any(|code| error.has_code(*code)))
+    }
+
+    /// Whether the same request may succeed after an election or a reconnect.
+    pub(crate) fn is_transient(&self) -> bool {
+        let busy =
+            [code::NOT_AVAILABLE, code::TOO_MANY_REQUESTS, code::STREAM_OFFLINE, code::RESOURCE_CHANGED];
+        matches!(self, Self::Cluster(error) if error.is_unanswered())
+            || self.has_code(&busy)
+            || self.has_code(&[code::BACKUP_CUT_ENDED, code::IMPORT_PARTS_MISSING])
+    }
+
+    /// Whether the other streams would fail too.
+    pub(crate) const fn ends_command(&self) -> bool {
+        matches!(self, Self::Store(_) | Self::Disconnected | Self::LockLost)
+    }
+}
+
+impl From<levee_tier::Error> for Error {
+    fn from(error: levee_tier::Error) -> Self {
+        match error {
+            levee_tier::Error::Missing(name) => Self::damaged(&name, "is missing"),
+            levee_tier::Error::Corrupt { name, reason } => {
+                Self::damaged(&name, format_args!("is corrupt: {reason}"))
+            }
+            other => Self::Store(other.to_string()),
+        }
+    }
+}
+
+impl From<ResponseError> for Error {
+    fn from(error: ResponseError) -> Self {
+        Self::Cluster(error.into())
+    }
+}

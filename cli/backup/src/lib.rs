@@ -1,0 +1,59 @@
+//! `levee backup`: incremental, encrypted backups of a cluster in S3 or a directory. It is a client of the cluster.
+//! Decision 95 has the reasons.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `format` | what is stored, and under which names |
+//! | `key` | the operator's key, and the encryption of objects |
+//! | `repository`, `lock`, `throttle` | the objects at one URL, the exclusion of writers, and the bandwidth limit |
+//! | `cluster` | requests in the accounts that the user reaches, and their retries |
+//! | `flow` | which streams feed which, and so the order of cuts and promotions |
+//! | [`create`], [`restore`], [`verify`], [`prune`] | the commands |
+//!
+//! This crate is internal to Levee.
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod cluster;
+pub mod create;
+mod error;
+mod flow;
+mod format;
+mod key;
+mod lock;
+pub mod prune;
+mod repository;
+pub mod restore;
+mod throttle;
+pub mod verify;
+
+pub use levee_tier::{Credentials, Location, Settings};
+
+pub use crate::cluster::{Cluster, Denials};
+pub use crate::error::Error;
+pub use crate::format::{Omission, Summary};
+pub use crate::key::Key;
+pub use crate::repository::Repository;
+
+/// Streams that are read or written at a time. A server sends eight cuts at most.
+const CONCURRENT_STREAMS: usize = 4;
+
+/// Shows how far a command has come, in messages.
+pub trait Progress: Sync {
+    /// There are this many more to do.
+    fn expect(&self, messages: u64);
+    /// This many more are done.
+    fn advance(&self, messages: u64);
+    /// Something that the operator should know, and that is no failure.
+    fn note(&self, text: &str);
+}
+
+/// The time by this machine's clock, in nanoseconds since the epoch.
+fn now() -> i64 {
+    i64::try_from(time::OffsetDateTime::now_utc().unix_timestamp_nanos()).unwrap_or(i64::MAX)
+}
+
+/// Runs work that needs much CPU beside the requests.
+async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}

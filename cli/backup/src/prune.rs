@@ -1,0 +1,128 @@
+//! `levee backup prune`: deletes backups, and then the parts that nothing refers to.
+//!
+//! It finds all references before it deletes anything, and manifests go first. So wherever it stops, every backup that is
+//! listed is whole.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use serde::Serialize;
+
+use crate::format::{self, BACKUPS, Checkpoint, PARTS, PROGRESS, Part, StreamIndex};
+use crate::lock::{Lock, locked};
+use crate::repository::CONCURRENT_REQUESTS;
+use crate::{Error, Repository};
+
+/// Objects that are deleted between two confirmations of the lock.
+const DELETIONS_PER_STEP: usize = 256;
+
+/// Which backups stay. Without a rule, all do.
+#[derive(Clone, Debug, Default)]
+pub struct Options {
+    /// The latest so many.
+    pub keep_last: Option<usize>,
+    /// Those that are younger than this.
+    pub keep_within: Option<Duration>,
+    /// Ids of backups to delete, whatever the rules say.
+    pub remove: Vec<String>,
+    /// Delete nothing.
+    pub dry_run: bool,
+}
+
+/// What a prune has deleted, or would delete.
+#[derive(Debug, Serialize)]
+pub struct Pruned {
+    /// The ids of the backups that stay.
+    pub kept: Vec<String>,
+    /// Those of the others.
+    pub removed: Vec<String>,
+    /// The parts that no backup needs.
+    pub removed_parts: usize,
+    /// Their size.
+    pub removed_bytes: u64,
+}
+
+/// Prunes the repository. The rules always keep the latest backup, and the latest that left nothing out.
+pub async fn run(repository: &Repository, options: &Options) -> Result<Pruned, Error> {
+    // Nothing proves that the objects at a URL without backups are ours.
+    repository.choose(None).await?;
+    locked(repository, "prune", async |lock| {
+        let (kept, removed) = select(repository, options).await?;
+        let needed = needed_parts(repository, &kept).await.map_err(|error| match error {
+            Error::Damaged { .. } => Error::Refused(format!(
+                "{error}; nothing was deleted, because it is unknown what that backup needs. Find it with `levee backup verify --all`, and delete it with --remove"
+            )),
+            other => other,
+        })?;
+        let mut garbage = repository.objects(PARTS).await?;
+        garbage.retain(|found| !needed.contains(&found.name));
+        if !options.dry_run {
+            delete(repository, lock, removed.iter().map(|id| format!("{BACKUPS}/{id}")).collect()).await?;
+            delete(repository, lock, garbage.iter().map(|found| found.name.clone()).collect()).await?;
+        }
+        let removed_bytes = garbage.iter().map(|found| found.bytes).sum();
+        Ok(Pruned { kept, removed, removed_parts: garbage.len(), removed_bytes })
+    })
+    .await
+}
+
+/// The ids to keep, and those to remove.
+async fn select(repository: &Repository, options: &Options) -> Result<(Vec<String>, Vec<String>), Error> {
+    let mut ids = repository.ids().await?;
+    if let Some(unknown) = options.remove.iter().find(|id| !ids.contains(id)) {
+        return Err(Error::Refused(format!("there is no backup {unknown}")));
+    }
+    let all = ids.clone();
+    ids.retain(|id| !options.remove.contains(id));
+    if options.keep_last.is_some() || options.keep_within.is_some() {
+        let mut complete = None;
+        for id in ids.iter().rev() {
+            if repository.manifest(id).await?.left_out.is_empty() {
+                complete = Some(id.clone());
+                break;
+            }
+        }
+        let recent = ids.split_off(ids.len().saturating_sub(options.keep_last.unwrap_or(1).max(1)));
+        let age = |within: Duration| i64::try_from(within.as_nanos()).unwrap_or(i64::MAX);
+        let oldest =
+            options.keep_within.map(|within| format::id_at(crate::now().saturating_sub(age(within)).max(0)));
+        ids.retain(|id| Some(id) == complete.as_ref() || oldest.as_ref().is_some_and(|oldest| id >= oldest));
+        ids.extend(recent);
+    }
+    Ok(all.into_iter().partition(|id| ids.binary_search(id).is_ok()))
+}
+
+/// The paths of the parts that these backups, and unfinished ones, refer to.
+async fn needed_parts(repository: &Repository, ids: &[String]) -> Result<HashSet<String>, Error> {
+    let mut needed = HashSet::new();
+    for id in ids {
+        let manifest = repository.manifest(id).await?;
+        needed.extend(manifest.accounts.iter().flat_map(|account| &account.resources).map(Part::path));
+        let unread: Vec<&Part> =
+            manifest.streams().map(|one| &one.index).filter(|part| needed.insert(part.path())).collect();
+        let mut indexes = futures::stream::iter(unread)
+            .map(|part| repository.get::<StreamIndex>(part))
+            .buffer_unordered(CONCURRENT_REQUESTS);
+        while let Some(index) = indexes.try_next().await? {
+            needed.extend(index.parts().map(Part::path));
+        }
+    }
+    for found in repository.objects(PROGRESS).await? {
+        match repository.read::<Checkpoint>(&found.name).await {
+            // No backup continues from it.
+            Err(Error::Damaged { .. }) => {}
+            checkpoint => needed.extend(checkpoint?.index.parts().map(Part::path)),
+        }
+    }
+    Ok(needed)
+}
+
+async fn delete(repository: &Repository, lock: &Lock<'_>, paths: Vec<String>) -> Result<(), Error> {
+    for step in paths.chunks(DELETIONS_PER_STEP) {
+        lock.confirm().await?;
+        let deletions = futures::stream::iter(step).map(|path| repository.delete(path));
+        deletions.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,274 @@
+//! The backups at one URL: encrypted objects, and the requests for them.
+
+use std::collections::HashMap;
+use std::num::NonZeroU64;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use levee_protocol::feed::Runs;
+use levee_protocol::record::Block;
+use levee_tier::{Files, Listed, Settings};
+use parking_lot::Mutex;
+use prost::Message;
+
+use crate::format::{self, BACKUPS, FORMAT, MARKER, Manifest, Marker, PARTS, Part, Segment, SegmentData};
+use crate::key::random_name;
+use crate::throttle::Throttle;
+use crate::{Error, Key, Summary, compute};
+
+/// Small objects that are requested at a time.
+pub(crate) const CONCURRENT_REQUESTS: usize = 16;
+/// No object is larger. It bounds the memory for one that is not ours.
+const OBJECT_BYTES_MAX: u64 = 1 << 30;
+/// The pauses before the retries of a request that the store did not answer.
+const RETRY_SECONDS: [u64; 5] = [1, 2, 4, 8, 15];
+/// A segment's live sequences get a part of their own from this size on, so that an index stays small.
+const INLINE_RUNS_BYTES_MAX: usize = 128;
+
+/// The backups at one URL.
+pub struct Repository {
+    files: Files,
+    url: String,
+    pub(crate) key: Key,
+    pub(crate) throttle: Throttle,
+    /// The parts that are known to exist, with their sizes, by path.
+    known: Mutex<HashMap<String, u64>>,
+    uploaded: AtomicU64,
+    has_marker: bool,
+}
+
+/// Messages with their sequences.
+pub(crate) struct Batch {
+    pub(crate) seqs: Runs,
+    pub(crate) block: Block,
+}
+
+impl Repository {
+    /// Checks the key and the format. The repository may be empty. `bytes_per_second` limits the transfers of parts.
+    pub async fn open(
+        settings: &Settings,
+        key: Key,
+        bytes_per_second: Option<NonZeroU64>,
+    ) -> Result<Self, Error> {
+        let files = Files::open(settings).map_err(|error| Error::Refused(error.to_string()))?;
+        let marker = match files.get(MARKER, 4096).await.map_err(Error::from) {
+            Ok(marker) => serde_json::from_slice::<Marker>(&marker).ok(),
+            Err(Error::Damaged { .. }) => None,
+            Err(error) => return Err(error),
+        };
+        if let Some(marker) = marker.as_ref().filter(|marker| marker.format > FORMAT) {
+            return Err(Error::NewerFormat(marker.format));
+        }
+        let repository = Self {
+            has_marker: marker.as_ref().is_some_and(|marker| marker.key_id == key.name_of("id", b"")),
+            files,
+            url: settings.location.to_string(),
+            key,
+            throttle: Throttle::new(bytes_per_second),
+            known: Mutex::default(),
+            uploaded: AtomicU64::new(0),
+        };
+        if repository.has_marker {
+            return Ok(repository);
+        }
+        // The backups must not be lost with the marker.
+        let ids = repository.ids().await?;
+        for id in ids.iter().rev().take(3) {
+            match repository.manifest(id).await {
+                Err(Error::Damaged { .. }) => {}
+                read => return read.map(|_| repository),
+            }
+        }
+        if marker.is_none() && ids.is_empty() { Ok(repository) } else { Err(Error::WrongKey(repository.url)) }
+    }
+
+    /// Each backup, oldest first, or why it can not be read.
+    pub async fn list(&self) -> Result<Vec<Result<Summary, Error>>, Error> {
+        let ids = futures::stream::iter(self.ids().await?);
+        let read = ids.map(async |id| self.manifest(&id).await.map(|manifest| manifest.summary()));
+        Ok(read.buffered(CONCURRENT_REQUESTS).collect().await)
+    }
+
+    /// The name under which the servers know this repository's cuts. A new run thus ends those of a killed one.
+    pub(crate) fn reader(&self) -> String {
+        self.key.name_of("reader", self.url.as_bytes())
+    }
+
+    pub(crate) async fn write_marker(&self) -> Result<(), Error> {
+        if self.has_marker {
+            return Ok(());
+        }
+        let marker = Marker { format: FORMAT, key_id: self.key.name_of("id", b"") };
+        let marker = Bytes::from(serde_json::to_vec(&marker).expect("a marker is plain JSON"));
+        retry(|| self.files.put(MARKER, marker.clone())).await
+    }
+
+    /// The ids of the backups, oldest first.
+    pub(crate) async fn ids(&self) -> Result<Vec<String>, Error> {
+        let listed = self.objects(BACKUPS).await?;
+        let mut ids: Vec<String> =
+            listed.iter().map(|found| found.name[BACKUPS.len() + 1..].to_owned()).collect();
+        ids.retain(|id| id.len() == format::id_at(0).len() && id.ends_with('Z'));
+        ids.sort();
+        Ok(ids)
+    }
+
+    /// `id` if that backup exists, or else the latest.
+    pub(crate) async fn choose(&self, id: Option<&str>) -> Result<String, Error> {
+        let chosen = self.ids().await?.into_iter().rfind(|known| id.is_none_or(|id| id == known));
+        let name = id.map(|id| format!(" {id}")).unwrap_or_default();
+        chosen.ok_or_else(|| Error::Refused(format!("there is no backup{name} at {}", self.url)))
+    }
+
+    pub(crate) async fn manifest(&self, id: &str) -> Result<Manifest, Error> {
+        self.read(&format!("{BACKUPS}/{id}")).await
+    }
+
+    pub(crate) async fn objects(&self, directory: &str) -> Result<Vec<Listed>, Error> {
+        retry(|| self.files.list(directory)).await
+    }
+
+    pub(crate) async fn delete(&self, path: &str) -> Result<(), Error> {
+        retry(|| self.files.delete(path)).await
+    }
+
+    pub(crate) async fn read<T: Message + Default>(&self, path: &str) -> Result<T, Error> {
+        let object = retry(|| self.files.get(path, OBJECT_BYTES_MAX)).await?;
+        let (key, name) = (self.key.clone(), path.to_owned());
+        let content = compute(move || key.open(&name, object)).await?;
+        T::decode(content).map_err(|error| Error::damaged(path, format_args!("does not decode: {error}")))
+    }
+
+    /// Stores an object that is not a part. The bandwidth limit does not delay it.
+    pub(crate) async fn write(&self, path: &str, content: &impl Message) -> Result<(), Error> {
+        let object = self.key.seal(path, &content.encode_to_vec())?;
+        retry(|| self.files.put(path, object.clone())).await
+    }
+
+    /// Learns which parts exist, for [`Self::check_present`] and [`Self::put_shared`].
+    pub(crate) async fn list_parts(&self) -> Result<(), Error> {
+        let listed = self.objects(PARTS).await?;
+        *self.known.lock() = listed.into_iter().map(|found| (found.name, found.bytes)).collect();
+        Ok(())
+    }
+
+    /// Fails unless the listing has each of these parts with its size.
+    pub(crate) fn check_present<'a>(&self, mut parts: impl Iterator<Item = &'a Part>) -> Result<(), Error> {
+        let known = self.known.lock();
+        parts.try_for_each(|part| match known.get(&part.path()) {
+            Some(bytes) if *bytes == part.bytes => Ok(()),
+            Some(bytes) => {
+                Err(Error::damaged(&part.path(), format_args!("has {bytes} bytes instead of {}", part.bytes)))
+            }
+            None => Err(Error::damaged(&part.path(), "is missing")),
+        })
+    }
+
+    /// Makes [`Self::put_shared`] store a part again, because it may be damaged.
+    pub(crate) fn distrust(&self, path: &str) {
+        self.known.lock().remove(path);
+    }
+
+    /// The same for all parts.
+    pub(crate) fn distrust_all(&self) {
+        self.known.lock().clear();
+    }
+
+    pub(crate) async fn get<T: Message + Default>(&self, part: &Part) -> Result<T, Error> {
+        self.throttle.wait(part.bytes).await;
+        self.read(&part.path()).await
+    }
+
+    /// Stores a part under a new name.
+    pub(crate) async fn put(&self, content: impl Message + 'static) -> Result<Part, Error> {
+        self.put_as(random_name(), move || content.encode_to_vec()).await
+    }
+
+    /// Stores a part, unless one with the same content exists.
+    pub(crate) async fn put_shared(&self, content: &impl Message) -> Result<Part, Error> {
+        let content = content.encode_to_vec();
+        let part = Part { name: self.key.name_of("part", &content), bytes: 0 };
+        let bytes = self.known.lock().get(&part.path()).copied();
+        // A part that was cut short has another size.
+        match bytes {
+            Some(bytes) if bytes == self.key.seal(&part.path(), &content)?.len() as u64 => {
+                Ok(Part { bytes, ..part })
+            }
+            _ => self.put_as(part.name, move || content).await,
+        }
+    }
+
+    async fn put_as(
+        &self,
+        name: String,
+        content: impl FnOnce() -> Vec<u8> + Send + 'static,
+    ) -> Result<Part, Error> {
+        let part = Part { name, bytes: 0 };
+        let (key, path, sealed_path) = (self.key.clone(), part.path(), part.path());
+        let object = compute(move || key.seal(&sealed_path, &content())).await?;
+        let bytes = object.len() as u64;
+        self.throttle.wait(bytes).await;
+        retry(|| self.files.put(&path, object.clone())).await?;
+        self.uploaded.fetch_add(bytes, Ordering::Relaxed);
+        self.known.lock().insert(path, bytes);
+        Ok(Part { bytes, ..part })
+    }
+
+    /// The bytes of the parts that were stored through this handle.
+    pub(crate) fn uploaded(&self) -> u64 {
+        self.uploaded.load(Ordering::Relaxed)
+    }
+
+    /// The sequences of a segment's live messages.
+    pub(crate) async fn live(&self, segment: &Segment) -> Result<Runs, Error> {
+        match &segment.live_part {
+            Some(part) => self.get(part).await,
+            None => Ok(segment.live.clone()),
+        }
+    }
+
+    pub(crate) async fn set_live(&self, segment: &mut Segment, live: Runs) -> Result<(), Error> {
+        let is_large = live.encoded_len() > INLINE_RUNS_BYTES_MAX;
+        segment.live_part = if is_large { Some(self.put_shared(&live).await?) } else { None };
+        segment.messages = format::count(&live);
+        segment.live = if is_large { Runs::default() } else { live };
+        Ok(())
+    }
+
+    /// A segment's messages, and which of them are live. Fails unless it has all of those.
+    pub(crate) async fn segment(&self, segment: &Segment) -> Result<(Vec<Batch>, Runs), Error> {
+        let (live, data) = (self.live(segment).await?, self.get::<SegmentData>(&segment.data).await?);
+        let (path, messages) = (segment.data.path(), segment.messages);
+        compute(move || {
+            let parsed = data.batches.into_iter().map(|batch| {
+                let block = Block::parse(batch.block).ok().filter(Block::is_timed)?;
+                (u64::from(block.count()) == format::count(&batch.seqs))
+                    .then_some(Batch { seqs: batch.seqs, block })
+            });
+            let batches: Vec<Batch> = parsed
+                .collect::<Option<_>>()
+                .ok_or_else(|| Error::damaged(&path, "has a malformed block"))?;
+            let is_whole = {
+                let mut stored = batches.iter().flat_map(|batch| format::sequences(&batch.seqs));
+                format::count(&live) == messages
+                    && format::sequences(&live).all(|seq| stored.any(|has| has == seq))
+            };
+            if is_whole { Ok((batches, live)) } else { Err(Error::damaged(&path, "lacks messages")) }
+        })
+        .await
+    }
+}
+
+async fn retry<T, F: Future<Output = Result<T, levee_tier::Error>>>(
+    request: impl Fn() -> F,
+) -> Result<T, Error> {
+    for seconds in RETRY_SECONDS {
+        match request().await.map_err(Error::from) {
+            Err(Error::Store(_)) => tokio::time::sleep(Duration::from_secs(seconds)).await,
+            done => return done,
+        }
+    }
+    Ok(request().await?)
+}

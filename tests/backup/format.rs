@@ -1,0 +1,42 @@
+//! Backups of every released format stay restorable. Never change a stored one.
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use levee_tests::client::{api_ok, read_all};
+use levee_tests::tier::files_below;
+use serde_json::{Value, json};
+
+use crate::fixture::{login, messages, publish, single, take};
+
+/// Two backups of account `A`. `S` got `one` to `four` with those ids, and a consumer that acknowledged `one`. Before the
+/// second backup, `two` was deleted. `KEYS` has 200 keys, of which every other one was overwritten by then. There is a bus
+/// with a hook.
+#[tokio::test]
+async fn format_1_is_restored() -> Result<()> {
+    let (cluster, client, backups) = single().await?;
+    for name in files_below(&stored("format-1")).into_keys() {
+        backups.store.write(&name, &std::fs::read(stored("format-1").join(&name))?)?;
+    }
+
+    assert_eq!(backups.ok("verify --all").await?.as_array().map(Vec::len), Some(2));
+    assert_eq!(backups.ok("restore").await?["resources"], 2);
+
+    let restored = read_all(&client, "S").await?.into_iter().map(|one| json!([one.seq, one.id, one.body]));
+    assert_eq!(
+        Value::from_iter(restored),
+        json!([[1, "one", "one"], [3, "three", "three"], [4, "four", "four"]])
+    );
+    assert_eq!(messages(&client, "S").await?[0]["time"], "2026-12-27T09:33:57.278077867Z");
+    assert_eq!(take(&client, "S", true).await?, b"three");
+    assert_eq!(publish(&client, "S.a", "two", "again").await?["duplicate"], true);
+    let keys = read_all(&client, "KEYS").await?.into_iter().map(|one| one.seq);
+    assert!(keys.eq((2..=200).step_by(2).chain(201..=300)));
+    let resources = api_ok(&login(&cluster, "sys").await?, "LEVEE.BACKUP.RESOURCES.A", &json!({})).await?;
+    assert!(resources.to_string().contains("the-secret-of-the-hook"), "{resources}");
+    Ok(())
+}
+
+fn stored(name: &str) -> PathBuf {
+    [env!("CARGO_MANIFEST_DIR"), "backup", name].iter().collect()
+}

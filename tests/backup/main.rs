@@ -1,0 +1,9 @@
+//! `levee backup`, with a real S3 server (SeaweedFS) and with a directory.
+
+mod disaster;
+mod fixture;
+mod format;
+mod incremental;
+mod readers;
+mod repository;
+mod restore;

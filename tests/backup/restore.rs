@@ -1,0 +1,215 @@
+//! What a restore does to streams that exist, that it has begun, and that feed each other.
+
+use anyhow::{Context as _, Result, ensure};
+use async_nats::HeaderMap;
+use levee_tests::client::{api, api_ok};
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::tier::ObjectStore;
+use levee_tests::wait::{PATIENCE, wait_until};
+use serde_json::{Value, json};
+
+use crate::fixture::{
+    ACCOUNTS, Backups, PROBLEMS, Ran, bodies, check, contents, create, fill, holds, messages, publish,
+    single, stream, take,
+};
+
+#[tokio::test]
+async fn a_half_restored_stream_is_unusable_until_another_run_finishes_it() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({ "allow_direct": true })).await?;
+    fill(&client, "S.early", 5).await?;
+    backups.create().await?;
+    let early = backups.below("parts/")?;
+    fill(&client, "S.late", 1).await?;
+    backups.create().await?;
+    let late = backups
+        .below("parts/")?
+        .into_iter()
+        .find(|(name, bytes)| *bytes > 1 << 19 && !early.contains_key(name));
+    let (late, expected) = (late.context("no segment")?.0, contents(&client, "S").await?);
+    backups.fails("restore", PROBLEMS, "it exists already").await?;
+    stream(&client, "DELETE", "S", Value::Null).await?;
+
+    backups.flip(&late)?;
+    backups.fails("restore", PROBLEMS, &late).await?;
+
+    ensure!(stream(&client, "INFO", "S", Value::Null).await?["state"]["messages"].as_u64() > Some(0));
+    let consumer = json!({ "stream_name": "S", "config": {} });
+    for (endpoint, request) in [("STREAM.MSG.GET.S", json!({ "seq": 1 })), ("CONSUMER.CREATE.S", consumer)] {
+        assert_eq!(api(&client, endpoint, &request).await?["error"]["err_code"], 60106, "{endpoint}");
+    }
+    for subject in ["S.new", "$JS.API.DIRECT.GET.S"] {
+        ensure!(client.request(subject, r#"{"seq":1}"#.into()).await.is_err(), "{subject} has a responder");
+    }
+    backups.flip(&late)?;
+    backups.ok("restore").await?;
+    check(&client, "S", &expected).await?;
+    assert_eq!(backups.ok("restore").await?["streams"][0]["outcome"], "already_restored");
+    let epochs = api_ok(&client, "LEVEE.SITE.INFO.S", &Value::Null).await?["lineage"]["promotions"].take();
+    let mut epochs = epochs.as_array().context("no new epoch")?.iter().peekable();
+    ensure!(
+        epochs.peek().is_some()
+            && epochs.all(|epoch| epoch["is_rollback"] == true && epoch["after_seq"] == 96)
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_restore_until_a_time_undoes_a_later_purge_and_a_copy_leaves_the_original_alone() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    create(&client, "ALL", json!({ "sources": [{ "name": "S" }] })).await?;
+    publish(&client, "S.purged", "1", "one").await?;
+    holds(&client, "ALL", 1).await?;
+    take(&client, "S", true).await?;
+    backups.create().await?;
+    publish(&client, "S.kept", "2", "two").await?;
+    holds(&client, "ALL", 2).await?;
+    let time = messages(&client, "ALL").await?[1]["time"].as_str().context("no time")?.to_owned();
+    stream(&client, "PURGE", "S", json!({ "filter": "S.purged" })).await?;
+    publish(&client, "S.kept", "3", "three").await?;
+    create(&client, "LATER", json!({})).await?;
+    backups.create().await?;
+
+    backups.ok(&format!("restore --until {time} --stream S --as COPY")).await?;
+    assert_eq!(bodies(&client, "COPY").await?, ["one", "two"]);
+    assert_eq!(bodies(&client, "S").await?, ["two", "three"]);
+    assert_eq!(take(&client, "COPY", true).await?, b"two");
+
+    backups.fails(&format!("restore --until {time} --stream LATER"), PROBLEMS, "did not exist").await?;
+    backups.ok(&format!("restore --until {time} --overwrite")).await?;
+    assert_eq!(publish(&client, "S.kept", "4", "four").await?["seq"], 3);
+    holds(&client, "ALL", 3).await?;
+    assert_eq!(bodies(&client, "ALL").await?, ["one", "two", "four"]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn mirrors_sources_republishing_and_schedules_neither_repeat_nor_skip() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({ "republish": { "src": "S.>", "dest": "AUDIT.>" } })).await?;
+    create(&client, "AUDIT", json!({})).await?;
+    create(&client, "MIRROR", json!({ "mirror": { "name": "S" } })).await?;
+    create(&client, "QUEUE", json!({ "retention": "workqueue" })).await?;
+    create(&client, "ALL", json!({ "sources": [{ "name": "S" }, { "name": "QUEUE" }] })).await?;
+    create(&client, "TIMERS", json!({ "allow_msg_schedules": true, "allow_rollup_hdrs": true })).await?;
+    for (name, schedule) in [("past", "@at 2020-01-01T00:00:00Z"), ("future", "@at 2200-01-01T00:00:00Z")] {
+        let mut headers = HeaderMap::new();
+        headers.insert("Nats-Schedule", schedule);
+        headers.insert("Nats-Schedule-Target", "TIMERS.fired");
+        client.request_with_headers(format!("TIMERS.{name}"), headers, name.into()).await?;
+    }
+    wait_until("the schedule fires", PATIENCE, async || {
+        Ok(messages(&client, "TIMERS")
+            .await?
+            .iter()
+            .any(|one| one["subject"] == "TIMERS.fired")
+            .then_some(()))
+    })
+    .await?;
+    publish(&client, "S.a", "s1", "old").await?;
+    publish(&client, "QUEUE.a", "q1", "old").await?;
+    holds(&client, "ALL", 2).await?;
+    holds(&client, "MIRROR", 1).await?;
+    // No header is left to tell the positions.
+    stream(&client, "PURGE", "ALL", Value::Null).await?;
+    let timers = contents(&client, "TIMERS").await?;
+    backups.create().await?;
+    for name in ["ALL", "MIRROR", "S", "AUDIT", "QUEUE", "TIMERS"] {
+        stream(&client, "DELETE", name, Value::Null).await?;
+    }
+
+    backups.ok("restore").await?;
+
+    publish(&client, "S.a", "s2", "new").await?;
+    publish(&client, "QUEUE.a", "q2", "new").await?;
+    for (name, expected) in [("ALL", ["new", "new"]), ("MIRROR", ["old", "new"]), ("AUDIT", ["old", "new"])] {
+        holds(&client, name, 2).await?;
+        assert_eq!(bodies(&client, name).await?, expected, "{name}");
+    }
+    holds(&client, "QUEUE", 0).await?;
+    check(&client, "TIMERS", &timers).await
+}
+
+#[tokio::test]
+async fn a_tiered_stream_that_is_larger_than_the_local_limit_waits_for_the_uploader() -> Result<()> {
+    let tier = ObjectStore::directory()?;
+    let extra = format!("{ACCOUNTS}\n{}", tier.config());
+    let mut cluster = Cluster::with(Setup { nodes: 1, extra, ..Setup::default() }).await?;
+    let (client, backups) = (cluster.any_client().await?, Backups::new(ObjectStore::directory()?, &cluster));
+    let config = json!({ "metadata": { "levee.local_retention": "65536" } });
+    create(&client, "S", config.clone()).await?;
+    fill(&client, "S.bulk", 6).await?;
+    backups.create().await?;
+    let expected = stream(&client, "INFO", "S", Value::Null).await?["state"].take();
+    stream(&client, "DELETE", "S", Value::Null).await?;
+    cluster.kill(0)?;
+    cluster.reword(0, &[("max_file: 20GB", "max_file: 1MB")])?;
+    cluster.start(0)?;
+    cluster.ready().await?;
+    let client = cluster.any_client().await?;
+    tier.stop()?;
+    create(&client, "FILLER", config).await?;
+    wait_until("the server is full", PATIENCE, async || {
+        let ack = client.request("FILLER.x", vec![0; 64 << 10].into()).await?;
+        Ok(serde_json::from_slice::<Value>(&ack.payload)?.get("error").map(|_| ()))
+    })
+    .await?;
+
+    backups.fails("restore --wait 200ms", PROBLEMS, "the tier makes no room").await?;
+    let restore = backups.spawn("restore")?;
+    tier.resume()?;
+    let ran = Ran::of(restore).await?;
+
+    ensure!(ran.code == Some(0), "{ran:?}");
+    assert_eq!(stream(&client, "INFO", "S", Value::Null).await?["state"], expected);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_restore_that_cannot_work_deletes_nothing() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({ "max_bytes": 1 << 20 })).await?;
+    create(&client, "OTHER", json!({})).await?;
+    publish(&client, "S.a", "1", "one").await?;
+    backups.create().await?;
+    publish(&client, "S.a", "2", "two").await?;
+    publish(&client, "OTHER.a", "1", "kept").await?;
+
+    backups.fails("restore --overwrite --replicas 3", PROBLEMS, "could not be created again").await?;
+    backups.fails("restore --overwrite --stream S --as S", 1, "another name").await?;
+    create(&client, "MIRROR", json!({ "mirror": { "name": "S" } })).await?;
+    holds(&client, "MIRROR", 2).await?;
+    backups.fails("restore --overwrite", PROBLEMS, "its mirror MIRROR is at sequence 2").await?;
+
+    assert_eq!(bodies(&client, "S").await?, ["one", "two"]);
+    assert_eq!(bodies(&client, "OTHER").await?, ["kept"]);
+    stream(&client, "DELETE", "MIRROR", Value::Null).await?;
+    backups.ok("restore --overwrite").await?;
+    assert_eq!(bodies(&client, "S").await?, ["one"]);
+    assert_eq!(api_ok(&client, "STREAM.NAMES", &json!({})).await?["streams"], json!(["OTHER", "S"]));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_mirror_copies_again_what_it_removed_after_the_point_in_time() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    create(&client, "LAST", json!({ "mirror": { "name": "S" }, "max_msgs": 1 })).await?;
+    let has_last = async |body: &str| {
+        wait_until(body, PATIENCE, async || Ok((bodies(&client, "LAST").await? == [body]).then_some(())))
+            .await
+    };
+    publish(&client, "S.a", "1", "one").await?;
+    has_last("one").await?;
+    backups.create().await?;
+    publish(&client, "S.a", "2", "two").await?;
+    let time = messages(&client, "S").await?[1]["time"].as_str().context("no time")?.to_owned();
+    publish(&client, "S.a", "3", "three").await?;
+    has_last("three").await?;
+    backups.create().await?;
+
+    backups.ok(&format!("restore --until {time} --overwrite")).await?;
+
+    has_last("two").await
+}
