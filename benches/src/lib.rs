@@ -19,10 +19,12 @@
 //! | [`gateway`] | the event gateway, for the `gateway` binary |
 //! | [`mqtt`] | MQTT, for the `mqtt` binary |
 //! | [`tiering`] | tiered streams, for the `tiering` binary |
+//! | [`backup`] | backups and restores, for the `backup` binary |
 //! | [`results`] | runs as lines of JSON |
 //! | [`micro`] | individual components, for timing and for counting instructions |
 //! | [`report`] | medians, ratios, tables, charts, the results page |
 
+pub mod backup;
 pub mod client;
 pub mod disk;
 pub mod figures;
