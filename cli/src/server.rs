@@ -108,14 +108,17 @@ impl Target {
         let client = self.connection.client("levee server remove").await?;
         let mut outcome = self.outcome(self.load(&client).await?);
         let builds = client.call(call::upgrade_status()).await?.servers;
-        let unreplicated =
-            builds.iter().find(|build| build.name == self.name).map_or(0, |build| build.unreplicated_streams);
+        // A server that waits to take the member's place is listed under the same name.
+        let namesakes = builds.iter().filter(|build| build.name == self.name);
+        let unreplicated = namesakes.map(|build| build.unreplicated_streams).sum();
         outcome.unreplicated_streams = Some(unreplicated);
         let name = printable(&self.name);
         self.show(&outcome.holdings());
         if !outcome.online && unreplicated > 0 {
             self.show(&format!(
-                "Without it there is no quorum for {} with fewer than three replicas, and removing it does not change that.\n",
+                "Without it there is no quorum for {} with fewer than three replicas, and removing it does not change that.\n\
+                 Those with one replica lose their messages: delete them and restore a backup. Those with two need `levee recover`.\n\
+                 `levee status` lists them.\n",
                 count(unreplicated as u64, "stream")
             ));
         }

@@ -13,14 +13,14 @@ use tokio::process::Command;
 use crate::meta_voters::voters_are;
 use crate::moving::is_levee;
 
-async fn recover(cluster: &Cluster, node: usize, arguments: &[&str]) -> Result<String> {
+pub(crate) async fn recover(cluster: &Cluster, node: usize, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new(cluster.program().path());
     command.arg("recover").args(arguments).args(["--server", &cluster.node(node).url()]);
     output(&mut command).await
 }
 
 /// The plan, once the node has noticed which servers are lost.
-async fn plan(cluster: &Cluster, node: usize, login: &[&str], lost: usize) -> Result<Value> {
+pub(crate) async fn plan(cluster: &Cluster, node: usize, login: &[&str], lost: usize) -> Result<Value> {
     wait_until("a recovery is possible", PATIENCE, async || {
         let plan: Value = serde_json::from_str(
             &recover(cluster, node, &[login, &["--dry-run", "--json"]].concat()).await?,
@@ -36,7 +36,7 @@ fn is_refused(result: &Result<String>, reason: &str) -> bool {
     result.as_ref().is_err_and(|error| format!("{error:#}").contains(reason))
 }
 
-async fn create(client: &Client, name: &str, replicas: usize, more: Value) -> Result<()> {
+pub(crate) async fn create(client: &Client, name: &str, replicas: usize, more: Value) -> Result<()> {
     let mut config =
         json!({ "name": name, "subjects": [name], "num_replicas": replicas, "allow_direct": true });
     config.as_object_mut().context("an object")?.extend(more.as_object().cloned().unwrap_or_default());

@@ -22,8 +22,8 @@ pub(crate) async fn voters_are(cluster: &Cluster, node: usize, names: &[&str]) -
     .await
 }
 
-async fn is_healthy(cluster: &Cluster, node: usize) -> Result<()> {
-    wait_until("the learner is healthy", PATIENCE, async || {
+pub(crate) async fn is_healthy(cluster: &Cluster, node: usize) -> Result<()> {
+    wait_until("the node is healthy", PATIENCE, async || {
         let health = cluster.node(node).monitoring("/healthz").await?;
         ensure!(health["status"] == "ok", "{health}");
         Ok(Some(()))

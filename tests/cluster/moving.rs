@@ -327,29 +327,6 @@ async fn a_dead_node_is_removed_and_another_takes_its_place() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_node_that_lost_its_directory_logs_why_it_can_not_join() -> Result<()> {
-    if !is_levee("a_node_that_lost_its_directory_logs_why_it_can_not_join")? {
-        return Ok(());
-    }
-    let mut cluster = Cluster::with(Setup { nodes: 3, alone: true, ..Setup::default() }).await?;
-    cluster.kill(2)?;
-    std::fs::remove_dir_all(cluster.node(2).store())?;
-    cluster.start(2)?;
-    cluster.node(2).logs("it says what to do", PATIENCE, "the cluster: the name n3 belongs to").await?;
-    wait_until("the meta leader gives the same advice", PATIENCE, async || {
-        let logs = [cluster.node(0).log(), cluster.node(1).log()].concat();
-        Ok(logs.contains("`levee server remove n3`").then_some(()))
-    })
-    .await?;
-
-    api_ok(&cluster.client(0).await?, "SERVER.REMOVE", &json!({ "peer": "n3" })).await?;
-
-    cluster.answers(2).await?;
-    create(&cluster, "WIDE", 3).await?;
-    fill(&cluster, "WIDE", 1).await
-}
-
-#[tokio::test]
 async fn a_node_is_evacuated_and_removed_while_it_serves() -> Result<()> {
     if !is_levee("a_node_is_evacuated_and_removed_while_it_serves")? {
         return Ok(());

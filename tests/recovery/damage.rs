@@ -206,8 +206,7 @@ async fn a_replica_that_lost_its_whole_store_takes_nothing_from_the_others() -> 
     std::fs::remove_dir_all(cluster.node(2).store())?;
     cluster.start(2)?;
 
-    // The node either rejoins under its old identity or reports that its name is taken. It never votes with
-    // an empty log, so acknowledged messages survive.
+    // The node never votes with an empty log, so acknowledged messages survive.
     wait_until("the cluster serves on", PATIENCE, async || {
         let info = raw.request_json("$JS.API.STREAM.INFO.LOST", "").await?;
         ensure!(info["state"]["messages"] == 50, "{info}");

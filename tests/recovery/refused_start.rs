@@ -99,7 +99,7 @@ async fn streams_of_nats_server_are_reported_until_the_server_has_streams() -> R
     }
     std::fs::create_dir_all(cluster.node(0).store().join("jetstream/$G/streams/ORDERS/msgs"))?;
     let is_report =
-        |line: &str| line.contains("holds streams of nats-server") && line.contains("nats account restore");
+        |line: &str| line.contains("holds streams of nats-server") && line.contains("levee migrate");
 
     let checked = cluster.program().serve(&cluster.dir().join("n1.conf")).arg("-t").output()?;
     ensure!(

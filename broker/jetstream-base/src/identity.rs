@@ -18,9 +18,9 @@ pub struct Identity {
     pub domain: String,
     /// Where other nodes reach it, or empty.
     pub cluster_address: String,
-    /// Bounds for streams and consumers that are created through it.
+    /// Bounds for streams and consumers that are created through it, as of the start. See `Server::server_limits`.
     pub limits: ServerLimits,
-    /// Tags that stream placement can require.
+    /// Tags that stream placement can require, as of the start. See `Nodes::registration`.
     pub tags: Vec<String>,
     /// Prefix of the tags that must differ between a stream's replicas, or empty.
     pub unique_tag: String,
@@ -33,7 +33,7 @@ impl Identity {
         !self.cluster.is_empty()
     }
 
-    /// How this node registers itself.
+    /// How this node registers itself at the start.
     #[must_use]
     pub fn registration(&self) -> NodeRegistration {
         NodeRegistration {

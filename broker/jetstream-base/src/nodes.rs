@@ -2,13 +2,21 @@
 //! connections that are up now.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use levee_cluster::Peers;
+use levee_protocol::command::meta::NodeRegistration;
 use levee_protocol::ids::NodeId;
+use levee_runtime::clock;
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::identity::Identity;
 use crate::meta::Meta;
 use crate::meta::bootstrap::{Bootstrap, Membership, MembershipAdvert};
+
+/// The meta leader repeats a refusal much more often than this, for as long as it has a cause.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The nodes of the cluster, this one included.
 pub struct Nodes {
@@ -16,13 +24,18 @@ pub struct Nodes {
     peers: Arc<Peers>,
     meta: Arc<Meta>,
     bootstrap: Arc<Bootstrap>,
+    /// Held while they are advertised, so that an older advertisement never follows a newer one.
+    tags: Mutex<Vec<String>>,
+    /// Why the meta leader last refused this node, and when.
+    join_refusal: Mutex<Option<(String, Instant)>>,
 }
 
 impl Nodes {
     /// The view of the node with this `identity`.
     #[must_use]
     pub fn new(identity: Identity, peers: Arc<Peers>, meta: Arc<Meta>, bootstrap: Arc<Bootstrap>) -> Self {
-        Self { identity, peers, meta, bootstrap }
+        let tags = Mutex::new(identity.tags.clone());
+        Self { identity, peers, meta, bootstrap, tags, join_refusal: Mutex::default() }
     }
 
     /// The node's fixed settings.
@@ -116,11 +129,41 @@ impl Nodes {
         self.bootstrap.membership()
     }
 
+    /// How this node registers itself, with its current tags.
+    #[must_use]
+    pub fn registration(&self) -> NodeRegistration {
+        NodeRegistration { tags: self.tags.lock().clone(), ..self.identity.registration() }
+    }
+
+    /// Changes this node's tags. The meta leader registers them shortly after.
+    pub fn set_tags(&self, tags: &[String]) {
+        let before = std::mem::replace(&mut *self.tags.lock(), tags.to_vec());
+        if before != tags {
+            self.advertise_membership();
+        }
+    }
+
+    /// Records why the meta leader refuses this node. Returns whether the reason is new.
+    pub fn record_join_refusal(&self, reason: &str) -> bool {
+        let before = self.join_refusal.lock().replace((reason.to_owned(), clock::monotonic()));
+        before.is_none_or(|(before, _)| before != reason)
+    }
+
+    /// Why the meta leader refuses this node, if it still does.
+    #[must_use]
+    pub fn join_refusal(&self) -> Option<String> {
+        let (reason, _) =
+            self.join_refusal.lock().clone().filter(|(_, at)| at.elapsed() < REFUSAL_LIFETIME)?;
+        let has_name = |node: &NodeRegistration| node.name == self.identity.name;
+        (!self.meta.read(|machine| machine.node(self.node()).is_some_and(has_name))).then_some(reason)
+    }
+
     /// Advertises this node's membership to all peers after it changed.
     pub fn advertise_membership(&self) {
+        let tags = self.tags.lock();
         let advert = MembershipAdvert {
             uid: self.cluster_uid(),
-            tags: self.identity.tags.clone(),
+            tags: tags.clone(),
             unique_tag: self.identity.unique_tag.clone(),
         };
         if let Some(uid) = &advert.uid {

@@ -5,8 +5,10 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::{ArcSwap, Guard};
 use levee_cluster::site::Links;
+use levee_config::Config;
 use levee_config::account::Accounts;
-use levee_config::stream_limits::Limits;
+use levee_config::stream_limits::{BatchLimits, Limits};
+use levee_protocol::api::ServerLimits;
 use levee_raft::Groups;
 use levee_router::Router;
 use levee_runtime::clock::Clock;
@@ -29,6 +31,8 @@ pub struct Server {
     directory: Arc<Directory>,
     accounts: ArcSwap<Accounts>,
     limits: Limits,
+    /// `jetstream { limits }`, as of the last reload.
+    stream_limits: ArcSwap<(ServerLimits, BatchLimits)>,
     permits: Permits,
 }
 
@@ -45,6 +49,7 @@ impl Server {
         nodes.peers().set_clock(clock.clone());
         Arc::new(Self {
             links: Links::new(nodes.domain(), &nodes.identity().name, nodes.peers()),
+            stream_limits: ArcSwap::from_pointee((nodes.identity().limits, limits.batches)),
             nodes,
             clock,
             storage,
@@ -63,8 +68,8 @@ impl Server {
         assert!(self.groups.set(groups).is_ok(), "groups are attached once");
     }
 
-    /// Sets the object store, before any replica is opened.
-    pub fn attach_tier(&self, tier: Arc<Tier>) {
+    /// Sets the object store, once.
+    pub fn set_tier(&self, tier: Arc<Tier>) {
         assert!(self.tier.set(tier).is_ok(), "the tier is attached once");
     }
 
@@ -132,6 +137,26 @@ impl Server {
     #[must_use]
     pub fn limits(&self) -> &Limits {
         &self.limits
+    }
+
+    /// The current bounds for streams and consumers that are created or updated through this server.
+    #[must_use]
+    pub fn server_limits(&self) -> ServerLimits {
+        self.stream_limits.load().0
+    }
+
+    /// The current limits of publish batches.
+    #[must_use]
+    pub fn batch_limits(&self) -> BatchLimits {
+        self.stream_limits.load().1
+    }
+
+    /// Applies the reloaded limits other than storage.
+    pub fn change_limits(&self, config: &Config) {
+        self.limits.change(config);
+        if let Some(jetstream) = &config.jetstream {
+            self.stream_limits.store(Arc::new((jetstream.limits, jetstream.batches)));
+        }
     }
 
     /// The limits on concurrent work.

@@ -3,9 +3,10 @@
 //! except for [`dial_members`], with which every node finds the others.
 
 pub(crate) mod join;
+pub(crate) mod replacement;
 pub(crate) mod voters;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -20,10 +21,11 @@ use levee_protocol::command::meta::NodeRegistration;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_raft::{Group, GroupStatus};
-use levee_runtime::{clock, tasks};
+use levee_runtime::tasks;
 
 use crate::advisory;
 use crate::membership::join::InviteRpc;
+use crate::membership::replacement::Replacements;
 use crate::membership::voters::Voters;
 use crate::meta::Meta;
 use crate::meta::bootstrap::MembershipAdvert;
@@ -44,12 +46,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 const CAN_LEAVE: u8 = 1;
 const LEAVE: u8 = 2;
 
-/// Interval between notifications to a node that cannot join.
-const REFUSAL_NOTICE_INTERVAL: Duration = Duration::from_secs(60);
-/// When each rejected node was last notified.
-type Refused = BTreeMap<NodeId, u64>;
-
-/// Logs the reason when the meta leader reports that this node cannot join.
+/// Logs the reason when a meta leader of an earlier release reports that this node cannot join.
 pub fn log_join_refusals(peers: &Peers, name: String) {
     let hear = move |_, by: Bytes| {
         tracing::error!(
@@ -74,7 +71,7 @@ pub async fn dial_members(host: Arc<StreamHost>) {
 /// Manages the membership for as long as the node runs.
 pub async fn run(host: Arc<StreamHost>) {
     let mut voters = Voters::default();
-    let mut refused = Refused::new();
+    let mut replacements = Replacements::default();
     let mut filled = (Vec::new(), 0);
     let mut led = false;
     loop {
@@ -94,7 +91,7 @@ pub async fn run(host: Arc<StreamHost>) {
         if leads && start_new_cluster(&host).await {
             // A recovery changes it.
             let uid = host.nodes().cluster_uid().unwrap_or_default();
-            admit_nodes(&host, group, &uid, &mut refused).await;
+            admit_nodes(&host, group, &uid, &mut replacements).await;
             voters.adjust(&host, group).await;
             decommission_removed(&host, group, &uid).await;
             add_missing_replicas(&host, &mut filled).await;
@@ -117,7 +114,7 @@ pub async fn wait_for_nodes(nodes: &Nodes, wanted: usize) {
                 // A node without a cluster is about to be invited.
                 let comes = MembershipAdvert::decode(&peer.meta)
                     .is_some_and(|standing| standing.uid.is_none() || standing.uid == nodes.cluster_uid());
-                // A node with another node's name cannot join until that node is removed.
+                // A node with another node's name cannot join until that node is removed or replaced.
                 let is_missing = |machine: &MetaMachine| {
                     machine.nodes().all(|node| node.id != peer.node && node.name != peer.name)
                         && !machine.was_removed(peer.node)
@@ -135,28 +132,36 @@ pub async fn wait_for_nodes(nodes: &Nodes, wanted: usize) {
     let _ = tokio::time::timeout(REGISTRATION_TIMEOUT, arrive).await;
 }
 
-async fn admit_nodes(server: &Server, group: &Group, uid: &str, refused: &mut Refused) {
-    let mut present = vec![server.identity().registration()];
+async fn admit_nodes(server: &Server, group: &Group, uid: &str, replacements: &mut Replacements) {
+    replacements.prune(server);
+    let mut present = vec![server.nodes().registration()];
     present.retain(|node| !was_removed(server.meta(), node.id));
     for peer in server.peers().peers() {
         let Some(standing) = MembershipAdvert::decode(&peer.meta).filter(|_| peer.jetstream) else {
             continue;
         };
+        let node = NodeRegistration {
+            id: peer.node,
+            name: peer.name,
+            cluster_address: peer.cluster_address,
+            tags: standing.tags,
+            unique_tag: standing.unique_tag,
+        };
         match standing.uid.as_deref() {
-            Some(bound) if bound == uid && was_removed(server.meta(), peer.node) => {}
-            Some(bound) if bound == uid => present.push(NodeRegistration {
-                id: peer.node,
-                name: peer.name.clone(),
-                cluster_address: peer.cluster_address.clone(),
-                tags: standing.tags,
-                unique_tag: standing.unique_tag,
-            }),
+            Some(bound) if bound == uid && !was_removed(server.meta(), node.id) => present.push(node),
             Some(_) => {}
-            None => invite(server.peers(), peer.node, &peer.name, uid).await,
+            // A node that can't have its name stays unbound, so that it can still join what remains after a recovery.
+            None => {
+                if holder_of_name(server.meta(), &node).is_none()
+                    || register(server, &node, replacements).await
+                {
+                    invite(server.peers(), node.id, &node.name, uid).await;
+                }
+            }
         }
     }
     for node in present {
-        if !is_registered(server.meta(), &node) && !register(server, &node, refused).await {
+        if !is_registered(server.meta(), &node) && !register(server, &node, replacements).await {
             continue;
         }
         let GroupStatus { voters, learners, .. } = group.status();
@@ -356,29 +361,17 @@ fn is_registered(meta: &Meta, node: &NodeRegistration) -> bool {
     meta.read(|machine| machine.node(node.id).is_some_and(|known| known == node))
 }
 
-async fn register(server: &Server, node: &NodeRegistration, refused: &mut Refused) -> bool {
-    let command = MetaCommand::RegisterNode { now: server.clock().now(), node: node.clone() };
-    match server.meta().propose(&command).await {
-        Ok(MetaReply::NameTaken { by }) => {
-            if refused
-                .get(&node.id)
-                .is_none_or(|logged_at| clock::since(*logged_at) > REFUSAL_NOTICE_INTERVAL)
-            {
-                refused.insert(node.id, clock::ticks());
-                // A lost notification is repeated later.
-                let _ = server.peers().forward(node.id, Forward::NameTaken, by.to_string().into());
-                tracing::error!(
-                    "server {0} ({1}) can't join: the name belongs to node {by}, which had another store directory; if that one is lost, remove it: `levee server remove {0}`; if not, give the new server another server_name",
-                    node.name,
-                    node.id
-                );
-            }
-            false
-        }
-        Ok(MetaReply::Registered) => true,
-        Ok(_) => false,
-        Err(_) => false,
+/// The other member that has the name of `node`.
+fn holder_of_name(meta: &Meta, node: &NodeRegistration) -> Option<NodeRegistration> {
+    meta.read(|machine| machine.nodes().find(|other| other.name == node.name && other.id != node.id).cloned())
+}
+
+async fn register(server: &Server, node: &NodeRegistration, replacements: &mut Replacements) -> bool {
+    if let Some(holder) = holder_of_name(server.meta(), node) {
+        return replacements.attempt(server, &holder, node).await;
     }
+    let command = MetaCommand::RegisterNode { now: server.clock().now(), node: node.clone() };
+    matches!(server.meta().propose(&command).await, Ok(MetaReply::Registered))
 }
 
 /// Sets the level of a cluster that has just been bootstrapped. Runs on the meta leader before it registers the first node, so
@@ -399,6 +392,7 @@ mod tests {
     use levee_protocol::ids::GroupId;
     use levee_protocol::time::Timestamp;
     use levee_raft::{JoinMode, LocalNetwork};
+    use levee_runtime::clock;
     use levee_runtime::testing::wait_until;
     use levee_storage::{MemoryDisk, Sync};
 

@@ -40,10 +40,11 @@ pub async fn wait(jetstream: &JetStream) {
         {
             return;
         }
-        // A blocked rebuild may last, and the health check must be able to say why.
+        // A blocked rebuild or a refusal may last, and the health check must be able to say why.
         let is_outside = began.elapsed() < JOIN_TIMEOUT
             && is_waiting_to_join(jetstream)
-            && !jetstream.rebuilds().is_blocked(GroupId::META);
+            && !jetstream.rebuilds().is_blocked(GroupId::META)
+            && jetstream.nodes().join_refusal().is_none();
         if is_outside && !is_logged && began.elapsed() >= PROGRESS_TIMEOUT {
             is_logged = true;
             tracing::warn!(

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::backup::restore;
 use crate::consumer::pulls::ServedPullsRpc;
-use crate::membership::join;
+use crate::membership::{join, replacement};
 use crate::meta::bootstrap::Bootstrap;
 use crate::mirror::origin;
 use crate::proxy::catalog;
@@ -18,6 +18,7 @@ use crate::{JetStream, api, balance, reconcile, recovery, replication, resources
 /// Registers the handler of each request between servers.
 pub fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     join::register_rpcs(jetstream.server(), bootstrap);
+    replacement::register_rpcs(jetstream.server());
     api::register_rpcs(jetstream);
     api::consumer_tiers::register_rpcs(jetstream);
     jetstream
@@ -36,6 +37,7 @@ pub fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     offline::register_rpcs(jetstream.rebuilds());
     resources::register_rpcs(jetstream.resources());
     balance::register_rpcs(jetstream.balancer());
+    jetstream.tier_ownership().register_rpcs(jetstream.peers());
     skip::register_rpcs(jetstream.host());
     recovery::register_rpcs(jetstream.recovery());
     scrub::register_rpcs(jetstream.scrubber());

@@ -57,7 +57,7 @@ pub fn unmigrated_streams(config: &Config) -> Option<String> {
     (count > 0).then(|| {
         format!(
             "{} holds streams of nats-server ({count}), which Levee does not read and leaves unchanged. To migrate them, run \
-             `nats account backup` against nats-server, then `nats account restore` against Levee",
+             nats-server and Levee side by side, and copy them with `levee migrate --from NATS_URL --server LEVEE_URL`",
             dir.display()
         )
     })

@@ -15,15 +15,18 @@
 //! | `moves` | replica moves; node evacuation and removal |
 //! | [`voters`] | the choice of the nodes that vote in this group |
 //! | `recovery` | the removal of nodes after a lost quorum |
+//! | `replacement` | a new node in the place of one that has lost its store |
 //! | [`placement`] | the choice of replicas and a preferred leader |
 //! | `offline` | the offline nodes that get a replica when too few are online |
 
+pub mod backups;
 mod level;
 mod moves;
 mod nodes;
 mod offline;
 pub mod placement;
 pub(crate) mod recovery;
+mod replacement;
 mod resources;
 mod sites;
 mod state;
@@ -40,6 +43,7 @@ use levee_protocol::ids::NodeId;
 use levee_protocol::time::{Nanos, Timestamp};
 
 pub use offline::TooFewOnline;
+pub use replacement::Fate;
 pub use resources::Resource;
 pub use state::{MetaMachine, Touched};
 
@@ -97,6 +101,10 @@ impl MetaMachine {
             MetaCommand::RemoveNode { now, node, alive } => {
                 let now = self.advance_clock(*now);
                 Ok(self.remove_node(now, *node, alive))
+            }
+            MetaCommand::ReplaceNode { now, lost, node, alive } => {
+                let now = self.advance_clock(*now);
+                Ok(self.replace_node(now, *lost, node, alive))
             }
             MetaCommand::MoveReplica { now, account, name, from, alive } => {
                 let now = self.advance_clock(*now);

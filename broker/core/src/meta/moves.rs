@@ -175,7 +175,7 @@ impl MetaMachine {
     }
 
     /// Assigns the stream to `replicas`, superseding any move in progress.
-    fn place(
+    pub(super) fn place(
         &mut self,
         now: Timestamp,
         mut assignment: StreamAssignment,
@@ -230,6 +230,6 @@ pub(super) fn has_live_quorum(assignment: &StreamAssignment, alive: &[NodeId]) -
 }
 
 /// The nodes that are known to have the stream's data.
-fn holders(assignment: &StreamAssignment) -> &[NodeId] {
+pub(super) fn holders(assignment: &StreamAssignment) -> &[NodeId] {
     assignment.moving.as_ref().map_or(&assignment.replicas, |moving| &moving.held_by)
 }

@@ -19,6 +19,8 @@
 //!    bootstraps alone only if no node has connected for a while, and never after it has met a cluster.
 //! 7. A route that is not known to lead to this node counts as another node, unless it is known to lead
 //!    to a node without JetStream. Such a node gives no promises.
+//! 8. A majority of the nodes may have lost their disks, while the rest have the cluster's data and are restarting. So a node
+//!    that has met a cluster bootstraps another only together with all configured nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -280,7 +282,7 @@ impl Bootstrap {
             }
             let configured = configured.load(Ordering::Relaxed);
             let fresh = self.fresh_peers(peers);
-            has_met_cluster |= fresh.is_none();
+            has_met_cluster |= fresh.is_none() || peers.was_refused_by_member();
             let together = fresh.as_ref().map_or(0, |fresh| fresh.len() + 1);
             if together == 1 {
                 self.keep_uid_longer();
@@ -292,7 +294,7 @@ impl Bootstrap {
                 (_, 1) => !has_met_cluster && lonely >= SOLO_BOOTSTRAP_TIMEOUT,
                 _ => {
                     let are_all_here = configured > 1 && together >= configured;
-                    are_all_here || (together >= majority && waited >= STRAGGLER_TIMEOUT)
+                    are_all_here || (!has_met_cluster && together >= majority && waited >= STRAGGLER_TIMEOUT)
                 }
             };
             if let Some(fresh) = fresh
@@ -310,7 +312,9 @@ impl Bootstrap {
             {
                 logged = Some((configured, has_met_cluster));
                 if has_met_cluster {
-                    tracing::info!("JetStream waits to be invited to the cluster of the other servers");
+                    tracing::info!(
+                        "JetStream waits to be invited to the cluster of the other servers; if most of them have lost their store directories, run `levee recover`"
+                    );
                 } else if configured == 1 {
                     tracing::info!(
                         "the routes name no other server with JetStream; this one bootstraps alone if none connects within {} s",
@@ -570,6 +574,28 @@ mod tests {
             () = asks => {}
             () = tokio::time::sleep(SOLO_BOOTSTRAP_TIMEOUT) => panic!("all wait for each other"),
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_majority_that_has_met_a_cluster_bootstraps_no_other_until_all_nodes_are_empty() {
+        let peers = testing::peers(NodeId(1), "", Vec::new());
+        let bootstrap =
+            Bootstrap::open(NodeId(1), "a".to_owned(), Storage::in_memory(MemoryDisk::new())).unwrap();
+        let (configured, draw_uid) = (AtomicUsize::new(3), || "own".to_owned());
+        peers.meet_silent(NodeId(2), "b", standing(None));
+        peers.meet_silent(NodeId(3), "c", standing(Some("theirs")));
+        let mut waiting = std::pin::pin!(bootstrap.bootstrap_or_join(&peers, &configured, &draw_uid));
+        let mut has_asked = async || {
+            assert!(tokio::time::timeout(UID_HOLD_TIME, &mut waiting).await.is_err());
+            bootstrap.membership() != Membership::Fresh
+        };
+        assert!(!has_asked().await);
+
+        peers.lose(NodeId(3));
+        assert!(!has_asked().await, "the survivor may be restarting");
+
+        peers.meet_silent(NodeId(4), "c", standing(None));
+        assert!(has_asked().await);
     }
 
     #[tokio::test(start_paused = true)]

@@ -87,8 +87,17 @@ impl Voters {
     }
 }
 
+/// Why the voters of the meta group were not changed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ChangeFailed {
+    #[error("the change timed out")]
+    TimedOut,
+    #[error(transparent)]
+    Raft(#[from] levee_raft::Error),
+}
+
 /// Gives a learner a vote so that it can lead. It takes the seat of another follower, if there is one to spare.
-pub(crate) async fn promote(nodes: &Nodes, group: &Group, learner: NodeId) -> Result<(), String> {
+pub(crate) async fn promote(nodes: &Nodes, group: &Group, learner: NodeId) -> Result<(), ChangeFailed> {
     let mut voters = group.status().voters;
     let followers = voters.iter().copied().filter(|node| *node != nodes.node());
     let displaced = followers.min_by_key(|node| nodes.peers().is_connected(*node));
@@ -99,11 +108,11 @@ pub(crate) async fn promote(nodes: &Nodes, group: &Group, learner: NodeId) -> Re
     change(nodes, group, voters).await
 }
 
-async fn change(nodes: &Nodes, group: &Group, voters: BTreeSet<NodeId>) -> Result<(), String> {
+async fn change(nodes: &Nodes, group: &Group, voters: BTreeSet<NodeId>) -> Result<(), ChangeFailed> {
     let mut names: Vec<String> = voters.iter().map(|node| nodes.name(*node)).collect();
     names.sort_unstable();
     let changed = tokio::time::timeout(CHANGE_TIMEOUT, group.choose_voters(voters)).await;
-    changed.map_err(|_| "the change timed out".to_owned())?.map_err(|error| error.to_string())?;
+    changed.map_err(|_| ChangeFailed::TimedOut)??;
     tracing::info!("the voters of the meta group are now {}", names.join(", "));
     Ok(())
 }
