@@ -1,5 +1,6 @@
 //! `levee check`: tests a configuration and this machine before a server's first start. It leaves nothing behind.
 
+mod certificate;
 mod clock;
 mod configuration;
 mod disk;
@@ -15,7 +16,7 @@ use serde::Serialize;
 use crate::table::{self, print};
 use crate::{EXIT_PROBLEMS, tuning};
 
-/// Test a configuration, its ports, the file limit, the clock, the disk and the object store before the first start.
+/// Test a configuration, its certificates and ports, the file limit, the clock, the disk and the object store before the first start.
 ///
 /// Run it as the server's user. Exits with 3 if a check fails; warnings do not change the exit code.
 #[derive(Debug, clap::Args)]
@@ -107,6 +108,7 @@ impl Check {
             }
         };
         let mut findings = configuration::check(&config);
+        findings.extend(certificate::check(&config));
         findings.extend(network::check(&config));
         findings.push(open_files(&config));
         findings.push(clock::check(&config));
@@ -117,6 +119,10 @@ impl Check {
         findings.extend(config.jetstream.iter().flat_map(encryption::check));
         findings
     }
+}
+
+fn is_loopback(host: &str) -> bool {
+    host == "localhost" || host.parse().is_ok_and(|ip: std::net::IpAddr| ip.is_loopback())
 }
 
 /// The server raises its soft limit, so this tests the hard one. A systemd unit has its own.

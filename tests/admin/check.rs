@@ -15,12 +15,12 @@ use tokio::process::Command;
 
 use crate::command::{PROBLEMS, levee};
 
-async fn check(dir: &Path, config: &str, code: i32) -> Result<Value> {
+pub(crate) async fn check(dir: &Path, config: &str, code: i32) -> Result<Value> {
     std::fs::write(dir.join("levee.conf"), config)?;
     levee(dir, &["check", "-c", "levee.conf", "--json"]).await?.json(code)
 }
 
-fn expect(report: &Value, check: &str, result: &str, detail: &str) -> Result<()> {
+pub(crate) fn expect(report: &Value, check: &str, result: &str, detail: &str) -> Result<()> {
     let matches = |found: &Value| {
         found["check"] == check
             && found["result"] == result

@@ -67,7 +67,7 @@ impl Authority {
     /// A new key, and a certificate for both ends of routes and links.
     pub(super) fn issue(&self, subject: &Subject, not_after: OffsetDateTime) -> anyhow::Result<Pem> {
         let mut params = CertificateParams::new(subject.names())?;
-        for server in [&subject.server].into_iter().chain(&subject.former_name) {
+        for server in [&subject.server].into_iter().chain(&subject.former_names) {
             params.subject_alt_names.push(SanType::URI(server_uri(&subject.site, server).try_into()?));
         }
         params.distinguished_name.push(DnType::CommonName, &subject.server);

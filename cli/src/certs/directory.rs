@@ -41,6 +41,7 @@ pub(crate) struct Directory(PathBuf);
 struct Names {
     path: PathBuf,
     site: String,
+    servers: Vec<String>,
     dns_names: Vec<String>,
 }
 
@@ -82,6 +83,18 @@ impl Directory {
         Pair::named(&self.0.join(&subject.site), &subject.server)
     }
 
+    /// The sites and names of the servers that have a certificate. Copies under other paths are ignored.
+    pub(super) fn servers(&self) -> BTreeSet<(String, String)> {
+        let at_own_path = |names: Names| {
+            let (site, server) =
+                (names.path.parent()?.file_name()?.to_str()?, names.path.file_stem()?.to_str()?);
+            let is_own =
+                site.eq_ignore_ascii_case(&names.site) && names.servers.iter().any(|own| own == server);
+            is_own.then(|| (site.to_owned(), server.to_owned()))
+        };
+        self.stored().filter_map(at_own_path).collect()
+    }
+
     fn check_targets(&self, subjects: &[Subject], existing: Existing) -> anyhow::Result<()> {
         let mut seen = BTreeSet::new();
         for subject in subjects {
@@ -92,7 +105,7 @@ impl Directory {
                 && let Some(path) = [certificate, key].iter().find(|path| path.exists())
             {
                 bail!(
-                    "{} exists, so nothing was written; add others with --server or --site, or replace it with --force",
+                    "{} exists, so nothing was written; add others with --server or --site, or renew it with --force",
                     path.display()
                 );
             }
@@ -106,6 +119,7 @@ impl Directory {
         let names = |subject: &Subject| Names {
             path: self.pair(subject).certificate,
             site: subject.site.to_ascii_lowercase(),
+            servers: vec![subject.server.clone()],
             dns_names: subject.names(),
         };
         let mut all: Vec<Names> = subjects.iter().map(names).collect();
@@ -113,7 +127,7 @@ impl Directory {
             self.stored().filter(|old| all.iter().all(|new| new.path != old.path)).collect();
         all.extend(kept);
         let sites: BTreeSet<String> = all.iter().map(|names| names.site.clone()).collect();
-        for Names { path, site, dns_names } in &all {
+        for Names { path, site, dns_names, .. } in &all {
             if let Some(other) = dns_names.iter().find(|name| *name != site && sites.contains(*name)) {
                 bail!(
                     "{other} is a site, and also a server or host name in {}, whose holder could then act as that site on \
@@ -133,7 +147,8 @@ impl Directory {
         files.filter(|path| path.extension().is_some_and(|ending| ending == "pem")).filter_map(|path| {
             let certificate = Certificate::read_pem(&fs::read(&path).ok()?)?;
             let site = certificate.site_names().into_iter().next()?.site;
-            Some(Names { path, site, dns_names: certificate.dns_names })
+            let servers = certificate.site_names().into_iter().filter_map(|name| name.server).collect();
+            Some(Names { path, site, servers, dns_names: certificate.dns_names })
         })
     }
 

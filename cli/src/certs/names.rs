@@ -2,6 +2,9 @@
 
 use std::net::IpAddr;
 
+use levee_broker::net::certificate::Certificate;
+use x509_parser::extensions::GeneralName;
+
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 const NAME_RULE: &str =
     "labels of 1 to 63 letters, digits, - and _ that do not begin or end with -, the last not only of digits";
@@ -11,7 +14,7 @@ const NAME_RULE: &str =
 pub(crate) struct Subject {
     pub(super) site: String,
     pub(super) server: String,
-    pub(super) former_name: Option<String>,
+    pub(super) former_names: Vec<String>,
     /// Host names and IP addresses.
     pub(super) hosts: Vec<String>,
 }
@@ -19,8 +22,16 @@ pub(crate) struct Subject {
 impl Subject {
     /// Without `hosts`, the server is dialed on this machine.
     pub(crate) fn new(site: &str, server: &str, hosts: Vec<String>) -> Self {
-        let hosts = if hosts.is_empty() { LOOPBACK.map(str::to_owned).to_vec() } else { hosts };
-        Self { site: site.to_owned(), server: server.to_owned(), former_name: None, hosts }
+        Self { site: site.to_owned(), server: server.to_owned(), former_names: Vec::new(), hosts }
+            .or_on_loopback()
+    }
+
+    pub(super) fn or_on_loopback(self) -> Self {
+        if self.hosts.is_empty() {
+            Self { hosts: LOOPBACK.map(str::to_owned).to_vec(), ..self }
+        } else {
+            self
+        }
     }
 
     /// Its DNS names and IP addresses, each once.
@@ -34,6 +45,22 @@ impl Subject {
         }
         names
     }
+}
+
+/// The DNS names and IP addresses in a certificate.
+pub(crate) fn hosts_in(certificate: &Certificate) -> Vec<String> {
+    let mut hosts = certificate.dns_names.clone();
+    if let Ok((_, parsed)) = x509_parser::parse_x509_certificate(&certificate.der)
+        && let Ok(Some(names)) = parsed.subject_alternative_name()
+    {
+        for name in &names.value.general_names {
+            let GeneralName::IPAddress(bytes) = name else { continue };
+            let v4 = <[u8; 4]>::try_from(*bytes).map(IpAddr::from);
+            let ip = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
+            hosts.extend(ip.ok().map(|ip| ip.to_string()));
+        }
+    }
+    hosts
 }
 
 /// The value of `--server`.
