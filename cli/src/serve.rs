@@ -16,7 +16,7 @@ use tokio::signal::unix::{self, SignalKind, signal};
 
 use crate::logging::{FATAL, Logging};
 use crate::tuning::{self, Files};
-use crate::{protocols, systemd};
+use crate::{help, protocols, systemd};
 
 /// The name the program was started under, which selects its defaults and how it identifies itself.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -37,12 +37,12 @@ pub(crate) fn run(name: Name, program: &str, arguments: impl Iterator<Item = Str
     let flags = match Flags::parse(arguments) {
         Ok(flags) => flags,
         Err(error) => {
-            eprintln!("{error}\n\n{}", usage(name));
+            eprint!("{error}\n\n{}", help::wrap(&usage(name)));
             return ExitCode::FAILURE;
         }
     };
     if flags.help {
-        println!("{}", usage(name));
+        print!("{}", help::wrap(&usage(name)));
         return ExitCode::SUCCESS;
     }
     if flags.version {
@@ -144,7 +144,7 @@ type Read<'a> = &'a dyn Fn() -> Result<Config, ConfigError>;
 async fn run_node(
     config: Config,
     program: &str,
-    files: Files,
+    mut files: Files,
     logging: &Logging,
     read: Read<'_>,
 ) -> anyhow::Result<()> {
@@ -204,11 +204,11 @@ async fn run_node(
             }
             _ = hangup.recv() => {
                 trapped("hangup");
-                log_failure(&systemd::reloading(|| reload(&node, files, logging, read)));
+                log_failure(&systemd::reloading(|| reload(&node, &mut files, logging, read)));
             }
             request = node.reload_requested() => {
                 tracing::info!("Reloading the configuration on a system request");
-                let outcome = systemd::reloading(|| reload(&node, files, logging, read));
+                let outcome = systemd::reloading(|| reload(&node, &mut files, logging, read));
                 log_failure(&outcome);
                 request.respond(outcome.map_err(|error| format!("{error:#}")));
             }
@@ -226,14 +226,13 @@ async fn run_node(
 }
 
 /// Reloads the configuration. Nothing changes if it is invalid or changes a setting that is not reloadable.
-fn reload(node: &Node, files: Files, logging: &Logging, read: Read<'_>) -> anyhow::Result<()> {
+fn reload(node: &Node, files: &mut Files, logging: &Logging, read: Read<'_>) -> anyhow::Result<()> {
     let mut config = read()?;
     if config.file.is_none() {
         bail!("can only reload config when a file is provided using -c or --config");
     }
-    // Uses the file budget from startup, so that newly stored messages do not cause clients to be
-    // disconnected.
-    files.limit(&mut config.max_connections);
+    let reloaded_files = files.after_reload(&config);
+    reloaded_files.limit(&mut config.max_connections);
     let log = config.log.clone();
     let remarks: Vec<String> = config.warnings.iter().chain(&config.notes).cloned().collect();
     let reload = node.reload(config)?;
@@ -242,6 +241,8 @@ fn reload(node: &Node, files: Files, logging: &Logging, read: Read<'_>) -> anyho
         tracing::warn!("{remark}");
     }
     reload.apply();
+    *files = reloaded_files;
+    files.enforce();
     Ok(())
 }
 
@@ -456,7 +457,10 @@ Cluster Options:
 
 Common Options:
     -h, --help                       Show this message
-    -v, --version                    Show version"
+    -v, --version                    Show version
+
+Example:
+  {command} -c nats.conf"
     )
 }
 

@@ -18,6 +18,8 @@ pub(crate) struct Files {
     /// `None` if unlimited.
     max: Option<u64>,
     reserved: u64,
+    /// The `max_file` that `reserved` is for.
+    max_storage: Option<u64>,
 }
 
 /// Tunes this process. No failure here prevents the start.
@@ -35,11 +37,8 @@ pub(crate) fn apply(config: &Config) -> Files {
             tracing::warn!("can not raise the limit of open files above {:?}: {error}", limit.current);
         }
     }
-    let files = Files {
-        max: getrlimit(Resource::Nofile).current,
-        reserved: FILES_RESERVED + config.jetstream.as_ref().map_or(0, store_files),
-    };
-    descriptors::set_budget(files.for_connections().unwrap_or(u64::MAX));
+    let files = Files::of(config);
+    files.enforce();
     files
 }
 
@@ -52,6 +51,27 @@ fn store_files(jetstream: &JetStream) -> u64 {
 }
 
 impl Files {
+    fn of(config: &Config) -> Self {
+        let jetstream = config.jetstream.as_ref();
+        Self {
+            max: getrlimit(Resource::Nofile).current,
+            reserved: FILES_RESERVED + jetstream.map_or(0, store_files),
+            max_storage: jetstream.and_then(|jetstream| jetstream.max_storage),
+        }
+    }
+
+    /// The budget for a reloaded configuration. It changes only with `max_file`, so that newly stored messages do not cause
+    /// clients to be disconnected.
+    pub(crate) fn after_reload(self, config: &Config) -> Self {
+        let reloaded = Self::of(config);
+        if reloaded.max_storage == self.max_storage { self } else { reloaded }
+    }
+
+    /// Limits the descriptors of connections to this budget.
+    pub(crate) fn enforce(self) {
+        descriptors::set_budget(self.for_connections().unwrap_or(u64::MAX));
+    }
+
     /// Connections get a share even if the store may eventually need nearly all descriptors.
     fn for_connections(self) -> Option<u64> {
         self.max.map(|max| max.saturating_sub(self.reserved).max(max / 4))
@@ -92,7 +112,7 @@ mod tests {
     fn clients_leave_the_store_the_files_that_it_may_need() {
         let left = |wanted, max, store_files| {
             let mut max_connections = wanted;
-            let files = Files { max: Some(max), reserved: FILES_RESERVED + store_files };
+            let files = Files { max: Some(max), reserved: FILES_RESERVED + store_files, max_storage: None };
             let warning = files.clamp_connections(&mut max_connections);
             (max_connections, warning.is_some())
         };

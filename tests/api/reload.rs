@@ -3,7 +3,9 @@
 use anyhow::{Result, ensure};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::raw::{Frame, Raw};
+use levee_tests::secured::Secured;
 use levee_tests::wait::{PATIENCE, wait_until};
+use rcgen::CertificateParams;
 use serde_json::{Value, json};
 
 const USERS: &str = "authorization {
@@ -133,5 +135,79 @@ async fn accounts_are_added_and_removed_and_keep_their_data() -> Result<()> {
     let config = json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "none" } });
     served("$JS.API.CONSUMER.DURABLE.CREATE.S.C", config).await?;
     assert_eq!(served("$JS.API.CONSUMER.MSG.NEXT.S.C", json!(1)).await?, "kept");
+    Ok(())
+}
+
+#[tokio::test]
+async fn storage_limits_change_for_existing_streams() -> Result<()> {
+    let cluster = start("").await?;
+    if !cluster.program().is_levee() {
+        // nats-server lowers no limit.
+        return Ok(());
+    }
+    let mut raw = client(&cluster, "").await?;
+    raw.request_json("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#).await?;
+    assert_eq!(raw.request_json("S", &"x".repeat(2000)).await?["seq"], 1);
+
+    cluster.reload(0, &[("max_file: 20GB", "max_file: 1000")], DONE).await?;
+    assert_eq!(raw.request_json("S", "x").await?["error"]["err_code"], 10023);
+    cluster.reload(0, &[("max_file: 1000", "max_file: 9000")], DONE).await?;
+
+    assert_eq!(raw.request_json("S", "x").await?["seq"], 2);
+    assert_eq!(cluster.node(0).monitoring("/jsz").await?["config"]["max_storage"], 9000);
+    cluster.reload(0, &[("max_file: 9000", "")], "not supported for JetStreamMaxStore: old=9000, new=").await
+}
+
+#[tokio::test]
+async fn the_limits_of_consumers_and_batches_change_for_existing_streams() -> Result<()> {
+    let cluster = start("").await?;
+    let mut raw = client(&cluster, "").await?;
+    raw.request_json("$JS.API.STREAM.CREATE.S", r#"{"name":"S","allow_atomic":true}"#).await?;
+    assert_eq!(raw.request_json("S", "x").await?["seq"], 1);
+
+    let limits = "jetstream {\n  limits { max_ack_pending: 7, batch { max_msgs: 1 } }";
+    cluster.reload(0, &[("jetstream {", limits)], DONE).await?;
+
+    let config = json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "explicit" } });
+    let consumer = raw.request_json("$JS.API.CONSUMER.CREATE.S.C", &config.to_string()).await?;
+    assert_eq!(consumer["config"]["max_ack_pending"], 7, "{consumer}");
+    let header =
+        |sequence: u8| format!("NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {sequence}\r\n\r\n");
+    raw.request("S", &header(1), "x").await?;
+    let refused = raw.request("S", &header(2), "x").await?.payload;
+    ensure!(refused.contains("10199"), "{refused}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn certificates_and_tls_settings_change_and_an_unpinned_client_is_closed() -> Result<()> {
+    let mut secured = Secured::start(None, "verify: false", "").await?;
+    if !secured.cluster.program().is_levee() {
+        // nats-server checks connected clients against the pins from before the reload.
+        return Ok(());
+    }
+    secured.client(None).await?;
+
+    secured.renew()?;
+    secured.certify("other", CertificateParams::new(["127.0.0.1".to_owned()])?)?;
+    let words = [("server.pem", "other.pem"), ("server.key", "other.key"), ("verify: false", "verify: true")];
+    secured.cluster.reload(0, &words, DONE).await?;
+
+    let node = secured.cluster.node(0);
+    assert_eq!(Raw::connect(node.address()).await?.info()["tls_verify"], true);
+    ensure!(secured.client(None).await.is_err(), "it needs no certificate");
+    let own = secured.certify("client", CertificateParams::default())?;
+    let connected = secured.client(Some(&own)).await?;
+    let closed = format!("/connz?state=closed&cid={}", connected.server_info().client_id);
+
+    let pinned = format!("verify: true, pinned_certs: [\"{}\"]", "0".repeat(64));
+    secured.cluster.reload(0, &[("verify: true", &pinned)], DONE).await?;
+
+    wait_until("the client is closed", PATIENCE, async || {
+        Ok((node.monitoring(&closed).await?["connections"][0]["reason"] == "Authentication Failure")
+            .then_some(()))
+    })
+    .await?;
+    ensure!(secured.client(Some(&own)).await.is_err(), "it is let in again");
     Ok(())
 }

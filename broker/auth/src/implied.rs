@@ -1,4 +1,4 @@
-//! Requests that change a stream as an update does, and so need the permission for an update besides their own.
+//! Requests that do what another request does, and so need the permission for that one besides their own.
 //!
 //! The rule is on subjects because only the client's server knows its permissions, while the request may be handled by another
 //! server, in another site, or behind an import with any prefix.
@@ -7,12 +7,30 @@ use levee_protocol::api::Endpoint;
 
 /// The operations of `LEVEE.SITE` that stop or start a stream's writes.
 const ROLE_CHANGES: [&str; 4] = ["FENCE", "RECLAIM", "PROMOTE", "REJOIN"];
+/// Stands for the right to read and write the gateway's stored documents. Without accounts every user may call the system
+/// account's endpoints, and `$JS.API.>` is a common permission of applications.
+const BACKUP_SECRETS: &str = "$SYS.REQ.BACKUP.SECRETS";
 
 /// The subject that a user must also be allowed to publish to, if it publishes to `subject`.
 pub(super) fn implied_subject(subject: &[u8]) -> Option<String> {
-    let (prefix, request) = std::str::from_utf8(subject).ok()?.rsplit_once(".LEVEE.SITE.")?;
+    let subject = std::str::from_utf8(subject).ok()?;
+    of_role_change(subject).or_else(|| of_backup(subject))
+}
+
+fn of_role_change(subject: &str) -> Option<String> {
+    let (prefix, request) = subject.rsplit_once(".LEVEE.SITE.")?;
     let (operation, stream) = request.split_once('.')?;
     ROLE_CHANGES.contains(&operation).then(|| Endpoint::StreamUpdate.target(&[stream]).subject_under(prefix))
+}
+
+fn of_backup(subject: &str) -> Option<String> {
+    let (prefix, request) = subject.rsplit_once(".LEVEE.BACKUP.")?;
+    match request.split_once('.').unwrap_or((request, "")) {
+        ("CONTENTS", "") => Some(Endpoint::StreamNames.target(&[]).subject_under(prefix)),
+        ("READ", stream) => Some(Endpoint::StreamSnapshot.target(&[stream]).subject_under(prefix)),
+        ("RESOURCES" | "PUT", _) => Some(BACKUP_SECRETS.to_owned()),
+        _ => None,
+    }
 }
 
 #[cfg(test)]
@@ -27,5 +45,16 @@ mod tests {
         assert_eq!(implied("$JS.west.API.LEVEE.SITE.REJOIN.S").unwrap(), "$JS.west.API.STREAM.UPDATE.S");
         assert_eq!(implied("$JS.API.LEVEE.SITE.INFO.S"), None);
         assert_eq!(implied("$JS.API.LEVEE.SITE.STATUS"), None);
+    }
+
+    #[test]
+    fn a_backup_needs_the_permissions_for_what_it_reads() {
+        let implied = |subject: &str| implied_subject(subject.as_bytes());
+
+        assert_eq!(implied("$JS.API.LEVEE.BACKUP.READ.S").unwrap(), "$JS.API.STREAM.SNAPSHOT.S");
+        assert_eq!(implied("$JS.API.LEVEE.BACKUP.CONTENTS").unwrap(), "$JS.API.STREAM.NAMES");
+        assert_eq!(implied("$JS.API.LEVEE.BACKUP.RESOURCES.$G").unwrap(), BACKUP_SECRETS);
+        assert_eq!(implied("$JS.API.LEVEE.BACKUP.PUT.$G").unwrap(), BACKUP_SECRETS);
+        assert_eq!(implied("$JS.API.LEVEE.BACKUP.ACCOUNTS"), None);
     }
 }

@@ -16,11 +16,9 @@ use crate::tls::PeerCertificate;
 const TLS_REQUIRED: &str = "the cluster port requires TLS and was dialed without it; either all servers have `cluster { tls }` or none";
 
 impl Peers {
-    /// The server names that the meta group has registered. They protect the id of a member that is down.
+    /// The server names that the meta group has registered. They protect the id and the name of a member that is down.
     pub fn set_member_names(&self, members: Vec<(NodeId, String)>) {
-        if let Some(tls) = self.tls.get() {
-            tls.set_members(members);
-        }
+        self.state.lock().member_names = members.into_iter().collect();
     }
 
     /// Checks a request to the cluster port before any service sees it. A link is bound later, by its hello.
@@ -83,8 +81,8 @@ impl Peers {
 
     /// The name of a member, or else the name with which a node opened its last link.
     fn known_name(&self, node: NodeId) -> Option<String> {
-        let registered = self.tls.get()?.member_name(node);
-        registered
-            .or_else(|| self.state.lock().peers.get(&node).map(|peer| peer.identity.server_name.clone()))
+        let state = self.state.lock();
+        let introduced = || state.peers.get(&node).map(|peer| &peer.identity.server_name);
+        state.member_names.get(&node).or_else(introduced).cloned()
     }
 }

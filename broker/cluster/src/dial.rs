@@ -44,6 +44,13 @@ impl Peers {
         self.state.lock().members.clone_from(&members);
         self.dial_discovered(members);
     }
+
+    /// Whether a node that belongs to a cluster has ever refused this one, which proves that the cluster exists. A member does
+    /// that to a server with a new store until it notices that the old one is gone.
+    #[must_use]
+    pub fn was_refused_by_member(&self) -> bool {
+        self.state.lock().was_refused_by_member
+    }
 }
 
 /// Maintains a link to the node at `address`.
@@ -242,6 +249,7 @@ async fn connect(peers: &Arc<Peers>, address: &str) -> Ended {
         Err(refusal) => return Ended::Refused(refusal.to_string()),
     };
     if !welcome.refusal.is_empty() {
+        peers.state.lock().was_refused_by_member |= !identity.cluster_uid.is_empty();
         return Ended::Refused(welcome.refusal);
     }
     let known: Vec<_> =

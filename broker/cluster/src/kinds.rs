@@ -23,7 +23,7 @@ pub enum Forward {
     Transfer = 16,
     /// How many clients of accounts with a limit are connected to the sender.
     Connected = 17,
-    /// To a node that can't join because of its name: the node that has the name.
+    /// Like `JoinRefused`, to or from an earlier release: the node that has the name.
     NameTaken = 18,
     /// Messages for a stream's leader, which answers with a `Receipt`. Feature level 2.
     TrackedPublish = 19,
@@ -41,6 +41,8 @@ pub enum Forward {
     SystemRequest = 90,
     /// A traced message was routed to the receiver, which reports its subscribers. Feature level 2.
     TraceNotice = 110,
+    /// To a node that can't join because of its name: the reason, as text. Feature level 3.
+    JoinRefused = 97,
 }
 
 /// RPCs, sent with [`Peers::call`](super::Peers::call). Each has one implementation of [`Rpc`](super::rpc::Rpc).
@@ -68,6 +70,8 @@ pub enum Call {
     Leave = 10,
     /// To the meta leader: a stream's move is complete.
     MoveComplete = 11,
+    /// When the peer last heard from a node that is to be replaced. Feature level 3.
+    LastContact = 97,
     /// The leader of a new stream begins to listen for its archive, or the meta leader ends a restore.
     Restore = 16,
     /// The caller is about to stop. Answered when the peer has no publishes in flight to it. Feature level 2.
@@ -102,6 +106,8 @@ pub enum Call {
     Digest = 66,
     /// The peer's replica differs from a quorum and must be rebuilt. Feature level 2.
     RebuildOutlier = 67,
+    /// Exchanges what the two nodes know of their object store. Feature level 3.
+    TierReport = 68,
     /// Why the peer's replica of a stream cannot be rebuilt. Feature level 2.
     OfflineReason = 70,
     /// What the peer holds, for a recovery from a lost quorum. Feature level 2.

@@ -154,7 +154,7 @@ pub enum PeerEvent {
     Up(NodeId),
     /// One of them ended.
     Down(NodeId),
-    /// Its advertised client URLs or metadata changed.
+    /// Its advertised client URLs or metadata changed. After a reload, it may be this node.
     Changed(NodeId),
     /// One side refused the handshake on a configured route: the configuration needs fixing.
     Refused {
@@ -197,6 +197,8 @@ pub struct Peers {
     router: Arc<Router>,
     node: NodeId,
     instance: u64,
+    /// In clock ticks.
+    started: u64,
     own: Mutex<Identity>,
     state: Mutex<State>,
     forward_handlers: ArcSwap<BTreeMap<u8, ForwardHandler>>,
@@ -240,6 +242,10 @@ struct State {
     peers: BTreeMap<NodeId, Peer>,
     /// The cluster's members and their last addresses; see [`Peers::dial_members`].
     members: Vec<(NodeId, String)>,
+    /// The server names that the meta group has registered.
+    member_names: BTreeMap<NodeId, String>,
+    /// Whether a node that belongs to a cluster has refused this one.
+    was_refused_by_member: bool,
     dialed: HashSet<String>,
     answers: routes::Answers,
     /// The cluster's feature level, as far as this node has applied the meta log.
@@ -312,6 +318,7 @@ impl Peers {
             router,
             node: config.node,
             instance,
+            started: clock::ticks(),
             own: Mutex::new(own),
             state: Mutex::new(State::default()),
             forward_handlers: ArcSwap::default(),
@@ -387,6 +394,12 @@ impl Peers {
     #[must_use]
     pub fn silent_for(&self, node: NodeId) -> Duration {
         self.link(node).map_or(Duration::MAX, |link| link.silent_for())
+    }
+
+    /// How long this node has been able to meet others.
+    #[must_use]
+    pub fn uptime(&self) -> Duration {
+        clock::since(self.started)
     }
 
     /// Subscribes to peer events. A receiver that lags by hundreds of events gets an error and should read
@@ -596,7 +609,8 @@ impl Peers {
         let same_name = state.peers.iter().find(|(node, peer)| {
             node.0 != other.node && peer.is_alive() && peer.identity.server_name == other.server_name
         });
-        if same_name.is_some() {
+        // A server that took a member's name while that one was down must not keep it out.
+        if same_name.is_some() && state.member_names.get(&NodeId(other.node)) != Some(&other.server_name) {
             return Err(PeerRefusal::DuplicateName(other.server_name.clone()));
         }
         Ok(Some(NodeId(other.node)))

@@ -49,6 +49,11 @@ impl Peers {
         }
         self.update_peer_status(node);
     }
+
+    /// Disconnects a node of [`Self::meet_silent`].
+    pub fn lose(&self, node: NodeId) {
+        crate::receive::on_stream_end(self, node, 1);
+    }
 }
 
 /// What a [`Node`] starts with.

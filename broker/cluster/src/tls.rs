@@ -47,23 +47,25 @@ const REFUSED: &str = "-ERR ";
 
 /// The TLS state of the cluster port.
 pub struct RouteTls {
-    settings: ClusterTls,
+    settings: ArcSwap<ClusterTls>,
     keyring: Arc<Keyring>,
     /// The active configuration, for settings that a reload can change: routes, the mapped user and the
     /// remote sites.
     active_config: Arc<ArcSwap<ActiveConfig>>,
     /// The key digest with which each node last authenticated a link.
     keys: Mutex<HashMap<NodeId, String>>,
-    /// The server names that the meta group has registered.
-    members: Mutex<HashMap<NodeId, String>>,
 }
 
 impl RouteTls {
     /// Reads the certificate files. The error says which one can't be used.
     pub fn open(settings: &ClusterTls, in_force: Arc<ArcSwap<ActiveConfig>>) -> Result<Arc<Self>, String> {
         let keyring = Keyring::open(&settings.common)?;
-        let (keys, members) = (Mutex::default(), Mutex::default());
-        Ok(Arc::new(Self { settings: settings.clone(), keyring, active_config: in_force, keys, members }))
+        Ok(Arc::new(Self {
+            settings: ArcSwap::from_pointee(settings.clone()),
+            keyring,
+            active_config: in_force,
+            keys: Mutex::default(),
+        }))
     }
 
     /// The certificates, which the caller has to keep up to date.
@@ -74,20 +76,30 @@ impl RouteTls {
 
     /// Checks that the other servers will let this one act as `server_name`.
     pub fn check_own_name(&self, server_name: &str) -> Result<(), String> {
-        let own = own_certificates(&self.keyring.current());
-        own.iter()
+        Self::check_name(&self.keyring.current(), server_name)
+    }
+
+    /// Like [`Self::check_own_name`], for keys that are not in use yet.
+    pub fn check_name(keys: &Keys, server_name: &str) -> Result<(), String> {
+        own_certificates(keys)
+            .iter()
             .try_for_each(|own| PeerCertificate::unrestricted_by_site(own).check_name(server_name))
             .map_err(|refusal| refusal.to_string())
     }
 
+    /// Applies reloaded settings to new connections. The caller renews the keyring.
+    pub fn reload(&self, settings: &ClusterTls) {
+        self.settings.store(Arc::new(settings.clone()));
+    }
+
     /// The time for a handshake.
     pub(super) fn timeout(&self) -> Duration {
-        self.settings.common.timeout
+        self.settings.load().common.timeout
     }
 
     /// Whether the certificate stands in for the password, as with nats-server's `verify_and_map`.
     pub(super) fn maps_user(&self) -> bool {
-        self.settings.common.verify_and_map
+        self.settings.load().common.verify_and_map
     }
 
     /// The handshake with a server that dialed this one.
@@ -128,7 +140,7 @@ impl RouteTls {
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
         let name = ServerName::try_from(host.to_owned())
             .map_err(|_| TlsError::Mismatch(format!("{host:?} is not a name that a certificate can have")))?;
-        let expected = (!self.settings.insecure).then(|| self.expected(address, &name));
+        let expected = (!self.settings.load().insecure).then(|| self.expected(address, &name));
         let config = verifier::client_config(&keys, expected).map_err(TlsError::Mismatch)?;
         let handshake = async {
             let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
@@ -150,14 +162,6 @@ impl RouteTls {
         self.keys.lock().insert(node, certificate.key_digest.clone());
     }
 
-    pub(super) fn set_members(&self, members: impl IntoIterator<Item = (NodeId, String)>) {
-        *self.members.lock() = members.into_iter().collect();
-    }
-
-    pub(super) fn member_name(&self, node: NodeId) -> Option<String> {
-        self.members.lock().get(&node).cloned()
-    }
-
     fn expected(&self, address: &str, name: &ServerName<'_>) -> Expected {
         let in_force = self.active_config.load();
         let routes = in_force.config.cluster.as_ref().map_or(&[][..], |cluster| &cluster.routes);
@@ -172,7 +176,7 @@ impl RouteTls {
 
     fn with_policy<T>(&self, keys: &Keys, check: impl FnOnce(&Policy<'_>) -> T) -> T {
         let (in_force, own) = (self.active_config.load(), own_certificates(keys));
-        check(&Policy { settings: &self.settings, config: &in_force.config, own: &own })
+        check(&Policy { settings: &self.settings.load(), config: &in_force.config, own: &own })
     }
 }
 

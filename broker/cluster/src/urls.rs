@@ -1,6 +1,6 @@
 //! The client URLs that nodes advertise to each other.
 
-use super::{Identity, Peers};
+use super::{Identity, PeerEvent, Peers};
 
 impl Peers {
     /// Client listeners of this node, and of the other nodes.
@@ -23,6 +23,13 @@ impl Peers {
     /// Like [`Self::set_client_urls`], for WebSocket listeners.
     pub fn set_websocket_urls(&self, urls: Vec<String>) {
         self.change_identity(|own| own.websocket_urls = urls);
+    }
+
+    /// Applies reloaded URLs, and reports the change as an event of this node.
+    pub fn change_urls(&self, client_urls: Vec<String>, websocket_urls: Vec<String>) {
+        self.change_identity(|own| (own.client_urls, own.websocket_urls) = (client_urls, websocket_urls));
+        // There may be no receiver.
+        let _ = self.events.send(PeerEvent::Changed(self.node));
     }
 
     fn urls(&self, of: fn(&Identity) -> &Vec<String>) -> (Vec<String>, Vec<String>) {

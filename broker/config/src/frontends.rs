@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 pub use self::read::{BlockReader, Field, ReadBlock};
 use crate::grammar::{Position, Problem};
+use crate::reload::check_tls_reload;
 pub use crate::reload::{require_equal, require_same_text};
 use crate::tls::Tls;
 use crate::{Config, ConfigError, ConnectionTypes, Listen, Source};
@@ -30,7 +31,7 @@ pub trait FrontendBlock: Any + Debug + Eq + Send + Sync {
     /// The address of the port. A reload can't change it.
     fn listen(&self) -> &Listen;
 
-    /// The certificates of the port. A reload can't change them, but the files are watched.
+    /// The certificates of the port. A reload can change them, but not add or remove them. The port's keyring follows.
     fn tls(&self) -> Option<&Tls>;
 
     /// Whether a user with these `allowed_connection_types` may use the port.
@@ -186,7 +187,7 @@ impl<B: FrontendBlock> AnyBlock for B {
         downcast(new).map_or(Ok(()), |new| self.check_reload(new))?;
         let FrontendPort { listen, tls, .. } = new.port();
         require_same_text(&format!("{}.listen", B::KEY), self.listen(), listen)?;
-        require_equal(&format!("{}.tls", B::KEY), &self.tls(), &tls)
+        check_tls_reload(&format!("{}.tls", B::KEY), self.tls(), tls)
     }
 }
 

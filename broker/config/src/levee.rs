@@ -39,6 +39,9 @@ pub struct Levee {
     pub scrub: Scrub,
     /// Caps on the series in `/metrics`.
     pub metrics: Metrics,
+    /// The age at which the last complete backup becomes a problem. Set it a little above the time between backups. Default:
+    /// 26 hours.
+    pub backup_max_age: Duration,
     /// The web console. Default: read only.
     pub console: ConsoleMode,
     /// The event gateway. Default: none.
@@ -49,6 +52,8 @@ pub struct Levee {
     pub rate_limits: Vec<RateLimit>,
     /// The object store of tiered streams. Default: none.
     pub tiering: Option<Tiering>,
+    /// How long an object stays in that store after the last reference to it is gone. Default: one hour.
+    pub tier_grace_period: Duration,
 }
 
 impl Default for Levee {
@@ -59,11 +64,13 @@ impl Default for Levee {
             links: None,
             scrub: Scrub::default(),
             metrics: Metrics::default(),
+            backup_max_age: Duration::from_secs(26 * 3600),
             console: ConsoleMode::default(),
             event_gateway: None,
             opentelemetry: None,
             rate_limits: Vec::new(),
             tiering: None,
+            tier_grace_period: Duration::from_secs(3600),
         }
     }
 }
@@ -88,6 +95,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry, readers: &[BlockReader]) 
     let mut levee = Levee::default();
     all_or_problems(each(block_of(entry, "levee")?, |entry, key| {
         let done = match key {
+            "backup_max_age" => backup_max_age(config, entry).map(|age| levee.backup_max_age = age),
             "balance_leaders" => boolean(entry).map(|on| levee.balance_leaders = on),
             "console" => console::read(entry).map(|mode| levee.console = mode),
             "failure_timeout" => {
@@ -106,7 +114,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry, readers: &[BlockReader]) 
                 return opentelemetry::read(config, entry).map(|read| levee.opentelemetry = Some(read));
             }
             "rate_limits" => return rate_limits::read(config, entry).map(|read| levee.rate_limits = read),
-            "tiering" => return tiering::read(config, entry).map(|read| levee.tiering = Some(read)),
+            "tiering" => return tiering::read(config, entry, &mut levee),
             _ => match readers.iter().find(|reader| reader.key.strip_prefix("levee.") == Some(key)) {
                 Some(reader) => return (reader.read)(config, entry),
                 None => other(config, entry, key, &[], &[], "levee."),
@@ -116,6 +124,14 @@ pub(super) fn read(config: &mut Config, entry: &Entry, readers: &[BlockReader]) 
     }))?;
     config.levee = levee;
     Ok(())
+}
+
+fn backup_max_age(config: &mut Config, entry: &Entry) -> Result<Duration, Problem> {
+    let age = duration(&mut config.warnings, entry, "backup_max_age")?;
+    if age < Duration::from_secs(1) {
+        return Err(entry.problem("levee.backup_max_age must be at least 1s".to_owned()));
+    }
+    Ok(age)
 }
 
 /// Below the minimum, a timeout would span fewer than four rounds of the election loop.

@@ -37,6 +37,7 @@ mod reload;
 mod resources;
 mod routes;
 pub mod sharing;
+mod spelling;
 pub mod stream_limits;
 pub mod tls;
 mod url;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use super::frontends::{FrontendBlock, require_equal, require_same_text};
+use super::frontends::{FrontendBlock, require_same_text};
 use super::grammar::{Entry, Problem};
 use super::options::{self, Read, all_or_problems, block_of, boolean, each, integer, optional};
+use super::reload::check_tls_reload;
 use super::tls::{self, Tls};
 use super::{Authorization, Config, ConfigError, ConnectionTypes, Draft, Listen, websocket};
 
@@ -87,7 +88,7 @@ impl FrontendBlock for Mqtt {
     /// The errors have nats-server's names.
     fn check_reload(&self, new: &Self) -> Result<(), ConfigError> {
         require_same_text("MQTT listen", &self.listen, &new.listen)?;
-        require_equal("MQTT TLSConfig", &self.tls, &new.tls)
+        check_tls_reload("MQTT TLSConfig", self.tls.as_ref(), new.tls.as_ref())
     }
 }
 

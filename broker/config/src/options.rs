@@ -82,11 +82,25 @@ pub(super) fn each(
     block: &Block,
     mut apply: impl FnMut(&Entry, &str) -> Result<(), Vec<Problem>>,
 ) -> Vec<Problem> {
-    block
-        .entries()
-        .filter_map(|entry| apply(entry, &entry.key.to_ascii_lowercase()).err())
-        .flatten()
-        .collect()
+    let mut problems = Vec::new();
+    for entry in block.entries() {
+        let key = entry.key.to_ascii_lowercase();
+        let Err(mut found) = apply(entry, &key) else { continue };
+        if found == [unknown(entry)] {
+            // The arms of `apply` are the only list of a block's keys, so it is asked about similar ones. The file is refused
+            // anyway, so it does not matter that the first known key is applied.
+            let mut near = super::spelling::near(&key).into_iter();
+            if let Some(meant) = near.find(|key| apply(entry, key).err().as_ref() != Some(&found)) {
+                found = vec![entry.problem(format!("{}; did you mean {meant:?}?", unknown(entry).message))];
+            }
+        }
+        problems.append(&mut found);
+    }
+    problems
+}
+
+fn unknown(entry: &Entry) -> Problem {
+    entry.problem(format!("unknown field \"{}\"", entry.key))
 }
 
 fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> {
@@ -511,7 +525,7 @@ pub(super) fn other(
     if entry.is_variable() {
         return Ok(());
     }
-    Err(entry.problem(format!("unknown field \"{}\"", entry.key)))
+    Err(unknown(entry))
 }
 
 fn note_no_effect(config: &mut Config, entry: &Entry, option: &str, reason: &str) {

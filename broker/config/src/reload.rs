@@ -8,6 +8,7 @@ use std::sync::Arc;
 use levee_protocol::time::Timestamp;
 
 use super::levee::Links;
+use super::tls::Tls;
 use super::{
     Authorization, Cluster, Config, ConfigError, Encryption, JetStream, Listen, Log, WebSocket,
     format_duration,
@@ -29,10 +30,10 @@ impl Config {
         // Every field is named, so that adding one forces a decision here.
         let Self {
             server_name,
-            server_tags,
+            server_tags: _,
             server_metadata: _,
             listen,
-            client_advertise,
+            client_advertise: _,
             http,
             https,
             http_base_path,
@@ -74,16 +75,16 @@ impl Config {
             notes: _,
         } = self;
         require_same_text("ServerName", text(server_name), text(&new.server_name))?;
-        require_equal("Tags", server_tags, &new.server_tags)?;
         require_same_text("Host", &listen.host, &new.listen.host)?;
         require_same_text("Port", listen.port, new.listen.port)?;
-        require_same_text("ClientAdvertise", text(client_advertise), text(&new.client_advertise))?;
         require_same_text("HTTPPort", text(http), text(&new.http))?;
         require_same_text("HTTPSPort", text(https), text(&new.https))?;
         require_same_text("HTTPBasePath", http_base_path, &new.http_base_path)?;
-        require_equal("TLSConfig", tls, &new.tls)?;
+        require_same_text("TLSConfig", on_or_off(tls.as_ref()), on_or_off(new.tls.as_ref()))?;
         require_same_text("AllowNonTLS", allow_non_tls, new.allow_non_tls)?;
-        require_equal("Websocket", &without_users(websocket), &without_users(&new.websocket))?;
+        require_equal("Websocket", &fixed_part(websocket), &fixed_part(&new.websocket))?;
+        let [old_tls, new_tls] = [websocket, &new.websocket].map(|port| port.as_ref()?.tls.as_ref());
+        check_tls_reload("Websocket TLSConfig", old_tls, new_tls)?;
         self.check_frontend_reload(new)?;
         require_same_text("SystemAccount", text(system_account), text(&new.system_account))?;
         let [old_operator, new_operator] =
@@ -98,6 +99,7 @@ impl Config {
         require_same_text("levee.failure_timeout", old_timeout, new_timeout)?;
         require_equal("levee.opentelemetry", &levee.opentelemetry, &new.levee.opentelemetry)?;
         require_equal("levee.tiering", &levee.tiering, &new.levee.tiering)?;
+        require_equal("levee.tiering.grace_period", &levee.tier_grace_period, &new.levee.tier_grace_period)?;
         require_same_text("PidFile", path(pid_file), path(&new.pid_file))?;
         require_same_text("PortsFileDir", path(ports_file_dir), path(&new.ports_file_dir))
     }
@@ -107,7 +109,12 @@ impl Config {
     pub fn changes(&self, new: &Self) -> Vec<String> {
         let values = |config: &Self| {
             let Log { debug, trace, time, utc, .. } = config.log;
+            let jetstream = config.jetstream.as_ref();
             [
+                ("server_tags", config.server_tags.join(", ")),
+                ("client_advertise", text(&config.client_advertise)),
+                ("jetstream.max_file", text(&jetstream.and_then(|jetstream| jetstream.max_storage))),
+                ("jetstream.max_mem", text(&jetstream.and_then(|jetstream| jetstream.max_memory))),
                 ("debug", debug.to_string()),
                 ("trace", trace.to_string()),
                 ("logtime", time.to_string()),
@@ -123,6 +130,7 @@ impl Config {
                 ("write_deadline", format_duration(config.write_deadline)),
                 ("lame_duck_duration", format_duration(config.lame_duck_duration)),
                 ("lame_duck_grace_period", format_duration(config.lame_duck_grace_period)),
+                ("levee.backup_max_age", format_duration(config.levee.backup_max_age)),
                 ("levee.balance_leaders", config.levee.balance_leaders.to_string()),
                 ("levee.console", config.levee.console.name().to_owned()),
                 ("levee.log_format", config.log.format.to_string()),
@@ -135,6 +143,8 @@ impl Config {
         let changed = values(self).into_iter().zip(values(new)).filter(|(old, new)| old != new);
         let mut changes: Vec<String> =
             changed.map(|(_, (name, value))| format!("{name} = {value}")).collect();
+        let limits =
+            |config: &Self| config.jetstream.as_ref().map(|jetstream| (jetstream.limits, jetstream.batches));
         // These blocks are logged by name only: their contents do not belong in the log.
         let blocks = [
             (
@@ -144,6 +154,9 @@ impl Config {
             ("auth_callout", self.auth_callout != new.auth_callout),
             ("accounts", self.accounts != new.accounts),
             ("mappings", self.mappings != new.mappings),
+            ("tls", self.tls != new.tls),
+            ("websocket", self.websocket != new.websocket),
+            ("jetstream.limits", limits(self) != limits(new)),
             ("cluster", self.cluster != new.cluster),
             ("leafnodes", self.leafnodes != new.leafnodes),
             ("levee.links", self.levee.links != new.levee.links),
@@ -168,13 +181,13 @@ fn check_cluster_reload(old: Option<&Cluster>, new: Option<&Cluster>) -> Result<
         authorization: _,
         auth_timeout: _,
         advertise,
-        no_advertise,
+        no_advertise: _,
         tls,
     } = old;
     require_same_text("cluster name", text(name), text(&new.name))?;
-    require_equal("cluster TLSConfig", tls, &new.tls)?;
-    require_same_text("cluster advertise", text(advertise), text(&new.advertise))?;
-    require_same_text("cluster no_advertise", no_advertise, new.no_advertise)
+    let [old_tls, new_tls] = [tls, &new.tls].map(|tls| tls.as_ref().map(|tls| &tls.common));
+    check_tls_reload("cluster TLSConfig", old_tls, new_tls)?;
+    require_same_text("cluster advertise", text(advertise), text(&new.advertise))
 }
 
 fn check_jetstream_reload(old: Option<&JetStream>, new: Option<&JetStream>) -> Result<(), ConfigError> {
@@ -182,23 +195,23 @@ fn check_jetstream_reload(old: Option<&JetStream>, new: Option<&JetStream>) -> R
     let Some((old, new)) = old.zip(new) else { return Ok(()) };
     let JetStream {
         store_dir: _,
-        max_memory,
+        max_memory: _,
         max_storage,
         domain,
         unique_tag,
         sync_interval: _,
-        batches,
-        limits,
+        batches: _,
+        limits: _,
         encryption,
     } = old;
     require_same_text("StoreDir", old.data_dir().display(), new.data_dir().display())?;
-    require_same_text("JetStreamMaxMemory", text(max_memory), text(&new.max_memory))?;
-    require_same_text("JetStreamMaxStore", text(max_storage), text(&new.max_storage))?;
+    if new.max_storage.is_none() {
+        // The default depends on the space that was free at the start.
+        require_same_text("JetStreamMaxStore", text(max_storage), "")?;
+    }
     require_same_text("JetStreamDomain", text(domain), text(&new.domain))?;
     require_same_text("JetStreamUniqueTag", text(unique_tag), text(&new.unique_tag))?;
-    check_encryption_reload(encryption.as_ref(), new.encryption.as_ref())?;
-    require_equal("JetStreamLimits", limits, &new.limits)?;
-    require_equal("JetStreamLimits", batches, &new.batches)
+    check_encryption_reload(encryption.as_ref(), new.encryption.as_ref())
 }
 
 /// `prev_key` matters only at the start, so a reload may remove it.
@@ -215,17 +228,36 @@ fn check_links_reload(old: Option<&Links>, new: Option<&Links>) -> Result<(), Co
     let Some((old, new)) = old.zip(new) else { return Ok(()) };
     let Links { listen, tls, remotes: _, promote_by_update: _ } = old;
     require_same_text("levee.links.listen", text(listen), text(&new.listen))?;
-    require_equal("levee.links.tls", &(&tls.pairs, &tls.ca_file), &(&new.tls.pairs, &new.tls.ca_file))
+    check_tls_reload("levee.links.tls", Some(tls), Some(&new.tls))
 }
 
-/// The non-reloadable WebSocket settings: all but authentication and the ping interval.
-fn without_users(websocket: &Option<WebSocket>) -> Option<WebSocket> {
+/// The rule for a port whose open connections are not checked again: TLS stays on or off, and no key loses its access.
+pub(crate) fn check_tls_reload(field: &str, old: Option<&Tls>, new: Option<&Tls>) -> Result<(), ConfigError> {
+    require_same_text(field, on_or_off(old), on_or_off(new))?;
+    let Some((old, new)) = old.zip(new).map(|(old, new)| (&old.pinned_certs, &new.pinned_certs)) else {
+        return Ok(());
+    };
+    if new.is_empty() || (!old.is_empty() && old.is_subset(new)) {
+        return Ok(());
+    }
+    Err(ConfigError::Invalid(format!(
+        "config reload not supported for {field}: `pinned_certs` would exclude keys that open connections may have; restart the server"
+    )))
+}
+
+fn on_or_off(tls: Option<&Tls>) -> &'static str {
+    if tls.is_some() { "enabled" } else { "disabled" }
+}
+
+/// The non-reloadable WebSocket settings: all but authentication, TLS and the ping interval.
+fn fixed_part(websocket: &Option<WebSocket>) -> Option<WebSocket> {
     let websocket = websocket.clone()?;
     Some(WebSocket {
         authorization: Authorization::Open,
         auth_timeout: None,
         no_auth_user: None,
         ping_interval: None,
+        tls: None,
         ..websocket
     })
 }
@@ -294,6 +326,26 @@ mod tests {
         let refusal = old.may_become(&config("other", true)).unwrap_err().to_string();
         assert!(refusal.starts_with("config reload not supported for Websocket: old="), "{refusal}");
         assert!(!refusal.contains("secret") && !refusal.contains("other"), "{refusal}");
+    }
+
+    #[test]
+    fn tls_stays_on_or_off_and_only_the_client_port_may_lose_pinned_keys() {
+        let pinning = |keys: &str| {
+            Some(Tls { pinned_certs: keys.chars().map(String::from).collect(), ..Tls::default() })
+        };
+        let of_clients = |tls| Config { tls, ..Config::default() };
+        let of_websocket =
+            |tls| Config { websocket: Some(WebSocket { tls, ..WebSocket::default() }), ..Config::default() };
+        let may_pin = |old, new| of_websocket(pinning(old)).may_become(&of_websocket(pinning(new))).is_ok();
+
+        assert_eq!(
+            of_clients(pinning("")).may_become(&of_clients(None)).unwrap_err().to_string(),
+            "config reload not supported for TLSConfig: old=enabled, new=disabled"
+        );
+        assert!(of_websocket(None).may_become(&of_websocket(pinning(""))).is_err());
+        assert_eq!(of_clients(pinning("ab")).may_become(&of_clients(pinning("b"))), Ok(()));
+        assert!(may_pin("a", "ab") && may_pin("a", ""));
+        assert!(!may_pin("ab", "b") && !may_pin("", "a"));
     }
 
     #[test]

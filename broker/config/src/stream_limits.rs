@@ -9,7 +9,7 @@ use crate::Config;
 #[derive(Debug)]
 pub struct Limits {
     pending_bytes_max: AtomicUsize,
-    /// `jetstream { limits { batch {} } }`
+    /// `jetstream { limits { batch {} } }`, as of the start.
     pub batches: BatchLimits,
 }
 

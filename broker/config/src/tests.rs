@@ -111,6 +111,15 @@ fn unknown_options_are_errors_with_file_line_and_column_and_all_are_reported() {
 }
 
 #[test]
+fn a_mistyped_key_gets_a_suggestion_from_its_own_block() {
+    for (typed, meant) in [("max_fil", "max_file"), ("store-dir", "store_dir"), ("Domian", "domain")] {
+        let expected = format!("c.conf:1:12: unknown field {typed:?}; did you mean {meant:?}?");
+        refuses(&format!("jetstream {{ {typed}: 1 }}"), &expected);
+    }
+    refuses("jetstream { prot: 1 }", "c.conf:1:12: unknown field \"prot\"");
+}
+
+#[test]
 fn a_key_that_is_only_a_variable_is_not_unknown() {
     assert_eq!(load("MY_PORT: 4333\nport: $MY_PORT", &[]).unwrap().listen.port, 4333);
 }
@@ -183,7 +192,7 @@ fn faulty_leafnodes_are_refused() {
         "leafnodes { remotes: [{ url: hub, account: A }] }",
         "no local account \"A\" for remote leafnode",
     );
-    refuses("leafnodes { remote: [] }", "c.conf:1:12: unknown field \"remote\"");
+    refuses("leafnodes { remote: [] }", "c.conf:1:12: unknown field \"remote\"; did you mean \"remotes\"?");
 }
 
 #[test]
@@ -193,7 +202,7 @@ fn lines_may_end_with_lf_crlf_or_cr() {
             .replace('\n', end);
 
         assert_eq!(load(&text, &[]).unwrap().listen.port, 4333, "{end:?}");
-        refuses(&format!("{text}prot: 1"), "c.conf:7:1: unknown field \"prot\"");
+        refuses(&format!("{text}prot: 1"), "c.conf:7:1: unknown field \"prot\"; did you mean \"port\"?");
     }
 }
 
@@ -869,8 +878,8 @@ fn invalid_permissions_are_rejected_with_their_position() {
     refuses_at("{ sub: \"\" }", "c.conf:2:16: subject \"\" is not a valid subject");
     refuses_at("{ sub: \"a.. q\" }", "c.conf:2:16: subject \"a..\" is not a valid subject");
     refuses_at("{ sub: { deny: \"a q..r\" } }", "c.conf:2:23: queue \"q..r\" is not a valid queue");
-    refuses_at("{ pub: { alow: a } }", "c.conf:2:23: unknown field \"alow\"");
-    refuses_at("{ pubb: a }", "c.conf:2:16: unknown field \"pubb\"");
+    refuses_at("{ pub: { alow: a } }", "c.conf:2:23: unknown field \"alow\"; did you mean \"allow\"?");
+    refuses_at("{ pubb: a }", "c.conf:2:16: unknown field \"pubb\"; did you mean \"pub\"?");
     refuses_at(
         "{ allow_responses: 5 }",
         "c.conf:2:16: allow_responses must be true, false or a block with max and expires, but it is an integer",
@@ -884,7 +893,10 @@ fn invalid_permissions_are_rejected_with_their_position() {
         "{ allow_responses { expires: \"5x\" } }",
         "c.conf:2:34: error parsing expires: time: invalid duration \"5x\"",
     );
-    refuses_at("{ allow_responses { maxx: 5 } }", "c.conf:2:34: unknown field \"maxx\"");
+    refuses_at(
+        "{ allow_responses { maxx: 5 } }",
+        "c.conf:2:34: unknown field \"maxx\"; did you mean \"max\"?",
+    );
     refuses(
         "accounts { A { default_permissions { pub: \"x..y\" } } }",
         "c.conf:1:37: subject \"x..y\" is not a valid subject",
@@ -913,7 +925,10 @@ fn accounts_limit_their_clients() {
         "accounts { A { limits: 5 } }",
         "c.conf:1:15: expected a block to define accounts.limits, but it is an integer",
     );
-    refuses("accounts { A { limits { max_conns: 5 } } }", "c.conf:1:24: unknown field \"max_conns\"");
+    refuses(
+        "accounts { A { limits { max_conns: 5 } } }",
+        "c.conf:1:24: unknown field \"max_conns\"; did you mean \"max_conn\"?",
+    );
     refuses(
         "accounts { A { limits { max_conn: \"5\" } } }",
         "c.conf:1:24: max_conn must be an integer, but it is a string",

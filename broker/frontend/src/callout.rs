@@ -27,17 +27,13 @@ pub fn start(config: &Config, sessions: &Arc<Sessions>, key: KeyPair) {
     if config.operator.is_some() || config.auth_callout.is_some() {
         sessions.change_info(|info| info.xkey = xkey.public_key());
     }
-    let transport = Transport {
-        sessions: Arc::downgrade(sessions),
-        tags: config.server_tags.clone(),
-        requesters: Mutex::default(),
-    };
+    sessions.set_server_tags(&config.server_tags);
+    let transport = Transport { sessions: Arc::downgrade(sessions), requesters: Mutex::default() };
     sessions.external_auth().set_callout(CalloutClient { key, xkey, transport: Box::new(transport) });
 }
 
 struct Transport {
     sessions: Weak<Sessions>,
-    tags: Vec<String>,
     /// One for each account that has a callout.
     requesters: Mutex<HashMap<AccountName, Requester>>,
 }
@@ -58,9 +54,13 @@ impl Transport {
 #[async_trait]
 impl CalloutTransport for Transport {
     fn server(&self) -> Value {
-        let info = self.sessions.upgrade().map(|sessions| sessions.info()).unwrap_or_default();
+        let (info, tags) = self
+            .sessions
+            .upgrade()
+            .map(|sessions| (sessions.info(), sessions.server_tags()))
+            .unwrap_or_default();
         json!({
-            "name": info.server_name, "host": info.host, "version": info.version, "cluster": info.cluster, "tags": self.tags
+            "name": info.server_name, "host": info.host, "version": info.version, "cluster": info.cluster, "tags": tags
         })
     }
 

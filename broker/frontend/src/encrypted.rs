@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_auth::keyring::Keyring;
-use levee_config::tls::HandshakeFirst;
+use levee_config::tls::{HandshakeFirst, Tls};
 use levee_protocol::wire::encode;
 use levee_router::closing::CloseReason;
 use levee_router::outbound::{Delivery, TrafficCount};
@@ -51,9 +51,13 @@ impl ClientTlsAcceptor {
     /// Creates an acceptor that uses `keyring`'s current certificates for each handshake.
     #[must_use]
     pub fn new(keyring: Arc<Keyring>, is_optional: bool) -> Arc<Self> {
-        let most = keyring.settings.connection_rate_limit;
-        let pace = HandshakeRateLimiter { per_second_max: most, second: Mutex::new((clock::monotonic(), 0)) };
+        let pace = HandshakeRateLimiter { second: Mutex::new((clock::monotonic(), 0)) };
         Arc::new(Self { keyring, is_optional, rate_limiter: pace })
+    }
+
+    /// The time that a client may take for its handshake.
+    pub(super) fn timeout(&self) -> Duration {
+        self.keyring.settings().timeout
     }
 
     /// Serves a connection that was just accepted.
@@ -63,7 +67,9 @@ impl ClientTlsAcceptor {
 
     async fn admit(self: Arc<Self>, sessions: Arc<Sessions>, mut stream: TcpStream, remote: SocketAddr) {
         let handle = sessions.new_handle(None, remote);
-        if self.keyring.settings.handshake_first == HandshakeFirst::No {
+        // Read once, because a reload in between would leave the client without its INFO, or with two.
+        let settings = self.keyring.settings();
+        if settings.handshake_first == HandshakeFirst::No {
             // If this write fails, the next step fails too.
             let _ = stream.write_all(&sessions.hello(&handle)).await;
         }
@@ -71,7 +77,7 @@ impl ClientTlsAcceptor {
             // Cancel safe: a client disconnected meanwhile needs neither its socket nor the handshake's
             // result.
             tokio::select! {
-                agreed = self.negotiate(&sessions, &handle, stream) => agreed,
+                agreed = self.negotiate(&settings, &sessions, &handle, stream) => agreed,
                 () = handle.outbound.cut_off() => Err(Refusal::silent(None)),
             }
         } else {
@@ -98,19 +104,20 @@ impl ClientTlsAcceptor {
     /// Detects whether the client starts TLS, and runs the handshake if so.
     async fn negotiate(
         &self,
+        settings: &Tls,
         sessions: &Sessions,
         handle: &SessionHandle,
         mut stream: TcpStream,
     ) -> Result<Halves, Refusal> {
-        let mut is_first = self.keyring.settings.handshake_first == HandshakeFirst::Yes;
-        if let HandshakeFirst::Within(delay) = self.keyring.settings.handshake_first {
+        let mut is_first = settings.handshake_first == HandshakeFirst::Yes;
+        if let HandshakeFirst::Within(delay) = settings.handshake_first {
             is_first = first_byte(&stream, clock::monotonic() + delay).await.is_some();
             if !is_first {
                 // The client is waiting for INFO.
                 let _ = stream.write_all(&sessions.hello(handle)).await;
             }
         }
-        let until = clock::monotonic() + self.keyring.settings.timeout;
+        let until = clock::monotonic() + settings.timeout;
         if first_byte(&stream, until).await != Some(tls::FIRST_BYTE) {
             if self.is_optional && !is_first {
                 return tcp::split(stream).map_err(|_| Refusal::silent(None));
@@ -118,7 +125,7 @@ impl ClientTlsAcceptor {
             let reason = CloseReason::TlsHandshakeFailure;
             return Err(Refusal::plaintext(stream, reason, "Secure Connection - TLS Required"));
         }
-        if !self.rate_limiter.allows(clock::monotonic()) {
+        if !self.rate_limiter.allows(settings.connection_rate_limit, clock::monotonic()) {
             let error = "Connection throttling is active. Please try again later.";
             return Err(Refusal::plaintext(stream, CloseReason::MaximumConnectionsExceeded, error));
         }
@@ -170,7 +177,7 @@ impl ClientTlsAcceptor {
             certificates: certificates.collect(),
             is_first,
         };
-        if !self.keyring.settings.pins(encryption.certificates.first()) {
+        if !self.keyring.settings().pins(encryption.certificates.first()) {
             tracing::warn!("{who} - TLS handshake error: certificate not pinned");
             return Err(Some(halves));
         }
@@ -206,14 +213,13 @@ pub(super) async fn first_byte(stream: &TcpStream, until: Instant) -> Option<u8>
 /// Limits handshakes per second.
 #[derive(Debug)]
 struct HandshakeRateLimiter {
-    per_second_max: Option<u64>,
     /// The start of the current second and its handshake count.
     second: Mutex<(Instant, u64)>,
 }
 
 impl HandshakeRateLimiter {
-    fn allows(&self, now: Instant) -> bool {
-        let Some(most) = self.per_second_max else { return true };
+    fn allows(&self, per_second_max: Option<u64>, now: Instant) -> bool {
+        let Some(most) = per_second_max else { return true };
         let (began, count) = &mut *self.second.lock();
         if now.duration_since(*began) >= SECOND {
             (*began, *count) = (now, 0);
@@ -228,7 +234,7 @@ impl HandshakeRateLimiter {
 
 #[cfg(test)]
 mod tests {
-    use levee_config::tls::{Pair, Tls};
+    use levee_config::tls::Pair;
 
     use super::*;
     use crate::nats::testing::{Server, wait_until};
@@ -264,8 +270,11 @@ mod tests {
     #[test]
     fn more_handshakes_than_allowed_wait_for_the_next_second() {
         let now = clock::monotonic();
-        let pace = HandshakeRateLimiter { per_second_max: Some(2), second: Mutex::new((now, 0)) };
+        let pace = HandshakeRateLimiter { second: Mutex::new((now, 0)) };
 
-        assert_eq!([now, now, now, now + SECOND].map(|at| pace.allows(at)), [true, true, false, true]);
+        assert_eq!(
+            [now, now, now, now + SECOND].map(|at| pace.allows(Some(2), at)),
+            [true, true, false, true]
+        );
     }
 }

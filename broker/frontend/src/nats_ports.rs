@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use levee_config::{Addresses, Config};
+use levee_config::{Addresses, Config, Listen};
 use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
 
@@ -86,6 +86,16 @@ impl Frontend for NatsPorts {
         let listener_config = settings::websocket_listener_config(config, &self.addresses, &self.sessions);
         if let Some((upgrades, listener_config)) = self.upgrades.as_ref().zip(listener_config) {
             upgrades.set_listener_config(listener_config);
+        }
+        let Listen { host, port } = settings::client_address(config, &self.addresses);
+        let (info, tls_verify) = (self.sessions.info(), config.tls.as_ref().is_some_and(|tls| tls.verify));
+        if (&info.host, info.port, info.tls_verify) != (&host, port, tls_verify) {
+            self.sessions
+                .change_info(|info| (info.host, info.port, info.tls_verify) = (host, port, tls_verify));
+        }
+        self.sessions.set_server_tags(&config.server_tags);
+        if let Some(tls) = &config.tls {
+            self.sessions.close_unpinned(tls);
         }
         let auth = settings::auth(config, config.tls.as_ref(), |types| types.standard);
         self.sessions.change(settings::session_limits(config), auth);

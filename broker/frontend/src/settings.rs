@@ -173,10 +173,7 @@ pub fn server_info(
     jetstream: bool,
 ) -> ServerInfo {
     // The advertised address applies from the first INFO on.
-    let Listen { host, port } = config.client_advertise.as_deref().map_or_else(
-        || addresses.client.clone(),
-        |advertise| host_and_port(advertise, addresses.client.port),
-    );
+    let Listen { host, port } = client_address(config, addresses);
     ServerInfo {
         server_id: server_id.to_owned(),
         server_name: name.to_owned(),
@@ -198,6 +195,14 @@ pub fn server_info(
         levee: LEVEE_VERSION.to_owned(),
         ..ServerInfo::default()
     }
+}
+
+/// This server's address in `INFO`.
+pub(crate) fn client_address(config: &Config, addresses: &Addresses) -> Listen {
+    config
+        .client_advertise
+        .as_deref()
+        .map_or_else(|| addresses.client.clone(), |advertise| host_and_port(advertise, addresses.client.port))
 }
 
 /// `host`, `host:port` or `[v6]:port`. An IPv6 address without a port needs no brackets.

@@ -58,9 +58,9 @@ pub struct Quota {
 #[derive(Debug)]
 struct Bound {
     name: &'static str,
-    /// The limit in bytes. `None`: only the store's own capacity check applies. 0: this storage type is
+    /// The limit in bytes. `u64::MAX`: only the store's own capacity check applies. 0: this storage type is
     /// disabled.
-    max: Option<u64>,
+    max: AtomicU64,
     reached: AtomicBool,
 }
 
@@ -163,17 +163,25 @@ impl Quota {
         memory_max: Option<u64>,
         accounts: impl IntoIterator<Item = (AccountName, AccountLimits)>,
     ) -> Self {
-        let bound = |name, max| Bound { name, max, reached: AtomicBool::new(false) };
+        let bound = |name| Bound { name, max: AtomicU64::new(u64::MAX), reached: AtomicBool::new(false) };
         let quota = Self {
-            file: bound("max_file", file_max),
-            memory: bound("max_mem", memory_max),
+            file: bound("max_file"),
+            memory: bound("max_mem"),
             accounts: ArcSwap::default(),
             resample_at: AtomicU64::new(0),
             usage: Mutex::default(),
             needs_full_report: Mutex::default(),
         };
+        quota.change_bounds(file_max, memory_max);
         quota.bound_accounts(accounts.into_iter().map(|(name, limits)| ((name, None), limits)));
         quota
+    }
+
+    /// Replaces the bounds of the node. The next sample decides whether they are reached.
+    pub fn change_bounds(&self, file_max: Option<u64>, memory_max: Option<u64>) {
+        for (bound, max) in [(&self.file, file_max), (&self.memory, memory_max)] {
+            bound.max.store(max.unwrap_or(u64::MAX), Ordering::Relaxed);
+        }
     }
 
     /// Replaces the account limits, keeping current usage.
@@ -206,16 +214,12 @@ impl Quota {
 
     /// Whether streams of this kind may be given so many bytes of this node in all.
     pub fn check_reserved(&self, storage: StorageType, reserved: u64) -> Result<(), ApiError> {
-        if self.bound(storage).max.is_some_and(|max| reserved > max) {
-            Err(storage.exceeded())
-        } else {
-            Ok(())
-        }
+        if self.max(storage).is_some_and(|max| reserved > max) { Err(storage.exceeded()) } else { Ok(()) }
     }
 
     /// The node's bound for streams of this kind, in bytes.
     pub fn max(&self, storage: StorageType) -> Option<u64> {
-        self.bound(storage).max
+        self.bound(storage).max()
     }
 
     /// Whether the node's bound lets streams of this kind store more.
@@ -308,8 +312,12 @@ fn record_usage(holdings: &mut UsageByStream, group: GroupId, holding: StreamUsa
 }
 
 impl Bound {
+    fn max(&self) -> Option<u64> {
+        Some(self.max.load(Ordering::Relaxed)).filter(|max| *max != u64::MAX)
+    }
+
     fn is_off(&self) -> bool {
-        self.max == Some(0)
+        self.max() == Some(0)
     }
 
     fn is_reached(&self) -> bool {
@@ -317,7 +325,7 @@ impl Bound {
     }
 
     fn record(&self, used: u64) {
-        let is_reached = !self.is_off() && self.max.is_some_and(|max| used >= max);
+        let is_reached = !self.is_off() && self.max().is_some_and(|max| used >= max);
         if self.reached.swap(is_reached, Ordering::Relaxed) == is_reached {
             return;
         }

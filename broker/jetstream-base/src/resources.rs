@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_broker_core::meta::MetaReply;
+pub use levee_broker_core::meta::backups::BACKUPS;
 pub use levee_broker_core::resource_copies::RECEIPTS;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};

@@ -15,7 +15,7 @@ use levee_jetstream::mirror::orphans;
 use levee_jetstream::quota::Quota;
 use levee_jetstream::services::StreamServices;
 use levee_jetstream::stream::usage;
-use levee_jetstream::tiering::directories;
+use levee_jetstream::tiering::{self, directories};
 use levee_jetstream::{
     Identity, JetStream, balance, rebuild, reconcile, recovery, replication, resources, rpcs, scrub, upgrade,
 };
@@ -160,12 +160,20 @@ async fn join(
         Origin::Promised => JoinMode::Promised,
         Origin::Invited => JoinMode::Joining,
     };
+    if let Some(settings) = &config.jetstream {
+        let checking = tiering::checker::run(
+            Arc::clone(jetstream.host()),
+            config.levee.tier_grace_period,
+            settings.data_dir(),
+        );
+        background.spawn("check the object store", checking);
+    }
     rebuild::meta::open(jetstream.rebuilds(), join_mode).await?;
     tasks::spawn("meta membership", membership::run(Arc::clone(jetstream.host())));
     tasks::spawn("limits of the streams", usage::watch(Arc::clone(jetstream.host())));
     tasks::spawn("remove orphaned consumers", orphans::run(Arc::downgrade(jetstream.host())));
     if let Some(tier) = jetstream.tier() {
-        let deleting = directories::delete_abandoned(Arc::downgrade(jetstream.server()), Arc::clone(tier));
+        let deleting = directories::delete_abandoned(Arc::downgrade(jetstream.host()), Arc::clone(tier));
         background.spawn("delete the objects of deleted streams", deleting);
     }
     tasks::spawn(

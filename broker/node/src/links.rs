@@ -7,14 +7,19 @@ use levee_jetstream::JetStream;
 use levee_runtime::tasks;
 
 use super::StartError;
+use super::certificates::{Certificates, TlsBlock};
 use super::listeners::resolve;
 
 const PURPOSE: &str = "other sites";
 
 /// Reads the certificates and opens the sockets, if links are configured.
-pub(super) fn open(config: &Config) -> Result<Option<Transport>, StartError> {
+pub(super) fn open(
+    config: &Config,
+    certificates: &mut Certificates,
+) -> Result<Option<Transport>, StartError> {
     let Some(links) = &config.levee.links else { return Ok(None) };
     let keyring = Keyring::open(&links.tls).map_err(StartError::Tls)?;
+    certificates.add(TlsBlock::Links, Some(&keyring));
     let address = links.listen.as_ref().map(|listen| resolve(listen, PURPOSE)).transpose()?;
     Transport::open(address, keyring).map(Some).map_err(|error| StartError::Listen {
         address: links.listen.as_ref().map_or_else(|| "a UDP port".to_owned(), ToString::to_string),

@@ -13,6 +13,7 @@ use levee_config::{ActiveConfig, Addresses, Config, Listen};
 use levee_frontend::listener::Port;
 use levee_runtime::net::tcp;
 
+use super::certificates::{Certificates, TlsBlock};
 use super::monitor::Monitor;
 use super::protocols::BoundProtocols;
 use super::{StartError, cluster_port, links};
@@ -23,6 +24,7 @@ pub(super) struct Listeners {
     pub(super) cluster: Option<ClusterPort>,
     pub(super) monitoring: Option<tcp::TcpListener>,
     pub(super) sites: Option<Transport>,
+    pub(super) certificates: Certificates,
 }
 
 /// The ports that frontends serve.
@@ -46,11 +48,14 @@ impl Listeners {
         let tls = cluster_port::open_tls(active_config)?;
         let cluster = config.cluster.as_ref().map(|cluster| listen(&cluster.listen, "other servers"));
         let monitoring = config.http.as_ref().or(config.https.as_ref());
+        let mut certificates = clients.certificates();
+        certificates.add(TlsBlock::Cluster, tls.as_deref().map(RouteTls::keyring));
         Ok(Self {
             clients,
             cluster: cluster.transpose()?.map(|listener| ClusterPort { listener, tls }),
             monitoring: monitoring.map(|at| listen(at, "monitoring")).transpose()?,
-            sites: links::open(&config)?,
+            sites: links::open(&config, &mut certificates)?,
+            certificates,
         })
     }
 
@@ -106,7 +111,17 @@ impl ClientPorts {
         Ok(Self { nats, websocket: websocket.transpose()?, leafnodes, protocols })
     }
 
-    /// The certificates whose files the node watches. Those of the leaf port are reloadable, so its frontend has them.
+    fn certificates(&self) -> Certificates {
+        let mut certificates = Certificates::default();
+        certificates.add(TlsBlock::Clients, self.nats.keyring.as_ref());
+        certificates.add(TlsBlock::WebSocket, self.websocket.as_ref().and_then(|port| port.keyring.as_ref()));
+        for (key, port) in &self.protocols {
+            certificates.add(TlsBlock::Frontend(key), port.keyring.as_ref());
+        }
+        certificates
+    }
+
+    /// The certificates whose files the node watches. A reload can add TLS to the leaf port, so its frontend has those.
     pub(super) fn keyrings(&self) -> impl Iterator<Item = &Arc<Keyring>> {
         self.with_keyrings().filter_map(|port| port.keyring.as_ref())
     }

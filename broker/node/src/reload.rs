@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
+use levee_auth::keyring::Renewal;
 use levee_cluster::Credentials;
 use levee_config::account::Accounts;
 use levee_config::{ActiveConfig, Config, ConfigError};
+use levee_frontend::settings;
 
 use super::{Node, routes};
 use crate::monitor::system::ReloadRequest;
@@ -13,14 +15,16 @@ use crate::monitor::system::ReloadRequest;
 pub struct Reload<'a> {
     node: &'a Node,
     config: Config,
+    renewals: Vec<Renewal>,
 }
 
 impl Node {
     /// Checks whether this configuration can be applied. The error names changed settings that are not
-    /// reloadable.
+    /// reloadable, or certificates that can't be used.
     pub fn reload(&self, config: Config) -> Result<Reload<'_>, ConfigError> {
         self.active_config.load().config.may_become(&config)?;
-        Ok(Reload { node: self, config })
+        let renewals = self.certificates.prepare(&config)?;
+        Ok(Reload { node: self, config, renewals })
     }
 
     /// Waits until the system account requests a reload, which the caller is to perform. Cancel safe.
@@ -39,10 +43,22 @@ impl Reload<'_> {
         for change in before.changes(&config) {
             tracing::info!("Reloaded: {change}");
         }
+        for renewal in self.renewals {
+            renewal.apply();
+        }
+        let cluster_tls = config.cluster.as_ref().and_then(|cluster| cluster.tls.as_deref());
+        if let Some((tls, settings)) = node.route_tls.as_ref().zip(cluster_tls) {
+            tls.reload(settings);
+        }
         node.sessions.router().set_sharing(&config, &node.sessions.info().server_name);
         if let Some(jetstream) = &node.jetstream {
+            // Before the accounts, whose change compares the usage with the limits.
+            if let Some(limits) = &config.jetstream {
+                jetstream.quota().change_bounds(limits.max_storage, Some(limits.max_memory_bytes()));
+            }
             jetstream.change_accounts(Accounts::of(&config));
-            jetstream.limits().change(&config);
+            jetstream.change_limits(&config);
+            jetstream.nodes().set_tags(&config.server_tags);
             if let Some(links) = &config.levee.links {
                 jetstream.links().reload(links);
                 // Sessions cache whether a subject names a remote site.
@@ -55,6 +71,17 @@ impl Reload<'_> {
         if let Some(cluster) = config.cluster.as_ref().filter(|_| before.cluster != config.cluster) {
             node.peers.set_credentials(Credentials::new(cluster.authorization.as_ref(), &cluster.routes));
             node.peers.set_routes(routes(&config));
+        }
+        let urls = |config: &Config| {
+            (
+                settings::client_urls(config, &node.addresses),
+                settings::websocket_urls(config, &node.addresses),
+            )
+        };
+        let advertised = urls(&config);
+        // A node in lame duck mode is not advertised.
+        if advertised != urls(&before) && !node.sessions.is_lame_duck() {
+            node.peers.change_urls(advertised.0, advertised.1);
         }
         let digest = config.file.as_ref().map_or("", |file| file.digest.as_str());
         tracing::info!("Reloaded server configuration ({digest})");

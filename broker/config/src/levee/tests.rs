@@ -73,7 +73,16 @@ fn tiering_needs_a_url_and_consistent_credentials_and_hides_them() {
     check_refused(s3("access_key_id: id, secret_access_key: s, instance_credentials: true"), "has both");
     check_refused(s3("endpoint: \"localhost:9000\""), "http:// or https://");
     check_refused(s3("cache_size: 1MB"), "at least 16MB");
+    check_refused(with("url: \"s3://b\", grace_period: \"1ms\""), "between 500ms and 720h");
     check_refused(load("levee { tiering { url: \"s3://b\" } }"), "needs JetStream");
+}
+
+#[test]
+fn the_age_of_an_old_backup_reloads_and_is_not_zero() {
+    let with = |age: &str| load(&format!("levee {{ backup_max_age: \"{age}\" }}"));
+
+    assert_eq!(with("26h").unwrap().changes(&with("30s").unwrap()), ["levee.backup_max_age = 30s"]);
+    check_refused(with("0s"), "levee.backup_max_age must be at least 1s");
 }
 
 #[test]

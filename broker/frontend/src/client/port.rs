@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use levee_auth::{Authenticator, ConnectionType};
 use levee_config::frontends::FrontendBlock;
 use levee_config::{Authorization, Config};
+use levee_reports::problemz::Problem;
 use levee_router::ConnectionKind;
 use levee_router::closing::CloseReason;
 use levee_runtime::net::tcp::{self, ReadHalf, TcpStream};
@@ -42,6 +43,11 @@ pub trait ClientHandler: Send + Sync + 'static {
 
     /// Serves a connection from its first byte. Must not block.
     fn serve(&self, client: Client<Self::Settings>, reader: ReadHalf);
+
+    /// See [`Frontend::problems`].
+    fn problems(&self) -> Vec<Problem> {
+        Vec::new()
+    }
 
     /// See [`Frontend::save`].
     async fn save(&self) {}
@@ -110,6 +116,10 @@ impl<H: ClientHandler> Frontend for ClientPort<H> {
 
     fn reload(&self, _config: &Config) {}
 
+    fn problems(&self) -> Vec<Problem> {
+        self.acceptor.handler.problems()
+    }
+
     async fn drain(&self, _grace: Duration, _spread: Duration) {}
 
     async fn save(&self) {
@@ -161,7 +171,7 @@ struct Acceptor<H: ClientHandler> {
 
 impl<H: ClientHandler> Acceptor<H> {
     async fn accept_clients(self: Arc<Self>, Port { listener, keyring }: Port, gate: AcceptGate) {
-        let tls = keyring.map(|keyring| (keyring.settings.timeout, ClientTlsAcceptor::new(keyring, false)));
+        let tls = keyring.map(|keyring| ClientTlsAcceptor::new(keyring, false));
         loop {
             // Cancel safe: both only wait.
             let (stream, remote) = tokio::select! {
@@ -177,17 +187,19 @@ impl<H: ClientHandler> Acceptor<H> {
         self: Arc<Self>,
         stream: TcpStream,
         remote: SocketAddr,
-        tls: Option<(Duration, Arc<ClientTlsAcceptor>)>,
+        tls: Option<Arc<ClientTlsAcceptor>>,
     ) {
         let sessions = &self.state.sessions;
         let handle = sessions.new_handle(None, remote).with_inbox(H::KIND);
         let halves = match tls {
             _ if !sessions.admit(&handle) => None,
             None => tcp::split(stream).ok(),
-            Some((timeout, acceptor)) => {
+            Some(acceptor) => {
                 let label = format!("{} - {}", handle.label(), H::KIND.name());
-                let agreed =
-                    acceptor.handshake(&label, stream, true, clock::monotonic() + timeout).await.ok();
+                let agreed = acceptor
+                    .handshake(&label, stream, true, clock::monotonic() + acceptor.timeout())
+                    .await
+                    .ok();
                 agreed.map(|(halves, encryption)| {
                     handle.set_encryption(encryption);
                     halves
