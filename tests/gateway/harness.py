@@ -26,6 +26,11 @@ BATCH = {"content-type": "application/cloudevents-batch+json"}
 _ports = itertools.count(random.randrange(11_000, 19_000))
 
 
+def take_ports_from(first):
+    global _ports
+    _ports = itertools.count(first)
+
+
 def free_port():
     for port in _ports:
         with socket.socket() as probe:

@@ -2,6 +2,8 @@
 
 import json
 
+from harness import event, until
+
 FILE = """
 streams:
   JOBS:
@@ -93,3 +95,187 @@ async def test_knative_manifests_make_pings_with_ids_of_their_own(start, sink, t
     assert first.id != second.id and json.loads(first.body) == {"hello": "world"}
     assert first.headers["ce-source"] == "/apis/v1/namespaces/default/pingsources/beat"
     assert (await node.get("/v1/buses/default/triggers/display"))["delivery"]["retry"] == 5
+
+
+async def apply(node, text, *flags, expect=0):
+    file = node.config.with_name("f.yaml")
+    file.write_text(text)
+    return await node.levee("apply", "-f", file, *flags, expect=expect)
+
+
+async def api(nats, endpoint, body=None):
+    reply = await nats.request(f"$JS.API.{endpoint}", json.dumps(body or {}).encode(), timeout=30)
+    reply = json.loads(reply.data)
+    assert "error" not in reply, reply
+    return reply
+
+
+async def edit(nats, stream, **settings):
+    config = (await api(nats, f"STREAM.INFO.{stream}"))["config"]
+    await api(nats, f"STREAM.UPDATE.{stream}", {**config, **settings})
+
+
+async def configs(node):
+    """The configurations of all streams, and of the consumers that are not a trigger's."""
+    nats, found = await node.nats(), {}
+    for stream in (await api(nats, "STREAM.LIST"))["streams"]:
+        name = stream["config"]["name"]
+        consumers = (await api(nats, f"CONSUMER.LIST.{name}"))["consumers"]
+        found[name] = stream["config"], [one["config"] for one in consumers if ":" not in one["name"]]
+    return found
+
+
+async def test_an_error_has_the_line_of_its_cause(start):
+    node = await start()
+
+    for setting, error in [
+        ("max_age: 604800000", "/max_age: 604800000 is ambiguous without a unit"),
+        ("Max_Age: 3600", "/Max_Age: 3600 is ambiguous"),
+        ("consumer_limits: {inactive_threshold: 60}", "/consumer_limits/inactive_threshold: 60 is ambiguous"),
+        ("max_bytes: 1,000MB", '/max_bytes: "1,000MB" is ambiguous'),
+        ("max_byte: 1GB", '/max_byte: unknown setting; did you mean "max_bytes"?'),
+        ("placement: {tag: [a]}", '/placement/tag: unknown setting; did you mean "tags"?'),
+    ]:
+        text = f"streams:\n  A: {{}}\n  B:\n    subjects: [b]\n    {setting}\n"
+        assert f"f.yaml:5: stream B: {error}" in await apply(node, text, expect=1)
+    assert await configs(node) == {}
+
+
+async def test_sizes_object_stores_and_secrets_from_elsewhere(start, sink, tmp_path, monkeypatch):
+    node, secret = await start(), tmp_path / "secret"
+    secret.write_text("from-file\r\n")
+    text = f"""
+        object_stores:
+          photos: {{max_bytes: 1.5MB, ttl: 86400000000000}}
+        buses:
+          orders:
+            triggers:
+              t:
+                sink: {sink.url}
+                auth: {{bearer: {{env: TOKEN}}, headers: {{env: prod, x-key: {{file: {secret}}}}}}}
+    """
+
+    monkeypatch.delenv("TOKEN", raising=False)
+    error = await apply(node, text, expect=1)
+    assert "f.yaml:9: trigger orders/t: /auth/bearer: environment variable TOKEN is not set" in error
+    monkeypatch.setenv("TOKEN", "from-env")
+    assert "from-" not in await apply(node, text, "--dry-run") + await apply(node, text)
+
+    await node.send(event(1))
+    headers = {name.lower(): value for name, value in (await sink.wait(1))[0].headers.items()}
+    assert [headers[name] for name in ("authorization", "x-key", "env")] == [
+        "Bearer from-env",
+        "from-file",
+        "prod",
+    ]
+    photos = await (await node.nats()).jetstream().object_store("photos")
+    await photos.put("a", b"picture")
+    assert (await photos.get("a")).data == b"picture"
+    config = (await configs(node))["OBJ_photos"][0]
+    assert (config["max_bytes"], config["max_age"]) == (3 << 19, 86400 * 10**9)
+
+
+async def test_a_dry_run_counts_the_messages_that_the_real_run_removes(start):
+    node = await start()
+    nats = await node.nats()
+    await apply(node, "streams: {S: {subjects: [s.*]}}")
+    for number in range(10):
+        await nats.jetstream().publish(f"s.{number % 2}", b"x")
+    await api(nats, "STREAM.MSG.DELETE.S", {"seq": 2})
+
+    async def state():
+        return (await api(nats, "STREAM.INFO.S"))["state"]
+
+    async def has_aged():
+        return "max_age would remove 9 of 9" in await apply(
+            node, "streams: {S: {max_age: 100ms}}", "--dry-run"
+        )
+
+    await until(has_aged)
+    assert "remove" not in await apply(node, "streams: {S: {max_age: 1h, max_msgs: 9}}", "--dry-run")
+    third = (await state())["bytes"] // 3
+    for setting, limit, removed, before, after in [
+        ("max_msgs_per_subject", 4, "1", 9, 8),
+        ("max_msgs", 6, "2", 8, 6),
+        ("max_bytes", third, "about 3", 6, 3),
+    ]:
+        text, counts = f"streams: {{S: {{{setting}: {limit}}}}}", f"{removed} of {before} messages"
+        assert f"{setting} would remove {counts}" in await apply(node, text, "--dry-run")
+        assert (await state())["messages"] == before
+        assert f"{setting} removes {counts}" in await apply(node, text)
+        assert (await state())["messages"] == after
+
+
+async def test_a_dry_run_refuses_what_the_real_run_refuses(start):
+    node = await start(
+        top="accounts { A { jetstream { max_file: 1MB }, users: [{user: a}] } }, no_auth_user: a"
+    )
+    await apply(
+        node,
+        """
+        streams: {S: {subjects: [s.>], retention: workqueue, consumers: {c: {filter_subject: s.a}}}}
+        buses: {b: {types: {t: {schema: {type: object}}}, triggers: {t: {sink: "subject:out"}}}}
+        """,
+    )
+    before = await configs(node)
+
+    for text, cause in [
+        ("streams: {S: {storage: memory}}", "can not change storage type"),
+        ("streams: {T: {subjects: [s.x]}}", "overlap"),
+        ("streams: {T: {replicas: 3}}", "replicas"),
+        ("streams: {T: {max_bytes: 2MB}}", "insufficient storage"),
+        ("streams: {T: {max_age: 1s, duplicate_window: 2s}}", "duplicates window"),
+        ("streams: {S: {consumers: {c: {max_waiting: 1}}}}", "max waiting can not be updated"),
+        ("streams: {S: {consumers: {d: {filter_subject: s.*}}}}", "not unique"),
+        ("streams: {S: {consumers: {c: {max_deliver: 2, metadata: {levee.dead_letter: x}}}}}", "no stream"),
+        ("streams: {BUS_b: {max_age: 1h}}\nbuses: {b: {max_age: 2h}}", "bus b sets it differently"),
+        ("buses: {b: {subject: 'other.{type}'}}", "while the bus has triggers"),
+        ("buses: {c: {stream: NONE}}", "no such stream"),
+        ("buses: {b: {types: {t: {schema: {type: string}}}}}", "--force"),
+        ("buses: {b: {triggers: {t: {sink: 'subject:out', order: key}}}}", "order can not be changed"),
+        ("buses: {c: {triggers: {u: {sink: 'bus:none'}}}}", 'no bus "none"'),
+        ("buses: {c: {triggers: {u: {sink: 'http://127.0.0.2/'}}}}", "127.0.0.2 is not allowed"),
+        ("buses: {c: {schedules: {s: {schedule: 61 * * * *, type: t, source: /s}}}}", "/schedule"),
+        ("hooks: {h: {bus: b, dialect: github, secrets: ['[redacted]']}}", "{env: NAME}"),
+    ]:
+        for flags in (["--dry-run"], []):
+            error = await apply(node, text, *flags, expect=1)
+            assert cause in error and "f.yaml:1: " in error, text
+    assert await configs(node) == before
+
+
+async def test_an_export_gives_another_server_the_same_streams(start, new_node):
+    old, new = await start(), new_node("other")
+    new.configure([new])
+    new.start()
+    await apply(
+        old,
+        """
+        streams:
+          COPY: {sources: [{name: SEALED}], duplicate_window: 2m}
+          SEALED: {consumer_limits: {inactive_threshold: 1h0.5s}, consumers: {c: {}}}
+        buckets: {indirect: {}, window: {duplicate_window: 5s}, endless: {history: -1}}
+        object_stores: {photos: {}}
+        buses:
+          plain: {max_age: 1m, triggers: {t: {sink: "subject:out"}}}
+          shop: {max_age: 1d, triggers: {t: {sink: "subject:out"}}}
+        """,
+    )
+    nats = await old.nats()
+    await edit(nats, "SEALED", sealed=True)
+    await edit(nats, "KV_indirect", allow_direct=False)
+    await edit(nats, "BUS_shop", max_bytes=50_000_000, max_age=30 * 86400 * 10**9)
+    await edit(nats, "DEAD_shop", max_age=86400 * 10**9)
+    before = await configs(old)
+    undone = await apply(old, "buses: {shop: {max_age: 1d}}", "--dry-run")
+    assert "replaces the max_age of stream BUS_shop, which is 720h" in undone
+
+    exported = await old.levee("export")
+    await new.ready()
+
+    assert "_plain" not in exported
+    for node in (old, new):
+        await apply(node, exported, "--dry-run")
+        await apply(node, exported)
+        assert await configs(node) == before
+        assert await node.levee("export") == exported

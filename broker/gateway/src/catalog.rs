@@ -235,7 +235,10 @@ fn compile(
     fn entry<T>(revision: u64, value: T, document: Document) -> Entry<T> {
         Entry { revision, document, value, program: None, excess: None }
     }
-    if path.first().is_some_and(|collection| collection == resources::RECEIPTS || collection == KEYS) {
+    if path
+        .first()
+        .is_some_and(|name| [resources::RECEIPTS, resources::BACKUPS, KEYS].contains(&name.as_str()))
+    {
         return Ok(Compiled::Unusable);
     }
     let document: Document = serde_json::from_str(body).map_err(Invalid::new)?;

@@ -1,24 +1,14 @@
 //! Which streams belong to a bus. A stream of the right name may be another user's, so a bus marks those that it creates.
 
-use std::collections::BTreeMap;
-
 use levee_protocol::api::{Endpoint, StreamConfig};
 use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::time::Timestamp;
 
 use crate::access::Client;
+use crate::bus_streams::{MARK, dead_letter_filter};
 use crate::catalog::BusNode;
 use crate::gateway::Gateway;
 use crate::problem::Problem;
-use crate::trigger::consumer::dead_letter_filter;
-
-/// The key in a stream's metadata whose value is the bus. It is stored.
-const MARK: &str = "io.levee.bus";
-
-/// The metadata of a stream that a bus creates.
-pub(crate) fn mark(bus: &str) -> BTreeMap<String, String> {
-    BTreeMap::from([(MARK.to_owned(), bus.to_owned())])
-}
 
 pub(crate) fn is_marked(config: &StreamConfig, bus: &str) -> bool {
     config.metadata.get(MARK).is_some_and(|owner| owner == bus)

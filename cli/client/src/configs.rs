@@ -1,7 +1,7 @@
 //! The configurations of streams and consumers as plain JSON. A command that reads, edits and writes one must not drop the
 //! fields of a newer Levee or of nats-server, as a typed configuration would.
 
-use levee_protocol::api::{ApiError, Call, Endpoint, call};
+use levee_protocol::api::{Call, Endpoint, call};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
@@ -45,7 +45,7 @@ impl Client {
     /// The configurations of a stream's consumers; none if it does not exist. Fails if one of them has no leader.
     pub async fn consumer_configs(&self, stream: &str) -> Result<Vec<Value>, Error> {
         match self.list(|page| call::consumer_list(stream, &page).untyped(), configs_of).await {
-            Err(error) if error.api().is_some_and(ApiError::is_not_found) => Ok(Vec::new()),
+            Err(error) if error.is_not_found() => Ok(Vec::new()),
             listed => listed,
         }
     }

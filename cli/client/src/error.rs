@@ -44,6 +44,10 @@ impl Error {
         if let Self::Api(error) = self { Some(error) } else { None }
     }
 
+    pub(crate) fn is_not_found(&self) -> bool {
+        self.api().is_some_and(ApiError::is_not_found)
+    }
+
     /// Whether the server responded with this one of [`levee_protocol::api::code`].
     #[must_use]
     pub fn has_code(&self, err_code: u16) -> bool {

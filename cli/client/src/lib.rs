@@ -30,7 +30,7 @@ use async_nats::{Message, Request};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use levee_protocol::api::endpoint::Caller;
-use levee_protocol::api::{ApiError, Call, Target};
+use levee_protocol::api::{Call, Target};
 
 pub use crate::error::Error;
 pub use crate::publish::{header_map, pub_ack};
@@ -91,7 +91,7 @@ impl Client {
     /// Like [`Self::call`]. `None` if the request's stream, consumer or message does not exist.
     pub async fn find<R>(&self, call: Call<R>) -> Result<Option<R>, Error> {
         match self.call(call).await {
-            Err(error) if error.api().is_some_and(ApiError::is_not_found) => Ok(None),
+            Err(error) if error.is_not_found() => Ok(None),
             response => response.map(Some),
         }
     }

@@ -1,6 +1,6 @@
 //! `levee export`: an account's configuration as a file for `levee apply`.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::process::ExitCode;
 
@@ -8,10 +8,28 @@ use anyhow::Context as _;
 use levee_client::Client;
 use levee_events::json::convert;
 use levee_events::resource::Bus;
-use serde_json::{Map, Value};
+use levee_gateway::bus_streams;
+use levee_protocol::api::site::StatusRequest;
+use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
+use levee_protocol::api::{StreamConfig, call};
+use levee_protocol::subject;
+use serde_json::{Map, Value, json};
 
-use super::{Target, gateway, jetstream, schedule};
+use super::{Target, gateway, jetstream, schedule, units};
 use crate::connection::Connection;
+
+/// The settings that MQTT gives its streams. With any other, an operator has edited the stream.
+const SET_BY_MQTT: [&str; 9] = [
+    "description",
+    "subjects",
+    "retention",
+    "discard",
+    "replicas",
+    "max_consumers",
+    "max_msgs_per_subject",
+    "allow_direct",
+    "allow_msg_ttl",
+];
 
 /// Print the streams, consumers, buckets, buses, triggers, event types and hooks of an account, without data or secrets.
 #[derive(Debug, clap::Args)]
@@ -23,6 +41,14 @@ pub(crate) struct Export {
     connection: Connection,
 }
 
+/// A stream, and the settings of the consumers that users made.
+struct Stream {
+    config: Value,
+    consumers: Map<String, Value>,
+    /// Whether a bus sets its `max_age`.
+    is_of_bus: bool,
+}
+
 impl Export {
     pub(crate) fn run(self) -> ExitCode {
         crate::run("export", self.export())
@@ -30,15 +56,16 @@ impl Export {
 
     async fn export(self) -> anyhow::Result<()> {
         let client = self.connection.client("levee export").await?;
-        let (mut buses, mut hooks, mut implied) = (Map::new(), Map::new(), BTreeSet::new());
+        let mut all = streams(&client).await?;
+        let (mut buses, mut hooks) = (Map::new(), Map::new());
         if gateway::is_enabled(&client).await? {
-            buses = self::buses(&client, &mut implied).await?;
+            buses = self::buses(&client, &mut all).await?;
             hooks = members(&client, "/v1/hooks").await?;
         } else {
             eprintln!("levee export: this server has no event gateway, so buses and hooks are left out");
         }
+        let (streams, buckets) = sections(all);
         let mut file = Value::Object(Map::new());
-        let (streams, buckets) = streams(&client, &implied).await?;
         for (section, members) in
             [("streams", streams), ("buckets", buckets), ("buses", buses), ("hooks", hooks)]
         {
@@ -63,51 +90,134 @@ async fn members(client: &Client, path: &str) -> anyhow::Result<Map<String, Valu
     Ok(gateway::get(client, path).await?.and_then(|list| list.as_object().cloned()).unwrap_or_default())
 }
 
-/// Also collects the streams that buses create by themselves.
-async fn buses(client: &Client, implied: &mut BTreeSet<String>) -> anyhow::Result<Map<String, Value>> {
+async fn streams(client: &Client) -> anyhow::Result<BTreeMap<String, Stream>> {
+    let mut streams = BTreeMap::new();
+    for config in client.stream_configs().await.context("list the streams")? {
+        let stream = config["name"].as_str().unwrap_or_default().to_owned();
+        // MQTT's consumers are the sessions of its clients.
+        let listed =
+            if stream == MQTT_MESSAGES { Ok(Vec::new()) } else { client.consumer_configs(&stream).await };
+        let mut consumers = Map::new();
+        for config in &listed.with_context(|| format!("list the consumers of stream {stream}"))? {
+            let name = config["durable_name"].as_str().filter(|name| !name.starts_with("trigger:"));
+            // A mirror or a source makes its own consumer.
+            let Some(name) = name.filter(|_| config["sourcing"] != true) else { continue };
+            let consumer = Target::Consumer { stream: stream.clone(), name: name.to_owned() };
+            consumers.insert(name.to_owned(), jetstream::shown(&consumer, config));
+        }
+        streams.insert(stream, Stream { config, consumers, is_of_bus: false });
+    }
+    Ok(streams)
+}
+
+/// The buses with their children. Removes the streams that applying a bus would create just as they are.
+async fn buses(
+    client: &Client,
+    streams: &mut BTreeMap<String, Stream>,
+) -> anyhow::Result<Map<String, Value>> {
     let mut buses = members(client, "/v1/buses").await?;
+    let default_replicas = if buses.is_empty() { None } else { default_replicas(client).await };
+    // Consumers are applied before buses, and need the stream of their dead letters.
+    let consumers = streams.values().flat_map(|stream| stream.consumers.values());
+    let dead_letters: Vec<String> = consumers
+        .filter_map(|consumer| consumer["metadata"]["levee.dead_letter"].as_str())
+        .map(str::to_owned)
+        .collect();
     for (name, spec) in &mut buses {
-        let bus = Bus::new(name, convert(spec)?)?;
+        let mut bus = Bus::deferred(name, convert(spec)?)?;
+        let mut replicas = 1;
+        if let Some(stream) = streams.get_mut(&bus.stream) {
+            let config: StreamConfig = convert(&stream.config)?;
+            (replicas, stream.is_of_bus) =
+                (config.num_replicas, stream.is_of_bus || bus.spec.stream.is_none());
+            if bus.spec.stream.is_none() {
+                follow_stream(spec, &bus, &config, default_replicas);
+                bus = Bus::deferred(name, convert(spec)?)?;
+            }
+        }
         for children in ["types", "triggers"] {
             nest(spec, children, members(client, &format!("/v1/buses/{name}/{children}")).await?);
         }
         nest(spec, "schedules", schedule::all(client, name, &bus).await?);
-        implied.extend(
-            bus.spec.stream.is_none().then_some(bus.stream).into_iter().chain([bus.dead_letter_stream]),
-        );
+        for created in created_by((name, &bus), spec, replicas) {
+            let stream = created["name"].as_str().unwrap_or_default();
+            if streams.get(stream).is_some_and(|found| found.is_implied_by(&created, name, &dead_letters)) {
+                streams.remove(stream);
+            }
+        }
     }
     Ok(buses)
 }
 
-/// The streams with their durable consumers, and the buckets.
-async fn streams(
-    client: &Client,
-    implied: &BTreeSet<String>,
-) -> anyhow::Result<(Map<String, Value>, Map<String, Value>)> {
-    let (mut streams, mut buckets) = (Map::new(), Map::new());
-    for config in &client.stream_configs().await.context("list the streams")? {
-        let mut consumers = Map::new();
-        let stream = config["name"].as_str().unwrap_or_default().to_owned();
-        let listed = client.consumer_configs(&stream).await;
-        for config in &listed.with_context(|| format!("list the consumers of stream {stream}"))? {
-            let Some(name) = config["durable_name"].as_str().filter(|name| !name.starts_with("trigger:"))
-            else {
-                continue;
-            };
-            let consumer = Target::Consumer { stream: stream.clone(), name: name.to_owned() };
-            consumers.insert(name.to_owned(), jetstream::shown(&consumer, config));
+/// The replicas that a bus gives its stream here if it sets none. `None` if the user may not ask, and every bus then sets them.
+async fn default_replicas(client: &Client) -> Option<i32> {
+    let status = client.call(call::site_status(&StatusRequest::default())).await.ok()?;
+    Some(bus_streams::default_replicas(status.servers))
+}
+
+/// Copies an operator's edits of a bus's own stream into the bus, because applying the bus would undo them.
+fn follow_stream(spec: &mut Value, bus: &Bus, config: &StreamConfig, default_replicas: Option<i32>) {
+    if config.max_age != bus_streams::max_age(bus) {
+        spec["max_age"] = units::duration_text(&json!(config.max_age));
+    }
+    if bus.spec.replicas.map(|replicas| i32::from(replicas.get())).or(default_replicas)
+        != Some(config.num_replicas)
+    {
+        spec["replicas"] = config.num_replicas.into();
+    }
+}
+
+/// The configurations of the streams that applying a bus with its children creates.
+fn created_by((name, bus): (&str, &Bus), spec: &Value, replicas: i32) -> Vec<Value> {
+    let mut created = Vec::new();
+    if bus.spec.stream.is_none() {
+        let mut events = bus_streams::events(name, bus, replicas);
+        bus_streams::adjust(&mut events, bus, None);
+        let mut events = json!(events);
+        if spec.get("schedules").is_some() {
+            schedule::allow(&mut events, name);
         }
-        match jetstream::bucket_of(config).filter(|_| consumers.is_empty()) {
-            Some(bucket) => {
-                drop(buckets.insert(stream["KV_".len()..].to_owned(), jetstream::shown(&bucket, config)))
-            }
-            None if implied.contains(&stream) && consumers.is_empty() => {}
-            None => {
-                let mut settings = jetstream::shown(&Target::Stream(stream.clone()), config);
-                nest(&mut settings, "consumers", consumers);
-                streams.insert(stream, settings);
-            }
+        created.push(events);
+    }
+    let mut triggers = spec["triggers"].as_object().into_iter().flat_map(Map::values);
+    if triggers.any(|trigger| trigger["delivery"]["deadLetterSink"].is_null()) {
+        created.push(json!(bus_streams::dead_letters(name, bus, replicas)));
+    }
+    created
+}
+
+impl Stream {
+    fn is_implied_by(&self, created: &Value, bus: &str, dead_letters: &[String]) -> bool {
+        let mut filters = self.config["subjects"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let takes_dead_letters = filters
+            .any(|filter| dead_letters.iter().any(|own| subject::matches(filter.as_bytes(), own.as_bytes())));
+        // Release 0.2 did not mark the streams of buses.
+        let mut marked = self.config.clone();
+        marked["metadata"][bus_streams::MARK] = bus.into();
+        self.consumers.is_empty() && !takes_dead_letters && jetstream::yields(created, &marked)
+    }
+}
+
+/// The sections `streams` and `buckets`.
+fn sections(all: BTreeMap<String, Stream>) -> (Map<String, Value>, Map<String, Value>) {
+    let (mut streams, mut buckets) = (Map::new(), Map::new());
+    for (name, Stream { mut config, consumers, is_of_bus }) in all {
+        if let Some((bucket, settings)) = jetstream::as_bucket(&config).filter(|_| consumers.is_empty()) {
+            buckets.insert(bucket, settings);
+            continue;
+        }
+        if is_of_bus {
+            config["max_age"] = 0.into();
+        }
+        let mut settings = jetstream::shown(&Target::Stream(name.clone()), &config);
+        nest(&mut settings, "consumers", consumers);
+        let is_mqtts = [MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS].contains(&name.as_str());
+        let mut keys = settings.as_object().into_iter().flat_map(Map::keys);
+        let limits_sessions =
+            settings.get("max_consumers").is_some_and(|max| *max != levee_mqtt::CONSUMERS_DEFAULT);
+        if !is_mqtts || limits_sessions || keys.any(|key| !SET_BY_MQTT.contains(&key.as_str())) {
+            streams.insert(name, settings);
         }
     }
-    Ok((streams, buckets))
+    (streams, buckets)
 }

@@ -3,103 +3,177 @@
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, anyhow, bail, ensure};
 use levee_events::Invalid;
 use levee_events::json::convert;
 use levee_events::resource::{Bus, EventType, HookSpec, Trigger, check_name, secrets};
+use levee_gateway::bus_streams;
 use serde_json::{Map, Value};
 
+use super::origin::{Origin, Source};
 use super::schedule::Schedule;
-use super::{Target, jetstream, knative};
+use super::{Target, jetstream, knative, secret, spelling, units};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
+const SECTIONS: [&str; 5] = ["streams", "buckets", "object_stores", "buses", "hooks"];
+
+/// A document or a part of one, and where it is written.
+#[derive(Clone, Debug)]
+pub(super) struct Described {
+    pub(super) spec: Value,
+    pub(super) origin: Origin,
+}
 
 /// Everything that the files describe.
-pub(super) type Wanted = BTreeMap<Target, Value>;
+pub(super) type Wanted = BTreeMap<Target, Described>;
 
 pub(super) fn read(files: &[PathBuf]) -> anyhow::Result<Wanted> {
     let mut documents = Vec::new();
     for file in files {
-        documents.extend(
-            read_text(file).and_then(|text| parse(&text)).with_context(|| file.display().to_string())?,
-        );
+        let (name, text) = if file == Path::new("-") {
+            ("standard input".to_owned(), decode(std::io::stdin()))
+        } else {
+            (file.display().to_string(), read_text(file))
+        };
+        documents.extend(parse(&name, &text.with_context(|| name.clone())?)?);
     }
     collect(documents)
 }
 
-fn read_text(file: &Path) -> anyhow::Result<String> {
-    let source: Box<dyn std::io::Read> = if file == Path::new("-") {
-        Box::new(std::io::stdin())
-    } else {
-        Box::new(std::fs::File::open(file)?)
-    };
+pub(super) fn read_text(file: &Path) -> anyhow::Result<String> {
+    decode(std::fs::File::open(file)?)
+}
+
+/// The text without a byte order mark.
+fn decode(source: impl std::io::Read) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     ensure!(bytes.len() as u64 <= FILE_BYTES_MAX, "the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
     // PowerShell redirects output as UTF-16.
-    let unit: fn([u8; 2]) -> u16 = match bytes[..] {
-        [0xFF, 0xFE, ..] => u16::from_le_bytes,
-        [0xFE, 0xFF, ..] => u16::from_be_bytes,
-        _ => return String::from_utf8(bytes).context("the file is not UTF-8"),
+    let unit: Option<fn([u8; 2]) -> u16> = match bytes[..] {
+        [0xFF, 0xFE, ..] => Some(u16::from_le_bytes),
+        [0xFE, 0xFF, ..] => Some(u16::from_be_bytes),
+        _ => None,
     };
-    String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
-        .context("the file is not UTF-16")
+    let text = match unit {
+        Some(unit) => String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+            .context("the file is not UTF-16")?,
+        None => String::from_utf8(bytes).context("the file is not UTF-8")?,
+    };
+    Ok(text.trim_start_matches('\u{feff}').to_owned())
 }
 
-/// The documents of a YAML or JSON text.
-fn parse(text: &str) -> anyhow::Result<Vec<Value>> {
-    let text = text.trim_start_matches('\u{feff}');
-    if let Ok(documents) = serde_json::Deserializer::from_str(text).into_iter().collect() {
-        return Ok(documents);
+/// The documents of a YAML or JSON text that are not empty.
+fn parse(file: &str, text: &str) -> anyhow::Result<Vec<Described>> {
+    let mut documents = match parse_json(file, text) {
+        Some(documents) => {
+            documents.iter().try_for_each(|document| document.origin.check_unique_keys())?;
+            documents
+        }
+        None => parse_yaml(file, text)?,
+    };
+    documents.retain(|document| !document.spec.is_null());
+    ensure!(
+        documents.iter().all(|document| document.spec.is_object()),
+        "{file}: a document has to be a mapping, with sections such as `streams:`"
+    );
+    Ok(documents)
+}
+
+fn parse_json(file: &str, text: &str) -> Option<Vec<Described>> {
+    let mut stream = serde_json::Deserializer::from_str(text).into_iter::<Value>();
+    let (mut documents, mut start, mut lines_before) = (Vec::new(), 0, 0);
+    while let Some(spec) = stream.next() {
+        let (spec, own) = (spec.ok()?, &text[start..stream.byte_offset()]);
+        // Lines are looked up by the YAML parser, which refuses tabs as indentation.
+        let source = Source { file: file.to_owned(), lines_before, text: own.replace('\t', " ") };
+        documents.push(Described { spec, origin: Origin::new(&Rc::new(source), 0) });
+        (start, lines_before) = (stream.byte_offset(), lines_before + own.matches('\n').count());
     }
-    // `schema_mode: off` is a word, not a boolean.
-    Ok(serde_saphyr::from_multiple_with_options(text, serde_saphyr::options! { strict_booleans: true })?)
+    Some(documents)
 }
 
-fn collect(documents: Vec<Value>) -> anyhow::Result<Wanted> {
-    let (manifests, own): (Vec<Value>, Vec<Value>) = documents
-        .into_iter()
-        .filter(|document| !document.is_null())
-        .partition(|document| document.get("kind").is_some());
+fn parse_yaml(file: &str, text: &str) -> anyhow::Result<Vec<Described>> {
+    // `schema_mode: off` is a word, not a boolean. A snippet of the text could show a secret.
+    let options = serde_saphyr::options! { strict_booleans: true, with_snippet: false };
+    let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(text, options).map_err(|error| {
+        let line = error.location().map(|location| format!(":{}", location.line())).unwrap_or_default();
+        anyhow!("{file}{line}: {}", error.render_with_formatter(&serde_saphyr::UserMessageFormatter))
+    })?;
+    let source = Rc::new(Source { file: file.to_owned(), lines_before: 0, text: text.to_owned() });
+    let numbered = documents.into_iter().filter(|spec| !spec.is_null()).enumerate();
+    Ok(numbered.map(|(number, spec)| Described { spec, origin: Origin::new(&source, number) }).collect())
+}
+
+fn collect(documents: Vec<Described>) -> anyhow::Result<Wanted> {
+    let (manifests, own): (Vec<Described>, Vec<Described>) =
+        documents.into_iter().partition(|document| document.spec.get("kind").is_some());
     let mut targets = knative::translate(manifests)?;
     for document in own {
-        for (section, members) in object(document, "a document")? {
-            for (name, spec) in object(members, &section)? {
-                add(&mut targets, &section, name, spec)?;
+        for (section, members) in document.members("a document")? {
+            ensure!(
+                SECTIONS.contains(&section.as_str()),
+                "{}: unknown section {section:?}; {}",
+                members.origin,
+                spelling::advice(&section, &SECTIONS)
+            );
+            for (name, member) in members.members(&section)? {
+                add(&mut targets, &section, name, member)?;
             }
         }
     }
     let mut wanted = Wanted::new();
-    for (target, spec) in targets {
-        validate(&target, &spec).with_context(|| target.to_string())?;
-        if wanted.insert(target.clone(), spec.clone()).is_some_and(|earlier| earlier != spec) {
-            bail!("{target} is described twice, differently");
+    for (target, Described { mut spec, origin }) in targets {
+        validate(&target, &mut spec)
+            .map_err(|error| origin.explain(&target, spelling::with_advice(error)))?;
+        if let Some(earlier) = wanted.get(&target).filter(|earlier| earlier.spec != spec) {
+            bail!("{origin}: {target} is described twice, differently; also at {}", earlier.origin);
         }
+        wanted.insert(target, Described { spec, origin });
     }
     ensure!(!wanted.is_empty(), "there is nothing to apply");
+    check_bus_streams(&wanted)?;
     Ok(wanted)
 }
 
-/// A key without a value is an empty mapping.
-fn object(value: Value, what: &str) -> anyhow::Result<Map<String, Value>> {
-    match value {
-        Value::Null => Ok(Map::new()),
-        Value::Object(members) => Ok(members),
-        _ => bail!("{what} has to be a mapping of names to settings"),
+impl Described {
+    /// A key without a value is an empty mapping.
+    fn into_object(self, what: impl std::fmt::Display) -> anyhow::Result<(Map<String, Value>, Origin)> {
+        match self.spec {
+            Value::Null => Ok((Map::new(), self.origin)),
+            Value::Object(members) => Ok((members, self.origin)),
+            _ => bail!("{}: {what} has to be a mapping of names to settings", self.origin),
+        }
+    }
+
+    fn members(self, what: &str) -> anyhow::Result<Vec<(String, Self)>> {
+        let (members, origin) = self.into_object(what)?;
+        let member = |(name, spec): (String, Value)| {
+            let origin = origin.child(&name);
+            (name, Self { spec, origin })
+        };
+        Ok(members.into_iter().map(member).collect())
     }
 }
 
-/// Adds a member of a section, and the children that are nested in it.
-fn add(targets: &mut Vec<(Target, Value)>, section: &str, name: String, spec: Value) -> anyhow::Result<()> {
+/// Adds a member of one of [`SECTIONS`], and the children that are nested in it.
+fn add(
+    targets: &mut Vec<(Target, Described)>,
+    section: &str,
+    name: String,
+    member: Described,
+) -> anyhow::Result<()> {
     type Child = (&'static str, fn(String, String) -> Target);
     let (target, children): (Target, &[Child]) = match section {
         "streams" => {
             (Target::Stream(name.clone()), &[("consumers", |stream, name| Target::Consumer { stream, name })])
         }
         "buckets" => (Target::Bucket(name.clone()), &[]),
+        "object_stores" => (Target::ObjectStore(name.clone()), &[]),
         "hooks" => (Target::Hook(name.clone()), &[]),
-        "buses" => (
+        _ => (
             Target::Bus(name.clone()),
             &[
                 ("triggers", |bus, name| Target::Trigger { bus, name }),
@@ -107,35 +181,49 @@ fn add(targets: &mut Vec<(Target, Value)>, section: &str, name: String, spec: Va
                 ("schedules", |bus, name| Target::Schedule { bus, name }),
             ],
         ),
-        _ => bail!("unknown section {section:?}; there are streams, buckets, buses and hooks"),
     };
-    let mut spec = object(spec, &target.to_string())?;
+    let (mut spec, origin) = member.into_object(&target)?;
     for (key, child) in children {
-        for (own_name, spec) in
-            object(spec.shift_remove(*key).unwrap_or_default(), &format!("{key} of {target}"))?
-        {
+        let nested =
+            Described { spec: spec.shift_remove(*key).unwrap_or_default(), origin: origin.child(key) };
+        for (own_name, member) in nested.members(&format!("{key} of {target}"))? {
             let child = child(name.clone(), own_name);
-            targets.push((child.clone(), object(spec, &child.to_string())?.into()));
+            let (spec, origin) = member.into_object(&child)?;
+            targets.push((child, Described { spec: spec.into(), origin }));
         }
     }
-    targets.push((target, spec.into()));
+    targets.push((target, Described { spec: spec.into(), origin }));
     Ok(())
 }
 
-fn validate(target: &Target, spec: &Value) -> Result<(), Invalid> {
+/// Also reads the secrets that the target refers to.
+fn validate(target: &Target, spec: &mut Value) -> Result<(), Invalid> {
+    if matches!(target, Target::Trigger { .. } | Target::Hook(_)) {
+        secret::resolve(spec)?;
+    }
     // Only the server knows the secrets that placeholders stand for.
     let has_placeholder = spec.to_string().contains(secrets::PLACEHOLDER);
     match target {
-        Target::Stream(_) | Target::Bucket(_) | Target::Consumer { .. } => {
+        Target::Stream(_) | Target::Bucket(_) | Target::ObjectStore(_) | Target::Consumer { .. } => {
             jetstream::settings(target, spec).map(drop)
         }
-        Target::Bus(name) => check_name(name).and_then(|()| Bus::new(name, convert(spec)?).map(drop)),
+        Target::Bus(name) => {
+            check_name(name)?;
+            units::nanoseconds(&spec["max_age"]).map_err(|error| error.within("max_age"))?;
+            let bus = convert(spec).map_err(|mut error| {
+                if error.detail.starts_with("unknown field") {
+                    error.detail += ", `triggers`, `types`, `schedules`";
+                }
+                error
+            });
+            Bus::new(name, bus?).map(drop)
+        }
         Target::Type { name, .. } => {
             EventType::check_name(name).and_then(|()| EventType::new(convert(spec)?).map(drop))
         }
         Target::Trigger { bus, name } => {
             [bus, name].into_iter().try_for_each(|name| check_name(name))?;
-            let trigger = Trigger::new(convert(spec)?).map(drop);
+            let trigger = Trigger::new(convert(spec)?).and_then(|trigger| trigger.check_filter_size());
             trigger.or_else(|error| {
                 if has_placeholder && error.pointer.starts_with("/signing/") { Ok(()) } else { Err(error) }
             })
@@ -151,12 +239,40 @@ fn validate(target: &Target, spec: &Value) -> Result<(), Invalid> {
     }
 }
 
+/// A bus is applied after its own stream, and would overwrite these settings of the stream.
+fn check_bus_streams(wanted: &Wanted) -> anyhow::Result<()> {
+    for (target, Described { spec, .. }) in wanted {
+        let Target::Bus(name) = target else { continue };
+        let bus = Bus::deferred(name, convert(spec)?)?;
+        let stream = Target::Stream(bus.stream.clone());
+        let Some(described) = wanted.get(&stream).filter(|_| bus.spec.stream.is_none()) else { continue };
+        let settings = jetstream::settings(&stream, &described.spec)?;
+        let of_bus = [
+            ("max_age", "max_age", Some(bus_streams::max_age(&bus).0)),
+            ("replicas", "num_replicas", bus.spec.replicas.map(|replicas| replicas.get().into())),
+        ];
+        for (key, setting, value) in of_bus {
+            if value
+                .zip(settings.get(setting).and_then(Value::as_i64))
+                .is_some_and(|(own, other)| own != other)
+            {
+                let error =
+                    Invalid::at(key, format_args!("{target} sets it differently; write it only there"));
+                return Err(described.origin.explain(&stream, error));
+            }
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn wanted(text: &str) -> Result<Wanted, String> {
-        parse(text).and_then(collect).map_err(|error| format!("{error:#}"))
+    fn wanted(text: &str) -> Result<BTreeMap<Target, Value>, String> {
+        let wanted = decode(text.as_bytes()).and_then(|text| parse("f", &text)).and_then(collect);
+        let wanted = wanted.map_err(|error| format!("{error:#}"))?;
+        Ok(wanted.into_iter().map(|(target, described)| (target, described.spec)).collect())
     }
 
     #[test]
@@ -175,18 +291,28 @@ mod tests {
     }
 
     #[test]
-    fn an_error_names_the_resource_and_the_field_or_the_line() {
-        let error = |text| wanted(text).unwrap_err();
+    fn an_error_names_the_line_the_resource_and_the_field() {
+        for (text, start) in [
+            (
+                "buses: {b: {triggers: {t: {sink: 'bus:x',\n    retry: 1}}}}",
+                "f:2: trigger b/t: /retry: unknown field",
+            ),
+            (
+                "---\n---\nhooks:\n---\nstreams:\n  S:\n    max_age: soon",
+                "f:7: stream S: /max_age: expected a duration",
+            ),
+            (
+                "{}\n{\n\t\"streams\": {\"S\": {\n\t\"max_age\": 5}}}",
+                "f:4: stream S: /max_age: 5 is ambiguous",
+            ),
+            ("\nbusses: {b: {}}", "f:2: unknown section \"busses\"; did you mean \"buses\"?"),
+            ("buses:\n  b: {}\n  b: {}\n", "f:3: "),
+            ("{}\n{\"buses\": {\"b\": {},\n\t\"b\": {}}}", "f:3: the key \"b\" is written twice"),
+            ("# nothing\n", "there is nothing to apply"),
+        ] {
+            let error = wanted(text).unwrap_err();
 
-        assert!(
-            error("buses: {b: {triggers: {t: {sink: 'bus:x', retry: 1}}}}")
-                .starts_with("trigger b/t: /retry: unknown field")
-        );
-        assert!(
-            error("streams: {S: {max_age: soon}}").starts_with("stream S: /max_age: expected a duration")
-        );
-        assert!(error("busses: {b: {}}").starts_with("unknown section"));
-        assert!(error("buses:\n  b: {}\n  b: {}\n").contains("line 3"));
-        assert_eq!(error("# nothing\n"), "there is nothing to apply");
+            assert!(error.starts_with(start), "{error}");
+        }
     }
 }

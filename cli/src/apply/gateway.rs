@@ -4,7 +4,10 @@ use std::fmt::Write as _;
 
 use anyhow::{Context as _, bail};
 use levee_client::{Client, Error};
-use levee_gateway::over_nats::{Request, Response, SUBJECT};
+use levee_events::Invalid;
+use levee_events::json::convert;
+use levee_events::resource::Bus;
+use levee_gateway::over_nats::{CHECK_SINKS, Request, Response, SUBJECT};
 use serde_json::Value;
 
 /// Whether the server has an event gateway.
@@ -17,6 +20,31 @@ pub(crate) async fn get(client: &Client, path: &str) -> anyhow::Result<Option<Va
     match send(client, "GET", path, &Value::Null).await? {
         Some(Response { status: 404, .. }) => Ok(None),
         response => accepted(response).map(Some),
+    }
+}
+
+/// Whether a resource exists, even if the user may not read it.
+pub(super) async fn may_exist(client: &Client, path: &str) -> anyhow::Result<bool> {
+    Ok(!matches!(send(client, "GET", path, &Value::Null).await?, Some(Response { status: 404, .. })))
+}
+
+/// The bus that another resource belongs to.
+pub(super) async fn bus(client: &Client, name: &str) -> anyhow::Result<Bus> {
+    let spec = get(client, &format!("/v1/buses/{name}")).await?.context("its bus does not exist")?;
+    Ok(Bus::deferred(name, convert(&spec)?)?)
+}
+
+/// Fails if the server would refuse the sinks of a trigger. Returns whether the server has this check.
+pub(super) async fn check_sinks(client: &Client, trigger: &Value) -> anyhow::Result<bool> {
+    let refusal = match send(client, "GET", CHECK_SINKS, trigger).await? {
+        Some(Response { status: 404, .. }) => return Ok(false),
+        response => accepted(response)?,
+    };
+    let text = |key: &str| refusal[key].as_str().unwrap_or_default().to_owned();
+    if refusal.is_null() {
+        Ok(true)
+    } else {
+        Err(Invalid { pointer: text("pointer"), detail: text("detail") }.into())
     }
 }
 

@@ -1,19 +1,19 @@
-//! Streams, consumers and key-value buckets in a file. Their settings are those of the JetStream API, with durations as text.
-//! A setting that the file leaves out keeps its value.
-
-use std::time::Duration;
+//! Streams, consumers, buckets and object stores in a file. Their settings are those of the JetStream API, with durations and
+//! sizes as text. A setting that the file leaves out keeps its value.
 
 use anyhow::bail;
 use levee_client::Client;
 use levee_events::Invalid;
-use levee_events::delivery::parse_duration;
-use levee_protocol::api::duration_text::format_duration;
-use levee_protocol::api::{ApiError, ConsumerConfig, StreamConfig};
+use levee_protocol::api::stream_check::DUPLICATE_WINDOW_DEFAULT;
+use levee_protocol::api::{
+    Adjust, ApiError, ConsumerConfig, ConsumerLimits, Placement, Republish, ServerLimits, StreamConfig,
+    StreamSource, Strictness, SubjectTransform, consumer_check, parse_request, validate_update,
+};
 use levee_protocol::ids::{ConsumerName, StreamName};
-use levee_protocol::time::Nanos;
 use serde_json::{Map, Value, json};
 
-use super::Target;
+use super::spelling::{advice, fields};
+use super::{Target, units};
 
 /// The settings that are nanoseconds in the API. `backoff` is a list of them.
 const DURATIONS: [&str; 9] = [
@@ -27,8 +27,9 @@ const DURATIONS: [&str; 9] = [
     "max_expires",
     "priority_timeout",
 ];
+const SIZES: [&str; 2] = ["max_bytes", "max_msg_size"];
 /// The settings of a bucket, and those of its stream that they stand for.
-const BUCKET: [(&str, &str); 10] = [
+const BUCKET: [(&str, &str); 11] = [
     ("description", "description"),
     ("history", "max_msgs_per_subject"),
     ("ttl", "max_age"),
@@ -39,7 +40,10 @@ const BUCKET: [(&str, &str); 10] = [
     ("compression", "compression"),
     ("placement", "placement"),
     ("metadata", "metadata"),
+    ("duplicate_window", "duplicate_window"),
 ];
+/// Those that an object store lacks. Either limit would break its objects.
+const ONLY_OF_BUCKETS: [&str; 2] = ["history", "max_value_size"];
 
 /// The API's form of the settings in a file.
 pub(super) fn settings(target: &Target, spec: &Value) -> Result<Map<String, Value>, Invalid> {
@@ -49,27 +53,64 @@ pub(super) fn settings(target: &Target, spec: &Value) -> Result<Map<String, Valu
     }
     let mut settings = Map::new();
     for (key, value) in spec.as_object().into_iter().flatten() {
-        let name = match (target, key.as_str()) {
-            (Target::Bucket(_), _) => {
-                BUCKET.iter().find(|(own, _)| own == key).map(|(_, name)| *name).ok_or_else(|| {
-                    Invalid::at(key, format_args!("a bucket has {}", BUCKET.map(|(own, _)| own).join(", ")))
-                })?
-            }
-            (_, "replicas") => "num_replicas",
-            (_, key) => key,
-        };
-        let value = if DURATIONS.contains(&name) {
-            nanoseconds(value).map_err(|error| error.within(key))?
-        } else {
-            value.clone()
-        };
+        let name = api_name(target, key)?;
+        let value = api_value(name, value).map_err(|error| error.within(key))?;
         check_type(target, name, &value).map_err(|error| Invalid::at(key, error))?;
-        settings.insert(name.to_owned(), value);
+        if settings.insert(name.to_owned(), value.clone()).is_some_and(|earlier| earlier != value) {
+            return Err(Invalid::at(key, "it is set twice, differently"));
+        }
     }
     Ok(settings)
 }
 
-/// The server would refuse a wrong type too, but only after earlier targets were changed, and not in a dry run.
+fn api_name(target: &Target, key: &str) -> Result<&'static str, Invalid> {
+    let same = |names: &'static [&'static str]| names.iter().map(|name| (*name, *name));
+    let replicas = ("replicas", "num_replicas");
+    let names: Vec<(&'static str, &'static str)> = match target {
+        Target::Bucket(_) => BUCKET.to_vec(),
+        Target::ObjectStore(_) => {
+            BUCKET.into_iter().filter(|(own, _)| !ONLY_OF_BUCKETS.contains(own)).collect()
+        }
+        Target::Consumer { .. } => same(fields::<ConsumerConfig>()).chain([replicas]).collect(),
+        _ => same(fields::<StreamConfig>()).chain(same(&["pedantic"])).chain([replicas]).collect(),
+    };
+    // The server ignores the case of keys.
+    names.iter().find(|(own, _)| own.eq_ignore_ascii_case(key)).map(|(_, name)| *name).ok_or_else(|| {
+        let children = matches!(target, Target::Stream(_)).then_some("consumers");
+        let known: Vec<&str> = names.iter().map(|(own, _)| *own).chain(children).collect();
+        Invalid::at(key, format_args!("unknown setting; {}", advice(key, &known)))
+    })
+}
+
+fn api_value(name: &str, value: &Value) -> Result<Value, Invalid> {
+    let known = match name {
+        _ if DURATIONS.contains(&name) => return units::nanoseconds(value),
+        _ if SIZES.contains(&name) => return units::bytes(value),
+        "consumer_limits" => fields::<ConsumerLimits>(),
+        "mirror" | "sources" => fields::<StreamSource>(),
+        "placement" => fields::<Placement>(),
+        "republish" => fields::<Republish>(),
+        "subject_transform" | "subject_transforms" => fields::<SubjectTransform>(),
+        _ => return Ok(value.clone()),
+    };
+    let member = |(key, value): (&String, &Value)| -> Result<(String, Value), Invalid> {
+        let name = known.iter().find(|name| name.eq_ignore_ascii_case(key));
+        let name =
+            name.ok_or_else(|| Invalid::at(key, format_args!("unknown setting; {}", advice(key, known))))?;
+        Ok(((*name).to_owned(), api_value(name, value).map_err(|error| error.within(key))?))
+    };
+    match value {
+        Value::Object(members) => members.iter().map(member).collect(),
+        Value::Array(list) => list
+            .iter()
+            .enumerate()
+            .map(|(at, one)| api_value(name, one).map_err(|error| error.within(at)))
+            .collect(),
+        other => Ok(other.clone()),
+    }
+}
+
+/// The plan would refuse a wrong type too, but without the line of the setting.
 fn check_type(target: &Target, name: &str, value: &Value) -> serde_json::Result<()> {
     match target {
         _ if value.is_null() => Ok(()),
@@ -78,17 +119,10 @@ fn check_type(target: &Target, name: &str, value: &Value) -> serde_json::Result<
     }
 }
 
-fn nanoseconds(value: &Value) -> Result<Value, Invalid> {
-    match value {
-        Value::String(text) => Ok(i64::try_from(parse_duration(text)?.as_nanos()).unwrap_or(i64::MAX).into()),
-        Value::Array(list) => list.iter().map(nanoseconds).collect(),
-        other => Ok(other.clone()),
-    }
-}
-
-fn stream_of(target: &Target) -> String {
+pub(super) fn stream_of(target: &Target) -> String {
     match target {
         Target::Bucket(name) => format!("KV_{name}"),
+        Target::ObjectStore(name) => format!("OBJ_{name}"),
         Target::Stream(stream) | Target::Consumer { stream, .. } => stream.clone(),
         _ => String::new(),
     }
@@ -102,62 +136,72 @@ fn initial(target: &Target) -> Value {
             "name": stream_of(target), "subjects": [format!("$KV.{name}.>")], "max_msgs_per_subject": 1, "discard": "new",
             "allow_rollup_hdrs": true, "deny_delete": true, "allow_direct": true,
         }),
+        Target::ObjectStore(name) => json!({
+            "name": stream_of(target), "subjects": [format!("$O.{name}.C.>"), format!("$O.{name}.M.>")], "discard": "new",
+            "allow_rollup_hdrs": true, "allow_direct": true,
+        }),
         _ => json!({"name": stream_of(target)}),
     }
 }
 
-/// Creates or updates the target unless `dry_run`. Returns its settings before and after, as a file has them.
-pub(super) async fn apply(
-    client: &Client,
-    target: &Target,
-    spec: &Value,
-    dry_run: bool,
-) -> anyhow::Result<(Option<Value>, Value)> {
+/// The configuration to request: the existing one with the file's settings.
+pub(super) fn merged(target: &Target, spec: &Value, existing: Option<Value>) -> Result<Value, Invalid> {
+    let (mut config, settings) = (existing.unwrap_or_else(|| initial(target)), settings(target, spec)?);
+    let sets_window = settings.contains_key("duplicate_window");
+    for (name, value) in settings {
+        config[name] = value;
+    }
+    let max_age = config["max_age"].as_i64().filter(|max_age| *max_age > 0);
+    if max_age.is_some() && config["duplicate_window"].as_i64() > max_age && !sets_window {
+        config["duplicate_window"] = max_age.into();
+    }
+    Ok(config)
+}
+
+/// Creates or updates the target. It reads the configuration again, so that it does not undo what others changed since the plan.
+pub(super) async fn write(client: &Client, target: &Target, spec: &Value) -> anyhow::Result<()> {
     let stream = stream_of(target);
     let existing = match target {
         Target::Consumer { name, .. } => client.consumer_config(&stream, name).await?,
         _ => client.stream_config(&stream).await?,
     };
-    let mut config = existing.clone().unwrap_or_else(|| initial(target));
-    for (name, value) in settings(target, spec)? {
-        config[name] = value;
-    }
-    let max_age = config["max_age"].as_i64().filter(|max_age| *max_age > 0);
-    if max_age.is_some()
-        && config["duplicate_window"].as_i64() > max_age
-        && spec.get("duplicate_window").is_none()
-    {
-        config["duplicate_window"] = max_age.into();
-    }
-    let (before, after) = (existing.as_ref().map(|config| shown(target, config)), shown(target, &config));
-    // A setting that is shown as absent may still differ, as 0 does from a default.
-    if !dry_run && existing.as_ref() != Some(&config) {
-        let written = match (target, &existing) {
-            (Target::Consumer { name, .. }, _) => client.put_consumer(&stream, name, &config).await,
-            (_, None) => client.create_stream(&stream, &config).await,
-            (_, Some(_)) => client.update_stream(&stream, &config).await,
-        };
-        match written {
-            Err(error) if error.api().is_some_and(ApiError::is_not_found) => {
-                bail!("its stream does not exist")
-            }
-            written => written?,
+    let config = merged(target, spec, existing.clone())?;
+    let written = match (target, &existing) {
+        (_, Some(existing)) if *existing == config => Ok(()),
+        (Target::Consumer { name, .. }, _) => client.put_consumer(&stream, name, &config).await,
+        // Only an update can seal a stream.
+        (_, None) if config["sealed"] == true => {
+            let mut unsealed = config.clone();
+            unsealed["sealed"] = false.into();
+            client.create_stream(&stream, &unsealed).await?;
+            client.update_stream(&stream, &config).await
         }
+        (_, None) => client.create_stream(&stream, &config).await,
+        (_, Some(_)) => client.update_stream(&stream, &config).await,
+    };
+    match written {
+        Err(error) if error.api().is_some_and(ApiError::is_not_found) => bail!("its stream does not exist"),
+        written => Ok(written?),
     }
-    Ok((before, after))
 }
 
-/// Whether a stream is a bucket that the settings of a bucket describe completely.
-pub(super) fn bucket_of(config: &Value) -> Option<Target> {
-    let bucket = Target::Bucket(config["name"].as_str()?.strip_prefix("KV_")?.to_owned());
-    let (initial, settings) = (initial(&bucket), shown(&Target::Stream(String::new()), config));
-    let is_described = |(key, value): (&String, &Value)| {
-        matches!(key.as_str(), "duplicate_window" | "replicas")
-            || BUCKET.iter().any(|(_, name)| name == key)
-            || initial[key] == *value
-    };
-    (config["subjects"] == initial["subjects"] && settings.as_object()?.iter().all(is_described))
-        .then_some(bucket)
+/// Whether a server that is asked for `requested` has the stream `config`.
+pub(super) fn yields(requested: &Value, config: &Value) -> bool {
+    let stream = Target::Stream(String::new());
+    parse_request::<StreamConfig>(requested.to_string().as_bytes(), Strictness::Lenient).is_ok_and(
+        |mut requested| {
+            validate_update(&mut requested, &ServerLimits::default(), Adjust::Silently).is_ok()
+                && shown(&stream, &json!(requested)) == shown(&stream, config)
+        },
+    )
+}
+
+/// The name and settings of the bucket that a stream is, if they describe the stream completely.
+pub(super) fn as_bucket(config: &Value) -> Option<(String, Value)> {
+    let name = config["name"].as_str()?.strip_prefix("KV_")?.to_owned();
+    let bucket = Target::Bucket(name.clone());
+    let settings = shown(&bucket, config);
+    yields(&merged(&bucket, &settings, None).ok()?, config).then_some((name, settings))
 }
 
 /// A configuration as a file has it: without its name, and without what has the default value.
@@ -168,26 +212,35 @@ pub(super) fn shown(target: &Target, config: &Value) -> Value {
         if let Some(metadata) = value.as_object_mut().filter(|_| key == "metadata") {
             metadata.retain(|name, _| !name.starts_with("_nats."));
         }
+        if let Some(threshold) = value.get_mut("inactive_threshold").filter(|_| key == "consumer_limits") {
+            *threshold = units::duration_text(threshold);
+        }
         let name = match (target, key.as_str()) {
-            _ if is_default(target, key, &value) => continue,
-            (Target::Bucket(_), _) => BUCKET.iter().find(|(_, name)| name == key).map(|(own, _)| *own),
+            _ if is_default(target, config, key, &value) => continue,
+            (Target::Bucket(_) | Target::ObjectStore(_), _) => {
+                BUCKET.iter().find(|(_, name)| name == key).map(|(own, _)| *own)
+            }
             (_, "name" | "durable_name") => None,
             (_, "num_replicas") => Some("replicas"),
             (_, key) => Some(key),
         };
-        let value = if DURATIONS.contains(&key.as_str()) { duration_text(&value) } else { value };
+        let value = if DURATIONS.contains(&key.as_str()) { units::duration_text(&value) } else { value };
         settings.extend(name.map(|name| (name.to_owned(), value)));
     }
     settings.into()
 }
 
-fn is_default(target: &Target, key: &str, value: &Value) -> bool {
-    let nanos = |seconds| Duration::from_secs(seconds).as_nanos() as i64;
+fn is_default(target: &Target, config: &Value, key: &str, value: &Value) -> bool {
     match (key, value) {
-        ("max_ack_pending", _) => *value == 1000,
-        ("max_waiting", _) => *value == 512,
-        ("ack_wait", _) => *value == nanos(30),
-        ("duplicate_window", _) => *value == nanos(120) || *value == 0,
+        ("max_ack_pending", _) => *value == consumer_check::MAX_ACK_PENDING_DEFAULT,
+        ("max_waiting", _) => *value == consumer_check::MAX_WAITING_DEFAULT,
+        ("ack_wait", _) => *value == consumer_check::ACK_WAIT_DEFAULT.0,
+        ("duplicate_window", _) => {
+            // A stream that copies others has no window by default.
+            let copies = !config["mirror"].is_null() || !config["sources"][0].is_null();
+            let max_age = config["max_age"].as_i64().filter(|max_age| *max_age > 0).unwrap_or(i64::MAX);
+            *value == 0 || (!copies && *value == max_age.min(DUPLICATE_WINDOW_DEFAULT.0))
+        }
         ("num_replicas", _) => *value == 0 || (*value == 1 && !matches!(target, Target::Consumer { .. })),
         (
             "retention" | "discard" | "storage" | "compression" | "deliver_policy" | "replay_policy",
@@ -199,12 +252,5 @@ fn is_default(target: &Target, key: &str, value: &Value) -> bool {
         (_, Value::Object(members)) => members.is_empty(),
         (_, Value::Array(list)) => list.is_empty(),
         _ => value.is_null() || *value == false || *value == "",
-    }
-}
-
-fn duration_text(value: &Value) -> Value {
-    match value {
-        Value::Array(list) => list.iter().map(duration_text).collect(),
-        _ => value.as_i64().map_or_else(|| value.clone(), |nanos| format_duration(Nanos(nanos)).into()),
     }
 }

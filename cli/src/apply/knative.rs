@@ -6,29 +6,44 @@ use anyhow::{Context as _, bail};
 use serde_json::{Value, json};
 
 use super::Target;
+use super::file::Described;
 
 /// The bus of the `PingSource`s whose sink is a URI.
 const PINGS: &str = "pings";
 
-pub(super) fn translate(manifests: Vec<Value>) -> anyhow::Result<Vec<(Target, Value)>> {
-    let items = |manifest: Value| match manifest["items"].as_array() {
-        Some(items) if manifest["kind"] == "List" => items.clone(),
+pub(super) fn translate(manifests: Vec<Described>) -> anyhow::Result<Vec<(Target, Described)>> {
+    let items = |manifest: Described| match manifest.spec["items"].as_array() {
+        Some(items) if manifest.spec["kind"] == "List" => {
+            let origin = manifest.origin.child("items");
+            items
+                .iter()
+                .enumerate()
+                .map(|(at, item)| Described { spec: item.clone(), origin: origin.child(at) })
+                .collect()
+        }
         _ => vec![manifest],
     };
-    let manifests: Vec<Value> = manifests.into_iter().flat_map(items).collect();
-    let brokers = manifests.iter().filter(|manifest| manifest["kind"] == "Broker");
+    let manifests: Vec<Described> = manifests.into_iter().flat_map(items).collect();
+    let brokers =
+        manifests.iter().map(|manifest| &manifest.spec).filter(|manifest| manifest["kind"] == "Broker");
     let deliveries: BTreeMap<&str, &Value> =
         brokers.map(|broker| (text(&broker["metadata"]["name"]), &broker["spec"]["delivery"])).collect();
     let mut targets = Vec::new();
-    for manifest in &manifests {
+    for Described { spec: manifest, origin } in &manifests {
         let (kind, name) = (text(&manifest["kind"]), text(&manifest["metadata"]["name"]).to_owned());
         let translated = match kind {
             "Broker" => Ok(vec![(Target::Bus(name.clone()), json!({}))]),
             "Trigger" => trigger(name.clone(), &manifest["spec"], &deliveries).map(|trigger| vec![trigger]),
             "PingSource" => ping(name.clone(), manifest),
-            _ => bail!("{kind} {name:?}: the supported kinds are Broker, Trigger and PingSource"),
+            _ => bail!("{origin}: {kind} {name:?}: the supported kinds are Broker, Trigger and PingSource"),
         };
-        targets.extend(translated.with_context(|| format!("{kind} {name:?}"))?);
+        // Most fields of a manifest's `spec` keep their names, so an error finds their lines.
+        let origin = origin.child("spec");
+        for (target, spec) in
+            translated.map_err(|error| origin.explain(format_args!("{kind} {name:?}"), error))?
+        {
+            targets.push((target, Described { spec, origin: origin.clone() }));
+        }
     }
     Ok(targets)
 }

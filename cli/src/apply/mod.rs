@@ -5,31 +5,38 @@ mod file;
 pub(crate) mod gateway;
 mod jetstream;
 mod knative;
+mod origin;
+mod plan;
 mod schedule;
+mod secret;
+mod spelling;
+mod units;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::Context as _;
 use levee_client::Client;
 use levee_events::resource::secrets;
 use serde_json::Value;
 use similar::algorithms::{Capture, Compact, Replace, myers};
 
 pub(crate) use self::export::Export;
+use self::file::Described;
+use self::plan::{Plan, Step};
 use self::schedule::Schedule;
 use crate::connection::Connection;
+use crate::table::{print, printable};
 
 /// The unchanged lines that a difference shows around a change.
 const CONTEXT_LINES: usize = 2;
 
-/// Create or update the streams, consumers, buckets, buses, triggers, event types and hooks of a file. It deletes nothing.
+/// Create or update the streams, consumers, buckets, object stores and gateway resources of a file.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Apply {
     /// A YAML or JSON file as `levee export` writes it, or Knative manifests; `-` is standard input. May be repeated.
     #[arg(short, long = "file", value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
-    /// Show the differences, and change nothing.
+    /// Show the differences, the messages that lower limits would remove, and the first refusal. Change nothing.
     #[arg(long)]
     dry_run: bool,
     /// Replace the schemas of event types even if they reject events that were valid.
@@ -44,6 +51,7 @@ pub(crate) struct Apply {
 enum Target {
     Stream(String),
     Bucket(String),
+    ObjectStore(String),
     Consumer { stream: String, name: String },
     Bus(String),
     Type { bus: String, name: String },
@@ -57,6 +65,7 @@ impl std::fmt::Display for Target {
         let (kind, parent, name) = match self {
             Self::Stream(name) => ("stream", None, name),
             Self::Bucket(name) => ("bucket", None, name),
+            Self::ObjectStore(name) => ("object store", None, name),
             Self::Consumer { stream, name } => ("consumer", Some(stream), name),
             Self::Bus(name) => ("bus", None, name),
             Self::Type { bus, name } => ("type", Some(bus), name),
@@ -77,7 +86,11 @@ impl Target {
             Self::Type { bus, name } => format!("/v1/buses/{bus}/types/{}", gateway::encode_segment(name)),
             Self::Trigger { bus, name } => format!("/v1/buses/{bus}/triggers/{name}"),
             Self::Hook(name) => format!("/v1/hooks/{name}"),
-            Self::Stream(_) | Self::Bucket(_) | Self::Consumer { .. } | Self::Schedule { .. } => return None,
+            Self::Stream(_)
+            | Self::Bucket(_)
+            | Self::ObjectStore(_)
+            | Self::Consumer { .. }
+            | Self::Schedule { .. } => return None,
         })
     }
 }
@@ -88,55 +101,50 @@ impl Apply {
     }
 
     async fn apply(self) -> anyhow::Result<()> {
-        // Everything is validated before anything is changed.
         let wanted = file::read(&self.files)?;
         let client = self.connection.client("levee apply").await?;
-        for (target, spec) in &wanted {
-            let (before, after) =
-                self.one(&client, target, spec).await.with_context(|| target.to_string())?;
-            let outcome = match (&before, self.dry_run) {
-                (Some(before), _) if *before == after && secrets::redacted(spec) != *spec => {
-                    "unchanged, unless its secrets differ"
-                }
-                (Some(before), _) if *before == after => "unchanged",
-                (Some(_), true) => "would be updated",
-                (Some(_), false) => "updated",
-                (None, true) => "would be created",
-                (None, false) => "created",
-            };
-            println!("{target}: {outcome}");
-            if self.dry_run && before.as_ref() != Some(&after) {
-                print!("{}", difference(before, after)?);
-            }
+        // Everything is planned before anything is changed.
+        let (mut plan, mut reports) = (Plan::new(&client, &self).await, Vec::new());
+        for (target, Described { spec, origin }) in &wanted {
+            let step = plan.add(target, spec).await.map_err(|error| origin.explain(target, error))?;
+            let report = self.report(target, spec, step)?;
+            if self.dry_run { print(&report) } else { reports.push(report) }
+        }
+        for ((target, Described { spec, origin }), report) in wanted.iter().zip(reports) {
+            self.write(&client, target, spec).await.map_err(|error| origin.explain(target, error))?;
+            print(&report);
         }
         Ok(())
     }
 
-    /// Applies one target, and returns it as it was and as it is now, without secrets.
-    async fn one(
-        &self,
-        client: &Client,
-        target: &Target,
-        spec: &Value,
-    ) -> anyhow::Result<(Option<Value>, Value)> {
-        if let Target::Schedule { bus, name } = target {
-            let schedule = Schedule::parse(spec)?;
-            return schedule::apply(client, (bus, name), &schedule, self.dry_run).await;
-        }
-        let Some(path) = target.path() else {
-            return jetstream::apply(client, target, spec, self.dry_run).await;
+    /// The lines that are printed for a target.
+    fn report(&self, target: &Target, spec: &Value, step: Step) -> anyhow::Result<String> {
+        let Step { before, after, notes } = step;
+        let outcome = match (&before, self.dry_run) {
+            (Some(before), _) if *before == after && secrets::redacted(spec) != *spec => {
+                "unchanged, unless its secrets differ"
+            }
+            (Some(before), _) if *before == after => "unchanged",
+            (Some(_), true) => "would be updated",
+            (Some(_), false) => "updated",
+            (None, true) => "would be created",
+            (None, false) => "created",
         };
-        let mut before = gateway::get(client, &path).await?;
-        let status = before.as_mut().and_then(|before| before.as_object_mut()?.shift_remove("status"));
-        if let Some(status) = status.filter(|status| status["state"] == "suspended") {
-            let (tense, reason) = (if self.dry_run { "is" } else { "was" }, status["reason"].as_str());
-            println!("{target}: {tense} suspended: {}", reason.unwrap_or_default());
+        let mut report = format!("{target}: {outcome}\n");
+        if self.dry_run && before.as_ref() != Some(&after) {
+            report += &difference(before, after)?;
         }
-        if !self.dry_run {
-            let query = if self.force && matches!(target, Target::Type { .. }) { "?force=true" } else { "" };
-            gateway::put(client, &format!("{path}{query}"), spec).await?;
+        report.extend(notes.iter().map(|note| format!("  ! {}\n", printable(note))));
+        Ok(report)
+    }
+
+    async fn write(&self, client: &Client, target: &Target, spec: &Value) -> anyhow::Result<()> {
+        if let Target::Schedule { bus, name } = target {
+            return schedule::write(client, (bus, name), &Schedule::parse(spec)?).await;
         }
-        Ok((before, secrets::redacted(spec)))
+        let Some(path) = target.path() else { return jetstream::write(client, target, spec).await };
+        let query = if self.force && matches!(target, Target::Type { .. }) { "?force=true" } else { "" };
+        gateway::put(client, &format!("{path}{query}"), spec).await
     }
 }
 

@@ -48,7 +48,12 @@ impl Schedule {
         if schedule.time_zone.as_ref().is_some_and(|zone| !zone.bytes().all(|byte| byte.is_ascii_graphic())) {
             return Err(Invalid::at("time_zone", "expected a name such as Europe/Berlin"));
         }
-        Ok(Self::of(format!("{seconds}{}", pattern.join(" ")), schedule.time_zone, &event))
+        let pattern = format!("{seconds}{}", pattern.join(" "));
+        for (key, zone) in [("schedule", None), ("time_zone", schedule.time_zone.as_deref())] {
+            levee_protocol::api::schedule::Schedule::parse(&pattern, zone)
+                .map_err(|error| Invalid::at(key, error))?;
+        }
+        Ok(Self::of(pattern, schedule.time_zone, &event))
     }
 
     fn of(schedule: String, time_zone: Option<String>, event: &Event) -> Self {
@@ -81,11 +86,11 @@ impl Schedule {
     }
 }
 
-fn subject(bus: &str, name: &str) -> String {
+pub(super) fn subject(bus: &str, name: &str) -> String {
     format!("schedules.{bus}.{name}")
 }
 
-async fn read(client: &Client, stream: &str, subject: &str) -> anyhow::Result<Option<Value>> {
+pub(super) async fn read(client: &Client, stream: &str, subject: &str) -> anyhow::Result<Option<Value>> {
     let request = call::message_get(stream, &MessageSelector::Last(subject).into());
     let Some(StoredMessage { header, payload, .. }) = client.find(request).await? else { return Ok(None) };
     let data = Bytes::from(payload);
@@ -107,24 +112,23 @@ pub(super) async fn all(client: &Client, name: &str, bus: &Bus) -> anyhow::Resul
     Ok(schedules)
 }
 
-/// Writes a schedule unless `dry_run`. Returns it as it was and as it is now.
-pub(super) async fn apply(
+/// Writes a schedule, unless it is stored already.
+pub(super) async fn write(
     client: &Client,
     (bus_name, name): (&str, &str),
     schedule: &Schedule,
-    dry_run: bool,
-) -> anyhow::Result<(Option<Value>, Value)> {
-    let after = json!(schedule);
-    let spec = gateway::get(client, &format!("/v1/buses/{bus_name}")).await?;
-    if spec.is_none() && dry_run {
-        return Ok((None, after));
+) -> anyhow::Result<()> {
+    let bus = gateway::bus(client, bus_name).await?;
+    if read(client, &bus.stream, &subject(bus_name, name)).await? == Some(json!(schedule)) {
+        return Ok(());
     }
-    let bus = Bus::new(bus_name, convert(&spec.context("its bus does not exist")?)?)?;
-    let before = read(client, &bus.stream, &subject(bus_name, name)).await?;
-    if dry_run || before.as_ref() == Some(&after) {
-        return Ok((before, after));
+    let existing =
+        client.stream_config(&bus.stream).await?.context("the stream of its bus does not exist")?;
+    let mut config = existing.clone();
+    allow(&mut config, bus_name);
+    if config != existing {
+        client.update_stream(&bus.stream, &config).await?;
     }
-    allow_schedules(client, &bus.stream, subject(bus_name, "*")).await?;
     let event = schedule.event(name)?;
     let mut header = stored::headers(&event);
     header.set(PATTERN, schedule.schedule.as_str());
@@ -136,12 +140,12 @@ pub(super) async fn apply(
     }
     let ack = client.publish(subject(bus_name, name), header.finish(), event.data).await?;
     ensure!(!ack.duplicate, "its stream dropped the schedule as a duplicate");
-    Ok((before, after))
+    Ok(())
 }
 
-async fn allow_schedules(client: &Client, stream: &str, filter: String) -> anyhow::Result<()> {
-    let existing = client.stream_config(stream).await?.context("the stream of its bus does not exist")?;
-    let mut config = existing.clone();
+/// Changes the configuration of a bus's stream so that it takes the bus's schedules.
+pub(super) fn allow(config: &mut Value, bus: &str) {
+    let filter = subject(bus, "*");
     for setting in ["allow_msg_schedules", "allow_msg_ttl", "allow_rollup_hdrs"] {
         config[setting] = true.into();
     }
@@ -154,8 +158,4 @@ async fn allow_schedules(client: &Client, stream: &str, filter: String) -> anyho
     {
         subjects.push(filter.clone().into());
     }
-    if config != existing {
-        client.update_stream(stream, &config).await?;
-    }
-    Ok(())
 }

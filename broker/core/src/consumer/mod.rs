@@ -48,6 +48,7 @@ mod keyed;
 pub mod ledger;
 pub mod notice;
 mod pending_scan;
+mod preview;
 mod priority;
 mod progress_batch;
 mod push;
@@ -69,6 +70,7 @@ pub use dispatch::{
 pub use ledger::Ledger;
 pub use notice::{Closed, Notice};
 pub use pending_scan::PendingScan;
+pub use preview::ConsumerPreview;
 pub(crate) use removed_subjects::RemovedSubjects;
 pub use settle::Run;
 pub use update::{CreateRequest, Creation, create_or_update};

@@ -10,17 +10,14 @@ use levee_events::Invalid;
 use levee_events::json::convert;
 use levee_events::resource::{Bus, BusSpec, check_name};
 use levee_protocol::api::{Endpoint, StreamConfig, call};
-use levee_protocol::subject::is_subset;
-use levee_protocol::time::Nanos;
-use serde_json::json;
 
 use super::{Change, check_transform, listed, read_spec, shown_with_failure};
 use crate::access::{Caller, Client};
 use crate::catalog::{self, BUSES, BusNode};
 use crate::gateway::Gateway;
-use crate::owned_streams;
 use crate::problem::Problem;
 use crate::trigger::consumer;
+use crate::{bus_streams, owned_streams};
 
 /// List the buses that the user may see, by name.
 #[utoipa::path(get, path = "/v1/buses", tag = "buses", operation_id = "list_buses", responses(
@@ -83,12 +80,13 @@ pub(crate) async fn put(
     let change = Change::begin(&gateway, &client, &path, existing.map(|node| &node.bus), &headers)?;
     change.check_writable(&bus.stream).await?;
     if let Some(node) = existing {
-        check_change(node, &bus)?;
+        bus_streams::check_change(&node.bus.value.rules, &bus, node.triggers.len())
+            .map_err(Problem::conflict)?;
     }
     let own = gateway.settings().access.own_client(client.account());
     let config = own.streams.call_if_exists(&call::stream_info(&bus.stream)).await?.map(|info| info.config);
     match (&bus.spec.stream, config) {
-        (Some(_), Some(config)) => check_stream(&bus, &config)?,
+        (Some(_), Some(config)) => bus_streams::check_existing(&bus, &config)?,
         (Some(_), None) => return Err(Invalid::at("stream", "there is no such stream").into()),
         (None, config) => {
             if config.as_ref().is_some_and(|config| !owned_streams::is_marked(config, &name)) {
@@ -140,38 +138,6 @@ pub(super) fn require(client: &Client, operation: Endpoint, node: &BusNode) -> R
     client.require_api(operation, &[&node.bus.value.rules.stream])
 }
 
-/// The consumers of triggers depend on the stream and on the subjects.
-fn check_change(node: &BusNode, new: &Bus) -> Result<(), Problem> {
-    let old = &node.bus.value.rules;
-    if old.spec.stream != new.spec.stream {
-        return Err(Problem::conflict(Invalid::at("stream", "the stream of a bus can not be changed")));
-    }
-    if old.template.filter() != new.template.filter() && !node.triggers.is_empty() {
-        return Err(Problem::conflict(Invalid::at(
-            "subject",
-            "its fixed start can not be changed while the bus has triggers",
-        )));
-    }
-    Ok(())
-}
-
-fn check_stream(bus: &Bus, config: &StreamConfig) -> Result<(), Invalid> {
-    let filter = bus.template.filter();
-    if !config.subjects.iter().any(|captured| is_subset(filter.as_bytes(), captured.as_bytes())) {
-        return Err(Invalid::at(
-            "subject",
-            format_args!("the stream captures {}, which does not cover {filter:?}", json!(config.subjects)),
-        ));
-    }
-    if config.no_ack {
-        return Err(Invalid::at(
-            "stream",
-            "the stream has no_ack, so the gateway could not tell that an event is stored",
-        ));
-    }
-    Ok(())
-}
-
 /// Creates the bus's own stream, or adjusts the settings that the bus has. Others stay as an operator set them.
 async fn provide_stream(
     gateway: &Gateway,
@@ -183,25 +149,9 @@ async fn provide_stream(
     // The servers of a new cluster are connected before they are registered.
     let registered = gateway.jetstream.meta().read(|meta| meta.nodes().count());
     let servers = registered.max(gateway.jetstream.nodes().reachable().len());
-    let replicas = if servers >= 3 { 3 } else { 1 };
-    let mut config = existing.clone().unwrap_or_else(|| StreamConfig {
-        name: bus.stream.clone(),
-        num_replicas: replicas,
-        allow_direct: true,
-        metadata: owned_streams::mark(name),
-        ..StreamConfig::default()
-    });
-    let (own, former) = (bus.template.filter(), before.map(|node| node.bus.value.rules.template.filter()));
-    config.subjects.retain(|subject| *subject != own && Some(subject) != former.as_ref());
-    config.subjects.insert(0, own);
-    config.max_age = Nanos(bus.max_age.map_or(0, |age| i64::try_from(age.as_nanos()).unwrap_or(i64::MAX)));
-    config.allow_atomic = true;
-    if let Some(replicas) = bus.spec.replicas {
-        config.num_replicas = replicas.get().into();
-    }
-    if config.max_age > Nanos::ZERO {
-        config.duplicate_window = config.duplicate_window.min(config.max_age);
-    }
+    let replicas = bus_streams::default_replicas(servers);
+    let mut config = existing.clone().unwrap_or_else(|| bus_streams::events(name, bus, replicas));
+    bus_streams::adjust(&mut config, bus, before.map(|node| &node.bus.value.rules));
     let change = match existing {
         Some(existing) if existing == config => return Ok(()),
         Some(_) => call::stream_update(&config),

@@ -8,6 +8,8 @@ use axum::body::Body;
 use futures::future::{BoxFuture, FutureExt as _};
 use http::{Method, StatusCode};
 use levee_auth::users::Identity;
+use levee_events::json::convert;
+use levee_events::resource::Trigger;
 use levee_protocol::ids::AccountName;
 use levee_router::{ClientInfo, Inbound, Resolved, Services, Sink};
 use levee_runtime::tasks;
@@ -15,12 +17,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tower_service::Service as _;
 
+use super::triggers;
 use crate::access::{Caller, Client};
 use crate::gateway::Gateway;
 use crate::problem::Problem;
 
 /// The subject of requests. Only a server with a gateway responds, and only to its own clients.
 pub const SUBJECT: &str = "$LEVEE.API.GATEWAY";
+/// A `GET` of this path with a trigger as its body asks whether the user may use the trigger's sinks and `auth`. It changes
+/// nothing, and assumes that buses exist. The response is `null`, or the `pointer` and `detail` of the refusal.
+pub const CHECK_SINKS: &str = "/v1/sinks/check";
 
 /// A request to a route that manages resources.
 #[derive(Debug, Deserialize, Serialize)]
@@ -62,6 +68,16 @@ impl Management {
             status if status.is_success() => Ok(body),
             status => Err(Problem::new(status, body["detail"].as_str().unwrap_or_default())),
         }
+    }
+
+    /// Sends any request, with its preconditions, and returns the route's response. It needs the permissions of [`Self::get`].
+    pub async fn send(
+        &self,
+        client: &Arc<Client>,
+        request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Problem> {
+        client.require(SUBJECT)?;
+        self.0.route(client, request).await
     }
 }
 
@@ -114,6 +130,11 @@ impl Sink for Bridge {
 impl Bridge {
     async fn respond(&self, client: &Arc<Client>, request: &[u8]) -> Result<Response, Problem> {
         let Request { method, path, body } = serde_json::from_slice(request).map_err(Problem::bad_request)?;
+        if method == Method::GET.as_str() && path == CHECK_SINKS {
+            let trigger = Trigger::deferred(convert(&body)?)?;
+            let refusal = triggers::check_sinks(&self.gateway, client, &trigger, &|_| true).err();
+            return Ok(Response { status: StatusCode::OK.as_u16(), body: json!(refusal) });
+        }
         self.call(client, &method, &path, Body::from(body.to_string())).await
     }
 
@@ -124,8 +145,19 @@ impl Bridge {
         path: &str,
         body: Body,
     ) -> Result<Response, Problem> {
-        let request = http::Request::builder().method(method).uri(path).extension(Caller(Arc::clone(client)));
-        let request = request.body(body).map_err(Problem::bad_request)?;
+        let request = http::Request::builder().method(method).uri(path).body(body);
+        let response = self.route(client, request.map_err(Problem::bad_request)?).await?;
+        let status = response.status().as_u16();
+        let body =
+            axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(Problem::unavailable)?;
+        Ok(Response { status, body: serde_json::from_slice(&body).unwrap_or_default() })
+    }
+
+    async fn route(
+        &self,
+        client: &Arc<Client>,
+        mut request: http::Request<Body>,
+    ) -> Result<http::Response<Body>, Problem> {
         let is_management = matches!(
             request.uri().path().split('/').collect::<Vec<_>>()[..],
             ["", "v1", "buses" | "hooks"]
@@ -138,10 +170,8 @@ impl Bridge {
                 "only the routes that manage resources are served over NATS",
             ));
         }
+        request.extensions_mut().insert(Caller(Arc::clone(client)));
         let Ok(response) = self.routes.clone().call(request).await;
-        let status = response.status().as_u16();
-        let body =
-            axum::body::to_bytes(response.into_body(), usize::MAX).await.map_err(Problem::unavailable)?;
-        Ok(Response { status, body: serde_json::from_slice(&body).unwrap_or_default() })
+        Ok(response)
     }
 }

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::{Change, check_transform, listed, read_spec, with_etag};
 use crate::access::{Caller, Client};
-use crate::catalog::{self, BUSES, BusNode, Snapshot, TRIGGERS};
+use crate::catalog::{self, BUSES, BusNode, TRIGGERS};
 use crate::gateway::Gateway;
 use crate::owned_streams;
 use crate::problem::Problem;
@@ -91,7 +91,7 @@ pub(crate) async fn put(
     let trigger = Trigger::deferred(convert(&spec)?)?;
     trigger.check_filter_size()?;
     check_transform(&gateway, &client, trigger.spec.transform.as_deref()).await?;
-    check_sinks(&gateway, &client, &catalog, &trigger)?;
+    check_sinks(&gateway, &client, &trigger, &|bus| catalog.find_bus(client.account(), bus).is_some())?;
     if trigger.sink == Sink::Bus(bus.clone()) && trigger.transform.is_none() {
         return Err(Invalid::at(
             "sink",
@@ -153,19 +153,17 @@ fn require(client: &Client, node: &BusNode, name: &str) -> Result<(), Problem> {
 }
 
 /// Refuses now what would fail at every delivery. Deliveries check addresses and permissions again.
-fn check_sinks(
+pub(super) fn check_sinks(
     gateway: &Gateway,
     client: &Client,
-    catalog: &Snapshot,
     trigger: &Trigger,
-) -> Result<(), Problem> {
+    bus_exists: &dyn Fn(&str) -> bool,
+) -> Result<(), Invalid> {
     let policy = &gateway.settings().sinks;
     let check = |sink: &Sink| match sink {
         Sink::Url(url) => webhook::check_url(url, policy),
-        Sink::Bus(bus) => catalog
-            .find_bus(client.account(), bus)
-            .map(drop)
-            .ok_or_else(|| Invalid::new("there is no such bus")),
+        Sink::Bus(bus) if bus_exists(bus) => Ok(()),
+        Sink::Bus(_) => Err(Invalid::new("there is no such bus")),
         Sink::Subject(subject) if client.may_publish(subject) => Ok(()),
         Sink::Subject(_) => Err(Invalid::new("the user may not publish to this subject")),
     };
@@ -175,6 +173,5 @@ fn check_sinks(
         .iter()
         .try_for_each(check)
         .map_err(|error| error.within("deadLetterSink").within("delivery"))?;
-    trigger.spec.auth.iter().try_for_each(webhook::check_auth).map_err(|error| error.within("auth"))?;
-    Ok(())
+    trigger.spec.auth.iter().try_for_each(webhook::check_auth).map_err(|error| error.within("auth"))
 }

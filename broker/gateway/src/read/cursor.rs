@@ -7,11 +7,13 @@ use bytes::Bytes;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::StatusCode;
+use levee_auth::Rejection;
 use levee_events::budget::{Budget, Exhausted};
 use levee_events::cesql::Expression;
 use levee_events::codec::stored;
 use levee_protocol::subject::Filter;
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_router::closing::CloseReason;
 use tokio::sync::broadcast::{self, error::RecvError};
 
 use super::page::{Entry, Page, RETRY_INTERVAL, Source, json_of};
@@ -19,9 +21,31 @@ use crate::access::Client;
 use crate::catalog::BusNode;
 use crate::filters::Evaluation;
 use crate::gateway::Gateway;
+use crate::problem::Problem;
 use crate::shares::UNCOUNTED_BYTES_MAX;
 use crate::shares::budget::{Permit, Share};
 use crate::trigger::REDRIVEN_TO;
+
+/// Why a reader gets no more items. The reader is sent the text.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Ended {
+    #[error("the stream was deleted and created again")]
+    Recreated,
+    #[error("event {seq}: {cause}")]
+    Filter { seq: u64, cause: Exhausted },
+    #[error("{}", .0.detail)]
+    Unreadable(Box<Problem>),
+    #[error("the server is stopping")]
+    Stopping,
+    #[error("users or permissions have changed")]
+    Reloaded,
+    #[error(transparent)]
+    Revoked(Rejection),
+    #[error("{}", .0.text())]
+    Closed(CloseReason),
+    #[error("this socket is read-only; POST events to a bus")]
+    ReadOnly,
+}
 
 /// What a reader is sent.
 pub(super) enum Item {
@@ -97,12 +121,12 @@ impl Cursor {
     }
 
     /// Waits for the next items. The error says why there will be none. Cancel safe.
-    pub(super) async fn next(&mut self) -> Result<Batch, String> {
+    pub(super) async fn next(&mut self) -> Result<Batch, Ended> {
         loop {
             let Some(selecting) = &mut self.selecting else {
                 let Some(page) = self.page().await? else { continue };
                 if *self.identity.get_or_insert_with(|| page.identity.clone()) != page.identity {
-                    return Err("the stream was deleted and created again".to_owned());
+                    return Err(Ended::Recreated);
                 }
                 self.select(page);
                 continue;
@@ -112,7 +136,7 @@ impl Cursor {
             let is_stuck = std::mem::replace(&mut self.next, next) == next;
             match outcome {
                 Ok(()) => {}
-                Err(exhausted) if is_stuck => return Err(format!("event {next}: {exhausted}")),
+                Err(exhausted) if is_stuck => return Err(Ended::Filter { seq: next, cause: exhausted }),
                 Err(_) => self.select(page),
             }
             if !items.is_empty() {
@@ -149,7 +173,7 @@ impl Cursor {
     }
 
     /// A page that starts at or before the position; `None` to try again.
-    async fn page(&mut self) -> Result<Option<Arc<Page>>, String> {
+    async fn page(&mut self) -> Result<Option<Arc<Page>>, Ended> {
         if let Some(tail) = self.tail.as_mut().filter(|_| !self.is_behind) {
             match tail.recv().await {
                 Ok(page) if page.from <= self.next => return Ok(Some(page)),
@@ -174,7 +198,7 @@ impl Cursor {
                 tokio::time::sleep(RETRY_INTERVAL).await;
                 Ok(None)
             }
-            Err(problem) => Err(problem.detail),
+            Err(problem) => Err(Ended::Unreadable(Box::new(problem))),
         }
     }
 

@@ -20,7 +20,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use super::admission::Admission;
-use super::cursor::{Batch, Cursor, Item};
+use super::cursor::{Batch, Cursor, Ended, Item};
 use crate::shares::budget::Permit;
 
 pub(crate) const MEDIA_TYPE: &str = "text/event-stream";
@@ -57,16 +57,16 @@ impl Reader {
     }
 
     /// The next items, or none when it is time for a keep-alive. The error says why the reader ends. Cancel safe.
-    async fn next(&mut self) -> Result<Batch, String> {
+    async fn next(&mut self) -> Result<Batch, Ended> {
         if let Some(requested) = self.reset_from.take() {
             return Ok(Batch { items: vec![Item::Gap { requested, first: self.cursor.next }], permit: None });
         }
-        let (reason, text) = tokio::select! {
+        let (reason, ended) = tokio::select! {
             biased;
-            () = self.stops[0].stopped() => (CloseReason::ServerShutdown, "the server is stopping".to_owned()),
-            () = self.stops[1].stopped() => (CloseReason::Revocation, "users or permissions have changed".to_owned()),
-            rejection = &mut self.revoked => (CloseReason::from(&rejection), rejection.to_string()),
-            reason = self.admission.session.closed() => (reason, reason.text().to_owned()),
+            () = self.stops[0].stopped() => (CloseReason::ServerShutdown, Ended::Stopping),
+            () = self.stops[1].stopped() => (CloseReason::Revocation, Ended::Reloaded),
+            rejection = &mut self.revoked => (CloseReason::from(&rejection), Ended::Revoked(rejection)),
+            reason = self.admission.session.closed() => (reason, Ended::Closed(reason)),
             batch = tokio::time::timeout(KEEP_ALIVE, self.cursor.next()) => {
                 let batch = batch.unwrap_or_else(|_| Ok(Batch::default()))?;
                 if !batch.items.is_empty() {
@@ -77,7 +77,7 @@ impl Reader {
             }
         };
         self.admission.session.close(reason);
-        Err(text)
+        Err(ended)
     }
 
     pub(super) fn into_event_stream(mut self) -> Response {
@@ -129,7 +129,7 @@ impl Reader {
             let batch = tokio::select! {
                 batch = self.next() => batch,
                 inbound = socket.recv() => match inbound {
-                    Some(Ok(Message::Text(_) | Message::Binary(_))) => Err("this socket is read-only; POST events to a bus".to_owned()),
+                    Some(Ok(Message::Text(_) | Message::Binary(_))) => Err(Ended::ReadOnly),
                     Some(Ok(_)) => continue,
                     Some(Err(_)) | None => return,
                 },
@@ -141,7 +141,8 @@ impl Reader {
                 Ok(items) => items.into_iter().map(|item| message(&item, self.cursor.stream())).collect(),
                 Err(reason) => {
                     // A close frame has room for 123 bytes.
-                    let reason: String = reason.chars().filter(char::is_ascii).take(120).collect();
+                    let reason: String =
+                        reason.to_string().chars().filter(char::is_ascii).take(120).collect();
                     vec![Message::Close(Some(CloseFrame { code: close_code::AWAY, reason: reason.into() }))]
                 }
             };
@@ -155,7 +156,7 @@ impl Reader {
     }
 }
 
-fn split(batch: Result<Batch, String>) -> (Result<Vec<Item>, String>, Option<Permit>) {
+fn split(batch: Result<Batch, Ended>) -> (Result<Vec<Item>, Ended>, Option<Permit>) {
     match batch {
         Ok(Batch { items, permit }) => (Ok(items), permit),
         Err(reason) => (Err(reason), None),
@@ -163,7 +164,7 @@ fn split(batch: Result<Batch, String>) -> (Result<Vec<Item>, String>, Option<Per
 }
 
 /// The JSON of an event is one line, so its text can not become a field.
-fn put_events(items: &Result<Vec<Item>, String>, position: u64, out: &mut Vec<u8>) -> std::io::Result<()> {
+fn put_events(items: &Result<Vec<Item>, Ended>, position: u64, out: &mut Vec<u8>) -> std::io::Result<()> {
     match items {
         Ok(items) if items.is_empty() => write!(out, ": keep-alive\nid: {position}\n\n"),
         Ok(items) => items.iter().try_for_each(|item| match item {
@@ -182,7 +183,7 @@ fn put_events(items: &Result<Vec<Item>, String>, position: u64, out: &mut Vec<u8
                 )
             }
         }),
-        Err(reason) => write!(out, ": {}\n\n", reason.escape_debug()),
+        Err(reason) => write!(out, ": {}\n\n", reason.to_string().escape_debug()),
     }
 }
 

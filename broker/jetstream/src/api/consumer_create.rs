@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::advisory;
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 use crate::api::{LEADER_TIMEOUT, consumer_info, consumer_tiers, sourcing, stream_create};
+use crate::consumer::sourcing::show_lineage;
 use crate::stream::LeaderHandle;
 use crate::stream::members::cluster_info;
 
@@ -122,6 +123,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         None => non_retryable(&format!("consumer '{name}' was created, but its state is not available now")),
     })?;
     info.config = info.config.map(|config| config.shown());
+    if let Some(config) = info.config.as_mut().filter(|config| config.sourcing) {
+        led.replica.read(|machine, _| show_lineage(config, machine));
+    }
     Ok(cx.request.endpoint.success(&info))
 }
 
@@ -206,9 +210,9 @@ mod tests {
             ask(&jetstream, Endpoint::ConsumerCreate, &body).await
         };
 
-        let somebody = leader.claim(&ConsumerName::parse("C").unwrap()).unwrap();
+        let claim = leader.claim(&ConsumerName::parse("C").unwrap()).unwrap();
         assert_eq!(create("first").await, Err(ApiError::not_available()));
-        drop(somebody);
+        drop(claim);
 
         assert_eq!(create("first").await.err(), None);
         assert_eq!(create("second").await.err(), None, "nobody listens to what the first wanted");

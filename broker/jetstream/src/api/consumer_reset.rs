@@ -3,12 +3,13 @@
 use levee_broker_core::stream::Reply;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::ConsumerReset;
-use levee_protocol::api::{ApiError, ConsumerResetRequest};
+use levee_protocol::api::{AckPolicy, ApiError, ConsumerResetRequest};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
 
 use crate::api::consumer_info;
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
+use crate::consumer::sourcing::show_lineage;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: ConsumerResetRequest = envelope::parse_request(cx.body, Strictness::Lenient)?;
@@ -26,6 +27,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let mut info = consumer_info::of(cx.jetstream, &led, &name)
         .ok_or_else(|| non_retryable("the consumer was reset, but its state is not available now"))?;
     info.config = info.config.map(|config| config.shown());
+    if let Some(config) = info.config.as_mut().filter(|config| config.ack_policy == AckPolicy::FlowControl) {
+        led.replica.read(|machine, _| show_lineage(config, machine));
+    }
     Ok(cx.request.endpoint.success(&ConsumerReset { info, reset_seq }))
 }
 

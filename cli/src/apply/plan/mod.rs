@@ -1,0 +1,62 @@
+//! Works out what each target would change, and whether the server would refuse it, without changing anything (decision 99).
+//!
+//! Targets are planned in the order in which they are applied, and each sees the planned effects of those before it.
+
+mod removals;
+mod resources;
+mod streams;
+mod survey;
+
+use std::collections::BTreeMap;
+
+use levee_client::Client;
+use levee_events::resource::Bus;
+use serde_json::Value;
+
+use self::streams::Stream;
+use self::survey::Survey;
+use super::{Apply, Target};
+
+/// The state of the account after the targets that were planned so far.
+pub(super) struct Plan<'a> {
+    client: &'a Client,
+    options: &'a Apply,
+    survey: Survey,
+    /// The streams that were looked up. `None` if there is no such stream.
+    streams: BTreeMap<String, Option<Stream>>,
+    /// The buses of the files.
+    buses: BTreeMap<String, Bus>,
+    /// The notes of the target that is being planned.
+    notes: Vec<String>,
+}
+
+/// What applying one target does.
+pub(super) struct Step {
+    /// Its settings now, as a file has them and without secrets. `None` if it does not exist.
+    pub(super) before: Option<Value>,
+    pub(super) after: Value,
+    /// Other effects, such as removed messages.
+    pub(super) notes: Vec<String>,
+}
+
+impl<'a> Plan<'a> {
+    pub(super) async fn new(client: &'a Client, options: &'a Apply) -> Self {
+        let survey = if options.dry_run { Survey::take(client).await } else { Survey::default() };
+        Self { client, options, survey, streams: BTreeMap::new(), buses: BTreeMap::new(), notes: Vec::new() }
+    }
+
+    /// Plans the next target.
+    pub(super) async fn add(&mut self, target: &Target, spec: &Value) -> anyhow::Result<Step> {
+        let (before, after) = match target {
+            Target::Stream(_) | Target::Bucket(_) | Target::ObjectStore(_) => {
+                self.stream(target, spec).await?
+            }
+            Target::Consumer { stream, name } => self.consumer(target, (stream, name), spec).await?,
+            Target::Schedule { bus, name } => self.schedule((bus, name), spec).await?,
+            Target::Bus(_) | Target::Type { .. } | Target::Trigger { .. } | Target::Hook(_) => {
+                self.resource(target, spec).await?
+            }
+        };
+        Ok(Step { before, after, notes: std::mem::take(&mut self.notes) })
+    }
+}

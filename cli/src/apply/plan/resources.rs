@@ -1,0 +1,187 @@
+//! Plans changes of the gateway's resources, and what they do to the streams of their buses.
+
+use anyhow::Context as _;
+use levee_events::Invalid;
+use levee_events::json::convert;
+use levee_events::resource::{Bus, Trigger, TriggerSpec, secrets};
+use levee_events::schema::check_compatible;
+use levee_events::sink::Sink;
+use levee_gateway::bus_streams;
+use levee_protocol::api::StreamConfig;
+use serde_json::{Map, Value, json};
+
+use super::Plan;
+use super::survey::or_warn;
+use crate::apply::schedule::{self, Schedule};
+use crate::apply::{Target, gateway, jetstream};
+
+impl Plan<'_> {
+    /// A bus, event type, trigger or hook before and after, without secrets.
+    pub(super) async fn resource(
+        &mut self,
+        target: &Target,
+        spec: &Value,
+    ) -> anyhow::Result<(Option<Value>, Value)> {
+        let mut before = gateway::get(self.client, &target.path().unwrap_or_default()).await?;
+        let status = before.as_mut().and_then(|before| before.as_object_mut()?.shift_remove("status"));
+        if let Some(status) = status.filter(|status| status["state"] == "suspended") {
+            let tense = if self.options.dry_run { "is" } else { "was" };
+            self.notes
+                .push(format!("it {tense} suspended: {}", status["reason"].as_str().unwrap_or_default()));
+        }
+        secrets::restore(&mut spec.clone(), before.as_ref()).map_err(|mut error| {
+            error.detail += "; write the secret, {env: NAME} or {file: PATH} in its place";
+            error
+        })?;
+        match (target, &before) {
+            (Target::Bus(name), _) => self.bus(name, before.as_ref(), spec).await?,
+            (Target::Trigger { bus, .. }, _) => self.trigger(bus, before.as_ref(), spec).await?,
+            (Target::Hook(_), _) => {
+                self.require_bus(spec["bus"].as_str().unwrap_or_default(), "/bus").await?
+            }
+            (Target::Type { .. }, Some(before)) if !self.options.force => check_schema(before, spec)?,
+            _ => {}
+        }
+        Ok((before, secrets::redacted(spec)))
+    }
+
+    async fn bus(&mut self, name: &str, before: Option<&Value>, spec: &Value) -> anyhow::Result<()> {
+        let bus = Bus::deferred(name, convert(spec)?)?;
+        let old = before.map(|before| Bus::deferred(name, convert(before)?)).transpose()?;
+        if let Some(old) = &old {
+            let triggers = gateway::get(self.client, &format!("/v1/buses/{name}/triggers")).await?;
+            bus_streams::check_change(
+                old,
+                &bus,
+                triggers.as_ref().and_then(Value::as_object).map_or(0, Map::len),
+            )?;
+        }
+        match self.config_of(&bus.stream).await {
+            Ok(existing) => self.stream_of_bus((name, &bus), old.as_ref(), existing).await?,
+            // A user may be permitted to create a bus, and not to read its stream.
+            Err(error) if error.is_unanswered() => {
+                self.notes.push(format!("its stream was not checked: {error}"))
+            }
+            Err(error) => return Err(error.into()),
+        }
+        self.buses.insert(name.to_owned(), bus);
+        Ok(())
+    }
+
+    async fn stream_of_bus(
+        &mut self,
+        (name, bus): (&str, &Bus),
+        old: Option<&Bus>,
+        existing: Option<StreamConfig>,
+    ) -> anyhow::Result<()> {
+        if bus.spec.stream.is_some() {
+            let config = existing.ok_or_else(|| Invalid::at("stream", "there is no such stream"))?;
+            return Ok(bus_streams::check_existing(bus, &config)?);
+        }
+        let replicas = bus_streams::default_replicas(self.survey.servers.unwrap_or(1));
+        let mut config = existing.clone().unwrap_or_else(|| bus_streams::events(name, bus, replicas));
+        bus_streams::adjust(&mut config, bus, old);
+        // An operator may have edited the stream. The difference of the bus does not show that this is undone.
+        if let Some((existing, old)) = existing.zip(old)
+            && existing.max_age != config.max_age
+            && existing.max_age != bus_streams::max_age(old)
+        {
+            let was = jetstream::shown(&Target::Stream(String::new()), &json!(existing));
+            let was = was["max_age"].as_str().unwrap_or("unlimited");
+            self.notes.push(format!("the bus replaces the max_age of stream {}, which is {was}", bus.stream));
+        }
+        let planned = self.request_stream(&bus.stream, &json!(config)).await;
+        planned.map(drop).with_context(|| format!("its stream {}", bus.stream))
+    }
+
+    async fn trigger(&mut self, bus: &str, before: Option<&Value>, spec: &Value) -> anyhow::Result<()> {
+        self.require_bus(bus, "").await?;
+        // Placeholders are not valid secrets, and the stored ones were checked when they were written.
+        let mut checked = spec.clone();
+        if let Some(members) = checked.as_object_mut() {
+            members.retain(|key, value| {
+                !matches!(key.as_str(), "auth" | "signing")
+                    || !value.to_string().contains(secrets::PLACEHOLDER)
+            });
+        }
+        let trigger = Trigger::deferred(convert(&checked)?)?;
+        if before.map(convert::<TriggerSpec>).transpose()?.is_some_and(|old| old.order != trigger.spec.order)
+        {
+            let detail = "the order can not be changed; delete the trigger and create it again";
+            return Err(Invalid::at("order", detail).into());
+        }
+        if trigger.sink == Sink::Bus(bus.to_owned()) && trigger.transform.is_none() {
+            let detail = "without a transform, the bus would drop each event as a duplicate of itself";
+            return Err(Invalid::at("sink", detail).into());
+        }
+        let sinks =
+            [("/sink", Some(&trigger.sink)), ("/delivery/deadLetterSink", trigger.dead_letter_sink.as_ref())];
+        for (pointer, sink) in sinks {
+            if let Some(Sink::Bus(name)) = sink {
+                self.require_bus(name, pointer).await?;
+            }
+        }
+        if !gateway::check_sinks(self.client, &checked).await? && self.options.dry_run {
+            self.notes
+                .push("its sinks were not checked, because the server is of an earlier release".to_owned());
+        }
+        if self.options.dry_run && trigger.dead_letter_sink.is_none() {
+            self.dead_letters(bus).await?;
+        }
+        Ok(())
+    }
+
+    /// Plans the dead-letter stream that a trigger creates.
+    async fn dead_letters(&mut self, name: &str) -> anyhow::Result<()> {
+        let Some(bus) = self.buses.get(name) else { return Ok(()) };
+        let (events, mut config) = (bus.stream.clone(), bus_streams::dead_letters(name, bus, 1));
+        if let Some(None) = or_warn(self.config_of(&config.name).await, "the dead-letter stream") {
+            config.num_replicas = self.config_of(&events).await?.map_or(1, |events| events.num_replicas);
+            let planned = self.request_stream(&config.name, &json!(config)).await;
+            planned.with_context(|| format!("its dead-letter stream {}", config.name))?;
+        }
+        Ok(())
+    }
+
+    /// A schedule before and after.
+    pub(super) async fn schedule(
+        &mut self,
+        (bus, name): (&str, &str),
+        spec: &Value,
+    ) -> anyhow::Result<(Option<Value>, Value)> {
+        let stream = match self.buses.get(bus) {
+            Some(planned) => planned.stream.clone(),
+            None => gateway::bus(self.client, bus).await?.stream,
+        };
+        let before = schedule::read(self.client, &stream, &schedule::subject(bus, name)).await?;
+        let after = json!(Schedule::parse(spec)?);
+        if before.as_ref() != Some(&after) {
+            let mut config =
+                json!(self.config_of(&stream).await?.context("the stream of its bus does not exist")?);
+            schedule::allow(&mut config, bus);
+            self.request_stream(&stream, &config).await.with_context(|| format!("its stream {stream}"))?;
+        }
+        Ok((before, after))
+    }
+
+    /// `pointer` is the field that names the bus.
+    async fn require_bus(&self, name: &str, pointer: &str) -> anyhow::Result<()> {
+        if self.buses.contains_key(name)
+            || gateway::may_exist(self.client, &format!("/v1/buses/{name}")).await?
+        {
+            return Ok(());
+        }
+        Err(Invalid { pointer: pointer.to_owned(), detail: format!("there is no bus {name:?}") }.into())
+    }
+}
+
+fn check_schema(before: &Value, spec: &Value) -> Result<(), Invalid> {
+    let (old, new) = (&before["schema"], &spec["schema"]);
+    if old.is_null() || new.is_null() {
+        return Ok(());
+    }
+    check_compatible(old, new).map_err(|mut error| {
+        error.detail += "; --force replaces the schema anyway";
+        error.within("schema")
+    })
+}

@@ -1,0 +1,164 @@
+//! Plans changes of streams and consumers, with the rules that the server applies.
+
+use anyhow::{Context as _, bail};
+use levee_broker::rules::{ConsumerPreview, check_consumer_limits, check_update};
+use levee_client::Error;
+use levee_protocol::api::leader_tags::LeaderTags;
+use levee_protocol::api::tiering::LocalRetention;
+use levee_protocol::api::{
+    Adjust, ConsumerCreateRequest, RetentionPolicy, ServerLimits, StreamConfig, StreamConfigRequest,
+    StreamInfo, Strictness, call, parse_request, validate_update,
+};
+use levee_protocol::ids::ConsumerName;
+use serde_json::{Value, json};
+
+use super::survey::or_warn;
+use super::{Plan, removals};
+use crate::apply::Target;
+use crate::apply::jetstream::{merged, shown, stream_of};
+use crate::table::count;
+
+/// A stream that exists or is planned.
+pub(super) struct Stream {
+    config: StreamConfig,
+    /// The stream on the server, before any change.
+    found: Option<StreamInfo>,
+    /// Those that were read or planned.
+    consumers: ConsumerPreview,
+    has_listed_consumers: bool,
+}
+
+impl Plan<'_> {
+    /// The settings of a stream, bucket or object store before and after.
+    pub(super) async fn stream(
+        &mut self,
+        target: &Target,
+        spec: &Value,
+    ) -> anyhow::Result<(Option<Value>, Value)> {
+        let name = stream_of(target);
+        let old = self.config_of(&name).await?.map(|config| json!(config));
+        let new = self.request_stream(&name, &merged(target, spec, old.clone())?).await?;
+        Ok((old.map(|old| shown(target, &old)), shown(target, &json!(new))))
+    }
+
+    /// The configuration of a stream at this point of the plan.
+    pub(super) async fn config_of(&mut self, name: &str) -> Result<Option<StreamConfig>, Error> {
+        if !self.streams.contains_key(name) {
+            let found = self.client.find(call::stream_info(name)).await?;
+            self.streams
+                .insert(name.to_owned(), found.map(|info| Stream::new(info.config.clone(), Some(info))));
+        }
+        Ok(self.streams[name].as_ref().map(|stream| stream.config.clone()))
+    }
+
+    /// Plans a create or an update, and returns the configuration that the server would store.
+    pub(super) async fn request_stream(
+        &mut self,
+        name: &str,
+        request: &Value,
+    ) -> anyhow::Result<StreamConfig> {
+        let old = self.config_of(name).await?;
+        let StreamConfigRequest { config: mut new, pedantic } =
+            parse_request(request.to_string().as_bytes(), Strictness::Strict)?;
+        if old.as_ref() == Some(&new) {
+            return Ok(new);
+        }
+        new.check_subject_name(name)?;
+        validate_update(&mut new, &ServerLimits::default(), Adjust::from_pedantic(pedantic))?;
+        LeaderTags::check(&new)?;
+        LocalRetention::check(&new)?;
+        if let Some(old) = &old {
+            LocalRetention::check_update(old, &new)?;
+            check_update(old, &mut new)?;
+            if old.consumer_limits != new.consumer_limits {
+                self.list_consumers(name).await;
+            }
+        }
+        self.survey.check(old.as_ref(), &new)?;
+        self.survey.record(&new);
+        let stream = self.streams.entry(name.to_owned()).or_default();
+        let stream = stream.get_or_insert_with(|| Stream::new(new.clone(), None));
+        check_consumer_limits(&new, stream.consumers.configs())?;
+        if let Some(found) = &stream.found {
+            let verb = if self.options.dry_run { "would remove" } else { "removes" };
+            self.notes.extend(removals::describe(self.client, found, (&stream.config, &new), verb).await);
+        }
+        stream.config = new.clone();
+        Ok(new)
+    }
+
+    /// The settings of a consumer before and after. Its stream has been planned.
+    pub(super) async fn consumer(
+        &mut self,
+        target: &Target,
+        (stream_name, name): (&str, &str),
+        spec: &Value,
+    ) -> anyhow::Result<(Option<Value>, Value)> {
+        self.list_consumers(stream_name).await;
+        let stream = self
+            .streams
+            .get_mut(stream_name)
+            .and_then(Option::as_mut)
+            .context("its stream does not exist")?;
+        let found = self.client.find(call::consumer_info(stream_name, name)).await?;
+        let old = found.as_ref().and_then(|info| info.config.as_ref());
+        let before = old.map(|old| shown(target, &json!(old)));
+        let request = json!({"config": merged(target, spec, old.map(|old| json!(old)))?});
+        let ConsumerCreateRequest { config: mut requested, .. } =
+            parse_request(request.to_string().as_bytes(), Strictness::Strict)?;
+        if old == Some(&requested) {
+            return Ok((before, shown(target, &json!(requested))));
+        }
+        let name = ConsumerName::parse(name)?;
+        if let Some(old) = old {
+            stream.consumers.insert(name.clone(), old.clone());
+        }
+        // The server's own limits are unknown here, so only the account's apply.
+        let unbounded = ServerLimits { default_max_consumers: -1, ..ServerLimits::default() };
+        let limits = self.survey.limits(&stream.config).unwrap_or_default().within(&unbounded);
+        requested.apply_defaults_and_validate(&stream.config, &limits, Adjust::Silently)?;
+        let new = stream.consumers.check(&name, &requested, &stream.config, limits.default_max_consumers)?;
+        if let Some(subject) = new.extensions()?.dead_letter
+            && self.survey.is_uncaptured(subject.as_bytes())
+        {
+            bail!("no stream captures its dead-letter subject {subject}");
+        }
+        if new.pause_until != requested.pause_until {
+            self.notes.push("pause_until is set only at creation; use `nats consumer pause`".to_owned());
+        }
+        let unsettled = found.as_ref().map_or(0, |info| info.num_pending + info.num_ack_pending);
+        let has_new_filters = old.is_some_and(|old| !old.filters().eq(new.filters()));
+        if has_new_filters && unsettled > 0 && stream.config.retention == RetentionPolicy::Interest {
+            let unsettled = count(unsettled, "message");
+            self.notes.push(format!(
+                "its interest stream may remove up to {unsettled} that only the old filter matches"
+            ));
+        }
+        let after = shown(target, &json!(new));
+        stream.consumers.insert(name, new);
+        Ok((before, after))
+    }
+
+    /// Lets a dry run know all consumers of a stream.
+    async fn list_consumers(&mut self, name: &str) {
+        let Some(Some(stream)) = self.streams.get_mut(name) else { return };
+        if !self.options.dry_run
+            || stream.found.is_none()
+            || std::mem::replace(&mut stream.has_listed_consumers, true)
+        {
+            return;
+        }
+        let unchecked = format!("conflicts with the consumers of stream {name}");
+        for info in or_warn(self.client.consumers(name).await, &unchecked).into_iter().flatten() {
+            if let (Ok(name), Some(config)) = (ConsumerName::parse(&info.name), info.config) {
+                stream.consumers.insert(name, config);
+            }
+        }
+    }
+}
+
+impl Stream {
+    fn new(config: StreamConfig, found: Option<StreamInfo>) -> Self {
+        Self { config, found, consumers: ConsumerPreview::default(), has_listed_consumers: false }
+    }
+}

@@ -1,0 +1,67 @@
+//! Suggests a key for a mistyped one.
+
+use levee_events::Invalid;
+use serde::de::value::Error;
+use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
+
+/// The similarity, from 0 to 1, from which a key is suggested.
+const SIMILARITY_MIN: f64 = 0.6;
+
+/// The end of an error about `typed`: the most similar of the known keys, or else all of them.
+pub(super) fn advice(typed: &str, known: &[&str]) -> String {
+    let typed = typed.to_ascii_lowercase();
+    let rated = known
+        .iter()
+        .map(|key| (strsim::normalized_damerau_levenshtein(&typed, &key.to_ascii_lowercase()), key));
+    match rated
+        .filter(|(similarity, _)| *similarity >= SIMILARITY_MIN)
+        .max_by(|one, other| one.0.total_cmp(&other.0))
+    {
+        Some((_, meant)) => format!("did you mean {meant:?}?"),
+        None => format!("expected one of {}", known.join(", ")),
+    }
+}
+
+/// Rewrites serde's error about an unknown field, which quotes that field and then the known ones in backticks.
+pub(super) fn with_advice(error: Invalid) -> Invalid {
+    let quoted: Vec<&str> = error.detail.split('`').skip(1).step_by(2).collect();
+    match quoted.split_first().filter(|_| error.detail.starts_with("unknown field")) {
+        Some((typed, known)) => Invalid {
+            pointer: error.pointer.clone(),
+            detail: format!("unknown field; {}", advice(typed, known)),
+        },
+        None => error,
+    }
+}
+
+/// The keys of a struct that derives `Deserialize`.
+pub(super) fn fields<T: DeserializeOwned>() -> &'static [&'static str] {
+    let mut fields: &'static [&'static str] = &[];
+    T::deserialize(FieldNames(&mut fields)).err().expect("FieldNames yields no value");
+    fields
+}
+
+struct FieldNames<'a>(&'a mut &'static [&'static str]);
+
+impl<'de> Deserializer<'de> for FieldNames<'_> {
+    type Error = Error;
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        fields: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        *self.0 = fields;
+        self.deserialize_any(visitor)
+    }
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+        Err(Error::custom("only the names of the fields are read"))
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct newtype_struct seq
+        tuple tuple_struct map enum identifier ignored_any
+    }
+}

@@ -1,0 +1,111 @@
+//! Durations and sizes in a file. A misread limit deletes messages, so a value that can be read in two ways is refused.
+
+use levee_events::Invalid;
+use levee_events::delivery::parse_duration;
+use levee_protocol::api::duration_text::format_duration;
+use levee_protocol::time::Nanos;
+use serde_json::Value;
+
+const SECOND: Nanos = Nanos::from_secs(1);
+
+/// A duration, or a list of them, as the API has it.
+pub(super) fn nanoseconds(value: &Value) -> Result<Value, Invalid> {
+    match value {
+        Value::String(text) => {
+            refuse_digit_groups(text, &[','])?;
+            Ok(i64::try_from(parse_duration(text)?.as_nanos()).unwrap_or(i64::MAX).into())
+        }
+        Value::Array(list) => list
+            .iter()
+            .enumerate()
+            .map(|(at, one)| nanoseconds(one).map_err(|error| error.within(at)))
+            .collect(),
+        // Whole seconds in nanoseconds come from the API's JSON. Other numbers are usually seconds or milliseconds.
+        Value::Number(number) if number.as_i64().is_none_or(|nanos| nanos % SECOND.0 != 0) => {
+            Err(Invalid::new(format_args!(
+                "{number} is ambiguous without a unit; write {number}s, {number}ms or {number}ns, or a duration such as 7d"
+            )))
+        }
+        other => Ok(other.clone()),
+    }
+}
+
+/// The reverse of [`nanoseconds`].
+pub(super) fn duration_text(value: &Value) -> Value {
+    match value {
+        Value::Array(list) => list.iter().map(duration_text).collect(),
+        _ => value.as_i64().map_or_else(|| value.clone(), |nanos| format_duration(Nanos(nanos)).into()),
+    }
+}
+
+/// A size in bytes. The units are those of the configuration file: `1G` is 1000^3, and `1GB` and `1GiB` are 1024^3.
+pub(super) fn bytes(value: &Value) -> Result<Value, Invalid> {
+    let Value::String(text) = value else { return Ok(value.clone()) };
+    refuse_digit_groups(text, &[',', '.'])?;
+    let size = parse_size(text.trim());
+    size.map(Value::from).ok_or_else(|| Invalid::new("expected a size such as 4096, 512KB, 1.5MB or 10GB"))
+}
+
+fn parse_size(text: &str) -> Option<i64> {
+    let (number, unit) =
+        text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+    let unit = unit.trim_start().to_ascii_uppercase();
+    let scale = match unit.as_bytes() {
+        b"" | b"B" => 1,
+        [prefix, rest @ ..] => {
+            let (power, _) = (1..).zip(b"KMGTP").find(|(_, name)| *name == prefix)?;
+            match rest {
+                b"" => 1000_u128.pow(power),
+                b"B" | b"I" | b"IB" => 1024_u128.pow(power),
+                _ => return None,
+            }
+        }
+    };
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
+    let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
+    // Rounded up, because 0 is no limit.
+    digits.checked_mul(scale)?.div_ceil(divisor).try_into().ok()
+}
+
+/// `1,500` is one and a half in some countries, and a thousand times as much in others.
+fn refuse_digit_groups(text: &str, separators: &[char]) -> Result<(), Invalid> {
+    let is_group = |rest: &str| rest.bytes().take_while(u8::is_ascii_digit).count() == 3;
+    if text.split(separators).skip(1).any(is_group) {
+        return Err(Invalid::new(format_args!(
+            "{text:?} is ambiguous: leave out a thousands separator, or use a smaller unit instead of a fraction"
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_bare_number_is_a_duration_only_in_whole_seconds() {
+        assert_eq!(
+            nanoseconds(&json!([0, 5_000_000_000_i64, "1.5s"])),
+            Ok(json!([0, 5_000_000_000_i64, 1_500_000_000]))
+        );
+        for value in [json!(604_800_000), json!(30), json!(1.5), json!(-1), json!(["1s", 5]), json!("1,500s")]
+        {
+            assert!(nanoseconds(&value).unwrap_err().detail.contains("ambiguous"), "{value}");
+        }
+    }
+
+    #[test]
+    fn sizes_have_the_units_of_the_configuration_file() {
+        for (text, size) in
+            [("10GB", 10_i64 << 30), ("1.5 MiB", 3 << 19), ("2k", 2000), ("64Ki", 65536), ("7", 7)]
+        {
+            assert_eq!(bytes(&json!(text)), Ok(json!(size)), "{text}");
+        }
+        for text in ["", "GB", "1,5GB", "1.000MB", "1.2.3MB", "-1GB", "10 gigs", "9999999PB"] {
+            assert!(bytes(&json!(text)).is_err(), "{text}");
+        }
+    }
+}
