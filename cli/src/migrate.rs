@@ -54,7 +54,7 @@ pub(crate) struct Migrate {
     /// Migrate only this stream; may be repeated. Buckets are KV_<name> and OBJ_<name>.
     #[arg(long = "stream", value_name = "NAME", value_parser = stream_name)]
     streams: Vec<String>,
-    /// Migrate all streams, including those that are created meanwhile. This is the default.
+    /// Migrate all streams but those of nats-server's MQTT, including those that are created meanwhile. This is the default.
     #[arg(long, conflicts_with = "streams")]
     all: bool,
     /// Copy and verify what the source has now, then exit without a cut-over.
@@ -211,7 +211,10 @@ impl Migrate {
     }
 
     fn selects(&self, stream: &str) -> bool {
-        self.streams.is_empty() || self.streams.iter().any(|name| name == stream)
+        if self.streams.is_empty() {
+            return plan::mqtt_contents(stream).is_none();
+        }
+        self.streams.iter().any(|name| name == stream)
     }
 }
 

@@ -97,6 +97,18 @@ pub(super) fn origins(config: &StreamConfig) -> impl Iterator<Item = &StreamSour
     config.mirror.iter().chain(&config.sources)
 }
 
+/// What a stream holds, if it is one of nats-server's MQTT streams. Levee's own have other names and another layout.
+pub(super) fn mqtt_contents(stream: &str) -> Option<&'static str> {
+    match stream {
+        "$MQTT_sess" => Some("their sessions and subscriptions"),
+        "$MQTT_msgs" => Some("their queued messages"),
+        "$MQTT_rmsgs" => Some("their retained messages"),
+        "$MQTT_qos2in" => Some("their unfinished QoS 2 publishes"),
+        "$MQTT_out" => Some("their unfinished QoS 2 deliveries"),
+        _ => None,
+    }
+}
+
 /// Examines both sides and fills the report. Returns the names of the streams to migrate.
 pub(super) async fn check(sides: &Sides, report: &mut Report) -> anyhow::Result<Vec<String>> {
     let Sides { source, target, options } = sides;
@@ -109,6 +121,15 @@ pub(super) async fn check(sides: &Sides, report: &mut Report) -> anyhow::Result<
     }
     ensure!(!on_source.is_empty(), "the source has no streams in this account");
     let names: Vec<String> = on_source.iter().filter(|name| options.selects(name)).cloned().collect();
+    for (name, contents) in on_source.iter().filter_map(|name| Some((name, mqtt_contents(name)?))) {
+        if options.streams.is_empty() || options.selects(name) {
+            let outcome = if options.selects(name) { "copied only as data" } else { "skipped" };
+            report.warnings.push(format!(
+                "{name}: {outcome}, because Levee does not read nats-server's MQTT streams; MQTT clients lose {contents}"
+            ));
+        }
+    }
+    ensure!(!names.is_empty(), "the source has only MQTT streams in this account, which Levee does not read");
     let on_target = target.stream_names(None).await?;
     let available: BTreeSet<&String> = names.iter().chain(&on_target).collect();
 
