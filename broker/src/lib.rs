@@ -7,6 +7,13 @@ pub mod frontend;
 pub mod jetstream;
 pub mod node;
 
+pub mod rules {
+    //! The rules for changes of streams and consumers, with which `levee apply` predicts the server's refusals. They are internal.
+
+    pub use levee_broker_core::consumer::ConsumerPreview;
+    pub use levee_broker_core::stream::{check_consumer_limits, check_update};
+}
+
 pub use levee_auth as auth;
 pub use levee_cluster as cluster;
 pub use levee_cluster::site;

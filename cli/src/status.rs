@@ -1,5 +1,6 @@
-//! `levee status`: the unhealthy streams, the servers, and their leaders.
+//! `levee status`: the servers' lists of problems, the servers, and the streams' leaders.
 
+mod observation;
 mod report;
 mod summary;
 
@@ -9,7 +10,8 @@ use async_nats::Client;
 use futures::future::join_all;
 use serde_json::json;
 
-use self::summary::{Observation, Summary};
+use self::observation::Observation;
+use self::summary::Summary;
 use crate::EXIT_PROBLEMS;
 use crate::connection::Connection;
 use crate::reports::{Responder, discover};
@@ -18,9 +20,10 @@ use crate::table::print;
 /// `/jsz` pages by account.
 pub(crate) const ALL_ACCOUNTS: u32 = 1_000_000;
 
-/// Show the health of a cluster: unhealthy streams, servers and leaders.
+/// Show the health of a cluster: its problems, servers and unhealthy streams.
 ///
-/// With accounts configured, connect as a user of the system account. Exits with 3 if anything is unhealthy.
+/// With accounts configured, connect as a user of the system account. Exits with 3 if a problem loses data or blocks
+/// clients, or if a replica is missing or behind.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Status {
     /// List all streams with their leaders, not only the first unhealthy ones.
@@ -60,7 +63,7 @@ pub(crate) async fn summarize(client: &Client, servers: &[Responder]) -> Summary
 
 async fn observe<'a>(client: &Client, server: &'a Responder) -> Observation<'a> {
     let streams = json!({"accounts": true, "streams": true, "config": true, "limit": ALL_ACCOUNTS});
-    let details = json!({"details": true});
+    let details = json!({"details": true, "problemz": true});
     let (jsz, healthz) =
         tokio::join!(server.report(client, "JSZ", &streams), server.report(client, "HEALTHZ", &details));
     Observation::new(server, jsz, healthz)

@@ -1,6 +1,7 @@
 # promtool test rules alerts.test.yml
 #
-# Each check lists all alerts that fire at that time, so it also fails if another rule fires on the same input.
+# Each check lists all alerts that fire at that time, so it also fails if another rule fires on the same input. An input without
+# `levee_problems` is that of an earlier release.
 rule_files:
   - alerts.yml
 evaluation_interval: 1m
@@ -389,19 +390,6 @@ tests:
           - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="LATE"}', value: 1}
           - {labels: '{alertname="LeveeReplicationLagging", job="levee", stream="CUT"}', value: 1}
 
-  - name: a trigger that stays suspended alerts
-    interval: 1m
-    input_series:
-      - {series: 'levee_trigger_suspended{job="levee", instance="n1", trigger="billing"}', values: 0x2 1x7}
-    promql_expr_test:
-      - expr: *firing
-        eval_time: 4m
-        exp_samples: []
-      - expr: *firing
-        eval_time: 6m
-        exp_samples:
-          - {labels: '{alertname="LeveeTriggerSuspended", job="levee", trigger="billing"}', value: 1}
-
   - name: dead letters of a trigger alert, and retries do not
     interval: 1m
     input_series:
@@ -415,3 +403,213 @@ tests:
         eval_time: 6m
         exp_samples:
           - {labels: '{alertname="LeveeTriggerDeadLettering", job="levee", trigger="billing"}', value: 1}
+
+  - name: a server with a list alerts by that alone
+    interval: 1m
+    input_series:
+      - {series: 'levee_problems{job="levee", instance="n1"}', values: 0x20}
+      - {series: 'levee_healthy{job="levee", instance="n1"}', values: 0x20}
+      - {series: 'levee_corruption_unresolved{job="levee", instance="n1"}', values: 1x20}
+      - {series: 'levee_tier_request_errors_total{job="levee", instance="n1", operation="get", kind="missing"}', values: 0 1x19}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+
+  - name: an offline member alerts if it is no scrape target any more
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="server_offline", server="n2"}', values: 1x5}
+      - {series: 'levee_problem{job="levee", instance="n4", kind="server_offline", server="n2"}', values: 1x5}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="server_offline", server="n3"}', values: 1x5}
+      - {series: 'levee_build_info{job="levee", instance="10.0.0.3:8222", server_name="n3"}', values: 1x5}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="LeveeServerDown", job="levee", instance="n2"}', value: 1}
+
+  - name: the problems of an isolated server are not those of its cluster
+    interval: 1m
+    input_series:
+      - {series: 'levee_problems{job="levee", instance="n1"}', values: 3x10}
+      - {series: 'levee_meta_has_leader{job="levee", instance="n1"}', values: 0x10}
+      - {series: 'levee_meta_has_leader{job="levee", instance="n2"}', values: 1x4 0x5}
+      - {series: 'levee_link_up{job="levee", instance="n2", site="west"}', values: 1x4 0x5}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="no_meta_leader"}', values: 1x10}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="stream_unavailable", account="A", stream="S"}', values: 1x10}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="link_down", site="west"}', values: 1x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 9m
+        exp_samples:
+          - {labels: '{alertname="LeveeNoMetaLeader", job="levee"}', value: 1}
+          - {labels: '{alertname="LeveeStreamsUnavailable", job="levee"}', value: 1}
+          - {labels: '{alertname="LeveeLinkDown", job="levee", site="west"}', value: 1}
+
+  - name: errors of a server
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="certificate_expired", server="n1", file="a.pem"}', values: 1x6}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="storage_limit_reached", server="n1"}', values: 1x6}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="tier_unreachable", server="n1"}', values: 1x6}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="tier_not_owned", server="n1"}', values: 1x6}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="leaf_link_down", server="n1", account="A", hub="h:7422"}', values: 1x6}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="LeveeCertificateExpired", job="levee", instance="n1", file="a.pem"}', value: 1}
+          - {labels: '{alertname="LeveeStorageLimitReached", job="levee", instance="n1"}', value: 1}
+          - {labels: '{alertname="LeveeStorageLimitNear", job="levee", instance="n1"}', value: 1}
+          - {labels: '{alertname="LeveeTierUnreachable", job="levee", instance="n1"}', value: 1}
+          - {labels: '{alertname="LeveeTierNotOwned", job="levee", instance="n1"}', value: 1}
+          - {labels: '{alertname="LeveeLeafLinkDown", job="levee", instance="n1", account="A", hub="h:7422"}', value: 1}
+
+  - name: shared objects and differing object stores alert, but not during a rolling restart
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="tier_deletions_suspended", server="n1"}', values: 1x20}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="tier_settings_differ", server="n1"}', values: 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 14m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 16m
+        exp_samples:
+          - {labels: '{alertname="LeveeTierDeletionsSuspended", job="levee", instance="n1"}', value: 1}
+          - {labels: '{alertname="LeveeTierSettingsDiffer", job="levee", instance="n1"}', value: 1}
+
+  - name: an old backup alerts once for its cluster
+    interval: 1m
+    input_series:
+      - {series: 'levee_backup_age_seconds{job="levee", instance="n1"}', values: 99000x9}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="backup_too_old"}', values: 1x9}
+      - {series: 'levee_problem{job="levee", instance="n2", kind="backup_too_old"}', values: 1x9}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LeveeBackupTooOld", job="levee"}', value: 1}
+
+  - name: a restore may take an hour
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="restore_unfinished", account="A", stream="S"}', values: 1x65}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 59m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - {labels: '{alertname="LeveeRestoreUnfinished", job="levee"}', value: 1}
+
+  - name: a degraded stream alerts after half an hour
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="stream_degraded", account="A", stream="S"}', values: 1x35}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 29m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 31m
+        exp_samples:
+          - {labels: '{alertname="LeveeStreamsDegraded", job="levee"}', value: 1}
+
+  - name: a broken mirror and a fenced stream alert across a leader change
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="mirror_broken", account="A", stream="S", remote_stream="O"}', values: 1x2 stale}
+      - {series: 'levee_problem{job="levee", instance="n2", kind="mirror_broken", account="A", stream="S", remote_stream="O"}', values: _x3 1x5}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="stream_fenced", account="A", stream="S", site="west"}', values: 1x8}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LeveeMirrorBroken", job="levee", account="A", stream="S", remote_stream="O"}', value: 1}
+          - {labels: '{alertname="LeveeStreamFenced", job="levee", site="west"}', value: 1}
+
+  - name: triggers that stay suspended or keep failing
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="trigger_suspended", trigger="billing"}', values: 1x8}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="trigger_failing", trigger="mail"}', values: 1x8}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LeveeTriggerSuspended", job="levee", trigger="billing"}', value: 1}
+          - {labels: '{alertname="LeveeTriggerFailing", job="levee", trigger="mail"}', value: 1}
+
+  - name: MQTT clients that fail or are rejected alert, and those that leave do not
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="mqtt_failing", account="A"}', values: 1x25}
+      - {series: 'levee_mqtt_disconnects_total{job="levee", instance="n1", reason="Client Closed"}', values: 0+99x25}
+      - {series: 'levee_mqtt_disconnects_total{job="levee", instance="n1", reason="Duplicate Client ID"}', values: 0+99x25}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{alertname="LeveeMqttFailing", job="levee", account="A"}', value: 1}
+          - {labels: '{alertname="LeveeMqttClientsRejected", job="levee", reason="Duplicate Client ID"}', value: 1}
+
+  - name: slow leaf links
+    interval: 1m
+    input_series:
+      - {series: 'levee_leaf_slow_consumers_total{job="levee", instance="n1"}', values: 0x2 1x20}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="LeveeLeafLinksCutOff", job="levee", instance="n1"}', value: 1}
+      - expr: *firing
+        eval_time: 20m
+        exp_samples: []
+
+  - name: connectors alert by their cause, and a standby does not
+    interval: 1m
+    input_series:
+      - {series: 'up{job="levee-connect", instance="c"}', values: 0x9}
+      - {series: 'levee_connect_healthy{job="levee-connect", instance="a", connector="fine"}', values: 1x9}
+      - {series: 'levee_connect_active{job="levee-connect", instance="a", connector="fine"}', values: 1x9}
+      - {series: 'levee_connect_healthy{job="levee-connect", instance="b", connector="fine"}', values: 1x9}
+      - {series: 'levee_connect_active{job="levee-connect", instance="b", connector="fine"}', values: 0x9}
+      - {series: 'levee_connect_dead_letters_total{job="levee-connect", instance="a", connector="fine"}', values: 0x3 1x5}
+      - {series: 'levee_connect_healthy{job="levee-connect", instance="a", connector="broken"}', values: 0x9}
+      - {series: 'levee_connect_active{job="levee-connect", instance="a", connector="idle"}', values: 0x9}
+      - {series: 'levee_connect_healthy{job="levee-connect", instance="a", connector="gap"}', values: 0x9}
+      - {series: 'levee_connect_gap{job="levee-connect", instance="a", connector="gap"}', values: 1x9}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 0m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LeveeConnectorDown", job="levee-connect", instance="c"}', value: 1}
+          - {labels: '{alertname="LeveeConnectorFailing", job="levee-connect", connector="broken"}', value: 1}
+          - {labels: '{alertname="LeveeConnectorFailing", job="levee-connect", connector="idle"}', value: 1}
+          - {labels: '{alertname="LeveeConnectorStoppedAtGap", job="levee-connect", connector="gap"}', value: 1}
+          - {labels: '{alertname="LeveeConnectorDeadLettering", job="levee-connect", connector="fine"}', value: 1}

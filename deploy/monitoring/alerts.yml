@@ -1,11 +1,22 @@
 # Alerting rules for Levee. Each scrape job is one cluster. `promtool test rules alerts.test.yml` tests them.
 #
+# A rule on `levee_problem` fires for the problems that `levee status` and the console show. Its part with `unless ... levee_problems`
+# is for servers of earlier releases, which have no such list. The other rules watch rates, trends and connectors.
+#
 # The links lead to the manual as the Debian package installs it. Replace their prefix if you serve it elsewhere.
 groups:
   - name: levee-cluster
     rules:
       - alert: LeveeServerDown
-        expr: up{job=~"levee.*"} == 0
+        expr: |
+          up{job=~"levee.*", job!~"levee-connect(-.*)?"} == 0
+          or (
+            max by (job, instance) (
+              label_replace(max by (job, server) (levee_problem{kind="server_offline"}), "instance", "$1", "server", "(.*)")
+            )
+            unless on (job, instance) label_replace(max by (job, server_name) (levee_build_info), "instance", "$1", "server_name", "(.*)")
+            unless on (job) up == 0
+          )
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -23,7 +34,9 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeserverspartitioned
 
       - alert: LeveeServerUnhealthy
-        expr: levee_healthy == 0
+        expr: |
+          max without (kind, severity, server, account, stream) (levee_problem{kind="server_unhealthy"})
+          or levee_healthy == 0 unless on (job, instance) levee_problems
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -31,7 +44,9 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeserverunhealthy
 
       - alert: LeveeNoMetaLeader
-        expr: max by (job) (levee_meta_has_leader) == 0
+        expr: |
+          (max by (job) (levee_problem{kind="no_meta_leader"}) unless on (job) levee_meta_has_leader == 1)
+          or max by (job) (levee_meta_has_leader) == 0 unless on (job) levee_problems
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -40,21 +55,36 @@ groups:
 
       - alert: LeveeStreamsUnavailable
         expr: |
-          min by (job) (levee_streams_without_quorum) > 0
+          count by (job) (max by (job, account, stream) (
+            levee_problem{kind="stream_unavailable"}
+            unless on (job, instance) (levee_meta_has_leader == 0 and on (job) levee_meta_has_leader == 1)
+          ))
+          or min by (job) (levee_streams_without_quorum) > 0 unless on (job) levee_problems
           or max by (job) (levee_stream_replicas{role="leaderless"} and on (job, instance) levee_meta_has_leader == 1) > 0
+            unless on (job) levee_problems
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value }} streams of cluster {{ $labels.job }} have no quorum or no leader."
+          summary: "At least {{ $value }} streams of cluster {{ $labels.job }} are unavailable."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamsunavailable
 
       - alert: LeveeQuorumAtRisk
-        expr: sum by (job) (levee_streams_quorum_at_risk + levee_meta_quorum_at_risk) > 0
+        expr: |
+          count by (job) (max by (job, account, stream) (levee_problem{kind="quorum_at_risk"}))
+          or sum by (job) (levee_streams_quorum_at_risk + levee_meta_quorum_at_risk unless on (job, instance) levee_problems) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} Raft groups of cluster {{ $labels.job }} lose their quorum if one more server fails."
+          summary: "At least {{ $value }} Raft groups of cluster {{ $labels.job }} lose their quorum if one more server fails."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveequorumatrisk
+
+      - alert: LeveeStreamsDegraded
+        expr: count by (job) (max by (job, account, stream) (levee_problem{kind="stream_degraded"}))
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "At least {{ $value }} streams of cluster {{ $labels.job }} have a replica that is missing or behind."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamsdegraded
 
       - alert: LeveeReplicaLagging
         expr: |
@@ -84,12 +114,23 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeslowcommits
 
       - alert: LeveeCertificateExpiring
-        expr: levee_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        expr: |
+          levee_certificate_expiry_timestamp_seconds - time()
+            and on (job, instance, file) levee_problem{kind=~"certificate_expiring|certificate_expired"}
+          or levee_certificate_expiry_timestamp_seconds - time() < 14 * 86400 unless on (job, instance) levee_problems
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "The certificate {{ $labels.file }} on {{ $labels.instance }} has {{ $value | humanizeDuration }} left."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecertificateexpiring
+
+      - alert: LeveeCertificateExpired
+        expr: max without (kind, severity, server) (levee_problem{kind="certificate_expired"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The certificate {{ $labels.file }} on {{ $labels.instance }} has expired."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecertificateexpired
 
       - alert: LeveeUpgradeUnfinished
         expr: |
@@ -104,7 +145,9 @@ groups:
   - name: levee-storage
     rules:
       - alert: LeveeDiskFull
-        expr: levee_storage_disk_full == 1
+        expr: |
+          max without (kind, severity, server) (levee_problem{kind="disk_full"})
+          or levee_storage_disk_full == 1 unless on (job, instance) levee_problems
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -113,11 +156,12 @@ groups:
 
       - alert: LeveeDiskFilling
         expr: |
-          levee_storage_disk_free_bytes / levee_storage_disk_size_bytes < 0.1
+          levee_storage_disk_free_bytes / levee_storage_disk_size_bytes and on (job, instance) levee_problem{kind="disk_filling"}
           or (
             levee_storage_disk_free_bytes / levee_storage_disk_size_bytes < 0.4
             and predict_linear(levee_storage_disk_free_bytes[1h], 4 * 3600) < 0
           )
+          or levee_storage_disk_free_bytes / levee_storage_disk_size_bytes < 0.1 unless on (job, instance) levee_problems
         for: 15m
         labels: {severity: warning}
         annotations:
@@ -126,13 +170,24 @@ groups:
 
       - alert: LeveeStorageLimitNear
         expr: |
-          nats_varz_jetstream_stats_storage / ignoring (server_id) levee_storage_max_file_bytes > 0.9
-          or on (job, instance) nats_varz_jetstream_stats_memory / ignoring (server_id) levee_storage_max_mem_bytes > 0.9
+          max without (kind, severity, server) (levee_problem{kind=~"storage_limit_near|storage_limit_reached"})
+          or (
+            nats_varz_jetstream_stats_storage / ignoring (server_id) levee_storage_max_file_bytes > 0.9
+            or on (job, instance) nats_varz_jetstream_stats_memory / ignoring (server_id) levee_storage_max_mem_bytes > 0.9
+          ) unless on (job, instance) levee_problems
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The streams on {{ $labels.instance }} use {{ $value | humanizePercentage }} of max_file or max_mem."
+          summary: "The streams on {{ $labels.instance }} use more than 90% of max_file or max_mem."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestoragelimitnear
+
+      - alert: LeveeStorageLimitReached
+        expr: max without (kind, severity, server) (levee_problem{kind="storage_limit_reached"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Server {{ $labels.instance }} refuses publishes because its streams have reached max_file or max_mem."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestoragelimitreached
 
       - alert: LeveeSlowFsync
         expr: histogram_quantile(0.99, rate(levee_storage_fsync_seconds_bucket[5m])) > 0.1
@@ -150,22 +205,35 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecorruptionfound
 
       - alert: LeveeCorruptionUnresolved
-        expr: levee_corruption_unresolved > 0 or levee_rebuilds_blocked > 0
+        expr: |
+          max without (kind, severity, server, account, stream) (levee_problem{kind="corruption"})
+          or (levee_corruption_unresolved > 0 or levee_rebuilds_blocked > 0) unless on (job, instance) levee_problems
         for: 10m
         labels: {severity: critical}
         annotations:
           summary: "Server {{ $labels.instance }} has corrupt replicas that it cannot repair by itself."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecorruptionunresolved
 
+      - alert: LeveeTierUnreachable
+        expr: max without (kind, severity, server, account, stream) (levee_problem{kind="tier_unreachable"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Server {{ $labels.instance }} cannot use the object store."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierunreachable
+
       - alert: LeveeTierUploadsLagging
         expr: |
-          levee_tier_upload_lag_bytes > 2^30
-          or levee_tier_upload_lag_bytes > 0
-            and on (job, instance) increase(levee_tier_request_errors_total{operation="put"}[5m]) > 0
+          max without (kind, severity, server, account, stream) (levee_problem{kind="tier_uploads_lagging"})
+          or (
+            levee_tier_upload_lag_bytes > 2^30
+            or levee_tier_upload_lag_bytes > 0
+              and on (job, instance) increase(levee_tier_request_errors_total{operation=~"put|check"}[5m]) > 0
+          ) unless on (job, instance) levee_problems
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Server {{ $labels.instance }} has {{ $value | humanize1024 }}B that should be in the object store."
+          summary: "Uploads of server {{ $labels.instance }} to the object store fail, or are far behind."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetieruploadslagging
 
       - alert: LeveeTierReadsFailing
@@ -177,11 +245,54 @@ groups:
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierreadsfailing
 
       - alert: LeveeTierObjectDamaged
-        expr: increase(levee_tier_request_errors_total{operation="get", kind=~"missing|corrupt"}[1h]) > 0
+        expr: |
+          max without (kind, severity) (levee_problem{kind="tier_object_damaged"})
+          or increase(levee_tier_request_errors_total{operation="get", kind=~"missing|corrupt"}[1h]) > 0
+            unless on (job, instance) levee_problems
         labels: {severity: critical}
         annotations:
-          summary: "Server {{ $labels.instance }} has found a {{ $labels.kind }} object in the object store."
+          summary: "Server {{ $labels.instance }} has found a missing or corrupt object in the object store."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierobjectdamaged
+
+      - alert: LeveeTierDeletionsSuspended
+        expr: max without (kind, severity, server) (levee_problem{kind="tier_deletions_suspended"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster of server {{ $labels.instance }} is not the only owner of its tiered objects."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetierdeletionssuspended
+
+      - alert: LeveeTierNotOwned
+        expr: max without (kind, severity, server) (levee_problem{kind="tier_not_owned"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Another cluster has adopted the tiered objects of server {{ $labels.instance }}, or it has the wrong object store."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetiernotowned
+
+      - alert: LeveeTierSettingsDiffer
+        expr: max without (kind, severity, server) (levee_problem{kind="tier_settings_differ"})
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Other servers do not use the object store of server {{ $labels.instance }}."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetiersettingsdiffer
+
+      - alert: LeveeBackupTooOld
+        expr: min by (job) (levee_backup_age_seconds) and on (job) levee_problem{kind="backup_too_old"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last complete backup is {{ $value | humanizeDuration }} old."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveebackuptooold
+
+      - alert: LeveeRestoreUnfinished
+        expr: count by (job) (max by (job, account, stream) (levee_problem{kind="restore_unfinished"}))
+        for: 1h
+        labels: {severity: critical}
+        annotations:
+          summary: "At least {{ $value }} streams of cluster {{ $labels.job }} are not completely restored."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveerestoreunfinished
 
   - name: levee-clients
     rules:
@@ -212,31 +323,59 @@ groups:
   - name: levee-sites-and-gateway
     rules:
       - alert: LeveeLinkDown
-        expr: max by (job, site) (levee_link_up and levee_link_configured) == 0
+        expr: |
+          (max by (job, site) (levee_problem{kind="link_down"}) unless on (job, site) levee_link_up == 1)
+          or max by (job, site) (levee_link_up and levee_link_configured) == 0 unless on (job) levee_problems
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "Cluster {{ $labels.job }} does not reach site {{ $labels.site }}."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveelinkdown
 
+      - alert: LeveeMirrorBroken
+        expr: max by (job, account, stream, site, remote_stream) (levee_problem{kind="mirror_broken"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Stream {{ $labels.stream }} cannot copy from {{ $labels.remote_stream }}."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemirrorbroken
+
       - alert: LeveeReplicationLagging
         expr: |
-          max by (job, account, stream, site, remote_stream) (levee_mirror_lag_seconds) > 60
-          or max by (job, account, stream, site, remote_stream) (levee_mirror_connected) == 0
-          or max by (job, account, stream, site, remote_stream) (levee_standby_lag_seconds) > 60
+          max by (job, account, stream, site, remote_stream) (
+            levee_problem{kind=~"replication_lagging|mirror_broken", site!=""}
+            or (levee_mirror_lag_seconds > 60 or levee_mirror_connected == 0 or levee_standby_lag_seconds > 60)
+              unless on (job, instance) levee_problems
+          )
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Replication between stream {{ $labels.stream }} and {{ $labels.remote_stream }} of site {{ $labels.site }} is behind, or not connected."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveereplicationlagging
 
+      - alert: LeveeStreamFenced
+        expr: count by (job, site) (max by (job, account, stream, site) (levee_problem{kind="stream_fenced"}))
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "At least {{ $value }} streams of cluster {{ $labels.job }} refuse writes, because site {{ $labels.site }} has taken over."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamfenced
+
       - alert: LeveeTriggerSuspended
-        expr: max by (job, account, bus, trigger) (levee_trigger_suspended) == 1
+        expr: max by (job, account, bus, trigger) (levee_problem{kind="trigger_suspended"})
         for: 2m
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
           summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} is suspended: its author has no access, or it exceeds a limit."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggersuspended
+
+      - alert: LeveeTriggerFailing
+        expr: max by (job, account, bus, trigger) (levee_problem{kind="trigger_failing"})
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} delivers no events."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggerfailing
 
       - alert: LeveeTriggerDeadLettering
         expr: |
@@ -245,3 +384,72 @@ groups:
         annotations:
           summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} sends events to its dead-letter sink."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggerdeadlettering
+
+  - name: levee-mqtt-leaves-and-connectors
+    rules:
+      - alert: LeveeMqttFailing
+        expr: max by (job, account) (levee_problem{kind="mqtt_failing"})
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "MQTT clients of account {{ $labels.account }} are refused or disconnected, because its streams fail."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemqttfailing
+
+      - alert: LeveeMqttClientsRejected
+        expr: |
+          60 * sum by (job, reason) (rate(
+            levee_mqtt_disconnects_total{reason=~"Authentication Failure|Duplicate Client ID|Maximum .*|Protocol Violation|Storage Failure"}[5m]
+          )) > 10
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "Cluster {{ $labels.job }} closes {{ $value | humanize }} MQTT connections a minute: {{ $labels.reason }}."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveemqttclientsrejected
+
+      - alert: LeveeLeafLinkDown
+        expr: max without (kind, severity, server) (levee_problem{kind="leaf_link_down"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Server {{ $labels.instance }} has no leaf link to {{ $labels.hub }}."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeleaflinkdown
+
+      - alert: LeveeLeafLinksCutOff
+        expr: increase(levee_leaf_slow_consumers_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Server {{ $labels.instance }} has closed leaf links that were too slow."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeleaflinkscutoff
+
+      - alert: LeveeConnectorDown
+        expr: up{job=~"levee-connect(-.*)?"} == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "The connector process {{ $labels.instance }} does not respond to scrapes."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconnectordown
+
+      - alert: LeveeConnectorFailing
+        expr: |
+          (min by (job, connector) (levee_connect_healthy) == 0 or max by (job, connector) (levee_connect_active) == 0)
+          unless on (job, connector) levee_connect_gap == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "Connector {{ $labels.connector }} is failing, or no instance runs it."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconnectorfailing
+
+      - alert: LeveeConnectorStoppedAtGap
+        expr: max by (job, connector) (levee_connect_gap) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Connector {{ $labels.connector }} has stopped, because its source has lost or replaced data."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconnectorstoppedatgap
+
+      - alert: LeveeConnectorDeadLettering
+        expr: sum by (job, connector) (increase(levee_connect_dead_letters_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Connector {{ $labels.connector }} stores records as dead letters."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconnectordeadlettering

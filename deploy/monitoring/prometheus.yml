@@ -22,3 +22,8 @@ scrape_configs:
         labels: {instance: n2}
       - targets: ["10.0.0.3:8222"]
         labels: {instance: n3}
+
+  # The `http` addresses of `levee connect`. The rules need this job name, or one like levee-connect-east.
+  # - job_name: levee-connect
+  #   static_configs:
+  #     - targets: ["10.0.0.9:8223"]

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use async_nats::Client;
+use levee_tests::client::api_ok;
 use levee_tests::ports::Port;
 use levee_tests::sites::{Plan, Sites};
 use levee_tests::tier::ObjectStore;
@@ -13,6 +14,7 @@ use regex::Regex;
 use serde_json::{Value, json};
 use tokio::process::Command;
 
+use crate::edge::{self, Edge};
 use crate::fixture::{
     ODD_DESCRIPTION, ODD_NAME, create_consumer, create_stream, create_stream_with, deployed,
 };
@@ -20,18 +22,20 @@ use crate::prometheus::Prometheus;
 use crate::rules::captures;
 use crate::scrape::Scrape;
 
-const DASHBOARDS: [&str; 4] = ["overview", "streams", "raft", "sites"];
+const DASHBOARDS: [&str; 5] = ["overview", "streams", "raft", "sites", "edge"];
 
 #[tokio::test]
 async fn every_dashboard_query_returns_data_and_a_killed_server_fires_its_alert() -> Result<()> {
     let Some(program) = tools::prometheus() else { return skip::missing("dashboards", "no prometheus") };
     let gateways = [Port::take()?, Port::take()?, Port::take()?];
-    let tier = ObjectStore::directory()?;
-    let mut sites = start(&gateways, &tier).await?;
+    let (tier, edge) = (ObjectStore::directory()?, Edge::new()?);
+    let mut sites = start(&gateways, &tier, &edge).await?;
     let client = sites.east.client().await?;
     create_streams(&client, &sites.west.client().await?).await?;
     use_gateway(&gateways[0]).await?;
-    let prometheus = Prometheus::start(&program, &sites.east.cluster)?;
+    api_ok(&client, "LEVEE.BACKUP.REPORT", &json!({ "is_complete": true })).await?;
+    let connector = edge.exercise(&sites.east.cluster).await?;
+    let prometheus = Prometheus::start(&program, &sites.east.cluster, &connector.address)?;
     // A latency quantile is a number only while there are commits.
     let load = tokio::spawn(async move {
         loop {
@@ -75,13 +79,14 @@ async fn every_dashboard_query_returns_data_and_a_killed_server_fires_its_alert(
     Ok(())
 }
 
-/// Three servers with an event gateway each and an object store, linked to a site of one.
-async fn start(gateways: &[Port], tier: &ObjectStore) -> Result<Sites> {
+/// Three servers with an event gateway each and an object store, MQTT and a leaf remote on the first, linked to a site of one.
+async fn start(gateways: &[Port], tier: &ObjectStore, edge: &Edge) -> Result<Sites> {
     let mut plan = Plan::new(3, 1);
     plan.site("east").levee =
         format!("event_gateway {{ listen: \"127.0.0.1:GATEWAY\" }}, tiering {{ {} }}", tier.settings());
     plan.site("east").started = false;
     let mut sites = Sites::with(plan).await?;
+    edge.configure(&sites.east.cluster)?;
     for (index, port) in gateways.iter().enumerate() {
         sites.east.cluster.reword(index, &[("GATEWAY", &port.number().to_string())])?;
         sites.east.cluster.start(index)?;
@@ -157,11 +162,12 @@ async fn check_dashboard(prometheus: &Prometheus, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// The names and summaries of the firing alerts.
+/// The names and summaries of the firing alerts, apart from those that [`Edge`] causes.
 async fn firing(prometheus: &Prometheus) -> Result<Vec<(String, String)>> {
     let alerts = prometheus.get("alerts", None).await?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let firing = items(&alerts["alerts"]).filter(|alert| alert["state"] == "firing");
+    let is_caused = |alert: &Value| edge::ALERTS.iter().any(|name| alert["labels"]["alertname"] == *name);
+    let firing = items(&alerts["alerts"]).filter(|alert| alert["state"] == "firing" && !is_caused(alert));
     Ok(firing
         .map(|alert| (text(&alert["labels"]["alertname"]), text(&alert["annotations"]["summary"])))
         .collect())

@@ -3,6 +3,7 @@
 //! nats-server has no `/metrics`, so these tests run against Levee only.
 
 mod dashboards;
+mod edge;
 mod fixture;
 mod prometheus;
 mod rules;

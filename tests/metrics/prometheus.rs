@@ -23,12 +23,17 @@ pub(crate) struct Prometheus {
 }
 
 impl Prometheus {
-    /// Starts it with one-second intervals and the rules as they are shipped.
-    pub(crate) fn start(program: &Path, cluster: &Cluster) -> Result<Self> {
+    /// Starts it with one-second intervals and the rules as they are shipped. `connector` is the address of
+    /// `levee connect`.
+    pub(crate) fn start(program: &Path, cluster: &Cluster, connector: &str) -> Result<Self> {
         let mut config = std::fs::read_to_string(deployed("monitoring/prometheus.yml"))?.replace("15s", "1s");
         for (index, node) in cluster.nodes().iter().enumerate() {
             config = config.replace(&format!("10.0.0.{}:8222", index + 1), node.monitoring_address());
         }
+        let (servers, example) =
+            config.split_once("  # - job_name: levee-connect").context("no job for connectors")?;
+        let example = example.replace("  # ", "  ").replace("10.0.0.9:8223", connector);
+        let config = format!("{servers}  - job_name: levee-connect{example}");
         let mut targets = config.lines().filter(|line| line.contains("targets:") && !line.starts_with('#'));
         ensure!(
             targets.all(|line| line.contains("[\"127.0.0.1:")),

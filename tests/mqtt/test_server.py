@@ -25,7 +25,8 @@ def test_subjects_headers_and_refusals_are_those_of_nats_server(start, paho):
         raw = Raw.connected(node.mqtt, "raw")
         seen += [raw.subscribe(filter, 1) for filter in ["a/#/b", "a\tb", "$MQTT/x", "$share/g/t"]]
         client.publish("spBv1.0/group/NBIRTH/edge", "born")
-        client.subscribe("$sparkplug/#")
+        # nats-server may acknowledge the message before it has retained it.
+        until(lambda: client.subscribe("$sparkplug/#") == 0 and not client.messages.empty())
         seen.append(client.next().topic)
         refused = [
             connect("a", 6),

@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use levee_config::Config;
+use levee_reports::problemz::Problem;
 use levee_runtime::tasks;
 
 pub use self::gossip::{gossip_connect_urls, gossip_connected};
@@ -42,6 +43,11 @@ pub trait Frontend: Send + Sync {
 
     /// Applies a validated configuration, and disconnects clients that it no longer authorizes.
     fn reload(&self, config: &Config);
+
+    /// Its part of the server's list of problems. Called every few seconds on a blocking thread, so it only reads local state.
+    fn problems(&self) -> Vec<Problem> {
+        Vec::new()
+    }
 
     /// Lame duck mode: waits for `grace`, then disconnects the clients over `spread`. The node's
     /// [`listener::AcceptGate`] is closed by then.

@@ -21,6 +21,7 @@
 
 mod access;
 mod body;
+pub mod bus_streams;
 mod catalog;
 mod filters;
 mod gateway;
@@ -45,6 +46,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use levee_config::Config;
 use levee_frontend::Frontend;
+use levee_reports::problemz;
 use levee_runtime::tasks;
 
 pub use self::access::Client;
@@ -91,6 +93,10 @@ impl Frontend for GatewayFrontend {
 
     fn reload(&self, config: &Config) {
         self.gateway.reload(config);
+    }
+
+    fn problems(&self) -> Vec<problemz::Problem> {
+        trigger::problems::list(&self.gateway)
     }
 
     /// HTTP clients hold no state here, and readers resume on another server, so they are all released after the grace.

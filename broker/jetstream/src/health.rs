@@ -1,4 +1,11 @@
-//! Health checks of this node, or of a requested account, stream or consumer.
+//! Health checks of this node, or of a requested account, stream or consumer, and JetStream's part of the [`list()`] of
+//! problems.
+
+mod list;
+mod sites;
+mod tier;
+
+use std::collections::BTreeSet;
 
 use levee_broker_core::meta::MetaMachine;
 use levee_protocol::command::meta::StreamAssignment;
@@ -7,8 +14,12 @@ use levee_raft::Group;
 use levee_storage::SpaceClass;
 use serde::Serialize;
 
+pub use self::list::{is_quorum_at_risk, list};
 use crate::JetStream;
 use crate::nodes::Nodes;
+
+const DISK_FULL: &str = "the disk is nearly full: this server stores no new messages";
+const NO_LEADER: &str = "it has no leader";
 
 /// The scope of a health check.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -70,48 +81,63 @@ struct CheckedStream {
     name: String,
 }
 
+impl CheckedStream {
+    fn of(stream: &StreamAssignment) -> Self {
+        Self { group: stream.group, account: stream.account.clone(), name: stream.config.name.clone() }
+    }
+}
+
 /// The problems of a node's streams and of the components they depend on.
 pub fn problems(jetstream: &JetStream, question: &HealthQuery) -> Vec<HealthProblem> {
     if question.only_server {
         return Vec::new();
     }
-    let of_jetstream = |error: &str| vec![HealthProblem::new("JETSTREAM", error.to_owned())];
-    if let Some(reason) = jetstream.storage().failed() {
-        return of_jetstream(&reason);
+    if let Some(error) = server_failure(jetstream, question) {
+        return vec![HealthProblem::new("JETSTREAM", error)];
     }
-    if question.only_enabled {
+    if question.only_enabled || question.only_meta {
         return Vec::new();
-    }
-    // First, because a full disk also keeps replicas from catching up.
-    if !question.only_meta && !jetstream.storage().has_space(SpaceClass::Messages) {
-        return of_jetstream("the disk is nearly full: this server stores no new messages");
-    }
-    if let Some(reason) = jetstream.rebuilds().problem(GroupId::META) {
-        return of_jetstream(&format!("JetStream is not current with the meta leader: {reason}"));
-    }
-    if let Some(problem) = jetstream.scrubber().unresolved_problem(GroupId::META) {
-        return of_jetstream(&format!("JetStream's meta group is not intact: {problem}"));
-    }
-    let meta = jetstream.meta().group().and_then(|group| Some((group, group.leader_seen()?)));
-    let Some((meta, leader)) = meta else {
-        return of_jetstream("JetStream has not established contact with a meta leader");
-    };
-    if let Some(reason) = replica_problem(jetstream, meta, leader) {
-        return of_jetstream(&format!("JetStream is not current with the meta leader: {reason}"));
-    }
-    if question.only_meta {
-        return Vec::new();
-    }
-    let reachable = jetstream.nodes().reachable();
-    if question.account.is_none()
-        && jetstream.meta().read(|machine| machine.can_add_missing_replicas(&reachable))
-    {
-        return of_jetstream("streams that lack replicas are about to get them");
     }
     match jetstream.meta().read(|machine| selected_streams(machine, jetstream, question)) {
         Ok(asked) => asked.iter().filter_map(|stream| of_stream(jetstream, stream, question)).collect(),
         Err(missing) => vec![missing],
     }
+}
+
+/// The first failure of a component that the streams depend on.
+fn server_failure(jetstream: &JetStream, question: &HealthQuery) -> Option<String> {
+    if let Some(reason) = jetstream.storage().failed() {
+        return Some(reason);
+    }
+    if question.only_enabled {
+        return None;
+    }
+    // First, because a full disk also keeps replicas from catching up.
+    if !question.only_meta && !jetstream.storage().has_space(SpaceClass::Messages) {
+        return Some(DISK_FULL.to_owned());
+    }
+    if let Some(reason) = jetstream.nodes().join_refusal() {
+        return Some(format!("this server can't join the cluster: {reason}"));
+    }
+    if let Some(reason) = jetstream.rebuilds().problem(GroupId::META) {
+        return Some(format!("JetStream is not current with the meta leader: {reason}"));
+    }
+    if let Some(problem) = jetstream.scrubber().unresolved_problem(GroupId::META) {
+        return Some(format!("JetStream's meta group is not intact: {problem}"));
+    }
+    let meta = jetstream.meta().group().and_then(|group| Some((group, group.leader_seen()?)));
+    let Some((meta, leader)) = meta else {
+        return Some("JetStream has not established contact with a meta leader".to_owned());
+    };
+    if let Some(reason) = replica_problem(jetstream, meta, leader) {
+        return Some(format!("JetStream is not current with the meta leader: {reason}"));
+    }
+    if question.only_meta || question.account.is_some() {
+        return None;
+    }
+    let reachable = jetstream.nodes().reachable();
+    let lacks_replicas = jetstream.meta().read(|machine| machine.can_add_missing_replicas(&reachable));
+    lacks_replicas.then(|| "streams that lack replicas are about to get them".to_owned())
 }
 
 /// The reason why this node's replica of a group is not healthy yet, if any.
@@ -122,12 +148,19 @@ fn replica_problem(nodes: &Nodes, group: &Group, leader: NodeId) -> Option<&'sta
     if !group.is_current() || !group.keeps_up() {
         return Some("this replica is catching up");
     }
-    // Learners of the meta group may never vote.
-    if group.id() != GroupId::META && !group.stable_voters().contains(&nodes.node()) {
+    let voters = group.stable_voters();
+    if !voters.contains(&nodes.node()) && (group.id() != GroupId::META || has_vacant_seat(nodes, &voters)) {
         return Some("this replica does not vote yet");
     }
     // Without a link, publishes from this node's clients can't reach the leader.
     (!nodes.is_connected(leader)).then_some("its leader is not connected to this server")
+}
+
+/// Whether a learner of the meta group is about to get a vote. Others may never vote. Until it has, the group tolerates one
+/// failure less, so a rolling restart must not go on.
+fn has_vacant_seat(nodes: &Nodes, voters: &BTreeSet<NodeId>) -> bool {
+    voters.len().is_multiple_of(2)
+        || nodes.meta().read(|machine| voters.iter().any(|voter| machine.was_removed(*voter)))
 }
 
 /// The local streams that the query selects, except those being restored.
@@ -137,14 +170,9 @@ fn selected_streams(
     question: &HealthQuery,
 ) -> Result<Vec<CheckedStream>, HealthProblem> {
     let is_here = |stream: &&StreamAssignment| stream.replicas.contains(&nodes.node());
-    let named = |stream: &StreamAssignment| CheckedStream {
-        group: stream.group,
-        account: stream.account.clone(),
-        name: stream.config.name.clone(),
-    };
     let Some(account) = &question.account else {
         let served = machine.all_streams().filter(is_here).filter(|stream| !stream.restoring);
-        return Ok(served.map(named).collect());
+        return Ok(served.map(CheckedStream::of).collect());
     };
     // An account is found by its streams, as on nats-server.
     let known = AccountName::parse(account).ok().filter(|name| machine.streams(name).next().is_some());
@@ -154,25 +182,24 @@ fn selected_streams(
     };
     let Some(stream) = &question.stream else {
         let served = machine.streams(&known).filter(is_here).filter(|stream| !stream.restoring);
-        return Ok(served.map(named).collect());
+        return Ok(served.map(CheckedStream::of).collect());
     };
     let found = StreamName::parse(stream).ok().and_then(|name| machine.stream(&known, &name)).filter(is_here);
-    found.map(|found| vec![named(found)]).ok_or_else(|| {
+    found.map(|found| vec![CheckedStream::of(found)]).ok_or_else(|| {
         let error = format!("JetStream stream {stream:?} not found on account {account:?}");
         let missing = HealthProblem::missing("STREAM", error);
         HealthProblem { account: Some(account.clone()), stream: Some(stream.clone()), ..missing }
     })
 }
 
-/// The problem of a local stream, if any. Cheap for a healthy stream, because a node can have thousands.
-fn of_stream(jetstream: &JetStream, stream: &CheckedStream, question: &HealthQuery) -> Option<HealthProblem> {
-    let CheckedStream { group, account, name } = stream;
-    let replica = jetstream.replica(*group);
+/// What is wrong with the local replica of a stream. Cheap for a healthy one, because a node can have thousands.
+fn replica_failure(jetstream: &JetStream, group: GroupId) -> Option<String> {
+    let replica = jetstream.replica(group);
     let leader = replica.as_ref().and_then(|replica| replica.group().leader_seen());
     let reason = match (&replica, leader) {
         (None, _) => Some("it is not open on this server yet".to_owned()),
         (Some(replica), None) => {
-            Some(replica.group().status().stopped.unwrap_or_else(|| "it has no leader".to_owned()))
+            Some(replica.group().status().stopped.unwrap_or_else(|| NO_LEADER.to_owned()))
         }
         (Some(replica), Some(leader)) => {
             replica_problem(jetstream, replica.group(), leader).map(str::to_owned)
@@ -180,10 +207,15 @@ fn of_stream(jetstream: &JetStream, stream: &CheckedStream, question: &HealthQue
     };
     // A rebuild or corruption is usually the cause of the other reason.
     let not_current = |reason: String| format!("is not current: {reason}");
-    let reason = (jetstream.rebuilds().problem(*group).map(not_current))
-        .or_else(|| Some(format!("is not intact: {}", jetstream.scrubber().unresolved_problem(*group)?)))
-        .or_else(|| reason.map(not_current));
-    if let Some(reason) = reason {
+    (jetstream.rebuilds().problem(group).map(not_current))
+        .or_else(|| Some(format!("is not intact: {}", jetstream.scrubber().unresolved_problem(group)?)))
+        .or_else(|| reason.map(not_current))
+}
+
+/// The problem of a local stream, if any.
+fn of_stream(jetstream: &JetStream, stream: &CheckedStream, question: &HealthQuery) -> Option<HealthProblem> {
+    let CheckedStream { group, account, name } = stream;
+    if let Some(reason) = replica_failure(jetstream, *group) {
         let error = format!("JetStream stream '{account} > {name}' {reason}");
         return Some(HealthProblem {
             account: Some(account.to_string()),
@@ -191,7 +223,7 @@ fn of_stream(jetstream: &JetStream, stream: &CheckedStream, question: &HealthQue
             ..HealthProblem::new("STREAM", error)
         });
     }
-    let (replica, consumer) = (replica?, question.consumer.as_ref()?);
+    let (consumer, replica) = (question.consumer.as_ref()?, jetstream.replica(*group)?);
     let is_there = |name: &ConsumerName| replica.read(|machine, _| machine.consumer(name).is_some());
     if ConsumerName::parse(consumer).is_ok_and(|name| is_there(&name)) {
         return None;

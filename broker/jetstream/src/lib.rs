@@ -39,6 +39,7 @@ pub mod services;
 mod shutdown;
 pub mod stream;
 mod subsystem;
+mod tier_ownership;
 pub mod tiering;
 pub mod upgrade;
 

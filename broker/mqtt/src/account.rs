@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use levee_protocol::ids::AccountName;
+use levee_reports::problemz::Problem;
 use levee_router::MessageRef;
 use levee_router::local_client::{LocalClient, Request};
 use levee_runtime::{nuid, tasks};
@@ -14,6 +15,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::ending::Ending;
 use crate::frontend::MqttParts;
+use crate::monitoring::{LastFailure, Metrics};
 use crate::store::{Store, StoreError};
 use crate::{site, sweep};
 
@@ -45,13 +47,14 @@ impl Accounts {
     pub(crate) async fn join(&self, name: &AccountName, connection: u64) -> Result<Membership, Ending> {
         let account =
             Arc::clone(self.accounts.lock().entry(name.clone()).or_insert_with(|| self.start(name)));
-        account.store.create_streams().await?;
+        account.store.create_streams().await.inspect_err(|error| account.connect_failure.record(error))?;
         if !account.is_swept.swap(true, Ordering::Relaxed) {
             self.tasks.spawn("MQTT session sweep", sweep::run(Arc::clone(&account)));
             self.tasks.spawn("MQTT site watch", site::watch(Arc::clone(&account)));
         }
         let (evict, evicted) = watch::channel(None);
         account.connections.lock().insert(connection, Member { evict, owns_session: false });
+        account.metrics.connections.increment(1.0);
         let membership = Membership { account, connection, evicted };
         if self.is_stopping.load(Ordering::SeqCst) { Err(Ending::shutting_down()) } else { Ok(membership) }
     }
@@ -64,12 +67,25 @@ impl Accounts {
             displaced: Mutex::default(),
             is_swept: AtomicBool::new(false),
             timers: Arc::new(Semaphore::new(sweep::TIMERS_MAX)),
+            metrics: Metrics::new(name),
+            connect_failure: LastFailure::default(),
+            request_failure: LastFailure::default(),
         });
         let subject = eviction_subject(&self.server);
         // Its task only spawns others, so it keeps up.
         let requests = LocalClient::subscribe(account.store.router(), name, subject.as_bytes(), usize::MAX);
         self.tasks.spawn("MQTT evictions", Arc::clone(&account).serve_evictions(requests));
         account
+    }
+
+    /// The accounts whose streams fail their clients.
+    pub(crate) fn problems(&self) -> Vec<Problem> {
+        let accounts = self.accounts.lock();
+        let problems = accounts.iter().filter_map(|(name, account)| {
+            let refused = account.connect_failure.problem(name, "refused");
+            refused.or_else(|| account.request_failure.problem(name, "disconnected"))
+        });
+        problems.collect()
     }
 
     /// Closes all connections, and waits until they have saved their sessions.
@@ -98,6 +114,11 @@ pub(crate) struct Account {
     is_swept: AtomicBool,
     /// One permit for each disconnected session that has a timer.
     pub(crate) timers: Arc<Semaphore>,
+    pub(crate) metrics: Metrics,
+    /// Cleared when a client has connected.
+    pub(crate) connect_failure: LastFailure,
+    /// Of a connected client. Cleared when a publish has been stored.
+    pub(crate) request_failure: LastFailure,
 }
 
 struct Member {
@@ -175,8 +196,19 @@ impl Account {
             .collect()
     }
 
-    /// Notes the failure of a request.
+    /// Notes the failure of a connected client's request.
     pub(crate) fn failed(&self, error: StoreError) -> Ending {
+        self.request_failure.record(&error);
+        self.ending(error)
+    }
+
+    /// Notes why a client could not get its session.
+    pub(crate) fn refused(&self, error: StoreError) -> Ending {
+        self.connect_failure.record(&error);
+        self.ending(error)
+    }
+
+    fn ending(&self, error: StoreError) -> Ending {
         if error != StoreError::Conflict {
             self.store.distrust_streams();
         }
@@ -213,5 +245,6 @@ impl Membership {
 impl Drop for Membership {
     fn drop(&mut self) {
         self.account.connections.lock().remove(&self.connection);
+        self.account.metrics.connections.decrement(1.0);
     }
 }

@@ -14,6 +14,7 @@ use levee_frontend::nats::Sessions;
 use levee_jetstream::JetStream;
 use levee_node::{FrontendParts, Protocol};
 use levee_protocol::feature_level::FeatureLevel;
+use levee_reports::problemz::Problem;
 use levee_router::ConnectionKind;
 use levee_router::leaf::rules::FrontendSubjects;
 use levee_runtime::net::tcp::ReadHalf;
@@ -153,6 +154,11 @@ pub trait MqttProtocol: Send + Sync {
     /// Serves an admitted connection from its first MQTT byte. Must not block.
     fn serve(&self, client: Client, reader: ReadHalf);
 
+    /// Its part of the server's list of problems.
+    fn problems(&self) -> Vec<Problem> {
+        Vec::new()
+    }
+
     /// Closes all connections, and waits until their sessions are saved.
     async fn disconnect_all(&self);
 }
@@ -177,6 +183,10 @@ impl ClientHandler for Handler {
 
     fn serve(&self, client: Client, reader: ReadHalf) {
         self.0.serve(client, reader);
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        self.0.problems()
     }
 
     async fn save(&self) {

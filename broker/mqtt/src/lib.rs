@@ -14,6 +14,7 @@
 //! | `session` | the stored session: ownership, expiry, the will and changes of its filters |
 //! | `account`, `sweep` | this server's connections of an account; sessions that have lost their server |
 //! | `site`, `history` | which of two linked sites serves an account; what a promotion does to a session's sequences |
+//! | `monitoring` | metrics, and the failures that the server lists as problems |
 //! | `unused_streams` | making room for the standbys of another site's streams |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -27,6 +28,7 @@ mod handover;
 mod headers;
 mod history;
 mod message;
+mod monitoring;
 mod packet;
 mod session;
 mod site;
@@ -41,15 +43,18 @@ mod writes;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use levee_reports::problemz::Problem;
 use levee_runtime::net::tcp::ReadHalf;
 use levee_runtime::tasks;
 
 use self::account::Accounts;
 pub use self::frontend::{Client, Mqtt, MqttFactory, MqttParts, MqttProtocol};
+pub use self::store::CONSUMERS_DEFAULT;
 
 /// Builds the MQTT protocol of a node.
 #[must_use]
 pub fn protocol(parts: MqttParts) -> Arc<dyn MqttProtocol> {
+    monitoring::describe();
     Arc::new(Protocol(Arc::new(Accounts::new(parts))))
 }
 
@@ -61,6 +66,10 @@ impl MqttProtocol for Protocol {
         // Boxed, because the task would hold the future twice.
         let serve = Box::pin(connection::serve(Arc::clone(&self.0), Box::new(client), reader));
         tasks::spawn("MQTT connection", serve);
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        self.0.problems()
     }
 
     async fn disconnect_all(&self) {

@@ -38,7 +38,8 @@ const TOO_MANY_RESULTS: u16 = 413;
 /// The status of a get from a fenced stream.
 const FENCED: u16 = 409;
 const REPLICAS_DEFAULT: usize = 3;
-const CONSUMERS_DEFAULT: i64 = 1_000_000;
+/// The `max_consumers` of the stream of messages, unless the account has a limit.
+pub const CONSUMERS_DEFAULT: i64 = 1_000_000;
 
 /// One of the streams.
 pub(crate) struct Stream {

@@ -13,6 +13,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod accounts;
+mod certificates;
 mod cluster_port;
 mod error;
 mod jetstream;
@@ -31,7 +32,7 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use futures::future::{BoxFuture, join_all};
-use levee_cluster::Peers;
+use levee_cluster::{Peers, RouteTls};
 use levee_config::{ActiveConfig, Addresses, Config, Listen};
 use levee_frontend::listener::AcceptGate;
 use levee_frontend::nats::Sessions;
@@ -45,6 +46,7 @@ use levee_runtime::tasks;
 use levee_storage::Storage;
 
 use self::accounts::AccountUpdates;
+use self::certificates::Certificates;
 pub use self::error::StartError;
 use self::protocols::{BoundProtocols, Frontends};
 pub use self::protocols::{FrontendParts, Protocol, Protocols};
@@ -85,6 +87,8 @@ pub struct Node {
     stop: tasks::Stop,
     leaving: Arc<Leaving>,
     active_config: Arc<ArcSwap<ActiveConfig>>,
+    certificates: Certificates,
+    route_tls: Option<Arc<RouteTls>>,
     frontends: Frontends,
     /// In operator mode.
     account_updates: Option<Arc<AccountUpdates>>,

@@ -1,7 +1,7 @@
 //! The protocols besides NATS. Each is a crate that implements [`Protocol`], and the program lists them.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use levee_cluster::Peers;
 use levee_config::frontends::BlockReader;
@@ -152,6 +152,10 @@ impl Frontends {
             frontend.start(tasks);
         }
         Self(frontends.into())
+    }
+
+    pub(crate) fn downgrade(&self) -> Weak<[Box<dyn Frontend>]> {
+        Arc::downgrade(&self.0)
     }
 
     pub(crate) fn iter(&self) -> std::slice::Iter<'_, Box<dyn Frontend>> {

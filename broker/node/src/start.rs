@@ -72,7 +72,8 @@ impl Node {
         // Last, because it writes: a start that is refused above leaves the store unchanged.
         let storage = store::open(verified).await?;
 
-        let Listeners { clients, cluster, monitoring, sites } = listeners;
+        let Listeners { clients, cluster, monitoring, sites, certificates } = listeners;
+        let route_tls = cluster.as_ref().and_then(|port| port.tls.clone());
         let core = base.start_core(storage.as_deref(), cluster)?;
         let streams = base.start_streams(&core, storage, tier, sites).await?;
         levee_frontend::callout::start(&base.config, &core.sessions, server_key);
@@ -97,6 +98,7 @@ impl Node {
             updates.catch_up(&base.tasks).await;
         }
         let frontends = base.start_frontends(&monitor, clients);
+        base.tasks.spawn("problems", Arc::clone(&monitor).watch_problems(frontends.downgrade()));
         if let Some(updates) = &account_updates {
             updates.attach(frontends.clone());
         }
@@ -116,6 +118,8 @@ impl Node {
             stop,
             leaving,
             active_config,
+            certificates,
+            route_tls,
             frontends,
             account_updates,
             tasks,

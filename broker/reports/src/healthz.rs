@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::is_default;
+use crate::problemz::Problemz;
 
 /// The report.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -19,6 +20,9 @@ pub struct Healthz {
     /// The HTTP status, in responses over NATS.
     #[serde(skip_serializing_if = "is_default")]
     pub status_code: Option<u16>,
+    /// The server's list of problems, if a request over NATS asked for it. Only Levee has it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub problemz: Option<Problemz>,
 }
 
 /// A failed check.

@@ -17,6 +17,7 @@ pub mod histogram;
 pub mod ipqueuesz;
 pub mod jsz;
 pub mod leafz;
+pub mod problemz;
 pub mod raftz;
 pub mod routez;
 pub mod statsz;

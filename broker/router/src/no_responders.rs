@@ -1,4 +1,4 @@
-//! The status that tells a requester that nobody handles its request.
+//! The status that tells a requester that its request has no subscriber.
 
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::HeaderBuilder;

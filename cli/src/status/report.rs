@@ -3,12 +3,15 @@
 use std::fmt::Write as _;
 
 use indicatif::{HumanBytes, HumanCount};
+use levee_protocol::time::Timestamp;
+use levee_reports::problemz::{self, Problem, Severity};
 
 use super::summary::{Server, Stream, Summary};
 use crate::table::{self, NONE, count, printable};
 
 /// So that the servers stay on the screen when one of them fails with thousands of streams.
 const UNHEALTHY_SHOWN_MAX: usize = 20;
+const PROBLEMS_PER_KIND_MAX: usize = 5;
 
 /// The streams to list.
 #[derive(Clone, Copy)]
@@ -32,16 +35,45 @@ pub(super) fn render(summary: &Summary, listed: Streams) -> String {
         }
         text.push('\n');
     }
-    let header =
-        ["SERVER", "STATE", "VERSION", "UPTIME", "CLIENTS", "LEADERS", "REPLICAS", "STORED", "PROBLEMS"];
+    let header = ["SERVER", "STATE", "VERSION", "UPTIME", "CLIENTS", "LEADERS", "REPLICAS", "STORED"];
     text += &table::render(header, summary.servers.iter().map(server_row));
+    text += &problems(&summary.problem_details);
     let _ = writeln!(text, "\n{}", printable(&verdict(summary, unhealthy)));
     text
 }
 
+fn problems(all: &[Problem]) -> String {
+    if all.is_empty() {
+        return String::new();
+    }
+    let shown: Vec<&Problem> = problemz::first_of_each_kind(all, PROBLEMS_PER_KIND_MAX).collect();
+    let header = ["SEVERITY", "SINCE", "RUNBOOK", "ACCOUNT", "PROBLEM"];
+    let mut text = format!("\n{}", table::render(header, shown.iter().copied().map(problem_row)));
+    if shown.len() < all.len() {
+        let _ = writeln!(text, "... and {} more of these kinds; --json lists all", all.len() - shown.len());
+    }
+    text
+}
+
+fn problem_row(problem: &Problem) -> [String; 5] {
+    const SECOND: i64 = 1_000_000_000;
+    let since = problem.since.map(|since| Timestamp(since.0 / SECOND * SECOND).to_string());
+    [
+        problem.severity.name().to_owned(),
+        since.unwrap_or_else(|| NONE.to_owned()),
+        problem.runbook.clone(),
+        problem.affected.account.clone().unwrap_or_default(),
+        problem.text(),
+    ]
+}
+
 fn verdict(summary: &Summary, unhealthy: usize) -> String {
     let online = summary.servers.iter().filter(|server| server.online).count();
-    let mut facts = summary.problems.clone();
+    let mut facts = Vec::new();
+    for severity in [Severity::Error, Severity::Warning] {
+        let number = summary.problem_details.iter().filter(|problem| problem.severity == severity).count();
+        facts.extend((number > 0).then(|| count(number as u64, severity.name())));
+    }
     facts.push(format!("{online} of {} online", count(summary.servers.len() as u64, "server")));
     facts.extend(summary.meta_leader.iter().map(|leader| format!("meta leader {leader}")));
     let streams = summary.streams.len();
@@ -66,7 +98,7 @@ fn stream_row(stream: &Stream) -> [String; 6] {
     ]
 }
 
-fn server_row(server: &Server) -> [String; 9] {
+fn server_row(server: &Server) -> [String; 8] {
     let if_online = |cell: String| if server.online { cell } else { NONE.to_owned() };
     [
         server.name.clone(),
@@ -77,6 +109,5 @@ fn server_row(server: &Server) -> [String; 9] {
         if_online(HumanCount(server.leaders).to_string()),
         HumanCount(server.replicas).to_string(),
         if_online(HumanBytes(server.bytes).to_string()),
-        server.problems.join("; "),
     ]
 }

@@ -1,14 +1,12 @@
-//! Combines the servers' reports into one view of the cluster. A stream's leader is the authority on its replicas.
+//! Combines the servers' reports into one view of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use levee_protocol::api::StreamConfig;
-use levee_reports::healthz::Healthz;
-use levee_reports::jsz::{self, Jsz, OfflineStream};
+use levee_reports::jsz::{self, OfflineStream};
+use levee_reports::problemz::{self, Affected, Problem, inferred, kinds};
 use serde::Serialize;
-use serde::de::DeserializeOwned;
-use serde_json::Value;
 
+use super::observation::Observation;
 use crate::reports::Responder;
 
 /// The state of a cluster. `--json` prints it.
@@ -18,8 +16,10 @@ pub(crate) struct Summary {
     /// `None` for a single server.
     pub(super) cluster: Option<String>,
     pub(super) meta_leader: Option<String>,
-    /// Problems of the cluster as a whole.
+    /// The problems that make it unhealthy, apart from those in `servers` and `streams`.
     pub(super) problems: Vec<String>,
+    /// The merged lists of the servers, warnings included.
+    pub(super) problem_details: Vec<Problem>,
     /// Sorted by name.
     pub(super) servers: Vec<Server>,
     /// Those without a leader first, then the other unhealthy ones.
@@ -52,88 +52,83 @@ pub(super) struct Stream {
     pub(super) problems: Vec<String>,
 }
 
-/// The reports of one server.
-pub(super) struct Observation<'a> {
-    server: &'a Responder,
-    jsz: Jsz,
-    healthz: Healthz,
-    /// Reports that it did not give.
-    failures: Vec<String>,
-}
-
 /// Streams by account and name.
 type Streams = BTreeMap<(String, String), Stream>;
 
-impl<'a> Observation<'a> {
-    pub(super) fn new(
-        server: &'a Responder,
-        jsz: anyhow::Result<Value>,
-        healthz: anyhow::Result<Value>,
-    ) -> Self {
-        let mut failures = Vec::new();
-        Self { server, jsz: parse(jsz, &mut failures), healthz: parse(healthz, &mut failures), failures }
-    }
+impl Summary {
+    pub(super) fn of(observations: &[Observation<'_>]) -> Self {
+        let mut streams = streams(observations);
+        let metas = || {
+            observations.iter().filter_map(|seen| Some((&seen.server.name, seen.jsz.meta_cluster.as_ref()?)))
+        };
+        let meta_leader =
+            metas().find(|(name, meta)| meta.leader.as_ref() == Some(*name)).map(|(name, _)| name.clone());
+        let members = metas()
+            .flat_map(|(_, meta)| meta.voters.iter().chain(meta.replicas.iter().map(|peer| &peer.name)));
+        let mut servers: BTreeMap<String, Server> =
+            members.map(|name| (name.clone(), Server::offline(name, &streams))).collect();
+        servers
+            .extend(observations.iter().map(|seen| (seen.server.name.clone(), Server::of(seen, &streams))));
 
-    fn describe(&self, streams: &Streams) -> Server {
-        let Responder { name, varz, .. } = self.server;
-        let errors = self.healthz.errors.iter().filter(|error| error.stream.is_none());
-        Server {
+        // What did not respond to this command is unavailable, even if the servers have not noticed yet.
+        let offline = servers.values().filter(|server| !server.online);
+        let mut unseen: Vec<Problem> = offline.map(|server| inferred::server_offline(&server.name)).collect();
+        unseen.extend(streams.values().filter_map(Stream::outage));
+        let mut details = problemz::merge(observations.iter().map(Observation::problemz));
+        if meta_leader.is_none() && metas().next().is_some() {
+            unseen.push(inferred::no_meta_leader());
+        }
+        details.append(&mut unseen);
+        problemz::normalize(&mut details);
+
+        let mut problems = Vec::new();
+        for problem in details.iter().filter(|problem| problem.is_unhealthy()) {
+            let Affected { account, stream, server, .. } = &problem.affected;
+            if let (Some(account), Some(name)) = (account, stream) {
+                entry(&mut streams, account, name).problems.push(problem.cause.clone());
+            } else if let Some(name) = server.as_ref().filter(|_| account.is_none()) {
+                let server = servers.entry(name.clone()).or_insert_with(|| Server::offline(name, &streams));
+                if server.online {
+                    server.problems.push(problem.cause.clone());
+                }
+            } else if !problem.is(kinds::QUORUM_AT_RISK) {
+                // The server that puts the meta group at risk shows it in its own row.
+                problems.push(problem.text());
+            }
+        }
+        let mut streams: Vec<Stream> = streams.into_values().collect();
+        streams.sort_by_key(|stream| (stream.leader.is_some(), stream.problems.is_empty()));
+        Self {
+            healthy: !details.iter().any(Problem::is_unhealthy),
+            cluster: observations.iter().find_map(|seen| seen.server.varz.cluster.name.clone()),
+            meta_leader,
+            problems,
+            problem_details: details,
+            servers: servers.into_values().collect(),
+            streams,
+        }
+    }
+}
+
+impl Server {
+    fn of(seen: &Observation<'_>, streams: &Streams) -> Self {
+        let Responder { name, varz, .. } = seen.server;
+        Self {
             name: name.clone(),
             online: true,
             version: varz.levee.as_ref().unwrap_or(&varz.version).clone(),
             uptime: varz.uptime.clone(),
             connections: varz.connections as u64,
             leaders: streams.values().filter(|stream| stream.leader.as_ref() == Some(name)).count() as u64,
-            replicas: self.jsz.streams as u64,
-            bytes: self.jsz.bytes,
-            problems: errors.map(|error| error.error.clone()).chain(self.failures.iter().cloned()).collect(),
+            replicas: seen.jsz.streams as u64,
+            bytes: seen.jsz.bytes,
+            problems: Vec::new(),
         }
     }
-}
 
-fn parse<T: Default + DeserializeOwned>(report: anyhow::Result<Value>, failures: &mut Vec<String>) -> T {
-    report.and_then(|report| Ok(levee_reports::decode(report)?)).unwrap_or_else(|error| {
-        failures.push(format!("{error:#}"));
-        T::default()
-    })
-}
-
-impl Summary {
-    pub(super) fn of(observations: &[Observation<'_>]) -> Self {
-        let streams = streams(observations);
-        let metas = || {
-            observations.iter().filter_map(|seen| Some((&seen.server.name, seen.jsz.meta_cluster.as_ref()?)))
-        };
-        let meta_leader =
-            metas().find(|(name, meta)| meta.leader.as_ref() == Some(*name)).map(|(name, _)| name.clone());
-        let mut problems = Vec::new();
-        if meta_leader.is_none() && metas().next().is_some() {
-            problems.push("the cluster has no meta leader".to_owned());
-        }
-
-        let members = metas()
-            .flat_map(|(_, meta)| meta.voters.iter().chain(meta.replicas.iter().map(|peer| &peer.name)));
-        let offline = |name: &String| Server {
-            name: name.clone(),
-            replicas: streams.values().filter(|stream| stream.replicas.contains(name)).count() as u64,
-            ..Server::default()
-        };
-        let mut servers: BTreeMap<&String, Server> = members.map(|name| (name, offline(name))).collect();
-        servers.extend(observations.iter().map(|seen| (&seen.server.name, seen.describe(&streams))));
-        let servers: Vec<Server> = servers.into_values().collect();
-
-        let mut streams: Vec<Stream> = streams.into_values().collect();
-        streams.sort_by_key(|stream| (stream.leader.is_some(), stream.problems.is_empty()));
-        Self {
-            healthy: problems.is_empty()
-                && servers.iter().all(|server| server.online && server.problems.is_empty())
-                && streams.iter().all(|stream| stream.problems.is_empty()),
-            cluster: observations.iter().find_map(|seen| seen.server.varz.cluster.name.clone()),
-            meta_leader,
-            problems,
-            servers,
-            streams,
-        }
+    fn offline(name: &str, streams: &Streams) -> Self {
+        let replicas = streams.values().filter(|stream| stream.replicas.contains(name)).count() as u64;
+        Self { name: name.to_owned(), replicas, ..Self::default() }
     }
 }
 
@@ -147,20 +142,6 @@ fn streams(observations: &[Observation<'_>]) -> Streams {
             for OfflineStream { name, servers } in &account.offline_streams {
                 entry(&mut streams, &account.name, name).replicas.extend(servers.iter().cloned());
             }
-        }
-    }
-    for stream in streams.values_mut().filter(|stream| stream.leader.is_none()) {
-        let problem = if stream.messages.is_some() { "no leader" } else { "all replicas are offline" };
-        stream.problems.push(problem.to_owned());
-    }
-    for seen in observations {
-        for problem in &seen.healthz.errors {
-            let Some((account, stream)) = problem.stream() else { continue };
-            entry(&mut streams, account, stream).problems.push(format!(
-                "{} {}",
-                seen.server.name,
-                problem.reason()
-            ));
         }
     }
     streams
@@ -186,17 +167,15 @@ impl Stream {
             return;
         }
         (self.leader, self.messages) = (Some(server.to_owned()), Some(messages));
-        let (actual, wanted) =
-            (followers.len() + 1, replica.config.as_ref().map_or(1, StreamConfig::replica_count));
-        if actual < wanted {
-            self.problems.push(format!("has {actual} of {wanted} replicas"));
-        }
-        for follower in followers {
-            if follower.offline {
-                self.problems.push(format!("{} is offline", follower.name));
-            } else if !follower.current {
-                self.problems.push(format!("{} is catching up", follower.name));
-            }
-        }
+    }
+
+    /// Its problem if no server has reported itself as its leader.
+    fn outage(&self) -> Option<Problem> {
+        let stream = self.leader.is_none().then(|| Affected::stream(&self.account, &self.name))?;
+        Some(if self.messages.is_some() {
+            inferred::no_leader(stream)
+        } else {
+            inferred::all_replicas_offline(stream)
+        })
     }
 }

@@ -79,7 +79,10 @@ async fn report(node: &Node, path: &str) -> Value {
 fn its_block_is_parsed_and_validated() {
     let error = |protocols: Protocols, block: &str| load(&protocols, block, ANN).unwrap_err().to_string();
 
-    assert_eq!(error(protocols(), "greting: hi"), "c.conf:1:15: unknown field \"greting\"");
+    assert_eq!(
+        error(protocols(), "greting: hi"),
+        "c.conf:1:15: unknown field \"greting\"; did you mean \"greeting\"?"
+    );
     assert_eq!(error(protocols(), "greeting: ''"), "levee.line.greeting is empty");
     let without_files = error(protocols(), "tls { cert_file: a.pem, key_file: a.key }");
     assert!(

@@ -146,7 +146,7 @@ impl Applicant {
             stream.write_all(&self.hello()).await.ok()?;
             return Some(Connection::new(tcp::split(stream).ok()?, self.address));
         };
-        let is_first = match tls.keyring.settings.handshake_first {
+        let is_first = match tls.keyring.settings().handshake_first {
             HandshakeFirst::No => false,
             HandshakeFirst::Yes => true,
             HandshakeFirst::Within(delay) => first_byte(&stream, clock::monotonic() + delay).await.is_some(),
@@ -154,7 +154,7 @@ impl Applicant {
         if !is_first {
             stream.write_all(&self.hello()).await.ok()?;
         }
-        let until = clock::monotonic() + tls.keyring.settings.timeout;
+        let until = clock::monotonic() + tls.keyring.settings().timeout;
         let (halves, encryption) =
             tls.acceptor.handshake(&self.label(), stream, is_first, until).await.ok()?;
         self.encryption = Some(encryption);

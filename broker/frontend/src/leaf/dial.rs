@@ -41,6 +41,7 @@ const DISCOVERED_MAX: usize = 256;
 
 /// Runs until dropped.
 pub(super) async fn run(links: Arc<LeafLinks>, remote: LeafRemote) {
+    let view = links.remotes.register(&remote);
     let mut dialer = Dialer { links, remote, discovered: Vec::new() };
     let mut turn = if dialer.remote.keeps_order { 0 } else { Rng::new().below(dialer.remote.urls.len()) };
     let mut logged: Vec<(LeafUrl, String, u64)> = Vec::new();
@@ -52,6 +53,7 @@ pub(super) async fn run(links: Arc<LeafLinks>, remote: LeafRemote) {
         let cause = match dialer.open(&url).await {
             Ok(mut link) => {
                 logged.clear();
+                view.lock().failure = None;
                 let ending = link.run(renamed(&dialer.links, &cluster)).await;
                 if let Some(info) = link.latest_info.take() {
                     dialer.discover(&url, &info);
@@ -71,6 +73,7 @@ pub(super) async fn run(links: Arc<LeafLinks>, remote: LeafRemote) {
             }
         };
         let is_misconfigured = ["Loop detected", "same cluster name"].iter().any(|text| cause.contains(text));
+        view.lock().failure = Some(cause);
         let pause =
             if is_misconfigured { MISCONFIGURED_PAUSE } else { dialer.links.settings().leaf.reconnect };
         // The leaves of a hub that restarts do not all return at the same moment.

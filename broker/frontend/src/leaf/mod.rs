@@ -5,6 +5,7 @@
 //! |---|---|
 //! | this one | the frontend: start, reload and shutdown |
 //! | [`registry`] | the open links, and what monitoring shows of them |
+//! | [`remotes`] | whether each configured remote has a link |
 //! | [`settings`] | the settings in effect, with authentication and certificates |
 //! | [`accept`], [`dial`] | the two sides of the handshake |
 //! | [`connection`], [`websocket`] | sockets before the link opens |
@@ -25,6 +26,7 @@ mod error;
 mod gossip;
 mod link;
 mod registry;
+mod remotes;
 mod settings;
 mod websocket;
 
@@ -34,6 +36,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures::future::join_all;
 use levee_config::{Config, LeafRemote};
+use levee_reports::problemz::Problem;
 use levee_router::closing::CloseReason;
 use levee_router::leaf::rules::FrontendSubjects;
 use levee_runtime::net::tcp::TcpListener;
@@ -41,6 +44,7 @@ use levee_runtime::tasks;
 use parking_lot::Mutex;
 
 pub use self::registry::{LeafLinks, LeafTotals, LeafView};
+pub use self::remotes::RemoteView;
 use crate::Frontend;
 
 /// The leaf port and the remotes of a node.
@@ -86,6 +90,10 @@ impl Frontend for LeafFrontend {
     fn reload(&self, config: &Config) {
         self.links.configure(config);
         self.dial_remotes();
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        self.links.remotes().into_iter().filter_map(RemoteView::problem).collect()
     }
 
     /// Links stay open, because the remaining clients need them. Leaves learn that this node's address is withdrawn.

@@ -22,6 +22,7 @@ use levee_runtime::nuid;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
+use super::remotes::{RemoteView, Remotes};
 use super::settings::{PortTls, Settings};
 use crate::admission::quota::ConnectionQuota;
 use crate::listener::AcceptGate;
@@ -43,6 +44,7 @@ pub struct LeafLinks {
     pub(super) urls: Mutex<Vec<String>>,
     /// Set before the first link opens.
     pub(super) frontend_subjects: ArcSwap<FrontendSubjects>,
+    pub(super) remotes: Remotes,
     state: Mutex<State>,
     next_id: AtomicU64,
     loop_id: String,
@@ -143,6 +145,7 @@ impl LeafLinks {
             quota: ConnectionQuota::new(quotas(config)),
             handshakes: Arc::new(Semaphore::new((descriptors::budget() / 8).clamp(8, HANDSHAKES_MAX))),
             frontend_subjects: ArcSwap::default(),
+            remotes: Remotes::default(),
             state: Mutex::default(),
             next_id: AtomicU64::new(1),
             loop_id: nuid::generate(12),
@@ -153,6 +156,12 @@ impl LeafLinks {
     #[must_use]
     pub fn views(&self, with_subjects: bool) -> Vec<LeafView> {
         self.handles().iter().map(|link| link.view(with_subjects)).collect()
+    }
+
+    /// The configured remotes.
+    #[must_use]
+    pub fn remotes(&self) -> Vec<RemoteView> {
+        self.remotes.views()
     }
 
     /// The totals of open and closed links.

@@ -17,6 +17,7 @@ use levee_auth::{Authenticator, ExternalAuth, nkey};
 use levee_broker_core::permission::Permissions;
 use levee_cluster::Peers;
 use levee_config::connection_limits::SessionLimits;
+use levee_config::tls::Tls;
 use levee_protocol::api::call;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
@@ -51,6 +52,8 @@ pub struct Sessions {
     hashing: Arc<Hashing>,
     external_auth: Arc<ExternalAuth>,
     info: RwLock<ServerInfo>,
+    /// For auth callouts.
+    server_tags: RwLock<Vec<String>>,
     other_urls: RwLock<Vec<String>>,
     other_websocket_urls: RwLock<Vec<String>>,
     alive: RwLock<HashMap<u64, Arc<SessionHandle>>>,
@@ -127,6 +130,7 @@ impl Sessions {
             hashing,
             external_auth,
             info: RwLock::new(info),
+            server_tags: RwLock::default(),
             other_urls: RwLock::new(Vec::new()),
             other_websocket_urls: RwLock::new(Vec::new()),
             alive: RwLock::new(HashMap::default()),
@@ -274,6 +278,13 @@ impl Sessions {
         self.handles().iter().flat_map(|handle| handle.subscription_views()).collect()
     }
 
+    /// The account and the subscriptions of one open connection.
+    #[must_use]
+    pub fn subscriptions_of(&self, cid: u64) -> Option<(AccountName, Vec<SubscriptionView>)> {
+        let handle = self.handle(cid)?;
+        Some((handle.client().account.clone(), handle.subscription_views()))
+    }
+
     /// The totals of all connections.
     #[must_use]
     pub fn totals(&self) -> Totals {
@@ -353,6 +364,14 @@ impl Sessions {
     #[must_use]
     pub fn info(&self) -> ServerInfo {
         self.info.read().clone()
+    }
+
+    pub(crate) fn set_server_tags(&self, tags: &[String]) {
+        *self.server_tags.write() = tags.to_vec();
+    }
+
+    pub(crate) fn server_tags(&self) -> Vec<String> {
+        self.server_tags.read().clone()
     }
 
     /// This server, as it identifies itself in responses and events.
@@ -468,6 +487,19 @@ impl Sessions {
                 close_with(handle, CloseReason::MaximumConnectionsExceeded, TOO_MANY);
             }
             tracing::info!("Closed {} connections to fall within max_connections", handles.len());
+        }
+    }
+
+    /// Closes the TLS connections of the client port whose keys `tls` does not allow.
+    pub(crate) fn close_unpinned(&self, tls: &Tls) {
+        for handle in self.handles() {
+            if handle.kind() == ConnectionKind::Nats
+                && handle.encryption().is_some()
+                && !tls.pins(handle.certificate())
+            {
+                tracing::warn!("{} - closing the connection: certificate not pinned", handle.label());
+                handle.outbound.end(CloseReason::AuthenticationFailure, &[]);
+            }
         }
     }
 

@@ -18,6 +18,7 @@ use crate::access::author::{Author, UNKNOWN_RIGHTS, suspension};
 use crate::access::{Access, Client};
 use crate::catalog::{Entry, LiveBus};
 use crate::gateway::Gateway;
+use crate::problem::Problem;
 
 /// How often a trigger is checked that is suspended or will expire. Time windows open, and the clock may jump.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -85,7 +86,9 @@ pub(super) async fn watch_author(
         let (access, account) = (&route.settings.access, &route.account);
         let outcome = match &route.trigger.excess {
             Some(excess) => Err(excess.to_string()),
-            None => check(&gateway, access, account, &route.bus.value, &route.consumer, &route.trigger).await,
+            None => check(&gateway, access, account, &route.bus.value, &route.consumer, &route.trigger)
+                .await
+                .map_err(|cause| suspension(&route.trigger.document, &cause.to_string())),
         };
         progress.set_suspension(gateway.sessions.now(), outcome.as_ref().err());
         let wait = match &outcome {
@@ -114,6 +117,21 @@ pub(super) async fn watch_author(
     }
 }
 
+/// Why a trigger may not act in its author's name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum NoAccess {
+    #[error(transparent)]
+    Rejected(#[from] levee_auth::Rejection),
+    #[error("{UNKNOWN_RIGHTS}")]
+    UnknownRights,
+    #[error("{}", .0.detail)]
+    Forbidden(Box<Problem>),
+    #[error("its subscribe permissions deny {0:?}")]
+    ReadDenied(String),
+    #[error("this needs the permission to publish to {0:?}")]
+    WriteDenied(String),
+}
+
 /// The author of a trigger, or why the trigger is suspended.
 pub(super) async fn check(
     gateway: &Gateway,
@@ -122,34 +140,36 @@ pub(super) async fn check(
     bus: &LiveBus,
     consumer: &str,
     trigger: &Entry<Trigger>,
-) -> Result<Arc<Author>, String> {
-    let explain = |cause: &str| suspension(&trigger.document, cause);
-    let author =
-        access.author(account, trigger).await.map_err(|rejection| explain(&rejection.to_string()))?;
+) -> Result<Arc<Author>, NoAccess> {
+    let author = access.author(account, trigger).await?;
     let sink = &trigger.value.sink;
     let permitted = match &author.client {
         Some(client) => may_read(client, bus, consumer).and_then(|()| may_write(gateway, client, sink)),
         None if matches!(sink, Sink::Url(_)) => Ok(()),
-        None => Err(UNKNOWN_RIGHTS.to_owned()),
+        None => Err(NoAccess::UnknownRights),
     };
-    permitted.map(|()| author).map_err(|cause| explain(&cause))
+    permitted.map(|()| author)
 }
 
-fn may_read(author: &Client, bus: &LiveBus, consumer: &str) -> Result<(), String> {
+fn may_read(author: &Client, bus: &LiveBus, consumer: &str) -> Result<(), NoAccess> {
     let filter = bus.rules.template.filter();
-    author.require_consumer(&bus.rules.stream, consumer, Some(&filter)).map_err(|problem| problem.detail)?;
+    author
+        .require_consumer(&bus.rules.stream, consumer, Some(&filter))
+        .map_err(|problem| NoAccess::Forbidden(problem.into()))?;
     let mut denied = author.identity.permissions.iter().flat_map(|all| &all.grant().subscribe.deny);
     if denied.any(|entry| entry.queue.is_none() && is_subset(filter.as_bytes(), entry.filter.as_bytes())) {
-        return Err(format!("its subscribe permissions deny {filter:?}"));
+        return Err(NoAccess::ReadDenied(filter));
     }
     Ok(())
 }
 
 /// Fails if the author may publish no event at all to the sink.
-fn may_write(gateway: &Gateway, author: &Client, sink: &Sink) -> Result<(), String> {
+fn may_write(gateway: &Gateway, author: &Client, sink: &Sink) -> Result<(), NoAccess> {
     let name = match sink {
         Sink::Url(_) => return Ok(()),
-        Sink::Subject(subject) => return author.require(subject).map_err(|problem| problem.detail),
+        Sink::Subject(subject) => {
+            return author.require(subject).map_err(|problem| NoAccess::Forbidden(problem.into()));
+        }
         Sink::Bus(name) => name,
     };
     let catalog = gateway.catalog.snapshot();
@@ -166,5 +186,5 @@ fn may_write(gateway: &Gateway, author: &Client, sink: &Sink) -> Result<(), Stri
     {
         return Ok(());
     }
-    Err(format!("this needs the permission to publish to {filter:?}"))
+    Err(NoAccess::WriteDenied(filter))
 }

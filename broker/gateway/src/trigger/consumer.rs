@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_events::Invalid;
-use levee_events::resource::{Bus, Order, Start, Trigger};
+use levee_events::resource::{Order, Start, Trigger};
 use levee_protocol::api::{
-    AckPolicy, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, StreamConfig, call,
+    AckPolicy, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, call,
 };
 use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::access::Client;
+use crate::bus_streams;
 use crate::catalog::LiveBus;
 use crate::gateway::Gateway;
-use crate::owned_streams;
 use crate::problem::Problem;
 use crate::read::page::Source;
 
@@ -23,7 +23,7 @@ pub(super) const ACK_WAIT: Duration = Duration::from_secs(5);
 /// that is down uses up the retries of only that many events at a time, and the rest wait in the stream.
 const PREFETCH: u32 = 256;
 /// The start of the year 2200.
-const PAUSED_UNTIL: Timestamp = Timestamp(Nanos::from_secs(7_258_118_400).0);
+pub(super) const PAUSED_UNTIL: Timestamp = Timestamp(Nanos::from_secs(7_258_118_400).0);
 const KEY: (&str, &str) = ("levee.key", "header:ce-partitionkey");
 
 /// Names of buses and triggers have no colons, so no two triggers share a name.
@@ -117,23 +117,17 @@ pub(super) async fn skip_to(client: &Client, stream: &str, consumer: &str, seq: 
 
 /// Creates the dead-letter stream unless it exists, with the replicas of the bus's stream. It has no limits.
 pub(super) async fn provide_dead_letters(client: &Client, bus: &LiveBus) -> Result<(), Problem> {
-    let (metadata, bus) = (owned_streams::mark(&bus.name), &bus.rules);
+    let (owner, bus) = (&bus.name, &bus.rules);
     let name = &bus.dead_letter_stream;
     if client.streams.call_if_exists(&call::stream_info(name)).await?.is_some() {
         return Ok(());
     }
     let num_replicas = client.streams.call(&call::stream_info(&bus.stream)).await?.config.num_replicas;
-    let subjects = vec![dead_letter_filter(bus)];
-    let config =
-        StreamConfig { name: name.clone(), subjects, num_replicas, metadata, ..StreamConfig::default() };
+    let config = bus_streams::dead_letters(owner, bus, num_replicas);
     let created = client.streams.call(&call::stream_create(&config)).await;
     created.map(drop).map_err(|error| {
         let mut problem = Problem::from(error);
         problem.detail = format!("the dead-letter stream {name} can not be created: {}", problem.detail);
         problem
     })
-}
-
-pub(crate) fn dead_letter_filter(bus: &Bus) -> String {
-    format!("{}.*", bus.dead_letter_prefix)
 }

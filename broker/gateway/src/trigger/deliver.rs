@@ -188,6 +188,7 @@ impl Delivery {
             Ok(_) => attempt.deliver_recorded().await,
             Err(exhausted) => Err(unprocessable(format_args!("trigger {}: {exhausted}", route.name()))),
         };
+        let is_dropped = matches!(outcome, Ok(Outcome::Dropped));
         let counter = match outcome {
             Ok(Outcome::Delivered | Outcome::Replied(_)) => &progress.metrics.delivered,
             Ok(Outcome::Duplicate) => &progress.metrics.duplicate,
@@ -202,6 +203,10 @@ impl Delivery {
             }
         };
         counter.increment(1);
+        // An event that a transform drops says nothing about the sink.
+        if !is_dropped {
+            progress.end_failures();
+        }
         Verdict::Done
     }
 }
@@ -252,6 +257,10 @@ impl Attempt<'_> {
     fn counts(&self, failure: &Failure, pauses: u64) -> bool {
         let (trigger, attempt) = (&self.route.trigger.value, self.delivery.attempt);
         let is_webhook = matches!(trigger.sink, Sink::Url(_));
+        // A sink that asks for a slower pace works.
+        if failure.status != Some(429) {
+            self.progress.count_failed_attempt();
+        }
         // Every 503 of the gateway has a `Retry-After`, even if only this event is affected.
         let pause = trigger.policy.pause(failure.status, failure.retry_after);
         let Some(wait) = pause.filter(|_| is_webhook || failure.status == Some(429)) else {
@@ -460,7 +469,7 @@ impl Attempt<'_> {
         if !is_taken {
             self.store_dead_letter(&event).await?;
         }
-        self.progress.metrics.dead_lettered.increment(1);
+        self.progress.count_dead_letter();
         Ok(())
     }
 

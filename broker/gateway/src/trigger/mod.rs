@@ -15,6 +15,7 @@
 //! | [`attempts`], [`journal`] | which deliveries count as attempts, the sink's pause, and what of both outlives a dispatcher |
 //! | [`webhook`], [`pool`], [`connector`] | HTTP requests to sinks, their connections, and the addresses that they may have |
 //! | [`status`] | what `GET` shows |
+//! | [`problems`] | what the server's list of problems shows |
 
 mod attempts;
 mod author;
@@ -25,6 +26,7 @@ mod derivation;
 mod dispatcher;
 mod journal;
 pub(crate) mod pool;
+pub(crate) mod problems;
 mod pulls;
 mod scanner;
 mod selection;
@@ -166,6 +168,9 @@ fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings
             let route = || Route::new(gateway, &key, &node.bus, trigger, settings);
             let dispatcher = before.remove(&key).unwrap_or_else(|| start(gateway, &key, route()));
             let known = Arc::clone(&dispatcher.route.borrow());
+            if known.trigger.revision != trigger.revision {
+                dispatcher.progress.end_failures();
+            }
             if !(Arc::ptr_eq(&known.bus, &node.bus)
                 && Arc::ptr_eq(&known.trigger, trigger)
                 && Arc::ptr_eq(&known.settings, settings))

@@ -15,13 +15,15 @@ use utoipa::ToSchema;
 
 use super::author::{self, Approvals};
 use super::{CHECK_INTERVAL, Key, consumer};
-use crate::access::author::UNKNOWN_RIGHTS;
+use crate::access::author::{UNKNOWN_RIGHTS, suspension};
 use crate::catalog::{BusNode, LiveBus};
 use crate::gateway::Gateway;
 use crate::metrics::TriggerMetrics;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
+/// A trigger is failing after this many failed attempts in a row.
+const FAILING_AFTER: u64 = 3;
 
 /// The state of a trigger.
 #[derive(Deserialize, Serialize, ToSchema)]
@@ -67,6 +69,10 @@ pub(super) struct Progress {
     /// Whether it waits for a matching event. Its consumer then lags only by messages that it will skip.
     pub(super) is_parked: AtomicBool,
     last_error: Mutex<Option<LastError>>,
+    /// The attempts that have failed since one succeeded, or since the trigger changed.
+    failures: AtomicU64,
+    /// Whether an event has become a dead letter in that time.
+    has_dead_letter: AtomicBool,
     pub(super) approval: Approvals,
     suspension: Mutex<Option<String>>,
     /// In the clock's ticks.
@@ -81,6 +87,8 @@ impl Progress {
             in_flight: AtomicU64::new(0),
             is_parked: AtomicBool::new(false),
             last_error: Mutex::default(),
+            failures: AtomicU64::new(0),
+            has_dead_letter: AtomicBool::new(false),
             approval: Approvals::default(),
             suspension: Mutex::default(),
             logged_at: AtomicU64::new(0),
@@ -106,6 +114,38 @@ impl Progress {
         };
         tracing::warn!("{} is suspended: {}", self.label, reason.replace(char::is_control, " "));
         *last_error = Some(LastError { time: now.to_string(), seq: None, error: reason.clone() });
+    }
+
+    pub(super) fn suspension(&self) -> Option<String> {
+        self.suspension.lock().clone()
+    }
+
+    pub(super) fn count_failed_attempt(&self) {
+        self.failures.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn count_dead_letter(&self) {
+        self.metrics.dead_lettered.increment(1);
+        self.has_dead_letter.store(true, Ordering::Relaxed);
+    }
+
+    /// An attempt has succeeded, or the trigger has changed.
+    pub(super) fn end_failures(&self) {
+        self.failures.store(0, Ordering::Relaxed);
+        self.has_dead_letter.store(false, Ordering::Relaxed);
+    }
+
+    /// How the trigger is failing, if it is.
+    pub(super) fn failing(&self) -> Option<String> {
+        let how = if self.has_dead_letter.load(Ordering::Relaxed) {
+            "its events become dead letters"
+        } else if self.failures.load(Ordering::Relaxed) >= FAILING_AFTER {
+            "its deliveries fail"
+        } else {
+            return None;
+        };
+        let last_error = self.last_error.lock();
+        Some(last_error.as_ref().map_or_else(|| how.to_owned(), |last| format!("{how}: {}", last.error)))
     }
 
     /// Records a failure, and logs it unless another was logged recently.
@@ -231,7 +271,7 @@ async fn describe_author(
     let consumer = consumer::name(bus, name);
     let warning = match author::check(gateway, &settings.access, account, bus, &consumer, trigger).await {
         Ok(author) => author.client.is_none().then(|| format!("{UNKNOWN_RIGHTS}; PUT the trigger again")),
-        Err(reason) => Some(reason),
+        Err(cause) => Some(suspension(&trigger.document, &cause.to_string())),
     };
     (trigger.document.user.clone(), warning)
 }

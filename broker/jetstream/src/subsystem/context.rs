@@ -38,7 +38,7 @@ impl Context<'_> {
     #[must_use]
     pub fn limits(&self, replicas: usize) -> ServerLimits {
         let own = self.jetstream.accounts().stream_limits(self.account, replicas).unwrap_or_default();
-        own.within(&self.jetstream.identity().limits)
+        own.within(&self.jetstream.server_limits())
     }
 
     /// The stream name in the request. An invalid name is reported as not found.

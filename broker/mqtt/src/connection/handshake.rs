@@ -70,7 +70,7 @@ pub(super) async fn accept(
         };
         let start = if connect.clean_start { Start::Clean } else { Start::Resume };
         let claimed = Session::claim(&membership.account, &wanted, start).await;
-        let session = claimed.map_err(|error| membership.account.failed(error))?;
+        let session = claimed.map_err(|error| membership.account.refused(error))?;
         membership.set_owner();
         let connack = v5::ConnectAck {
             session_present: session.record.id != wanted.id,
@@ -111,11 +111,12 @@ pub(super) async fn accept(
     let is_resumed = connack.session_present;
     control::put_connack(connection.output.ready(), version, connack);
     if is_resumed && let Err(error) = connection.resume(capacity).await {
-        refuse(&mut connection.client, version, connection.account.failed(error));
+        refuse(&mut connection.client, version, connection.account.refused(error));
         connection.session.record.will = None;
         connection.leave().await;
         return None;
     }
+    connection.account.connect_failure.clear();
     Some(connection)
 }
 

@@ -51,9 +51,9 @@ use crate::packet::{Ack, Frame, Version, control, kind, reason};
 use crate::session::{Session, WINDOW};
 use crate::store::StoreError;
 use crate::subscriptions::Subscriptions;
-use crate::sweep;
 use crate::window::Window;
 use crate::writes::Writes;
+use crate::{monitoring, sweep};
 
 const READ_MIN: usize = 512;
 const READ_MAX: usize = 256 << 10;
@@ -202,6 +202,7 @@ impl Connection {
 
     fn handle_input(&mut self, input: &mut BytesMut) -> Result<Step, Ending> {
         let (mut rest, bytes_max) = (&input[..], self.packet_bytes_max());
+        let mut publishes = 0;
         let step = loop {
             let Some(frame) = Frame::first(rest, bytes_max)? else { break Step::NeedsInput };
             if self.is_write_bound() || self.client.should_flush() {
@@ -209,13 +210,19 @@ impl Connection {
             }
             rest = &rest[frame.bytes.len()..];
             match frame.kind() {
-                kind::PUBLISH..=kind::PUBLISH_LAST => self.on_publish(frame)?,
+                kind::PUBLISH..=kind::PUBLISH_LAST => {
+                    self.on_publish(frame)?;
+                    publishes += 1;
+                }
                 kind::PUBREL => self.on_pubrel(Ack::parse(frame, self.version)?.id),
                 kind::PUBACK | kind::PUBREC | kind::PUBCOMP => self.on_ack(Ack::parse(frame, self.version)?),
                 kind::PINGREQ if frame.body.is_empty() => self.on_ping(),
                 _ => break Step::Control(Box::new(control::decode(frame, self.version)?)),
             }
         };
+        if publishes > 0 {
+            self.account.metrics.received.increment(publishes);
+        }
         let handled = input.len() - rest.len();
         input.advance(handled);
         Ok(step)
@@ -281,6 +288,9 @@ impl Connection {
     fn complete_writes(&mut self) -> Result<(), StoreError> {
         self.release_held()?;
         while let Some((outcome, then)) = self.writes.take_done() {
+            if matches!((&outcome, &then), (Some(Ok(_)), Then::Send(_))) {
+                self.account.request_failure.clear();
+            }
             if let Some(Err(error)) = outcome {
                 // Nothing may follow a failed write. The client repeats what is not acknowledged.
                 (self.held, self.writes) = (Writes::new(), Writes::new());
@@ -311,7 +321,7 @@ impl Connection {
         if self.output.begin_save() {
             self.stage_window(Then::SendHeld);
         }
-        self.output.send(&self.client);
+        self.output.send(&self.client, &self.account.metrics);
         let streams = &self.account.store.streams;
         self.held.send(|message| streams.append(message)).await;
         self.writes.send(|message| streams.append(message)).await;
@@ -341,7 +351,7 @@ impl Connection {
     /// Closes the socket, saves the session and publishes the will.
     async fn finish(mut self: Box<Self>, ending: Ending) {
         drop(self.client.flush());
-        self.output.send(&self.client);
+        self.output.send(&self.client, &self.account.metrics);
         let mut last_words = Vec::new();
         control::put_disconnect(&mut last_words, self.version, &ending, self.output.packet_bytes_max);
         close(&mut self.client, &ending, &last_words);
@@ -408,6 +418,7 @@ fn keep_alive_timeout() -> Ending {
 
 /// Closes a client's socket, and logs the reason if the client or the streams are at fault.
 fn close(client: &mut Client, ending: &Ending, last_words: &[u8]) {
+    monitoring::count_disconnect(ending.close);
     let is_fault = matches!(
         ending.close,
         CloseReason::ProtocolViolation | CloseReason::MaximumPayloadExceeded | CloseReason::StorageFailure

@@ -10,6 +10,7 @@ use levee_router::outbound::TrafficCount;
 
 use crate::frontend::Client;
 use crate::headers::{self, Flags, Source};
+use crate::monitoring::Metrics;
 use crate::packet::Version;
 use crate::packet::publish::{Property, Publish};
 use crate::topic;
@@ -140,8 +141,11 @@ impl Output {
         }
     }
 
-    pub(super) fn send(&mut self, client: &Client) {
+    pub(super) fn send(&mut self, client: &Client, metrics: &Metrics) {
         if !self.ready.is_empty() {
+            if self.tally.msgs > 0 {
+                metrics.sent.increment(self.tally.msgs);
+            }
             client.send(&mut self.ready, std::mem::take(&mut self.tally));
         }
     }

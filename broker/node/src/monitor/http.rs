@@ -44,6 +44,7 @@ use levee_jetstream::health::{HealthProblem, HealthQuery};
 use levee_protocol::api::{PeerInfo, StorageType};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_reports::problemz::Problemz;
 use levee_reports::varz::Varz;
 use levee_router::ConnectionKind;
 use levee_runtime::net::tcp::TcpListener;
@@ -52,9 +53,10 @@ use serde_json::{Value, json};
 
 pub use self::connz::{connection_document, connection_report};
 pub(crate) use self::healthz::problem;
-pub use self::leafz::LeafFacts;
+pub use self::leafz::{LeafFacts, leaf_report};
 use self::parameters::InvalidParameter;
 pub(crate) use self::parameters::Parameters;
+pub use self::process::{processor_seconds, resident_bytes};
 pub(crate) use self::report::{Document, Report, ReportError};
 pub use self::streams::{ReplicaFacts, Streams};
 use super::http_port::ConnectionSlot;
@@ -98,6 +100,10 @@ pub trait MonitoringSource: Send + Sync + 'static {
     fn accepts_clients(&self) -> bool;
     /// The problems found by the requested health check; empty if healthy.
     fn health(&self, query: &HealthQuery) -> Vec<HealthProblem>;
+    /// Everything that the node knows to be wrong. May block on the disk.
+    fn problem_list(&self) -> Problemz {
+        Problemz::default()
+    }
     /// Metrics in Prometheus' text format, some of them from the `/varz` document. May block on the disk.
     fn metrics(&self, varz: &Value) -> String;
     /// The text of [`Self::metrics`] for a typed `/varz`. `/metrics` serves this.
@@ -412,6 +418,7 @@ const PATHS: &[(&str, &str)] = &[
     ("/raftz", "Raft Groups"),
     ("/ipqueuesz", "Queues"),
     ("/healthz", "Health Probe"),
+    ("/problemz", "Problems"),
     ("/metrics", "Prometheus"),
 ];
 
@@ -432,6 +439,7 @@ pub fn router(monitoring: Arc<Monitoring>, base_path: &str) -> Router {
         .route("/leafz", report_route("/leafz", Report::Leafz))
         .route("/raftz", report_route("/raftz", Report::Raftz))
         .route("/ipqueuesz", report_route("/ipqueuesz", Report::Ipqueuesz))
+        .route("/problemz", report_route("/problemz", Report::Problemz))
         .route("/healthz", get(healthz))
         .route("/metrics", get(metrics))
         .with_state(monitoring)

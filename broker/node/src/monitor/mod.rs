@@ -5,6 +5,7 @@ pub mod http;
 pub mod http_port;
 pub mod offline_streams;
 pub(crate) mod otlp;
+mod problems;
 pub mod prometheus;
 pub mod system;
 
@@ -28,6 +29,7 @@ use levee_protocol::ids::{AccountName, ConsumerName, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_reports::healthz::Problem;
 use levee_reports::jsz;
+use levee_reports::problemz::Problemz;
 use levee_reports::statsz::Traffic;
 use levee_reports::varz::Varz;
 use levee_router::outbound::TrafficCount;
@@ -76,7 +78,7 @@ pub struct Monitor {
     pub peers: Arc<Peers>,
     /// Streams, if it stores any.
     pub jetstream: Option<Arc<JetStream>>,
-    /// What one scrape of `/metrics` keeps for the next.
+    /// What one scrape of `/metrics`, or one list of problems, keeps for the next.
     pub scraper: prometheus::Scraper,
 }
 
@@ -219,7 +221,7 @@ impl MonitoringSource for Monitor {
         let calls = jetstream.api_stats().totals(None);
         let mut facts = JetStreamFacts {
             max_memory: limits.max_memory_bytes(),
-            max_storage: self.max_storage,
+            max_storage: limits.max_storage.unwrap_or(self.max_storage),
             api_total: calls.total,
             api_errors: calls.errors,
             api_level: level::API_LEVEL,
@@ -270,6 +272,10 @@ impl MonitoringSource for Monitor {
     fn health(&self, query: &HealthQuery) -> Vec<HealthProblem> {
         // A node without JetStream configured is healthy without it.
         self.jetstream.as_ref().map_or_else(Vec::new, |jetstream| health::problems(jetstream, query))
+    }
+
+    fn problem_list(&self) -> Problemz {
+        self.problemz()
     }
 
     fn metrics(&self, varz: &Value) -> String {

@@ -10,12 +10,15 @@
 //! | `commits` | the commit latency, which the console also reads |
 //! | `scoped` | counters and gauges of the event gateway's buses and triggers |
 //! | `varz`, `jsz` | `nats_*`, with the names and labels of prometheus-nats-exporter (decision 67) |
-//! | `cluster`, `streams`, `replication` | Levee's own gauges |
+//! | `problems` | the list of problems |
+//! | `cluster`, `streams`, `replication`, `tiering`, `leaves` | Levee's own gauges |
 
 mod backlog_age;
 mod cluster;
 mod commits;
 mod jsz;
+mod leaves;
+mod problems;
 mod recorder;
 mod replication;
 mod samples;
@@ -40,6 +43,7 @@ use self::samples::Samples;
 pub use self::scoped::{Family, MetricScope};
 use self::text::Exposition;
 use super::Monitor;
+use super::problems::Tracker;
 
 const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -47,6 +51,8 @@ const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 #[derive(Default)]
 pub struct Scraper {
     backlog_ages: Mutex<BacklogAges>,
+    /// It is here because programs that embed a server construct a [`Monitor`] by its fields.
+    pub(super) problems: Tracker,
 }
 
 impl Scraper {
@@ -58,6 +64,8 @@ impl Scraper {
         let mut out = Exposition::after(recorder::render());
         scoped::write(&mut out);
         cluster::write_server(monitor, varz, &mut out);
+        problems::write(&monitor.problemz().problems, &mut out);
+        leaves::write(&monitor.leaves, &mut out);
         varz::write(varz, &mut out);
         let Some(jetstream) = &monitor.jetstream else {
             jsz::write_disabled(varz, &mut out);

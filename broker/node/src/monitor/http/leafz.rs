@@ -56,12 +56,14 @@ pub(super) fn document(
     let links = source.leaves(parameters.boolean("subs")?).links;
     let account = parameters.get("acc");
     let selected = links.into_iter().filter(|link| account.is_none_or(|name| link.account.as_str() == name));
-    let leafs: Vec<Link> = selected.map(describe).collect();
+    let leafs: Vec<Link> = selected.map(leaf_report).collect();
     let ServerFacts { id, now, .. } = source.server();
     Ok(Leafz { server_id: id, now, leafnodes: leafs.len(), leafs })
 }
 
-fn describe(link: LeafView) -> Link {
+/// A link as `/leafz` shows it.
+#[must_use]
+pub fn leaf_report(link: LeafView) -> Link {
     Link {
         id: link.id,
         name: link.name,

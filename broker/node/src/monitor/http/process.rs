@@ -32,9 +32,7 @@ impl Default for Process {
 impl Process {
     /// Resident memory, bytes.
     pub(super) fn memory_bytes(&self) -> Option<u64> {
-        let status = std::fs::read_to_string("/proc/self/status").ok()?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-        line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+        resident_bytes()
     }
 
     /// Per cent of one processor since the last call that was more than a second ago, or since the start.
@@ -50,9 +48,18 @@ impl Process {
     }
 }
 
+/// The resident memory of this process.
+#[must_use]
+pub fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+}
+
 /// Processor time of this process. Only what is below `/proc/self` is read: services may run with a `/proc`
 /// that shows processes alone.
-fn processor_seconds() -> Option<f64> {
+#[must_use]
+pub fn processor_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     // The name in parentheses may hold spaces; what follows it may not.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();

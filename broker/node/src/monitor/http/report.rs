@@ -10,6 +10,7 @@ use levee_reports::healthz::Healthz;
 use levee_reports::ipqueuesz::Ipqueuesz;
 use levee_reports::jsz::{Account as JetStreamAccount, Jsz};
 use levee_reports::leafz::Leafz;
+use levee_reports::problemz::Problemz;
 use levee_reports::raftz::Raftz;
 use levee_reports::routez::Routez;
 use levee_reports::statsz::Statsz;
@@ -29,11 +30,13 @@ pub(crate) enum Report {
     Accstatz,
     Connz,
     Gatewayz,
-    /// With `status_code`, in place of the status of an HTTP response.
+    /// With `status_code`, in place of the status of an HTTP response. It includes `Problemz` on request: earlier releases
+    /// ignore an option, while a subject of its own would need a new permission.
     Healthz,
     Ipqueuesz,
     Jsz,
     Leafz,
+    Problemz,
     Raftz,
     Routez,
     Statsz,
@@ -57,6 +60,7 @@ pub(crate) enum Document {
     JetStreamAccount(JetStreamAccount),
     Jsz(Box<Jsz>),
     Leafz(Leafz),
+    Problemz(Problemz),
     Raftz(Raftz),
     Routez(Routez),
     Statsz(Box<Statsz>),
@@ -90,11 +94,13 @@ impl Monitoring {
             }
             Report::Healthz => {
                 let (status, health) = healthz::document(source, parameters)?;
-                Document::Healthz(Healthz { status_code: Some(status.as_u16()), ..health })
+                let problemz = parameters.boolean("problemz")?.then(|| source.problem_list());
+                Document::Healthz(Healthz { status_code: Some(status.as_u16()), problemz, ..health })
             }
             Report::Ipqueuesz => Document::Ipqueuesz(ipqueuesz::document(source, parameters)?),
             Report::Jsz => Document::Jsz(jsz::document(source, parameters)?.into()),
             Report::Leafz => Document::Leafz(leafz::document(source, parameters)?),
+            Report::Problemz => Document::Problemz(source.problem_list()),
             Report::Raftz => Document::Raftz(raftz::document(source, parameters)),
             Report::Routez => Document::Routez(routez::document(source)),
             Report::Statsz => Document::Statsz(self.statsz().into()),

@@ -1,24 +1,20 @@
 //! Gauges of the server as a cluster member: its build, health, meta group and disk.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use levee_config::levee::Levee;
 use levee_config::{Config, LEVEE_VERSION, NATS_VERSION};
 use levee_jetstream::JetStream;
-use levee_jetstream::health::HealthQuery;
+use levee_jetstream::health::{HealthQuery, is_quorum_at_risk};
 use levee_jetstream::stream::members;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_raft::{Group, GroupStatus, ReplicaStatus};
+use levee_raft::Group;
 use levee_reports::varz::Varz;
 use levee_storage::SpaceClass;
 
 use super::text::{Exposition, Labels, flag};
 use crate::monitor::Monitor;
 use crate::monitor::http::MonitoringSource as _;
-
-/// A voter counts as responsive for at least this long, so that a short pause does not show as a quorum at risk.
-const SILENCE_TOLERATED_MIN: Duration = Duration::from_secs(2);
 
 pub(super) fn write_server(monitor: &Monitor, varz: &Varz, out: &mut Exposition) {
     let build = Labels::new(&[
@@ -53,6 +49,14 @@ pub(super) fn write_meta(jetstream: &JetStream, config: &Levee, out: &mut Exposi
         "Streams of the whole cluster for which this server reaches no quorum of replicas",
         without_quorum as f64,
     );
+
+    if let Some(last) = jetstream.meta().read(|machine| machine.last_backup()) {
+        out.gauge(
+            "levee_backup_age_seconds",
+            "Time since the last complete backup of all accounts or, before there was one, since the first attempt",
+            jetstream.clock().now().since(last).to_std().as_secs_f64(),
+        );
+    }
 
     let group = jetstream.meta().group();
     let leader = group.and_then(Group::leader_seen);
@@ -103,22 +107,4 @@ pub(super) fn write_storage(jetstream: &JetStream, config: &Config, out: &mut Ex
     );
     out.gauge("levee_storage_disk_size_bytes", "Size of the store's file system", disk.total as f64);
     out.gauge("levee_storage_used_bytes", "Size of the store's files", disk.used as f64);
-}
-
-/// Whether a group that this server leads has a voter that is down or behind, and none to spare.
-pub(super) fn is_quorum_at_risk(
-    jetstream: &JetStream,
-    config: &Levee,
-    group: &Group,
-    status: &GroupStatus,
-) -> bool {
-    let silence_max = config.failure_timeout.max(SILENCE_TOLERATED_MIN);
-    let is_impaired = |follower: &&ReplicaStatus| {
-        !jetstream.nodes().is_connected(follower.node)
-            || follower.since_contact.is_none_or(|silence| silence > silence_max)
-            || !group.is_caught_up(follower.node)
-    };
-    let voting = status.replicas.iter().filter(|follower| status.voters.contains(&follower.node));
-    let (voters, impaired) = (status.voters.len(), voting.filter(is_impaired).count());
-    impaired > 0 && voters - impaired <= voters / 2 + 1
 }

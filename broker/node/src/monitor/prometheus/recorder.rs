@@ -112,6 +112,8 @@ const FAMILIES: &[(&str, Kind, &str)] = &[
     ("levee_tier_downloaded_bytes_total", Kind::OptionalCounter, "Bytes downloaded from the object store"),
     ("levee_tier_cache_hits_total", Kind::OptionalCounter, "Reads of tiered blocks that the cache served"),
     ("levee_tier_cache_misses_total", Kind::OptionalCounter, "Downloads that a reader had to start and wait for"),
+    ("levee_tier_deletions_suspended", Kind::OptionalGauge, "1 while the cluster is not the only owner of its objects"),
+    ("levee_tier_differing_servers", Kind::OptionalGauge, "Connected servers that do not use this server's object store"),
     ("levee_tier_cache_bytes", Kind::OptionalGauge, "Memory of the cache of tiered messages"),
 ];
 

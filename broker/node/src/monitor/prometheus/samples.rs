@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use levee_config::levee::Levee;
 use levee_jetstream::JetStream;
+use levee_jetstream::health::is_quorum_at_risk;
 use levee_jetstream::stream::{Leader, Replica};
 use levee_protocol::api::{ConsumerInfo, StreamState};
 use levee_protocol::command::meta::StreamAssignment;
@@ -14,7 +15,6 @@ use levee_raft::GroupStatus;
 use levee_runtime::clock;
 
 use super::backlog_age::BacklogAges;
-use super::cluster::is_quorum_at_risk;
 
 /// How long a scrape may read messages for consumers' lags. Unfinished reads continue in the background or at the next scrape.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);

@@ -49,6 +49,7 @@ fn table(report: Report) -> &'static [(&'static str, &'static str, Kind)] {
             ("stream", "stream", Text),
             ("consumer", "consumer", Text),
             ("details", "details", Flag),
+            ("problemz", "problemz", Flag),
         ],
         Report::Ipqueuesz => &[("all", "all", Flag), ("filter", "queues", Text)],
         Report::Jsz => &[
@@ -72,7 +73,7 @@ fn table(report: Report) -> &'static [(&'static str, &'static str, Kind)] {
             ("offset", "offset", Integer),
             ("limit", "limit", Integer),
         ],
-        Report::Gatewayz | Report::Routez | Report::Statsz | Report::Varz => &[],
+        Report::Gatewayz | Report::Problemz | Report::Routez | Report::Statsz | Report::Varz => &[],
     }
 }
 

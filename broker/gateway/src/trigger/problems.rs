@@ -1,0 +1,45 @@
+//! The problems of the triggers that run on this server, for the server's list.
+
+use std::sync::Arc;
+
+use levee_protocol::ids::ConsumerName;
+use levee_reports::problemz::{Affected, Kind, Problem, kinds};
+
+use super::{Route, consumer};
+use crate::gateway::Gateway;
+
+const SUSPENDED: Kind = kinds::error("trigger_suspended", "LeveeTriggerSuspended");
+const FAILING: Kind = kinds::error("trigger_failing", "LeveeTriggerFailing");
+
+pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
+    // Copied, so that no stream is read under the lock of the dispatchers.
+    let running: Vec<_> = {
+        let running = gateway.triggers.running.lock();
+        running.values().map(|one| (Arc::clone(&one.route.borrow()), Arc::clone(&one.progress))).collect()
+    };
+    let problems = running.iter().filter_map(|(route, progress)| {
+        let (kind, cause) = match progress.suspension() {
+            Some(reason) => (SUSPENDED, format!("is suspended: {reason}")),
+            None => (FAILING, obstacle(gateway, route).map(str::to_owned).or_else(|| progress.failing())?),
+        };
+        let affected = Affected {
+            account: Some(route.account.to_string()),
+            bus: Some(route.bus.value.name.clone()),
+            trigger: Some(route.name().to_owned()),
+            ..Affected::default()
+        };
+        Some(kind.of(affected, cause))
+    });
+    problems.collect()
+}
+
+/// Why the trigger's consumer delivers nothing. A pause that an operator has set is no problem.
+fn obstacle(gateway: &Gateway, route: &Route) -> Option<&'static str> {
+    let group = gateway.jetstream.directory().group(&route.account, route.stream())?;
+    let (led, name) = (gateway.jetstream.local_leader(group)?, ConsumerName::parse(&route.consumer).ok()?);
+    led.replica.read(|machine, _| match machine.consumer(&name) {
+        None => Some("its consumer was deleted; PUT the trigger to create it again"),
+        Some(ledger) => (ledger.config().pause_until == Some(consumer::PAUSED_UNTIL))
+            .then_some("is paused, because its sink responded with 410"),
+    })
+}

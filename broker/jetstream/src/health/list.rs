@@ -1,0 +1,191 @@
+//! JetStream's part of the server's list of problems (decision 96). It reads local state only, and resumes no quiesced group.
+
+use std::time::Duration;
+
+use levee_config::format_duration;
+use levee_config::levee::Levee;
+use levee_protocol::api::StorageType;
+use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::ids::{GroupId, NodeId};
+use levee_raft::{Group, GroupStatus, ReplicaStatus};
+use levee_reports::problemz::{Affected, Problem, inferred, kinds};
+
+use super::{CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, replica_failure, server_failure, sites, tier};
+use crate::JetStream;
+use crate::stream::{LeaderHandle, members};
+
+/// A voter counts as responsive for at least this long, so that a short pause does not show as a quorum at risk.
+const SILENCE_TOLERATED_MIN: Duration = Duration::from_secs(2);
+/// A server that is connected and has missed this many seconds of heartbeats counts as offline.
+const SERVER_SILENCE_MAX: Duration = Duration::from_secs(10);
+/// A disk or a limit with less than this share free gets a warning.
+const FREE_PERCENT_MIN: u64 = 10;
+
+/// The problems that this server knows of, in any order. May block on the disk.
+#[must_use]
+pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
+    let mut found = Vec::new();
+    add_cluster(jetstream, config, &mut found);
+    add_server(jetstream, &mut found);
+    add_space(jetstream, &mut found);
+    add_replicas(jetstream, &mut found);
+    tier::add_server(jetstream, &mut found);
+    sites::add_server(jetstream, &mut found);
+    for replica in jetstream.replicas().all() {
+        let assignment = replica.assignment();
+        let Some(leader) = replica.leader().filter(|_| !assignment.restoring) else { continue };
+        let (stream, led) = (affected(&assignment), LeaderHandle { replica, leader });
+        found.extend(inferred::missing_replicas(&stream, assignment.replicas.len(), &assignment.config));
+        add_followers(jetstream, config, led.replica.group(), &stream, &mut found);
+        tier::add_stream(jetstream, &led, &stream, &mut found);
+        sites::add_stream(jetstream, &led, &stream, &mut found);
+    }
+    found
+}
+
+/// Whether a group that this server leads has a voter that is down or behind, and none to spare.
+#[must_use]
+pub fn is_quorum_at_risk(jetstream: &JetStream, config: &Levee, group: &Group, status: &GroupStatus) -> bool {
+    let voting = status.replicas.iter().filter(|follower| status.voters.contains(&follower.node));
+    let impaired = voting.filter(|follower| impairment(jetstream, config, group, follower).is_some()).count();
+    let voters = status.voters.len();
+    impaired > 0 && voters - impaired <= voters / 2 + 1
+}
+
+fn impairment(
+    jetstream: &JetStream,
+    config: &Levee,
+    group: &Group,
+    follower: &ReplicaStatus,
+) -> Option<&'static str> {
+    let silence_max = config.failure_timeout.max(SILENCE_TOLERATED_MIN);
+    if !jetstream.nodes().is_connected(follower.node) {
+        Some("is offline")
+    } else if follower.since_contact.is_none_or(|silence| silence > silence_max) {
+        Some("does not respond")
+    } else {
+        (!group.is_caught_up(follower.node)).then_some("is catching up")
+    }
+}
+
+fn affected(stream: &StreamAssignment) -> Affected {
+    Affected::stream(stream.account.as_str(), &stream.config.name)
+}
+
+/// What every server finds in the meta state.
+fn add_cluster(jetstream: &JetStream, config: &Levee, found: &mut Vec<Problem>) {
+    let nodes = jetstream.nodes();
+    let is_online = |node: NodeId| {
+        node == nodes.node()
+            || (nodes.is_connected(node) && nodes.peers().silent_for(node) < SERVER_SILENCE_MAX)
+    };
+    let last_backup = jetstream.meta().read(|meta| {
+        let offline = meta.nodes().filter(|node| !is_online(node.id));
+        found.extend(offline.map(|node| inferred::server_offline(&node.name)));
+        for stream in meta.all_streams().filter(|stream| !members::has_quorum(nodes, stream)) {
+            found.push(if members::may_be_led(nodes, stream) {
+                inferred::no_leader(affected(stream))
+            } else {
+                inferred::all_replicas_offline(affected(stream))
+            });
+        }
+        meta.last_backup()
+    });
+    if let Some(last) = last_backup
+        && jetstream.clock().now().since(last).to_std() > config.backup_max_age
+    {
+        let limit = format_duration(config.backup_max_age);
+        let cause =
+            format!("no backup of all accounts has been complete since {last}, for more than {limit}");
+        found.push(kinds::BACKUP_TOO_OLD.of(Affected::default(), cause));
+    }
+    match jetstream.meta().group().and_then(|group| Some((group, group.leader_seen()?))) {
+        None => found.push(inferred::no_meta_leader()),
+        Some((group, leader)) => {
+            if leader == nodes.node() && is_quorum_at_risk(jetstream, config, group, &group.status()) {
+                let cause = "the meta group loses its quorum if one more voter fails";
+                found.push(kinds::QUORUM_AT_RISK.of(Affected::default(), cause));
+            }
+        }
+    }
+}
+
+/// Whether the local replica of a group is damaged, and is not simply being rebuilt.
+fn is_corrupt(jetstream: &JetStream, group: GroupId) -> bool {
+    jetstream.rebuilds().is_blocked(group) || jetstream.scrubber().unresolved_problem(group).is_some()
+}
+
+/// What `/healthz` finds in the server itself.
+fn add_server(jetstream: &JetStream, found: &mut Vec<Problem>) {
+    let Some(failure) = server_failure(jetstream, &HealthQuery::default()) else { return };
+    let kind = if failure == DISK_FULL {
+        kinds::DISK_FULL
+    } else if is_corrupt(jetstream, GroupId::META) {
+        kinds::CORRUPTION
+    } else {
+        kinds::SERVER_UNHEALTHY
+    };
+    found.push(kind.of(Affected::server(&jetstream.identity().name), failure));
+}
+
+/// What `/healthz` finds in the local replicas, also while a failure of the server keeps it from looking.
+fn add_replicas(jetstream: &JetStream, found: &mut Vec<Problem>) {
+    let (node, server) = (jetstream.node(), &jetstream.identity().name);
+    let streams: Vec<CheckedStream> = jetstream.meta().read(|meta| {
+        let here = meta.all_streams().filter(|stream| stream.replicas.contains(&node) && !stream.restoring);
+        here.map(CheckedStream::of).collect()
+    });
+    for CheckedStream { group, account, name } in streams {
+        let Some(failure) = replica_failure(jetstream, group) else { continue };
+        let stream = Affected::stream(account.as_str(), &name);
+        if jetstream.replica(group).is_some_and(|replica| replica.group().leader_seen().is_none()) {
+            found.push(inferred::no_leader(stream.clone()));
+        }
+        if !failure.ends_with(NO_LEADER) {
+            let kind = if is_corrupt(jetstream, group) { kinds::CORRUPTION } else { kinds::SERVER_UNHEALTHY };
+            found.push(kind.of(stream.on(server), format!("{server} {failure}")));
+        }
+    }
+}
+
+fn add_followers(
+    jetstream: &JetStream,
+    config: &Levee,
+    group: &Group,
+    stream: &Affected,
+    found: &mut Vec<Problem>,
+) {
+    let status = group.status();
+    for follower in status.replicas.iter().filter(|follower| follower.node != jetstream.node()) {
+        let Some(state) = impairment(jetstream, config, group, follower) else { continue };
+        let is_at_risk =
+            status.voters.contains(&follower.node) && is_quorum_at_risk(jetstream, config, group, &status);
+        let kind = if is_at_risk { kinds::QUORUM_AT_RISK } else { kinds::STREAM_DEGRADED };
+        let server = jetstream.nodes().name(follower.node);
+        found.push(kind.of(stream.clone().on(&server), format!("{server} {state}")));
+    }
+}
+
+/// The disk and the limits of streams.
+fn add_space(jetstream: &JetStream, found: &mut Vec<Problem>) {
+    let name = &jetstream.identity().name;
+    let is_low = |free: u64, size: u64| free < size / 100 * FREE_PERCENT_MIN;
+    if jetstream.storage().disk_usage().is_ok_and(|disk| is_low(disk.free, disk.total)) {
+        let cause = format!("server {name} has less than {FREE_PERCENT_MIN}% of its disk free");
+        found.push(kinds::DISK_FILLING.of(Affected::server(name), cause));
+    }
+    let replicas = jetstream.replicas().all();
+    for (storage, option) in [(StorageType::File, "max_file"), (StorageType::Memory, "max_mem")] {
+        let Some(max) = jetstream.quota().max(storage).filter(|max| *max > 0) else { continue };
+        let counted = replicas.iter().filter(|replica| replica.assignment().config.storage == storage);
+        let used: u64 = counted.map(|replica| replica.bytes()).sum();
+        if !jetstream.quota().has_room(storage) {
+            let cause =
+                format!("its streams have reached {option}, and those that it leads refuse publishes");
+            found.push(kinds::STORAGE_LIMIT_REACHED.of(Affected::server(name), cause));
+        } else if is_low(max.saturating_sub(used), max) {
+            let cause = format!("its streams use more than {}% of {option}", 100 - FREE_PERCENT_MIN);
+            found.push(kinds::STORAGE_LIMIT_NEAR.of(Affected::server(name), cause));
+        }
+    }
+}

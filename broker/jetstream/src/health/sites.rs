@@ -1,0 +1,87 @@
+//! The problems of links between sites, and of mirrors, sources and standbys. A restore fills a standby too.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use levee_protocol::api::StreamInfo;
+use levee_protocol::api::site::{InfoRequest, Lag, Unprotected};
+use levee_protocol::ids::AccountName;
+use levee_reports::problemz::{Affected, Problem, inferred, kinds};
+
+use crate::stream::LeaderHandle;
+use crate::{JetStream, replication};
+
+/// A copy in another site that is further behind gets a warning.
+const LAG_MAX: Duration = Duration::from_secs(60);
+
+pub(super) fn add_server(jetstream: &JetStream, found: &mut Vec<Problem>) {
+    for link in jetstream.links().status().into_iter().filter(|link| !link.connected) {
+        let separator = if link.error.is_empty() { "" } else { ": " };
+        let cause = format!("site {} is not reachable{separator}{}", link.site, link.error);
+        found.push(kinds::LINK_DOWN.of(Affected { site: Some(link.site), ..Affected::default() }, cause));
+    }
+    let accounts: BTreeSet<AccountName> =
+        jetstream.meta().read(|meta| meta.protect_rules().map(|(account, _)| account.clone()).collect());
+    for account in accounts {
+        for Unprotected { site, stream, reason } in jetstream.replicator().shared.unprotected.of(&account) {
+            let cause = format!("stream {stream} of site {site} has no standby here: {reason}");
+            let (account, site, remote_stream) = (Some(account.to_string()), Some(site), Some(stream));
+            let affected = Affected { account, site, remote_stream, ..Affected::default() };
+            found.push(kinds::REPLICATION_LAGGING.of(affected, cause));
+        }
+    }
+}
+
+pub(super) fn add_stream(
+    jetstream: &JetStream,
+    led: &LeaderHandle,
+    stream: &Affected,
+    found: &mut Vec<Problem>,
+) {
+    let LeaderHandle { replica, leader } = led;
+    if let Some(site) = replica.read(|machine, _| machine.fenced_by().map(str::to_owned)) {
+        let cause = format!("is fenced and refuses writes, because site {site} takes over");
+        return found.push(kinds::STREAM_FENCED.of(Affected { site: Some(site), ..stream.clone() }, cause));
+    }
+    let assignment = replica.assignment();
+    let config = &assignment.config;
+    // The server cannot tell a restore that runs from one that was abandoned. Clients can use neither stream.
+    if let Some(backup) = config.restoring_from() {
+        let cause = format!("is unusable until its restore from backup {backup} is finished");
+        return found.push(kinds::RESTORE_UNFINISHED.of(stream.clone(), cause));
+    }
+    if let Some(site) = config.sync_site().filter(|site| !leader.ingest.standbys.is_reachable(site)) {
+        let cause =
+            format!("refuses publishes in zero-loss mode, because no standby in site {site} is connected");
+        found.push(kinds::STREAM_UNAVAILABLE.of(stream.clone(), cause));
+    }
+    if config.mirror.is_none() && config.sources.is_empty() && !replica.has_standbys() {
+        return;
+    }
+
+    let mut info = StreamInfo { config: config.clone(), ..StreamInfo::default() };
+    leader.describe_origins(jetstream, &mut info);
+    let state = replication::describe(jetstream, led, &InfoRequest::default());
+    for origin in info.mirror.iter().chain(&info.sources) {
+        let Some(mut problem) = inferred::broken_origin(stream, origin) else { continue };
+        let remote = state.origins.iter().find(|lag| lag.stream == origin.name && !lag.error.is_empty());
+        problem.affected.site = remote.map(|lag| lag.site.clone());
+        found.push(problem);
+    }
+    let lagging = |lag: &Lag, cause: String| {
+        let (site, remote_stream) = (Some(lag.site.clone()), Some(lag.stream.clone()));
+        kinds::REPLICATION_LAGGING.of(Affected { site, remote_stream, ..stream.clone() }, cause)
+    };
+    for lag in state.origins.iter().filter(|lag| lag.error.is_empty()) {
+        let (origin, behind) = (format!("{} of site {}", lag.stream, lag.site), lag.time.to_std());
+        if !lag.connected {
+            found.push(lagging(lag, format!("is not connected to {origin}")));
+        } else if behind > LAG_MAX {
+            found.push(lagging(lag, format!("is {} s behind {origin}", behind.as_secs())));
+        }
+    }
+    for lag in state.standbys.iter().filter(|lag| lag.time.to_std() > LAG_MAX) {
+        let behind = lag.time.to_std().as_secs();
+        found.push(lagging(lag, format!("its standby in site {} is {behind} s behind", lag.site)));
+    }
+}

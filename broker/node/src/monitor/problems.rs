@@ -1,0 +1,106 @@
+//! The server's list of problems (decision 96). It is built anew from the components' state for each request, so a problem
+//! ends with its cause. Only the time at which each was first noticed is kept.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use levee_auth::keyring;
+use levee_frontend::Frontend;
+use levee_jetstream::health;
+use levee_protocol::time::Timestamp;
+use levee_reports::problemz::{self, Affected, Problem, Problemz, kinds};
+use levee_runtime::clock;
+use parking_lot::Mutex;
+
+use super::Monitor;
+
+/// The server also looks for problems by itself, so that their start is known without a reader. Between two looks it waits
+/// for a multiple of the time that the first took, within bounds.
+const LOOK_INTERVAL_MIN: Duration = Duration::from_secs(5);
+const LOOK_INTERVAL_FACTOR: u32 = 500;
+const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 86_400);
+
+/// What the list keeps between requests.
+#[derive(Default)]
+pub(super) struct Tracker {
+    /// When each current problem was first noticed, by its kind and what it affects.
+    since: Mutex<BTreeMap<(String, Affected), Timestamp>>,
+    frontends: OnceLock<Weak<[Box<dyn Frontend>]>>,
+}
+
+impl Monitor {
+    /// The problems that this server knows of. May block on the disk.
+    #[must_use]
+    pub fn problemz(&self) -> Problemz {
+        // Held while looking, so that an older result cannot replace a newer one.
+        let mut since = self.scraper.problems.since.lock();
+        let now = self.clock.now();
+        let mut problems = self.find_problems(now);
+        problemz::normalize(&mut problems);
+        let before = std::mem::take(&mut *since);
+        for problem in &mut problems {
+            let key = (problem.kind.clone(), problem.affected.clone());
+            let noticed = before.get(&key).copied().unwrap_or(now);
+            problem.since = Some(noticed);
+            since.insert(key, noticed);
+        }
+        let meta_leader = self
+            .jetstream
+            .as_ref()
+            .and_then(|jetstream| Some(jetstream.nodes().name(jetstream.meta().group()?.leader_seen()?)));
+        Problemz { server_name: self.name.clone(), now, meta_leader, problems }
+    }
+
+    /// Includes the problems of the frontends from now on, and looks for problems until it is dropped.
+    pub(crate) fn watch_problems(
+        self: Arc<Self>,
+        frontends: Weak<[Box<dyn Frontend>]>,
+    ) -> impl Future<Output = ()> {
+        self.scraper.problems.frontends.get_or_init(|| frontends);
+        async move {
+            let mut interval = LOOK_INTERVAL_MIN;
+            loop {
+                tokio::time::sleep(interval).await;
+                let (monitor, began) = (Arc::clone(&self), clock::monotonic());
+                if let Err(error) = tokio::task::spawn_blocking(move || drop(monitor.problemz())).await {
+                    tracing::debug!("the search for problems did not finish: {error}");
+                }
+                interval =
+                    (began.elapsed() * LOOK_INTERVAL_FACTOR).clamp(LOOK_INTERVAL_MIN, LOOK_INTERVAL_MAX);
+            }
+        }
+    }
+
+    fn find_problems(&self, now: Timestamp) -> Vec<Problem> {
+        let (active, server) = (self.active_config.load_full(), || Affected::server(&self.name));
+        let mut found = Vec::new();
+        if !self.accept_gate.is_open() {
+            found.push(
+                kinds::SERVER_UNHEALTHY.of(server(), "it is starting or stopping, and accepts no clients"),
+            );
+        }
+        if let Some(jetstream) = &self.jetstream {
+            found.append(&mut health::list(jetstream, &active.config.levee));
+        }
+        for (file, not_after) in keyring::expiries() {
+            let (kind, verb) = match not_after.since(now).to_std() {
+                left if left.is_zero() => (kinds::CERTIFICATE_EXPIRED, "expired"),
+                left if left < CERTIFICATE_NOTICE => (kinds::CERTIFICATE_EXPIRING, "expires"),
+                _ => continue,
+            };
+            let cause = format!("the certificate {file} {verb} at {not_after}");
+            found.push(kind.of(Affected { file: Some(file), ..server() }, cause));
+        }
+        if let Some(frontends) = self.scraper.problems.frontends.get().and_then(Weak::upgrade) {
+            // A frontend does not know the server's name.
+            let of_frontends = frontends.iter().flat_map(|frontend| frontend.problems());
+            found.extend(of_frontends.map(|mut problem| {
+                problem.affected.server = Some(self.name.clone());
+                problem
+            }));
+        }
+        found
+    }
+}

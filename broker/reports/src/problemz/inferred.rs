@@ -1,0 +1,86 @@
+//! The problems that a reader finds in the other reports of a server that gave it no list, such as an earlier release or
+//! nats-server. A server uses the same functions for its own list, so that both have the same words.
+
+use levee_protocol::api::{ClusterInfo, StreamConfig, StreamSourceInfo};
+
+use super::kinds::{
+    MIRROR_BROKEN, NO_META_LEADER, SERVER_OFFLINE, SERVER_UNHEALTHY, STREAM_DEGRADED, STREAM_UNAVAILABLE,
+};
+use super::{Affected, Problem};
+use crate::healthz;
+
+#[must_use]
+pub fn server_offline(name: &str) -> Problem {
+    SERVER_OFFLINE.of(Affected::server(name), format!("server {name} is offline"))
+}
+
+#[must_use]
+pub fn no_meta_leader() -> Problem {
+    NO_META_LEADER.of(Affected::default(), "the cluster has no meta leader")
+}
+
+#[must_use]
+pub fn no_leader(stream: Affected) -> Problem {
+    STREAM_UNAVAILABLE.of(stream, "no leader")
+}
+
+#[must_use]
+pub fn all_replicas_offline(stream: Affected) -> Problem {
+    STREAM_UNAVAILABLE.of(stream, "all replicas are offline")
+}
+
+/// A failure of the health check of `server`.
+#[must_use]
+pub fn failed_check(server: &str, failure: &healthz::Problem) -> Problem {
+    match failure.stream() {
+        Some((account, name)) => SERVER_UNHEALTHY
+            .of(Affected::stream(account, name).on(server), format!("{server} {}", failure.reason())),
+        None => SERVER_UNHEALTHY.of(Affected::server(server), &failure.error),
+    }
+}
+
+/// The problem of a stream that has `actual` replicas, if it should have more.
+#[must_use]
+pub fn missing_replicas(stream: &Affected, actual: usize, config: &StreamConfig) -> Option<Problem> {
+    let wanted = config.replica_count();
+    (actual < wanted)
+        .then(|| STREAM_DEGRADED.of(stream.clone(), format!("has {actual} of {wanted} replicas")))
+}
+
+/// The problem of a stream's mirror or source, if it has an error.
+#[must_use]
+pub fn broken_origin(stream: &Affected, origin: &StreamSourceInfo) -> Option<Problem> {
+    let cause = format!("cannot copy from {}: {}", origin.name, origin.error.as_ref()?.description);
+    Some(MIRROR_BROKEN.of(Affected { remote_stream: Some(origin.name.clone()), ..stream.clone() }, cause))
+}
+
+/// A stream as one replica reports it.
+pub struct Replica<'a> {
+    pub stream: Affected,
+    pub is_leader: bool,
+    pub config: Option<&'a StreamConfig>,
+    pub cluster: &'a ClusterInfo,
+    /// Its mirror or sources.
+    pub origins: Vec<&'a StreamSourceInfo>,
+}
+
+impl Replica<'_> {
+    /// A follower knows only whether there is a leader, and which servers are offline.
+    #[must_use]
+    pub fn problems(&self) -> Vec<Problem> {
+        let Self { stream, is_leader, config, cluster, origins } = self;
+        if cluster.leader.is_empty() {
+            return vec![no_leader(stream.clone())];
+        }
+        let actual = cluster.replicas.len() + 1;
+        let missing =
+            config.filter(|_| *is_leader).and_then(|config| missing_replicas(stream, actual, config));
+        let impaired = cluster.replicas.iter().filter(|peer| peer.offline || (*is_leader && !peer.current));
+        let impaired = impaired.map(|peer| {
+            let state = if peer.offline { "is offline" } else { "is catching up" };
+            STREAM_DEGRADED.of(stream.clone().on(&peer.name), format!("{} {state}", peer.name))
+        });
+        let broken = origins.iter().filter_map(|origin| broken_origin(stream, origin));
+        missing.into_iter().chain(impaired).chain(broken).collect()
+    }
+}

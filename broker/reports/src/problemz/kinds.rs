@@ -1,0 +1,46 @@
+//! The kinds of problems, apart from those of frontends. Each has a row in `monitoring.md`, an alert and a runbook.
+
+use super::{Kind, Severity};
+
+pub const SERVER_OFFLINE: Kind = error("server_offline", "LeveeServerDown");
+pub const SERVER_UNHEALTHY: Kind = warning("server_unhealthy", "LeveeServerUnhealthy");
+pub const NO_META_LEADER: Kind = error("no_meta_leader", "LeveeNoMetaLeader");
+pub const STREAM_UNAVAILABLE: Kind = error("stream_unavailable", "LeveeStreamsUnavailable");
+pub const QUORUM_AT_RISK: Kind = warning("quorum_at_risk", "LeveeQuorumAtRisk");
+pub const STREAM_DEGRADED: Kind = warning("stream_degraded", "LeveeStreamsDegraded");
+pub const CERTIFICATE_EXPIRING: Kind = warning("certificate_expiring", "LeveeCertificateExpiring");
+pub const CERTIFICATE_EXPIRED: Kind = error("certificate_expired", "LeveeCertificateExpired");
+
+pub const DISK_FULL: Kind = error("disk_full", "LeveeDiskFull");
+pub const DISK_FILLING: Kind = warning("disk_filling", "LeveeDiskFilling");
+pub const STORAGE_LIMIT_NEAR: Kind = warning("storage_limit_near", "LeveeStorageLimitNear");
+pub const STORAGE_LIMIT_REACHED: Kind = error("storage_limit_reached", "LeveeStorageLimitReached");
+pub const CORRUPTION: Kind = error("corruption", "LeveeCorruptionUnresolved");
+pub const RESTORE_UNFINISHED: Kind = error("restore_unfinished", "LeveeRestoreUnfinished");
+pub const BACKUP_TOO_OLD: Kind = warning("backup_too_old", "LeveeBackupTooOld");
+
+pub const TIER_UNREACHABLE: Kind = error("tier_unreachable", "LeveeTierUnreachable");
+pub const TIER_UPLOADS_LAGGING: Kind = warning("tier_uploads_lagging", "LeveeTierUploadsLagging");
+pub const TIER_OBJECT_DAMAGED: Kind = error("tier_object_damaged", "LeveeTierObjectDamaged");
+pub const TIER_DELETIONS_SUSPENDED: Kind = warning("tier_deletions_suspended", "LeveeTierDeletionsSuspended");
+pub const TIER_NOT_OWNED: Kind = error("tier_not_owned", "LeveeTierNotOwned");
+pub const TIER_SETTINGS_DIFFER: Kind = warning("tier_settings_differ", "LeveeTierSettingsDiffer");
+
+pub const LINK_DOWN: Kind = error("link_down", "LeveeLinkDown");
+pub const LEAF_LINK_DOWN: Kind = error("leaf_link_down", "LeveeLeafLinkDown");
+pub const MIRROR_BROKEN: Kind = error("mirror_broken", "LeveeMirrorBroken");
+pub const REPLICATION_LAGGING: Kind = warning("replication_lagging", "LeveeReplicationLagging");
+pub const STREAM_FENCED: Kind = error("stream_fenced", "LeveeStreamFenced");
+
+/// The warnings during which an operator must not stop another server.
+pub(super) const LOST_REDUNDANCY: [Kind; 3] = [SERVER_UNHEALTHY, QUORUM_AT_RISK, STREAM_DEGRADED];
+
+/// A kind that loses data or blocks clients.
+#[must_use]
+pub const fn error(name: &'static str, runbook: &'static str) -> Kind {
+    Kind { name, severity: Severity::Error, runbook }
+}
+
+const fn warning(name: &'static str, runbook: &'static str) -> Kind {
+    Kind { name, severity: Severity::Warning, runbook }
+}
