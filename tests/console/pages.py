@@ -58,7 +58,8 @@ async def act(page, name, fields=None, confirm=None):
     await button(page, name).click()
     await submit(page, fields, confirm)
     await expect(page.locator("dialog:not(:has([role=alert]))")).to_have_count(0)
-    assert await page.get_by_role("dialog").all_inner_texts() == []
+    left_open = await page.get_by_role("dialog").all_inner_texts()
+    assert left_open == [], left_open[0][-300:]
 
 
 async def log_in(page, user):

@@ -18,6 +18,8 @@ CONTENTS = [
     ("GET", "objects?bucket=O", None),
     ("GET", "object?bucket=O&name=a", None),
     ("GET", "gateway/v1/buses", None),
+    ("GET", "messages?stream=ORDERS&payload=a", None),
+    ("GET", "watch?id=1", None),
     ("POST", "filter", {"filters": [], "events": []}),
     ("POST", "jetstream", {"endpoint": "STREAM.INFO.ORDERS"}),
 ]
@@ -28,6 +30,9 @@ ACTIONS = [
     ("POST", "redrive", {"stream": "ORDERS", "seqs": [1]}),
     ("POST", "disconnect", {"server_id": "N", "cid": 1}),
     ("POST", "jetstream", {"endpoint": "STREAM.PURGE.ORDERS"}),
+    ("POST", "watch", {"subject": "orders.>"}),
+    ("PUT", "gateway/v1/buses/orders/triggers/a", {"sink": "subject:a"}),
+    ("DELETE", "gateway/v1/buses/orders/triggers/a", None),
 ]
 
 
@@ -141,7 +146,11 @@ async def test_a_users_permissions_apply(secured):
     assert await clerk.names("streams") == ["ORDERS"]
     assert await clerk.names("consumers") == []
     await clerk.get("messages", stream="OTHER", expect=403)
-    await clerk.get("clients", expect=403)
+    for route in ["clients", "leaves", "accounts", "subscriptions?server_id=N&cid=1"]:
+        await clerk.get(route, expect=403)
+    assert (await clerk.get("messages", stream="ORDERS", payload="for ann"))["messages"] == []
+    await clerk.get("history/stream", stream="ORDERS")
+    await clerk.get("history/stream", stream="ORDERS", consumer="C", expect=404)
     await clerk.publish("orders.public")
     await clerk.publish("orders.secret", expect=403)
     refusal = await clerk.jetstream("STREAM.PURGE.ORDERS", expect=403)
@@ -152,6 +161,7 @@ async def test_a_users_permissions_apply(secured):
 async def test_a_server_without_a_gateway_says_so(node):
     await node.api.get("gateway/v1/buses")
     await node.api.get("gateway/v1/streams/S/messages", expect=404)
+    await node.api.request("PUT", "gateway/v1/buses/orders", {}, expect=403)
     node.kill()
     node.config.write_text(re.sub(r"event_gateway \{.*?\}", "", node.config.read_text(), flags=re.DOTALL))
     node.start()
@@ -179,7 +189,12 @@ async def test_a_user_sees_nothing_of_another_account(start, nats):
     assert await bob.names("clients") == ["teller"]
     assert await bob.names("consumers", account="SHOP") == []
     assert await bob.get("gateway/v1/buses") == {}
+    assert await bob.names("accounts") == ["BANK"]
     await bob.get("stream", account="SHOP", name="ORDERS", expect=404)
+    await bob.get("history/stream", account="SHOP", stream="ORDERS", expect=404)
+    assert [server["name"] for server in (await bob.get("history/servers"))["servers"]] == ["n1"]
+    assert (await ann.get("subscriptions", server_id=till["server_id"], cid=till["cid"]))["total"] > 0
+    await bob.get("subscriptions", server_id=till["server_id"], cid=till["cid"], expect=404)
     await refuses(bob, [request for request in CONTENTS if "?" in request[1]] + ACTIONS[:4], 404)
     await bob.jetstream("STREAM.DELETE.ORDERS", expect=404)
     await bob.jetstream("SERVER.EVACUATE", {"peer": "n2"}, expect=403)

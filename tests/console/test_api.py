@@ -241,16 +241,6 @@ async def test_a_slow_client_comes_first_and_can_be_disconnected(start, nats):
     writer.close()
 
 
-def disk_warnings(overview):
-    """The problems that an overview must list because the machine's disk is nearly full."""
-    reports = [server["report"] for server in overview["servers"] if server["report"]]
-    return [
-        f"server {report['name']} has less than 10% of its disk free"
-        for report in reports
-        if report["disk"]["free"] < report["disk"]["size"] // 100 * 10
-    ]
-
-
 async def test_the_overview_follows_a_cluster_without_resuming_its_streams(start):
     nodes = await start(3)
     api = nodes[0].api
@@ -284,12 +274,13 @@ async def test_the_overview_follows_a_cluster_without_resuming_its_streams(start
         of_streams = [stream["problems"] for stream in streams["items"]]
         expected = [
             "server n3 is offline",
-            "stream ALONE: no replica responds",
-            *disk_warnings(overview),
-            "1 stream lacks its replica on n3",
+            "stream ALONE: all replicas are offline",
+            "the meta group loses its quorum if one more voter fails",
+            "stream S: n3 is offline",
         ]
-        texts = [problem["text"] for problem in overview["problems"]]
-        return of_streams == [["no replica responds"], ["n3 is offline"]] and texts == expected
+        # The machine's disk may be nearly full.
+        texts = [problem["text"] for problem in overview["problems"] if problem["kind"] != "disk_filling"]
+        return of_streams == [["all replicas are offline"], ["n3 is offline"]] and texts == expected
 
     await until(has_problems)
 

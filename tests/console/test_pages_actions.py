@@ -180,8 +180,21 @@ async def test_sites_show_links_roles_and_lag(node, page, tmp_path):
         await expect(rows(page, "Links")).to_contain_text(["eastUp"])
         await sites["west"].levee("site", "protect", "--from", "east", "--all", "--yes")
         await expect(rows(page, "Replicated streams")).to_contain_text(["ORDERSStandbyfrom eastReplicating"])
+        await go(page, "Streams", "ORDERS")
+        await expect(page.get_by_text("This stream is a standby of the site east.")).to_be_visible()
+        await expect(button(page, "Purge")).to_have_count(0)
+        await page.get_by_role("link", name="Browse messages").click()
+        await expect(button(page, "Publish")).to_be_disabled()
+        await go(page, "Sites")
         sites["east"].kill()
         await expect(rows(page, "Replicated streams")).to_contain_text(["Disconnected"])
+
+        await sites["west"].levee("site", "promote", "--from", "east", "--all", "--yes")
+        sites["east"].start()
+        await sites["east"].ready()
+        await page.goto(sites["east"].console + "#/streams/ORDERS")
+        await expect(page.get_by_text("refuses writes because the site west has taken over")).to_be_visible()
+        await expect(button(page, "Purge")).to_have_count(0)
     finally:
         for server in sites.values():
             server.kill()
@@ -248,12 +261,15 @@ async def test_no_page_logs_an_error_or_overflows_a_phone(node, page, nats):
         (f"streams/{long}", long),
         ("streams", "Streams"),
         (f"messages/{long}?seq=1", long),
+        ("leaves", "Leaf links"),
+        (f"messages/{long}?payload=x", long),
         ("events/tester", "Events"),
         (f"consumers/{long}/{long}", long),
         *(
             (name.lower(), name)
             for name in ["Messages", "Consumers", "Buckets", "Events", "Sites", "Clients"]
         ),
+        *((name.lower(), name) for name in ["Watch", "Storage", "Accounts"]),
     ]
 
     for view, title in views:

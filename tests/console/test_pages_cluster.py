@@ -1,6 +1,7 @@
 """The operator's main jobs, in Chromium against three servers."""
 
 import json
+import re
 
 from harness import event, until
 from pages import act, button, fact, fill, first_column, go, log_in, region, rows
@@ -14,7 +15,7 @@ async def test_create_publish_find_replay_and_lose_the_leader(start, page, nats)
     await expect(fact(page, "Servers online")).to_have_text("3 of 3")
 
     await go(page, "Streams")
-    await act(page, "Create stream", {"Name": "ORDERS", "Subjects": "orders.>", "Replicas": "3"})
+    await act(page, "Create stream", {"Name": "ORDERS", "Subjects": "orders.>"})
     await expect(rows(page, "Replicas")).to_have_count(3)
 
     await page.get_by_role("link", name="Browse messages").click()
@@ -43,7 +44,7 @@ async def test_create_publish_find_replay_and_lose_the_leader(start, page, nats)
     next(node for node in nodes if node.name == leader).kill()
     await expect(region(page, "Problems")).to_contain_text(f"server {leader} is offline")
     await expect(rows(page, "Servers").first).to_contain_text(f"{leader}Offline")
-    await expect(rows(page, "Servers").locator("td:nth-child(7):text-is('1')")).to_have_count(1)
+    await expect(rows(page, "Servers").locator("td:nth-child(6):text-is('1')")).to_have_count(1)
     await go(page, "Streams")
     await expect(rows(page, "Streams")).to_contain_text(["Degraded"])
 
@@ -138,3 +139,42 @@ async def test_a_user_sees_nothing_of_another_account(start, page, nats):
     await go(page, "Streams", "vault")
     await expect(button(page, "Purge")).to_have_attribute("title", "This needs a user of the account BANK.")
     await expect(button(page, "Purge")).to_be_disabled()
+
+
+async def test_charts_open_with_what_happened_before_and_a_watch_spans_servers(start, page, nats):
+    nodes = await start(3, levee="balance_leaders: false")
+    api, client = nodes[0].api, await nats(nodes[1])
+    await api.create_stream("S", "s", num_replicas=3)
+    await api.create_consumer("S", "worker")
+    for _ in range(7):
+        await api.publish("s")
+
+    watch = await api.post("watch", {"subject": "core"})
+
+    async def is_watched():
+        await client.publish("core")
+        return (await api.get("watch", id=watch["id"]))["messages"]
+
+    async def is_sampled():
+        points = (await api.get("history/stream", stream="S", consumer="worker"))["points"]
+        return points and points[-1]["num_pending"] == 7
+
+    await until(is_watched)
+    await until(is_sampled)
+
+    def legend(title):
+        return page.get_by_role("figure", name=title).locator("b")
+
+    await page.goto(nodes[2].console + "#/consumers/S/worker")
+    await expect(legend("Backlog")).to_have_text(["7", "0"])
+    # A rate takes two samples, and this page gets only one report.
+    await page.route("**/api/overview", lambda route: route.abort())
+    await page.route("**/api/overview", lambda route: route.continue_(), times=1)
+    await go(page, "Overview")
+    await expect(legend("Message rate")).to_have_text([re.compile(r"\d/s")] * 2)
+    assert len((await api.get("history/servers"))["servers"]) == 3
+
+    leader = (await api.get("stream", name="S"))["cluster"]["leader"]
+    next(node for node in nodes if node.name == leader).kill()
+    await page.goto(next(node for node in nodes if node.name != leader).console + "#/streams/S")
+    await expect(legend("Message count")).to_have_text("7")

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::State;
-use http::{StatusCode, Uri};
+use axum::extract::{Request, State};
+use axum::response::Response;
+use http::{Method, StatusCode, header};
 use levee_auth::users::Identity;
 use levee_gateway::Problem;
 use levee_gateway::over_nats::Management;
@@ -36,6 +37,7 @@ const READS: &[Endpoint] = &[
     Endpoint::SiteStatus,
     Endpoint::SiteInfo,
     Endpoint::RebalanceStatus,
+    Endpoint::TierStatus,
 ];
 
 /// The endpoints that `read_write` adds.
@@ -94,17 +96,32 @@ pub(crate) async fn jetstream(
     response.map(Json)
 }
 
+/// Reads any of the gateway's resources, or writes a trigger. The response is the gateway's, with its ETag.
 pub(crate) async fn gateway(
     State(console): State<Arc<Console>>,
     User(client): User,
-    uri: Uri,
-) -> Result<Json<Value>, Problem> {
+    request: Request,
+) -> Result<Response, Problem> {
     if console.config().levee.event_gateway.is_none() {
         return Err(Problem::new(StatusCode::NOT_FOUND, "this server has no event gateway"));
     }
     let management =
         console.monitor.sessions.router().find_services::<Management>().ok_or_else(not_running)?;
-    management.get(&client, uri.path().strip_prefix("/gateway").unwrap_or_default()).await.map(Json)
+    let (head, body) = request.into_parts();
+    let path = head.uri.path().strip_prefix("/gateway").unwrap_or_default();
+    let is_trigger = matches!(path.split('/').collect::<Vec<_>>()[..], ["", "v1", "buses", _, "triggers", _]);
+    let is_write = [Method::PUT, Method::DELETE].contains(&head.method);
+    if is_write && !is_trigger {
+        return Err(forbidden("of the gateway's resources, the console changes only triggers"));
+    }
+    let mut forwarded = http::Request::builder().method(head.method).uri(path);
+    for name in [header::IF_MATCH, header::IF_NONE_MATCH] {
+        if let Some(tags) = head.headers.get(&name) {
+            forwarded = forwarded.header(name, tags);
+        }
+    }
+    let body = Body::from(input::bytes(body, BODY_BYTES_MAX).await?);
+    management.send(&client, forwarded.body(body).map_err(Problem::bad_request)?).await
 }
 
 pub(crate) async fn disconnect(

@@ -8,20 +8,29 @@ use levee_gateway::Problem;
 use levee_node::monitor::Monitor;
 use levee_runtime::net::tcp;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::access::{Attempts, Policy, Sessions};
+use crate::content::watch::Watches;
 use crate::reports::Inventories;
+use crate::reports::history::Recorder;
+use crate::slots::Slots;
+
+/// The search requests that one account may have in progress.
+const SEARCHES_MAX: usize = 2;
 
 pub(crate) struct Console {
     pub(crate) monitor: Arc<Monitor>,
     pub(crate) sessions: Sessions,
     pub(crate) attempts: Attempts,
     pub(crate) inventories: Inventories,
+    pub(crate) recorder: Arc<Recorder>,
+    pub(crate) watches: Watches,
+    pub(crate) searches: Slots,
     /// API requests in progress. They may take half of the port's connections, so health checks and scrapes always get one.
     pub(crate) requests: Semaphore,
     /// The requests among them that wait for a message.
-    pub(crate) followers: Semaphore,
+    followers: Semaphore,
     /// Built at the first request after a reload.
     policy: Mutex<Option<Arc<Policy>>>,
 }
@@ -30,10 +39,13 @@ impl Console {
     pub(crate) fn new(monitor: Arc<Monitor>) -> Arc<Self> {
         let connections_max = tcp::handshakes_max();
         Arc::new(Self {
+            recorder: Recorder::start(&monitor),
             monitor,
             sessions: Sessions::default(),
             attempts: Attempts::default(),
             inventories: Inventories::default(),
+            watches: Watches::default(),
+            searches: Slots::new("searches", SEARCHES_MAX),
             requests: Semaphore::new(connections_max / 2),
             followers: Semaphore::new(connections_max / 4),
             policy: Mutex::default(),
@@ -61,6 +73,14 @@ impl Console {
         Arc::clone(policy.get_or_insert_with(|| Arc::new(Policy::new(config, &self.monitor.sessions))))
     }
 
+    /// Admits a request that waits for a message.
+    pub(crate) fn follow(&self) -> Result<SemaphorePermit<'_>, Problem> {
+        self.followers.try_acquire().map_err(|_| {
+            let detail = "too many browsers are following streams or subjects on this server";
+            Problem::new(http::StatusCode::TOO_MANY_REQUESTS, detail)
+        })
+    }
+
     /// Fails unless the console may change anything.
     pub(crate) fn require_read_write(&self) -> Result<(), Problem> {
         if self.mode() == ConsoleMode::ReadWrite {
@@ -72,6 +92,13 @@ impl Console {
 
 pub(crate) fn forbidden(detail: &str) -> Problem {
     Problem::new(http::StatusCode::FORBIDDEN, detail)
+}
+
+pub(crate) fn no_jetstream() -> Problem {
+    Problem::new(
+        http::StatusCode::NOT_FOUND,
+        "this server has no JetStream; open the console of one that has",
+    )
 }
 
 pub(crate) fn no_response() -> Problem {

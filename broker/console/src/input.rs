@@ -18,6 +18,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 const LIMIT_DEFAULT: usize = 50;
 /// The items in a page of any list.
 pub(crate) const LIMIT_MAX: usize = 200;
+/// The offset in a list that is merged from all servers.
+const MERGED_OFFSET_MAX: usize = 10_000;
 
 /// The query of a request.
 pub(crate) struct Params<T>(pub(crate) T);
@@ -80,6 +82,16 @@ impl Paging {
         Search::new(&self.search)
     }
 
+    /// How many of its first items each server sends, so that the page can be cut from all of them.
+    pub(crate) fn count_per_server(&self) -> Result<usize, Problem> {
+        if self.offset > MERGED_OFFSET_MAX {
+            return Err(Problem::bad_request(format_args!(
+                "offset: expected at most {MERGED_OFFSET_MAX}; use a search"
+            )));
+        }
+        Ok(self.offset + self.limit.0)
+    }
+
     /// The page of all matching items.
     pub(crate) fn page<T>(&self, all: Vec<T>) -> Listing<T> {
         Listing { total: all.len(), items: all.into_iter().skip(self.offset).take(self.limit.0).collect() }
@@ -101,9 +113,14 @@ impl Search {
 
 /// Reads a JSON body of up to `bytes_max`.
 pub(crate) async fn json<T: DeserializeOwned>(body: Body, bytes_max: usize) -> Result<T, Problem> {
-    let read = tokio::time::timeout(BODY_TIMEOUT, read(body, bytes_max)).await;
-    let bytes = read.map_err(|_| too_slow(BODY_TIMEOUT))??;
+    let bytes = bytes(body, bytes_max).await?;
     serde_json::from_slice(&bytes).map_err(|error| Problem::bad_request(format_args!("the body: {error}")))
+}
+
+/// Reads a body of up to `bytes_max`.
+pub(crate) async fn bytes(body: Body, bytes_max: usize) -> Result<Bytes, Problem> {
+    let read = tokio::time::timeout(BODY_TIMEOUT, read(body, bytes_max)).await;
+    read.map_err(|_| too_slow(BODY_TIMEOUT))?
 }
 
 async fn read(body: Body, bytes_max: usize) -> Result<Bytes, Problem> {

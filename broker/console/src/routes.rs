@@ -13,8 +13,10 @@ use levee_gateway::Problem;
 
 use crate::access::login;
 use crate::console::{Console, forbidden};
-use crate::content::{keys, messages, objects, publish, redrive};
-use crate::reports::{clients, consumers, overview, streams};
+use crate::content::{keys, messages, objects, publish, redrive, watch};
+use crate::reports::{
+    accounts, backup, clients, consumers, history, leaves, overview, streams, subscriptions,
+};
 use crate::{assets, bridge, filter};
 
 /// A page of another origin can send this header only after a CORS preflight, which the console never grants.
@@ -45,6 +47,13 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/stream", get(streams::get))
         .route("/consumers", get(consumers::list))
         .route("/clients", get(clients::list))
+        .route("/subscriptions", get(subscriptions::list))
+        .route("/leaves", get(leaves::list))
+        .route("/accounts", get(accounts::list))
+        .route("/backup", get(backup::get))
+        .route("/history/servers", get(history::servers))
+        .route("/history/stream", get(history::stream))
+        .route("/watch", get(watch::poll).post(watch::begin).delete(watch::end))
         .route("/messages", get(messages::list))
         .route("/message", get(messages::get))
         .route("/publish", post(publish::post))
@@ -55,7 +64,7 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/filter", post(filter::post))
         .route("/jetstream", post(bridge::jetstream))
         .route("/disconnect", post(bridge::disconnect))
-        .route("/gateway/{*path}", get(bridge::gateway))
+        .route("/gateway/{*path}", get(bridge::gateway).put(bridge::gateway).delete(bridge::gateway))
         .route("/{*unknown}", any(async || Problem::new(StatusCode::NOT_FOUND, "there is no such route")))
         .route_layer(middleware::from_fn_with_state(Arc::clone(&console), guard_api));
     assets::router()

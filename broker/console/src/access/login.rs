@@ -18,6 +18,7 @@ use crate::input;
 
 /// Enough for a JWT with long permission lists.
 const BODY_BYTES_MAX: usize = 64 << 10;
+const REPLICAS_DEFAULT: usize = 3;
 const LOGGED_NAME_CHARS_MAX: usize = 128;
 
 #[derive(Default, Deserialize)]
@@ -94,7 +95,18 @@ fn document(console: &Console, viewer: &Viewer) -> Value {
         "server": monitor.name,
         "cluster": console.cluster_name(),
         "version": LEVEE_VERSION,
+        "default_replicas": default_replicas(console),
         "client_port": monitor.addresses.client.port,
         "gateway": gateway.map(|gateway| json!({ "port": gateway.listen.port, "tls": gateway.tls.is_some() })),
     })
+}
+
+/// The replicas that the pages propose for a new stream: three, if the cluster has as many servers. Two would stop with either.
+fn default_replicas(console: &Console) -> usize {
+    let monitor = &console.monitor;
+    let servers = match &monitor.jetstream {
+        Some(jetstream) => jetstream.meta().read(|meta| meta.nodes().count()),
+        None => monitor.peers.peers().len(),
+    };
+    if servers >= REPLICAS_DEFAULT { REPLICAS_DEFAULT } else { 1 }
 }

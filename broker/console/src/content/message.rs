@@ -1,4 +1,4 @@
-//! A stored message as JSON.
+//! A message as JSON.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -16,7 +16,10 @@ pub(super) const PREVIEW_BYTES: usize = 16 << 10;
 pub(crate) struct Message {
     pub(super) seq: u64,
     time: Timestamp,
-    subject: String,
+    pub(super) subject: String,
+    /// Only a core message has one.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    reply: String,
     headers: Vec<(String, String)>,
     /// Of the whole payload.
     size: usize,
@@ -37,36 +40,50 @@ enum Payload {
 impl Message {
     /// The message with up to `bytes_max` of its payload.
     pub(super) fn of(record: &Record, bytes_max: usize) -> Self {
-        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-        let truncated = record.payload.len() > bytes_max;
+        let payload = record.payload.slice(..record.payload.len().min(bytes_max));
+        Self::of_start(&Record { payload, ..record.clone() }, record.payload.len())
+    }
+
+    /// The message whose payload has `size` bytes, of which the record holds the first.
+    pub(super) fn of_start(record: &Record, size: usize) -> Self {
+        let truncated = record.payload.len() < size;
         Self {
             seq: record.seq.0,
             time: record.timestamp,
             subject: text(&record.subject),
+            reply: String::new(),
             headers: HeaderBlock(&record.header)
                 .iter()
                 .map(|(name, value)| (text(name), text(value)))
                 .collect(),
-            size: record.payload.len(),
+            size,
             truncated,
-            payload: Payload::of(&record.payload, bytes_max),
+            payload: Payload::of(&record.payload, size),
             event: if truncated { None } else { event(record) },
         }
+    }
+
+    pub(super) fn with_reply(self, reply: &[u8]) -> Self {
+        Self { reply: text(reply), ..self }
     }
 }
 
 impl Payload {
-    fn of(whole: &[u8], bytes_max: usize) -> Self {
-        let part = &whole[..whole.len().min(bytes_max)];
+    /// `part` is the start of a payload of `size` bytes.
+    fn of(part: &[u8], size: usize) -> Self {
         match str::from_utf8(part) {
             Ok(text) => Self::Data(text.to_owned()),
             // The cut has split a character.
-            Err(error) if error.error_len().is_none() && part.len() < whole.len() => {
+            Err(error) if error.error_len().is_none() && part.len() < size => {
                 Self::Data(String::from_utf8_lossy(&part[..error.valid_up_to()]).into_owned())
             }
             Err(_) => Self::DataBase64(STANDARD.encode(part)),
         }
     }
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
 }
 
 fn event(record: &Record) -> Option<Box<RawValue>> {
@@ -81,7 +98,7 @@ mod tests {
 
     #[test]
     fn text_that_is_cut_within_a_character_stays_text() {
-        assert_eq!(Payload::of("a\u{e9}".as_bytes(), 2), Payload::Data("a".to_owned()));
+        assert_eq!(Payload::of(b"a\xc3", 3), Payload::Data("a".to_owned()));
         assert_eq!(Payload::of(b"a\xc3", 2), Payload::DataBase64("YcM=".to_owned()));
     }
 }

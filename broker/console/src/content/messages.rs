@@ -1,11 +1,11 @@
 //! `/messages` and `/message`. Pages are fetched as mirrors fetch them: without a consumer, so browsing changes nothing.
+//! A search is a series of such pages. The server keeps nothing between them, so it ends when the browser stops asking.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use http::StatusCode;
 use levee_events::resource::Start;
 use levee_gateway::{Client, Page, Problem, Source};
 use levee_protocol::ids::StreamName;
@@ -14,16 +14,15 @@ use levee_protocol::subject::Filter;
 use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 
+use super::criteria::{Criteria, Wanted};
 use super::message::{Message, PREVIEW_BYTES};
-use super::source;
+use super::{FOLLOW_WAIT, source};
 use crate::access::User;
 use crate::console::Console;
 use crate::input::{Limit, Params};
 
 /// A page ends after this time, however few messages the scan has found.
 const SCAN_TIME_MAX: Duration = Duration::from_secs(1);
-/// How long a follower waits for a message. It is below the time that a fetch may take.
-const WAIT_MS: u64 = 2500;
 const PAYLOAD_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Deserialize)]
@@ -68,6 +67,7 @@ struct Scan {
     source: Source,
     client: Arc<Client>,
     filters: Vec<String>,
+    criteria: Option<Criteria>,
     limit: usize,
     found: Messages,
 }
@@ -76,6 +76,7 @@ pub(crate) async fn list(
     State(console): State<Arc<Console>>,
     User(client): User,
     Params(browse): Params<Browse>,
+    Params(wanted): Params<Wanted>,
 ) -> Result<Json<Messages>, Problem> {
     let start = match (browse.from.as_str(), browse.direction) {
         ("", Direction::Forward) => Start::All,
@@ -85,15 +86,18 @@ pub(crate) async fn list(
     let filter = Some(browse.subject).filter(|subject| !subject.is_empty());
     let parsed = filter.as_deref().map(Filter::parse).transpose();
     parsed.map_err(|error| Problem::bad_request(format_args!("subject: {error}")))?;
+    let criteria = Criteria::of(wanted)?;
     let source = source(&console, &client, &browse.stream)?;
-    let _follower = browse.wait.then(|| console.followers.try_acquire()).transpose().map_err(|_| {
-        Problem::new(StatusCode::TOO_MANY_REQUESTS, "too many browsers are following streams on this server")
-    })?;
+    let _follower = browse.wait.then(|| console.follow()).transpose()?;
+    let _search = criteria.is_some().then(|| console.searches.take(client.account())).transpose()?;
 
     let found = Messages { next: source.resolve(start).await?, ..Messages::default() };
-    let mut scan = Scan { source, client, filters: Vec::from_iter(filter), limit: browse.limit.0, found };
+    let (filters, limit) = (Vec::from_iter(filter), browse.limit.0);
+    let mut scan = Scan { source, client, filters, criteria, limit, found };
     match browse.direction {
-        Direction::Forward => scan.forward(if browse.wait { WAIT_MS } else { 0 }).await?,
+        Direction::Forward => {
+            scan.forward(if browse.wait { FOLLOW_WAIT.as_millis() as u64 } else { 0 }).await?
+        }
         Direction::Backward => scan.backward().await?,
     }
     Ok(Json(scan.found))
@@ -158,6 +162,8 @@ impl Scan {
     }
 
     async fn fetch(&mut self, request: FetchRequest) -> Result<Page, Problem> {
+        // A local fetch never waits, and a scan must not hold its thread for a second.
+        tokio::task::yield_now().await;
         let page =
             self.source.fetch_patiently(FetchRequest { filters: self.filters.clone(), ..request }).await?;
         (self.found.first_seq, self.found.last_seq) = (page.first_seq, page.last_seq);
@@ -168,6 +174,9 @@ impl Scan {
     fn take(&mut self, page: &Page, direction: Direction) -> Option<u64> {
         let records = page.entries.iter().map(|entry| &entry.record);
         let mut records: Vec<_> = records.filter(|record| !self.client.is_denied(&record.subject)).collect();
+        if let Some(criteria) = &mut self.criteria {
+            records.retain(|record| criteria.matches(&record.header, &record.payload));
+        }
         if direction == Direction::Backward {
             records.reverse();
         }

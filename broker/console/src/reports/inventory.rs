@@ -1,7 +1,7 @@
 //! All streams of this server or of the cluster, from `/jsz`'s data. All viewers share an inventory for a moment, so the cost
 //! does not grow with their number.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,11 +12,14 @@ use levee_node::monitor::http::{MonitoringSource as _, ReplicaFacts, StreamDetai
 use levee_protocol::api::{ClusterInfo, ConsumerInfo, StreamConfig, StreamSourceInfo, StreamState};
 use levee_protocol::ids::AccountName;
 use levee_reports::jsz;
+use levee_reports::problemz::{self, Affected, inferred, kinds};
 use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::extras::Extras;
+use super::problems::{self, Lists};
 use super::{Query, Reach, ask_peers};
 use crate::console::{Console, blocking};
 
@@ -73,10 +76,13 @@ pub(super) struct Stream {
     pub(super) cluster: ClusterInfo,
     mirror: Option<StreamSourceInfo>,
     sources: Vec<StreamSourceInfo>,
+    pub(super) extras: Extras,
     pub(super) is_leader: bool,
     pub(super) consumers: Vec<ConsumerInfo>,
-    /// The failures of its replicas' health checks.
+    /// The failures of its replicas' health checks, which is all that earlier releases report and read.
     failures: Vec<String>,
+    #[serde(skip)]
+    pub(super) problems: Vec<problemz::Problem>,
     /// Messages a second.
     #[serde(skip)]
     pub(super) rate: Option<f64>,
@@ -96,6 +102,8 @@ pub(crate) struct StreamDocument {
     cluster: ClusterInfo,
     mirror: Option<StreamSourceInfo>,
     sources: Vec<StreamSourceInfo>,
+    #[serde(flatten)]
+    extras: Extras,
     rate: Option<f64>,
     problems: Vec<String>,
 }
@@ -118,14 +126,16 @@ pub(super) async fn get(console: &Console, reach: Reach, detail: Detail) -> Resu
     }
 
     let monitor = Arc::clone(&console.monitor);
-    let (own, of_peers) = tokio::join!(
+    let (own, of_peers, lists) = tokio::join!(
         blocking(move || local_streams(&monitor, Selection { detail, is_for_peer: false })),
         ask_peers::<Vec<Stream>>(console, reach, Query::Streams(Selection { detail, is_for_peer: true })),
+        problems::collect(console, reach),
     );
     let mut inventory = merge(own?.into_iter().chain(of_peers.into_iter().flatten()));
     if reach == Reach::Cluster {
         add_unreported(&console.monitor, &mut inventory);
     }
+    add_problems(lists?, &mut inventory);
     // An account that has lost JetStream keeps its streams on disk, and `/jsz` does not show them.
     let policy = console.policy();
     inventory.retain(|(account, _), _| {
@@ -152,6 +162,9 @@ pub(super) fn local_streams(monitor: &Monitor, Selection { detail, is_for_peer }
     let offline =
         offline.map(|stream| Stream { account: stream.account, name: stream.name, ..Stream::default() });
     let mut streams = merge(facts.replicas.into_iter().map(Stream::of).chain(offline));
+    for (key, extras) in Extras::of_replicas(monitor) {
+        streams.entry(key).and_modify(|stream| stream.extras = extras);
+    }
     for problem in monitor.problems() {
         let Some((account, name)) = problem.stream() else { continue };
         if let Some(stream) = streams.get_mut(&(account.to_owned(), name.to_owned())) {
@@ -197,6 +210,20 @@ fn add_unreported(monitor: &Monitor, inventory: &mut Inventory) {
     });
 }
 
+/// Gives each stream its problems. Those that no list covers are inferred from its report.
+fn add_problems(Lists { problems, servers }: Lists, inventory: &mut Inventory) {
+    for problem in problems {
+        if let Some(stream) = problem.affected.stream_key().and_then(|key| inventory.get_mut(&key)) {
+            stream.problems.push(problem);
+        }
+    }
+    for stream in inventory.values_mut() {
+        let mut found = stream.unlisted_problems(&servers);
+        stream.problems.append(&mut found);
+        problemz::normalize(&mut stream.problems);
+    }
+}
+
 impl Stream {
     fn of(ReplicaFacts { account, is_leader, stream }: ReplicaFacts) -> Self {
         Self {
@@ -227,41 +254,26 @@ impl Stream {
         }
     }
 
-    /// Why the stream cannot be used, if it cannot.
-    pub(super) fn outage(&self) -> Option<&'static str> {
-        match &self.state {
-            None => Some("no replica responds"),
-            Some(_) if self.cluster.leader.is_empty() => Some("no leader"),
-            Some(_) => None,
-        }
-    }
-
-    /// Its problems, apart from an outage and offline replicas.
-    pub(super) fn warnings(&self) -> Vec<String> {
-        if self.outage().is_some() {
-            return Vec::new();
-        }
-        let mut warnings = self.failures.clone();
-        let (actual, wanted) =
-            (self.cluster.replicas.len() + 1, self.config.as_ref().map(StreamConfig::replica_count));
-        if let Some(wanted) = wanted.filter(|wanted| self.is_leader && actual < *wanted) {
-            warnings.push(format!("has {actual} of {wanted} replicas"));
-        }
-        for origin in self.sources.iter().chain(&self.mirror) {
-            if let Some(error) = &origin.error {
-                warnings.push(format!("cannot copy from {}: {}", origin.name, error.description));
+    /// Its problems on other servers than those that gave their lists: earlier releases, and those out of reach.
+    fn unlisted_problems(&self, listed: &BTreeSet<String>) -> Vec<problemz::Problem> {
+        let stream = || Affected::stream(&self.account, &self.name);
+        let mut found = if self.state.is_none() {
+            vec![kinds::STREAM_UNAVAILABLE.of(stream(), "no replica responds")]
+        } else if listed.contains(&self.cluster.leader) {
+            Vec::new()
+        } else {
+            let (config, origins) = (self.config.as_ref(), self.sources.iter().chain(&self.mirror).collect());
+            let (is_leader, cluster) = (self.is_leader, &self.cluster);
+            inferred::Replica { stream: stream(), is_leader, config, cluster, origins }.problems()
+        };
+        for failure in &self.failures {
+            // A server's name has no spaces.
+            let server = failure.split(' ').next().unwrap_or_default();
+            if !listed.contains(server) {
+                found.push(kinds::SERVER_UNHEALTHY.of(stream().on(server), failure));
             }
         }
-        warnings
-    }
-
-    pub(super) fn offline_replicas(&self) -> impl Iterator<Item = &str> {
-        self.cluster.replicas.iter().filter(|replica| replica.offline).map(|replica| replica.name.as_str())
-    }
-
-    pub(super) fn problems(&self) -> Vec<String> {
-        let offline = self.offline_replicas().map(|server| format!("{server} is offline"));
-        self.outage().map(str::to_owned).into_iter().chain(offline).chain(self.warnings()).collect()
+        found
     }
 
     pub(super) fn document(&self) -> StreamDocument {
@@ -274,8 +286,9 @@ impl Stream {
             cluster: self.cluster.clone(),
             mirror: self.mirror.clone(),
             sources: self.sources.clone(),
+            extras: self.extras.clone().completed_by(self.config.as_ref()),
             rate: self.rate,
-            problems: self.problems(),
+            problems: self.problems.iter().map(|problem| problem.cause.clone()).collect(),
         }
     }
 }

@@ -1,12 +1,21 @@
-//! Servers, streams, consumers and clients. Each server builds its part from the data of its monitoring endpoints, so a
-//! report resumes no quiesced group. The viewer's [`Scope`] decides which servers are asked and which accounts are shown.
+//! Servers, streams, consumers, connections and accounts. Each server builds its part from the data of its monitoring endpoints,
+//! so a report resumes no quiesced group. The viewer's [`Scope`] decides which servers are asked and which accounts are shown.
 
+pub(crate) mod accounts;
+pub(crate) mod backup;
 pub(crate) mod clients;
 pub(crate) mod consumers;
+mod extras;
+pub(crate) mod history;
 mod inventory;
+pub(crate) mod leaves;
+mod merged;
 pub(crate) mod overview;
+mod problems;
 mod server;
 pub(crate) mod streams;
+pub(crate) mod subscriptions;
+mod vitals;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,10 +30,11 @@ use levee_gateway::{Client, Problem};
 use levee_node::monitor::Monitor;
 use levee_protocol::api::Endpoint;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::NodeId;
+use levee_protocol::ids::{AccountName, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use self::history::Recorder;
 pub(crate) use self::inventory::Inventories;
 use crate::access::Viewer;
 use crate::console::{Console, blocking};
@@ -62,6 +72,27 @@ impl Scope {
         match self {
             Self::Server => Reach::Server,
             Self::Cluster(_) | Self::Account(_) => Reach::Cluster,
+        }
+    }
+
+    /// The reach of reports on servers. NATS gives those of other servers only to operators.
+    fn reach_of_servers(&self) -> Reach {
+        if matches!(self, Self::Cluster(_)) { Reach::Cluster } else { Reach::Server }
+    }
+
+    /// The only account that the viewer sees, which takes the permission to publish to `subject`. `None` if it sees all.
+    fn only_account(&self, subject: &str) -> Result<Option<String>, Problem> {
+        let Self::Account(client) = self else { return Ok(None) };
+        client.require(subject)?;
+        Ok(Some(client.account().to_string()))
+    }
+
+    /// The account that a request names, or else the viewer's own.
+    fn account_or_own(&self, named: String) -> String {
+        match self {
+            _ if !named.is_empty() => named,
+            Self::Server => AccountName::global().to_string(),
+            Self::Cluster(client) | Self::Account(client) => client.account().to_string(),
         }
     }
 
@@ -105,8 +136,24 @@ pub(crate) struct Report<T> {
 #[serde(rename_all = "snake_case")]
 enum Query {
     Server,
+    Problems,
     Streams(inventory::Selection),
-    Clients(clients::Selection),
+    Clients(merged::Selection),
+    Leaves(merged::Selection),
+    Subscriptions(subscriptions::Connection, merged::Selection),
+    Accounts { only: Option<String> },
+    ServerHistory,
+    StreamHistory(history::Target),
+}
+
+impl Query {
+    /// The feature level that a server must support to understand it.
+    fn level(&self) -> FeatureLevel {
+        match self {
+            Self::Server | Self::Streams(_) | Self::Clients(_) => FeatureLevel::V2,
+            _ => FeatureLevel::V3,
+        }
+    }
 }
 
 /// The response is the JSON of the query's part, or empty if the server failed.
@@ -120,23 +167,47 @@ impl Rpc for ReportRpc {
 
 pub(crate) fn register_rpc(console: &Arc<Console>) {
     // Holds the monitor, and not the console, which exists only while the server has a monitoring port.
-    let monitor = Arc::downgrade(&console.monitor);
+    let (monitor, recorder) = (Arc::downgrade(&console.monitor), Arc::clone(&console.recorder));
     console.monitor.peers.on_call(ReportRpc, move |_, Json(query): Json<Query>| {
-        let monitor = monitor.upgrade();
+        let (monitor, recorder) = (monitor.upgrade(), Arc::clone(&recorder));
         async move {
             let Some(monitor) = monitor else { return Bytes::new() };
-            blocking(move || respond(&monitor, &query)).await.unwrap_or_default()
+            blocking(move || respond(&monitor, &recorder, &query)).await.unwrap_or_default()
         }
     });
 }
 
-fn respond(monitor: &Monitor, query: &Query) -> Bytes {
+fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
     let json = match query {
         Query::Server => serde_json::to_vec(&server::ServerReport::of(monitor)),
+        Query::Problems => serde_json::to_vec(&monitor.problemz()),
         Query::Streams(selection) => serde_json::to_vec(&inventory::local_streams(monitor, *selection)),
         Query::Clients(selection) => serde_json::to_vec(&clients::local_clients(monitor, selection)),
+        Query::Leaves(selection) => serde_json::to_vec(&leaves::local_links(monitor, selection)),
+        Query::Subscriptions(connection, selection) => {
+            serde_json::to_vec(&subscriptions::local_subscriptions(monitor, connection, selection))
+        }
+        Query::Accounts { only } => serde_json::to_vec(&accounts::local_traffic(monitor, only.as_deref())),
+        Query::ServerHistory => serde_json::to_vec(&recorder.of_server(monitor)),
+        Query::StreamHistory(target) => serde_json::to_vec(&recorder.of_stream(monitor, target)),
     };
     json.unwrap_or_default().into()
+}
+
+/// The part of this server, and those of [`ask_peers`].
+async fn ask_all<T: DeserializeOwned + Send + 'static>(
+    console: &Console,
+    reach: Reach,
+    query: Query,
+) -> Result<Vec<T>, Problem> {
+    let (monitor, recorder, own) =
+        (Arc::clone(&console.monitor), Arc::clone(&console.recorder), query.clone());
+    let (own, mut parts) = tokio::join!(
+        blocking(move || serde_json::from_slice::<T>(&respond(&monitor, &recorder, &own))),
+        ask_peers(console, reach, query),
+    );
+    parts.push(own?.map_err(Problem::unavailable)?);
+    Ok(parts)
 }
 
 /// The parts of the peers within reach that respond in time.
@@ -148,7 +219,7 @@ async fn ask_peers<T: DeserializeOwned + Send + 'static>(
     let peers = &console.monitor.peers;
     let can_respond = |node: &NodeId| {
         reach == Reach::Cluster
-            && peers.supports(*node, FeatureLevel::V2)
+            && peers.supports(*node, query.level())
             && peers.silent_for(*node) < SILENCE_MAX
     };
     let nodes = peers.peers().into_iter().map(|peer| peer.node).filter(can_respond);

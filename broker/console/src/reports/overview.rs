@@ -1,4 +1,4 @@
-//! `/overview`: the servers, and the problems of the servers and streams.
+//! `/overview`: the servers, and the list of problems.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,16 +8,16 @@ use axum::extract::State;
 use levee_gateway::Problem;
 use levee_node::monitor::Monitor;
 use levee_protocol::time::Timestamp;
+use levee_reports::problemz::{self, Affected, Severity, kinds};
 use serde::Serialize;
 
-use super::inventory::{self, Detail, Stream};
+use super::inventory::{self, Detail, Inventory};
+use super::problems::{self, Lists};
 use super::server::ServerReport;
 use super::{Query, Reach, Scope, ask_peers};
 use crate::console::{Console, blocking};
 
-const FINDINGS_MAX: usize = 100;
-/// A disk with less than this share free gets a warning.
-const DISK_FREE_PERCENT_MIN: u64 = 10;
+const FINDINGS_PER_KIND_MAX: usize = 100;
 
 #[derive(Serialize)]
 pub(crate) struct Overview {
@@ -25,7 +25,7 @@ pub(crate) struct Overview {
     scope: Reach,
     cluster: Option<String>,
     meta_leader: Option<String>,
-    /// The most severe ones.
+    /// Errors first.
     problems: Vec<Finding>,
     problems_total: usize,
     servers: Vec<Server>,
@@ -38,37 +38,32 @@ struct Server {
     report: Option<ServerReport>,
 }
 
-/// A problem of the cluster.
-#[derive(Default, Serialize)]
+/// A problem as the API shows it.
+#[derive(Serialize)]
 struct Finding {
     severity: Severity,
     text: String,
     server: Option<String>,
     account: Option<String>,
     stream: Option<String>,
-}
-
-#[derive(Clone, Copy, Default, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-#[serde(rename_all = "snake_case")]
-enum Severity {
-    #[default]
-    Error,
-    Warning,
+    kind: String,
+    since: Option<Timestamp>,
+    runbook: String,
 }
 
 pub(crate) async fn get(
     State(console): State<Arc<Console>>,
     scope: Scope,
 ) -> Result<Json<Overview>, Problem> {
-    // NATS gives the reports of other servers only to operators.
-    let reach = if matches!(scope, Scope::Cluster(_)) { Reach::Cluster } else { Reach::Server };
+    let reach = scope.reach_of_servers();
     let monitor = Arc::clone(&console.monitor);
-    let (own, mut reports, inventory) = tokio::join!(
+    let (own, mut reports, lists, inventory) = tokio::join!(
         blocking(move || ServerReport::of(&monitor)),
         ask_peers::<ServerReport>(&console, reach, Query::Server),
+        problems::collect(&console, scope.reach()),
         inventory::get(&console, scope.reach(), Detail::Streams),
     );
-    let (mut own, inventory) = (own?, inventory?);
+    let (mut own, lists, inventory) = (own?, lists?, inventory?);
     // A health check may name the streams of other accounts.
     if matches!(scope, Scope::Account(_)) && !own.problems.is_empty() {
         own.problems = vec!["its health check fails".to_owned()];
@@ -79,23 +74,16 @@ pub(crate) async fn get(
     let jetstream = console.monitor.jetstream.as_ref();
     let meta_leader = jetstream
         .and_then(|jetstream| Some(jetstream.nodes().name(jetstream.meta().group()?.leader_seen()?)));
-    let mut findings = Vec::new();
-    if jetstream.is_some() && meta_leader.is_none() {
-        findings.push(Finding { text: "the cluster has no meta leader".to_owned(), ..Finding::default() });
-    }
-    findings.extend(servers.iter().flat_map(Server::findings));
-    let streams = inventory.values().filter(|stream| scope.shows_stream(&stream.account, &stream.name));
-    add_stream_findings(streams, &mut findings);
-    findings.sort_by_key(|finding| finding.severity);
-    let problems_total = findings.len();
-    findings.truncate(FINDINGS_MAX);
+    let found = with_inferred(lists, &servers, &inventory);
+    let mut found: Vec<_> = found.into_iter().filter_map(|problem| scope.view_of(problem)).collect();
+    problemz::normalize(&mut found);
     Ok(Json(Overview {
         now: console.monitor.clock.now(),
         scope: reach,
         cluster: console.cluster_name(),
         meta_leader,
-        problems: findings,
-        problems_total,
+        problems: problemz::first_of_each_kind(&found, FINDINGS_PER_KIND_MAX).map(Finding::of).collect(),
+        problems_total: found.len(),
         servers,
     }))
 }
@@ -119,49 +107,26 @@ fn servers(monitor: &Monitor, reports: Vec<ServerReport>) -> Vec<Server> {
     by_name.into_values().collect()
 }
 
-impl Server {
-    fn findings(&self) -> Vec<Finding> {
-        let name = &self.name;
-        let finding =
-            |severity, text| Finding { severity, text, server: Some(name.clone()), ..Finding::default() };
-        if !self.online {
-            return vec![finding(Severity::Error, format!("server {name} is offline"))];
-        }
-        let Some(report) = &self.report else { return Vec::new() };
-        let problems = report.problems.iter();
-        let mut findings: Vec<_> =
-            problems.map(|problem| finding(Severity::Error, format!("server {name}: {problem}"))).collect();
-        if report.disk.is_some_and(|disk| disk.free < disk.size / 100 * DISK_FREE_PERCENT_MIN) {
-            let text = format!("server {name} has less than {DISK_FREE_PERCENT_MIN}% of its disk free");
-            findings.push(finding(Severity::Warning, text));
-        }
-        findings
+/// The listed problems, and those of servers that gave no list.
+fn with_inferred(lists: Lists, servers: &[Server], inventory: &Inventory) -> Vec<problemz::Problem> {
+    let mut found = lists.problems;
+    let reports = servers.iter().filter_map(|server| server.report.as_ref());
+    for report in reports.filter(|report| !lists.servers.contains(&report.name)) {
+        let failures = report.problems.iter();
+        found.extend(
+            failures.map(|failure| kinds::SERVER_UNHEALTHY.of(Affected::server(&report.name), failure)),
+        );
     }
+    let of_streams = inventory.values().flat_map(|stream| &stream.problems);
+    found.extend(of_streams.filter(|problem| problem.since.is_none()).cloned());
+    found
 }
 
-fn add_stream_findings<'a>(streams: impl Iterator<Item = &'a Stream>, findings: &mut Vec<Finding>) {
-    // One finding for each offline server, which may hold thousands of streams.
-    let mut offline = BTreeMap::<&str, usize>::new();
-    for stream in streams {
-        let finding = |severity, problem: &str| Finding {
-            severity,
-            text: format!("stream {}: {problem}", stream.name),
-            server: None,
-            account: Some(stream.account.clone()),
-            stream: Some(stream.name.clone()),
-        };
-        findings.extend(stream.outage().map(|outage| finding(Severity::Error, outage)));
-        findings.extend(stream.warnings().iter().map(|warning| finding(Severity::Warning, warning)));
-        stream.offline_replicas().for_each(|server| *offline.entry(server).or_default() += 1);
-    }
-    for (server, count) in offline {
-        let streams =
-            if count == 1 { "1 stream lacks its".to_owned() } else { format!("{count} streams lack their") };
-        findings.push(Finding {
-            severity: Severity::Warning,
-            text: format!("{streams} replica on {server}"),
-            server: Some(server.to_owned()),
-            ..Finding::default()
-        });
+impl Finding {
+    fn of(problem: &problemz::Problem) -> Self {
+        let Affected { server, account, stream, .. } = problem.affected.clone();
+        let (kind, runbook) = (problem.kind.clone(), problem.runbook.clone());
+        let (severity, since) = (problem.severity, problem.since);
+        Self { severity, text: problem.text(), server, account, stream, kind, since, runbook }
     }
 }

@@ -7,6 +7,8 @@ use levee_protocol::time::Timestamp;
 use levee_reports::histogram::Histogram;
 use serde::{Deserialize, Serialize};
 
+use super::vitals::Vitals;
+
 /// The prefixes of a tag that names a zone, after `unique_tag`.
 const ZONE_PREFIXES: [&str; 2] = ["zone:", "az:"];
 
@@ -23,20 +25,22 @@ pub(super) struct ServerReport {
     connections: usize,
     leaders: usize,
     replicas: usize,
-    pub(super) disk: Option<Disk>,
+    disk: Option<Disk>,
     in_msgs: u64,
     out_msgs: u64,
     in_bytes: u64,
     out_bytes: u64,
     commits: Histogram,
-    /// The failures of its health check that are not about one stream.
+    #[serde(flatten)]
+    vitals: Vitals,
+    /// The failures of its health check that are not about one stream, which is all that earlier releases report.
     pub(super) problems: Vec<String>,
 }
 
 #[derive(Clone, Copy, Deserialize, Serialize)]
-pub(super) struct Disk {
-    pub(super) free: u64,
-    pub(super) size: u64,
+struct Disk {
+    free: u64,
+    size: u64,
     used: u64,
 }
 
@@ -69,6 +73,7 @@ impl ServerReport {
             in_bytes: totals.received.bytes,
             out_bytes: totals.sent.bytes,
             commits: prometheus::commit_latencies(),
+            vitals: Vitals::read(),
             problems,
         }
     }

@@ -7,7 +7,6 @@ use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
 use levee_protocol::api::StreamState;
-use levee_protocol::ids::AccountName;
 use levee_protocol::subject;
 use serde::Deserialize;
 
@@ -33,6 +32,7 @@ enum Kind {
     Kv,
     Object,
     Dead,
+    Tiered,
 }
 
 #[derive(Deserialize)]
@@ -49,9 +49,8 @@ pub(crate) async fn list(
     Params(paging): Params<Paging>,
 ) -> Result<Json<Report<StreamDocument>>, Problem> {
     let key: fn(&Stream) -> f64 = match sort.trim_start_matches('-') {
-        "" => {
-            |stream| if stream.outage().is_some() { -2.0 } else { -f64::from(!stream.problems().is_empty()) }
-        }
+        // Those with an error come first, then those with a warning.
+        "" => |stream| stream.problems.first().map_or(2.0, |worst| f64::from(worst.severity as u8)),
         "name" => |_| 0.0,
         "messages" => |stream| of_state(stream, |state| state.messages),
         "bytes" => |stream| of_state(stream, |state| state.bytes),
@@ -83,11 +82,7 @@ pub(crate) async fn get(
     scope: Scope,
     Params(Name { name, account }): Params<Name>,
 ) -> Result<Json<StreamDocument>, Problem> {
-    let account = match &scope {
-        _ if !account.is_empty() => account,
-        Scope::Server => AccountName::global().to_string(),
-        Scope::Cluster(client) | Scope::Account(client) => client.account().to_string(),
-    };
+    let account = scope.account_or_own(account);
     let inventory = inventory::get(&console, scope.reach(), Detail::Streams).await?;
     let stream = inventory.get(&(account, name.clone()));
     let stream = stream.filter(|stream| scope.shows_stream(&stream.account, &stream.name));
@@ -102,6 +97,7 @@ impl Kind {
             Self::Stream => !is_kv && !is_object,
             Self::Kv => is_kv,
             Self::Object => is_object,
+            Self::Tiered => stream.extras.tier.is_some(),
             Self::Dead => {
                 let mut targets = dead_letters.iter().filter(|(account, _)| *account == stream.account);
                 let captures = |target: &str| {

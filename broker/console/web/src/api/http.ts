@@ -32,6 +32,11 @@ export interface Options {
   body?: unknown;
   signal?: AbortSignal;
   timeoutMs?: number;
+  headers?: Record<string, string>;
+  /** Gets the headers of a successful response. */
+  onHeaders?: (headers: Headers) => void;
+  /** The request is sent even if the page closes. */
+  keepalive?: boolean;
 }
 
 type Method = "GET" | "POST" | "PUT" | "DELETE";
@@ -40,9 +45,9 @@ type Method = "GET" | "POST" | "PUT" | "DELETE";
 export async function send(
   method: Method,
   route: string,
-  { params = {}, body, signal, timeoutMs = TIMEOUT_MS }: Options = {},
+  { params = {}, body, signal, timeoutMs = TIMEOUT_MS, headers: extra, onHeaders, keepalive }: Options = {},
 ): Promise<ArrayBuffer> {
-  const headers = new Headers({ "Levee-Console": "1" });
+  const headers = new Headers({ ...extra, "Levee-Console": "1" });
   if (login.value) headers.set("Levee-Session", login.value.token);
   if (body !== undefined)
     headers.set("Content-Type", body instanceof Blob ? "application/octet-stream" : "application/json");
@@ -53,6 +58,7 @@ export async function send(
     body: body === undefined || body instanceof Blob ? body : toJson(body),
     signal: signal ? AbortSignal.any([signal, timeout]) : timeout,
     cache: "no-store",
+    keepalive,
   });
   let response, content;
   try {
@@ -66,6 +72,7 @@ export async function send(
     throw new NetworkError(method === "GET" ? cause : `${cause} It may have received the request.`);
   }
   if (!response.ok) throw new ApiError(response.status, detail(response, content));
+  onHeaders?.(response.headers);
   return content;
 }
 

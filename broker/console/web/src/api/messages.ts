@@ -10,6 +10,8 @@ export interface Message {
   seq: Int;
   time: string;
   subject: string;
+  /** Only a core message has one. */
+  reply?: string;
   headers: Header[];
   size: number;
   truncated: boolean;

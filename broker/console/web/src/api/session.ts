@@ -17,6 +17,7 @@ export interface Session {
   server: string;
   cluster: string | null;
   version: string;
+  default_replicas: number;
   client_port: number;
   gateway: { port: number; tls: boolean } | null;
 }

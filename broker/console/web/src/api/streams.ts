@@ -20,6 +20,7 @@ export interface StreamConfig {
   duplicate_window?: Int;
   sealed?: boolean;
   deny_purge?: boolean;
+  metadata?: Record<string, string | undefined>;
   mirror?: { name: string };
   [other: string]: unknown;
 }
@@ -58,8 +59,35 @@ export interface Stream {
   cluster: { leader?: string; replicas?: Replica[] } | null;
   mirror: Source | null;
   sources: Source[];
+  role: "origin" | "mirror" | "standby" | "fenced";
+  /** The site that a standby follows, or that a fenced stream has yielded to. */
+  site: string | null;
+  tier: {
+    local_bytes: Int;
+    remote_bytes: Int;
+    objects: Int;
+    last_seq: Int;
+    upload_lag_bytes: Int;
+    error?: string;
+  } | null;
   rate: number | null;
   problems: string[];
+}
+
+export interface ConsumerConfig {
+  name?: string;
+  durable_name?: string;
+  deliver_subject?: string;
+  deliver_policy?: string;
+  opt_start_seq?: Int;
+  opt_start_time?: string;
+  filter_subject?: string;
+  filter_subjects?: string[];
+  ack_policy: string;
+  max_ack_pending?: Int;
+  pause_until?: string;
+  metadata?: Record<string, string | undefined>;
+  [other: string]: unknown;
 }
 
 export interface Consumer {
@@ -67,15 +95,7 @@ export interface Consumer {
   stream_name: string;
   name: string;
   created: string;
-  config: {
-    durable_name?: string;
-    deliver_subject?: string;
-    filter_subject?: string;
-    filter_subjects?: string[];
-    ack_policy: string;
-    max_ack_pending?: Int;
-    pause_until?: string;
-  };
+  config: ConsumerConfig;
   delivered: { stream_seq: Int; last_active?: string };
   ack_floor: { stream_seq: Int; last_active?: string };
   num_pending?: Int;
@@ -86,6 +106,10 @@ export interface Consumer {
   lag: Int;
   lag_seconds: number | null;
   oldest_unacked: { seq: Int; time: string | null } | null;
+}
+
+export function subjectsOf({ filter_subject, filter_subjects }: ConsumerConfig): string[] {
+  return filter_subjects ?? (filter_subject ? [filter_subject] : []);
 }
 
 export function streamLink(session: Session, account: string, name: string): string {

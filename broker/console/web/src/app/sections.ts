@@ -3,14 +3,18 @@
 import type { ComponentType } from "preact";
 
 import type { IconName } from "../components/Icon";
+import { Accounts } from "../pages/Accounts";
 import { Buckets } from "../pages/buckets/Buckets";
 import { Clients } from "../pages/Clients";
 import { Consumers } from "../pages/consumers/Consumers";
 import { Events } from "../pages/events/Events";
+import { Leaves } from "../pages/Leaves";
 import { Messages } from "../pages/messages/Messages";
 import { Overview } from "../pages/overview/Overview";
 import { Sites } from "../pages/Sites";
+import { Storage } from "../pages/Storage";
 import { Streams } from "../pages/streams/Streams";
+import { Watch } from "../pages/Watch";
 
 export interface Section {
   /** The first segment of its paths, and its icon. */
@@ -27,9 +31,13 @@ export const SECTIONS: Section[] = [
   { name: "overview", title: "Overview", key: "o", page: Overview },
   { name: "streams", title: "Streams", key: "s", page: Streams },
   { name: "messages", title: "Messages", key: "m", page: Messages, needsLogin: true },
+  { name: "watch", title: "Watch", key: "w", page: Watch, needsLogin: true },
   { name: "consumers", title: "Consumers", key: "c", page: Consumers },
   { name: "buckets", title: "Buckets", key: "b", page: Buckets, needsLogin: true },
   { name: "events", title: "Events", key: "e", page: Events, needsLogin: true },
+  { name: "storage", title: "Storage", key: "t", page: Storage },
   { name: "sites", title: "Sites", key: "i", page: Sites, needsLogin: true },
+  { name: "leaves", title: "Leaf links", key: "f", page: Leaves },
   { name: "clients", title: "Clients", key: "l", page: Clients },
+  { name: "accounts", title: "Accounts", key: "a", page: Accounts },
 ];

@@ -10,6 +10,13 @@ import { theme } from "../lib/theme";
 const HEIGHT = 140;
 const SPAN_SECONDS_MIN = 60;
 
+export const BYTE_STEPS = [0, 1, 2, 3, 4].flatMap((power) =>
+  [1, 2, 5, 10, 20, 50, 100, 256, 512].map((step) => step * 1024 ** power),
+);
+export const WHOLE_STEPS = Array.from({ length: 19 }, (_, power) =>
+  [1, 2, 5].map((step) => step * 10 ** power),
+).flat();
+
 interface ChartProps {
   title: string;
   /** Seconds since 1970. */
@@ -62,6 +69,13 @@ export function Chart({ title, times, series, format, steps }: ChartProps) {
   );
 }
 
+/** The values between two gaps, which no line would show. */
+function isolated({ data }: uPlot, series: number): number[] {
+  const values = Array.from<number | null | undefined>(data[series] ?? []);
+  const has = (at: number) => typeof values[at] === "number";
+  return [...values.keys()].filter((at) => has(at) && !has(at - 1) && !has(at + 1));
+}
+
 /** A canvas cannot use CSS variables, so the colors are read from the figure and its legend. */
 function options(
   figure: HTMLElement,
@@ -79,15 +93,16 @@ function options(
   return {
     width,
     height: HEIGHT,
-    padding: [8, 24, 0, 0],
+    padding: [8, 30, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false, y: false } },
     hooks: { setCursor: [(chart) => onPoint(chart.cursor.idx ?? undefined)] },
     scales: {
       x: {
-        range: (_, first: number | null, last: number | null) => {
-          const end = last ?? Date.now() / 1000;
-          return [Math.min(first ?? end, end - SPAN_SECONDS_MIN), end];
+        // The range that uPlot proposes is days long if there is one point.
+        range: ({ data: [times] }) => {
+          const end = times[times.length - 1] ?? Date.now() / 1000;
+          return [Math.min(times[0] ?? end, end - SPAN_SECONDS_MIN), end];
         },
       },
       y: { range: (_chart, _min, max: number | null) => [0, max ? max * 1.15 : 1] },
@@ -117,7 +132,7 @@ function options(
         width: 1.5,
         dash: at ? [5, 3] : undefined,
         fill: at ? undefined : stroke.replace(")", ", 0.08)"),
-        points: { show: false },
+        points: { show: false, filter: isolated, size: 4, fill: stroke },
       })),
     ],
   };

@@ -42,9 +42,9 @@ export function hexDump(data: Bytes): string {
 }
 
 /** Saves the bytes as a file, with a type that no browser renders. */
-export function download(name: string, data: Bytes): void {
+export function download(name: string, ...parts: Bytes[]): void {
   const link = document.createElement("a");
-  link.href = URL.createObjectURL(new Blob([data], { type: "application/octet-stream" }));
+  link.href = URL.createObjectURL(new Blob(parts, { type: "application/octet-stream" }));
   link.download = name;
   link.click();
   URL.revokeObjectURL(link.href);

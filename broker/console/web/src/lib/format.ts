@@ -52,6 +52,15 @@ export function nanos(value: Int | undefined): string {
   return seconds(value === undefined ? undefined : Number(value) / 1e9);
 }
 
+/** Shortens a duration as Go writes it, such as `1.234567ms`. */
+export function roundTrip(text: string | undefined): string {
+  return text?.replace(/(\.\d)\d*/, "$1").replace(/[^\d.]+$/, " $&") ?? NONE;
+}
+
+export function address(ip: string | undefined, port = 0): string {
+  return ip ? `${ip.includes(":") ? `[${ip}]` : ip}:${port}` : NONE;
+}
+
 /** The API writes a missing time as the year 1. */
 export function isTime(time: string | undefined): time is string {
   return time !== undefined && Date.parse(time) > 0;

@@ -32,6 +32,12 @@ export function asError(thrown: unknown): Error {
   return thrown instanceof Error ? thrown : new Error(String(thrown));
 }
 
+/** Waits, and rejects if the signal is aborted by then. */
+export async function pause(delayMs: number, signal: AbortSignal): Promise<void> {
+  await new Promise((resolve) => setTimeout(resolve, delayMs));
+  signal.throwIfAborted();
+}
+
 /**
  * Loads when the key changes, and again `everyMs` after each response, so a slow server never has two requests from one
  * query. `load` gets the previous result for the same key. A hidden tab does not poll.

@@ -1,4 +1,4 @@
-/** Client connections, the slow ones first. */
+/** Client connections, the slow ones first, and the subscriptions of one. */
 
 import { post } from "../api/client";
 import { useSession } from "../api/session";
@@ -6,20 +6,23 @@ import { accountColumn } from "../components/accountColumn";
 import { Action } from "../components/Action";
 import { FormDialog } from "../components/Dialog";
 import { Search } from "../components/Field";
-import { Badge, Page } from "../components/Page";
+import { Badge, Card, Page } from "../components/Page";
 import { PagedList } from "../components/PagedList";
 import { Empty } from "../components/States";
 import type { Column } from "../components/Table";
 import { Clipped, Text, Time } from "../components/Text";
-import { bytes, count, NONE } from "../lib/format";
+import { address, bytes, count, NONE, roundTrip } from "../lib/format";
 import type { Int } from "../lib/json";
+import { href, useRoute } from "../lib/router";
 
 interface Client {
   server: string;
   server_id: string;
   cid: Int;
   slow: boolean;
+  type: string;
   name?: string;
+  mqtt_client?: string;
   lang?: string;
   version?: string;
   ip?: string;
@@ -34,10 +37,27 @@ interface Client {
   out_msgs: Int;
 }
 
-const nameOf = ({ name, cid }: Client) => name ?? `client ${cid}`;
-const addressOf = ({ ip, port }: Client) => (ip ? `${ip.includes(":") ? `[${ip}]` : ip}:${port ?? 0}` : NONE);
+interface Subscription {
+  subject: string;
+  queue: string;
+  sid: string;
+  msgs: Int;
+}
 
-export function Clients() {
+const nameOf = ({ name, mqtt_client, cid }: Client) => mqtt_client ?? name ?? `client ${cid}`;
+const addressOf = ({ ip, port }: Client) => address(ip, port);
+const linkOf = (client: Client) =>
+  href(["clients", client.server_id, String(client.cid)], { name: nameOf(client) });
+
+export function Clients({ path: [server_id, cid] }: { path: string[] }) {
+  return server_id === undefined || cid === undefined ? (
+    <ClientList />
+  ) : (
+    <Subscriptions server_id={server_id} cid={cid} />
+  );
+}
+
+function ClientList() {
   const session = useSession();
   const refusal = !session.may_disconnect && "This needs a user of the system account.";
   const columns: Column<Client>[] = [
@@ -47,9 +67,8 @@ export function Clients() {
       cell: (client) => (
         <>
           <span class="inline">
-            <b class="clipped">
-              <Text value={nameOf(client)} />
-            </b>
+            <Clipped value={nameOf(client)} href={linkOf(client)} />
+            {client.type === "mqtt" && <Badge>MQTT</Badge>}
             {client.slow && (
               <Badge tone="warn" title="It reads more slowly than the server sends.">
                 Slow
@@ -74,7 +93,7 @@ export function Clients() {
       title: "RTT",
       kind: "number",
       optional: true,
-      cell: ({ rtt }) => rtt?.replace(/(\.\d)\d*/, "$1").replace(/[^\d.]+$/, " $&") ?? NONE,
+      cell: ({ rtt }) => roundTrip(rtt),
     },
     {
       title: "Subscriptions",
@@ -119,6 +138,30 @@ export function Clients() {
           empty={<Empty title="No clients are connected" />}
         />
       </div>
+    </Page>
+  );
+}
+
+const SUBSCRIPTION_COLUMNS: Column<Subscription>[] = [
+  { title: "Subject", kind: "fill", cell: ({ subject }) => <Clipped mono value={subject} /> },
+  { title: "Queue group", cell: ({ queue }) => <Clipped mono value={queue || NONE} /> },
+  { title: "Received", kind: "number", cell: ({ msgs }) => count(msgs) },
+];
+
+function Subscriptions(connection: { server_id: string; cid: string }) {
+  const { name = `client ${connection.cid}` } = useRoute().params;
+  return (
+    <Page title={name} parent={{ title: "Clients", href: href(["clients"]) }}>
+      <Card title="Subscriptions" actions={<Search label="Search subjects and groups" />}>
+        <PagedList
+          label="Subscriptions"
+          route="subscriptions"
+          params={connection}
+          columns={SUBSCRIPTION_COLUMNS}
+          rowKey={({ sid }) => sid}
+          empty={<Empty title="The client has no subscriptions" />}
+        />
+      </Card>
     </Page>
   );
 }

@@ -1,4 +1,5 @@
 import type { Stream } from "../../api/streams";
+import { Action } from "../../components/Action";
 import { Segments } from "../../components/Field";
 import { Page } from "../../components/Page";
 import { Empty } from "../../components/States";
@@ -7,6 +8,7 @@ import type { Column } from "../../components/Table";
 import { Clipped } from "../../components/Text";
 import { count, nanos, NONE } from "../../lib/format";
 import { href, replaceParams, useRoute } from "../../lib/router";
+import { BucketForm } from "./BucketForm";
 import { Keys } from "./Keys";
 import { Objects } from "./Objects";
 
@@ -46,7 +48,14 @@ export function Buckets({ path: [kind, bucket] }: { path: string[] }) {
 function BucketList() {
   const kind = useRoute().params.kind === "object" ? "object" : "kv";
   return (
-    <Page title="Buckets">
+    <Page
+      title="Buckets"
+      actions={
+        <Action kind="primary" dialog={<BucketForm kind={kind} />}>
+          Create bucket
+        </Action>
+      }
+    >
       <StreamPicker
         label="Buckets"
         kind={kind}
@@ -62,7 +71,9 @@ function BucketList() {
         }
         empty={
           <Empty title={kind === "kv" ? "No key-value buckets" : "No object stores"}>
-            Create one with <code>nats {kind} add NAME</code>.
+            {kind === "kv"
+              ? "A bucket keeps the latest values of keys."
+              : "An object store keeps files of any size."}
           </Empty>
         }
       />

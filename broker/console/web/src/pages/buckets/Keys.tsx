@@ -14,11 +14,11 @@ import { useQuery } from "../../lib/query";
 import { href, hrefWith, useRoute } from "../../lib/router";
 import { useMessage } from "../messages/MessagePanel";
 import { Payload, Preview } from "../messages/Payload";
+import { frozenReason, RoleNotice, useStream } from "../streams/role";
+import { BucketActions, HISTORY_MAX } from "./BucketForm";
 import { DeleteKeyDialog, keySubject, PutKeyDialog } from "./keyDialogs";
 
 const POLL_MS = 5_000;
-/** The most revisions that a bucket keeps of a key. */
-const HISTORY_MAX = 64;
 
 interface Key {
   key: string;
@@ -44,16 +44,21 @@ const HISTORY_COLUMNS: Column<Message>[] = [
 
 export function Keys({ bucket }: { bucket: string }) {
   const selected = useRoute().params.key;
+  const stream = useStream(`KV_${bucket}`);
   return (
     <Page
       title={bucket}
       parent={{ title: "Buckets", href: href(["buckets"]) }}
       actions={
-        <Action kind="primary" dialog={<PutKeyDialog bucket={bucket} />}>
-          Put key
-        </Action>
+        <>
+          <BucketActions kind="kv" stream={stream} />
+          <Action kind="primary" refusal={frozenReason(stream)} dialog={<PutKeyDialog bucket={bucket} />}>
+            Put key
+          </Action>
+        </>
       }
     >
+      <RoleNotice stream={stream} />
       <div class="split">
         <div class="card">
           <header>
@@ -71,7 +76,7 @@ export function Keys({ bucket }: { bucket: string }) {
             empty={<Empty title="The bucket has no keys" />}
           />
         </div>
-        {selected !== undefined && <KeyPanel bucket={bucket} name={selected} />}
+        {selected !== undefined && <KeyPanel bucket={bucket} name={selected} frozen={frozenReason(stream)} />}
       </div>
     </Page>
   );
@@ -103,7 +108,7 @@ async function loadHistory(bucket: string, key: string, signal: AbortSignal): Pr
   return page.messages.toReversed();
 }
 
-function KeyPanel({ bucket, name }: { bucket: string; name: string }) {
+function KeyPanel({ bucket, name, frozen }: { bucket: string; name: string; frozen: string | false }) {
   const { revision } = useRoute().params;
   const stream = `KV_${bucket}`;
   const query = useQuery([stream, name], (signal) => loadHistory(bucket, name, signal), { everyMs: POLL_MS });
@@ -115,14 +120,16 @@ function KeyPanel({ bucket, name }: { bucket: string; name: string }) {
       <Action
         kind="small"
         dialog={<PutKeyDialog bucket={bucket} name={name} latest={latest} />}
-        refusal={latest.truncated && "The value is too large to edit here. “Put key” replaces it."}
+        refusal={
+          frozen || (latest.truncated && "The value is too large to edit here. “Put key” replaces it.")
+        }
       >
         Edit
       </Action>
       <Action
         kind="small"
         dialog={<DeleteKeyDialog bucket={bucket} name={name} />}
-        refusal={removal(latest) !== undefined && "The key is already deleted."}
+        refusal={frozen || (removal(latest) !== undefined && "The key is already deleted.")}
       >
         Delete
       </Action>

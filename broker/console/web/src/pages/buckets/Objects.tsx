@@ -16,6 +16,8 @@ import { download } from "../../lib/bytes";
 import { bytes } from "../../lib/format";
 import { asError } from "../../lib/query";
 import { href } from "../../lib/router";
+import { frozenReason, RoleNotice, useStream } from "../streams/role";
+import { BucketActions } from "./BucketForm";
 
 const POLL_MS = 10_000;
 const TRANSFER_TIMEOUT_MS = 600_000;
@@ -34,6 +36,7 @@ interface Target {
 }
 
 export function Objects({ bucket }: { bucket: string }) {
+  const stream = useStream(`OBJ_${bucket}`);
   const columns: Column<ObjectInfo>[] = [
     {
       title: "Name",
@@ -72,6 +75,7 @@ export function Objects({ bucket }: { bucket: string }) {
             <Action
               kind="small"
               label={`Delete ${name}`}
+              refusal={frozenReason(stream)}
               dialog={<DeleteDialog bucket={bucket} name={name} />}
             >
               Delete
@@ -85,11 +89,15 @@ export function Objects({ bucket }: { bucket: string }) {
       title={bucket}
       parent={{ title: "Buckets", href: href(["buckets"], { kind: "object" }) }}
       actions={
-        <Action kind="primary" dialog={<PutDialog bucket={bucket} />}>
-          Put object
-        </Action>
+        <>
+          <BucketActions kind="object" stream={stream} />
+          <Action kind="primary" refusal={frozenReason(stream)} dialog={<PutDialog bucket={bucket} />}>
+            Put object
+          </Action>
+        </>
       }
     >
+      <RoleNotice stream={stream} />
       <div class="card">
         <header>
           <Search label="Search objects" />

@@ -1,6 +1,6 @@
 import { find } from "../../api/client";
 import { useSession } from "../../api/session";
-import { type Consumer, streamLink } from "../../api/streams";
+import { type Consumer, streamLink, subjectsOf } from "../../api/streams";
 import { Action } from "../../components/Action";
 import { CopyButton, Json } from "../../components/Code";
 import { Card, Facts, Figures, Page } from "../../components/Page";
@@ -10,6 +10,8 @@ import { count, isTime, NONE, seconds } from "../../lib/format";
 import { toJson } from "../../lib/json";
 import { useQuery } from "../../lib/query";
 import { href, useRoute } from "../../lib/router";
+import { ConsumerCharts } from "../streams/history";
+import { EditConsumerForm } from "./ConsumerForm";
 import { DeleteDialog, PauseDialog, ResetDialog, ResumeDialog } from "./dialogs";
 import { ConsumerStatus, OldestUnacked } from "./status";
 
@@ -50,6 +52,13 @@ function Actions({ consumer }: { consumer: Consumer }) {
     <>
       <Action
         account={account}
+        refusal={consumer.name.startsWith("trigger:") && "Edit its trigger on the Events page."}
+        dialog={<EditConsumerForm consumer={consumer} />}
+      >
+        Edit
+      </Action>
+      <Action
+        account={account}
         dialog={paused ? <ResumeDialog consumer={consumer} /> : <PauseDialog consumer={consumer} />}
       >
         {paused ? "Resume" : "Pause"}
@@ -67,7 +76,7 @@ function Actions({ consumer }: { consumer: Consumer }) {
 function Details({ consumer }: { consumer: Consumer }) {
   const session = useSession();
   const { config, stream_name } = consumer;
-  const filters = config.filter_subjects ?? (config.filter_subject ? [config.filter_subject] : []);
+  const filters = subjectsOf(config);
   const position = ({ stream_seq, last_active }: Consumer["delivered"]) =>
     stream_seq > 0 ? (
       <>
@@ -92,6 +101,7 @@ function Details({ consumer }: { consumer: Consumer }) {
           ["Redelivered", count(consumer.num_redelivered)],
         ]}
       />
+      <ConsumerCharts consumer={consumer} />
       <div class="columns">
         <Card title="Summary">
           <Facts

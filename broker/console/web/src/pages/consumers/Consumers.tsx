@@ -2,6 +2,7 @@ import { accountParam } from "../../api/access";
 import { useSession } from "../../api/session";
 import { type Consumer, streamLink } from "../../api/streams";
 import { accountColumn } from "../../components/accountColumn";
+import { Action } from "../../components/Action";
 import { Search } from "../../components/Field";
 import { Page } from "../../components/Page";
 import { PagedList } from "../../components/PagedList";
@@ -11,6 +12,7 @@ import { Clipped } from "../../components/Text";
 import { count, seconds } from "../../lib/format";
 import { href, useRoute } from "../../lib/router";
 import { ConsumerDetail } from "./ConsumerDetail";
+import { CreateConsumerForm } from "./ConsumerForm";
 import { ConsumerStatus, OldestUnacked } from "./status";
 
 export function Consumers({ path: [stream, name] }: { path: string[] }) {
@@ -67,6 +69,11 @@ function ConsumerList({ stream }: { stream: string | undefined }) {
     <Page
       title={stream ?? "Consumers"}
       parent={stream === undefined ? undefined : { title: "Consumers", href: href(["consumers"]) }}
+      actions={
+        <Action kind="primary" account={account} dialog={<CreateConsumerForm stream={stream} />}>
+          Create consumer
+        </Action>
+      }
     >
       <div class="card">
         <header>
@@ -81,7 +88,7 @@ function ConsumerList({ stream }: { stream: string | undefined }) {
           rowKey={link}
           empty={
             <Empty title="No consumers">
-              Clients create consumers to read a stream. “Replay from here” on a message creates one too.
+              A consumer delivers the messages of a stream to clients, and keeps their position.
             </Empty>
           }
         />

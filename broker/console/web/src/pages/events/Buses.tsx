@@ -2,6 +2,7 @@
 
 import { type Bus, filtersOf, listBuses, type Trigger, withStatus } from "../../api/gateway";
 import { useSession } from "../../api/session";
+import { Action } from "../../components/Action";
 import { Search } from "../../components/Field";
 import { Badge, Card } from "../../components/Page";
 import { Empty, Loaded } from "../../components/States";
@@ -11,6 +12,7 @@ import { count, NONE } from "../../lib/format";
 import { toJson } from "../../lib/json";
 import { useQuery } from "../../lib/query";
 import { href, useRoute } from "../../lib/router";
+import { CreateTriggerForm, DeleteTriggerDialog, EditTriggerForm } from "./TriggerForm";
 
 const POLL_MS = 5_000;
 /** A trigger counts as failing for this long after an error. */
@@ -35,7 +37,7 @@ const TRIGGER_COLUMNS: Column<Trigger>[] = [
     ),
   },
   { title: "Status", cell: (trigger) => <TriggerStatus trigger={trigger} /> },
-  { title: "Sink", optional: true, cell: ({ sink }) => <Clipped mono value={sink} /> },
+  { title: "Sink", optional: true, cell: ({ spec }) => <Clipped mono value={spec.sink} /> },
   { title: "Lag", kind: "number", optional: true, cell: ({ status }) => count(status?.lag) },
   { title: "In flight", kind: "number", optional: true, cell: ({ status }) => count(status?.in_flight) },
   {
@@ -62,9 +64,27 @@ const TRIGGER_COLUMNS: Column<Trigger>[] = [
     kind: "actions",
     optional: true,
     cell: (trigger) => (
-      <a href={href(["events", "tester"], { filters: toJson(filtersOf(trigger), 2), bus: trigger.bus })}>
+      <a href={href(["events", "tester"], { filters: toJson(filtersOf(trigger.spec), 2), bus: trigger.bus })}>
         Test filters
       </a>
+    ),
+  },
+  {
+    title: "Actions",
+    kind: "actions",
+    cell: (trigger) => (
+      <>
+        <Action kind="small" label={`Edit ${trigger.name}`} dialog={<EditTriggerForm trigger={trigger} />}>
+          Edit
+        </Action>
+        <Action
+          kind="small"
+          label={`Delete ${trigger.name}`}
+          dialog={<DeleteTriggerDialog trigger={trigger} />}
+        >
+          Delete
+        </Action>
+      </>
     ),
   },
 ];
@@ -131,7 +151,17 @@ function Gateway() {
           </div>
         ) : (
           <>
-            <Card title="Triggers" actions={<Search label="Search triggers" />}>
+            <Card
+              title="Triggers"
+              actions={
+                <>
+                  <Search label="Search triggers" />
+                  <Action kind="primary" dialog={<CreateTriggerForm buses={buses.map(({ name }) => name)} />}>
+                    Create trigger
+                  </Action>
+                </>
+              }
+            >
               {total > 0 ? (
                 <Table
                   label="Triggers"

@@ -9,6 +9,7 @@ import { Clipped, Time } from "../../components/Text";
 import { bytes } from "../../lib/format";
 import { useQuery } from "../../lib/query";
 import { hrefWith, useRoute } from "../../lib/router";
+import { ExportButton } from "./ExportButton";
 import { SlicePager, useSlice } from "./paging";
 import { Preview } from "./Payload";
 
@@ -34,7 +35,7 @@ const COLUMNS: Column<Message>[] = [
   { title: "Size", kind: "number", optional: true, cell: ({ size }) => bytes(size) },
 ];
 
-function MessageTable({ messages }: { messages: Message[] }) {
+export function MessageTable({ messages }: { messages: Message[] }) {
   const selected = useRoute().params.seq;
   return (
     <Table
@@ -59,7 +60,9 @@ export function MessageList({ stream }: { stream: string }) {
           ) : (
             <Empty title={isFiltered ? "No matching messages in this range" : "The stream has no messages"} />
           )}
-          <SlicePager slice={slice} />
+          <SlicePager slice={slice}>
+            <ExportButton messages={slice.messages} stream={stream} />
+          </SlicePager>
         </>
       )}
     </Loaded>
@@ -78,6 +81,9 @@ export function LiveList({ stream }: { stream: string }) {
           <header>
             <Badge tone={query.error ? "warn" : "good"}>{query.error ? "Interrupted" : "Live"}</Badge>
             <small>The newest {PAGE_ROWS} messages.</small>
+            <div class="actions">
+              <ExportButton messages={messages} stream={stream} />
+            </div>
           </header>
           {messages.length > 0 ? (
             <MessageTable messages={messages} />

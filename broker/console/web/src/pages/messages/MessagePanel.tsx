@@ -20,7 +20,7 @@ export function useMessage(stream: string, seq: string): Query<Message> {
 }
 
 export function MessagePanel({ stream, seq }: { stream: string; seq: string }) {
-  const { subject, view } = useRoute().params;
+  const { subject, view, type } = useRoute().params;
   const query = useMessage(stream, seq);
   const message = query.data;
   const actions = message && (
@@ -33,44 +33,56 @@ export function MessagePanel({ stream, seq }: { stream: string; seq: string }) {
       </button>
       <CopyButton
         label="Copy link"
-        text={new URL(href(["messages", stream], { subject, from: seq, seq, view }), location.href).href}
+        text={
+          new URL(href(["messages", stream], { subject, from: seq, seq, view, type }), location.href).href
+        }
       />
     </>
   );
   return (
     <Panel title={`Message ${seq}`} close={{ seq: undefined }} actions={actions}>
       <Loaded query={query}>
-        {(message) => (
-          <div class="card-body">
-            <Facts
-              entries={[
-                [
-                  "Subject",
-                  <code key="subject">
-                    <Text value={message.subject} />
-                  </code>,
-                ],
-                ["Time", <Time key="time" value={message.time} />],
-                ["Size", bytes(message.size)],
-              ]}
-            />
-            <Payload message={message} fileName={`${stream}-${seq}`} />
-            {message.headers.length > 0 && (
-              <>
-                <h3>Headers</h3>
-                <Facts
-                  entries={message.headers.map(([name, value]) => [
-                    name,
-                    <code key={name}>
-                      <Text value={value} />
-                    </code>,
-                  ])}
-                />
-              </>
-            )}
-          </div>
-        )}
+        {(message) => <MessageDetails message={message} fileName={`${stream}-${seq}`} />}
       </Loaded>
     </Panel>
+  );
+}
+
+export function MessageDetails({ message, fileName }: { message: Message; fileName: string }) {
+  return (
+    <div class="card-body">
+      <Facts
+        entries={[
+          [
+            "Subject",
+            <code key="subject">
+              <Text value={message.subject} />
+            </code>,
+          ],
+          message.reply !== undefined && [
+            "Reply to",
+            <code key="reply">
+              <Text value={message.reply} />
+            </code>,
+          ],
+          ["Time", <Time key="time" value={message.time} />],
+          ["Size", bytes(message.size)],
+        ]}
+      />
+      <Payload message={message} fileName={fileName} />
+      {message.headers.length > 0 && (
+        <>
+          <h3>Headers</h3>
+          <Facts
+            entries={message.headers.map(([name, value]) => [
+              name,
+              <code key={name}>
+                <Text value={value} />
+              </code>,
+            ])}
+          />
+        </>
+      )}
+    </div>
   );
 }

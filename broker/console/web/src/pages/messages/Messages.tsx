@@ -1,4 +1,4 @@
-/** Browsing a stream. The URL has the start, the filter, the selected message and its view. */
+/** Browsing and searching a stream. The URL has the start, the filter, the search, the selected message and its view. */
 
 import { useState } from "preact/hooks";
 
@@ -12,12 +12,21 @@ import { StreamPicker } from "../../components/StreamPicker";
 import { localTime } from "../../lib/format";
 import { refresh } from "../../lib/query";
 import { href, hrefWith, navigate, type Route, useRoute } from "../../lib/router";
+import { frozenReason, RoleNotice, useStream } from "../streams/role";
 import { LiveList, MessageList } from "./MessageList";
 import { MessagePanel } from "./MessagePanel";
 import { PublishDialog } from "./PublishDialog";
+import { SearchResults } from "./SearchResults";
 
 const STARTS = { newest: "Newest", oldest: "Oldest", sequence: "Sequence", time: "Time" };
 type Start = keyof typeof STARTS;
+const NO_SEARCH = {
+  payload: undefined,
+  header: undefined,
+  value: undefined,
+  until: undefined,
+  offset: undefined,
+};
 
 export function Messages({ path: [stream] }: { path: string[] }) {
   if (stream !== undefined) return <Browser stream={stream} />;
@@ -40,6 +49,8 @@ export function Messages({ path: [stream] }: { path: string[] }) {
 function Browser({ stream }: { stream: string }) {
   const { params } = useRoute();
   const refusal = readRefusal(useSession(), params.account);
+  const details = useStream(stream);
+  const [submissions, setSubmissions] = useState(0);
   const parent = { title: "Messages", href: href(["messages"]) };
   if (refusal)
     return (
@@ -47,9 +58,18 @@ function Browser({ stream }: { stream: string }) {
         <Empty title="Not permitted">{refusal}</Empty>
       </Page>
     );
-  const isLive = params.live !== undefined;
+  const { subject, payload, header, value, from, until } = params;
+  const search =
+    (payload ?? header ?? value) === undefined
+      ? undefined
+      : { stream, subject, payload, header, value, from, until };
+  const isLive = !search && params.live !== undefined;
+  const repeat = () => {
+    setSubmissions(submissions + 1);
+    refresh();
+  };
   const toggleLive = () =>
-    navigate(hrefWith({ live: isLive ? undefined : 1, from: undefined, before: undefined }));
+    navigate(hrefWith({ ...NO_SEARCH, live: isLive ? undefined : 1, from: undefined, before: undefined }));
   const actions = (
     <>
       <a class="button" href={href(["streams", stream])}>
@@ -58,16 +78,29 @@ function Browser({ stream }: { stream: string }) {
       <button aria-pressed={isLive} onClick={toggleLive}>
         Follow live
       </button>
-      <Action kind="primary" dialog={<PublishDialog stream={stream} />}>
+      <Action kind="primary" refusal={frozenReason(details)} dialog={<PublishDialog stream={stream} />}>
         Publish
       </Action>
     </>
   );
   return (
     <Page title={stream} parent={parent} actions={actions}>
-      <Filters key={JSON.stringify([params.from, params.subject])} params={params} />
+      <RoleNotice stream={details} />
+      <Filters
+        key={JSON.stringify([from, subject, payload, header, value])}
+        params={params}
+        onRepeat={repeat}
+      />
       <div class="split">
-        <div class="card">{isLive ? <LiveList stream={stream} /> : <MessageList stream={stream} />}</div>
+        <div class="card">
+          {search ? (
+            <SearchResults key={JSON.stringify([search, submissions])} request={search} />
+          ) : isLive ? (
+            <LiveList stream={stream} />
+          ) : (
+            <MessageList stream={stream} />
+          )}
+        </div>
         {params.seq !== undefined && <MessagePanel stream={stream} seq={params.seq} />}
       </div>
     </Page>
@@ -80,8 +113,14 @@ function startOf(from: string | undefined): Start {
   return /^\d+$/.test(from) ? "sequence" : "time";
 }
 
-function Filters({ params: { from, subject: applied = "", live } }: { params: Route["params"] }) {
-  const [subject, setSubject] = useState(applied);
+/** `onRepeat` is called if the form is submitted unchanged. */
+function Filters({ params, onRepeat }: { params: Route["params"]; onRepeat: () => void }) {
+  const { from, live } = params;
+  const [subject, setSubject] = useState(params.subject ?? "");
+  const [payload, setPayload] = useState(params.payload ?? "");
+  const [header, setHeader] = useState(params.header ?? "");
+  const [value, setValue] = useState(params.value ?? "");
+  const isSearch = payload + header.trim() + value !== "";
   const [start, setStart] = useState(startOf(from));
   const [seq, setSeq] = useState(start === "sequence" ? (from ?? "") : "");
   const [time, setTime] = useState(
@@ -93,17 +132,24 @@ function Filters({ params: { from, subject: applied = "", live } }: { params: Ro
     event.preventDefault();
     const starts = { newest: undefined, oldest: "all", sequence: seq.trim(), time: new Date(time).toJSON() };
     const link = hrefWith({
+      ...NO_SEARCH,
       subject: subject.trim(),
+      payload,
+      header: header.trim(),
+      value,
       from: starts[start],
       before: undefined,
-      live: start === "newest" ? live : undefined,
+      live: start === "newest" && !isSearch ? live : undefined,
     });
-    if (link === location.hash) refresh();
+    if (link === location.hash) onRepeat();
     else navigate(link);
   };
   return (
     <form class="toolbar" aria-label="Filter" onSubmit={apply}>
       <Input label="Subject" placeholder="all, or as orders.*" value={subject} onChange={setSubject} />
+      <Input label="Payload contains" value={payload} onChange={setPayload} />
+      <Input label="Header name" placeholder="any" value={header} onChange={setHeader} />
+      <Input label="Header value contains" value={value} onChange={setValue} />
       <Select label="Start at" options={STARTS} value={start} onChange={setStart} />
       {start === "sequence" && (
         <Input label="Sequence" required pattern="\s*\d{1,20}\s*" value={seq} onChange={setSeq} />
@@ -111,7 +157,7 @@ function Filters({ params: { from, subject: applied = "", live } }: { params: Ro
       {start === "time" && (
         <Input label="Local time" type="datetime-local" required value={time} onChange={setTime} />
       )}
-      <button type="submit">Show</button>
+      <button type="submit">{isSearch ? "Search" : "Show"}</button>
     </form>
   );
 }

@@ -1,4 +1,4 @@
-/** A payload as JSON, text, hex or a CloudEvent. */
+/** A payload as JSON, text, hex or a CloudEvent, or decoded from a binary format. */
 
 import { useMemo } from "preact/hooks";
 
@@ -6,24 +6,31 @@ import { type Message, payload } from "../../api/messages";
 import { Code, CopyButton, Json } from "../../components/Code";
 import { Segments } from "../../components/Field";
 import { Facts } from "../../components/Page";
+import { Notice } from "../../components/States";
 import { Clipped, Text } from "../../components/Text";
 import { download, fromBase64, hexDump, toHex, toText } from "../../lib/bytes";
 import { bytes } from "../../lib/format";
 import { isJson, toJson } from "../../lib/json";
 import { replaceParams, useRoute } from "../../lib/router";
+import { declaredFormat, type Decoder, type Format, FORMATS, SchemaControls, useDecoder } from "./decoding";
 
 const TEXT_BYTES_MAX = 256 * 1024;
 const HEX_BYTES_MAX = 16 * 1024;
 
-type View = "event" | "json" | "text" | "hex";
+type View = "event" | "json" | "text" | "hex" | Format;
 
-/** The start of a payload, on one line. */
-export function Preview({ message: { data, data_base64, size }, href }: { message: Message; href?: string }) {
+/** The start of a payload, on one line. It is decoded if the page's view or its content type is a binary format. */
+export function Preview({ message, href }: { message: Message; href?: string }) {
+  const decoder = useDecoder(useRoute().params.view ?? declaredFormat(message));
+  const decoded = useMemo(() => decoder?.decode(message), [decoder, message]);
+  const { data, data_base64, size } = message;
   if (size === 0) return <span class="muted">empty</span>;
   const text =
-    data_base64 === undefined
-      ? (data ?? "").slice(0, 300).replace(/[ \t\r\n]+/g, " ")
-      : toHex(fromBase64(data_base64.slice(0, 64)));
+    decoded && decoded.error === undefined
+      ? toJson(decoded.value).slice(0, 300)
+      : data_base64 === undefined
+        ? (data ?? "").slice(0, 300).replace(/[ \t\r\n]+/g, " ")
+        : toHex(fromBase64(data_base64.slice(0, 64)));
   return (
     <span class="preview">
       <Clipped mono value={text} href={href} />
@@ -38,7 +45,9 @@ export function Payload({ message, fileName }: { message: Message; fileName: str
   const names = Object.keys(views) as View[];
   const view =
     names.find((name) => name === wanted) ??
+    declaredFormat(message) ??
     (message.data === undefined && !message.event ? "hex" : (names[0] ?? "hex"));
+  const decoder = useDecoder(view);
   const isHex = view === "hex" || (view === "event" && message.data === undefined);
   const shownBytes = Math.min(data.length, isHex ? HEX_BYTES_MAX : TEXT_BYTES_MAX);
   const text = () => toText(data.subarray(0, shownBytes));
@@ -56,7 +65,9 @@ export function Payload({ message, fileName }: { message: Message; fileName: str
         )}
       </div>
       {view === "event" && message.event && <Attributes event={message.event} />}
-      {isHex ? (
+      {decoder ? (
+        <Decoded message={message} decoder={decoder} />
+      ) : isHex ? (
         <Code label="Payload" wrap={false}>
           {hexDump(data.subarray(0, shownBytes))}
         </Code>
@@ -67,7 +78,7 @@ export function Payload({ message, fileName }: { message: Message; fileName: str
           <Text multiline value={text()} />
         </Code>
       )}
-      {shownBytes < message.size && (
+      {!decoder && shownBytes < message.size && (
         <small>
           Showing the first {bytes(shownBytes)} of {bytes(message.size)}.
         </small>
@@ -76,10 +87,30 @@ export function Payload({ message, fileName }: { message: Message; fileName: str
   );
 }
 
+function Decoded({ message, decoder }: { message: Message; decoder: Decoder }) {
+  const decoded = useMemo(() => decoder.decode(message), [decoder, message]);
+  return (
+    <>
+      <SchemaControls decoder={decoder} />
+      {decoded.error === undefined ? (
+        <Json label="Payload" text={toJson(decoded.value)} />
+      ) : (
+        <Notice tone="warn">{`The payload cannot be shown as ${FORMATS[decoder.format]}. ${decoded.error}`}</Notice>
+      )}
+    </>
+  );
+}
+
 /** The views that suit a message, the best first. */
 function viewsOf({ event, data, size }: Message): Partial<Record<View, string>> {
   const json = data !== undefined && size <= TEXT_BYTES_MAX && isJson(data);
-  return { ...(event && { event: "CloudEvent" }), ...(json && { json: "JSON" }), text: "Text", hex: "Hex" };
+  return {
+    ...(event && { event: "CloudEvent" }),
+    ...(json && { json: "JSON" }),
+    text: "Text",
+    hex: "Hex",
+    ...FORMATS,
+  };
 }
 
 function Attributes({ event }: { event: Record<string, unknown> }) {

@@ -1,5 +1,7 @@
 /** Paging through a stream by sequence. The URL's `from` reads forward, and `before` backward; neither is the newest page. */
 
+import type { ComponentChildren } from "preact";
+
 import { hasMore, type Message, type MessagePage, scan } from "../../api/messages";
 import { PAGE_ROWS, turnPage } from "../../components/Table";
 import { count } from "../../lib/format";
@@ -74,7 +76,13 @@ function describe(page: MessagePage): Slice {
   return { messages: page.messages, first: page.first_seq, last: page.last_seq, stoppedAt };
 }
 
-export function SlicePager({ slice: { first, last, older, newer, stoppedAt } }: { slice: Slice }) {
+export function SlicePager({
+  slice: { first, last, older, newer, stoppedAt },
+  children,
+}: {
+  slice: Slice;
+  children?: ComponentChildren;
+}) {
   if (last === 0 || first > last) return null;
   return (
     <nav class="pager" aria-label="Pages">
@@ -83,6 +91,7 @@ export function SlicePager({ slice: { first, last, older, newer, stoppedAt } }: 
           ? `The stream has sequences ${count(first)} to ${count(last)}.`
           : `Searched as far as sequence ${count(stoppedAt)}.`}
       </span>
+      {children}
       <button disabled={older === undefined} onClick={() => turnPage({ before: older, from: undefined })}>
         Older
       </button>

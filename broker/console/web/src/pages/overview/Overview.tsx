@@ -4,34 +4,25 @@ import { get } from "../../api/client";
 import type { OverviewReport } from "../../api/overview";
 import { useSession } from "../../api/session";
 import { streamLink } from "../../api/streams";
-import { Chart } from "../../components/Chart";
+import { BYTE_STEPS, Chart } from "../../components/Chart";
 import { Icon } from "../../components/Icon";
 import { Badge, Card, Figures, Page } from "../../components/Page";
 import { Loaded, Notice } from "../../components/States";
-import { Text } from "../../components/Text";
+import { Text, Time } from "../../components/Text";
 import { bytes, count, NONE, rate, seconds } from "../../lib/format";
 import { useQuery } from "../../lib/query";
 import { type History, type Metric, record } from "./history";
 import { Servers } from "./Servers";
 
 const PROBLEMS_SHOWN = 5;
-const EMPTY: History = { reports: [], points: [] };
 
-/** Outlives the page, so the charts continue after a visit to another. Another user may see other servers. */
-let history = EMPTY;
-let viewer = "";
-
-async function load(currentViewer: string, signal: AbortSignal) {
+async function load(signal: AbortSignal, previous?: { history: History }) {
   const report = await get<OverviewReport>("overview", {}, signal);
-  if (viewer !== currentViewer) history = EMPTY;
-  viewer = currentViewer;
-  history = record(history, report.servers, Date.now() / 1000);
-  return { report, points: history.points };
+  return { report, history: await record(previous?.history, report, signal) };
 }
 
 export function Overview() {
-  const { access, user } = useSession();
-  const query = useQuery([], (signal) => load(JSON.stringify([access, user]), signal));
+  const query = useQuery<{ report: OverviewReport; history: History }>([], load);
   const cluster = query.data?.report.cluster;
   return (
     <Page
@@ -45,12 +36,12 @@ export function Overview() {
       }
     >
       <Loaded query={query}>
-        {({ report, points }) => (
+        {({ report, history }) => (
           <>
             <Problems report={report} />
             <Totals report={report} />
-            <Charts points={points} />
-            <Servers report={report} />
+            <Charts points={history.points} />
+            <Servers report={report} cpu={history.cpu} />
           </>
         )}
       </Loaded>
@@ -75,11 +66,22 @@ function Problems({ report: { problems, problems_total, scope } }: { report: Ove
       <ul class="problems">
         {problems
           .slice(0, showsAll ? undefined : PROBLEMS_SHOWN)
-          .map(({ severity, text, account, stream }, at) => (
+          .map(({ severity, text, account, stream, since, runbook }, at) => (
             <li key={at} class={severity === "error" ? "bad" : "warn"}>
               <Icon name="alert" />
               <span class="visually-hidden">{severity}: </span>
-              <Text value={text} />
+              <div>
+                <Text value={text} />
+                <div class="muted">
+                  {since && (
+                    <>
+                      Since <Time value={since} />
+                      {" · "}
+                    </>
+                  )}
+                  Runbook: <Text value={runbook} />
+                </div>
+              </div>
               {account && stream && <a href={streamLink(current, account, stream)}>View stream</a>}
             </li>
           ))}
@@ -105,9 +107,6 @@ function Totals({ report: { servers, meta_leader, scope } }: { report: OverviewR
   );
 }
 
-const BYTE_STEPS = [0, 1, 2, 3, 4].flatMap((power) =>
-  [1, 2, 5, 10, 20, 50, 100, 256, 512].map((step) => step * 1024 ** power),
-);
 const byteRate = (value: number) => `${bytes(value)}/s`;
 
 function Charts({ points }: { points: History["points"] }) {

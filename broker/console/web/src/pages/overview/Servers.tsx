@@ -6,9 +6,20 @@ import { FormDialog } from "../../components/Dialog";
 import { Badge, Card, Meter } from "../../components/Page";
 import { type Column, Table } from "../../components/Table";
 import { Clipped, Text } from "../../components/Text";
-import { bytes, count, NONE, seconds } from "../../lib/format";
+import { bytes, count, localTime, NONE, seconds } from "../../lib/format";
+import { visible } from "../../lib/invisible";
 
-export function Servers({ report: { servers, meta_leader, scope } }: { report: OverviewReport }) {
+/** With fewer days left, a certificate is in the list of problems. */
+const CERTIFICATE_DAYS_MIN = 14;
+
+/** `cpu` has the cores that each server keeps busy. */
+export function Servers({
+  report: { servers, meta_leader, scope },
+  cpu,
+}: {
+  report: OverviewReport;
+  cpu: Map<string, number>;
+}) {
   const { operator } = useSession();
   const refusal = !operator
     ? "This needs a user of the system account."
@@ -36,17 +47,43 @@ export function Servers({ report: { servers, meta_leader, scope } }: { report: O
       ),
     },
     { title: "Zone", optional: true, cell: ({ report }) => <Clipped value={report?.zone ?? NONE} /> },
-    { title: "Version", optional: true, cell: ({ report }) => report?.version ?? NONE },
     {
-      title: "Uptime",
+      title: "Version",
       optional: true,
       cell: ({ report }) =>
-        report ? seconds(Math.floor((Date.parse(report.now) - Date.parse(report.start)) / 1000)) : NONE,
+        report ? (
+          <>
+            <Clipped value={report.version} />
+            <small>
+              up {seconds(Math.floor((Date.parse(report.now) - Date.parse(report.start)) / 1000))}
+            </small>
+          </>
+        ) : (
+          NONE
+        ),
     },
     { title: "Disk", cell: (server) => <Disk server={server} /> },
     { title: "Leaders", kind: "number", cell: ({ report }) => count(report?.leaders) },
     { title: "Replicas", kind: "number", optional: true, cell: ({ report }) => count(report?.replicas) },
     { title: "Clients", kind: "number", optional: true, cell: ({ report }) => count(report?.connections) },
+    {
+      title: "CPU",
+      kind: "number",
+      optional: true,
+      cell: (server) => <Cpu server={server} busy={cpu.get(server.name)} />,
+    },
+    {
+      title: "Memory",
+      kind: "number",
+      optional: true,
+      cell: ({ report }) => bytes(report?.memory_bytes ?? undefined),
+    },
+    {
+      title: "Certificate",
+      kind: "number",
+      optional: true,
+      cell: (server) => <Certificate server={server} />,
+    },
     {
       title: "Actions",
       kind: "actions",
@@ -72,10 +109,38 @@ function Disk({ server }: { server: Server }) {
   const disk = server.report?.disk;
   if (!disk) return <>{NONE}</>;
   return (
-    <span class="inline" title={`Levee stores ${bytes(disk.used)} on this disk of ${bytes(disk.size)}.`}>
+    <div title={`Levee stores ${bytes(disk.used)} on this disk of ${bytes(disk.size)}.`}>
       <Meter label="Disk in use" used={disk.size - disk.free} total={disk.size} />
-      <span class="optional">{bytes(disk.free)} free</span>
+      <div class="optional">
+        <small>{bytes(disk.free)} free</small>
+      </div>
+    </div>
+  );
+}
+
+function Cpu({ server: { report }, busy }: { server: Server; busy: number | undefined }) {
+  if (busy === undefined) return <>{NONE}</>;
+  return (
+    <span title={`100% is one core. The server has ${count(report?.cores ?? undefined)}.`}>
+      {Math.round(busy * 100)}%
     </span>
+  );
+}
+
+/** The time that the first certificate to expire has left. The tooltip has all of them. */
+function Certificate({ server: { report } }: { server: Server }) {
+  const first = report?.certificates[0];
+  if (!first) return <>{NONE}</>;
+  const left = (Date.parse(first.expires) - Date.parse(report.now)) / 1000;
+  const days = Math.floor(left / 86_400);
+  const title = report.certificates
+    .map(({ file, expires }) => `${visible(file)}: ${localTime(expires).slice(0, 16)}`)
+    .join("\n");
+  if (days >= CERTIFICATE_DAYS_MIN) return <span title={title}>{count(days)} d left</span>;
+  return (
+    <Badge tone={left > 0 ? "warn" : "bad"} title={title}>
+      {left > 0 ? `${seconds(left)} left` : "Expired"}
+    </Badge>
   );
 }
 

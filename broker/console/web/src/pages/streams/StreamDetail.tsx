@@ -8,12 +8,14 @@ import { Badge, Card, Facts, Figures, Page } from "../../components/Page";
 import { Loaded, Notice } from "../../components/States";
 import { type Column, Table } from "../../components/Table";
 import { Clipped, Text, Time } from "../../components/Text";
-import { ago, bytes, count, nanos, NONE, rate } from "../../lib/format";
+import { ago, bytes, count, nanos, NONE, plural, rate } from "../../lib/format";
 import { type Int, toJson } from "../../lib/json";
 import { useQuery } from "../../lib/query";
 import { href, useRoute } from "../../lib/router";
 import { DeleteDialog, PurgeDialog, StepDownDialog } from "./dialogs";
+import { StreamCharts } from "./history";
 import { ReplicaTable } from "./Replicas";
+import { frozenReason, RoleBadge, RoleNotice } from "./role";
 import { StreamForm } from "./StreamForm";
 
 export function StreamDetail({ name }: { name: string }) {
@@ -24,11 +26,14 @@ export function StreamDetail({ name }: { name: string }) {
       title={name}
       parent={{ title: "Streams", href: href(["streams"]) }}
       badges={
-        account && (
-          <Badge title="Account">
-            <Text value={account} />
-          </Badge>
-        )
+        <>
+          {account && (
+            <Badge title="Account">
+              <Text value={account} />
+            </Badge>
+          )}
+          <RoleBadge stream={query.data} />
+        </>
       }
       actions={query.data && <Actions stream={query.data} />}
     >
@@ -37,7 +42,8 @@ export function StreamDetail({ name }: { name: string }) {
   );
 }
 
-function Actions({ stream: { name, account, config, cluster } }: { stream: Stream }) {
+function Actions({ stream }: { stream: Stream }) {
+  const { name, account, config, cluster } = stream;
   const session = useSession();
   const mayRead = session.access === "anonymous" || readRefusal(session, account) === undefined;
   return (
@@ -57,13 +63,15 @@ function Actions({ stream: { name, account, config, cluster } }: { stream: Strea
       >
         Step down
       </Action>
-      <Action
-        account={account}
-        refusal={config.deny_purge && "The stream's configuration denies purges."}
-        dialog={<PurgeDialog name={name} />}
-      >
-        Purge
-      </Action>
+      {!frozenReason(stream) && (
+        <Action
+          account={account}
+          refusal={config.deny_purge && "The stream's configuration denies purges."}
+          dialog={<PurgeDialog name={name} />}
+        >
+          Purge
+        </Action>
+      )}
       <Action account={account} dialog={<DeleteDialog name={name} />}>
         Delete
       </Action>
@@ -84,7 +92,7 @@ const SOURCE_COLUMNS: Column<Source>[] = [
 
 function Details({ stream }: { stream: Stream }) {
   const session = useSession();
-  const { state, config } = stream;
+  const { state, config, tier } = stream;
   const sources = stream.mirror ? [stream.mirror] : stream.sources;
   const consumers = href(["consumers", stream.name], { account: accountParam(session, stream.account) });
   const limit = (value: Int | undefined, format: (value: Int) => string) =>
@@ -102,6 +110,7 @@ function Details({ stream }: { stream: Stream }) {
     );
   return (
     <>
+      <RoleNotice stream={stream} />
       {stream.problems.map((problem) => (
         <Notice key={problem} tone="warn">
           {problem}
@@ -121,18 +130,36 @@ function Details({ stream }: { stream: Stream }) {
           ],
         ]}
       />
+      <StreamCharts stream={stream} />
       <div class="columns">
         <div class="stack">
           <Card title="Replicas">
             <ReplicaTable stream={stream} />
           </Card>
           {sources.length > 0 && (
-            <Card title={stream.mirror ? "Mirror" : "Sources"}>
+            <Card title={stream.role === "standby" ? "Origin" : stream.mirror ? "Mirror" : "Sources"}>
               <Table
                 label="Sources"
                 columns={SOURCE_COLUMNS}
                 rows={sources}
                 rowKey={(source) => String(sources.indexOf(source))}
+              />
+            </Card>
+          )}
+          {tier && (
+            <Card title="Tier">
+              {tier.error && <Notice tone="warn">{tier.error}</Notice>}
+              <Facts
+                entries={[
+                  [
+                    "Local retention",
+                    <Text key="text" value={config.metadata?.["levee.local_retention"] ?? NONE} />,
+                  ],
+                  ["On disk", bytes(tier.local_bytes)],
+                  ["In the object store", `${bytes(tier.remote_bytes)} in ${plural(tier.objects, "object")}`],
+                  ["Uploaded up to", tier.last_seq > 0 ? `#${tier.last_seq}` : NONE],
+                  ["To upload", bytes(tier.upload_lag_bytes)],
+                ]}
               />
             </Card>
           )}

@@ -1,133 +1,104 @@
-/** Creating and editing a stream, in a form or as JSON. */
-
-import { useState } from "preact/hooks";
+/** Creating and editing a stream. The form of buckets shares its parts. */
 
 import { checkName, jetstream } from "../../api/client";
+import { useSession } from "../../api/session";
 import type { StreamConfig } from "../../api/streams";
-import { FormDialog } from "../../components/Dialog";
-import { Input, Segments, Select } from "../../components/Field";
-import { Notice } from "../../components/States";
-import { isObject, parseJson, toJson } from "../../lib/json";
-import { asError } from "../../lib/query";
-import { href, navigate } from "../../lib/router";
 import {
-  applyEdits,
+  choiceField,
   type ConfigField,
-  type Edits,
-  isDestructive,
-  MAIN_FIELDS,
-  OTHER_FIELDS,
-} from "./configFields";
+  ConfigForm,
+  limitField,
+  rebase,
+  textField,
+} from "../../components/ConfigForm";
+import { href, navigate } from "../../lib/router";
+import { COUNT, DURATION, SIZE } from "../../lib/units";
 
-const NEW: StreamConfig = { name: "", subjects: [], retention: "limits", storage: "file", num_replicas: 1 };
+type Field = ConfigField<StreamConfig>;
+
+const LIMITS = ["max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"] as const;
+
+export const UNITS_NOTE = "Write ages as 30m, 12h or 7d, and sizes as 512 MiB or 10 GiB.";
+export const DESCRIPTION: Field = { ...textField("Description", "description"), isWide: true };
+export const REPLICAS: Field = {
+  label: "Replicas",
+  options: { 1: "1", 2: "2", 3: "3", 4: "4", 5: "5" },
+  show: ({ num_replicas = 1 }) => String(num_replicas),
+  read: (text) => ({ num_replicas: Number(text) }),
+};
+export const STORAGE: Field = {
+  ...choiceField("Storage", "storage", { file: "File", memory: "Memory" }),
+  isFixed: true,
+};
+export const MAXIMUM_SIZE: Field = limitField("Maximum size", "max_bytes", SIZE, -1);
+
+const FIELDS: Field[] = [
+  {
+    label: "Name",
+    isWide: true,
+    isFixed: true,
+    show: ({ name }) => name,
+    read: (text) => ({ name: text.trim() }),
+  },
+  {
+    label: "Subjects",
+    isWide: true,
+    placeholder: "orders.>",
+    hint: "Separated by spaces. The wildcards * and > are allowed.",
+    show: ({ subjects = [] }) => subjects.join(" "),
+    read: (text) => ({ subjects: text.split(/,?\s+/).filter(Boolean) }),
+  },
+  DESCRIPTION,
+  REPLICAS,
+  STORAGE,
+  choiceField("Retention", "retention", { limits: "Limits", interest: "Interest", workqueue: "Work queue" }),
+  limitField("Maximum age", "max_age", DURATION, 0),
+  MAXIMUM_SIZE,
+  limitField("Maximum messages", "max_msgs", COUNT, -1),
+  limitField("Maximum per subject", "max_msgs_per_subject", COUNT, -1),
+  choiceField("At a limit", "discard", { old: "Discard old", new: "Refuse new" }),
+  limitField("Duplicate window", "duplicate_window", DURATION, 0, "2m"),
+];
 
 /** Edits `current`, or creates a stream without it. */
 export function StreamForm({ current }: { current?: StreamConfig }) {
-  const [base, setBase] = useState(current ?? NEW);
-  const [edits, setEdits] = useState<Edits>(new Map());
-  const [json, setJson] = useState<string>();
-  const [switchError, setSwitchError] = useState<string>();
-  const edited = () => (json === undefined ? applyEdits(base, edits) : parseConfig(json));
-
-  const switchTo = (editor: "form" | "json") => {
-    try {
-      const config = edited();
-      setBase(config);
-      setEdits(new Map());
-      setJson(editor === "json" ? toJson(config, 2) : undefined);
-      setSwitchError(undefined);
-    } catch (error) {
-      setSwitchError(asError(error).message);
+  const num_replicas = useSession().default_replicas;
+  const save = async (config: StreamConfig) => {
+    if (current) {
+      await updateStream(current, config);
+      return `Saved ${current.name}.`;
     }
+    await jetstream(`STREAM.CREATE.${checkName("stream", config.name)}`, config);
+    navigate(href(["streams", config.name]));
+    return `Created ${config.name}.`;
   };
-  const control = (field: ConfigField) => {
-    const { label, options, placeholder, hint } = field;
-    const props = {
-      label,
-      hint,
-      value: edits.get(field) ?? field.show(base),
-      disabled: field.isFixed && current !== undefined,
-      onChange: (text: string) => setEdits(new Map(edits).set(field, text)),
-    };
-    return options ? (
-      <Select key={label} options={options} {...props} />
-    ) : (
-      <Input key={label} placeholder={placeholder} {...props} />
-    );
-  };
-  const confirm = current && wouldBeDestructive(current, edited) ? current.name : undefined;
-
   return (
-    <FormDialog
-      title={current ? `Edit ${current.name}` : "Create stream"}
-      submit={current ? "Save" : "Create"}
-      confirm={confirm}
-      action={() => (current ? update(current, edited()) : create(edited()))}
-    >
-      <Segments
-        label="Editor"
-        value={json === undefined ? "form" : "json"}
-        options={{ form: "Form", json: "JSON" }}
-        onChange={switchTo}
-      />
-      {switchError && <Notice tone="bad">{switchError}</Notice>}
-      {json === undefined ? (
-        <>
-          {MAIN_FIELDS.map(control)}
-          <div class="fields">{OTHER_FIELDS.map(control)}</div>
-          <small>
-            Write ages as 30m, 12h or 7d, and sizes as 512 MiB or 10 GiB. JSON has the other settings.
-          </small>
-        </>
-      ) : (
-        <Input label="Configuration" rows={18} value={json} onChange={setJson} />
-      )}
-      {confirm !== undefined && (
-        <Notice tone="warn">This change can delete messages or replicas, or cannot be undone.</Notice>
-      )}
-    </FormDialog>
+    <ConfigForm<StreamConfig>
+      kind="stream"
+      name={current?.name}
+      initial={current ?? { name: "", subjects: [], retention: "limits", storage: "file", num_replicas }}
+      fields={FIELDS}
+      note={UNITS_NOTE}
+      save={save}
+      danger={dangerOf}
+    />
   );
 }
 
-async function create(config: StreamConfig): Promise<string> {
-  await jetstream(`STREAM.CREATE.${checkName("stream", config.name)}`, config);
-  navigate(href(["streams", config.name]));
-  return `Created ${config.name}.`;
-}
-
-/** An update replaces the whole configuration, so the changes go on top of the latest one, which may be newer than the form. */
-async function update(before: StreamConfig, after: StreamConfig): Promise<string> {
+export async function updateStream(before: StreamConfig, after: StreamConfig): Promise<void> {
   const { config } = await jetstream<{ config: StreamConfig }>(`STREAM.INFO.${before.name}`);
-  const changed = Object.keys({ ...before, ...after }).filter(
-    (key) => toJson(before[key]) !== toJson(after[key]),
-  );
-  await jetstream(`STREAM.UPDATE.${before.name}`, {
-    ...config,
-    ...Object.fromEntries(changed.map((key) => [key, after[key]])),
-  });
-  return `Saved ${before.name}.`;
+  await jetstream(`STREAM.UPDATE.${before.name}`, rebase(config, before, after));
 }
 
-function wouldBeDestructive(current: StreamConfig, edited: () => StreamConfig): boolean {
-  try {
-    return isDestructive(current, edited());
-  } catch {
-    // Invalid input is reported when it is submitted.
-    return false;
-  }
-}
-
-/** Checks what the form relies on. The server checks the rest. */
-function parseConfig(text: string): StreamConfig {
-  const config = parseJson(text);
-  if (!isObject(config) || typeof config.name !== "string")
-    throw new Error('The configuration must be a JSON object with a "name".');
-  [...MAIN_FIELDS, ...OTHER_FIELDS].forEach((field) => {
-    try {
-      field.show(config as StreamConfig);
-    } catch {
-      throw new Error(`${field.label} has the wrong type in the JSON.`);
-    }
-  });
-  return config as StreamConfig;
+export function dangerOf(before: StreamConfig, after: StreamConfig): string | false {
+  const bound = (config: StreamConfig, key: (typeof LIMITS)[number]) => {
+    const value = config[key] ?? 0;
+    return value > 0 ? value : Infinity;
+  };
+  const isDestructive =
+    LIMITS.some((key) => bound(after, key) < bound(before, key)) ||
+    (after.num_replicas ?? 1) < (before.num_replicas ?? 1) ||
+    after.retention !== before.retention ||
+    (after.sealed === true && !before.sealed);
+  return isDestructive && "This change can delete messages or replicas, or cannot be undone.";
 }

@@ -11,6 +11,7 @@ import { Clipped } from "../../components/Text";
 import { bytes, count, rate } from "../../lib/format";
 import { replaceParams, useRoute } from "../../lib/router";
 import { ReplicaBadges } from "./Replicas";
+import { RoleBadge } from "./role";
 import { StreamDetail } from "./StreamDetail";
 import { StreamForm } from "./StreamForm";
 
@@ -30,15 +31,29 @@ function StreamList() {
       cell: ({ account, name }) => <Clipped value={name} href={streamLink(session, account, name)} />,
     },
     ...accountColumn<Stream>(session),
-    { title: "Status", cell: (stream) => <StreamStatus stream={stream} /> },
+    {
+      title: "Status",
+      cell: (stream) => (
+        <span class="inline">
+          <StreamStatus stream={stream} />
+          <RoleBadge stream={stream} />
+        </span>
+      ),
+    },
     {
       title: "Subjects",
       kind: "fill",
       optional: true,
-      cell: ({ config }) => (
+      cell: ({ config, role, site }) => (
         <Clipped
           mono
-          value={config.mirror ? `mirror of ${config.mirror.name}` : (config.subjects ?? []).join(", ")}
+          value={
+            role === "standby"
+              ? `standby of the site ${site ?? ""}`
+              : config.mirror
+                ? `mirror of ${config.mirror.name}`
+                : (config.subjects ?? []).join(", ")
+          }
         />
       ),
     },

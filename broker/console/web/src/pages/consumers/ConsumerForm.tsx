@@ -1,0 +1,133 @@
+/** Creating and editing a consumer. */
+
+import { useState } from "preact/hooks";
+
+import { checkName, jetstream } from "../../api/client";
+import { type Consumer, type ConsumerConfig, subjectsOf } from "../../api/streams";
+import {
+  choiceField,
+  type ConfigField,
+  ConfigForm,
+  limitField,
+  rebase,
+  textField,
+} from "../../components/ConfigForm";
+import { Input } from "../../components/Field";
+import { href, navigate } from "../../lib/router";
+import { COUNT, DURATION, readSequence } from "../../lib/units";
+
+type Field = ConfigField<ConsumerConfig>;
+
+const NEW: ConsumerConfig = { durable_name: "", deliver_policy: "all", ack_policy: "explicit" };
+const POLICIES = ["all", "new", "last", "last_per_subject"];
+
+const FIELDS: Field[] = [
+  {
+    label: "Name",
+    isWide: true,
+    isFixed: true,
+    show: ({ durable_name, name }) => durable_name ?? name ?? "",
+    read: (text) => ({ durable_name: text.trim() }),
+  },
+  {
+    label: "Subjects",
+    isWide: true,
+    placeholder: "all of the stream",
+    hint: "Filters, separated by spaces.",
+    show: (config) => subjectsOf(config).join(" "),
+    read: (text) => {
+      const filters = text.split(/,?\s+/).filter(Boolean);
+      const isOne = filters.length < 2;
+      return { filter_subject: isOne ? filters[0] : undefined, filter_subjects: isOne ? undefined : filters };
+    },
+  },
+  { ...textField("Description", "description"), isWide: true },
+  {
+    label: "Start at",
+    isFixed: true,
+    hint: "all, new, last, a sequence or a time.",
+    show: ({ deliver_policy = "all", opt_start_seq, opt_start_time }) =>
+      opt_start_time ?? String(opt_start_seq ?? deliver_policy),
+    read: (text) => ({ opt_start_seq: undefined, opt_start_time: undefined, ...readStart(text.trim()) }),
+  },
+  {
+    ...choiceField("Acknowledgment", "ack_policy", {
+      explicit: "Each message",
+      all: "All up to one",
+      none: "None",
+    }),
+    isFixed: true,
+  },
+  limitField("Ack wait", "ack_wait", DURATION, undefined, "30s"),
+  limitField("Maximum deliveries", "max_deliver", COUNT, -1),
+  limitField("Maximum unacknowledged", "max_ack_pending", COUNT, undefined, "1000"),
+  {
+    label: "Dead-letter subject",
+    placeholder: "none",
+    show: ({ metadata }) => metadata?.["levee.dead_letter"] ?? "",
+    read: (text, { metadata }) => ({
+      metadata: { ...metadata, "levee.dead_letter": text.trim() || undefined },
+    }),
+  },
+];
+
+function readStart(text: string): Partial<ConsumerConfig> {
+  if (text === "" || POLICIES.includes(text)) return { deliver_policy: text || "all" };
+  const seq = readSequence(text);
+  if (seq) return { deliver_policy: "by_start_sequence", opt_start_seq: seq };
+  if (!/^\d{4}-\d\d-\d\d[T ]\d/.test(text) || Number.isNaN(Date.parse(text)))
+    throw new Error(
+      `Start at must be ${POLICIES.join(", ")}, a sequence, or a time such as 2026-01-31 14:00.`,
+    );
+  return { deliver_policy: "by_start_time", opt_start_time: new Date(text).toISOString() };
+}
+
+export function CreateConsumerForm({ stream: given = "" }: { stream?: string }) {
+  const [stream, setStream] = useState(given);
+  const create = async (config: ConsumerConfig) => {
+    const stream_name = checkName("stream", stream.trim());
+    const name = checkName("consumer", config.durable_name ?? config.name ?? "");
+    // The action keeps the request from updating an existing consumer of this name.
+    await jetstream(`CONSUMER.CREATE.${stream_name}.${name}`, { stream_name, action: "create", config });
+    navigate(href(["consumers", stream_name, name]));
+    return `Created ${name}.`;
+  };
+  return (
+    <ConfigForm
+      kind="consumer"
+      initial={NEW}
+      fields={FIELDS}
+      note="This creates a durable pull consumer."
+      save={create}
+    >
+      <Input label="Stream" required value={stream} onChange={setStream} />
+    </ConfigForm>
+  );
+}
+
+export function EditConsumerForm({
+  consumer: { stream_name, name, config: before },
+}: {
+  consumer: Consumer;
+}) {
+  const update = async (after: ConsumerConfig) => {
+    const latest = await jetstream<Consumer>(`CONSUMER.INFO.${stream_name}.${name}`);
+    const config = rebase(latest.config, before, after);
+    await jetstream(`CONSUMER.CREATE.${stream_name}.${name}`, { stream_name, action: "update", config });
+    return `Saved ${name}.`;
+  };
+  return (
+    <ConfigForm
+      kind="consumer"
+      name={name}
+      initial={before}
+      fields={FIELDS}
+      note="The consumer keeps its position."
+      save={update}
+      danger={(before, after) =>
+        subjectsOf(before).join(" ") !== subjectsOf(after).join(" ") &&
+        "The consumer skips messages that no longer match, and a stream with interest retention drops them."
+      }
+    />
+  );
+}

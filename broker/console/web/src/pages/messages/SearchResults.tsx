@@ -1,0 +1,134 @@
+/** A search by header or payload. The server scans for a second at a time, so the search ends when the page stops asking. */
+
+import { useEffect, useRef, useState } from "preact/hooks";
+
+import { get, LIST_LIMIT_MAX } from "../../api/client";
+import { hasStatus } from "../../api/http";
+import { hasMore, type Message, type MessagePage } from "../../api/messages";
+import { Empty, Notice } from "../../components/States";
+import { PAGE_ROWS, Pager, turnPage, useOffset } from "../../components/Table";
+import { count } from "../../lib/format";
+import { asError, pause } from "../../lib/query";
+import type { Params } from "../../lib/router";
+import { ExportButton } from "./ExportButton";
+import { MessageTable } from "./MessageList";
+
+/** A search stops at this many, which bounds the page's memory. */
+const MATCHES_MAX = 1_000;
+const BUSY_RETRY_MS = 500;
+
+export interface SearchRequest {
+  stream: string;
+  subject?: string;
+  payload?: string;
+  header?: string;
+  value?: string;
+  /** Without it, the search goes from the newest message to the oldest. */
+  from?: string;
+  /** The sequence at which a search to the oldest message continues. */
+  until?: string;
+}
+
+interface Progress {
+  matches: Message[];
+  /** The sequence that is searched next. */
+  next?: bigint;
+  /** The sequences at the start of the search. Later messages are left out, or it might never end. */
+  range?: { first: bigint; last: bigint };
+  isComplete: boolean;
+}
+
+/** Give it a new key for another request. */
+export function SearchResults({ request }: { request: SearchRequest }) {
+  const [progress, setProgress] = useState<Progress>({ matches: [], isComplete: false });
+  const [isRunning, setRunning] = useState(true);
+  const [error, setError] = useState<Error>();
+  const latest = useRef({ request, progress });
+  latest.current = { request, progress };
+
+  useEffect(() => {
+    if (!isRunning) return undefined;
+    const controller = new AbortController();
+    setError(undefined);
+    void search(latest.current.request, latest.current.progress, setProgress, controller.signal)
+      .catch((thrown: unknown) => controller.signal.aborted || setError(asError(thrown)))
+      .then(() => controller.signal.aborted || setRunning(false));
+    return () => controller.abort();
+  }, [isRunning]);
+
+  const offset = useOffset();
+  const { matches, next, isComplete } = progress;
+  const isFull = !isComplete && matches.length >= MATCHES_MAX;
+  const share = shareOf(request, progress);
+  const state = isRunning ? "Searching" : isFull ? "Stopped at the limit" : error ? "Failed" : "Canceled";
+  const found = `${count(matches.length)} ${matches.length === 1 ? "match" : "matches"}`;
+  const rest: Params = { [request.from === undefined ? "until" : "from"]: next, offset: undefined };
+  return (
+    <>
+      <header>
+        <progress aria-label="Searched" value={share} />
+        <span role="status" aria-label="Search">
+          {isComplete
+            ? `Finished: ${found}`
+            : `${state}: ${found} in ${Math.floor(share * 100)}% of the messages`}
+        </span>
+        <div class="actions">
+          {isFull ? (
+            <button onClick={() => turnPage(rest)}>Search the rest</button>
+          ) : (
+            !isComplete && (
+              <button onClick={() => setRunning(!isRunning)}>{isRunning ? "Cancel" : "Continue"}</button>
+            )
+          )}
+          <ExportButton messages={matches} stream={request.stream} />
+        </div>
+      </header>
+      {error && <Notice tone="bad">{error.message}</Notice>}
+      {matches.length > 0 ? (
+        <MessageTable messages={matches.slice(offset, offset + PAGE_ROWS)} />
+      ) : (
+        <Empty title={isComplete ? "No message matches" : "No matches so far"} />
+      )}
+      {matches.length > 0 && <Pager total={matches.length} />}
+    </>
+  );
+}
+
+async function search(
+  { from, until, ...criteria }: SearchRequest,
+  progress: Progress,
+  report: (progress: Progress) => void,
+  signal: AbortSignal,
+): Promise<void> {
+  const isForward = from !== undefined;
+  while (!progress.isComplete && progress.matches.length < MATCHES_MAX) {
+    const params = {
+      ...criteria,
+      from: progress.next ?? from ?? until,
+      direction: isForward ? "forward" : "backward",
+      limit: Math.min(LIST_LIMIT_MAX, MATCHES_MAX - progress.matches.length),
+    };
+    const page = await get<MessagePage>("messages", params, signal).catch((error: unknown) => {
+      // Other searches have the account's or the server's share for the moment.
+      if (hasStatus(error, 429)) return undefined;
+      throw error;
+    });
+    if (!page) {
+      await pause(BUSY_RETRY_MS, signal);
+      continue;
+    }
+    const range = progress.range ?? { first: BigInt(page.first_seq), last: BigInt(page.last_seq) };
+    const next = BigInt(page.next);
+    const matches = [...progress.matches, ...page.messages];
+    progress = { matches, next, range, isComplete: !hasMore(page) || next > range.last };
+    report(progress);
+  }
+}
+
+/** The part of the stream's sequences that lies behind the search. */
+function shareOf({ from }: SearchRequest, { next, range, isComplete }: Progress): number {
+  if (isComplete) return 1;
+  if (next === undefined || !range) return 0;
+  const behind = from === undefined ? range.last - next : next - range.first;
+  return Number(behind) / Number(range.last - range.first + 1n);
+}

@@ -1,0 +1,386 @@
+"""Every kind of problem is caused, seen in the console, in `levee status` and as an alert, and ended."""
+
+import asyncio
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+from pathlib import Path
+
+import aiohttp
+import harness
+import pytest
+from harness import TIMEOUT, basic, event, free_port, until
+from pages import region
+from playwright.async_api import expect
+from servers import ACCOUNTS, Node
+from sites import is_linked, links
+from watchers import DEPLOY, Prometheus, Watcher
+
+JOBS = {"cluster": 3, "server": 1, "disk": 1, "tier": 1, "east": 1, "west": 1, "edge": 1}
+
+
+@pytest.fixture(scope="module")
+def prometheus(tmp_path_factory):
+    """One for all tests, because it waits five seconds before its first scrape."""
+    prometheus = Prometheus(
+        tmp_path_factory.mktemp("prometheus"), {f"levee-{job}": JOBS[job] for job in JOBS}
+    )
+    yield prometheus
+    prometheus.stop()
+
+
+@pytest.fixture
+async def scraped(prometheus, tmp_path):
+    """Returns a watcher and the servers of a job, which are not configured yet."""
+    everyone = []
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=TIMEOUT)) as http:
+
+        def scraped(job, user=None):
+            nodes = [Node(tmp_path, f"{job}{number + 1}", http) for number in range(JOBS[job])]
+            for node, port in zip(nodes, prometheus.ports[f"levee-{job}"], strict=True):
+                node.monitoring = port
+                node.configure(nodes)
+            everyone.extend(nodes)
+            return Watcher(prometheus, f"levee-{job}", nodes[0], user), *nodes
+
+        yield scraped
+    for node in everyone:
+        if node.process:
+            node.kill()
+            print(f"--- {node.name}\n{node.log.read_text()[-3000:]}")
+    assert not any("panicked" in node.log.read_text() for node in everyone if node.process)
+
+
+async def run(*nodes):
+    for node in nodes:
+        node.start()
+    for node in nodes:
+        await node.ready()
+
+
+def reword(node, old, new):
+    assert old in node.config.read_text()
+    node.config.write_text(node.config.read_text().replace(old, new))
+
+
+def tiering(directory):
+    directory.mkdir()
+    return f"tiering {{ url: 'file://{directory}', grace_period: 1s }}"
+
+
+async def fill(node, subject, count, size=100_000):
+    client = await node.nats()
+    for number in range(count):
+        await client.request(subject, f"<{subject} {number}>".encode().ljust(size, b"x"), TIMEOUT)
+    await client.close()
+
+
+def test_the_manual_the_rules_and_these_tests_have_the_same_kinds():
+    rows = re.findall(
+        r"^\| `(\w+)` \| (?:error|warning)", (DEPLOY / "docs/monitoring.md").read_text(), re.MULTILINE
+    )
+    ruled = re.findall(r'levee_problem\{kind=~?"([\w|]+)"', (DEPLOY / "monitoring/alerts.yml").read_text())
+    calls = " ".join(re.findall(r"\.sees\(.*?\)\n", Path(__file__).read_text(), re.DOTALL))
+
+    assert set(rows) == set("|".join(ruled).split("|")) == set(re.findall(r'(\w+)=f?"', calls))
+
+
+async def test_problems_are_shown_alike_and_end(scraped, tmp_path, page, sink):
+    """The scenarios run together, because each mostly waits for timeouts and scrapes."""
+    async with asyncio.TaskGroup() as scenarios:
+        scenarios.create_task(servers_that_fail_or_differ(scraped, tmp_path, page))
+        scenarios.create_task(certificates_backups_limits_and_corruption(scraped, tmp_path))
+        scenarios.create_task(an_object_store_that_fails_loses_objects_or_is_shared(scraped, tmp_path))
+        scenarios.create_task(a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path))
+        scenarios.create_task(triggers_mqtt_and_a_leaf_link(scraped, tmp_path, sink))
+
+
+async def servers_that_fail_or_differ(scraped, tmp_path, page):
+    watcher, *nodes = scraped("cluster")
+    first, second, third = nodes
+    tier = tiering(tmp_path / "tier")
+    for node in nodes:
+        node.configure(nodes, levee=tier)
+    await run(*nodes)
+    await until(lambda: first.knows(3))
+    await first.api.create_stream("S", "s", num_replicas=3)
+    await first.api.create_stream("ALONE", "alone", placement={"tags": ["az:3"]})
+
+    third.kill()
+    await watcher.sees(
+        server_offline="server cluster3 is offline",
+        stream_unavailable="stream ALONE: all replicas are offline",
+        quorum_at_risk="stream S: cluster3 is offline",
+    )
+    await page.goto(first.console)
+    row = region(page, "Problems").get_by_role("listitem").filter(has_text="server cluster3 is offline")
+    await expect(row).to_contain_text("LeveeServerDown")
+    await expect(row.locator("time")).to_be_visible()
+
+    second.kill()
+    await watcher.sees(no_meta_leader="no meta leader", server_unhealthy="contact with a meta leader")
+
+    third.configure(nodes, levee=tiering(tmp_path / "other"))
+    await run(second, third)
+    await watcher.sees_end(*watcher.alerts)
+    await watcher.sees(tier_settings_differ="server cluster3: its object store is not that of")
+
+    await first.api.jetstream("STREAM.DELETE.ALONE")
+    third.kill()
+    await until(lambda: succeeds(first, "SERVER.REMOVE", {"peer": "cluster3"}))
+    await watcher.sees(stream_degraded="stream S: has 2 of 3 replicas")
+    await until(
+        lambda: succeeds(first, "STREAM.UPDATE.S", {"name": "S", "subjects": ["s"], "num_replicas": 2})
+    )
+    await watcher.sees_end("stream_degraded", "tier_settings_differ")
+
+
+async def succeeds(node, endpoint, body):
+    """Whether a request succeeds, which fails during an election. A repeated removal finds no such server."""
+    client = await node.nats()
+    try:
+        response = json.loads(
+            (await client.request(f"$JS.API.{endpoint}", json.dumps(body).encode(), 5)).data
+        )
+    except TimeoutError:
+        return False
+    finally:
+        await client.close()
+    return "error" not in response or response["error"]["err_code"] == 10044
+
+
+async def insist(node, *command):
+    """Repeats a command that gives the object store only two seconds, which a busy machine may exceed."""
+
+    async def is_done():
+        with contextlib.suppress(AssertionError):
+            return await node.levee(*command, "--yes", "--no-context")
+
+    await until(is_done)
+
+
+def certificate(directory, name, days):
+    """The settings of a self-signed certificate. With 0 days it expires at once."""
+    key, request, pem = (directory / f"{name}.{end}" for end in ("key", "csr", "pem"))
+    new = ["req", "-new", "-newkey", "ed25519", "-nodes", "-subj", "/CN=n", "-keyout", key, "-out", request]
+    extensions = directory / "extensions"
+    extensions.write_text("subjectAltName=IP:127.0.0.1")
+    sign = ["x509", "-req", "-in", request, "-signkey", key, "-days", str(days), "-extfile", extensions]
+    for arguments in (new, [*sign, "-out", pem]):
+        subprocess.run(["openssl", *arguments], check=True, capture_output=True)
+    return f"tls {{ cert_file: '{pem}', key_file: '{key}' }}"
+
+
+async def certificates_backups_limits_and_corruption(scraped, tmp_path):
+    watcher, node = scraped("server")
+    top = f"""
+        websocket {{ listen: '127.0.0.1:{free_port()}', {certificate(tmp_path, "soon", 3)} }}
+        leafnodes {{ listen: '127.0.0.1:{free_port()}', {certificate(tmp_path, "late", 90)} }}
+    """
+    node.configure([node], top=top, levee="backup_max_age: 1s")
+    reword(node, "jetstream {", "jetstream { max_mem: 1MB,")
+    await run(node)
+    await node.api.create_stream("S", "s")
+    await fill(node, "s", 2)
+    await node.api.create_stream("M", "m", storage="memory")
+    await fill(node, "m", 1, size=950_000)
+    await until(lambda: succeeds(node, "LEVEE.BACKUP.REPORT", {"is_complete": True}))
+    await watcher.sees(
+        certificate_expiring="soon.pem expires",
+        backup_too_old="for more than 1s",
+        storage_limit_near="max_mem",
+    )
+    assert (await watcher.status())[1] == 0
+
+    await fill(node, "m", 1)
+    # The stream that `levee backup restore` begins with.
+    origin = {"name": "PART", "external": {"api": "$JS.$IMPORT.API"}}
+    metadata = {"levee.standby": "true", "levee.restoring": "b1"}
+    await node.api.jetstream("STREAM.CREATE.PART", {"name": "PART", "mirror": origin, "metadata": metadata})
+    await watcher.sees(storage_limit_reached="reached max_mem", restore_unfinished="from backup b1")
+    await node.api.jetstream("STREAM.DELETE.PART")
+
+    node.kill(signal.SIGTERM)
+    certificate(tmp_path, "late", 0)
+    for values in node.store.rglob("*.values"):
+        values.write_bytes(values.read_bytes().replace(b"<s 0>x", b"<s 0>y"))
+    node.start()
+    await until(lambda: node.log.read_text().count("Server is ready") == 2)
+    await node.levee("scrub", "--no-context", expect=4)
+    await watcher.sees(certificate_expired="late.pem expired", corruption="stream S: server1 is not intact")
+
+    await node.levee("skip", "S", "--yes", "--no-context")
+    await node.api.jetstream("STREAM.DELETE.M")
+    await watcher.sees_end("corruption", "storage_limit_near", "storage_limit_reached", healthy=False)
+    await node.restart()
+    await watcher.sees_end(*watcher.alerts)
+
+
+@pytest.fixture
+def small_disk(tmp_path):
+    if os.geteuid() != 0 and not os.environ.get("CI"):
+        pytest.skip("only root may mount a file system")
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=400m", "levee-tests", disk], check=True)
+    yield disk
+    subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+async def test_a_full_disk(small_disk, scraped):
+    watcher, node = scraped("disk")
+    node.store = small_disk / "store"
+    node.configure([node])
+    await run(node)
+
+    with (small_disk / "filler").open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, shutil.disk_usage(small_disk).free - (30 << 20))
+    await watcher.sees(disk_full="stores no new messages", disk_filling="less than 10%")
+
+    (small_disk / "filler").unlink()
+    await watcher.sees_end(*watcher.alerts)
+
+
+async def an_object_store_that_fails_loses_objects_or_is_shared(scraped, tmp_path):
+    watcher, node = scraped("tier")
+    tier = tmp_path / "objects"
+    node.configure([node], levee=tiering(tier))
+    await run(node)
+    await node.api.create_stream("S", "s", metadata={"levee.local_retention": "200KB"})
+    await fill(node, "s", 10)
+
+    async def is_uploaded():
+        return (await node.api.jetstream("STREAM.INFO.S"))["tier"]["last_seq"] >= 7
+
+    await until(is_uploaded)
+    objects = {path: path.read_bytes() for path in tier.glob("*/*/*") if path.parent.name != "claims"}
+    for path in objects:
+        path.unlink()
+    await node.levee("scrub", "--no-context", expect=4)
+    await watcher.sees(tier_object_damaged="stream S: the object store has no good copy")
+    await node.ready()
+
+    for path, contents in objects.items():
+        path.write_bytes(contents)
+    tier.rename(tmp_path / "unmounted")
+    await fill(node, "s", 10)
+    await watcher.sees(tier_unreachable="cannot use the object store", tier_uploads_lagging="can not upload")
+
+    (tmp_path / "unmounted").rename(tier)
+    await watcher.sees_end("tier_unreachable", healthy=False)
+    # It reads the objects again, and finds nothing to skip.
+    await insist(node, "skip", "S")
+    await watcher.sees_end(*watcher.alerts)
+
+    node.kill()
+    shutil.copytree(node.store.rename(tmp_path / "original"), node.store)
+    await run(node)
+    await watcher.sees(tier_deletions_suspended="not the only owner")
+    await insist(node, "tier", "adopt", "--force")
+    await watcher.sees_end("tier_deletions_suspended")
+
+    node.kill()
+    shutil.rmtree(node.store)
+    (tmp_path / "original").rename(node.store)
+    await run(node)
+    await watcher.sees(tier_not_owned="another cluster has adopted")
+    await insist(node, "tier", "adopt", "--force")
+    await watcher.sees_end("tier_not_owned")
+
+
+async def a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path):
+    (of_east, east), (of_west, west) = scraped("east"), scraped("west")
+    blocks = links(tmp_path, {"east": ["east1"], "west": ["west1"]})
+    for node in (east, west):
+        node.configure([node], levee=blocks[node.name])
+        reword(node, "jetstream {", f"jetstream {{ domain: {node.name[:-1]},")
+    await run(east, west)
+    await until(lambda: is_linked(west))
+    await east.api.create_stream("S", "s")
+    for node in (east, west):
+        await node.api.create_stream("NAMESAKE", "namesake")
+    await west.api.jetstream("STREAM.CREATE.COPY", {"name": "COPY", "mirror": {"name": "ABSENT"}})
+    await until(lambda: succeeds(west, "LEVEE.SITE.PROTECT", {"from": "east"}))
+    await of_west.sees(mirror_broken="cannot copy from ABSENT", replication_lagging="NAMESAKE of site east")
+
+    await west.api.create_stream("ABSENT", "absent")
+    await east.api.jetstream("STREAM.DELETE.NAMESAKE")
+    await of_west.sees_end(*of_west.alerts)
+
+    east.kill(signal.SIGTERM)
+    await of_west.sees(link_down="site east is not reachable")
+    await west.levee("site", "promote", "--from", "east", "--all", "--yes", "--no-context")
+    await run(east)
+    await of_east.sees(stream_fenced="stream S: is fenced")
+
+    await east.levee("site", "rejoin", "--from", "west", "--all", "--yes", "--no-context")
+    await of_west.sees_end("link_down")
+    await of_east.sees_end("stream_fenced")
+
+
+async def mqtt_connect(port):
+    """Connects as ann with MQTT 3.1.1, and returns the code of CONNACK with the connection."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", port)
+    body = b"\0\4MQTT\4\xc2\0\0" + b"\0\5meter" + b"\0\3ann" + b"\0\2pw"
+    writer.write(bytes([0x10, len(body)]) + body)
+    return (await reader.readexactly(4))[3], reader, writer
+
+
+async def triggers_mqtt_and_a_leaf_link(scraped, tmp_path, sink):
+    watcher, node = scraped("edge", user="ops")
+    hub, mqtt, leaf = harness.Node(tmp_path, "hub", node.http), free_port(), free_port()
+    hub.configure([hub], top=f"leafnodes {{ listen: '127.0.0.1:{leaf}' }}")
+    top = f"""{ACCOUNTS}
+        mqtt {{ listen: '127.0.0.1:{mqtt}' }}
+        leafnodes {{ remotes: [{{ url: 'nats://127.0.0.1:{leaf}', account: BANK }}] }}
+    """
+    node.configure(
+        [node], top=top.replace("SHOP { jetstream: enabled", "SHOP { jetstream { max_streams: 2 }")
+    )
+    await run(node)
+    sink.respond = lambda delivery: 400
+    await node.create("/v1/buses/orders", headers=basic("ann"))
+    await node.create("/v1/buses/orders/triggers/billing", {"sink": sink.url}, basic("ann"))
+    await node.send(event(1), headers=basic("ann"))
+    await watcher.sees(trigger_failing="billing of bus orders: its events become dead letters")
+    code, _, writer = await mqtt_connect(mqtt)
+    writer.close()
+    assert code != 0
+    await watcher.sees(mqtt_failing="maximum number of streams", leaf_link_down=f"127.0.0.1:{leaf} is down")
+
+    async def seen_by(user):
+        problems = (await (await node.login(user)).get("overview"))["problems"]
+        assert "127.0.0.1" not in json.dumps(problems)
+        return sorted(problem["kind"] for problem in problems if problem["account"])
+
+    assert await seen_by("ann") == ["mqtt_failing", "trigger_failing"]
+    assert await seen_by("bob") == ["leaf_link_down"]
+    assert await seen_by("clerk") == []
+
+    await node.reload(top=top.replace("user: ann", "user: anna"))
+    await watcher.sees(trigger_suspended="billing of bus orders: is suspended")
+
+    await node.reload(top=top)
+    sink.respond = lambda delivery: 204
+    await node.send(event(2), headers=basic("ann"))
+    code, reader, writer = await mqtt_connect(mqtt)
+    assert code == 0
+    # SUBSCRIBE to "t" and a PUBLISH to it, answered by SUBACK and that message.
+    writer.write(b"\x82\6\0\1\0\1t\0" + b"\x30\4\0\1tx")
+    await reader.readexactly(5 + 6)
+    hub.start()
+    try:
+        await watcher.sees_end(*watcher.alerts)
+        metrics = (await node.metrics()).splitlines()
+    finally:
+        hub.kill()
+        writer.close()
+    for name in ("connections", "received_msgs_total", "sent_msgs_total"):
+        assert f'levee_mqtt_{name}{{account="SHOP"}} 1' in metrics
+    assert 'levee_mqtt_disconnects_total{reason="Storage Failure"} 1' in metrics
+    assert f'levee_leaf_remote_up{{account="BANK",hub="127.0.0.1:{leaf}"}} 1' in metrics
+    assert "levee_leaf_links 1" in metrics
