@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
-use async_nats::{Client, ConnectOptions, ServerAddr};
+use async_nats::{Client, ConnectOptions, Event, ServerAddr, ServerError};
 use futures::future::BoxFuture;
 use levee_protocol::api::call;
 use levee_protocol::api::duration_text::parse_duration;
 
 use self::context::Context;
 
-const HEADING: &str = "Connection";
+pub(crate) const HEADING: &str = "Connection";
 const DEFAULT_SERVER: &str = "nats://127.0.0.1:4222";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -107,7 +107,8 @@ impl Connection {
         Box::pin(async move {
             let shown: Vec<String> =
                 servers.iter().map(|server| format!("{}:{}", server.host(), server.port())).collect();
-            let options = self.options().await?.name(name);
+            let options =
+                self.options().await?.name(name).event_callback(|event| async move { show_denial(&event) });
             options.connect(servers).await.with_context(|| format!("connect to {}", shown.join(", ")))
         })
     }
@@ -263,6 +264,15 @@ impl Login {
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let nanos = parse_duration(text).and_then(|span| u64::try_from(span.0).ok());
     nanos.map(Duration::from_nanos).ok_or_else(|| "expected a duration such as 90s or 5m".to_owned())
+}
+
+/// A server does not respond to a request that it denies, so the command itself reports only a timeout.
+fn show_denial(event: &Event) {
+    if let Event::ServerError(ServerError::Other(text)) = event
+        && text.starts_with("Permissions Violation")
+    {
+        eprintln!("the server reports: {}", crate::table::printable(text));
+    }
 }
 
 /// An empty value counts as not given, in variables and in context files.

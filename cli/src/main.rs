@@ -4,12 +4,14 @@
 
 mod api_error;
 mod apply;
+mod backup;
 mod certs;
 mod check;
 #[cfg(feature = "connect")]
 mod connect;
 mod connection;
 mod dev;
+mod help;
 mod log_file;
 mod logging;
 mod manual;
@@ -30,6 +32,7 @@ mod store;
 mod support;
 mod systemd;
 mod table;
+mod tier;
 mod tuning;
 mod upgrade;
 
@@ -69,6 +72,8 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
         flags: Vec<String>,
     },
+    #[command(subcommand)]
+    Backup(Box<backup::Backup>),
     Check(Box<check::Check>),
     Status(Box<status::Status>),
     #[command(subcommand)]
@@ -76,7 +81,7 @@ enum Command {
     Support(Box<support::Support>),
     /// Create or update streams, consumers, buckets, buses, triggers, event types and hooks from a file.
     Apply(Box<apply::Apply>),
-    /// Print them as a file for `levee apply`.
+    /// Print the streams, consumers, buckets and gateway resources of an account as a file for `levee apply`.
     Export(Box<apply::Export>),
     /// Write a certificate authority and server certificates for cluster routes and links.
     Certs(Box<certs::Certs>),
@@ -99,6 +104,8 @@ enum Command {
     /// Read the store of a stopped server, even a damaged one, without changing it: inspect, verify, export.
     #[command(subcommand)]
     Store(Box<store::Store>),
+    #[command(subcommand)]
+    Tier(Box<tier::Tier>),
     #[command(subcommand)]
     Upgrade(Box<upgrade::Upgrade>),
     Completions(manual::Completions),
@@ -170,7 +177,7 @@ fn main() -> ExitCode {
         }
         _ => {}
     }
-    let arguments = Arguments::parse();
+    let arguments = help::parse();
     if arguments.version {
         println!("levee {LEVEE_VERSION} (speaks NATS as nats-server {NATS_VERSION})");
         return ExitCode::SUCCESS;
@@ -178,6 +185,7 @@ fn main() -> ExitCode {
     match arguments.command {
         Some(Command::Apply(apply)) => apply.run(),
         Some(Command::Export(export)) => export.run(),
+        Some(Command::Backup(backup)) => backup.run(),
         Some(Command::Certs(certs)) => certs.run(),
         Some(Command::Check(check)) => check.run(),
         Some(Command::Completions(completions)) => completions.run(),
@@ -196,6 +204,7 @@ fn main() -> ExitCode {
         Some(Command::Site(site)) => site.run(),
         Some(Command::Skip(skip)) => skip.run(),
         Some(Command::Store(store)) => store.run(),
+        Some(Command::Tier(tier)) => tier.run(),
         Some(Command::Upgrade(upgrade)) => upgrade.run(),
         Some(Command::Serve { flags }) => serve::run(serve::Name::Levee, &program, flags.into_iter()),
         None => ExitCode::SUCCESS,

@@ -15,9 +15,6 @@ const SERVE: &str = "serve";
 
 /// Print a shell's completion script.
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Example:\n  levee completions bash > ~/.local/share/bash-completion/completions/levee"
-)]
 pub(crate) struct Completions {
     /// The shell.
     shell: clap_complete::Shell,
@@ -45,7 +42,7 @@ impl ManPages {
     pub(crate) fn run(self) -> ExitCode {
         crate::run("man-pages", async move {
             std::fs::create_dir_all(&self.dir).with_context(|| format!("create {}", self.dir.display()))?;
-            let mut command = crate::Arguments::command().disable_help_subcommand(true);
+            let mut command = crate::help::command().disable_help_subcommand(true);
             command.build();
             write_pages(&command, &self.dir)
         })

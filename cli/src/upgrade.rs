@@ -132,7 +132,6 @@ fn confirm(status: &UpgradeStatus) -> std::io::Result<bool> {
 /// The status from the first server that gives one, and a client of that server. The first release has no such endpoint, so the
 /// servers that it advertises are tried too.
 async fn fetch_status(connection: &Connection) -> anyhow::Result<(Client, UpgradeStatus)> {
-    let connection = connection.without_selected_context();
     let prefix = connection.api_prefix()?;
     let mut known = connection.servers()?;
     let mut untried: VecDeque<ServerAddr> = known.iter().cloned().collect();

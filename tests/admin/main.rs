@@ -1,7 +1,9 @@
 //! The admin commands, the systemd protocol, and the packages. All of this is Levee's own, so `LEVEE_SUBJECT` does not apply.
 
+mod certs;
 mod check;
 mod command;
+mod help;
 mod package;
 mod server;
 mod status;

@@ -1,0 +1,157 @@
+//! The help texts: an example for each command, short lists of connection flags, and lines that fit a terminal.
+
+use clap::error::ErrorKind;
+use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _};
+
+use crate::table::print;
+use crate::{Arguments, connection};
+
+const COLUMNS_DEFAULT: usize = 80;
+const COLUMNS_MIN: usize = 60;
+/// The connection flags that `-h` lists. `--help` lists all.
+const COMMON_CONNECTION_FLAGS: [&str; 2] = ["server", "context"];
+
+/// Each is shown in the help of the command that it runs.
+const EXAMPLES: &[&str] = &[
+    "levee apply -f streams.yaml --dry-run",
+    "levee apply -f streams.yaml",
+    "levee backup create --to s3://backups/prod",
+    "levee backup list --from s3://backups/prod",
+    "levee backup prune --from s3://backups/prod --keep-last 7",
+    "levee backup restore --from s3://backups/prod",
+    "levee backup verify --from s3://backups/prod --all",
+    "levee certs                                    # n1, n2, n3 on this machine",
+    "levee certs --site east --site west            # two sites on this machine",
+    "levee certs --site east --server e1=e1.example.com,10.0.0.1",
+    "levee certs --force                            # renews all, with their names",
+    "levee check -c /etc/levee/levee.conf",
+    "levee completions bash > ~/.local/share/bash-completion/completions/levee",
+    #[cfg(feature = "connect")]
+    "levee connect -c connectors.yaml --check",
+    "levee dev --sites 2",
+    "levee dev kill n1",
+    "levee dev start n1",
+    "levee dev status",
+    "levee export > streams.yaml",
+    "levee man-pages /usr/local/share/man/man1",
+    "levee migrate --from nats://old:4222 --server nats://new:4222 --dry-run",
+    "levee rebalance --dry-run",
+    "levee recover --dry-run",
+    "levee redrive DEAD_ORDERS --filter dead.orders.billing --dry-run",
+    "levee scrub ORDERS",
+    "levee server drain n3",
+    "levee server remove n3",
+    "levee site drill --from east",
+    "levee site promote --from east --all",
+    "levee site protect --from east --all",
+    "levee site rejoin --from west --all",
+    "levee site status",
+    "levee site switchover --from east --stream ORDERS",
+    "levee skip ORDERS --dry-run",
+    "levee status --server nats://10.0.0.1:4222",
+    "levee store export /var/lib/levee ./archives",
+    "levee store inspect /var/lib/levee",
+    "levee store verify /var/lib/levee",
+    "levee support -c /etc/levee/levee.conf --journal levee",
+    "levee tier adopt",
+    "levee tier status",
+    "levee upgrade finalize",
+    "levee upgrade status --wait 5m",
+];
+
+/// Parses the command line, or prints the help or the usage error and exits.
+pub(crate) fn parse() -> Arguments {
+    let parsed = command().try_get_matches().and_then(|matches| Arguments::from_arg_matches(&matches));
+    parsed.unwrap_or_else(|error| {
+        match error.kind() {
+            ErrorKind::DisplayHelp => print(&wrap(&error.to_string())),
+            ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => eprint!("{}", wrap(&error.to_string())),
+            _ => error.exit(),
+        }
+        std::process::exit(error.exit_code())
+    })
+}
+
+/// The definitions of all commands, with their examples.
+pub(crate) fn command() -> Command {
+    Arguments::command()
+        .after_help("Examples:\n  levee dev\n  levee serve -c nats.conf\n  levee help apply")
+        .mut_subcommands(|command| complete(command, "levee"))
+}
+
+fn complete(command: Command, parent: &str) -> Command {
+    let path = format!("{parent} {}", command.get_name());
+    let runs_it = |example: &&&str| {
+        example.strip_prefix(&path).is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
+    };
+    let examples: String = EXAMPLES.iter().filter(runs_it).flat_map(|example| ["\n  ", *example]).collect();
+    let mut notes: Vec<String> = command.get_after_help().iter().map(ToString::to_string).collect();
+    if !examples.is_empty() {
+        notes.push(format!("Examples:{examples}"));
+    }
+    let shorten = |flag: Arg| {
+        let is_rare = flag.get_help_heading() == Some(connection::HEADING)
+            && !COMMON_CONNECTION_FLAGS.contains(&flag.get_id().as_str());
+        if is_rare { flag.hide_short_help(true) } else { flag }
+    };
+    let mut command = command.mut_args(shorten).after_help(notes.join("\n\n"));
+    if command.get_arguments().any(Arg::is_hide_short_help_set) {
+        let short = format!("`--help` lists the flags for credentials and TLS.\n\n{}", notes.join("\n\n"));
+        command = command.after_long_help(notes.join("\n\n")).after_help(short);
+    }
+    command.mut_subcommands(|command| complete(command, &path))
+}
+
+/// Wraps a help text at `COLUMNS`, or at 80 columns.
+pub(crate) fn wrap(text: &str) -> String {
+    let columns = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse::<usize>().ok());
+    let columns = columns.unwrap_or(COLUMNS_DEFAULT).max(COLUMNS_MIN);
+    text.lines().map(|line| wrap_line(line, columns) + "\n").collect()
+}
+
+/// A description continues below its start, which follows the first gap of two spaces. An example stays whole, to be copied.
+fn wrap_line(line: &str, columns: usize) -> String {
+    let (line, content) = (line.trim_end(), line.trim());
+    if line.chars().count() <= columns || line.starts_with("  levee ") {
+        return line.to_owned();
+    }
+    let description = content.split_once("  ").map(|(_, rest)| rest.trim_start());
+    let description = description.or_else(|| content.strip_prefix("Usage: ")).unwrap_or(content);
+    let mut wrapped = line[..line.len() - description.len()].to_owned();
+    let indent = wrapped.chars().count();
+    let mut used = indent;
+    for word in description.split_whitespace() {
+        let width = word.chars().count();
+        if used > indent && used + 1 + width > columns {
+            wrapped.push('\n');
+            wrapped.push_str(&" ".repeat(indent));
+            used = indent;
+        } else if used > indent {
+            wrapped.push(' ');
+            used += 1;
+        }
+        wrapped.push_str(word);
+        used += width;
+    }
+    wrapped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_example_is_a_valid_command_line() {
+        for example in EXAMPLES {
+            let words = example.split_whitespace().take_while(|word| !matches!(*word, "#" | ">"));
+
+            assert_eq!(command().try_get_matches_from(words).err().map(|error| error.to_string()), None);
+        }
+    }
+
+    #[test]
+    fn a_description_continues_below_its_start() {
+        assert_eq!(wrap_line("  -f <X>  one two three", 18), "  -f <X>  one two\n          three");
+        assert_eq!(wrap_line("    one two three", 12), "    one two\n    three");
+    }
+}

@@ -1,0 +1,49 @@
+//! The help texts, and the context that commands use.
+
+use anyhow::{Result, ensure};
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::place::Dir;
+use serde_json::json;
+
+use crate::command::{levee, select_context};
+
+#[tokio::test]
+async fn every_command_has_an_example_and_fits_a_terminal() -> Result<()> {
+    let (dir, mut commands, mut seen) = (Dir::new("help")?, vec![Vec::<String>::new()], 0);
+    let columns =
+        std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok()).unwrap_or(80).max(80);
+    while let Some(command) = commands.pop() {
+        let words: Vec<&str> = command.iter().map(String::as_str).collect();
+        let short = levee(dir.path(), &[&words[..], &["-h"]].concat()).await?.stdout;
+        let long = levee(dir.path(), &[&words[..], &["--help"]].concat()).await?.stdout;
+
+        for help in [&short, &long] {
+            ensure!(help.contains(&format!("\n  levee {}", words.join(" "))), "no example: {help}");
+            ensure!(help.lines().all(|line| line.chars().count() <= columns), "too wide: {help}");
+        }
+        if let Some((own, connection)) = long.split_once("\nConnection:\n") {
+            ensure!(!own.contains("--creds") && connection.contains("--creds"), "{long}");
+            ensure!(short.contains("--server") && !short.contains("--creds"), "{short}");
+        }
+        let listed =
+            short.lines().skip_while(|line| *line != "Commands:").take_while(|line| !line.is_empty());
+        let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        for name in names.filter(|name| !matches!(*name, "" | "help")) {
+            commands.push([&command[..], &[name.to_owned()]].concat());
+        }
+        seen += 1;
+    }
+    ensure!(seen > 40, "only {seen} commands were found");
+    Ok(())
+}
+
+#[tokio::test]
+async fn upgrade_uses_the_selected_context() -> Result<()> {
+    let cluster = Cluster::with(Setup::default()).await?;
+    select_context(cluster.dir(), &json!({"url": cluster.node(0).url()}))?;
+
+    let status = levee(cluster.dir(), &["upgrade", "status", "--json"]).await?.json(0)?;
+
+    ensure!(status["servers"][0]["name"] == "n1", "{status:#}");
+    Ok(())
+}
