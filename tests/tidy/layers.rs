@@ -42,6 +42,7 @@ const JETSTREAM_BASE: &[&str] = &[
 
 const JETSTREAM: &[&str] = &[
     "consumer",
+    "tier_ownership",
     "stream",
     // The duties of leaders.
     "tiering",

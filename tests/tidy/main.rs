@@ -6,6 +6,7 @@
 mod endpoints;
 mod frontends;
 mod layers;
+mod manual;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -51,15 +52,16 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-cluster", &["levee-router"]),
     ("levee-frontend", &["levee-reports", "levee-cluster"]),
     ("levee-jetstream-base", &["levee-cluster"]),
-    ("levee-jetstream", &["levee-jetstream-base", "levee-streams"]),
+    ("levee-jetstream", &["levee-jetstream-base", "levee-streams", "levee-reports"]),
     ("levee-node", &["levee-frontend", "levee-jetstream"]),
     ("levee-gateway", &["levee-events", "levee-node"]),
     ("levee-console", &["levee-gateway"]),
     ("levee-mqtt", &["levee-node"]),
     ("levee-broker", &["levee-gateway", "levee-mqtt"]),
     ("levee-client", &["levee-protocol"]),
+    ("levee-backup", &["levee-client", "levee-runtime", "levee-tier"]),
     ("levee-connect", &["levee-client", "levee-events"]),
-    ("levee-cli", &["levee-broker", "levee-console", "levee-mqtt", "levee-connect"]),
+    ("levee-cli", &["levee-broker", "levee-console", "levee-mqtt", "levee-backup", "levee-connect"]),
 ];
 
 /// Crates that reach streams only through the broker, and the crates below it that they must not name.

@@ -1,0 +1,99 @@
+//! The manual agrees with the code that it quotes, and its index and anchors are complete.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use crate::{demand_none, files, local_links, root};
+
+/// The language of each code block in `clients.md`, and the program that it shows.
+const CLIENTS: &[(&str, &str)] = &[
+    ("go", "go/main.go"),
+    ("python", "python/orders.py"),
+    ("js", "javascript/orders.js"),
+    ("rust", "rust/orders.rs"),
+];
+
+fn read(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+#[test]
+fn the_clients_page_shows_the_programs_as_they_are() {
+    let page = read("deploy/docs/clients.md");
+
+    let stale = CLIENTS.iter().filter(|(language, path)| {
+        !page.contains(&format!("```{language}\n{}```\n", read(&format!("deploy/clients/{path}"))))
+    });
+    let findings = stale.map(|(_, path)| format!("copy deploy/clients/{path} into deploy/docs/clients.md"));
+    demand_none(&findings.collect::<Vec<_>>());
+}
+
+/// The number and the status of each of Levee's errors, from lines that begin with those two.
+fn error_codes(text: &str) -> BTreeSet<(u16, u16)> {
+    let row = |line: &str| {
+        let mut words = line.split([' ', '|']).filter(|word| !word.is_empty());
+        Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
+    };
+    text.lines().filter_map(row).filter(|(number, _)| *number > 60_000).collect()
+}
+
+#[test]
+fn the_errors_page_has_exactly_the_error_codes_of_levee() {
+    let defined = error_codes(&read("protocol/src/api/error.rs"));
+    let documented = error_codes(&read("deploy/docs/errors.md"));
+    assert!(defined.contains(&(60002, 503)), "the table of errors has another form");
+
+    let findings = defined.symmetric_difference(&documented).map(|error @ (number, status)| {
+        let action = if defined.contains(error) { "add" } else { "remove" };
+        format!("deploy/docs/errors.md: {action} the row of error {number} with status {status}")
+    });
+    demand_none(&findings.collect::<Vec<_>>());
+}
+
+#[test]
+fn the_readme_lists_every_page() {
+    let readme = read("README.md");
+    let index = readme.split("\n## ").find(|section| section.starts_with("Documentation\n"));
+    let links = local_links(index.expect("the README has an index"));
+
+    let pages = files(".md").into_iter().filter(|page| page.path.starts_with("deploy/docs/"));
+    let unlisted = pages.filter(|page| !links.iter().any(|(_, target)| *target == page.path));
+    demand_none(&unlisted.map(|page| format!("README.md: list {}", page.path)).collect::<Vec<_>>());
+}
+
+/// The anchors that GitHub gives the headings of a page.
+fn anchors(page: &str) -> BTreeSet<String> {
+    let outside_code = page.split("```").step_by(2).flat_map(str::lines);
+    let headings = outside_code.filter_map(|line| line.strip_prefix('#'));
+    let anchor = |heading: &str| {
+        let text = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        text.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
+    };
+    headings.map(anchor).collect()
+}
+
+#[test]
+fn anchors_in_documents_lead_to_a_heading() {
+    assert_eq!(
+        Vec::from_iter(anchors("# From 0.1.0\n```\n# a comment\n```\n## Damage in `db/`\n")),
+        ["damage-in-db", "from-010"]
+    );
+
+    let mut findings = Vec::new();
+    for document in files(".md") {
+        let path = root().join(&document.path);
+        let targets = document.text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for (page, anchor) in targets.filter_map(|target| target.split_once('#')) {
+            // Other links are addresses, or are left to the test of links.
+            let text = if page.is_empty() {
+                Ok(document.text.clone())
+            } else {
+                fs::read_to_string(path.with_file_name(page))
+            };
+            if text.is_ok_and(|text| !anchors(&text).contains(anchor)) {
+                findings.push(format!("{}: {page}#{anchor} is no heading", document.path));
+            }
+        }
+    }
+    demand_none(&findings);
+}
