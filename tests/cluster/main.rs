@@ -28,6 +28,7 @@ mod permissions;
 mod placement;
 mod propagation;
 mod proxy;
+mod quiet_removal;
 mod reading;
 mod redrive;
 mod reload;

@@ -203,8 +203,12 @@ impl GroupCore {
 
 impl Group {
     /// Records whether this replica fails to read its stored data. While it does, it leaves leadership to a
-    /// replica that can. Returns whether that changed.
+    /// replica that can. Returns whether that changed. A replica that is closing is not marked, because its last
+    /// readers may find its data removed.
     pub fn set_unreadable(&self, is_unreadable: bool) -> bool {
+        if is_unreadable && self.0.closing.load(Ordering::Acquire) {
+            return false;
+        }
         self.0.election_triggers.impairments.set_unreadable(self.0.id, is_unreadable)
     }
 

@@ -108,6 +108,8 @@ impl LogStore {
             entries,
             Box::new(move |result| match result {
                 Err(Error::DiskFull { .. }) => *when_refused.lock() = Some(callback),
+                // A group is removed after its instance has stopped, which cancels the appends that are still queued.
+                Err(Error::GroupRemoved(_)) => {}
                 result => callback(result),
             }),
             &|wait| run_blocking(wait),
@@ -232,8 +234,12 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let read = self.read(start, end).await.map(Option::unwrap_or_default);
         // openraft purges nothing that it is sending, and sends a snapshot to a follower that needs purged
         // entries. So this reader's replication has been cancelled, which it notices next. An error would
-        // stop the group.
-        if read.is_err() && self.log.purged().is_some_and(|purged| start <= purged.index) {
+        // stop the group. Replication tasks also outlive a closed instance briefly, and may find its log removed.
+        let is_cancelled = || {
+            self.closing.load(Ordering::Acquire)
+                || self.log.purged().is_some_and(|purged| start <= purged.index)
+        };
+        if read.is_err() && is_cancelled() {
             return Ok(Vec::new());
         }
         read
@@ -384,6 +390,23 @@ mod tests {
 
         assert!(store.limited_get_log_entries(3, 8).await.unwrap().is_empty());
         assert_eq!(store.limited_get_log_entries(6, 8).await.unwrap().len(), 2);
+    }
+
+    #[tokio::test]
+    async fn removal_cancels_appends_and_replication_reads_and_is_not_taken_for_corruption() {
+        let options = Options { tail_bytes: 0, ..Options::default() };
+        let storage = Storage::open_memory(MemoryDisk::new(), options).unwrap();
+        let log = storage.entry_log(GROUP, Sync::Always).unwrap();
+        let closing = Arc::new(AtomicBool::new(true));
+        let mut store = LogStore::new(GROUP, Arc::clone(&storage), log, 1 << 20, closing, Arc::default());
+        store.append((0..10).map(|index| entry(index, b"x")), IOFlushed::noop()).await.unwrap();
+
+        storage.remove_group(GROUP).unwrap();
+
+        assert!(store.limited_get_log_entries(3, 8).await.unwrap().is_empty());
+        assert!(storage.corrupt_groups().is_empty());
+        let reported = |result: Result<(), Error>| panic!("a cancelled append reported {result:?}");
+        store.append_when_space(Vec::new(), reported).await.unwrap();
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

@@ -142,7 +142,10 @@ impl EntryLog {
             // Entries before the tail are on disk. Those evicted during this read are found in the next
             // iteration.
             if let Err(error) = self.read_stored(next, end, on_corrupt, &mut budget, &mut found) {
-                // Report a concurrent purge as such, not as corruption.
+                // Report a concurrent removal or purge as such, not as corruption.
+                if self.group.is_removed() {
+                    return Err(Error::GroupRemoved(self.group.id));
+                }
                 self.check_not_purged(self.purged(), next)?;
                 self.storage.report(&error);
                 return Err(error);
