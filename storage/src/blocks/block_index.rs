@@ -38,6 +38,9 @@ use crate::engine::{Scan, View};
 use crate::error::Error;
 use crate::write::batch::Batch;
 
+#[cfg(debug_assertions)]
+mod invariants;
+
 /// Tags of keys. Persisted: never renumber, add at the end.
 pub(crate) const TAG_META: u8 = 0;
 pub(crate) const TAG_ROW: u8 = 1;
@@ -351,6 +354,8 @@ impl Index {
 
     /// Adds the changes to a checkpoint. Returns the epoch to pass to `written` once the batch is written.
     pub(crate) fn checkpoint(&mut self, batch: &mut Batch) -> u64 {
+        #[cfg(debug_assertions)]
+        self.assert_invariants();
         self.epoch += 1;
         batch.require_space(self.space);
         let group = self.space.group;
@@ -380,6 +385,11 @@ impl Index {
         let rows: Vec<u64> = std::mem::take(&mut self.dirty).into_iter().collect();
         for first_seq in &rows {
             if let Some(slot) = self.rows.get_mut(first_seq) {
+                debug_assert_eq!(
+                    slot.state,
+                    SlotState::Dirty,
+                    "a checkpoint writes only changed rows, and none that is being relocated"
+                );
                 slot.state = SlotState::Writing;
                 batch.put(group, table, &suffix(TAG_ROW, *first_seq), &slot.row.encode());
             }

@@ -339,7 +339,11 @@ impl LogState {
     }
 
     pub(crate) fn push(&mut self, entry: LogEntry) {
-        debug_assert_eq!(entry.id.index, self.next_index());
+        debug_assert_eq!(entry.id.index, self.next_index(), "the log has no gaps");
+        debug_assert!(
+            self.tail.back().is_none_or(|newest| Some(newest.id) == self.last),
+            "the tail ends with the log's last entry"
+        );
         self.last = Some(entry.id);
         self.tail_bytes += entry.memory_bytes();
         self.tail.push_back(entry);
@@ -383,6 +387,17 @@ impl LogState {
     /// Releases the excess capacity of a tail that was long. Keeps enough for twice the current entries, so
     /// that a busy log rarely reallocates.
     pub(crate) fn shrink_tail(&mut self) {
+        debug_assert_eq!(
+            self.tail.is_empty(),
+            self.tail_bytes == 0,
+            "the tail's bytes are those of its entries"
+        );
+        debug_assert!(
+            self.tail
+                .back()
+                .is_none_or(|newest| self.tail_position(newest.id.index) == Some(self.tail.len() - 1)),
+            "the tail is contiguous"
+        );
         let needed = self.tail.len().max(TAIL_CAPACITY_MIN);
         if self.tail.capacity() > 4 * needed {
             self.tail.shrink_to(2 * needed);

@@ -176,6 +176,7 @@ impl Turns {
 
     /// Returns whether the writer thread is polling already. Otherwise the caller must wake it.
     pub(crate) fn claim(&mut self) -> bool {
+        debug_assert!(!self.is_claimed, "one caller at a time holds the claim");
         (self.is_claimed, self.was_claimed) = (true, true);
         std::mem::replace(&mut self.is_polling, true)
     }

@@ -76,6 +76,7 @@ impl Queue {
         while !state.closed && (state.served < turn || !state.has_capacity(bytes, self.bytes_max)) {
             self.capacity_freed.wait(&mut state);
         }
+        debug_assert!(state.closed || state.served == turn, "capacity is granted in FIFO order");
         state.served += 1;
         state.bytes += bytes;
         if state.served < state.next_ticket {

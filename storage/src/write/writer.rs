@@ -310,6 +310,8 @@ impl Writer {
                 let mut log = group.log.write();
                 // After a truncation since the append was queued, the tail holds different entries.
                 if log.epoch == epoch {
+                    debug_assert!(log.written < Some(last), "appends are written once, in log order");
+                    debug_assert!(last < log.next_index(), "a log gets shorter only in a new epoch");
                     log.written = log.written.max(Some(last));
                 }
                 drop(log);
