@@ -144,6 +144,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
     ) {
         let mut in_flight = FuturesOrdered::<BoxFuture<'static, (Numbered<Entry<C>>, Outcome)>>::new();
         let mut order = Order::default();
+        let mut confirmed_index = 0;
         let mut made: Option<Instant> = None;
         let mut due: Option<Instant> = None;
         loop {
@@ -153,7 +154,11 @@ impl<R, C: Send + 'static> Outbox<R, C> {
                 biased;
                 Some((entry, outcome)) = in_flight.next(), if !in_flight.is_empty() => {
                     match order.settle(entry, outcome) {
-                        Ok(Some((entry, (_, reply)))) => confirm(entry.confirmations, reply),
+                        Ok(Some((entry, (index, reply)))) => {
+                            debug_assert!(index > confirmed_index, "reports reach the log in order");
+                            confirmed_index = index;
+                            confirm(entry.confirmations, reply);
+                        }
                         Ok(None) => {}
                         Err(InDoubt) => return,
                     }

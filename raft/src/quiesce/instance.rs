@@ -98,7 +98,10 @@ impl Phase {
     fn take_queued(&mut self) -> Vec<QueuedOperation> {
         match self {
             Self::Transitioning(line) => std::mem::take(line.get_mut()),
-            Self::Running(_) | Self::Quiesced => Vec::new(),
+            Self::Running(_) | Self::Quiesced => {
+                debug_assert!(false, "only the task that began a transition ends it");
+                Vec::new()
+            }
         }
     }
 }
@@ -250,7 +253,8 @@ impl GroupCore {
             self.restore_state(&raft).await;
         }
         // Before the phase becomes `Running`: the group may quiesce right after, which must end this task.
-        *instance.leadership_task.lock() = Some(leadership::follow(self, &raft));
+        let earlier = instance.leadership_task.lock().replace(leadership::follow(self, &raft));
+        debug_assert!(earlier.is_none(), "one instance at a time publishes the leadership");
         loop {
             let mut state = instance.state.write();
             let line = state.phase.take_queued();

@@ -126,6 +126,7 @@ async fn purge(group: &Group, mut floors: PurgeBounds, dirty: &DirtyGroups) {
     floors.ordinary = floors.ordinary.max(wanted);
     let purged = group.0.log.purged().map_or(0, |id| id.index);
     let (upto, needed) = purge_to(group, floors, purged);
+    assert!(upto <= floors.checkpointed, "only entries that a written checkpoint covers are purged");
     let config = &group.0.config;
     // Entries may be small and many, or few and large.
     let worth_it = upto >= purged + config.purge_batch || floors.unpurged_bytes >= 2 * config.keep_bytes;

@@ -300,6 +300,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        debug_assert!(
+            self.log
+                .vote()
+                .and_then(|stored| codec::decode_vote(&stored).ok())
+                .is_none_or(|stored| stored.leader_id().term <= vote.leader_id().term),
+            "the stored term never decreases"
+        );
         let (done, saved) = write_completion();
         self.log.save_vote(codec::encode_vote(vote), done);
         saved.await.map_err(io::Error::other)

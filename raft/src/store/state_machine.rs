@@ -204,7 +204,10 @@ impl StateMachine {
     pub(crate) async fn checkpoint(&mut self) -> Result<(), levee_storage::Error> {
         self.wait_until_written().await?;
         self.begin_checkpoint()?;
-        self.wait_until_written().await
+        self.wait_until_written().await?;
+        // Callers purge the log or export the rows next.
+        assert_eq!(self.checkpointed.last_log_id, self.applied, "the checkpoint covers every applied entry");
+        Ok(())
     }
 
     /// Starts a checkpoint unless one is in flight. Returns the purge bounds as of the last written
@@ -276,6 +279,14 @@ impl StateMachine {
         let Some(InFlightCheckpoint { covers, bytes, .. }) = self.in_flight.take() else { return Ok(()) };
         result?;
         if let Some(last) = &covers.last_log_id {
+            debug_assert!(
+                self.checkpointed.last_log_id.is_none_or(|before| before.index < last.index),
+                "a checkpoint never replaces a later checkpoint or snapshot"
+            );
+            debug_assert!(
+                self.applied.is_some_and(|applied| last.index <= applied.index),
+                "a checkpoint covers only applied entries"
+            );
             self.marks.push_back(Mark { index: last.index, bytes });
             self.shared.checkpointed_next.store(last.index + 1, Ordering::Relaxed);
         }

@@ -48,6 +48,10 @@ impl<T> Order<T> {
 
     /// Queues a new entry behind all others.
     pub(super) fn add(&mut self, entry: T) {
+        debug_assert!(
+            self.has_capacity(),
+            "no entry is created while one awaits a retry or too many are in flight"
+        );
         self.last += 1;
         self.waiting.push_back(Numbered { number: self.last, entry });
     }
