@@ -30,3 +30,6 @@ pub mod rows;
 pub mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+
+/// Debug assertions scan only collections of at most this many items, so that each takes constant time.
+const CHECKED_MAX: usize = 64;

@@ -85,6 +85,10 @@ impl Keyed {
         self.free.remove(&seq);
         self.unread.remove(&seq);
         let Some(key) = self.keys.remove(&seq) else { return };
+        debug_assert!(
+            self.open.get(&key).is_some_and(|open| open.contains(&seq)),
+            "an open message holds its key"
+        );
         let Some(open) = self.open.get_mut(&key) else { return };
         open.remove(&seq);
         match open.first() {

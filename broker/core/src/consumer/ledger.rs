@@ -101,7 +101,8 @@ impl Ledger {
             return done;
         }
         let policy = self.config.ack_policy;
-        let before = self.ack_state.delivered.stream;
+        let (delivered, floor) = (self.ack_state.delivered, self.ack_state.floor);
+        let before = delivered.stream;
         for seq in &progress.passed {
             self.ack_state.defer(*seq);
         }
@@ -162,6 +163,7 @@ impl Ledger {
             }
         }
         self.ack_state.evict_exhausted(first_live, retention);
+        self.ack_state.debug_assert_follows(delivered, floor);
         done
     }
 

@@ -11,6 +11,8 @@ use levee_protocol::command::progress::{DeadMessage, DeathCause};
 use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
 
+use crate::CHECKED_MAX;
+
 /// Maximum number of exhausted messages tracked under limits retention. There they are only counted, and they
 /// are rewritten whenever the consumer makes progress.
 pub(crate) const EXHAUSTED_MAX: usize = 4096;
@@ -200,7 +202,7 @@ impl AckState {
         }
         match self.unacked.get_mut(&sent.seq) {
             Some(unacked) => {
-                if unacked.attempt == 1 && sent.attempt > 1 {
+                if unacked.attempt <= 1 && sent.attempt > 1 {
                     self.redelivered += 1;
                 }
                 unacked.attempt = unacked.attempt.max(sent.attempt);
@@ -327,9 +329,26 @@ impl AckState {
         }
     }
 
+    /// Checks a change from an earlier delivered position and ack floor, in debug builds.
+    pub(crate) fn debug_assert_follows(&self, delivered: Position, floor: Position) {
+        debug_assert!(
+            self.delivered.stream >= delivered.stream && self.delivered.consumer >= delivered.consumer,
+            "only a reset moves the delivered position back"
+        );
+        debug_assert!(self.floor >= floor, "only a reset lowers the ack floor");
+        debug_assert!(
+            self.unacked.len() > CHECKED_MAX || self.redelivered == self.count_redelivered(),
+            "the redelivery counter agrees with the unacked messages"
+        );
+    }
+
     /// Recomputes the derived counter after decoding.
     pub(crate) fn recount(&mut self) {
-        self.redelivered = self.unacked.values().filter(|unacked| unacked.attempt > 1).count() as u64;
+        self.redelivered = self.count_redelivered();
+    }
+
+    fn count_redelivered(&self) -> u64 {
+        self.unacked.values().filter(|unacked| unacked.attempt > 1).count() as u64
     }
 
     fn remove_unacked(&mut self, seq: Seq) -> bool {

@@ -41,6 +41,7 @@ impl Slots {
     /// Ends the delay of a message. Returns whether it has to wait for a slot.
     pub(crate) fn is_due(&mut self, seq: Seq) -> bool {
         if self.delayed.remove(&seq) {
+            debug_assert!(!self.due.contains(&seq), "a message frees at most one slot");
             self.due.insert(seq);
         }
         self.due.contains(&seq)

@@ -173,6 +173,10 @@ impl Copies {
                 break;
             }
         }
+        debug_assert!(
+            self.records.first_key_value().is_none_or(|(seq, _)| *seq >= answer.through),
+            "an update skips no retained message"
+        );
         update.seeded = update.seeded.iter().map(|(first, last)| (first, last.min(answer.through))).collect();
         update.answer = finished(answer, block, now);
     }

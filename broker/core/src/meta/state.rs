@@ -202,6 +202,8 @@ impl MetaMachine {
     pub(super) fn put_stream(&mut self, assignment: StreamAssignment, name: &StreamName) {
         let key = (assignment.account.clone(), name.clone());
         self.take_stream(&key);
+        debug_assert!(self.was_allocated(assignment.group), "a stream's group is never allocated again");
+        debug_assert!(!self.groups.contains_key(&assignment.group), "no two streams share a group");
         self.index(&key, &assignment);
         self.touch(assignment.group);
         self.streams.entry(key.0.clone()).or_default().insert(key.1.clone(), assignment);

@@ -47,6 +47,7 @@ use crate::stream::retention::purge;
 
 mod consumers;
 pub(crate) mod index;
+mod invariants;
 mod messages;
 pub mod mirror;
 pub mod outcome;
@@ -132,10 +133,16 @@ impl StreamMachine {
         command: &StreamCommand,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
+        let last = self.messages.last;
         let mut outcome = self.apply_rules(log_index, command, view)?;
         self.note_erasures(command, &mut outcome);
         self.update_manifest(&mut outcome);
         self.record_in_journal(command, &outcome, view);
+        debug_assert!(
+            self.messages.last >= last || matches!(command, StreamCommand::RestoreBegin { .. }),
+            "a sequence is never assigned twice"
+        );
+        self.debug_assert_consistent(&outcome);
         Ok(outcome)
     }
 

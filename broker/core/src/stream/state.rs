@@ -253,8 +253,8 @@ impl StreamMachine {
         self.window.loaded(state.window_next)
     }
 
-    /// Checks that the loaded state satisfies the invariants that apply maintains.
-    fn check_loaded(&self) -> Result<(), Undecodable> {
+    /// Checks that the message count agrees with the subject index and the removed sequences.
+    pub(super) fn check_counts(&self) -> Result<(), Undecodable> {
         let messages = &self.messages;
         let indexed: u64 = messages.subjects.iter().map(|entry| entry.count).fold(0, u64::saturating_add);
         let spanned = if messages.count == 0 { 0 } else { messages.last + 1 - messages.first };
@@ -363,7 +363,7 @@ impl Loading {
             None => return Err(Undecodable("stream state has rows but no state row".into())),
         }
         machine.note_stranded();
-        machine.check_loaded()?;
+        machine.check_counts()?;
         Ok(machine)
     }
 }

@@ -123,6 +123,7 @@ impl DeletedSet {
     /// Adds a run of pages that are not in the set, merging it with adjacent runs. A run's row is keyed by
     /// its first page, so growing at the end rewrites only one row.
     fn add_whole(&mut self, first: u64, mut run: Run) {
+        debug_assert!(!self.has_any(first, run.last), "runs and pages do not overlap");
         let next = run.last + 1;
         if let Some(behind) = self.runs.remove(&next) {
             if behind.has_row {

@@ -486,6 +486,11 @@ impl SubjectIndex {
         self.branches.remove(position);
         self.gaps.remove(&position);
         self.free.push(position);
+        debug_assert_eq!(
+            self.table.len() + self.free.len(),
+            self.entries.len(),
+            "every entry is either a subject's or free"
+        );
         entry
     }
 

@@ -52,6 +52,7 @@ impl DuplicateWindow {
 
     /// Inserts an id that is not in the window. `at` must not decrease between calls.
     pub(crate) fn insert(&mut self, MsgId(id): MsgId, seq: Seq, at: Timestamp) {
+        debug_assert!(self.find(MsgId(id)).is_none(), "a message id is stored once within the window");
         let ordinal = self.next();
         self.seen.push_back(Seen { id, seq, at });
         let (seen, head) = (&self.seen, self.head);
