@@ -12,7 +12,7 @@ use prost::Message;
 use crate::api::ApiError;
 use crate::command::Undecodable;
 use crate::feed::Lineage;
-use crate::record::Block;
+use crate::record::{Block, DamagedBlock, compressed};
 
 /// A reader's request to an origin.
 #[derive(Clone, PartialEq, Message)]
@@ -62,6 +62,9 @@ pub struct FetchRequest {
     /// The reader follows the origin's promotions, and wants [`FetchAnswer::lineage`].
     #[prost(bool, tag = "14")]
     pub follows_epochs: bool,
+    /// The reader of a feed calls [`FetchAnswer::decompress`], so the origin may compress its blocks.
+    #[prost(bool, tag = "15")]
+    pub accepts_compression: bool,
 }
 
 /// The stream that fetches, as a consumer of an origin that has work-queue or interest retention.
@@ -157,6 +160,15 @@ impl FetchAnswer {
         Some(serde_json::from_str(&self.error).unwrap_or_else(|_| ApiError::not_available()))
     }
 
+    /// Replaces a compressed block by the plain one, and returns whether it did.
+    pub fn decompress(&mut self) -> Result<bool, DamagedBlock> {
+        let is_compressed = compressed::is_compressed(&self.block);
+        if is_compressed {
+            self.block = compressed::decompress(&self.block)?;
+        }
+        Ok(is_compressed)
+    }
+
     /// The messages. A response that comes from elsewhere is checked here, once.
     pub fn messages(&self) -> Result<Option<Block>, Undecodable> {
         let damaged =
@@ -168,6 +180,10 @@ impl FetchAnswer {
         }
         if self.block.is_empty() {
             return if self.seqs.is_empty() { Ok(None) } else { damaged("it has no messages") };
+        }
+        // A client that imports messages would otherwise get around the limit on the size of a request.
+        if compressed::is_compressed(&self.block) {
+            return damaged("its messages are compressed");
         }
         let block = Block::parse(self.block.clone()).map_err(|error| Undecodable(error.to_string()))?;
         if block.count() as usize != self.seqs.len() || !block.is_timed() {

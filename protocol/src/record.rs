@@ -25,9 +25,12 @@
 //!
 //! A large block also has a summary of its records ([`summary`]), indicated by flag 1.
 //!
+//! A block of version 5 is [`compressed`], and holds a plain block of another version.
+//!
 //! All numbers are little endian; offsets count from the start of the block. The flags of a record are
 //! [`RecordFlags`].
 
+pub mod compressed;
 pub mod single;
 pub mod summary;
 
@@ -51,6 +54,7 @@ pub mod outline {
 
 use bytes::Bytes;
 
+use self::compressed::{Codec, is_compressed};
 use crate::api::StorageType;
 use crate::ids::Seq;
 use crate::time::Timestamp;
@@ -216,7 +220,7 @@ impl BlockBuilder {
         }
         let checksum = crc32c::crc32c(&self.bytes);
         self.bytes.extend_from_slice(&checksum.to_le_bytes());
-        Block { bytes: share(self.bytes), count }
+        Block { bytes: share(self.bytes), compressed: None, count }
     }
 }
 
@@ -268,7 +272,9 @@ impl RecordFlags {
 /// A sealed publish batch. Cloning shares the bytes.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Block {
+    /// The plain block.
     bytes: Bytes,
+    compressed: Option<Bytes>,
     count: u32,
 }
 
@@ -297,9 +303,8 @@ impl Block {
     /// fail.
     pub fn parse(bytes: Bytes) -> Result<Self, DamagedBlock> {
         let body = bytes.len().checked_sub(CHECKSUM_BYTES).ok_or(DamagedBlock::Short)?;
-        if bytes.first().is_some_and(|version| record_head_bytes(*version).is_some())
-            && crc32c::crc32c(&bytes[..body]) != u32_at(&bytes, body)
-        {
+        let is_known = is_compressed(&bytes) || record_head_bytes(bytes[0]).is_some();
+        if is_known && crc32c::crc32c(&bytes[..body]) != u32_at(&bytes, body) {
             return Err(DamagedBlock::Checksum);
         }
         Self::parse_compared(bytes)
@@ -307,6 +312,14 @@ impl Block {
 
     /// Like `parse`, for bytes whose checksum was already verified.
     pub fn parse_compared(bytes: Bytes) -> Result<Self, DamagedBlock> {
+        if !is_compressed(&bytes) {
+            return Self::parse_plain(bytes);
+        }
+        let plain = Self::parse_plain(compressed::decompress(&bytes)?)?;
+        Ok(Self { compressed: Some(bytes), ..plain })
+    }
+
+    fn parse_plain(bytes: Bytes) -> Result<Self, DamagedBlock> {
         if bytes.len() < BLOCK_HEAD_BYTES + CHECKSUM_BYTES {
             return Err(DamagedBlock::Short);
         }
@@ -342,13 +355,31 @@ impl Block {
         if expected != table && bytes[1] & HAS_SUMMARY == 0 {
             return Err(DamagedBlock::Layout);
         }
-        Ok(Self { bytes, count })
+        Ok(Self { bytes, compressed: None, count })
     }
 
-    /// The encoded block, checksum included.
+    /// The same records, encoded with this codec if that saves enough.
+    #[must_use]
+    pub fn compressed(self, codec: Option<Codec>) -> Self {
+        Self { compressed: codec.and_then(|codec| compressed::compress(codec, &self.bytes)), ..self }
+    }
+
+    /// The encoded block as it is stored, checksum included.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
+        self.compressed.as_ref().unwrap_or(&self.bytes)
+    }
+
+    /// The encoded block without compression.
+    #[must_use]
+    pub fn plain_bytes(&self) -> &Bytes {
         &self.bytes
+    }
+
+    /// The bytes that it keeps in memory besides [`Self::as_bytes`].
+    #[must_use]
+    pub fn decompressed_bytes(&self) -> usize {
+        if self.compressed.is_some() { self.bytes.len() } else { 0 }
     }
 
     /// How many records it holds.
@@ -394,7 +425,7 @@ impl Block {
     /// The checksum over the block, which also identifies its content.
     #[must_use]
     pub fn checksum(&self) -> u32 {
-        u32_at(&self.bytes, self.bytes.len() - CHECKSUM_BYTES)
+        u32_at(self.as_bytes(), self.as_bytes().len() - CHECKSUM_BYTES)
     }
 
     /// The flags of the record at `position`. Panics when `position` is not below `count`.

@@ -39,6 +39,7 @@ pub mod ack;
 pub mod advisory;
 pub mod backup;
 pub mod call;
+pub mod compression;
 pub mod consumer_check;
 pub mod consumer_config;
 pub mod consumer_conflict;

@@ -59,7 +59,7 @@ pub struct StreamConfig {
     /// Streams it gathers messages from.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<StreamSource>,
-    /// The requested compression; a storage detail that is echoed back.
+    /// The requested compression. See [`Self::codec`].
     pub compression: Compression,
     /// The sequence of the first message; 0 is 1.
     #[serde(skip_serializing_if = "is_zero")]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::compression::CompressionInfo;
 use crate::api::error::ApiError;
 use crate::api::stream_config::{
     ExternalStream, Placement, RetentionPolicy, StreamConfig, SubjectTransform, is_false, is_zero,
@@ -40,6 +41,9 @@ pub struct StreamInfo {
     /// Where its messages are, if it is tiered. An extension of Levee.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tier: Option<TierInfo>,
+    /// The size of its messages after compression, if that is on. An extension of Levee.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub compression: Option<CompressionInfo>,
     /// When this information was collected.
     pub ts: Timestamp,
 }
