@@ -68,6 +68,44 @@ pub enum Payloads {
 /// The minimum disk reserve, regardless of the configuration.
 pub(crate) const RESERVE_BYTES_MIN: u64 = 64 << 20;
 
+/// Smaller memtables would be flushed as soon as each table has allocated its first arena block.
+const WRITE_BUFFER_BYTES_MIN: usize = 4 << 20;
+
+impl Options {
+    /// The sum of the caches and memtables.
+    #[must_use]
+    pub fn cache_bytes(&self) -> usize {
+        self.clone().caches().into_iter().map(|bytes| *bytes).sum::<usize>() + self.write_buffer_bytes
+    }
+
+    /// Scales the caches and memtables to this sum. The memtables only shrink, because larger ones make a restart slower.
+    #[must_use]
+    pub fn with_cache_bytes(mut self, total: usize) -> Self {
+        let scaled = |bytes: usize, to: usize, from: usize| {
+            usize::try_from(bytes as u128 * to as u128 / from.max(1) as u128).unwrap_or(usize::MAX)
+        };
+        let (old_total, old_memtables) = (self.cache_bytes(), self.write_buffer_bytes);
+        let memtables =
+            scaled(old_memtables, total, old_total).max(WRITE_BUFFER_BYTES_MIN).min(old_memtables);
+        self.write_buffer_bytes = memtables;
+        self.prepared_log_bytes = scaled(self.prepared_log_bytes, memtables, old_memtables);
+        for bytes in self.caches() {
+            *bytes = scaled(*bytes, total.saturating_sub(memtables), old_total - old_memtables);
+        }
+        self
+    }
+
+    fn caches(&mut self) -> [&mut usize; 5] {
+        [
+            &mut self.block_cache_bytes,
+            &mut self.tail_bytes,
+            &mut self.read_cache_bytes,
+            &mut self.summary_cache_bytes,
+            &mut self.offset_cache_bytes,
+        ]
+    }
+}
+
 impl Default for Options {
     fn default() -> Self {
         Self {
@@ -86,6 +124,22 @@ impl Default for Options {
             reserve_bytes: 256 << 20,
             has_peers: false,
             encryption: None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn caches_scale_to_their_sum_and_memtables_stay_within_bounds() {
+        assert_eq!(Options::default().with_cache_bytes(184 << 20), Options::default());
+        for (total, memtables) in [(16 << 20, 4 << 20), (92 << 20, 12 << 20), (1 << 40, 24 << 20)] {
+            let options = Options::default().with_cache_bytes(total);
+
+            assert!((total - 5..=total).contains(&options.cache_bytes()), "{options:?}");
+            assert_eq!(options.write_buffer_bytes, memtables);
         }
     }
 }

@@ -22,7 +22,7 @@ pub use self::rate_limits::{Rate, RateLimit};
 pub use self::scrub::Scrub;
 use super::frontends::BlockReader;
 use super::grammar::{Entry, Problem};
-use super::options::{all_or_problems, block_of, boolean, duration, each, other, text};
+use super::options::{all_or_problems, block_of, boolean, duration, each, other, storage_size, text};
 use super::{Config, Source};
 
 /// Options that nats-server does not have.
@@ -33,6 +33,8 @@ pub struct Levee {
     /// How long a server may be silent before this one votes to replace it as a leader. Raise it for a cluster that spans
     /// distant sites. Default: 400 ms.
     pub failure_timeout: Duration,
+    /// The bytes of the store's caches and memtables. Lower it on a small device. Default: 184 MiB.
+    pub cache_bytes: usize,
     /// Links to other sites. Default: none.
     pub links: Option<Links>,
     /// The background verification of stored data.
@@ -61,6 +63,7 @@ impl Default for Levee {
         Self {
             balance_leaders: true,
             failure_timeout: levee_raft::Config::default().failure_timeout,
+            cache_bytes: levee_storage::Options::default().cache_bytes(),
             links: None,
             scrub: Scrub::default(),
             metrics: Metrics::default(),
@@ -97,6 +100,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry, readers: &[BlockReader]) 
         let done = match key {
             "backup_max_age" => backup_max_age(config, entry).map(|age| levee.backup_max_age = age),
             "balance_leaders" => boolean(entry).map(|on| levee.balance_leaders = on),
+            "cache_size" => cache_bytes(entry).map(|bytes| levee.cache_bytes = bytes),
             "console" => console::read(entry).map(|mode| levee.console = mode),
             "failure_timeout" => {
                 failure_timeout(config, entry).map(|timeout| levee.failure_timeout = timeout)
@@ -132,6 +136,12 @@ fn backup_max_age(config: &mut Config, entry: &Entry) -> Result<Duration, Proble
         return Err(entry.problem("levee.backup_max_age must be at least 1s".to_owned()));
     }
     Ok(age)
+}
+
+fn cache_bytes(entry: &Entry) -> Result<usize, Problem> {
+    let bytes = storage_size(entry)?.filter(|bytes| (16 << 20..=1 << 40).contains(bytes));
+    let bytes = bytes.and_then(|bytes| usize::try_from(bytes).ok());
+    bytes.ok_or_else(|| entry.problem("levee.cache_size must be between 16MB and 1TB"))
 }
 
 /// Below the minimum, a timeout would span fewer than four rounds of the election loop.

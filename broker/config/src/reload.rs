@@ -97,6 +97,7 @@ impl Config {
         let [old_timeout, new_timeout] =
             [levee, &new.levee].map(|levee| format_duration(levee.failure_timeout));
         require_same_text("levee.failure_timeout", old_timeout, new_timeout)?;
+        require_same_text("levee.cache_size", levee.cache_bytes, new.levee.cache_bytes)?;
         require_equal("levee.opentelemetry", &levee.opentelemetry, &new.levee.opentelemetry)?;
         require_equal("levee.tiering", &levee.tiering, &new.levee.tiering)?;
         require_equal("levee.tiering.grace_period", &levee.tier_grace_period, &new.levee.tier_grace_period)?;

@@ -18,7 +18,8 @@ pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>
     let Some(dir) = data_dir(config) else { return Ok(None) };
     let config = Arc::clone(config);
     let encryption = config.jetstream.as_ref().and_then(|jetstream| jetstream.encryption.clone());
-    let options = Options { has_peers: config.cluster.is_some(), encryption, ..Options::default() };
+    let sizes = Options::default().with_cache_bytes(config.levee.cache_bytes);
+    let options = Options { has_peers: config.cluster.is_some(), encryption, ..sizes };
     let verify = move || VerifiedStore::verify(&dir, options, |storage| dry_run(storage, &config));
     blocking(verify).await.map(Some)
 }

@@ -179,3 +179,14 @@ fn telemetry_options_are_validated() {
     check_refused(otel("endpoint: \"http://collector\", sample_ratio: 5"), "between 0 and 1");
     check_refused(load("levee { log_format: xml }"), "text or json");
 }
+
+#[test]
+fn the_cache_size_is_bounded_and_needs_a_restart() {
+    let with = |size: &str| load(&format!("levee {{ cache_size: {size} }}"));
+
+    assert_eq!(with("32MB").unwrap().levee.cache_bytes, 32 << 20);
+    assert!(with("32MB").unwrap().may_become(&with("64MB").unwrap()).is_err());
+    for size in ["32", "-1", "2TB"] {
+        check_refused(with(size), "levee.cache_size must be between 16MB and 1TB");
+    }
+}
