@@ -8,7 +8,7 @@
 //! |---|---|
 //! | 2 | stream rows that cover many removed messages at once |
 //! | 3 | log commands and rows of feature level 2; small blocks in the value log; lost groups; encryption |
-//! | 4 | log commands and rows of feature level 3 |
+//! | 4 | log commands and rows of feature level 3; compressed blocks |
 
 use std::fs::File;
 use std::io::{self, Read, Write};

@@ -26,7 +26,7 @@ pub(crate) trait CacheValue: Clone {
 
 impl CacheValue for Block {
     fn bytes(&self) -> usize {
-        self.as_bytes().len()
+        self.as_bytes().len() + self.decompressed_bytes()
     }
 }
 

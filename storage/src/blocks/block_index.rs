@@ -195,6 +195,7 @@ impl Index {
             log_index,
             count: block.count(),
             size: u32::try_from(block.as_bytes().len()).unwrap_or(u32::MAX),
+            plain_size: u32::try_from(block.plain_bytes().len()).unwrap_or(u32::MAX),
             summary_size: block.summary().map_or(0, |outline| u32::try_from(outline.len()).unwrap_or(0)),
             checksum: block.checksum(),
             holes: refused,

@@ -1,9 +1,11 @@
 //! One row of `block_index`: where the sequences of a block are, and which of them were removed.
 //!
 //! ```text
-//! row := version u8 | log_index u64 | count u32 | size u32 | outline_size u32 | checksum u32 | unused i64 | holes | dead
-//!        | crc32c u32
+//! row := version u8 | log_index u64 | count u32 | size u32 | outline_size u32 | checksum u32 | plain_size u32
+//!        | unused u32 | holes | dead | crc32c u32
 //! ```
+//!
+//! Version 3 describes a compressed block. In the others, `plain_size` is unused.
 //!
 //! Version 1 has no `outline_size`, because its blocks have no summary. [`Runs`] encodes `holes` and
 //! [`Numbers`] encodes `dead`. Holes are positions in the block; dead numbers are offsets from the row's
@@ -20,6 +22,7 @@ use crate::error::Error;
 
 const VERSION_WITHOUT_SUMMARY: u8 = 1;
 const VERSION: u8 = 2;
+const VERSION_COMPRESSED: u8 = 3;
 
 /// Consecutive sequences and the block they are in. At least one record was accepted.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -28,8 +31,11 @@ pub(crate) struct BlockRow {
     pub(crate) log_index: u64,
     /// Records in the block, accepted or not.
     pub(crate) count: u32,
+    /// The bytes of the stored block.
     pub(crate) size: u32,
-    /// The bytes of the block that its summary takes; 0 if it has none.
+    /// Its bytes without compression.
+    pub(crate) plain_size: u32,
+    /// The bytes of the plain block that its summary takes; 0 if it has none.
     pub(crate) summary_size: u32,
     pub(crate) checksum: u32,
     /// Positions whose record was not accepted.
@@ -114,6 +120,11 @@ impl BlockRow {
         self.live() * 2 <= self.accepted()
     }
 
+    /// A block is compressed only if that makes it smaller.
+    pub(crate) fn is_compressed(&self) -> bool {
+        self.size != self.plain_size
+    }
+
     /// Whether this is the block that the row was written for.
     pub(crate) fn describes(&self, block: &Block) -> bool {
         block.checksum() == self.checksum && block.count() == self.count
@@ -124,20 +135,23 @@ impl BlockRow {
         error.in_block(group, self.log_index, Some((Seq(self.first_seq), Seq(self.last_seq()))))
     }
 
-    /// The offset of the summary in the block. It precedes the record offsets and the checksum.
+    /// The offset of the summary in the plain block. It precedes the record offsets and the checksum.
     pub(crate) fn summary_offset(&self) -> Option<usize> {
-        (self.size as usize).checked_sub(self.summary_size as usize + (self.count as usize + 1) * 4)
+        (self.plain_size as usize).checked_sub(self.summary_size as usize + (self.count as usize + 1) * 4)
     }
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut row = Vec::with_capacity(56 + self.holes.encoded_bytes() + self.dead.encoded_bytes());
-        row.push(VERSION);
+        let (version, plain_size) =
+            if self.is_compressed() { (VERSION_COMPRESSED, self.plain_size) } else { (VERSION, 0) };
+        row.push(version);
         row.extend_from_slice(&self.log_index.to_le_bytes());
         row.extend_from_slice(&self.count.to_le_bytes());
         row.extend_from_slice(&self.size.to_le_bytes());
         row.extend_from_slice(&self.summary_size.to_le_bytes());
         row.extend_from_slice(&self.checksum.to_le_bytes());
-        row.extend_from_slice(&0_i64.to_le_bytes());
+        row.extend_from_slice(&plain_size.to_le_bytes());
+        row.extend_from_slice(&0_u32.to_le_bytes());
         self.holes.encode(&mut row);
         self.dead.encode(&mut row);
         append_checksum(row)
@@ -146,17 +160,18 @@ impl BlockRow {
     pub(crate) fn decode(first_seq: u64, value: &[u8]) -> Option<Self> {
         let mut fields = ByteReader::new(strip_checksum(value)?);
         let version = fields.u8()?;
-        if !matches!(version, VERSION_WITHOUT_SUMMARY | VERSION) {
+        if !matches!(version, VERSION_WITHOUT_SUMMARY | VERSION | VERSION_COMPRESSED) {
             return None;
         }
         let (log_index, count, size) = (fields.u64_le()?, fields.u32_le()?, fields.u32_le()?);
-        let outline_size = if version == VERSION { fields.u32_le()? } else { 0 };
-        let (checksum, _unused) = (fields.u32_le()?, fields.i64_le()?);
+        let outline_size = if version >= VERSION { fields.u32_le()? } else { 0 };
+        let (checksum, plain_size, _unused) = (fields.u32_le()?, fields.u32_le()?, fields.u32_le()?);
         let row = Self {
             first_seq,
             log_index,
             count,
             size,
+            plain_size: if version == VERSION_COMPRESSED { plain_size } else { size },
             summary_size: outline_size,
             checksum,
             holes: Runs::decode(&mut fields)?,
@@ -166,7 +181,7 @@ impl BlockRow {
         let accepted = row.count.checked_sub(row.holes.end()?.1)?;
         let dead_end = row.dead.end()?;
         let holes_fit = row.holes.end()?.0 <= row.count;
-        let fits = accepted > 0 && holes_fit && dead_end <= accepted && row.summary_size <= row.size;
+        let fits = accepted > 0 && holes_fit && dead_end <= accepted && row.summary_size <= row.plain_size;
         (fits && first_seq.checked_add(u64::from(accepted)).is_some()).then_some(row)
     }
 
@@ -182,7 +197,7 @@ impl BlockRow {
 pub(crate) fn is_mostly_refused(block: &Block, holes: &[u32]) -> bool {
     let refused = holes.iter().filter(|hole| !block.flags(**hole).contains(RecordFlags::CLAIM));
     let bytes: usize = refused.map(|hole| block.record(*hole).framed_bytes()).sum();
-    bytes * 4 > block.as_bytes().len() * 3
+    bytes * 4 > block.plain_bytes().len() * 3
 }
 
 #[cfg(test)]
@@ -199,6 +214,7 @@ mod tests {
             log_index: 7,
             count,
             size: 1,
+            plain_size: 1,
             summary_size: count % 2,
             checksum: 2,
             holes: Runs::from_sorted(holes),

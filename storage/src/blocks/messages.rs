@@ -22,7 +22,8 @@ use parking_lot::{Mutex, RwLock};
 use crate::blocks::block_index::Index;
 use crate::blocks::block_location::BlockLocation;
 use crate::blocks::block_row::BlockRow;
-use crate::blocks::index_records::RelocatedBounds;
+use crate::blocks::index_records::{Meta, RelocatedBounds};
+use crate::blocks::plain_value::PlainValue;
 use crate::engine::keys::{Keyspace, Table};
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
@@ -33,6 +34,8 @@ use crate::write::batch::Batch;
 
 /// Smaller blocks are read whole and cached, because their other records may be requested next.
 const PARTIAL_READ_BYTES_MIN: u32 = 32 << 10;
+/// The number of sequences whose blocks stand for a stream in the estimate of its compressed size.
+const SIZE_SAMPLES: u64 = 32;
 /// The number of attempts a reader makes when a block is moved or dropped concurrently.
 pub(crate) const READ_ATTEMPTS: usize = 8;
 pub(crate) const READ_RETRY_DELAY: Duration = Duration::from_millis(1);
@@ -131,6 +134,23 @@ impl MessageStore {
         Err(self.missing_block_error(lost.as_deref()))
     }
 
+    /// Estimates the stored size of `bytes` of messages, from the blocks of evenly spaced sequences. An exact sum would make a
+    /// purge read every row that it deletes.
+    #[must_use]
+    pub fn compressed_size(&self, bytes: u64) -> u64 {
+        let Meta { floor, last_seq, .. } = self.index.read().meta;
+        let step = usize::try_from(last_seq.saturating_sub(floor) / SIZE_SAMPLES + 1).unwrap_or(usize::MAX);
+        let (mut stored, mut plain) = (0, 0);
+        for seq in (floor..=last_seq).rev().step_by(step) {
+            let row = self.index.read().containing(self.storage.engine(), seq);
+            if let Ok(Some(row)) = row.inspect_err(|error| self.storage.report(error)) {
+                stored += u128::from(row.size.div_ceil(row.count));
+                plain += u128::from(row.plain_size.div_ceil(row.count));
+            }
+        }
+        (u128::from(bytes) * stored).checked_div(plain).and_then(|size| size.try_into().ok()).unwrap_or(bytes)
+    }
+
     /// Adds the index rows that changed since the last checkpoint. The batch must also hold the state that
     /// caused them. It must be written, or else the storage must fail, because these rows are not added
     /// again.
@@ -158,7 +178,7 @@ impl MessageStore {
     /// Reads one record of a large uncached block without reading the rest. Returns `None` if the block is
     /// small, of an older version, or gone.
     fn read_single_record(&self, space: Keyspace, row: &BlockRow, seq: Seq) -> Result<Option<Record>, Error> {
-        if row.size < PARTIAL_READ_BYTES_MIN {
+        if row.plain_size < PARTIAL_READ_BYTES_MIN {
             return Ok(None);
         }
         let position = row.position(seq.0);
@@ -170,15 +190,9 @@ impl MessageStore {
             located.remove(space, row.log_index);
         }
         let _pin = self.storage.engine().pin_values();
-        let Some(value) = self.storage.engine().open_value(Table::Blocks, &space.numbered(row.log_index))?
-        else {
-            return Ok(None);
-        };
-        if value.len() != row.size as usize {
-            return Ok(None);
-        }
+        let Some(value) = PlainValue::open(self.storage.engine(), space, row)? else { return Ok(None) };
         let layout = Layout {
-            block_bytes: row.size as usize,
+            block_bytes: row.plain_size as usize,
             outline_bytes: row.summary_size as usize,
             count: row.count,
         };
@@ -205,7 +219,7 @@ impl MessageStore {
         if self.storage.cache().contains(space, row.log_index) {
             return Ok(None);
         }
-        let value = self.storage.engine().open_value(Table::Blocks, &space.numbered(row.log_index))?;
+        let value = PlainValue::open(self.storage.engine(), space, row)?;
         let Some((value, at)) = value.zip(row.summary_offset()) else { return Ok(None) };
         // On corruption the caller falls back to reading the whole block, which reports it.
         let outline = value

@@ -10,6 +10,7 @@ pub(crate) mod index_records;
 pub(crate) mod known_gaps;
 pub(crate) mod messages;
 pub(crate) mod numbers;
+pub(crate) mod plain_value;
 pub(crate) mod read_ahead;
 pub(crate) mod row_cache;
 pub(crate) mod scan;

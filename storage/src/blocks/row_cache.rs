@@ -81,6 +81,7 @@ mod tests {
             log_index: first_seq,
             count: 1,
             size: 1,
+            plain_size: 1,
             summary_size: 0,
             checksum: 0,
             holes: Runs::default(),

@@ -168,7 +168,7 @@ impl MessageStore {
             if bytes >= READ_AHEAD_BYTES || self.group.tail_block(row.log_index).is_some() {
                 return;
             }
-            bytes += row.size;
+            bytes += row.plain_size;
             if !self.storage.cache().contains(space, row.log_index) {
                 read_ahead.request(&self.group, space, row);
             }

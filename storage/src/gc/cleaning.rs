@@ -190,7 +190,7 @@ impl MessageStore {
             (index.space, row.filter(|row| may_go(row, index.meta.floor)))
         };
         let Some(row) = row else { return Ok(0) };
-        let bytes = u64::from(row.size);
+        let bytes = u64::from(row.plain_size);
         self.storage.admit(SpaceClass::Messages, bytes)?;
         // Other streams may be cleaning too. Apply the same backpressure as to appends.
         self.storage.queue().reserve(0);

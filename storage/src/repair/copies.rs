@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use levee_protocol::ids::{GroupId, Seq};
-use levee_protocol::record::Block;
+use levee_protocol::record::{Block, compressed};
 
 use crate::blocks::block_row::BlockRow;
 use crate::engine::Scan;
@@ -147,8 +147,9 @@ impl Storage {
         let Some((first, last)) = wanted.sequences.filter(|(first, last)| first <= last) else {
             return Ok(Offer::Records(Vec::new()));
         };
-        // Bounds the response, whatever range the request names. A record at most doubles when it is relocated.
-        let mut bytes_left = wanted.size as usize * 2;
+        // Bounds the response, whatever range the request names. A record at most doubles when it is relocated, and
+        // the size may be that of a compressed block.
+        let mut bytes_left = (wanted.size as usize).max(compressed::PLAIN_BYTES_MAX) * 2;
         let space = stored.space;
         let range = KeyRange { from: space.numbered(first.0), to: space.numbered(last.0.saturating_add(1)) };
         let mut rows = stored.engine.scan(Table::Kept, &range, Scan::Forward);

@@ -1,6 +1,8 @@
 //! The tests of crashes, corruption and repair, once more on an encrypted store.
 #![allow(clippy::duplicate_mod, dead_code, reason = "the same tests with other options")]
 
+#[path = "compression.rs"]
+mod compression;
 #[path = "failpoints.rs"]
 mod failpoints;
 #[path = "import_failpoints.rs"]

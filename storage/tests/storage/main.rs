@@ -1,6 +1,7 @@
 //! Tests of the guarantees that higher layers rely on, on the in-memory disk and on RocksDB.
 #![allow(clippy::unwrap_used)]
 
+mod compression;
 mod corruption;
 mod crash;
 mod disk_full;
