@@ -78,6 +78,12 @@ impl Fetch {
 }
 
 impl Slot {
+    /// The memory that the fetched frame takes besides its stored bytes.
+    pub(crate) fn decompressed_bytes(&self) -> u64 {
+        let blocks = self.fetched.get().into_iter().flatten().flatten();
+        blocks.map(|(_, block)| block.decompressed_bytes() as u64).sum()
+    }
+
     /// The first block of the fetched frame with at least this id.
     pub(crate) fn hit(&self, id: u64) -> Option<Hit> {
         let blocks = self.fetched.get()?.as_ref().ok()?;
@@ -114,6 +120,16 @@ impl Cache {
         state.entries.insert(key, entry);
         state.evict_to(self.bytes_max);
         (slot, true)
+    }
+
+    /// Counts the decompressed blocks of a frame that was just fetched.
+    pub(crate) fn count_decompressed(&self, object: &Object, frame: usize) {
+        let state = &mut *self.state.lock();
+        let Some(entry) = state.entries.get_mut(&key(object, frame)) else { return };
+        let bytes = entry.slot.decompressed_bytes();
+        entry.bytes += bytes;
+        state.bytes += bytes;
+        state.evict_to(self.bytes_max);
     }
 
     /// Removes a frame whose fetch failed, so that the next reader tries again.

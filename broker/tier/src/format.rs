@@ -23,7 +23,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use crate::Error;
 
 const HEADER: &[u8; 8] = b"LEVEEOB\x01";
-/// A frame ends with the block that reaches this size. A get of one message fetches one frame.
+/// A frame ends with the block that reaches this size without compression. A get of one message fetches one frame.
 const FRAME_BYTES: usize = 1 << 20;
 const BLOCK_HEAD_BYTES: usize = 12;
 const TAG_BYTES: usize = 16;
@@ -71,9 +71,10 @@ impl ObjectBuilder {
         let mut parts = vec![Bytes::from_static(HEADER)];
         let mut rest = &self.blocks[..];
         while !rest.is_empty() {
-            let (mut count, mut bytes) = (0, 0);
-            while bytes < FRAME_BYTES && count < rest.len() {
+            let (mut count, mut bytes, mut plain_bytes) = (0, 0, 0);
+            while plain_bytes < FRAME_BYTES && count < rest.len() {
                 bytes += BLOCK_HEAD_BYTES + rest[count].1.as_bytes().len();
+                plain_bytes += BLOCK_HEAD_BYTES + rest[count].1.plain_bytes().len();
                 count += 1;
             }
             let mut frame = Vec::with_capacity(bytes + TAG_BYTES);

@@ -31,13 +31,15 @@ pub(crate) fn window(
     }
     let frames_from =
         |object: Object, first| (first..object.frame_count()).map(move |frame| (object.clone(), frame));
+    // The layout has only stored sizes, so the frame before stands for those ahead.
+    let decompressed_bytes = before.decompressed_bytes();
     let mut bytes = 0;
     frames_from(object.clone(), frame + 1)
         .chain(following.flat_map(|object| frames_from(object, 0)))
         .take(1 << run)
         .take_while(|(object, frame)| {
             let range = object.range(*frame);
-            bytes += range.end - range.start;
+            bytes += range.end - range.start + decompressed_bytes;
             bytes <= cache.bytes_max / CACHE_SHARE
         })
         .collect()

@@ -259,6 +259,8 @@ impl Tier {
             if has_failed {
                 tokio::time::sleep(FAILURE_LIFETIME).await;
                 shared.cache.remove(&object, frame);
+            } else if slot.decompressed_bytes() > 0 {
+                shared.cache.count_decompressed(&object, frame);
             }
         });
     }
