@@ -10,9 +10,10 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{base64, skip};
 use serde_json::{Value, json};
 
-/// Has no repetitions, so that it survives the compression of table files.
+/// Has no repetitions, so that it survives the compression of blocks and table files.
 const SECRET: &str = "Zq7#xW2!kV9$jH4%";
-const STREAMS: [(&str, &str); 2] = [("FILE", "file"), ("MEMORY", "memory")];
+const STREAMS: [(&str, (&str, &str)); 3] =
+    [("FILE", ("file", "none")), ("MEMORY", ("memory", "none")), ("COMPRESSED", ("file", "s2"))];
 
 /// The blocks of a stream: the secret small and large, alone and amid other messages.
 fn blocks() -> Vec<Vec<String>> {
@@ -70,8 +71,10 @@ async fn a_secure_delete_reaches_every_file_of_every_replica_also_one_that_was_d
     }
     let mut cluster = Cluster::three().await?;
     let client = cluster.client(0).await?;
-    for (name, storage) in STREAMS {
-        let config = json!({ "name": name, "storage": storage, "num_replicas": 3, "allow_atomic": true });
+    for (name, (storage, compression)) in STREAMS {
+        let config = json!({
+            "name": name, "storage": storage, "compression": compression, "num_replicas": 3, "allow_atomic": true,
+        });
         api_ok(&client, &format!("STREAM.CREATE.{name}"), &config).await?;
         lead(&client, name, cluster.node(0).name()).await?;
         for block in blocks() {

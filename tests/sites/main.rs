@@ -5,6 +5,7 @@
 mod api;
 mod application;
 mod commands;
+mod compression;
 mod dev;
 mod faults;
 mod histories;

@@ -1,5 +1,6 @@
 //! Tiered streams, with a real S3 server (SeaweedFS) and with a directory. nats-server has no tiering.
 
+mod compression;
 mod crashes;
 mod damage;
 mod encryption;

@@ -60,7 +60,11 @@ impl FeedSender {
         let standby = match standby {
             Some(position) => {
                 let tracker = ChangeTracker::new(machine, site, &position)?;
-                request = FetchRequest { from: position.last_seq + 1, ..FetchRequest::default() };
+                request = FetchRequest {
+                    from: position.last_seq + 1,
+                    accepts_compression: request.accepts_compression,
+                    ..FetchRequest::default()
+                };
                 Some((tracker, Seeded::new(&position.seeded)))
             }
             None => None,
@@ -85,6 +89,12 @@ impl FeedSender {
             tracker.cuts.budget = Arc::clone(budget);
         }
         self
+    }
+
+    /// Whether the caller may compress the block of an update.
+    #[must_use]
+    pub fn accepts_compression(&self) -> bool {
+        self.request.accepts_compression
     }
 
     /// Takes the reader's credit.

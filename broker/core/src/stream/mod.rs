@@ -29,6 +29,7 @@ use levee_protocol::api::{ApiError, PublishIntent, PurgeRequest, RetentionPolicy
 use levee_protocol::command::{Progress, StreamCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::record::compressed::Codec;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use self::messages::{Messages, Removals};
@@ -238,6 +239,12 @@ impl StreamMachine {
     #[must_use]
     pub fn level(&self) -> FeatureLevel {
         self.level
+    }
+
+    /// The codec for new blocks. Below level 3, a replica may run a release that cannot read compressed ones.
+    #[must_use]
+    pub fn codec(&self) -> Option<Codec> {
+        self.settings.as_ref()?.codec.filter(|_| self.level >= FeatureLevel::V3)
     }
 
     /// When the last sequence was assigned.

@@ -8,6 +8,7 @@ use levee_protocol::api::{StreamConfig, StreamSource};
 use levee_protocol::command::Undecodable;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::ConsumerName;
+use levee_protocol::record::compressed::Codec;
 use levee_protocol::subject::{Filter, Filters};
 use levee_protocol::time::{Nanos, Timestamp};
 use prost::Message;
@@ -43,6 +44,7 @@ pub(crate) struct Settings {
     /// The stream is a standby or fenced.
     pub(crate) is_frozen: bool,
     pub(crate) local_retention: Option<LocalRetention>,
+    pub(crate) codec: Option<Codec>,
 }
 
 impl Settings {
@@ -60,6 +62,7 @@ impl Settings {
             duplicate_window: config.duplicate_window,
             is_frozen: false,
             local_retention: LocalRetention::of(config),
+            codec: config.codec(),
         };
         let composition = Composition::of(config, settings.ttl_min(), limits);
         settings.composition = composition.map(Arc::new);

@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::api::context::{ApiResult, Context};
 use crate::quota::Quota;
-use crate::stream::remote_info;
+use crate::stream::{compression, remote_info};
 use crate::{advisory, membership, tiering};
 
 /// The error code of [`ApiError::no_suitable_peers`].
@@ -62,6 +62,7 @@ pub(super) fn checked_config(
     // An archive can not be corrected before it is restored.
     if cx.request.endpoint != Endpoint::StreamRestore {
         LeaderTags::check(&config)?;
+        compression::check_config(cx.jetstream, cx.account, &config)?;
         tiering::check_config(cx.jetstream, cx.account, &config)?;
     }
     super::tiers::limits(cx, &config)?.check_stream(&config)?;

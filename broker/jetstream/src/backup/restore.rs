@@ -457,11 +457,13 @@ impl Restore {
         {
             self.await_oldest_block().await?;
         }
-        let charge = self.admit(block.len()).await?;
+        let bytes = block.len();
+        let charge = self.admit(bytes).await?;
+        let block = self.replica.compressed(&block);
         let mut proposal = self.replica.group().propose(BLOCK, block.clone());
         match unconstrained(&mut proposal).now_or_never() {
             None => {
-                self.in_flight.push_back(InFlightBlock { proposal, bytes: block.len(), _charge: charge });
+                self.in_flight.push_back(InFlightBlock { proposal, bytes, _charge: charge });
                 Ok(())
             }
             // The block was not queued, and later blocks must not overtake it.

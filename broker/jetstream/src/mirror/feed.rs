@@ -88,7 +88,7 @@ impl RemoteOrigin {
         request: FetchRequest,
         standby: Option<StandbyPosition>,
     ) -> Result<Feed, Failed> {
-        let request = FetchRequest { stream: self.source.name.clone(), ..request };
+        let request = FetchRequest { stream: self.source.name.clone(), accepts_compression: true, ..request };
         let mut subscribe = Subscribe { request, standby, ..Subscribe::default() };
         for _ in 0..REDIRECTS_MAX {
             let leader = self.status.lock().leader.take();
@@ -200,8 +200,13 @@ impl Feed {
 
     fn take(&mut self, frame: Result<Option<Bytes>, LinkError>) -> Result<(), Failed> {
         let frame = frame.map_err(|error| link_failed(&error))?.ok_or(None)?;
-        let bytes = frame.len();
-        let update = Update::decode(frame).map_err(|error| self.malformed(error))?;
+        let mut bytes = frame.len();
+        let mut update = Update::decode(frame).map_err(|error| self.malformed(error))?;
+        // The window bounds the reader's memory, so both ends count an update without compression.
+        let compressed_len = update.encoded_len();
+        if update.answer.decompress().map_err(|error| self.malformed(error))? {
+            bytes = (bytes + update.encoded_len()).saturating_sub(compressed_len);
+        }
         if update.answer.elsewhere {
             self.status.lock().leader = Some(update.leader).filter(|leader| !leader.is_empty());
             return Err(None);

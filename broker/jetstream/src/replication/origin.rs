@@ -218,7 +218,10 @@ async fn send_updates(server: &Server, led: &LeaderHandle, mut sender: FeedSende
         }
         let now = led.replica.now(server.clock());
         match led.replica.read(|machine, view| sender.poll(machine, view, now)) {
-            Ok(Next::Send(update)) => {
+            Ok(Next::Send(mut update)) => {
+                if sender.accepts_compression() {
+                    update.answer.block = led.replica.compressed(&update.answer.block);
+                }
                 if ends.updates.send(update.encode_to_vec().into()).await.is_err() {
                     return Ended::Closed;
                 }

@@ -66,7 +66,8 @@ async fn store_messages(
         // A block without messages may complete a cut whose removals free a full standby.
         let admit = |_| usage::admit(host, &replica.assignment(), block.as_bytes().len());
         let _charge = messages.map(admit).transpose()?;
-        let (_, reply) = replica.group().propose(BLOCK, block.as_bytes().clone()).await.map_err(failed)?;
+        let (_, reply) =
+            replica.group().propose(BLOCK, replica.compressed(block.as_bytes())).await.map_err(failed)?;
         // A block whose claim is outdated changes nothing, and the next one starts from what the log has.
         if let Some(Reply::Publish(replies)) = reply.downcast_ref::<Reply>()
             && let Some(PublishReply::Rejected(error)) =

@@ -499,7 +499,7 @@ impl Ingest {
             }
             ingest.done(asked, outcome.map_err(Refused::from));
         });
-        replica.group().propose_then(BLOCK, block.as_bytes().clone(), then);
+        replica.group().propose_then(BLOCK, replica.compressed(block.as_bytes()), then);
     }
 
     /// Handles a block's outcome. Called in block order.

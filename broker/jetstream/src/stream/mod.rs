@@ -7,6 +7,7 @@
 pub mod adoption;
 pub mod announce;
 mod announcements;
+pub(crate) mod compression;
 pub(crate) mod duty;
 pub mod forward;
 pub mod forwarder;
@@ -68,6 +69,7 @@ pub struct Replica {
     clock: AtomicI64,
     /// Whether it has standbys in other sites, readable without the lock.
     has_standbys: AtomicBool,
+    codec: compression::ActiveCodec,
     /// The index after that of the last command, set under the state machine's lock. 0 if there was none since the state
     /// was loaded.
     applied_next: AtomicU64,
@@ -99,6 +101,7 @@ impl Replica {
             total_bytes: AtomicU64::new(loaded.bytes()),
             clock: AtomicI64::new(loaded.clock().0),
             has_standbys: AtomicBool::new(!loaded.standbys().is_empty()),
+            codec: compression::ActiveCodec::new(loaded.codec()),
             machine: RwLock::new(loaded),
             applied_next: AtomicU64::new(0),
             messages: storage.messages(group_id)?,
@@ -188,6 +191,7 @@ impl Replica {
         self.total_bytes.store(machine.bytes(), Ordering::Release);
         self.clock.store(machine.clock().0, Ordering::Release);
         self.has_standbys.store(!machine.standbys().is_empty(), Ordering::Relaxed);
+        self.codec.set(machine.codec());
     }
 
     /// Whether standbys in other sites follow the stream. Never waits for it.

@@ -46,6 +46,7 @@ pub fn of(server: &Server, replica: &Replica) -> StreamInfo {
         (config, assignment.created, machine.state(), machine.tier_info(now, view))
     });
     let mut info = StreamInfo {
+        compression: replica.compression_info(&config),
         config,
         created,
         state,

@@ -8,6 +8,7 @@ use levee_broker_core::stream::tier::OBJECT_BYTES;
 use levee_protocol::api::StorageType;
 use levee_protocol::command::tier::TierObject;
 use levee_protocol::ids::Seq;
+use levee_protocol::record::compressed::Codec;
 use levee_protocol::record::summary::page::{SummaryPage, SummaryPages};
 use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
@@ -65,6 +66,7 @@ pub(super) struct Packer {
     object: ObjectBuilder,
     block: BlockBuilder,
     block_time: Timestamp,
+    codec: Option<Codec>,
     summary: SummaryPages,
     first: Seq,
     last: Seq,
@@ -101,6 +103,7 @@ impl Packer {
             object: ObjectBuilder::new(),
             block: BlockBuilder::timed(0),
             block_time: Timestamp::ZERO,
+            codec: machine.codec(),
             summary: SummaryPages::default(),
             first: Seq::NONE,
             last: Seq::NONE,
@@ -162,7 +165,7 @@ impl Packer {
     fn end_block(&mut self, next_bytes: usize) {
         if !self.block.is_empty() {
             let block = std::mem::replace(&mut self.block, BlockBuilder::timed(next_bytes));
-            self.object.push(self.last.0, block.finish(self.block_time));
+            self.object.push(self.last.0, block.finish(self.block_time).compressed(self.codec));
         }
     }
 }

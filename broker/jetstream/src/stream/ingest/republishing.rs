@@ -309,7 +309,7 @@ impl Ingest {
                 check.admit(&composition, block.record(position).subject, Sender::Other, rng)?;
             }
         }
-        let outcome = replica.group().propose(BLOCK, block.as_bytes().clone()).await;
+        let outcome = replica.group().propose(BLOCK, replica.compressed(block.as_bytes())).await;
         let replies = replies_of(outcome.map_err(Refused::from)).map_err(|refused| match refused {
             Refused::With(error) | Refused::Unconfirmed { error, .. } => Some(error),
             Refused::OutcomeUnknown | Refused::NotLeader => None,

@@ -1,0 +1,81 @@
+//! A stream's compression: the leader compresses each block once, before it proposes it (decision 100).
+
+use std::sync::atomic::{AtomicU8, Ordering};
+
+use bytes::Bytes;
+use levee_protocol::api::compression::{self, CompressionInfo};
+use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{AccountName, StreamName};
+use levee_protocol::record::compressed::{Codec, compress};
+use levee_runtime::blocking::run_blocking;
+
+use crate::server::Server;
+use crate::stream::Replica;
+
+/// A larger block takes long enough to delay the thread's other tasks.
+const INLINE_BYTES_MAX: usize = 2 << 20;
+
+/// A stream's codec, readable without the stream's lock.
+pub(super) struct ActiveCodec(AtomicU8);
+
+impl ActiveCodec {
+    pub(super) fn new(codec: Option<Codec>) -> Self {
+        Self(AtomicU8::new(Self::number(codec)))
+    }
+
+    pub(super) fn set(&self, codec: Option<Codec>) {
+        self.0.store(Self::number(codec), Ordering::Relaxed);
+    }
+
+    fn get(&self) -> Option<Codec> {
+        Codec::from_number(self.0.load(Ordering::Relaxed))
+    }
+
+    fn number(codec: Option<Codec>) -> u8 {
+        codec.map_or(0, |codec| codec as u8)
+    }
+}
+
+impl Replica {
+    /// An encoded plain block as the stream stores and sends it: compressed if the stream has a codec and that saves enough.
+    pub(crate) fn compressed(&self, block: &Bytes) -> Bytes {
+        let Some(codec) = self.codec.get() else { return block.clone() };
+        let work = || compress(codec, block).unwrap_or_else(|| block.clone());
+        if block.len() <= INLINE_BYTES_MAX { work() } else { run_blocking(work) }
+    }
+
+    /// `None` if the configuration asks for no compression.
+    pub(super) fn compression_info(&self, config: &StreamConfig) -> Option<CompressionInfo> {
+        let codec = config.codec()?;
+        let error = if self.assignment().level < FeatureLevel::V3 {
+            "new messages are not compressed before `levee upgrade finalize`"
+        } else {
+            ""
+        };
+        Some(CompressionInfo {
+            codec,
+            stored_bytes: self.messages.compressed_size(self.bytes()),
+            error: error.to_owned(),
+        })
+    }
+}
+
+/// Validates `levee.compression` in the configuration of a create or update request.
+pub(crate) fn check_config(
+    server: &Server,
+    account: &AccountName,
+    config: &StreamConfig,
+) -> Result<(), ApiError> {
+    let Some(value) = config.metadata.get(compression::KEY) else { return Ok(()) };
+    server.meta().read(|meta| {
+        let old = StreamName::parse(&config.name).ok().and_then(|name| meta.stream(account, &name));
+        let is_unchanged = old.is_some_and(|old| old.config.metadata.get(compression::KEY) == Some(value));
+        // A standby has the metadata of its origin, whose site may be upgraded first.
+        if is_unchanged || config.standby_of().is_some() {
+            return Ok(());
+        }
+        compression::in_metadata(config)?;
+        meta.require_level("compression", FeatureLevel::V3)
+    })
+}
