@@ -326,7 +326,8 @@ impl<V> Trie<V> {
                 continue;
             }
             let rest = &subject[at..];
-            let token = &rest[..memchr(b'.', rest).unwrap_or(rest.len())];
+            // Tokens are short, so a call of `memchr` costs more than it saves.
+            let token = &rest[..rest.iter().position(|byte| *byte == b'.').unwrap_or(rest.len())];
             // After the last token this is one past the end of the subject.
             let next = at + token.len() + 1;
             let literal = node.literals.find(token);
