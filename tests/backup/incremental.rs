@@ -4,7 +4,9 @@ use anyhow::{Result, ensure};
 use levee_tests::client::{lead, leader};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::tier::ObjectStore;
+use levee_tests::tools;
 use serde_json::{Value, json};
+use tokio::process::Command;
 
 use crate::fixture::{ACCOUNTS, Backups, Ran, check, contents, create, fill, publish, single, stream, take};
 
@@ -114,6 +116,37 @@ async fn a_backup_continues_with_a_new_cut_after_a_leader_change() -> Result<()>
 
     ensure!(ran.code == Some(0) && ran.json["uploaded_bytes"].as_u64() < Some(9 << 20), "{ran:?}");
     let expected = contents(&client, "S").await?;
+    backups.ok("restore --overwrite").await?;
+    check(&client, "S", &expected).await
+}
+
+#[tokio::test]
+async fn the_backup_of_a_copied_store_is_no_base_for_the_original() -> Result<()> {
+    let (mut cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    let (store, aside) = (cluster.node(0).store().to_owned(), cluster.dir().join("aside"));
+    let swap_stores = async |cluster: &mut Cluster| {
+        cluster.kill(0)?;
+        let moved = cluster.dir().join("moved");
+        for (from, to) in [(&store, &moved), (&aside, &store), (&moved, &aside)] {
+            std::fs::rename(from, to)?;
+        }
+        cluster.start(0)?;
+        cluster.ready().await?;
+        cluster.any_client().await
+    };
+    cluster.kill(0)?;
+    tools::output(Command::new("cp").arg("-R").args([&store, &aside])).await?;
+    cluster.start(0)?;
+    cluster.ready().await?;
+    publish(&cluster.any_client().await?, "S.a", "1", "original").await?;
+    publish(&swap_stores(&mut cluster).await?, "S.a", "2", "copy").await?;
+    backups.create().await?;
+    let client = swap_stores(&mut cluster).await?;
+    let expected = contents(&client, "S").await?;
+
+    backups.create().await?;
+
     backups.ok("restore --overwrite").await?;
     check(&client, "S", &expected).await
 }

@@ -60,7 +60,8 @@ impl StreamMachine {
     /// The index and bounds of each range that has lost messages. `None` if the base's sequences may mean other messages now.
     ///
     /// A stream can go back in time without a new epoch, as when its store is replaced by an older copy. It then ends too
-    /// early, has more messages in a range, or has a message that is newer than all in the base.
+    /// early, has more messages in a range, or has a message that is newer than all in the base. If the base is of a copy that
+    /// ran beside it, its message at the base's end has another time, which may be earlier.
     fn shrunk_ranges(&self, base: &Base, view: &dyn MessageView) -> Option<Vec<(u32, u64, u64)>> {
         if base.lineage != self.lineage() || base.through > self.messages.last {
             return None;
@@ -80,7 +81,11 @@ impl StreamMachine {
             shrunk.extend((messages < range.messages).then_some((index, first, range.last)));
             first = range.last + 1;
         }
-        let is_known = |seq| time_of(Seq(seq), view).is_some_and(|time| time.0 <= base.newest);
+        let is_known = |seq: u64| {
+            let is_end = seq + 1 == first;
+            time_of(Seq(seq), view)
+                .is_some_and(|time| time.0 == base.newest || (time.0 < base.newest && !is_end))
+        };
         (self.live_runs(first, base.through).next().is_none() && newest.is_none_or(is_known))
             .then_some(shrunk)
     }
@@ -124,7 +129,8 @@ mod tests {
         (0..6).for_each(|_| block.push(b"a", b"", b"x"));
         bench.apply(&StreamCommand::Publish(block.finish(NOW)));
         let ranges = vec![BaseRange { last: 2, messages: 2 }, BaseRange { last: 4, messages: 2 }];
-        let base = Base { lineage: bench.machine.lineage(), through: 4, newest: NOW.0 + 1000, ranges };
+        let newest = time_of(Seq(4), &bench.view).unwrap().0;
+        let base = Base { lineage: bench.machine.lineage(), through: 4, newest, ranges };
         (bench, base)
     }
 
@@ -143,12 +149,13 @@ mod tests {
     #[test]
     fn a_base_of_another_history_is_not_continued() {
         let (bench, base) = stream();
-        let changes: [fn(&mut Base); 6] = [
+        let changes: [fn(&mut Base); 7] = [
             |base| base.lineage.identity.push('x'),
             |base| base.lineage.promotions.push(Promotion::default()),
             |base| base.through = 7,
             |base| base.through = 5,
             |base| base.newest = NOW.0 - 1,
+            |base| base.newest += 1,
             |base| base.ranges[0].messages = 1,
         ];
 
