@@ -289,3 +289,21 @@ async def test_a_user_who_may_not_promote_does_not_fence(start_sites):
 
     assert "needs the permission to update its streams in both sites" in refusal
     await east.send(event(1))
+
+
+async def test_without_accounts_the_operators_requests_do_not_widen_a_users_permissions(start_sites):
+    users = """no_auth_user: ops, authorization { users: [{user: ops, password: pw}, {user: app, password: pw,
+        permissions: {publish: {allow: "$JS.API.>", deny: "$JS.API.STREAM.*.S"}}}] }"""
+    east, west = await start_sites(east=users)
+    await api(east, "$JS.API.STREAM.CREATE.S", {"name": "S"})
+    app = await east.nats(user="app", password="pw")
+
+    enclosed = await app.request("$JS.API.LEVEE.SITE.ACCOUNT.$G", b'{"request": "STREAM.INFO.S"}', 30)
+    assert json.loads(enclosed.data)["error"]["err_code"] == 60034
+    await app.publish("$JS.API.LEVEE.BACKUP.REPORT", b'{"is_complete": true}', "reply")
+    await until(lambda: "permissions violation" in str(app.last_error))
+    await app.close()
+
+    for command in ("protect", "switchover"):
+        await west.levee("site", command, "--from", "east", "--all-accounts", "--yes")
+    assert (await api(west, "S"))["seq"] == 1

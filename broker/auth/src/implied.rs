@@ -7,8 +7,9 @@ use levee_protocol::api::Endpoint;
 
 /// The operations of `LEVEE.SITE` that stop or start a stream's writes.
 const ROLE_CHANGES: [&str; 4] = ["FENCE", "RECLAIM", "PROMOTE", "REJOIN"];
-/// Stands for the right to read and write the gateway's stored documents. Without accounts every user may call the system
-/// account's endpoints, and `$JS.API.>` is a common permission of applications.
+/// Stands for the right to read and write the gateway's stored documents, and to record a backup, which ends an alert.
+/// Without accounts every user may call the system account's endpoints, and `$JS.API.>` is a common permission of
+/// applications.
 const BACKUP_SECRETS: &str = "$SYS.REQ.BACKUP.SECRETS";
 
 /// The subject that a user must also be allowed to publish to, if it publishes to `subject`.
@@ -28,7 +29,7 @@ fn of_backup(subject: &str) -> Option<String> {
     match request.split_once('.').unwrap_or((request, "")) {
         ("CONTENTS", "") => Some(Endpoint::StreamNames.target(&[]).subject_under(prefix)),
         ("READ", stream) => Some(Endpoint::StreamSnapshot.target(&[stream]).subject_under(prefix)),
-        ("RESOURCES" | "PUT", _) => Some(BACKUP_SECRETS.to_owned()),
+        ("RESOURCES" | "PUT" | "REPORT", _) => Some(BACKUP_SECRETS.to_owned()),
         _ => None,
     }
 }

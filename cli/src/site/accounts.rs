@@ -5,6 +5,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use levee_client::Client;
 use levee_protocol::api::call;
 use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, StatusRequest};
+use levee_protocol::ids::AccountName;
 use serde::Serialize;
 
 use crate::connection::Connection;
@@ -45,10 +46,17 @@ impl Accounts {
         if !all_accounts {
             return Ok(Self { snapshots: vec![read("").await?], notes: Vec::new() });
         }
+        let all = list(&client).await?;
+        // On a server without accounts, the only one is the user's own. The system account has no status.
+        if matches!(&all[..], [only] if only.account == AccountName::global().as_str())
+            && client.call(call::site_status(&StatusRequest::default())).await.is_ok()
+        {
+            return Ok(Self { snapshots: vec![read("").await?], notes: Vec::new() });
+        }
         let concerns_site = |links: &AccountLinks| {
             links.linked.iter().chain(&links.follows).any(|site| from.is_none_or(|from| from == site))
         };
-        let (listed, others): (Vec<_>, Vec<_>) = list(&client).await?.into_iter().partition(concerns_site);
+        let (listed, others): (Vec<_>, Vec<_>) = all.into_iter().partition(concerns_site);
         let link = from.map_or_else(|| "any link".to_owned(), |from| format!("a link to {from}"));
         ensure!(!listed.is_empty(), "no account with JetStream is listed in {link}");
         let snapshots = futures::stream::iter(&listed)

@@ -49,6 +49,10 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
     let account = AccountName::parse(cx.request.account).ok();
     let account = account.filter(|account| cx.jetstream.accounts().may_have_streams(account));
     let account = account.ok_or_else(ApiError::not_enabled_for_account)?;
+    // Without accounts, any user would get around the permissions for the enclosed request.
+    if account == *cx.account {
+        return Err(ApiError::replication_refused("send requests for the user's own account directly"));
+    }
     let subject = format!("{SUBJECT_START}{request}");
     if !Endpoint::parse(&subject, None).is_some_and(|request| is_of_site_command(request.endpoint, &body)) {
         return Err(ApiError::replication_refused("the site commands make no such request"));
