@@ -189,6 +189,14 @@ groups:
           summary: "Server {{ $labels.instance }} refuses publishes because its streams have reached max_file or max_mem."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestoragelimitreached
 
+      - alert: LeveeAccountLimitReached
+        expr: max by (job, account) (levee_problem{kind="account_limit_reached"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Account {{ $labels.account }} has reached its storage limit, and its streams refuse publishes."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeaccountlimitreached
+
       - alert: LeveeSlowFsync
         expr: histogram_quantile(0.99, rate(levee_storage_fsync_seconds_bucket[5m])) > 0.1
         for: 10m
@@ -305,6 +313,14 @@ groups:
           summary: "Consumer {{ $labels.consumer }} of stream {{ $labels.stream }} is {{ $value | humanizeDuration }} behind."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconsumerlagging
 
+      - alert: LeveeDeadLettersWaiting
+        expr: max by (job, account, stream) (levee_problem{kind="dead_letters_waiting"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A consumer of stream {{ $labels.stream }} cannot store its dead letters."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveedeadletterswaiting
+
       - alert: LeveeSlowConsumers
         expr: increase(levee_slow_consumers_total[10m]) > 0
         labels: {severity: warning}
@@ -368,6 +384,14 @@ groups:
         annotations:
           summary: "Trigger {{ $labels.trigger }} of bus {{ $labels.bus }} is suspended: its author has no access, or it exceeds a limit."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetriggersuspended
+
+      - alert: LeveeHookSuspended
+        expr: max by (job, account, hook) (levee_problem{kind="hook_suspended"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Hook {{ $labels.hook }} refuses events, because its author has no access."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveehooksuspended
 
       - alert: LeveeTriggerFailing
         expr: max by (job, account, bus, trigger) (levee_problem{kind="trigger_failing"})

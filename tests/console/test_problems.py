@@ -20,7 +20,7 @@ from servers import ACCOUNTS, Node
 from sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
-JOBS = {"cluster": 3, "server": 1, "disk": 1, "tier": 1, "east": 1, "west": 1, "edge": 1}
+JOBS = {"cluster": 3, "server": 1, "disk": 1, "tier": 1, "east": 1, "west": 1, "edge": 1, "tenant": 1}
 
 
 @pytest.fixture(scope="module")
@@ -96,6 +96,7 @@ async def test_problems_are_shown_alike_and_end(scraped, tmp_path, page, sink):
         scenarios.create_task(certificates_backups_limits_and_corruption(scraped, tmp_path))
         scenarios.create_task(an_object_store_that_fails_loses_objects_or_is_shared(scraped, tmp_path))
         scenarios.create_task(a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path))
+        scenarios.create_task(a_full_account_dead_letters_and_a_hook(scraped))
         scenarios.create_task(triggers_mqtt_and_a_leaf_link(scraped, tmp_path, sink))
 
 
@@ -320,6 +321,32 @@ async def a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path):
     await east.levee("site", "rejoin", "--from", "west", "--all", "--yes", "--no-context")
     await of_west.sees_end("link_down")
     await of_east.sees_end("stream_fenced")
+
+
+async def a_full_account_dead_letters_and_a_hook(scraped):
+    watcher, node = scraped("tenant", user="ops")
+    top = ACCOUNTS.replace("SHOP { jetstream: enabled", "SHOP { jetstream { max_file: 1MB }")
+    node.configure([node], top=top)
+    await run(node)
+    await node.create("/v1/buses/git", headers=basic("bob"))
+    await node.create("/v1/hooks/push", {"bus": "git", "dialect": "gitlab", "secrets": ["s"]}, basic("bob"))
+    api, client = await node.login("ann"), await node.nats(user="ann", password="pw")
+    await api.create_stream("S", "s")
+    await api.create_stream("DEAD", "dead")
+    await api.create_consumer("S", "worker", metadata={"levee.dead_letter": "dead"})
+    await client.request("s", bytes(600_000), TIMEOUT)
+    pull = await client.jetstream().pull_subscribe_bind("worker", "S")
+    await (await pull.fetch(timeout=TIMEOUT))[0].term()
+    await node.reload(top=top.replace("user: bob", "user: rob"))
+    await watcher.sees(
+        account_limit_reached="account SHOP has reached its max_file",
+        dead_letters_waiting="stream S: consumer worker cannot store",
+        hook_suspended="hook push: refuses events",
+    )
+
+    await node.reload(top=top.replace("1MB", "2MB"))
+    await watcher.sees_end(*watcher.alerts)
+    await client.close()
 
 
 async def mqtt_connect(port):

@@ -105,6 +105,8 @@ struct Count {
     /// Cumulative bytes.
     taken: AtomicI64,
     landed: AtomicI64,
+    /// The size of the latest block if it was refused and has not fitted since, or else 0.
+    refused: AtomicI64,
 }
 
 /// The quota reservation of an admitted block. Held until its outcome is known.
@@ -206,7 +208,7 @@ impl Quota {
         }
         match allowance_of(&self.accounts.load(), stream) {
             Some((_, allowance)) => {
-                allowance.take(storage, bytes.saturating_mul(stream.config.replica_count()))
+                allowance.share(storage).take(bytes.saturating_mul(stream.config.replica_count()))
             }
             None => Ok(Charge::default()),
         }
@@ -226,6 +228,15 @@ impl Quota {
     pub fn has_room(&self, storage: StorageType) -> bool {
         let bound = self.bound(storage);
         !bound.is_off() && !bound.is_reached()
+    }
+
+    /// The accounts whose latest publish this node has refused for their quota, which still has no room for it.
+    pub fn full_accounts(&self, storage: StorageType) -> Vec<AccountName> {
+        let accounts = self.accounts.load();
+        let full = accounts
+            .iter()
+            .filter(|(_, allowance)| allowance.share(storage).count.refused.load(Ordering::Relaxed) > 0);
+        full.map(|((account, _), _)| account.clone()).collect()
     }
 
     /// The storage types that have reached the node's limits.
@@ -354,10 +365,10 @@ impl Allowance {
         }
     }
 
-    fn take(&self, storage: StorageType, bytes: usize) -> Result<Charge, ApiError> {
+    fn share(&self, storage: StorageType) -> &Share {
         match storage {
-            StorageType::File => self.file.take(bytes),
-            StorageType::Memory => self.memory.take(bytes),
+            StorageType::File => &self.file,
+            StorageType::Memory => &self.memory,
         }
     }
 }
@@ -372,6 +383,10 @@ impl Share {
         let taken = self.count.taken.fetch_update(Ordering::AcqRel, Ordering::Relaxed, |taken| {
             taken.checked_add(bytes).filter(|taken| found.saturating_add(*taken) <= self.max)
         });
+        // A block that exceeds the whole quota says nothing about the usage.
+        if bytes <= self.max {
+            self.count.refused.store(if taken.is_ok() { 0 } else { bytes }, Ordering::Relaxed);
+        }
         taken
             .map(|_| Charge(Some((Arc::clone(&self.count), bytes))))
             .map_err(|_| ApiError::account_resources_exceeded())
@@ -384,6 +399,9 @@ impl Share {
     fn record(&self, used: u64, landed: i64) {
         let used = i64::try_from(used).unwrap_or(i64::MAX);
         self.count.found.store(used.saturating_sub(landed), Ordering::Release);
+        if self.max < 0 || used.saturating_add(self.count.refused.load(Ordering::Relaxed)) <= self.max {
+            self.count.refused.store(0, Ordering::Relaxed);
+        }
     }
 }
 

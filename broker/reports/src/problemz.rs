@@ -85,6 +85,8 @@ pub struct Affected {
     pub bus: Option<String>,
     #[serde(skip_serializing_if = "is_default")]
     pub trigger: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub hook: Option<String>,
     /// The first configured address of a leaf remote.
     #[serde(skip_serializing_if = "is_default")]
     pub hub: Option<String>,
@@ -143,7 +145,7 @@ impl Affected {
 
     /// The fields that are set, with their names.
     pub fn labels(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let Self { account, stream, server, site, remote_stream, bus, trigger, hub, file } = self;
+        let Self { account, stream, server, site, remote_stream, bus, trigger, hook, hub, file } = self;
         let fields = [
             ("account", account),
             ("stream", stream),
@@ -152,6 +154,7 @@ impl Affected {
             ("remote_stream", remote_stream),
             ("bus", bus),
             ("trigger", trigger),
+            ("hook", hook),
             ("hub", hub),
             ("file", file),
         ];
@@ -178,6 +181,7 @@ impl Problem {
             Affected { bus: Some(bus), trigger: Some(trigger), .. } => {
                 format!("trigger {trigger} of bus {bus}")
             }
+            Affected { hook: Some(hook), .. } => format!("hook {hook}"),
             Affected { stream: Some(stream), .. } => format!("stream {stream}"),
             Affected { server: Some(server), .. } => format!("server {server}"),
             _ => return self.cause.clone(),

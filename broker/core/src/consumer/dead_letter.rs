@@ -90,6 +90,10 @@ impl DeadLetterSchedule {
         None
     }
 
+    pub(crate) fn has_failures(&self) -> bool {
+        !self.failures.is_empty()
+    }
+
     pub(crate) fn stored(&mut self, seq: Seq) {
         self.in_flight = self.in_flight.saturating_sub(1);
         self.failures.remove(&seq);

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use http::StatusCode;
 use levee_auth::{LoginRecord, Rejection, Standing};
 use levee_protocol::ids::AccountName;
@@ -56,6 +57,15 @@ impl Access {
             Err(rejection) => Err(rejection.to_string()),
         };
         client.map_err(|cause| Problem::unavailable(suspension(&resource.document, &cause)))
+    }
+
+    /// Why [`Self::on_behalf_of`] would fail, if that is known without waiting for the account's JWT.
+    pub(crate) fn known_suspension(&self, account: &AccountName, resource: &Document) -> Option<String> {
+        let loaded = self.users.load(account).now_or_never()?;
+        match loaded.and_then(|()| self.users.check(account, &resource.user, &resource.login)) {
+            Ok(standing) => standing.identity.is_none().then(|| suspension(resource, UNKNOWN_RIGHTS)),
+            Err(rejection) => Some(suspension(resource, &rejection.to_string())),
+        }
     }
 
     /// The record of a caller's login. Fails if it could not be checked later, as for a request that came through an import.

@@ -1,4 +1,4 @@
-//! The problems of the triggers that run on this server, for the server's list.
+//! The problems of the triggers that run on this server and of hooks, for the server's list.
 
 use std::sync::Arc;
 
@@ -10,6 +10,7 @@ use crate::gateway::Gateway;
 
 const SUSPENDED: Kind = kinds::error("trigger_suspended", "LeveeTriggerSuspended");
 const FAILING: Kind = kinds::error("trigger_failing", "LeveeTriggerFailing");
+const HOOK_SUSPENDED: Kind = kinds::error("hook_suspended", "LeveeHookSuspended");
 
 pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
     // Copied, so that no stream is read under the lock of the dispatchers.
@@ -30,7 +31,24 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
         };
         Some(kind.of(affected, cause))
     });
-    problems.collect()
+    problems.chain(suspended_hooks(gateway)).collect()
+}
+
+fn suspended_hooks(gateway: &Gateway) -> Vec<Problem> {
+    let (catalog, settings, mut found) = (gateway.catalog.snapshot(), gateway.settings(), Vec::new());
+    for (account, resources) in &catalog.0 {
+        for (name, hook) in &resources.hooks {
+            // A standby takes no events in any case.
+            if resources.buses.get(&hook.value.bus).is_some_and(|bus| bus.standby_of.is_none())
+                && let Some(reason) = settings.access.known_suspension(account, &hook.document)
+            {
+                let (account, hook) = (Some(account.to_string()), Some(name.clone()));
+                let affected = Affected { account, hook, ..Affected::default() };
+                found.push(HOOK_SUSPENDED.of(affected, format!("refuses events: {reason}")));
+            }
+        }
+    }
+    found
 }
 
 /// Why the trigger's consumer delivers nothing. A pause that an operator has set is no problem.

@@ -310,6 +310,11 @@ impl<H: Host> Driver<H> {
         &self.name
     }
 
+    /// Whether a dead letter could not be stored, and is being retried.
+    pub(crate) fn retries_dead_letters(&self) -> bool {
+        lock(&self.dispatch).retries_dead_letters()
+    }
+
     /// Queues requests or acks for this consumer. Returns false if the driver has ended.
     #[must_use]
     pub(crate) fn take(self: &Arc<Self>, request: Request) -> bool {

@@ -37,6 +37,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
         let (stream, led) = (affected(&assignment), LeaderHandle { replica, leader });
         found.extend(inferred::missing_replicas(&stream, assignment.replicas.len(), &assignment.config));
         add_followers(jetstream, config, led.replica.group(), &stream, &mut found);
+        found.extend(waiting_dead_letters(&led, &stream));
         tier::add_stream(jetstream, &led, &stream, &mut found);
         sites::add_stream(jetstream, &led, &stream, &mut found);
     }
@@ -166,6 +167,19 @@ fn add_followers(
     }
 }
 
+/// Names the first consumer of a stream whose dead letters are refused.
+fn waiting_dead_letters(led: &LeaderHandle, stream: &Affected) -> Option<Problem> {
+    // Copied, so that no driver is locked under the stream's lock.
+    let waiting: Vec<_> = led.replica.read(|machine, _| {
+        let consumers = machine.consumers().filter(|(_, ledger)| ledger.ack_state().num_dead() > 0);
+        consumers.map(|(name, _)| name.clone()).collect()
+    });
+    let mut drivers = waiting.iter().filter_map(|name| led.leader.consumers.driver(name));
+    let failing = drivers.find(|driver| driver.retries_dead_letters())?;
+    let cause = format!("consumer {} cannot store its dead letters", failing.name());
+    Some(kinds::DEAD_LETTERS_WAITING.of(stream.clone(), cause))
+}
+
 /// The disk and the limits of streams.
 fn add_space(jetstream: &JetStream, found: &mut Vec<Problem>) {
     let name = &jetstream.identity().name;
@@ -176,6 +190,12 @@ fn add_space(jetstream: &JetStream, found: &mut Vec<Problem>) {
     }
     let replicas = jetstream.replicas().all();
     for (storage, option) in [(StorageType::File, "max_file"), (StorageType::Memory, "max_mem")] {
+        for account in jetstream.quota().full_accounts(storage) {
+            let cause =
+                format!("account {account} has reached its {option}, and its streams refuse publishes");
+            let affected = Affected { account: Some(account.to_string()), ..Affected::default() };
+            found.push(kinds::ACCOUNT_LIMIT_REACHED.of(affected, cause));
+        }
         let Some(max) = jetstream.quota().max(storage).filter(|max| *max > 0) else { continue };
         let counted = replicas.iter().filter(|replica| replica.assignment().config.storage == storage);
         let used: u64 = counted.map(|replica| replica.bytes()).sum();

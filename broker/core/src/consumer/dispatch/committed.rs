@@ -193,6 +193,12 @@ impl Dispatch {
         }
     }
 
+    /// Whether a dead letter could not be stored, and is being retried.
+    #[must_use]
+    pub fn retries_dead_letters(&self) -> bool {
+        self.dead_letters.has_failures()
+    }
+
     /// After a takeover, schedules reading the keys of open messages, which the ledger does not store.
     pub(super) fn take_over_keys(&mut self) {
         let Some(keyed) = &mut self.keyed else { return };
