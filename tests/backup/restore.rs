@@ -9,7 +9,7 @@ use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
 use crate::fixture::{
-    ACCOUNTS, Backups, PROBLEMS, Ran, bodies, check, contents, create, fill, holds, messages, publish,
+    ACCOUNTS, Backups, PROBLEMS, Ran, bodies, check, contents, create, fill, holds, login, messages, publish,
     single, stream, take,
 };
 
@@ -212,4 +212,38 @@ async fn a_mirror_copies_again_what_it_removed_after_the_point_in_time() -> Resu
     backups.ok(&format!("restore --until {time} --overwrite")).await?;
 
     has_last("two").await
+}
+
+#[tokio::test]
+async fn a_time_outside_the_backups_or_a_user_of_another_account_replaces_nothing() -> Result<()> {
+    let (cluster, client, mut backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    backups.create().await?;
+    publish(&client, "S.a", "1", "not backed up").await?;
+    let time = messages(&client, "S").await?[0]["time"].as_str().context("no time")?.to_owned();
+    let other = login(&cluster, "b").await?;
+    create(&other, "S", json!({})).await?;
+    publish(&other, "S.a", "1", "of B").await?;
+
+    backups.fails(&format!("restore --overwrite --until {time}"), 1, "make another backup first").await?;
+    backups.fails("restore --overwrite --until 2020-01-01T00:00:00Z", 1, "no stream that existed").await?;
+    backups.connect(&cluster, "b");
+    backups.fails("restore --overwrite --account A", 1, "this user's account B").await?;
+
+    assert_eq!(bodies(&client, "S").await?, ["not backed up"]);
+    assert_eq!(bodies(&other, "S").await?, ["of B"]);
+    backups.ok("restore --account A --stream S --as OF_A").await?;
+    holds(&other, "OF_A", 0).await
+}
+
+#[tokio::test]
+async fn a_copy_has_no_age_limit_that_would_remove_its_messages() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({ "max_age": 3_600_000_000_000_u64 })).await?;
+    backups.create().await?;
+
+    backups.ok("restore --stream S --as COPY").await?;
+
+    assert_eq!(stream(&client, "INFO", "COPY", Value::Null).await?["config"]["max_age"], 0);
+    Ok(())
 }

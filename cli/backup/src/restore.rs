@@ -111,6 +111,7 @@ pub async fn run(
         Point::find(repository, options.backup.as_deref(), options.until.map(|until| until.0)).await?;
     let run = Run { repository, cluster, options, progress, point };
     let accounts = run.accounts()?;
+    run.check_target(&accounts)?;
     repository.list_parts().await?;
     let mut report = Report { backup: run.point.first().id(), ..Report::default() };
     let is_selected = |one: &&Omission| {
@@ -122,6 +123,9 @@ pub async fn run(
     report.left_out.extend(omitted.map(|one| Omission { reason: stale(one), ..one.clone() }));
     for account in accounts {
         run.account(account, &mut report).await?;
+    }
+    if options.until.is_some() && report.streams.is_empty() && report.left_out.is_empty() {
+        return Err(Error::Refused("the backups have no stream that existed at that time".to_owned()));
     }
     Ok(report)
 }

@@ -21,6 +21,20 @@ struct KeptMirror {
 }
 
 impl Run<'_> {
+    /// A user of an ordinary account restores into that account. With the wrong credentials, it would replace unrelated streams.
+    pub(super) fn check_target(&self, accounts: &[&str]) -> Result<(), Error> {
+        let Some(own) = self.cluster.own.as_ref().map(|own| own.account.as_str()) else { return Ok(()) };
+        let Some(other) = accounts.iter().find(|account| **account != own) else { return Ok(()) };
+        if self.options.overwrite {
+            return Err(Error::Refused(format!(
+                "--overwrite would replace streams of this user's account {own} with those of account {other}; \
+                 connect as another user, or delete the streams and leave out --overwrite"
+            )));
+        }
+        self.progress.note(&format!("the streams of account {other} go into this user's account {own}"));
+        Ok(())
+    }
+
     /// The streams that must not be restored, with the reasons. If there is one, no stream is replaced.
     pub(super) async fn refusals(&self, api: &Api, jobs: &BTreeMap<String, Job>) -> Result<Outcomes, Error> {
         let mirrors = self.kept_mirrors(api, jobs).await?;

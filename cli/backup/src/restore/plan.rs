@@ -5,6 +5,7 @@
 
 use levee_protocol::api::StreamConfig;
 use levee_protocol::feed::{Lineage, Runs};
+use levee_protocol::time::Timestamp;
 
 use crate::format::{self, Manifest, Segment, StreamEntry, StreamIndex};
 use crate::{Error, Repository};
@@ -53,6 +54,14 @@ impl Point {
         {
             manifests.insert(0, repository.manifest(&id).await?);
         }
+        // Otherwise the messages since that backup would seem to be restored, and `--overwrite` would delete them.
+        if let Some(last) = manifests.last().filter(|last| last.finished < until) {
+            return Err(Error::Refused(format!(
+                "backup {} ended at {}, before that time; make another backup first to get the messages since then, or leave out --until",
+                last.id(),
+                Timestamp(last.finished)
+            )));
+        }
         Ok(Self { manifests, until: Some(until) })
     }
 
@@ -63,8 +72,7 @@ impl Point {
 
     /// The moment that the restore goes back to. It marks the lineage of each restored stream.
     pub(super) fn time(&self) -> i64 {
-        let finished = self.manifests[self.manifests.len() - 1].finished;
-        self.until.map_or(finished, |until| until.min(finished))
+        self.until.unwrap_or_else(|| self.first().finished)
     }
 
     pub(super) fn entries(&self, account: &str, stream: &str) -> Vec<&StreamEntry> {

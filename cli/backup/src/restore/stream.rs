@@ -11,7 +11,7 @@ use levee_protocol::api::site::{
 };
 use levee_protocol::api::{Placement, StreamConfig, call, code, leader_tags};
 use levee_protocol::feed::{Changes, ConsumerState, Lineage, OriginState, Promotion, SourcePosition};
-use levee_protocol::time::Timestamp;
+use levee_protocol::time::{Nanos, Timestamp};
 use serde_json::Value;
 
 use super::import::Import;
@@ -79,6 +79,8 @@ impl Job {
             subject_transform: None,
             republish: None,
             allow_msg_schedules: false,
+            // The messages that the original has lost to its age limit would expire at once.
+            max_age: Nanos(0),
             ..plan.config.clone()
         };
     }
