@@ -307,3 +307,19 @@ async def test_without_accounts_the_operators_requests_do_not_widen_a_users_perm
     for command in ("protect", "switchover"):
         await west.levee("site", command, "--from", "east", "--all-accounts", "--yes")
     assert (await api(west, "S"))["seq"] == 1
+
+
+async def test_applied_metadata_keeps_a_standby_and_names_the_features_that_it_ends(start_sites, tmp_path):
+    east, west = await start_sites()
+    file = tmp_path / "f.yaml"
+    file.write_text("buckets: {k: {metadata: {team: a}}}")
+    await east.levee("apply", "-f", file)
+    await site(west, "protect", "east")
+
+    await west.levee("apply", "-f", file)
+    assert (await api(west, "$JS.API.STREAM.INFO.KV_k"))["config"]["metadata"]["levee.standby"] == "true"
+
+    config = (await api(east, "$JS.API.STREAM.INFO.KV_k"))["config"]
+    config["metadata"]["levee.sync_site"] = "west"
+    await api(east, "$JS.API.STREAM.UPDATE.KV_k", config)
+    assert "turns off levee.sync_site=west" in await east.levee("apply", "-f", file)

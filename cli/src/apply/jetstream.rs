@@ -4,6 +4,8 @@
 use anyhow::bail;
 use levee_client::Client;
 use levee_events::Invalid;
+use levee_protocol::api::backup::RESTORING_KEY;
+use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
 use levee_protocol::api::stream_check::DUPLICATE_WINDOW_DEFAULT;
 use levee_protocol::api::{
     Adjust, ApiError, ConsumerConfig, ConsumerLimits, Placement, Republish, ServerLimits, StreamConfig,
@@ -44,6 +46,8 @@ const BUCKET: [(&str, &str); 11] = [
 ];
 /// Those that an object store lacks. Either limit would break its objects.
 const ONLY_OF_BUCKETS: [&str; 2] = ["history", "max_value_size"];
+/// The metadata that the server gives a standby. Without it, the stream would become an ordinary mirror.
+const OF_STANDBYS: [&str; 3] = [STANDBY_KEY, ORIGIN_LOSS_KEY, RESTORING_KEY];
 
 /// The API's form of the settings in a file.
 pub(super) fn settings(target: &Target, spec: &Value) -> Result<Map<String, Value>, Invalid> {
@@ -148,8 +152,17 @@ fn initial(target: &Target) -> Value {
 pub(super) fn merged(target: &Target, spec: &Value, existing: Option<Value>) -> Result<Value, Invalid> {
     let (mut config, settings) = (existing.unwrap_or_else(|| initial(target)), settings(target, spec)?);
     let sets_window = settings.contains_key("duplicate_window");
+    let mut role = config["metadata"].as_object().cloned().unwrap_or_default();
+    role.retain(|key, _| OF_STANDBYS.contains(&key.as_str()) || key.starts_with("_levee."));
     for (name, value) in settings {
         config[name] = value;
+    }
+    if !config["mirror"].is_null() {
+        for (key, value) in role {
+            if config["metadata"][&key].is_null() {
+                config["metadata"][key] = value;
+            }
+        }
     }
     let max_age = config["max_age"].as_i64().filter(|max_age| *max_age > 0);
     if max_age.is_some() && config["duplicate_window"].as_i64() > max_age && !sets_window {

@@ -1,5 +1,7 @@
 //! Plans changes of streams and consumers, with the rules that the server applies.
 
+use std::collections::BTreeMap;
+
 use anyhow::{Context as _, bail};
 use levee_broker::rules::{ConsumerPreview, check_consumer_limits, check_update};
 use levee_client::Error;
@@ -70,6 +72,7 @@ impl Plan<'_> {
         if let Some(old) = &old {
             LocalRetention::check_update(old, &new)?;
             check_update(old, &mut new)?;
+            self.notes.extend(dropped_features(&old.metadata, &new.metadata));
             if old.consumer_limits != new.consumer_limits {
                 self.list_consumers(name).await;
             }
@@ -126,6 +129,7 @@ impl Plan<'_> {
         if new.pause_until != requested.pause_until {
             self.notes.push("pause_until is set only at creation; use `nats consumer pause`".to_owned());
         }
+        self.notes.extend(old.iter().flat_map(|old| dropped_features(&old.metadata, &new.metadata)));
         let unsettled = found.as_ref().map_or(0, |info| info.num_pending + info.num_ack_pending);
         let has_new_filters = old.is_some_and(|old| !old.filters().eq(new.filters()));
         if has_new_filters && unsettled > 0 && stream.config.retention == RetentionPolicy::Interest {
@@ -155,6 +159,14 @@ impl Plan<'_> {
             }
         }
     }
+}
+
+/// A file's metadata replaces all keys, also those with which an operator has turned on a feature such as zero-loss mode.
+fn dropped_features(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Vec<String> {
+    let dropped = old.iter().filter(|(key, _)| key.starts_with("levee.") && !new.contains_key(*key));
+    dropped
+        .map(|(key, value)| format!("this turns off {key}={value}, which the file's metadata lacks"))
+        .collect()
 }
 
 impl Stream {
