@@ -100,7 +100,11 @@ async fn moving_scaling_down_and_stopping_under_load_log_no_error() -> Result<()
         holds(&cluster, cluster.index_of(peer)?, 0).await?;
     }
     api_ok(&client, "STREAM.UPDATE.MOVED", &config("MOVED", 1)).await?;
-    replicas_current(&client, "MOVED", 1).await?;
+    wait_until("one replica is left", PATIENCE, async || {
+        let info = api_ok(&client, "STREAM.INFO.MOVED", &Value::Null).await?;
+        Ok((info["cluster"]["replicas"].is_null() && info["cluster"]["desired"].is_null()).then_some(()))
+    })
+    .await?;
     // The new replicas are still catching up when the stream is deleted.
     api_ok(&client, "STREAM.UPDATE.MOVED", &config("MOVED", 3)).await?;
     api_ok(&client, "STREAM.DELETE.MOVED", &Value::Null).await?;
