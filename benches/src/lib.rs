@@ -5,7 +5,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`client`] | a connection that speaks just enough of the protocol |
-//! | [`servers`] | one or three server processes of one side, fresh for each run |
+//! | [`servers`] | the server processes of one side, fresh for each run |
 //! | [`process`] | resource use of processes and the machine, from the operating system |
 //! | [`disk`] | the cost of synced writes without a server, and machine pauses |
 //! | [`pace`] | the schedule of an open loop, and latency relative to it |
@@ -20,12 +20,14 @@
 //! | [`mqtt`] | MQTT, for the `mqtt` binary |
 //! | [`tiering`] | tiered streams, for the `tiering` binary |
 //! | [`backup`] | backups and restores, for the `backup` binary |
+//! | [`clusters`] | larger clusters, for the `clusters` binary |
 //! | [`results`] | runs as lines of JSON |
 //! | [`micro`] | individual components, for timing and for counting instructions |
 //! | [`report`] | medians, ratios, tables, charts, the results page |
 
 pub mod backup;
 pub mod client;
+pub mod clusters;
 pub mod disk;
 pub mod figures;
 pub mod gateway;

@@ -49,6 +49,19 @@ pub fn written_bytes(pid: u32) -> anyhow::Result<u64> {
     line.and_then(|text| text.trim().parse().ok()).context("/proc/<pid>/io has no write_bytes")
 }
 
+/// The established IPv4 TCP connections whose local port is selected.
+pub fn accepted_connections(is_selected: impl Fn(u16) -> bool) -> anyhow::Result<usize> {
+    const ESTABLISHED: &str = "01";
+    let local_port = |line: &str| {
+        // Slot, local address, remote address, state.
+        let mut fields = line.split_whitespace();
+        let (_, port) = fields.nth(1)?.split_once(':')?;
+        u16::from_str_radix(port, 16).ok().filter(|_| fields.nth(1) == Some(ESTABLISHED))
+    };
+    let sockets = std::fs::read_to_string("/proc/net/tcp")?;
+    Ok(sockets.lines().filter_map(local_port).filter(|port| is_selected(*port)).count())
+}
+
 /// Bytes of disk that files below a directory take up.
 pub fn disk_bytes(dir: &Path) -> anyhow::Result<u64> {
     use std::os::unix::fs::MetadataExt as _;

@@ -119,7 +119,7 @@ pub struct Site<'a> {
     pub options: &'a dyn Fn(usize) -> String,
 }
 
-/// One or three processes that serve clients.
+/// The processes that serve clients.
 pub struct Servers {
     side: Side,
     binary: PathBuf,
@@ -143,26 +143,37 @@ impl Servers {
         scratch: &Path,
         site: Option<Site<'_>>,
     ) -> anyhow::Result<Self> {
-        std::fs::create_dir_all(scratch).with_context(|| format!("can not create {}", scratch.display()))?;
-        let dir = tempfile::Builder::new().prefix("bench").tempdir_in(scratch)?;
+        let mut servers = Self::empty(binaries, side, scratch)?;
         let ports = free_ports(nodes * 2)?;
         let (clients, routes) = ports.split_at(nodes);
-        let mut servers = Self {
+        for (node, port) in clients.iter().enumerate() {
+            let config =
+                configuration(side, binaries.cipher.as_deref(), node, clients, routes, &servers.root, site);
+            servers.add(*port, &config)?;
+        }
+        servers.wait_until_ready()?;
+        Ok(servers)
+    }
+
+    /// Creates the directory, and starts no server.
+    pub(crate) fn empty(binaries: &Binaries, side: Side, scratch: &Path) -> anyhow::Result<Self> {
+        std::fs::create_dir_all(scratch).with_context(|| format!("can not create {}", scratch.display()))?;
+        let dir = tempfile::Builder::new().prefix("bench").tempdir_in(scratch)?;
+        Ok(Self {
             side,
             binary: binaries.of(side).to_owned(),
             processes: Vec::new(),
-            addresses: clients.iter().map(|port| format!("127.0.0.1:{port}")).collect(),
+            addresses: Vec::new(),
             root: dir.path().to_owned(),
             _dir: dir,
-        };
-        for node in 0..nodes {
-            let config =
-                configuration(side, binaries.cipher.as_deref(), node, clients, routes, &servers.root, site);
-            std::fs::write(servers.config(node), config)?;
-        }
-        servers.spawn()?;
-        servers.wait_until_ready()?;
-        Ok(servers)
+        })
+    }
+
+    /// Starts one more server, whose configuration has this client port. Does not wait until it is ready.
+    pub(crate) fn add(&mut self, port: u16, config: &str) -> anyhow::Result<()> {
+        std::fs::write(self.config(self.nodes()), config)?;
+        self.addresses.push(format!("127.0.0.1:{port}"));
+        self.spawn()
     }
 
     /// Stops all processes and restarts them on their stores, without waiting until they are ready. Returns
@@ -229,6 +240,11 @@ impl Servers {
         self.pids().map(process::cpu_seconds).sum()
     }
 
+    /// CPU seconds of one process so far.
+    pub(crate) fn cpu_seconds_of(&self, node: usize) -> anyhow::Result<f64> {
+        process::cpu_seconds(self.processes[node].id())
+    }
+
     /// Resident memory of all processes at their peaks, in bytes.
     pub fn peak_memory(&self) -> anyhow::Result<u64> {
         self.pids().map(process::peak_resident_bytes).sum()
@@ -267,8 +283,9 @@ impl Servers {
         text
     }
 
+    /// Starts the servers that have no process.
     fn spawn(&mut self) -> anyhow::Result<()> {
-        for node in 0..self.nodes() {
+        for node in self.processes.len()..self.nodes() {
             let log = std::fs::File::options().create(true).append(true).open(self.log(node))?;
             let mut command = Command::new(&self.binary);
             if self.side == Side::Levee {
@@ -320,7 +337,7 @@ impl Servers {
         self.root.join(format!("n{node}.conf"))
     }
 
-    fn log(&self, node: usize) -> PathBuf {
+    pub(crate) fn log(&self, node: usize) -> PathBuf {
         self.root.join(format!("n{node}.log"))
     }
 }

@@ -58,6 +58,11 @@ pub fn run(servers: &Servers, shape: Shape, lasting: Lasting) -> anyhow::Result<
 
 /// Creates streams `S0`, `S1` and so on, replicated on every node. Returns how long that took.
 pub fn create(servers: &Servers, streams: u64) -> anyhow::Result<Duration> {
+    create_with(servers, streams, &json!({ "num_replicas": servers.nodes() }))
+}
+
+/// Like [`create`], with these configuration fields besides the name and the subject.
+pub fn create_with(servers: &Servers, streams: u64, fields: &Value) -> anyhow::Result<Duration> {
     let start = Instant::now();
     std::thread::scope(|scope| {
         let threads = (0..CREATORS.min(streams))
@@ -65,11 +70,9 @@ pub fn create(servers: &Servers, streams: u64) -> anyhow::Result<Duration> {
                 scope.spawn(move || -> anyhow::Result<()> {
                     let mut client = Client::connect(servers.address(creator as usize % servers.nodes()))?;
                     for stream in (creator..streams).step_by(CREATORS as usize) {
-                        let config: Value = json!({
-                            "name": name(stream),
-                            "subjects": [format!("stream.{stream}")],
-                            "num_replicas": servers.nodes(),
-                        });
+                        let mut config = fields.clone();
+                        config["name"] = json!(name(stream));
+                        config["subjects"] = json!([format!("stream.{stream}")]);
                         let endpoint = format!("STREAM.CREATE.{}", name(stream));
                         setup::api_patiently(&mut client, &endpoint, &config)?;
                     }
