@@ -1,6 +1,6 @@
-//! Carries out planned moves in their order, a bounded number at a time.
+//! Carries out planned moves, a bounded number at a time.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -108,16 +108,15 @@ impl<'a> Mover<'a> {
                 anyhow::bail!("server {} is offline: {}", server.escape_debug(), report::one_move(planned));
             }
         }
-        while let Some(&next) = waiting.front().filter(|_| active.len() < self.concurrency) {
-            // A stream makes one move at a time, and later moves may count on this one's space.
-            if active.iter().any(|other| (&other.account, &other.stream) == (&next.account, &next.stream)) {
-                break;
-            }
+        while active.len() < self.concurrency
+            && let Some(at) = next_ready(waiting, active)
+        {
+            let next = waiting[at];
             match placement::start(self.client, next).await {
                 Ok(()) => active.push(next),
                 Err(error) => self.skip(next, error, progress)?,
             }
-            waiting.pop_front();
+            waiting.remove(at);
         }
         progress.set_detail(active.first().map(|planned| report::one_move(planned)).unwrap_or_default());
         Ok(())
@@ -135,5 +134,36 @@ impl<'a> Mover<'a> {
         progress.note(&format!("skipped {}: {}", report::one_move(planned), reason.escape_debug()));
         self.skipped.push(Skipped { planned: planned.clone(), reason });
         Ok(())
+    }
+}
+
+/// The position of the first move that may start. A stream makes its moves one at a time and in order, and a move may
+/// count on the space that an earlier one frees on its target.
+fn next_ready(waiting: &VecDeque<&ReplicaMove>, active: &[&ReplicaMove]) -> Option<usize> {
+    let mut busy: BTreeSet<_> = active.iter().map(|other| (&other.account, &other.stream)).collect();
+    let mut sources = BTreeSet::new();
+    waiting.iter().position(|next| {
+        let is_ready = busy.insert((&next.account, &next.stream)) && !sources.contains(&next.to);
+        sources.insert(&next.from);
+        is_ready
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_move_overtakes_only_those_that_it_does_not_depend_on() {
+        let plan =
+            [["A", "n1", "n4"], ["A", "n2", "n5"], ["B", "n3", "n2"], ["B", "n1", "n4"], ["C", "n2", "n5"]];
+        let plan = plan.map(|names| {
+            let [stream, from, to] = names.map(str::to_owned);
+            ReplicaMove { account: "$G".to_owned(), stream, from, to, bytes: 1 }
+        });
+
+        assert_eq!(next_ready(&plan[1..].iter().collect(), &[]), Some(0));
+        assert_eq!(next_ready(&plan[1..].iter().collect(), &[&plan[0]]), Some(3));
+        assert_eq!(next_ready(&plan[1..4].iter().collect(), &[&plan[0]]), None);
     }
 }
