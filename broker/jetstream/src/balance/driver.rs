@@ -1,8 +1,8 @@
 //! The task that moves the leaders of this server's streams to where they belong, in one step each second.
 //!
 //! Leader tags apply at all times. Balancing runs in rounds, which begin when a server has settled after a start or an
-//! outage, when replicas have moved, or when the option is turned on. Creating and deleting streams starts none, so it never
-//! costs other streams their leader.
+//! outage, when one stays down, when replicas have moved, or when the option is turned on. Creating and deleting streams
+//! starts none, so it never costs other streams their leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -30,6 +30,8 @@ const STEP_INTERVAL: Duration = Duration::from_secs(1);
 const TRANSFERS_MAX: usize = 32;
 /// A peer that is silent for this long has missed several heartbeats, which counts as an outage.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
+/// Elections spread a lost server's leaders unevenly. They are balanced after this long, which a restart rarely takes.
+const LOST_AFTER: Duration = Duration::from_secs(30);
 /// A round ends when it has had nothing to do for this long.
 const ROUND_IDLE: Duration = Duration::from_secs(20);
 /// A server that refused a whole offer gets none for this long, so that other servers get theirs.
@@ -70,9 +72,21 @@ struct Peer {
     connection: Option<Connection>,
     stability: Stability,
     is_settled: bool,
+    /// When it was last healthy. `None` once it counts as lost.
+    healthy_at: Option<Duration>,
     retry_at: Duration,
     /// As of its last response.
     declines_balance: bool,
+}
+
+impl Peer {
+    /// True once in each outage that lasts for [`LOST_AFTER`].
+    fn observe_loss(&mut self, now: Duration, is_healthy: bool) -> bool {
+        if is_healthy {
+            self.healthy_at = Some(now);
+        }
+        self.healthy_at.take_if(|at| now >= *at + LOST_AFTER).is_some()
+    }
 }
 
 impl Driver {
@@ -120,6 +134,9 @@ impl Driver {
             }
             let was_settled = std::mem::replace(&mut peer.is_settled, peer.stability.is_settled(self.now));
             has_settled |= peer.is_settled && !was_settled;
+            if peer.observe_loss(self.now, is_healthy) {
+                self.begin_round(self.now);
+            }
         }
         has_settled
     }
@@ -211,6 +228,17 @@ impl Driver {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_long_outage_is_one_loss_and_a_restart_is_none() {
+        let (mut peer, outages) = (Peer::default(), [11..30, 101..200, 301..400]);
+        let is_healthy = |second: &u64| !outages.iter().any(|outage| outage.contains(second));
+
+        let losses =
+            (0..500).filter(|second| peer.observe_loss(Duration::from_secs(*second), is_healthy(second)));
+
+        assert_eq!(losses.collect::<Vec<_>>(), [130, 330]);
+    }
 
     #[test]
     fn a_round_is_extended_while_it_lasts_and_a_later_one_keeps_its_delay() {
