@@ -66,6 +66,8 @@ fn measure(testbed: &Testbed<'_>) -> anyhow::Result<Vec<(&'static str, String)>>
 
     let percent = |seconds: f64| format!("{:.1}", 100.0 * seconds / idle.seconds);
     let per_change = |total: f64| format!("{:.1}", total / f64::from(2 * CHURN));
+    let above_idle =
+        |busy: f64, resting: f64| per_change(1e3 * (busy - resting * churn.seconds / idle.seconds));
     Ok(vec![
         ("servers", testbed.running.len().to_string()),
         ("TCP connections between them", connections.to_string()),
@@ -75,8 +77,11 @@ fn measure(testbed: &Testbed<'_>) -> anyhow::Result<Vec<(&'static str, String)>>
         ("idle: meta entries", idle.meta_entries.to_string()),
         ("meta change: entries", per_change(churn.meta_entries as f64)),
         ("meta change: response time, ms", per_change(1e3 * churn.seconds)),
-        ("meta change: all servers, CPU ms", per_change(1e3 * churn.cpu_seconds)),
-        ("meta change: meta leader, CPU ms", per_change(1e3 * churn.meta_leader_cpu_seconds)),
+        ("meta change: all servers, CPU ms above idle", above_idle(churn.cpu_seconds, idle.cpu_seconds)),
+        (
+            "meta change: meta leader, CPU ms above idle",
+            above_idle(churn.meta_leader_cpu_seconds, idle.meta_leader_cpu_seconds),
+        ),
     ])
 }
 
