@@ -20,12 +20,13 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::api_ok;
+use levee_tests::mqtt::Qos;
 use levee_tests::ports::Port;
 use levee_tests::sites::{Overwrites, Plan, Route, Side, Sites};
 use levee_tests::wait::{PATIENCE, wait_until};
+use levee_tests::webhook::Webhook;
 use serde_json::Value;
 
-use self::events::Webhook;
 use self::ledger::{Duplicates, Ledger};
 
 const SERVERS: usize = 3;
@@ -99,7 +100,7 @@ impl Application {
     /// Creates everything in east. Nothing is ever created in west.
     async fn deploy(sites: &Sites, listeners: Listeners) -> Result<Self> {
         let route = Route::new(sites).await?;
-        let (bucket, webhook) = (Overwrites::create(&route).await?, Webhook::bind().await?);
+        let (bucket, webhook) = (Overwrites::create(&route).await?, Webhook::bind("127.0.0.1")?);
         let ledger = Ledger::default();
         let application = Self { route, listeners, bucket, webhook, ledger, is_stopped: Cell::new(false) };
         streams::create(&application.route).await?;
@@ -114,15 +115,15 @@ impl Application {
             streams::publish_jobs(self),
             streams::publish_orders(self),
             events::send(self),
-            mqtt::publish(self, mqtt::Qos::AtLeastOnce),
-            mqtt::publish(self, mqtt::Qos::ExactlyOnce),
+            mqtt::publish(self, Qos::AtLeastOnce),
+            mqtt::publish(self, Qos::ExactlyOnce),
         )
         .map(drop)
     }
 
     /// Ends only with an error.
     async fn consume(&self) -> Result<()> {
-        tokio::try_join!(streams::work(self), self.webhook.serve(&self.ledger), mqtt::receive(self)).map(drop)
+        tokio::try_join!(streams::work(self), events::receive(self), mqtt::receive(self)).map(drop)
     }
 
     /// Waits until every producer and every consumer has handled more messages.

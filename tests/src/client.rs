@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, bail, ensure};
 use async_nats::jetstream::Message;
 use async_nats::jetstream::consumer::PullConsumer;
-use async_nats::{Client, ConnectOptions};
+use async_nats::{Client, ConnectOptions, StatusCode};
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::checker::Stored;
+use crate::sites::ATTEMPT_TIMEOUT;
 use crate::wait::{PATIENCE, wait_until};
 
 /// Connects, and later reconnects, only to these URLs.
@@ -172,6 +173,35 @@ pub async fn take_within(consumer: &PullConsumer, count: usize, expires: Duratio
             return Err(anyhow::Error::from_boxed(error));
         }
     }
+}
+
+/// The messages of one pull request to `consumer`, which is given as `STREAM.name`.
+///
+/// # Errors
+/// When the request ends without a message before it expires, or gets no response.
+pub async fn pull(
+    client: &Client,
+    consumer: &str,
+    batch: usize,
+    expires: Duration,
+) -> Result<Vec<async_nats::Message>> {
+    let inbox = client.new_inbox();
+    let mut responses = client.subscribe(inbox.clone()).await?;
+    let request = json!({ "batch": batch, "expires": u64::try_from(expires.as_nanos())? }).to_string();
+    client.publish_with_reply(format!("$JS.API.CONSUMER.MSG.NEXT.{consumer}"), inbox, request.into()).await?;
+    let mut messages = Vec::new();
+    while messages.len() < batch {
+        match tokio::time::timeout(expires + ATTEMPT_TIMEOUT, responses.next()).await.ok().flatten() {
+            Some(message) if message.status.is_none() => messages.push(message),
+            end => {
+                let status = end.map(|end| (end.status, end.description));
+                let is_expired = matches!(status, Some((Some(StatusCode::TIMEOUT), _)));
+                ensure!(is_expired || !messages.is_empty(), "the pull ended with {status:?}");
+                break;
+            }
+        }
+    }
+    Ok(messages)
 }
 
 /// Reads all messages from the stream's leader in sequence order, skipping gaps.

@@ -43,13 +43,7 @@ impl SmallDisk {
     /// # Errors
     /// When it can not be written.
     pub fn fill(&self, left: u64) -> Result<PathBuf> {
-        let path = self.dir.path().join("filler");
-        let file = File::create(&path).context("filler")?;
-        let stat = rustix::fs::statvfs(self.dir.path()).context("statvfs")?;
-        let free = stat.f_bavail * stat.f_frsize;
-        let length = free.saturating_sub(left);
-        rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, length).context("fill")?;
-        Ok(path)
+        fill(self.dir.path(), left)
     }
 }
 
@@ -58,6 +52,20 @@ impl Drop for SmallDisk {
         // Lazy unmount: a server that was just killed may still have files open.
         let _ = Command::new("umount").arg("-l").arg(self.dir.path()).status();
     }
+}
+
+/// Like [`SmallDisk::fill`], for any file system that the test has mounted at `dir`.
+///
+/// # Errors
+/// When it can not be written.
+pub fn fill(dir: &Path, left: u64) -> Result<PathBuf> {
+    let path = dir.join("filler");
+    let file = File::create(&path).context("filler")?;
+    let stat = rustix::fs::statvfs(dir).context("statvfs")?;
+    let free = stat.f_bavail * stat.f_frsize;
+    let length = free.saturating_sub(left);
+    rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, length).context("fill")?;
+    Ok(path)
 }
 
 /// All files below a directory, largest first, with their lengths.

@@ -24,6 +24,8 @@ const CONNECT: u8 = 0x10;
 const CONNACK: u8 = 0x20;
 const SUBSCRIBE: u8 = 0x82;
 const SUBACK: u8 = 0x90;
+/// Flags of a CONNECT.
+const USER_AND_PASSWORD: u8 = 0xC0;
 
 /// How long [`Connection::expect`] waits.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -42,10 +44,22 @@ impl Connection {
     /// # Errors
     /// When the server does not accept the client.
     pub async fn open(server: SocketAddr, client_id: &str) -> Result<Self> {
+        Self::connect(server, 0, &text(client_id)).await
+    }
+
+    /// Connects as a user whose password is its name.
+    ///
+    /// # Errors
+    /// When the server does not accept the client.
+    pub async fn open_as(server: SocketAddr, client_id: &str, user: &str) -> Result<Self> {
+        Self::connect(server, USER_AND_PASSWORD, &[client_id, user, user].map(text).concat()).await
+    }
+
+    async fn connect(server: SocketAddr, flags: u8, payload: &[u8]) -> Result<Self> {
         let stream = TcpStream::connect(server).await?;
         stream.set_nodelay(true)?;
         let mut connection = Self { stream, unread: BytesMut::new(), has_session: false };
-        connection.send(CONNECT, &[&text("MQTT"), &[4, 0, 0, 0], &text(client_id)]).await?;
+        connection.send(CONNECT, &[&text("MQTT"), &[4, flags, 0, 0], payload]).await?;
         let connack = connection.expect(CONNACK).await?;
         let [flags, 0] = connack[..] else { bail!("CONNACK {connack:?}") };
         connection.has_session = flags == 1;
@@ -104,6 +118,68 @@ impl Connection {
             }
             ensure!(self.stream.read_buf(&mut self.unread).await? > 0, "the server closed the connection");
         }
+    }
+}
+
+/// The levels of service that have acknowledgements.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Qos {
+    /// QoS 1.
+    AtLeastOnce = 1,
+    /// QoS 2.
+    ExactlyOnce = 2,
+}
+
+/// A message that a client publishes, over as many connections as that takes.
+#[derive(Debug)]
+pub struct Outgoing<'a> {
+    topic: &'a str,
+    qos: Qos,
+    id: [u8; 2],
+    payload: &'a str,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum Stage {
+    New,
+    Sent,
+    Received,
+}
+
+impl<'a> Outgoing<'a> {
+    /// A message with this packet id.
+    #[must_use]
+    pub fn new(topic: &'a str, qos: Qos, id: u16, payload: &'a str) -> Self {
+        Self { topic, qos, id: id.to_be_bytes(), payload, stage: Stage::New }
+    }
+
+    /// Continues the exchange where the last connection left it.
+    ///
+    /// # Errors
+    /// When the connection fails before the end.
+    pub async fn send(&mut self, connection: &mut Connection) -> Result<()> {
+        self.publish(connection).await?;
+        if self.qos == Qos::ExactlyOnce {
+            connection.send(PUBREL, &[&self.id]).await?;
+            connection.expect(PUBCOMP).await?;
+        }
+        Ok(())
+    }
+
+    /// The part of [`send`](Self::send) up to PUBACK or PUBREC, after which the message must not be sent again.
+    ///
+    /// # Errors
+    /// When the connection fails before that.
+    pub async fn publish(&mut self, connection: &mut Connection) -> Result<()> {
+        if self.stage != Stage::Received {
+            let kind = PUBLISH | (self.qos as u8) << 1 | if self.stage == Stage::Sent { DUP } else { 0 };
+            self.stage = Stage::Sent;
+            connection.send(kind, &[&text(self.topic), &self.id, self.payload.as_bytes()]).await?;
+            connection.expect(if self.qos == Qos::AtLeastOnce { PUBACK } else { PUBREC }).await?;
+            self.stage = Stage::Received;
+        }
+        Ok(())
     }
 }
 

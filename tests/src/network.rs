@@ -4,6 +4,7 @@
 //! with one address, and the hub forwards between them. A partition drops traffic between two nodes, while
 //! the test can still reach both. All namespaces are anonymous, so they disappear with the processes.
 
+use std::ops::Range;
 use std::path::Path;
 use std::process::{Child, Command};
 
@@ -66,7 +67,11 @@ pub fn run_within_uncaptured(test: &str) -> Result<()> {
 fn command_within(test: &str) -> Result<Command> {
     let this = std::env::current_exe().context("where the tests are")?;
     let mut command = Command::new("unshare");
-    command.args(["--net", "--"]).arg(this).args(["--exact", test, "--nocapture"]).env(WITHIN, "1");
+    command
+        .args(["--net", "--"])
+        .arg(this)
+        .args(["--exact", test, "--nocapture", "--include-ignored"])
+        .env(WITHIN, "1");
     Ok(command)
 }
 
@@ -111,6 +116,12 @@ impl Network {
         Ok(network)
     }
 
+    /// An address at which all nodes reach the test.
+    #[must_use]
+    pub fn hub(&self) -> String {
+        hub(0)
+    }
+
     /// The host of each node.
     #[must_use]
     pub fn hosts(&self) -> Vec<Host> {
@@ -145,8 +156,16 @@ impl Network {
     /// # Errors
     /// When `ip` fails.
     pub fn isolate(&mut self, node: usize) -> Result<()> {
-        for other in (0..self.homes.len()).filter(|other| *other != node) {
-            for (from, to) in [(node, other), (other, node)] {
+        self.separate(node..node + 1)
+    }
+
+    /// Drops all traffic between these nodes and the other nodes.
+    ///
+    /// # Errors
+    /// When `ip` fails.
+    pub fn separate(&mut self, nodes: Range<usize>) -> Result<()> {
+        for other in (0..self.homes.len()).filter(|other| !nodes.contains(other)) {
+            for (from, to) in nodes.clone().flat_map(|node| [(node, other), (other, node)]) {
                 run(&["ip", "rule", "add", "from", &address(from), "to", &address(to), "blackhole"])?;
                 self.cuts.push((from, to));
             }

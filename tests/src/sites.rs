@@ -28,7 +28,7 @@ pub use self::overwrites::Overwrites;
 pub use self::plan::{Plan, Remote, SitePlan, Urls};
 pub use self::proxy::{Faults, Proxy};
 pub use self::route::{ATTEMPT_TIMEOUT, Route, Side};
-pub use self::site::{Output, Site};
+pub use self::site::{Output, Site, accounts_block};
 use crate::ports::Port;
 
 /// The sites of one test.

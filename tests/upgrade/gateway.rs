@@ -7,10 +7,9 @@ use levee_tests::client::{api_ok, http_request, read_all};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::ports::Port;
 use levee_tests::program::Program;
+use levee_tests::release::Release;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
-
-use crate::release::Release;
 
 const TRIGGER: &str = "/v1/buses/shop/triggers/wide";
 const TYPE: &str = "/v1/buses/shop/types/large";

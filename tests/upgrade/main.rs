@@ -5,7 +5,6 @@
 mod compression;
 mod gateway;
 mod load;
-mod release;
 mod sites;
 mod tiering;
 
@@ -13,13 +12,13 @@ use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::{api_ok, lead, read_all, read_replica, replicas_current};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
+use levee_tests::release::Release;
 use levee_tests::upgrade::{self, LATEST_LEVEL};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::fill;
 use serde_json::json;
 
 use crate::load::Load;
-use crate::release::Release;
 
 /// Enough log entries for the first ones to be purged, so that a new replica needs a snapshot.
 const PURGED_LOG_ENTRIES: u64 = 2500;

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use async_nats::HeaderMap;
 use levee_tests::client::{api_ok, lead};
 use levee_tests::program::Program;
+use levee_tests::release::Release;
 use levee_tests::sites::{Overwrites, Plan, Route, Side, Sites, contents, equal_contents};
 use levee_tests::upgrade::{self, LATEST_LEVEL};
 use levee_tests::wait::{PATIENCE, wait_until};
@@ -13,7 +14,6 @@ use levee_tests::{tools, workload};
 use serde_json::json;
 use tokio::process::Command;
 
-use crate::release::Release;
 use crate::replace;
 
 const SERVERS: usize = 3;

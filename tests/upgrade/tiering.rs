@@ -5,12 +5,12 @@ use async_nats::Client;
 use levee_tests::client::{api_ok, lead, read_all};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
+use levee_tests::release::Release;
 use levee_tests::tier::ObjectStore;
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::fill;
 use serde_json::{Value, json};
 
-use crate::release::Release;
 use crate::replace;
 
 const MESSAGES_PER_ROUND: u64 = 40;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use bytes::{Buf as _, Bytes};
-use levee_tests::mqtt::{Connection, DUP, PUBACK, PUBCOMP, PUBLISH, PUBREC, PUBREL, Publish, text};
+use levee_tests::mqtt::{Connection, Outgoing, PUBACK, PUBCOMP, PUBREC, PUBREL, Publish, Qos};
 use levee_tests::sites::Side;
 use levee_tests::wait::{PATIENCE, wait_until};
 
@@ -16,12 +16,6 @@ const SUBSCRIBER: &str = "display";
 const TOPIC: &str = "meter/reading";
 /// How often an idle subscriber checks whether the operator has moved the clients.
 const IDLE: Duration = Duration::from_millis(100);
-
-#[derive(Clone, Copy, Eq, PartialEq)]
-pub(super) enum Qos {
-    AtLeastOnce = 1,
-    ExactlyOnce = 2,
-}
 
 /// Creates the subscriber's session in east. It never subscribes again.
 pub(super) async fn subscribe(application: &Application) -> Result<()> {
@@ -37,13 +31,9 @@ pub(super) async fn publish(application: &Application, qos: Qos) -> Result<()> {
     let seen = if qos == Qos::AtLeastOnce { Seen::Qos1Acknowledged } else { Seen::Qos2Acknowledged };
     let mut open: Option<Connection> = None;
     for number in (1..=u16::MAX).take_while(|_| !application.is_stopped.get()) {
-        let mut message = Outgoing {
-            qos,
-            id: number.to_be_bytes(),
-            payload: format!("{name}-{number}"),
-            stage: Stage::New,
-        };
-        let what = format!("{} is acknowledged", message.payload);
+        let payload = format!("{name}-{number}");
+        let mut message = Outgoing::new(TOPIC, qos, number, &payload);
+        let what = format!("{payload} is acknowledged");
         let attempt = async |side| {
             // A connection is kept only while it works.
             let mut connection = match open.take() {
@@ -55,43 +45,10 @@ pub(super) async fn publish(application: &Application, qos: Qos) -> Result<()> {
             Ok(())
         };
         application.route.retry(&what, attempt).await?;
-        application.ledger.record(seen, &message.payload);
+        application.ledger.record(seen, &payload);
         tokio::time::sleep(PAUSE).await;
     }
     Ok(())
-}
-
-struct Outgoing {
-    qos: Qos,
-    id: [u8; 2],
-    payload: String,
-    stage: Stage,
-}
-
-#[derive(Clone, Copy, Eq, PartialEq)]
-enum Stage {
-    New,
-    Sent,
-    /// PUBREC has arrived, so the message must not be sent again.
-    Received,
-}
-
-impl Outgoing {
-    /// Continues the exchange where the last connection left it.
-    async fn send(&mut self, connection: &mut Connection) -> Result<()> {
-        if self.stage != Stage::Received {
-            let kind = PUBLISH | (self.qos as u8) << 1 | if self.stage == Stage::Sent { DUP } else { 0 };
-            self.stage = Stage::Sent;
-            connection.send(kind, &[&text(TOPIC), &self.id, self.payload.as_bytes()]).await?;
-            if self.qos == Qos::AtLeastOnce {
-                return connection.expect(PUBACK).await.map(drop);
-            }
-            connection.expect(PUBREC).await?;
-            self.stage = Stage::Received;
-        }
-        connection.send(PUBREL, &[&self.id]).await?;
-        connection.expect(PUBCOMP).await.map(drop)
-    }
 }
 
 /// Receives messages for ever.

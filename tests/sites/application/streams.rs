@@ -1,12 +1,12 @@
 //! The NATS clients: a work queue with dead letters and a source, and a stream that republishes.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use async_nats::{Client, HeaderMap, Message, Request, StatusCode};
-use futures::StreamExt as _;
+use async_nats::{HeaderMap, Request};
 use futures::future::join_all;
-use levee_tests::client::api_ok;
+use levee_tests::client::{api_ok, pull};
 use levee_tests::sites::{ATTEMPT_TIMEOUT, Route};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
@@ -15,6 +15,7 @@ use super::ledger::Seen;
 use super::{Application, PAUSE};
 
 const BATCH: usize = 16;
+const PULL_TIME: Duration = Duration::from_millis(50);
 
 pub(super) async fn create(route: &Route) -> Result<()> {
     let client = route.client(route.active());
@@ -69,7 +70,7 @@ pub(super) fn is_poison(job: &str) -> bool {
 pub(super) async fn work(Application { route, ledger, .. }: &Application) -> Result<()> {
     let mut confirmed = BTreeSet::new();
     loop {
-        let pull = async |side| Ok((side, pull(route.client(side)).await?));
+        let pull = async |side| Ok((side, pull(route.client(side), "JOBS.worker", BATCH, PULL_TIME).await?));
         let (side, messages) = route.retry("the worker pulls jobs", pull).await?;
         let mut acks = Vec::new();
         for message in messages {
@@ -88,27 +89,6 @@ pub(super) async fn work(Application { route, ledger, .. }: &Application) -> Res
         }
         confirmed.extend(join_all(acks).await.into_iter().flatten());
     }
-}
-
-/// The jobs of one short pull request.
-async fn pull(client: &Client) -> Result<Vec<Message>> {
-    let inbox = client.new_inbox();
-    let mut responses = client.subscribe(inbox.clone()).await?;
-    let request = json!({ "batch": BATCH, "expires": 50_000_000 }).to_string();
-    client.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.JOBS.worker", inbox, request.into()).await?;
-    let mut jobs = Vec::new();
-    while jobs.len() < BATCH {
-        match tokio::time::timeout(ATTEMPT_TIMEOUT, responses.next()).await.ok().flatten() {
-            Some(job) if job.status.is_none() => jobs.push(job),
-            end => {
-                let status = end.map(|end| (end.status, end.description));
-                let is_expired = matches!(status, Some((Some(StatusCode::TIMEOUT), _)));
-                ensure!(is_expired || !jobs.is_empty(), "the pull ended with {status:?}");
-                break;
-            }
-        }
-    }
-    Ok(jobs)
 }
 
 pub(super) async fn wait_until_the_queue_is_empty(route: &Route) -> Result<()> {

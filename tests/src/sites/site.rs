@@ -200,16 +200,7 @@ impl Site {
 
     async fn run(&self, command: &mut Command) -> Result<Output> {
         // The user's own NATS context must not apply.
-        command.env("XDG_CONFIG_HOME", self.cluster.dir()).stdin(Stdio::null()).kill_on_drop(true);
-        let shown = format!("{:?}", command.as_std());
-        let ended = tokio::time::timeout(COMMAND_LIMIT, command.output()).await;
-        let output = ended.with_context(|| format!("{shown} did not end"))?.context(shown.clone())?;
-        Ok(Output {
-            command: shown,
-            code: output.status.code(),
-            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-        })
+        Output::of(command.env("XDG_CONFIG_HOME", self.cluster.dir())).await
     }
 
     /// The logs of all servers, one after the other.
@@ -272,6 +263,23 @@ pub struct Output {
 }
 
 impl Output {
+    /// Runs a command.
+    ///
+    /// # Errors
+    /// When it can not be started or does not end.
+    pub async fn of(command: &mut Command) -> Result<Self> {
+        command.stdin(Stdio::null()).kill_on_drop(true);
+        let shown = format!("{:?}", command.as_std());
+        let ended = tokio::time::timeout(COMMAND_LIMIT, command.output()).await;
+        let output = ended.with_context(|| format!("{shown} did not end"))?.context(shown.clone())?;
+        Ok(Self {
+            command: shown,
+            code: output.status.code(),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        })
+    }
+
     /// The standard output of a command that must have succeeded.
     ///
     /// # Errors
@@ -344,7 +352,11 @@ impl Config {
     }
 }
 
-fn accounts_block(accounts: &[&str]) -> Result<String> {
+/// The configuration of the accounts that [`Plan::with_accounts`](super::Plan::with_accounts) describes.
+///
+/// # Errors
+/// When it can not be formatted.
+pub fn accounts_block(accounts: &[&str]) -> Result<String> {
     let Some(first) = accounts.first() else { return Ok(String::new()) };
     let mut text = "accounts {\n  SYS { users: [{ user: SYS, password: SYS }] }\n".to_owned();
     for name in accounts {
