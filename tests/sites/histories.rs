@@ -66,6 +66,47 @@ async fn a_standby_that_is_ahead_of_a_recovered_origin_stops_until_it_rejoins() 
 }
 
 #[tokio::test]
+async fn a_schedule_that_is_due_at_a_recovery_fires_in_the_new_epoch() -> Result<()> {
+    let mut sites = Sites::linked(3, 1).await?;
+    let (east, west) = (sites.east.client().await?, sites.west.client().await?);
+    let mut standbys = Vec::new();
+    // Several streams, because the schedule races with the start of the epoch.
+    for name in ["A", "B", "C", "D"] {
+        Stream::origin(&east, name, json!({ "num_replicas": 3, "allow_msg_schedules": true })).await?;
+        standbys.push(Stream::standby(&west, "east", name, 1).await?);
+        let mut headers = async_nats::HeaderMap::new();
+        headers.insert("Nats-Schedule", "@every 1s");
+        headers.insert("Nats-Schedule-Target", format!("{name}.fired"));
+        east.request_with_headers(format!("{name}.timer"), headers, "".into()).await?;
+        replicas_current(&east, name, 3).await?;
+    }
+    sites.east.cluster.stop(2).await?;
+    let (east, last_seq) = (sites.east.client().await?, |info: &Value| info["state"]["last_seq"].as_u64());
+    for standby in &standbys {
+        let before = last_seq(&Stream::named(&east, &standby.name).info().await?);
+        standby.info_until("it is ahead of n3", |info| last_seq(info) > before).await?;
+    }
+
+    sites.west.kill()?;
+    sites.east.kill()?;
+    sites.east.cluster.start(2)?;
+    wait_until("east is recovered", PATIENCE, async || {
+        sites.east.levee(&["recover", "--yes"]).await?.success().map(Some)
+    })
+    .await?;
+    sites.west.restart().await?;
+    sites.wait_for_link().await?;
+    sites.west.levee(&["site", "rejoin", "--from", "east", "--all", "--yes"]).await?.success()?;
+
+    for standby in &standbys {
+        let origin = Stream::named(&sites.east.client().await?, &standby.name);
+        origin.publish("timer", "ends the schedule").await?;
+        standby.equals(&origin).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_mirror_that_is_ahead_of_a_recovered_queue_stops_and_the_queue_keeps_the_new_messages() -> Result<()>
 {
     let mut sites = Sites::linked(3, 1).await?;

@@ -13,7 +13,6 @@ use crate::replication::follower::Follower;
 use crate::replication::{Replicator, fencing};
 use crate::server::Server;
 use crate::stream::duty::Duty;
-use crate::stream::ingest::release::Paused;
 use crate::stream::{Leader, Replica, StreamHost};
 
 /// How often a rejoined standby checks whether it has copied all of its seed.
@@ -33,8 +32,6 @@ struct Running {
     fencer: Option<(u64, Scope)>,
     refresher: Option<Scope>,
     announcer: Option<Scope>,
-    /// Holds publishes back until the stream has recorded a `levee recover`.
-    recovering: Option<Paused>,
     is_stopped: bool,
 }
 
@@ -68,10 +65,6 @@ impl Duty for RoleTasks {
     fn start(&self, replica: &Arc<Replica>, leader: &Leader) {
         let Some(replicator) = self.replicator.upgrade() else { return };
         let standbys = replica.read(|machine, _| machine.standbys().clone());
-        if replica.read(|machine, _| machine.missed_recovery(replica.assignment().revision)) {
-            // The new epoch must begin before a sequence is used again.
-            self.running.lock().recovering = Some(leader.ingest.pause_now());
-        }
         if !standbys.is_empty() {
             let announce = fencing::announce(&replicator, replica, &leader.ingest, standbys);
             self.running.lock().announcer = Some(spawned("announce a leader to its standbys", announce));
@@ -89,9 +82,6 @@ impl Duty for RoleTasks {
         if running.is_stopped {
             return;
         }
-        running
-            .recovering
-            .take_if(|_| !replica.read(|machine, _| machine.missed_recovery(replica.assignment().revision)));
         let (source, unfenced) = replica.read(|machine, _| {
             let source = machine.config().filter(|_| machine.role() == Role::Standby);
             let unfenced = machine.unfenced_origin().map(|origin| (origin.clone(), machine.lineage()));

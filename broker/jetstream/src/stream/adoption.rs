@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::{BoxFuture, join, join_all};
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::mirror::readers;
 use levee_broker_core::stream::Reply;
@@ -91,6 +91,23 @@ pub(super) async fn run(server: Arc<Server>, replica: Arc<Replica>, changed: Arc
         }
         changed.notified().await;
     }
+}
+
+/// One attempt to record a `levee recover` in the stream's log, which begins an epoch. `None` if the log has them all.
+pub(super) fn record_recovery(
+    server: &Arc<Server>,
+    replica: &Arc<Replica>,
+) -> Option<BoxFuture<'static, ()>> {
+    let assignment = replica.assignment();
+    if !replica.read(|machine, _| machine.missed_recovery(assignment.revision)) {
+        return None;
+    }
+    let (server, replica) = (Arc::clone(server), Arc::clone(replica));
+    Some(Box::pin(async move {
+        if !configure(&server, &replica, &assignment).await {
+            tokio::time::sleep(RETRY).await;
+        }
+    }))
 }
 
 /// Proposes the assigned level and configuration. False if it must be retried.

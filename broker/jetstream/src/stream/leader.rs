@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use levee_broker_core::stream::{Event, Reply};
 use levee_protocol::api::StreamInfo;
 use levee_protocol::command::StreamCommand;
@@ -71,7 +72,7 @@ pub struct Leader {
 
 /// Tracks the group's leadership while the replica is open. A leader serves only once it knows that the
 /// stream still exists: a node that was down learns of deletions from meta. Until then the stream counts as
-/// leaderless.
+/// leaderless. After a recovery it first begins the new epoch, because any of its tasks could use a lost sequence again.
 pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
     let mut caught_up = host.meta().caught_up();
     let host = Arc::downgrade(host);
@@ -82,7 +83,7 @@ pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
         let mut announced_epoch = 0;
         loop {
             let mut pause = None;
-            let is_held_back;
+            let (is_held_back, new_epoch);
             {
                 let (Some(host), Some(replica)) = (host.upgrade(), replica.upgrade()) else {
                     return;
@@ -91,6 +92,9 @@ pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
                 let leader = replica.leader();
                 is_held_back = now.leading && leader.is_none() && !host.meta().may_serve(replica.group_id());
                 now.leading &= !is_held_back;
+                let is_new = now.leading && leader.as_ref().is_none_or(|leader| leader.epoch != now.epoch);
+                new_epoch = is_new.then(|| adoption::record_recovery(host.server(), &replica)).flatten();
+                now.leading &= new_epoch.is_none();
                 let stays = leader.as_ref().is_some_and(|leader| {
                     now.leading && leader.epoch == now.epoch && !leader.needs_rebuild.load(Ordering::Acquire)
                 });
@@ -131,6 +135,7 @@ pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
                 () = rebuild_requested.notified(), if pause.is_none() => {}
                 () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
                 Ok(()) = caught_up.changed(), if is_held_back => {}
+                Some(()) = OptionFuture::from(new_epoch) => {}
             }
         }
     });
