@@ -1,11 +1,13 @@
-//! Streams that republish into each other while their roles change.
+//! Streams that republish into each other while their roles change, or space runs out.
 
 use std::collections::BTreeSet;
 
 use anyhow::Result;
 use futures::future::try_join_all;
 use levee_tests::client::{holders, lead};
+use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::sites::Sites;
+use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
 use super::{Pair, STREAM_FENCED};
@@ -107,6 +109,31 @@ async fn the_retry_of_a_message_whose_copy_was_refused_republishes_it() -> Resul
     b.east.promote("west").await?;
     assert_eq!(a.publish("in.x", "1").await?["duplicate"], true);
     assert_eq!(b.east.contents().await?.len(), 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_copy_that_finds_no_space_fails_its_publish_until_there_is_space() -> Result<()> {
+    let mut cluster = Cluster::with(Setup { started: 0, ..Setup::default() }).await?;
+    cluster.reword(0, &[("max_mem: 512MB", "max_mem: 64KB")])?;
+    cluster.start(0)?;
+    cluster.ready().await?;
+    let client = cluster.any_client().await?;
+    let b = Stream::origin(&client, "B", json!({ "storage": "memory" })).await?;
+    let a = Stream::origin(&client, "A", republishing("A", "B", 1)).await?;
+    let id = |number: u64| format!("{number:02000}");
+    let mut number = 0;
+
+    let refusal = wait_until("a publish fails", PATIENCE, async || {
+        number += 1;
+        Ok(a.try_publish("in.x", &id(number)).await?.get("error").cloned())
+    })
+    .await?;
+
+    assert_eq!(refusal["err_code"], UNCONFIRMED, "{refusal}");
+    assert_eq!(b.api("STREAM.PURGE", json!({})).await?["purged"], number - 1);
+    assert_eq!(a.publish("in.x", &id(number)).await?["duplicate"], true);
+    assert_eq!(b.contents().await?.len(), 1);
     Ok(())
 }
 

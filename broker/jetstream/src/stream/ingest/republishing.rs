@@ -29,8 +29,9 @@ use crate::stream::ingest::queue::Arrived;
 use crate::stream::ingest::{Ingest, Refused, replies_of};
 use crate::stream::{Replica, StreamHost};
 
-/// The errors of zero-loss mode, of a fenced stream and of a standby.
-const ROLE_ERRORS: [u16; 4] = [60030, 60031, 60032, 60033];
+/// The errors of zero-loss mode, of a fenced stream, of a standby, and of a full account or server. Unlike a rejection by the
+/// destination's own rules, they affect a whole block, and a retry can succeed.
+const REFUSALS: [u16; 6] = [60030, 60031, 60032, 60033, 10002, 10023];
 /// A barrier reports a refusal that came this long before it. It follows its copies at once.
 const REFUSAL_MEMORY: Duration = Duration::from_secs(1);
 /// How long a barrier may take. A destination in zero-loss mode answers within three seconds.
@@ -350,13 +351,13 @@ impl Ingest {
         }
     }
 
-    /// Notices if a block with copies was refused because of the stream's role, which affects all its messages.
+    /// Notices if a block with copies was refused because of the stream's role or a lack of space.
     pub(super) fn note_refused_copies(&self, batches: &[Arrived], replies: &[PublishReply]) {
         let has_copy = |Arrived { batch, .. }: &Arrived| {
             batch.items.iter().any(|item| Sender::of(batch.header(item)) == Sender::Republisher)
         };
         if let Some(PublishReply::Rejected(error)) = replies.first()
-            && ROLE_ERRORS.contains(&error.err_code)
+            && REFUSALS.contains(&error.err_code)
             && batches.iter().any(has_copy)
         {
             self.republishing.note_refusal(error);
