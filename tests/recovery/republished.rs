@@ -190,3 +190,34 @@ async fn acked_messages_have_a_copy_after_the_destination_leader_dies() -> Resul
 async fn acked_messages_have_a_copy_after_the_source_leader_dies() -> Result<()> {
     copies_are_there(Dies::Source, 3).await
 }
+
+#[tokio::test]
+async fn copies_wait_for_a_destination_that_is_down_for_longer_than_publishes_are_held() -> Result<()> {
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed("republished", "nats-server drops the copies");
+        return Ok(());
+    }
+    let single = ["source", "copy"].map(|tag| format!("server_tags: [{tag}]")).into();
+    let mut cluster = Cluster::with(Setup { nodes: 3, single, ..Setup::default() }).await?;
+    let client = cluster.client(0).await?;
+    api_ok(&client, "STREAM.CREATE.COPY", &json!({ "name": COPY, "placement": { "tags": ["copy"] } }))
+        .await?;
+    let republish = json!({ "src": SOURCE, "dest": COPY });
+    let source = json!({ "name": SOURCE, "placement": { "tags": ["source"] }, "republish": republish });
+    api_ok(&client, "STREAM.CREATE.SOURCE", &source).await?;
+    let jetstream = async_nats::jetstream::new(client.clone());
+    cluster.stop(1).await?;
+
+    jetstream.publish(SOURCE, "1".into()).await?.await?;
+    // This fails when the hold time is over.
+    assert!(client.request(COPY, "direct".into()).await.is_err());
+    jetstream.publish(SOURCE, "2".into()).await?.await?;
+    cluster.start(1)?;
+
+    wait_until("the copies arrive", PATIENCE, async || {
+        let bodies: Vec<String> = read_all(&client, COPY).await?.into_iter().map(|copy| copy.body).collect();
+        ensure!(bodies == ["1", "2"], "{bodies:?}");
+        Ok(Some(()))
+    })
+    .await
+}

@@ -153,11 +153,11 @@ impl Forwarder {
         }
     }
 
-    /// Completes when no batch of the stream is held any more. `None` if none is.
+    /// Completes when no batch of the stream is held or parked any more. `None` if none is.
     pub(crate) fn held_are_sent(&self, group: GroupId) -> Option<BoxFuture<'static, ()>> {
-        let stream = self.find(group).filter(|stream| stream.pending.lock().is_holding())?;
+        let stream = self.find(group).filter(|stream| stream.pending.lock().has_unsent())?;
         Some(Box::pin(async move {
-            while stream.pending.lock().is_holding() {
+            while stream.pending.lock().has_unsent() {
                 tokio::time::sleep(STALLED_POLL_INTERVAL).await;
             }
         }))
@@ -170,7 +170,14 @@ impl Forwarder {
         messages: Inbound,
     ) -> Option<BoxFuture<'static, ()>> {
         let (by_node, now) = (!from.may_request(), clock::monotonic());
-        let batch = Batch { account: from.account.clone(), messages, accepted_at: now, is_in_doubt: false };
+        let is_unattended = by_node && messages.items.iter().all(|item| messages.reply(item).is_empty());
+        let batch = Batch {
+            account: from.account.clone(),
+            messages,
+            accepted_at: now,
+            is_in_doubt: false,
+            is_unattended,
+        };
         let stream = self.find(group).unwrap_or_else(|| self.activate(group));
         let mut pending = stream.pending.lock();
         let was_holding = pending.is_holding();
@@ -245,7 +252,7 @@ impl Forwarder {
         if pending.is_idle() {
             return false;
         }
-        let (was_holding, now) = (pending.is_holding(), clock::monotonic());
+        let (had_unsent, now) = (pending.has_unsent(), clock::monotonic());
         let (destination, route) = self.route(group).unzip();
         let former = pending.in_flight_to().filter(|to| Some(*to) != destination);
         if former.is_some_and(|to| self.is_lost(to) || (destination.is_some() && self.has_failed(to))) {
@@ -260,7 +267,7 @@ impl Forwarder {
         let is_holding = pending.is_holding();
         drop(pending);
         stream.room.notify_waiters();
-        if let Some(Route::Local(ingest)) = route.filter(|_| was_holding) {
+        if let Some(Route::Local(ingest)) = route.filter(|_| had_unsent) {
             // Publishers wait for `pending`, which counts the same batches.
             drop(ingest.proceed(None));
         }

@@ -24,6 +24,10 @@ const RECEIPT_TIMEOUT: Duration = Duration::from_secs(30);
 const FULL: Size = Size { bytes: 32 << 20, messages: 100_000 };
 /// Publishes are refused while this much is held. Only publishers that ignore backpressure get here.
 const HELD_MAX: Size = Size { bytes: 4 * FULL.bytes, messages: 4 * FULL.messages };
+/// Less than the default duplicate window, because a publisher's retry may have caused another copy meanwhile.
+const PARK_MAX: Duration = Duration::from_secs(60);
+/// Further batches are dropped: a stream without a leader must not slow down those that republish into it.
+const PARKED_MAX: Size = Size { bytes: FULL.bytes / 4, messages: FULL.messages / 4 };
 
 /// A stream's unanswered batches.
 #[derive(Default)]
@@ -34,12 +38,15 @@ pub(super) struct Pending {
     sent: BTreeMap<u64, Batch>,
     /// Back from `destination`, by token. They go in front of `held` when `sent` is empty.
     returned: BTreeMap<u64, (Batch, Fate)>,
+    /// Unattended batches that have outlasted the hold time. They are sent first, and cause no backpressure.
+    parked: VecDeque<Batch>,
     destination: Option<Destination>,
     last_token: u64,
     retry_at: Option<Instant>,
     stall: Stall,
     size: Size,
     held_size: Size,
+    parked_size: Size,
 }
 
 /// The publishes of one read chunk.
@@ -49,6 +56,8 @@ pub(super) struct Batch {
     pub(super) accepted_at: Instant,
     /// An earlier attempt may have stored it.
     pub(super) is_in_doubt: bool,
+    /// No publisher would learn of its failure and retry, as with republished copies.
+    pub(super) is_unattended: bool,
 }
 
 /// A leader, and the connection to it. If either changes, batches in flight have gone to a former destination.
@@ -142,6 +151,12 @@ impl Pending {
             Stall::Expired(failed_at) if now >= failed_at + HOLD_MAX => self.stall = Stall::None,
             Stall::None | Stall::Since(_) | Stall::Expired(_) => {}
         }
+        while self.parked.front().is_some_and(|batch| now >= batch.accepted_at + PARK_MAX)
+            && let Some(batch) = self.parked.pop_front()
+        {
+            self.parked_size.remove(&batch);
+            effects.fail(batch);
+        }
         let is_expired = matches!(self.stall, Stall::Expired(_));
         if is_expired && leader != self.destination {
             self.abandon_sent();
@@ -156,7 +171,7 @@ impl Pending {
             self.stall = Stall::Expired(now);
             while let Some(batch) = self.pop_held() {
                 self.size.remove(&batch);
-                effects.fail(batch);
+                self.park_or_fail(batch, effects);
             }
         }
         let is_stalled = self.is_holding() || (!self.sent.is_empty() && leader != self.destination);
@@ -211,6 +226,7 @@ impl Pending {
         if !self.returned.is_empty() || self.retry_at.is_some_and(|at| now < at) {
             return;
         }
+        self.unpark(effects);
         // After a stall one batch probes the leader, so that retries do not send everything that is held each time.
         while (self.sent.is_empty() || !matches!(self.stall, Stall::Since(_)))
             && let Some(batch) = self.pop_held()
@@ -236,6 +252,31 @@ impl Pending {
         }
     }
 
+    fn park_or_fail(&mut self, batch: Batch, effects: &mut impl Effects) {
+        if !batch.is_unattended || self.parked_size.reaches(PARKED_MAX) {
+            return effects.fail(batch);
+        }
+        self.parked_size.add(&batch);
+        // A batch that a leader has returned is older than those that were parked while it was in flight.
+        let position = self.parked.partition_point(|parked| parked.accepted_at <= batch.accepted_at);
+        self.parked.insert(position, batch);
+    }
+
+    fn unpark(&mut self, effects: &mut impl Effects) {
+        while let Some(mut batch) = self.parked.pop_back() {
+            self.parked_size.remove(&batch);
+            if batch.is_in_doubt {
+                // Its ids may have left the duplicate window.
+                effects.keep_resendable(&mut batch);
+            }
+            if !batch.messages.items.is_empty() {
+                self.size.add(&batch);
+                self.held_size.add(&batch);
+                self.held.push_front(batch);
+            }
+        }
+    }
+
     fn pop_held(&mut self) -> Option<Batch> {
         let batch = self.held.pop_front()?;
         self.held_size.remove(&batch);
@@ -252,14 +293,19 @@ impl Pending {
         !self.held.is_empty() || !self.returned.is_empty()
     }
 
-    /// Whether every batch is answered.
+    /// Whether batches are held or parked.
+    pub(super) fn has_unsent(&self) -> bool {
+        self.is_holding() || !self.parked.is_empty()
+    }
+
+    /// Whether every batch is answered or parked.
     pub(super) fn is_empty(&self) -> bool {
         self.sent.is_empty() && !self.is_holding()
     }
 
     /// Whether there is no state worth keeping.
     pub(super) fn is_idle(&self) -> bool {
-        self.is_empty() && !matches!(self.stall, Stall::Expired(_))
+        self.is_empty() && self.parked.is_empty() && !matches!(self.stall, Stall::Expired(_))
     }
 
     /// Whether a publisher has to wait. The node itself waits only for held batches: streams that republish into each
@@ -295,7 +341,7 @@ mod tests {
     const OLD: Option<Destination> = Some(Destination { node: NodeId(1), raft_term: 1, connection: None });
     const NEW: Option<Destination> = Some(Destination { node: NodeId(2), raft_term: 2, connection: None });
 
-    /// Records effects. A batch is one message, named by a letter; capital ones may be resent.
+    /// Records effects. A batch is one message, named by a letter; capital ones may be resent, and `x` to `z` are unattended.
     #[derive(Default)]
     struct Log {
         last_token: u64,
@@ -344,7 +390,13 @@ mod tests {
 
         fn batch(&self, subject: &[u8]) -> Batch {
             let messages = Inbound::one(MessageRef { subject, ..MessageRef::default() });
-            Batch { account: AccountName::global(), messages, accepted_at: self.now, is_in_doubt: false }
+            Batch {
+                account: AccountName::global(),
+                messages,
+                accepted_at: self.now,
+                is_in_doubt: false,
+                is_unattended: subject.first() >= Some(&b'x'),
+            }
         }
 
         /// Publishes batches, and returns the effects: `a>1` is sent in term 1, `a!` not stored, `a?` unknown.
@@ -425,6 +477,18 @@ mod tests {
         assert_eq!(scene.publish("de", NEW), "d>2 e>2");
         scene.settle("de", Fate::Answered);
         assert_eq!(scene.publish("f", None), "", "the next outage has its own hold time");
+    }
+
+    #[test]
+    fn unattended_batches_wait_for_a_leader_beyond_the_hold_time() {
+        let mut scene = Scene::new();
+        scene.publish("xa", None);
+
+        assert_eq!(scene.advance(HOLD_MAX, None), "a!");
+        assert_eq!(scene.publish("ybz", None), "b!");
+        assert_eq!(scene.advance(PARK_MAX - HOLD_MAX, None), "x!");
+        assert!(!scene.pending.is_idle());
+        assert_eq!(scene.publish("c", NEW), "y>2 z>2 c>2");
     }
 
     #[test]
