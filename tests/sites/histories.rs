@@ -1,8 +1,10 @@
 //! Two histories of one stream are told apart: rival promotions, and an origin that goes back in time.
 
+use std::cell::Cell;
 use std::process::Command;
 
 use anyhow::{Result, ensure};
+use futures::future::try_join_all;
 use levee_tests::client::replicas_current;
 use levee_tests::sites::{Plan, Sites};
 use levee_tests::wait::{PATIENCE, wait_until};
@@ -35,6 +37,47 @@ async fn of_two_promotions_to_one_epoch_exactly_one_is_fenced() -> Result<()> {
     sites.east.levee(&["site", "rejoin", "--from", "west", "--all", "--yes"]).await?.success()?;
     standby.fill("a", [1]).await?;
     assert_eq!(origin.equals(&standby).await?, [1]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_former_origin_acknowledges_nothing_while_a_rejoin_sets_it_aside() -> Result<()> {
+    let sites = Sites::with(Plan::new(3, 1).proxied()).await?;
+    sites.wait_for_link().await?;
+    let (east, west) = (sites.east.cluster.clients().await?, sites.west.client().await?);
+    let mut pairs = Vec::new();
+    // Several streams, because a publish has to be under way at the right moment.
+    for name in ["A", "B", "C", "D", "E", "F", "G", "H"] {
+        let origin = Stream::origin(&east[0], name, json!({})).await?;
+        pairs.push((origin, Stream::standby(&west, "east", name, 1).await?));
+    }
+    sites.proxy().cut();
+    for (origin, standby) in &pairs {
+        origin.fill("a", [1]).await?;
+        standby.promote("east").await?;
+    }
+    sites.proxy().heal();
+    sites.wait_for_link().await?;
+
+    for (origin, _) in &pairs {
+        origin.replication_until("it is fenced", |state| state["role"] == "fenced").await?;
+        let has_rejoined = Cell::new(false);
+        let publish = async |client| {
+            while !has_rejoined.get() {
+                // There are no responders once the stream is a standby.
+                if let Ok(ack) = Stream::named(client, &origin.name).try_publish("a", "late").await {
+                    ensure!(ack["error"].is_object(), "{ack}");
+                }
+            }
+            Ok(())
+        };
+        let rejoin = async {
+            let rejoined = origin.api("LEVEE.SITE.REJOIN", json!({ "from": "west" })).await;
+            has_rejoined.set(true);
+            rejoined
+        };
+        tokio::try_join!(try_join_all(east.iter().cycle().take(24).map(publish)), rejoin)?;
+    }
     Ok(())
 }
 

@@ -403,7 +403,7 @@ impl Ingest {
 
     fn admit(&self, host: &StreamHost, replica: &Replica, batches: &[Arrived]) -> Result<Charge, ApiError> {
         let assignment = replica.assignment();
-        self.check_sync_site(replica, assignment.config.sync_site())?;
+        self.check_sync_site(replica, &assignment.config)?;
         usage::admit_messages(host, &assignment, batches.iter().map(|arrived| &arrived.batch))
     }
 

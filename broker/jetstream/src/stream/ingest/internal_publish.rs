@@ -134,7 +134,7 @@ async fn store(host: &StreamHost, group: GroupId, batch: &Inbound) -> Result<Pub
         .map_err(refused)?;
     // Otherwise a standby that is stuck would get the message again each time its id leaves the duplicate window.
     ingest.until_confirmed(&replica, last_seq.0, deadline).await.map_err(refused)?;
-    ingest.check_sync_site(&replica, replica.assignment().config.sync_site()).map_err(refused)?;
+    ingest.check_sync_site(&replica, &replica.assignment().config).map_err(refused)?;
     let admitted = usage::admit_messages(host, &replica.assignment(), [batch]);
     let charge = admitted.map_err(refused)?;
     let mut rng = Rng::new();

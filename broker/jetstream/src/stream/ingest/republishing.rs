@@ -347,7 +347,7 @@ impl Ingest {
             let replica = ingest.replica.upgrade().ok_or_else(ApiError::not_available)?;
             // The source's task must not wait for a busy stream.
             replica.machine.try_read().and_then(|machine| machine.role_error()).map_or(Ok(()), Err)?;
-            ingest.check_sync_site(&replica, replica.assignment().config.sync_site())
+            ingest.check_sync_site(&replica, &replica.assignment().config)
         }
     }
 

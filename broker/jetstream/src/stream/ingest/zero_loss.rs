@@ -5,7 +5,8 @@
 use std::time::Duration;
 
 use levee_broker_core::stream::Reply;
-use levee_protocol::api::ApiError;
+use levee_protocol::api::site::DIVERGED_FROM_KEY;
+use levee_protocol::api::{ApiError, StreamConfig};
 use levee_runtime::clock::monotonic;
 use tokio::time::Instant;
 
@@ -52,8 +53,8 @@ impl Ingest {
         let config = &replica.assignment().config;
         match config.sync_site() {
             Some(site) => seq <= self.standbys.confirmed_seq(site),
-            // A stream that has become a standby has lost the key, and may lose the messages.
-            None => config.standby_of().is_none(),
+            // A stream that has rejoined has lost the key, and may lose the messages.
+            None => config.standby_of().is_none() && !is_set_aside(config),
         }
     }
 
@@ -81,8 +82,9 @@ impl Ingest {
     }
 
     /// Refuses publishes that could not be confirmed, so that they are not stored either.
-    pub(super) fn check_sync_site(&self, replica: &Replica, site: Option<&str>) -> Result<(), ApiError> {
-        match site {
+    pub(super) fn check_sync_site(&self, replica: &Replica, config: &StreamConfig) -> Result<(), ApiError> {
+        match config.sync_site() {
+            None if is_set_aside(config) => Err(ApiError::not_available()),
             // A fenced stream's own error names the new origin.
             Some(site)
                 if !self.standbys.is_reachable(site) && !replica.read(|machine, _| machine.is_frozen()) =>
@@ -96,7 +98,10 @@ impl Ingest {
     /// Whether the answer to the next block has to wait.
     pub(super) fn must_confirm(&self, answering: &Answering) -> bool {
         !answering.unconfirmed.is_empty()
-            || self.replica.upgrade().is_none_or(|replica| replica.assignment().config.sync_site().is_some())
+            || self.replica.upgrade().is_none_or(|replica| {
+                let config = &replica.assignment().config;
+                config.sync_site().is_some() || is_set_aside(config)
+            })
     }
 
     /// Makes the blocks ready to be answered that are confirmed or have timed out. Returns when the next one times out.
@@ -133,4 +138,10 @@ impl Ingest {
             answering.known.push_back((asked, if seq == 0 { outcome } else { Err(Refused::OutcomeUnknown) }));
         }
     }
+}
+
+/// Whether a rejoin has made this the stream of diverged messages. That ends its fence, but publishes that were routed by its
+/// former subjects can still arrive, and must not be acknowledged.
+fn is_set_aside(config: &StreamConfig) -> bool {
+    config.subjects.is_empty() && config.metadata.contains_key(DIVERGED_FROM_KEY)
 }
