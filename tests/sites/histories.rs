@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::process::Command;
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
@@ -10,6 +11,8 @@ use levee_tests::sites::{Plan, Sites};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, tools};
 use serde_json::{Value, json};
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 
 use crate::stream::{Stream, says, sequences};
 
@@ -111,40 +114,38 @@ async fn a_standby_that_is_ahead_of_a_recovered_origin_stops_until_it_rejoins() 
 #[tokio::test]
 async fn a_schedule_that_is_due_at_a_recovery_fires_in_the_new_epoch() -> Result<()> {
     let mut sites = Sites::linked(3, 1).await?;
-    let (east, west) = (sites.east.client().await?, sites.west.client().await?);
-    let mut standbys = Vec::new();
-    // Several streams, because the schedule races with the start of the epoch.
-    for name in ["A", "B", "C", "D"] {
-        Stream::origin(&east, name, json!({ "num_replicas": 3, "allow_msg_schedules": true })).await?;
-        standbys.push(Stream::standby(&west, "east", name, 1).await?);
+    let east = sites.east.client().await?;
+    // Many streams, because the schedule races with the start of the epoch.
+    let names: Vec<String> = (0..16).map(|number| format!("S{number}")).collect();
+    let create = async |name: &String| {
+        let stream =
+            Stream::origin(&east, name, json!({ "num_replicas": 3, "allow_msg_schedules": true })).await?;
+        stream.put_consumer("idle", json!({})).await?;
         let mut headers = async_nats::HeaderMap::new();
         headers.insert("Nats-Schedule", "@every 1s");
         headers.insert("Nats-Schedule-Target", format!("{name}.fired"));
         east.request_with_headers(format!("{name}.timer"), headers, "".into()).await?;
-        replicas_current(&east, name, 3).await?;
-    }
-    sites.east.cluster.stop(2).await?;
-    let (east, last_seq) = (sites.east.client().await?, |info: &Value| info["state"]["last_seq"].as_u64());
-    for standby in &standbys {
-        let before = last_seq(&Stream::named(&east, &standby.name).info().await?);
-        standby.info_until("it is ahead of n3", |info| last_seq(info) > before).await?;
-    }
+        replicas_current(&east, name, 3).await
+    };
+    try_join_all(names.iter().map(create)).await?;
 
-    sites.west.kill()?;
     sites.east.kill()?;
+    let killed = OffsetDateTime::now_utc();
+    // All schedules fall due.
+    tokio::time::sleep(Duration::from_secs(1)).await;
     sites.east.cluster.start(2)?;
     wait_until("east is recovered", PATIENCE, async || {
         sites.east.levee(&["recover", "--yes"]).await?.success().map(Some)
     })
     .await?;
-    sites.west.restart().await?;
-    sites.wait_for_link().await?;
-    sites.west.levee(&["site", "rejoin", "--from", "east", "--all", "--yes"]).await?.success()?;
 
-    for standby in &standbys {
-        let origin = Stream::named(&sites.east.client().await?, &standby.name);
-        origin.publish("timer", "ends the schedule").await?;
-        standby.equals(&origin).await?;
+    let east = sites.east.client().await?;
+    for stream in names.iter().map(|name| Stream::named(&east, name)) {
+        let state = stream.replication_until("it has a new epoch", |state| state["epoch"] == 2).await?;
+        let seq = &state["lineage"]["promotions"][0]["after_seq"];
+        let last = stream.api("STREAM.MSG.GET", json!({ "seq": seq })).await?;
+        let stored = OffsetDateTime::parse(last["message"]["time"].as_str().unwrap_or_default(), &Rfc3339)?;
+        assert!(stored < killed, "the old epoch of {} ends with a new message: {last}", stream.name);
     }
     Ok(())
 }
