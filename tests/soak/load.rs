@@ -1,162 +1,139 @@
-//! All clients of the soak. Each is rate limited, and each stream is bounded, so that the servers reach a steady state.
+//! All clients of the soak. They record what they see and leave the judgment to the checker.
+//!
+//! The load is light, except for a rush around each fault: defects come from requests that are in flight then.
 
-use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+mod churn;
+mod events;
+mod flow;
+mod keys;
+mod ledger;
+mod mqtt;
+mod writer;
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result};
-use async_nats::Client;
-use levee_tests::client::api_ok;
-use levee_tests::cluster::Cluster;
-use serde_json::Value;
-use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use bytes::Bytes;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, TryStreamExt as _};
+use levee_tests::mqtt::Qos;
+use levee_tests::sites::Side;
+use levee_tests::webhook::Webhook;
+use tokio::sync::{oneshot, watch};
 
-use crate::flow::{FLOWS, Flow};
-use crate::keys::Keys;
-use crate::{churn, keys};
+pub(crate) use self::mqtt::subscribe;
+pub(crate) use self::writer::ID_HEADER;
+use self::writer::Writer;
+use crate::application::{ACCOUNTS, Application, WORKER};
+use crate::history::{Delivery, History, Name};
+use crate::route::Route;
 
-/// An operation that fails for this long is a failure of the cluster. Shorter than the duplicate window.
-pub(crate) const STALL_MAX: Duration = Duration::from_secs(90);
-/// How long a client waits for a response before it tries again.
-pub(crate) const ATTEMPT: Duration = Duration::from_secs(2);
-const BACKOFF: Duration = Duration::from_millis(100);
-
-/// What the clients share.
-#[derive(Debug, Default)]
-pub(crate) struct Counters {
-    stop: AtomicBool,
-    pub(crate) published: AtomicU64,
-    pub(crate) delivered: AtomicU64,
-    pub(crate) updates: AtomicU64,
-    pub(crate) streams: AtomicU64,
-    pub(crate) connections: AtomicU64,
-}
-
-impl Counters {
-    /// Waits between two operations. False once the load is to end.
-    pub(crate) async fn pace(&self, pause: Duration) -> bool {
-        sleep(pause).await;
-        !self.stop.load(Ordering::Relaxed)
-    }
-}
-
-impl fmt::Display for Counters {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let [published, delivered, updates, streams, connections] =
-            [&self.published, &self.delivered, &self.updates, &self.streams, &self.connections]
-                .map(|counter| counter.load(Ordering::Relaxed));
-        write!(
-            out,
-            "{published} published, {delivered} delivered, {updates} key updates, {streams} temporary streams, \
-             {connections} connections"
-        )
-    }
-}
-
-pub(crate) fn count(counter: &AtomicU64) {
-    counter.fetch_add(1, Ordering::Relaxed);
-}
-
+/// What the clients share with each other and with the operator.
 pub(crate) struct Load {
-    counters: Arc<Counters>,
-    flows: Vec<Arc<Flow>>,
-    keys: Arc<Keys>,
-    /// These end when the load is stopped, or with a violation.
-    writers: JoinSet<Result<()>>,
-    /// These end only with a violation.
-    consumers: JoinSet<Result<()>>,
+    route: Route,
+    history: Mutex<History>,
+    phase: watch::Sender<Phase>,
+    writers: AtomicUsize,
+    /// The number of writers that have finished the round.
+    finished: watch::Sender<usize>,
+    /// Held while a temporary stream exists.
+    pub(crate) churn: tokio::sync::Mutex<()>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Phase {
+    round: u64,
+    is_ending: bool,
+    rush_until: Duration,
 }
 
 impl Load {
-    pub(crate) async fn start(cluster: &Cluster, seed: u64) -> Result<Self> {
-        let counters = Arc::<Counters>::default();
-        let (mut writers, mut consumers, mut flows) = (JoinSet::new(), JoinSet::new(), Vec::new());
-        for plan in &FLOWS {
-            let client = cluster.any_client().await?;
-            let flow = Arc::new(Flow::create(&client, plan).await?);
-            consumers.spawn(Arc::clone(&flow).consume(client, Arc::clone(&counters)));
-            for number in 0..plan.publishers {
-                writers.spawn(Arc::clone(&flow).publish(
-                    cluster.any_client().await?,
-                    number,
-                    Arc::clone(&counters),
-                ));
-            }
-            flows.push(flow);
+    pub(crate) fn new(route: &Route) -> Arc<Self> {
+        Arc::new(Self {
+            route: route.with_fallback(),
+            history: Mutex::default(),
+            phase: watch::Sender::default(),
+            writers: AtomicUsize::new(0),
+            finished: watch::Sender::default(),
+            churn: tokio::sync::Mutex::default(),
+        })
+    }
+
+    /// Runs the clients until one fails or this future is dropped. They get a thread, because injecting a fault can block.
+    pub(crate) async fn run(self: Arc<Self>, application: Application, webhook: Webhook) -> Result<()> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+        let (mut report, failure) = oneshot::channel();
+        std::thread::spawn(move || {
+            runtime.block_on(async {
+                tokio::select! {
+                    failed = self.clients(&application, &webhook) => drop(report.send(failed)),
+                    () = report.closed() => {}
+                }
+            });
+        });
+        failure.await.context("a client has panicked")?
+    }
+
+    async fn clients(&self, application: &Application, webhook: &Webhook) -> Result<()> {
+        let writer = |stream, name: &str| Writer::new(self, application.name(stream), name);
+        let mut clients = vec![
+            flow::produce(writer("JOBS", "job"), "jobs.new").boxed_local(),
+            flow::produce(writer("EVENTS", "note"), "events.new").boxed_local(),
+            flow::produce(writer("ORDERS", "refund"), "orders.refund").boxed_local(),
+            flow::count(writer("HITS", "hit")).boxed_local(),
+            flow::schedule(writer("TIMERS", "timer")).boxed_local(),
+            ledger::append(writer("LEDGER", "entry")).boxed_local(),
+            ledger::append_batches(writer("LEDGER", "transfer")).boxed_local(),
+            keys::overwrite(writer("KV_settings", "value")).boxed_local(),
+            keys::replace_objects(writer("OBJ_files", "part")).boxed_local(),
+            events::send(writer("BUS_shop", "sale")).boxed_local(),
+            events::receive(self, application.name("BUS_shop"), webhook).boxed_local(),
+            mqtt::publish(writer("$MQTT_messages", "qos1"), Qos::AtLeastOnce).boxed_local(),
+            mqtt::publish(writer("$MQTT_messages", "qos2"), Qos::ExactlyOnce).boxed_local(),
+            mqtt::receive(self, application.name("$MQTT_messages")).boxed_local(),
+            churn::streams(self).boxed_local(),
+            churn::connections(&self.route, application.name("ORDERS")).boxed_local(),
+        ];
+        for account in ACCOUNTS {
+            let writer = Writer::new(self, Name { account, stream: "ORDERS" }, &format!("{account}-order"));
+            clients.push(flow::produce(writer, "orders.new").boxed_local());
         }
-        let keys = Arc::new(Keys::create(cluster.any_client().await?).await?);
-        writers.spawn(Arc::clone(&keys).update(Arc::clone(&counters)));
-        writers.spawn(churn::streams(cluster.any_client().await?, Arc::clone(&counters)));
-        let addresses = cluster.nodes().iter().map(|node| node.address().to_owned()).collect();
-        writers.spawn(churn::connections(addresses, seed, Arc::clone(&counters)));
-        Ok(Self { counters, flows, keys, writers, consumers })
-    }
-
-    pub(crate) fn counters(&self) -> &Counters {
-        &self.counters
-    }
-
-    /// Fails if a client has found a violation.
-    pub(crate) fn check(&mut self) -> Result<()> {
-        self.writers.try_join_next().or_else(|| self.consumers.try_join_next()).unwrap_or(Ok(Ok(())))?
-    }
-
-    /// Stops the clients, checks every replica against what they saw, and disconnects. Returns lines for the summary.
-    pub(crate) async fn finish(mut self, cluster: &Cluster) -> Result<Vec<String>> {
-        self.counters.stop.store(true, Ordering::Relaxed);
-        while let Some(ended) = self.writers.join_next().await {
-            ended??;
+        for rule in application.rules.iter().filter(|rule| rule.consumers == [WORKER]) {
+            clients.push(flow::work(self, rule.name).boxed_local());
         }
-        let client = cluster.any_client().await?;
-        let mut lines = Vec::new();
-        for flow in self.flows.clone() {
-            let verified = flow.verify(cluster, &client).await;
-            // A consumer's own violation explains why messages were not delivered.
-            self.check()?;
-            lines.push(verified.context(flow.name())?);
-        }
-        lines.push(self.keys.verify(cluster, &client).await.context(keys::STREAM)?);
-        Ok(lines)
+        clients.into_iter().collect::<FuturesUnordered<_>>().try_collect().await
     }
-}
 
-/// The streams that exist for the whole run.
-pub(crate) fn lasting_streams() -> impl Iterator<Item = &'static str> {
-    FLOWS.iter().map(|plan| plan.name).chain([keys::STREAM])
-}
-
-/// Repeats an idempotent operation until it succeeds, for at most [`STALL_MAX`].
-pub(crate) async fn retry<T, F: Future<Output = Result<T>>>(
-    what: &str,
-    mut attempt: impl FnMut() -> F,
-) -> Result<T> {
-    let begin = Instant::now();
-    loop {
-        match timeout(ATTEMPT, attempt()).await.context("no response").and_then(|result| result) {
-            Ok(value) => return Ok(value),
-            Err(error) if begin.elapsed() > STALL_MAX => {
-                return Err(error.context(format!("{what} failed for {STALL_MAX:?}")));
-            }
-            Err(_) => sleep(BACKOFF).await,
-        }
+    pub(crate) fn begin_round(&self) {
+        self.finished.send_replace(0);
+        self.phase.send_modify(|phase| *phase = Phase { round: phase.round + 1, ..Phase::default() });
     }
-}
 
-/// Repeats an idempotent API request until it succeeds.
-pub(crate) async fn request(client: &Client, endpoint: &str, body: &Value) -> Result<Value> {
-    retry(endpoint, || api_ok(client, endpoint, body)).await
-}
+    /// Makes the writers hurry for some time.
+    pub(crate) fn rush(&self, length: Duration) {
+        self.phase.send_modify(|phase| phase.rush_until = self.route.now() + length);
+    }
 
-/// Publishes with a message id until a PubAck arrives, and returns its sequence.
-pub(crate) async fn publish(client: &Client, subject: &str, id: &str, payload: bytes::Bytes) -> Result<u64> {
-    retry(&format!("publishing {id}"), || async {
-        let mut headers = async_nats::HeaderMap::new();
-        headers.insert(async_nats::header::NATS_MESSAGE_ID, id);
-        let response = client.request_with_headers(subject.to_owned(), headers, payload.clone()).await?;
-        let ack: Value = serde_json::from_slice(&response.payload)?;
-        ack["seq"].as_u64().filter(|_| ack.get("error").is_none()).with_context(|| ack.to_string())
-    })
-    .await
+    /// Waits until every writer has made one more write, and stopped.
+    pub(crate) async fn end_round(&self) -> Result<()> {
+        self.phase.send_modify(|phase| phase.is_ending = true);
+        let are_all = |count: &usize| *count > 0 && *count == self.writers.load(Ordering::Relaxed);
+        self.finished.subscribe().wait_for(are_all).await?;
+        Ok(())
+    }
+
+    pub(crate) fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn record_delivery(&self, site: Side, stream: Name, id: &str, seq: Option<u64>, payload: &[u8]) {
+        let (id, payload, mut history) = (id.to_owned(), Bytes::copy_from_slice(payload), self.history());
+        history.deliveries.push(Delivery { stream, id, seq, payload, received: self.route.moment(site) });
+    }
+
+    fn record_confirmation(&self, site: Side, id: &str) {
+        self.history().confirmed.entry(id.to_owned()).or_insert_with(|| self.route.moment(site));
+    }
 }
