@@ -1,46 +1,84 @@
-//! The soak: mixed load and random faults on three servers, for half an hour. Nothing that was acknowledged may be lost or
-//! doubled, and memory and file descriptors must end flat. `deploy/test --soak` runs it; `tests/README.md` has its variables.
+//! The soak: one application uses all features at once on two sites, through faults and operations from a seed. One checker
+//! judges what its clients saw. `tests/README.md` has the variables, and the table of features against faults.
 
-mod churn;
-mod faults;
-mod flow;
-mod keys;
+mod application;
+mod audit;
+mod checker;
+mod deployment;
+mod history;
 mod load;
+mod operator;
 mod resources;
+mod route;
+mod schedule;
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, ensure};
-use levee_tests::cluster::{Cluster, Setup};
-use levee_tests::network::{self, Network};
+use anyhow::{Context as _, Result};
+use levee_tests::release::Release;
+use levee_tests::sites::Side;
+use levee_tests::webhook::Webhook;
+use levee_tests::{network, skip};
+use rand::SeedableRng as _;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
 
-use crate::faults::Faults;
+use crate::application::Application;
+use crate::deployment::{Deployment, STEADY};
 use crate::load::Load;
+use crate::operator::Operator;
 use crate::resources::Monitor;
+use crate::route::Route;
+use crate::schedule::Schedule;
 
-const NAME: &str = "mixed_load_and_random_faults_lose_nothing_and_leak_nothing";
-/// The server that is never restarted, so that a leak has the whole run to show. Its files stay intact, so a good copy of
-/// everything exists.
-const STEADY: usize = 0;
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 #[tokio::test]
-async fn mixed_load_and_random_faults_lose_nothing_and_leak_nothing() -> Result<()> {
+async fn a_short_run_loses_nothing() -> Result<()> {
+    const NAME: &str = "a_short_run_loses_nothing";
     if !network::is_within() {
         match network::unavailable() {
-            None => return tokio::task::spawn_blocking(|| network::run_within_uncaptured(NAME)).await?,
-            Some(why) => println!("no partitions in this run: {why}"),
+            None => return network::run_within(NAME),
+            Some(why) => skip::missing("the network and disk faults of the soak", &why)?,
+        }
+    }
+    let faults = Some("kill,switchover,zero-loss-promotion".to_owned());
+    run(&Options { seed: 2, length: Duration::ZERO, faults, upgrades: false }).await
+}
+
+#[tokio::test]
+#[ignore = "takes half an hour: deploy/test --soak"]
+async fn a_long_run_loses_nothing_and_leaks_nothing() -> Result<()> {
+    if !network::is_within() {
+        match network::unavailable() {
+            None => return network::run_within_uncaptured("a_long_run_loses_nothing_and_leaks_nothing"),
+            Some(why) => println!("no network or disk faults in this run: {why}"),
         }
     }
     let seed = variable("LEVEE_SOAK_SEED", rand::random())?;
     let length = Duration::from_secs(variable("LEVEE_SOAK_SECONDS", 1800)?);
-    let repeat = format!("LEVEE_SOAK_SEED={seed} LEVEE_SOAK_SECONDS={}", length.as_secs());
+    run(&Options { seed, length, faults: std::env::var("LEVEE_SOAK_FAULTS").ok(), upgrades: seed % 2 == 1 })
+        .await
+}
+
+struct Options {
+    seed: u64,
+    /// A run lasts longer if it needs to, until each of its faults has occurred.
+    length: Duration,
+    faults: Option<String>,
+    /// Whether the run begins with a rolling upgrade from the latest release.
+    upgrades: bool,
+}
+
+async fn run(options: &Options) -> Result<()> {
+    let faults =
+        options.faults.as_ref().map(|names| format!(" LEVEE_SOAK_FAULTS={names}")).unwrap_or_default();
+    let repeat =
+        format!("LEVEE_SOAK_SEED={} LEVEE_SOAK_SECONDS={}{faults}", options.seed, options.length.as_secs());
     println!("{repeat}");
 
     let mut summary = Vec::new();
-    let result = soak(StdRng::seed_from_u64(seed), length, &mut summary).await;
+    let result = Box::pin(soak(options, &mut summary)).await;
 
     // The servers are gone by now, so this follows the ends of their logs.
     println!("\nSoak {}: {repeat}", if result.is_ok() { "passed" } else { "FAILED" });
@@ -48,58 +86,58 @@ async fn mixed_load_and_random_faults_lose_nothing_and_leak_nothing() -> Result<
     result
 }
 
-async fn soak(mut random: StdRng, length: Duration, summary: &mut Vec<String>) -> Result<()> {
-    let network = network::is_within().then(|| Network::new(3)).transpose()?;
-    let hosts = network.as_ref().map(Network::hosts).unwrap_or_default();
-    let mut faults = Faults::new(StdRng::seed_from_u64(random.random()), network)?;
-    let mut cluster = Cluster::with(Setup { nodes: 3, hosts, ..Setup::default() }).await?;
-    println!("stores and logs are in {}", cluster.dir().display());
-    let monitor = Monitor::start(cluster.node(STEADY))?;
-    resources::warm_up(&cluster.client(STEADY).await?, cluster.node(STEADY)).await?;
-    let mut load = Load::start(&cluster, random.random()).await?;
+async fn soak(options: &Options, summary: &mut Vec<String>) -> Result<()> {
+    let mut random = StdRng::seed_from_u64(options.seed);
+    let mut schedule = Schedule::new(StdRng::from_rng(&mut random), options.faults.as_deref())?;
+    let release = options.upgrades.then(|| Release::SECOND.program()).transpose()?;
+    let (application, route) = (Application::new(&mut random), Route::new());
+    println!("times are seconds since {}", time::OffsetDateTime::now_utc());
+    let sites = Deployment::start(&route, release.as_ref(), &mut random).await?;
+    println!("stores and logs are in {} and beside it", sites[Side::East].cluster.dir().display());
+    let sockets = resources::sockets(sites[Side::East].cluster.node(STEADY))?;
+    let (webhook, load) = (Webhook::bind(&sites.hub)?, Load::new(&route));
+    application.deploy(&route, &webhook.url()?).await?;
+    let mut operator = Operator::new(sites, application.clone(), route.clone(), load.clone(), random);
+    operator.protect().await?;
 
-    let ran = disturb(&mut cluster, &mut faults, &mut load, &monitor, length).await;
-    summary.extend([format!("faults: {faults}"), format!("load: {}", load.counters())]);
-    let trends = monitor.trends();
+    let mut monitor = None;
+    let operate = async {
+        if options.upgrades {
+            operator.upgrade().await?;
+        }
+        operator.use_latest_features().await?;
+        let steady = operator.sites[Side::East].cluster.node(STEADY);
+        let monitor = monitor.insert(Monitor::start(steady)?);
+        disturb(&mut operator, &mut schedule, monitor, options.length).await?;
+        operator.finish().await
+    };
+    let ran = tokio::select! {
+        ended = operate => ended,
+        failed = load.run(application, webhook) => failed,
+    };
+    summary.extend([format!("faults: {schedule}"), format!("load: {}", operator.progress())]);
+    let trends: Vec<_> = monitor.iter().flat_map(Monitor::trends).collect();
     summary.extend(trends.iter().map(ToString::to_string));
     ran?;
-
-    println!("checking every replica");
-    summary.extend(load.finish(&cluster).await?);
-    summary.push(monitor.sockets_are_released().await?);
-    for node in cluster.nodes() {
-        let log = node.log();
-        let panic = log.lines().find(|line| line.contains("panicked"));
-        ensure!(panic.is_none(), "{} logged {panic:?}", node.name());
-    }
+    summary.push(
+        resources::sockets_are_released(operator.sites[Side::East].cluster.node(STEADY), sockets).await?,
+    );
     trends.iter().try_for_each(resources::Trend::check)
 }
 
-/// Injects one fault after another for `length`, and stops early at the first violation.
+/// Runs one round after another, and stops at the first violation.
 async fn disturb(
-    cluster: &mut Cluster,
-    faults: &mut Faults,
-    load: &mut Load,
+    operator: &mut Operator,
+    schedule: &mut Schedule,
     monitor: &Monitor,
     length: Duration,
 ) -> Result<()> {
-    let begin = Instant::now();
-    let mut next_progress = PROGRESS_INTERVAL;
-    let clock = |time: Duration| format!("{:2}:{:02}", time.as_secs() / 60, time.as_secs() % 60);
-    while begin.elapsed() < length {
-        let fault = faults.next().await;
-        println!("{} {fault}", clock(begin.elapsed()));
-        faults.inject(&fault, cluster).await.with_context(|| fault.to_string())?;
-        load.check()?;
-        if begin.elapsed() >= next_progress {
-            next_progress = begin.elapsed() + PROGRESS_INTERVAL;
-            println!(
-                "{} of {}: {}; {}",
-                clock(begin.elapsed()),
-                clock(length).trim(),
-                load.counters(),
-                monitor.latest()
-            );
+    let (began, mut reported) = (Instant::now(), Instant::now());
+    while began.elapsed() < length || !schedule.has_drawn_all() {
+        operator.round(schedule.draw()).await?;
+        if reported.elapsed() >= PROGRESS_INTERVAL {
+            reported = Instant::now();
+            operator.say(format_args!("{}; {}", operator.progress(), monitor.latest()));
         }
     }
     Ok(())

@@ -1,7 +1,7 @@
 //! Samples the memory and file descriptors of the server that is never restarted, and judges whether they are flat.
 //!
-//! The server's read cache is filled before the run, because the load would take most of the run to fill it. Streams and
-//! smaller caches fill during the first minutes, and after that memtables and leaderships make the values swing. So the first
+//! The server's caches have their smallest sizes, because the load would take the whole run to fill larger ones. They and
+//! the streams fill during the first minutes, and after that memtables and leaderships make the values swing. So the first
 //! two fifths of a run are ignored, and the median of the middle fifth is compared with that of the last fifth.
 
 use std::fmt;
@@ -9,23 +9,17 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use async_nats::Client;
-use bytes::Bytes;
-use levee_tests::client::lead;
 use levee_tests::cluster::Node;
 use levee_tests::wait::wait_until;
-use serde_json::json;
 use tokio::task::JoinHandle;
 
-use crate::load::{STALL_MAX, publish, request};
+use crate::route::STALL_MAX;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// In a shorter run the middle fifth falls into the warm-up.
 const JUDGED_SAMPLES_MIN: usize = 1100;
-/// Under this load, RocksDB's 24 MiB of memtables take minutes to fill before each flush. The rest is for the allocator.
+/// Memtables, caches and leaderships make the memory swing. The rest is for the allocator.
 const MEMORY_GROWTH_MAX_MIB: u64 = 32;
-/// A quarter more than the read cache, in messages of 512 KiB.
-const BALLAST_MESSAGES: u64 = 160;
 /// The number of table files and value segments varies by this much.
 const DESCRIPTOR_GROWTH_MAX: u64 = 8;
 /// Servers open some of their connections to each other on first use.
@@ -33,7 +27,6 @@ const SOCKET_GROWTH_MAX: u64 = 4;
 
 pub(crate) struct Monitor {
     name: String,
-    pid: u32,
     before_load: Sample,
     samples: Arc<Mutex<Vec<Sample>>>,
     task: JoinHandle<()>,
@@ -43,6 +36,7 @@ pub(crate) struct Monitor {
 struct Sample {
     /// Anonymous memory, resident or swapped out. The pages of the program's file do not count.
     memory_mib: u64,
+    /// Without the sockets, which come and go with the clients at each failover.
     descriptors: u64,
     sockets: u64,
 }
@@ -56,15 +50,20 @@ pub(crate) struct Trend {
     is_judged: bool,
 }
 
-/// Fills a server's read cache. A leader caches the blocks that it stores.
-pub(crate) async fn warm_up(client: &Client, node: &Node) -> Result<()> {
-    request(client, "STREAM.CREATE.BALLAST", &json!({ "name": "BALLAST", "num_replicas": 3 })).await?;
-    lead(client, "BALLAST", node.name()).await?;
-    let payload = Bytes::from(vec![b'x'; 512 << 10]);
-    for number in 0..BALLAST_MESSAGES {
-        publish(client, "BALLAST", &format!("ballast-{number}"), payload.clone()).await?;
-    }
-    Ok(())
+pub(crate) fn sockets(node: &Node) -> Result<u64> {
+    Ok(Sample::of(node.pid().context("the server does not run")?)?.sockets)
+}
+
+/// Once the clients are gone, the server must return to the sockets that it had before them. This needs no warm-up, so
+/// short runs check it too. Returns a line for the summary.
+pub(crate) async fn sockets_are_released(node: &Node, before: u64) -> Result<String> {
+    wait_until("the server closes its sockets", STALL_MAX, async || {
+        let after = sockets(node)?;
+        let line = format!("sockets of {}: {before} before the load, {after} after it", node.name());
+        ensure!(after <= before + SOCKET_GROWTH_MAX, "{line}");
+        Ok(Some(line))
+    })
+    .await
 }
 
 impl Monitor {
@@ -79,7 +78,7 @@ impl Monitor {
                 interval.tick().await;
             }
         });
-        Ok(Self { name: node.name().to_owned(), pid, before_load: Sample::of(pid)?, samples, task })
+        Ok(Self { name: node.name().to_owned(), before_load: Sample::of(pid)?, samples, task })
     }
 
     pub(crate) fn latest(&self) -> String {
@@ -98,21 +97,6 @@ impl Monitor {
             trend("memory (MiB)", |sample| sample.memory_mib, MEMORY_GROWTH_MAX_MIB),
             trend("file descriptors", |sample| sample.descriptors, DESCRIPTOR_GROWTH_MAX),
         ]
-    }
-
-    /// Once the clients are gone, the server must return to the sockets that it had before them. This needs no warm-up, so
-    /// short runs check it too. Returns a line for the summary.
-    pub(crate) async fn sockets_are_released(&self) -> Result<String> {
-        let before = self.before_load.sockets;
-        // The clients are still closing, and the summary should not count them.
-        tokio::time::sleep(3 * INTERVAL).await;
-        wait_until("the server closes its sockets", STALL_MAX, async || {
-            let after = Sample::of(self.pid)?.sockets;
-            let line = format!("sockets of {}: {before} before the load, {after} after it", self.name);
-            ensure!(after <= before + SOCKET_GROWTH_MAX, "{line}");
-            Ok(Some(line))
-        })
-        .await
     }
 }
 
@@ -133,8 +117,9 @@ impl Sample {
         let mut sample = Self { memory_mib: memory >> 10, descriptors: 0, sockets: 0 };
         for descriptor in std::fs::read_dir(format!("/proc/{pid}/fd"))?.flatten() {
             let target = std::fs::read_link(descriptor.path()).unwrap_or_default();
-            sample.descriptors += 1;
-            sample.sockets += u64::from(target.to_string_lossy().starts_with("socket:"));
+            let is_socket = target.to_string_lossy().starts_with("socket:");
+            sample.descriptors += u64::from(!is_socket);
+            sample.sockets += u64::from(is_socket);
         }
         Ok(sample)
     }
