@@ -98,7 +98,8 @@ pub(super) fn record_recovery(
     server: &Arc<Server>,
     replica: &Arc<Replica>,
 ) -> Option<BoxFuture<'static, ()>> {
-    let assignment = replica.assignment();
+    // A recovery waits for meta on each survivor, but the reconciler may not have passed the assignment on yet.
+    let assignment = server.meta().read(|meta| meta.stream_of_group(replica.group_id()).cloned())?;
     if !replica.read(|machine, _| machine.missed_recovery(assignment.revision)) {
         return None;
     }
