@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures::future::try_join_all;
-use levee_tests::client::replicas_current;
+use levee_tests::client::{lead, replicas_current};
 use levee_tests::sites::{Plan, Sites};
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::{skip, tools};
@@ -109,6 +109,38 @@ async fn a_standby_that_is_ahead_of_a_recovered_origin_stops_until_it_rejoins() 
     sites.west.restart().await?;
 
     rejoins_after(&sites, &origin, &standby, 2).await
+}
+
+#[tokio::test]
+async fn a_rejoin_notices_that_a_recovery_has_committed_the_log_of_a_deposed_leader() -> Result<()> {
+    let mut plan = Plan::new(3, 1);
+    // The leader must still append a message after its followers have stopped.
+    plan.site("east").levee = "failure_timeout: \"2s\"".to_owned();
+    let mut sites = Sites::with(plan).await?;
+    sites.wait_for_link().await?;
+    let origin =
+        Stream::origin(&sites.east.cluster.client(0).await?, "O", json!({ "num_replicas": 3 })).await?;
+    let standby = Stream::standby(&sites.west.client().await?, "east", "O", 1).await?;
+    lead(&origin.client, "O", "n1").await?;
+    origin.fill("a", 1..=2).await?;
+    [1, 2].into_iter().try_for_each(|follower| sites.east.cluster.pause(follower))?;
+    assert!(origin.try_publish("a", "uncommitted").await?["error"].is_object());
+    sites.east.kill()?;
+    [1, 2].into_iter().try_for_each(|follower| sites.east.cluster.start(follower))?;
+    Stream::named(&sites.east.client().await?, "O").fill("a", 3..=4).await?;
+    standby.holds(4).await?;
+
+    sites.east.kill()?;
+    sites.east.cluster.start(0)?;
+    wait_until("east is recovered", PATIENCE, async || {
+        sites.east.levee(&["recover", "--yes"]).await?.success().map(Some)
+    })
+    .await?;
+    sites.wait_for_link().await?;
+    sites.west.levee(&["site", "rejoin", "--from", "east", "--all", "--yes"]).await?.success()?;
+
+    assert_eq!(standby.equals(&origin).await?, [1, 2, 3]);
+    Stream::named(&standby.client, "O_DIVERGED_1").holds(4).await.map(drop)
 }
 
 #[tokio::test]

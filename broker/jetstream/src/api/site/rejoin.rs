@@ -1,16 +1,20 @@
 //! `LEVEE.SITE.REJOIN.*`, from the meta leader: a stream becomes a standby of its copy that another site has promoted.
 
 use levee_broker_core::feed::rejoin::{Rejoin, plan};
+use levee_protocol::api::response::MessageFound;
 use levee_protocol::api::site::{
     FenceRequest, InfoRequest, RejoinRequest, Rejoined, Replication, Role, diverged_config, refreshed_config,
 };
-use levee_protocol::api::{ApiError, Endpoint};
+use levee_protocol::api::{ApiError, Endpoint, GetRequest, code};
 use levee_protocol::command::meta::RoleChange;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{assignment, body, change_role, replication, require_link, validate};
 use crate::api::tiers;
 use crate::remote_request::request_at;
+
+/// How many sequences are searched for a message that both sites still have.
+const COMPARED_MAX: usize = 16;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let (RejoinRequest { from, dry_run }, current) = (body(cx)?, assignment(cx)?);
@@ -27,7 +31,12 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         let fence = FenceRequest { site: from.clone(), identity, epoch: origin.epoch, planned: true };
         local = cx.jetstream.local_api().request(cx.account, (Endpoint::SiteFence, name), &fence).await?;
     }
-    let (rejoin, common_seq) = plan(&local, &origin, &from)?;
+    let (rejoin, mut common_seq) = plan(&local, &origin, &from)?;
+    let follows = local.role == Role::Standby && local.site == from;
+    if rejoin == Rejoin::Rebuild && follows && differs_by(cx, &from, common_seq).await? {
+        // Where the histories part is unknown.
+        common_seq = 0;
+    }
     let diverged_messages = match rejoin {
         Rejoin::Done | Rejoin::InPlace => 0,
         Rejoin::Rebuild => {
@@ -62,6 +71,26 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         }
     }
     Ok(cx.request.endpoint.success(&rejoined))
+}
+
+/// Whether the two sites differ at or shortly before `common_seq`. A recovery commits the whole log of its survivor, and that
+/// may be a deposed leader whose last entries the lost servers had replaced. The new epoch then begins too late.
+async fn differs_by(cx: &Context<'_>, site: &str, common_seq: u64) -> Result<bool, ApiError> {
+    let get = (Endpoint::MessageGet, cx.request.stream);
+    let time_of = |response: Result<MessageFound, ApiError>| match response {
+        Ok(response) => Ok(Some(response.message.time)),
+        Err(error) if error.err_code == code::NO_MESSAGE_FOUND => Ok(None),
+        Err(error) => Err(error),
+    };
+    for seq in (1..=common_seq).rev().take(COMPARED_MAX) {
+        let request = GetRequest { seq, ..GetRequest::default() };
+        if let Some(ours) = time_of(cx.jetstream.local_api().request(cx.account, get, &request).await)?
+            && let Some(theirs) = time_of(request_at(cx.jetstream, (site, cx.account), get, &request).await)?
+        {
+            return Ok(ours != theirs);
+        }
+    }
+    Ok(false)
 }
 
 fn log(name: &str, site: &str, Rejoined { common_seq, diverged_messages, diverged_stream, .. }: &Rejoined) {
