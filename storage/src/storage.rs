@@ -513,6 +513,9 @@ impl Storage {
     pub(crate) fn run(&self, group: Option<Arc<Group>>, work: Work, bytes: usize) -> Result<(), Error> {
         self.queue.reserve(bytes);
         let written = self.queue.push_watched(group, work, bytes);
+        if let WriterMode::Inline { disk, .. } = &self.writer_mode {
+            disk.end_lag();
+        }
         self.kick();
         written()
     }

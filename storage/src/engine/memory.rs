@@ -40,6 +40,8 @@ struct DiskState {
     free: Option<u64>,
     /// Writes are held back until `step` or `resume`.
     paused: bool,
+    /// The pause also ends when a caller blocks on a write.
+    is_lagging: bool,
     syncs: u64,
 }
 
@@ -75,6 +77,19 @@ impl MemoryDisk {
         state.writes_before_failure = None;
     }
 
+    /// An independent disk with what this one would hold after a power failure now.
+    #[must_use]
+    pub fn image(&self) -> Self {
+        let (synced, volatile) = {
+            let state = self.state.lock();
+            (state.synced.clone(), state.volatile.clone())
+        };
+        let image =
+            Self { state: Arc::new(Mutex::new(DiskState { synced, volatile, ..DiskState::default() })) };
+        image.crash();
+        image
+    }
+
     /// How many writes a crash would lose now.
     #[must_use]
     pub fn unsynced_writes(&self) -> usize {
@@ -99,7 +114,19 @@ impl MemoryDisk {
 
     /// Holds back all writes queued from now on, until `resume` or `Storage::step`.
     pub fn pause(&self) {
-        self.state.lock().paused = true;
+        let mut state = self.state.lock();
+        (state.paused, state.is_lagging) = (true, false);
+    }
+
+    /// Like `pause`, but a caller that blocks on its write resumes the disk. For programs with a single thread.
+    pub fn lag(&self) {
+        let mut state = self.state.lock();
+        (state.paused, state.is_lagging) = (true, true);
+    }
+
+    pub(crate) fn end_lag(&self) {
+        let mut state = self.state.lock();
+        state.paused &= !state.is_lagging;
     }
 
     /// Ends `pause`. Held writes are flushed when the next one is queued.
