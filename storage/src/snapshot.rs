@@ -14,8 +14,8 @@
 //! one synced batch. The vote and the log entries after the snapshot survive, because a follower may have
 //! acknowledged them.
 
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Weak};
 
 use bytes::{Buf, Bytes, BytesMut};
 use levee_protocol::ids::Seq;
@@ -49,6 +49,7 @@ const CHUNKS_AHEAD: usize = 2;
 
 /// The chunks of an export, in order. Dropping it ends the export.
 pub struct SnapshotReader {
+    storage: Weak<Storage>,
     bytes: Receiver<Result<u64, Error>>,
     chunks: Receiver<Result<Bytes, Error>>,
     failed: bool,
@@ -65,7 +66,7 @@ impl SnapshotReader {
         let (chunk_sender, chunks) = sync_channel(CHUNKS_AHEAD);
         let (row_sender, row) = sync_channel(1);
         let (bytes_sender, bytes) = sync_channel(1);
-        let storage = Arc::clone(storage);
+        let (weak, storage) = (Arc::downgrade(storage), Arc::clone(storage));
         let key = key.to_vec();
         std::thread::Builder::new()
             .name(format!("export-{}", space.group))
@@ -73,24 +74,30 @@ impl SnapshotReader {
                 let _reading = storage.export_started();
                 storage.engine().with_snapshot(&mut |view| {
                     let _ = row_sender.send(read_state_row(view, space, kind, &key));
-                    let bytes = export_bytes(storage.engine(), view, space);
-                    let _ = bytes_sender.send(bytes.inspect_err(|error| storage.report(error)));
+                    let _ = bytes_sender.send(export_bytes(storage.engine(), view, space));
                     let mut chunks = ChunkWriter::new(&chunk_sender);
                     if let Err(Stop::Failed(error)) = export(view, space, &mut chunks) {
-                        storage.report(&error);
                         let _ = chunk_sender.send(Err(error));
                     }
                 });
             })
             .map_err(|error| Error::Engine(format!("export thread: {error}")))?;
         let row = row.recv().map_err(|_| Error::Engine("the export ended early".into()))??;
-        Ok((Self { bytes, chunks, failed: false }, row))
+        Ok((Self { storage: weak, bytes, chunks, failed: false }, row))
     }
 
     /// Estimates the disk space that importing this export takes. Call it once; it blocks until the count is
     /// done.
     pub fn bytes(&self) -> Result<u64, Error> {
-        self.bytes.recv().unwrap_or_else(|_| Err(Error::Engine("the export ended early".into())))
+        let bytes = self.bytes.recv().map_err(|_| Error::Engine("the export ended early".into()))?;
+        bytes.inspect_err(|error| self.report(error))
+    }
+
+    /// The reader reports corruption, so that the timing of the export's thread has no effect on the store.
+    fn report(&self, error: &Error) {
+        if let Some(storage) = self.storage.upgrade() {
+            storage.report(error);
+        }
     }
 }
 
@@ -103,7 +110,7 @@ impl Iterator for SnapshotReader {
         }
         let chunk = self.chunks.recv().ok()?;
         self.failed = chunk.is_err();
-        Some(chunk)
+        Some(chunk.inspect_err(|error| self.report(error)))
     }
 }
 
