@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use levee_protocol::ids::NodeId;
 use levee_raft::AddressBook;
 use levee_raft::transport::Connecting;
 use levee_runtime::net::tcp::TcpStream;
+use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::codegen::Service;
 use tonic::metadata::MetadataMap;
 use tonic::transport::{Channel, Endpoint, Uri};
@@ -22,7 +24,19 @@ const TCP_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+/// A byte stream to another server.
+pub trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
+
+/// Opens a connection to `host:port`.
+pub type Connector = Box<dyn Fn(&str) -> BoxFuture<'static, io::Result<Box<dyn Socket>>> + Send + Sync>;
+
 impl Peers {
+    /// Opens all connections through `connector` in place of TCP. To be called once, before any is opened. It has no
+    /// effect in a cluster with TLS.
+    pub fn connect_through(&self, connector: Connector) {
+        assert!(self.connector.set(connector).is_ok(), "the connector is set once");
+    }
+
     /// Requires TLS on all connections from and to other servers. To be called once, before any is opened.
     pub fn require_tls(&self, tls: Arc<RouteTls>) {
         assert!(self.tls.set(tls).is_ok(), "TLS is set up once");
@@ -34,8 +48,12 @@ impl Peers {
         address: &str,
         endpoint: Endpoint,
     ) -> Result<(Channel, Option<PeerCertificate>), BoxError> {
-        let Some(tls) = self.tls.get() else { return Ok((endpoint.connect().await?, None)) };
         let timeout = endpoint.get_connect_timeout().unwrap_or(TCP_CONNECT_TIMEOUT);
+        let Some(tls) = self.tls.get() else {
+            let Some(connector) = self.connector.get() else { return Ok((endpoint.connect().await?, None)) };
+            let socket = tokio::time::timeout(timeout, connector(address)).await??;
+            return Ok((endpoint.connect_with_connector(Established(Some(socket))).await?, None));
+        };
         let socket = tokio::time::timeout(timeout, TcpStream::connect(address)).await??;
         socket.set_nodelay(true)?;
         let (stream, certificate) = tls.connect(socket, address).await?;

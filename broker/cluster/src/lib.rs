@@ -82,6 +82,7 @@ use proto::{Identity, KnownNode};
 use tokio::sync::{Notify, broadcast, oneshot};
 
 use self::clock_skew::Clocks;
+pub use self::connect::{Connector, Socket};
 pub use self::connection::Connection;
 pub use self::credentials::Credentials;
 use self::credentials::PeerCredentials;
@@ -212,6 +213,7 @@ pub struct Peers {
     configured: ArcSwap<Vec<String>>,
     credentials: ArcSwap<Credentials>,
     tls: OnceLock<Arc<RouteTls>>,
+    connector: OnceLock<Connector>,
     /// A node has opened a link to this one, and can be dialed, too.
     arrived: Notify,
     /// A peer has shown that the cluster was recovered without this node.
@@ -332,6 +334,7 @@ impl Peers {
             configured: ArcSwap::from_pointee(config.routes.clone()),
             credentials: ArcSwap::default(),
             tls: OnceLock::new(),
+            connector: OnceLock::new(),
             arrived: Notify::new(),
             left_behind: Notify::new(),
             tasks: tasks::Scope::default(),

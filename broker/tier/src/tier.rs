@@ -13,6 +13,7 @@ use ::metrics::{Counter, counter};
 use futures::{StreamExt, TryStreamExt};
 use levee_protocol::record::{Block, BlockBuilder};
 use levee_protocol::time::Timestamp;
+use object_store::ObjectStore;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
@@ -45,7 +46,7 @@ pub struct Tier {
     shared: Arc<Shared>,
     location: Location,
     handle: Handle,
-    /// `None` only while it is dropped.
+    /// `None` if `handle` is that of the caller's runtime.
     runtime: Option<Runtime>,
     hits: Counter,
 }
@@ -62,14 +63,7 @@ struct Shared {
 impl Tier {
     /// Checks the settings and starts the threads. It sends no request, so it succeeds while the store is down.
     pub fn open(settings: &Settings) -> Result<Self, InvalidSettings> {
-        let shared = Arc::new(Shared {
-            backend: Backend::new(settings)?,
-            cache: Cache::new(settings.cache_bytes),
-            reads: Window::new(8, 2..=READS_MAX),
-            uploads: Window::new(1, 1..=UPLOADS_MAX),
-            upkeep: Semaphore::new(UPKEEP_MAX),
-            failed: Notify::new(),
-        });
+        let backend = Backend::new(settings)?;
         let runtime = Builder::new_multi_thread()
             .worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(WORKERS_MAX))
             .max_blocking_threads(READS_MAX + UPLOADS_MAX + UPKEEP_MAX)
@@ -77,14 +71,32 @@ impl Tier {
             .enable_all()
             .build()
             .map_err(|error| InvalidSettings(format!("can not start threads: {error}")))?;
+        Ok(Self::new(settings, backend, Some(runtime)))
+    }
+
+    /// Uses `store` in place of the one that the settings name, and runs its requests on the caller's runtime.
+    #[must_use]
+    pub fn with_store(settings: &Settings, store: Arc<dyn ObjectStore>) -> Self {
+        Self::new(settings, Backend::S3(store), None)
+    }
+
+    fn new(settings: &Settings, backend: Backend, runtime: Option<Runtime>) -> Self {
+        let shared = Arc::new(Shared {
+            backend,
+            cache: Cache::new(settings.cache_bytes),
+            reads: Window::new(8, 2..=READS_MAX),
+            uploads: Window::new(1, 1..=UPLOADS_MAX),
+            upkeep: Semaphore::new(UPKEEP_MAX),
+            failed: Notify::new(),
+        });
         metrics::register();
-        Ok(Self {
+        Self {
             shared,
             location: settings.location.clone(),
-            handle: runtime.handle().clone(),
-            runtime: Some(runtime),
+            handle: runtime.as_ref().map_or_else(Handle::current, |runtime| runtime.handle().clone()),
+            runtime,
             hits: counter!("levee_tier_cache_hits_total"),
-        })
+        }
     }
 
     /// The bucket or directory.

@@ -9,8 +9,8 @@ use levee_auth::keyring::{self, Keyring};
 use levee_runtime::net::udp;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{
-    ClientConfig, Connecting, Endpoint, EndpointConfig, MtuDiscoveryConfig, ServerConfig, TokioRuntime,
-    TransportConfig, VarInt,
+    AsyncUdpSocket, ClientConfig, Connecting, Endpoint, EndpointConfig, MtuDiscoveryConfig, Runtime as _,
+    ServerConfig, TokioRuntime, TransportConfig, VarInt,
 };
 
 use super::{Service, congestion};
@@ -49,9 +49,7 @@ pub struct Transport {
 impl Transport {
     /// Opens the sockets. Without `listen` this server only dials.
     pub fn open(listen: Option<SocketAddr>, keyring: Arc<Keyring>) -> io::Result<Self> {
-        let mut accepting = ServerConfig::with_crypto(server_crypto(&keyring)?);
-        accepting.transport_config(transport_config()).max_incoming(BACKLOG).incoming_buffer_size(64 << 10);
-        let listener = listen.map(|at| endpoint(udp::bind(at)?, Some(accepting.clone()))).transpose()?;
+        let listener = listen.map(|at| TokioRuntime.wrap_udp_socket(udp::bind(at)?)).transpose()?;
         let socket = udp::bind((Ipv4Addr::UNSPECIFIED, 0).into())?;
         let granted = udp::receive_buffer_bytes(&socket)?;
         if granted < RECEIVE_BUFFER_BYTES_LOW {
@@ -61,7 +59,19 @@ impl Transport {
                 udp::BUFFER_BYTES
             );
         }
-        Ok(Self { keyring, dialer: endpoint(socket, None)?, listener, accepting })
+        Self::with_sockets(listener, TokioRuntime.wrap_udp_socket(socket)?, keyring)
+    }
+
+    /// Uses sockets that are open already.
+    pub fn with_sockets(
+        listener: Option<Arc<dyn AsyncUdpSocket>>,
+        dialer: Arc<dyn AsyncUdpSocket>,
+        keyring: Arc<Keyring>,
+    ) -> io::Result<Self> {
+        let mut accepting = ServerConfig::with_crypto(server_crypto(&keyring)?);
+        accepting.transport_config(transport_config()).max_incoming(BACKLOG).incoming_buffer_size(64 << 10);
+        let listener = listener.map(|socket| endpoint(socket, Some(accepting.clone()))).transpose()?;
+        Ok(Self { keyring, dialer: endpoint(dialer, None)?, listener, accepting })
     }
 
     pub(super) fn listener(&self) -> Option<&Endpoint> {
@@ -115,10 +125,10 @@ pub(super) fn open_windows(connection: &quinn::Connection, service: Service) {
     connection.set_max_concurrent_bi_streams(CHANNELS_MAX.into());
 }
 
-fn endpoint(socket: std::net::UdpSocket, accepting: Option<ServerConfig>) -> io::Result<Endpoint> {
+fn endpoint(socket: Arc<dyn AsyncUdpSocket>, accepting: Option<ServerConfig>) -> io::Result<Endpoint> {
     let mut config = EndpointConfig::default();
     config.max_udp_payload_size(DATAGRAM_BYTES_MAX).map_err(io::Error::other)?;
-    Endpoint::new(config, accepting, socket, Arc::new(TokioRuntime))
+    Endpoint::new_with_abstract_socket(config, accepting, socket, Arc::new(TokioRuntime))
 }
 
 fn server_crypto(keyring: &Keyring) -> io::Result<Arc<QuicServerConfig>> {
