@@ -20,7 +20,7 @@ use levee_jetstream::{
     Identity, JetStream, balance, rebuild, reconcile, recovery, replication, resources, rpcs, scrub, upgrade,
 };
 use levee_protocol::ids::NodeId;
-use levee_raft::{Groups, GrpcTransport, JoinMode};
+use levee_raft::{Groups, GrpcTransport, JoinMode, Transport};
 use levee_router::Router;
 use levee_runtime::clock::Clock;
 use levee_runtime::rng::Rng;
@@ -55,20 +55,45 @@ pub(super) fn identity(
     }
 }
 
-#[expect(clippy::too_many_arguments, reason = "called once; these are the parts that exist at that point")]
-pub(super) async fn start(
-    config: &Arc<Config>,
-    clock: &Clock,
-    storage: Arc<Storage>,
-    tier: Option<Arc<levee_tier::Tier>>,
-    router: &Arc<Router>,
-    peers: &Arc<Peers>,
-    identity: Identity,
-    transport: &Arc<GrpcTransport>,
-    tasks: &tasks::Scope,
-    stop: &tasks::Stop,
-    leaving: &Arc<Leaving>,
-) -> Result<Arc<JetStream>, StartError> {
+/// The parts of a node that JetStream is built on.
+pub struct Parts<'a> {
+    /// The configuration.
+    pub config: &'a Arc<Config>,
+    /// The wall clock.
+    pub clock: &'a Clock,
+    /// The store.
+    pub storage: Arc<Storage>,
+    /// The object store, if one is configured.
+    pub tier: Option<Arc<levee_tier::Tier>>,
+    /// The router.
+    pub router: &'a Arc<Router>,
+    /// The other nodes, which must not have been dialed yet.
+    pub peers: &'a Arc<Peers>,
+    /// This node.
+    pub identity: Identity,
+    /// What its Raft groups run on.
+    pub raft: RaftParts,
+    /// The node's tasks.
+    pub tasks: &'a tasks::Scope,
+    /// Set when the node must stop.
+    pub stop: &'a tasks::Stop,
+    /// Whether it stops because it has left the cluster.
+    pub leaving: &'a Arc<Leaving>,
+}
+
+/// What the Raft groups of a node run on.
+pub struct RaftParts {
+    /// The connections to other nodes.
+    pub connections: Arc<GrpcTransport>,
+    /// What the groups call: `connections`, or a layer around it.
+    pub transport: Arc<dyn Transport>,
+    /// Their timing and limits.
+    pub config: levee_raft::Config,
+}
+
+/// Builds JetStream and spawns its tasks. It opens no socket and no file.
+pub fn start(parts: Parts<'_>) -> Result<Arc<JetStream>, StartError> {
+    let Parts { config, clock, storage, tier, router, peers, identity, raft, tasks, stop, leaving } = parts;
     let failed = stop.clone();
     storage.on_failure(Box::new(move |reason| {
         tracing::error!("the store failed and this server stops: {reason}");
@@ -100,7 +125,7 @@ pub(super) async fn start(
     tasks.spawn("copy resources", resources::copier::run(Arc::downgrade(jetstream.resources())));
     membership::register_leave_rpc(jetstream.host(), leaving, stop);
     membership::log_join_refusals(peers, jetstream.identity().name.clone());
-    recovery::resume_fence(jetstream.recovery(), transport);
+    recovery::resume_fence(jetstream.recovery(), &raft.connections);
     jetstream.nodes().advertise_membership();
     jetstream.scrubber().configure(config);
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
@@ -119,8 +144,7 @@ pub(super) async fn start(
     if config.cluster.is_none() && matches!(bootstrap.membership(), Membership::Fresh) {
         bootstrap.bootstrap_alone(generate_uid())?;
     }
-    let (config, transport) = (Arc::clone(config), Arc::clone(transport));
-    let joining = join(Arc::clone(&jetstream), bootstrap, config, transport, storage);
+    let joining = join(Arc::clone(&jetstream), bootstrap, Arc::clone(config), raft, storage);
     tasks.spawn("JetStream", {
         let stop = stop.clone();
         async move {
@@ -138,7 +162,7 @@ async fn join(
     jetstream: Arc<JetStream>,
     bootstrap: Arc<Bootstrap>,
     config: Arc<Config>,
-    transport: Arc<GrpcTransport>,
+    raft: RaftParts,
     storage: Arc<Storage>,
 ) -> Result<(), StartError> {
     let port = config.cluster.as_ref().map_or(0, |cluster| cluster.listen.port);
@@ -147,9 +171,8 @@ async fn join(
         unreachable!("belonging to a cluster is being a member")
     };
     jetstream.nodes().advertise_membership();
-    transport.set_cluster_uid(uid);
-    let timing = levee_raft::Config::with_failure_timeout(config.levee.failure_timeout);
-    let groups = Groups::new(jetstream.node(), storage, transport, timing);
+    raft.connections.set_cluster_uid(uid);
+    let groups = Groups::new(jetstream.node(), storage, raft.transport, raft.config);
     jetstream.attach_groups(Arc::clone(&groups));
     // They end with this task.
     let background = tasks::Scope::default();

@@ -16,7 +16,7 @@ mod accounts;
 mod certificates;
 mod cluster_port;
 mod error;
-mod jetstream;
+pub mod jetstream;
 mod links;
 mod listeners;
 pub mod monitor;

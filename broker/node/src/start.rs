@@ -75,7 +75,7 @@ impl Node {
         let Listeners { clients, cluster, monitoring, sites, certificates } = listeners;
         let route_tls = cluster.as_ref().and_then(|port| port.tls.clone());
         let core = base.start_core(storage.as_deref(), cluster)?;
-        let streams = base.start_streams(&core, storage, tier, sites).await?;
+        let streams = base.start_streams(&core, storage, tier, sites)?;
         levee_frontend::callout::start(&base.config, &core.sessions, server_key);
         let account_updates = resolver.map(|resolver| {
             let Core { sessions, peers, .. } = &core;
@@ -258,7 +258,7 @@ impl Base {
         peers
     }
 
-    async fn start_streams(
+    fn start_streams(
         &self,
         Core { node, peers, sessions, transport }: &Core,
         storage: Option<Arc<Storage>>,
@@ -278,20 +278,24 @@ impl Base {
             &self.name,
             self.cluster_name(),
         );
-        let jetstream = jetstream::start(
+        let raft = jetstream::RaftParts {
+            connections: Arc::clone(transport),
+            transport: Arc::<GrpcTransport>::clone(transport),
+            config: levee_raft::Config::with_failure_timeout(config.levee.failure_timeout),
+        };
+        let jetstream = jetstream::start(jetstream::Parts {
             config,
-            &self.clock,
+            clock: &self.clock,
             storage,
             tier,
             router,
             peers,
             identity,
-            transport,
+            raft,
             tasks,
-            &self.stop,
-            &self.leaving,
-        )
-        .await?;
+            stop: &self.stop,
+            leaving: &self.leaving,
+        })?;
         self.protocols.protocols.iter().for_each(|protocol| protocol.attach(&jetstream, tasks));
         links::start(config, sites, &jetstream, tasks);
         Ok(Streams { jetstream: Some(jetstream), proxy: None })
