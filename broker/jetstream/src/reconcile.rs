@@ -507,11 +507,13 @@ async fn open(reconciler: &Arc<Reconciler>, assignment: StreamAssignment) -> Res
     let replica = tokio::task::spawn_blocking(move || Replica::load(&storage, assignment))
         .await
         .map_err(|error| OpenFailed::Load(error.to_string()))??;
-    let group = reconciler
-        .host
-        .groups()
-        .open(group_id, sync, Box::new(Machine::new(Arc::clone(&replica))), birth)
-        .await?;
+    let machine = Box::new(Machine::new(Arc::clone(&replica)));
+    #[cfg(feature = "testing")]
+    let machine = match reconciler.host.probe.get() {
+        Some(probe) => probe.machine(&replica, machine),
+        None => machine,
+    };
+    let group = reconciler.host.groups().open(group_id, sync, machine, birth).await?;
     replica.attach(group);
     if let Some(tier) = reconciler.host.tier() {
         replica.tier_reader.attach(tier);

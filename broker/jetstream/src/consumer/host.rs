@@ -1,7 +1,6 @@
 //! The interfaces through which consumers reach their stream and their node.
 //!
-//! The broker implements them in `stream/leader/consumer_host.rs`. The simulation has its own implementation,
-//! and so runs the same drivers. All calls are dispatched statically.
+//! The broker implements them in `stream/leader/consumer_host.rs`. All calls are dispatched statically.
 
 use std::future::Future;
 use std::ops::{Deref, DerefMut};

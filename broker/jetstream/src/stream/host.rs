@@ -27,6 +27,8 @@ pub struct StreamHost {
     pending_barriers: PendingBarriers,
     tier_ownership: Arc<Ownership>,
     duties: DutyRegistry,
+    #[cfg(feature = "testing")]
+    pub(crate) probe: std::sync::OnceLock<Box<dyn super::probe::Probe>>,
 }
 
 impl StreamHost {
@@ -46,6 +48,8 @@ impl StreamHost {
             pending_barriers: PendingBarriers::default(),
             tier_ownership: Arc::default(),
             duties: DutyRegistry::default(),
+            #[cfg(feature = "testing")]
+            probe: std::sync::OnceLock::new(),
         })
     }
 
@@ -100,6 +104,12 @@ impl StreamHost {
     pub fn attach_tier(&self, tier: Arc<Tier>) {
         self.tier_ownership.configure(tier.location());
         self.set_tier(tier);
+    }
+
+    /// Sets the probe, before any replica is opened.
+    #[cfg(feature = "testing")]
+    pub fn attach_probe(&self, probe: Box<dyn super::probe::Probe>) {
+        assert!(self.probe.set(probe).is_ok(), "a node has one probe");
     }
 
     /// What this server may do in the object store.

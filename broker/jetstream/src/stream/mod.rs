@@ -17,6 +17,8 @@ pub mod leader;
 pub mod machine;
 pub mod members;
 pub mod no_responders;
+#[cfg(feature = "testing")]
+pub mod probe;
 mod read_failures;
 pub(crate) mod read_queue;
 pub mod reads;

@@ -2,7 +2,9 @@
 
 use std::sync::{Arc, Weak};
 
-use levee_broker_core::consumer::{Advisory, DeadLetter, Dispatch, Ledger};
+#[cfg(not(feature = "testing"))]
+use levee_broker_core::consumer::Dispatch;
+use levee_broker_core::consumer::{Advisory, DeadLetter, Ledger};
 use levee_broker_core::stream::{MessageView, StreamMachine};
 use levee_protocol::api::advisory::Action;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, Seq};
@@ -13,9 +15,13 @@ use levee_runtime::clock::Clock;
 use levee_tier::Fetch;
 
 use crate::advisory;
-use crate::consumer::host::{Host, PlainDispatcher, Published, StreamReplica};
+#[cfg(not(feature = "testing"))]
+use crate::consumer::host::PlainDispatcher;
+use crate::consumer::host::{Host, Published, StreamReplica};
 use crate::consumer::{Consumers, Context};
 use crate::stream::ingest::internal_publish::{self, NotStored};
+#[cfg(feature = "testing")]
+use crate::stream::probe::{ConsumerProbe, ProbedDispatcher};
 use crate::stream::{Leader, Replica, StreamHost, announce};
 
 /// The broker's [`Host`]. Its references are weak, because the node owns the replica, which owns the leader.
@@ -25,6 +31,8 @@ pub struct ConsumerHost {
     leader: Weak<Leader>,
     account: AccountName,
     group: GroupId,
+    #[cfg(feature = "testing")]
+    probe: Option<Box<dyn ConsumerProbe>>,
 }
 
 /// Creates the consumers of `leader`, which runs on `clock`.
@@ -41,6 +49,8 @@ pub(super) fn consumers(
         leader,
         account: account.clone(),
         group: replica.group_id(),
+        #[cfg(feature = "testing")]
+        probe: host.probe.get().and_then(|probe| probe.leader(replica)),
     };
     let (router, scans) = (Arc::clone(host.router()), Arc::clone(&host.permits().scans));
     Consumers::new(Context { host: consumer_host, router, account, clock, scans })
@@ -48,7 +58,10 @@ pub(super) fn consumers(
 
 impl Host for ConsumerHost {
     type Replica = Replica;
+    #[cfg(not(feature = "testing"))]
     type Dispatcher = PlainDispatcher;
+    #[cfg(feature = "testing")]
+    type Dispatcher = ProbedDispatcher;
 
     fn replica(&self) -> Option<Arc<Replica>> {
         self.replica.upgrade().filter(|_| self.host.strong_count() > 0)
@@ -60,8 +73,21 @@ impl Host for ConsumerHost {
         !replica.assignment().restoring && self.host.upgrade().is_some_and(is_served)
     }
 
+    #[cfg(not(feature = "testing"))]
     fn take_over(&self, ledger: &Ledger, machine: &StreamMachine, now: Timestamp) -> PlainDispatcher {
         PlainDispatcher(Dispatch::taking_over(ledger, machine, now))
+    }
+
+    #[cfg(feature = "testing")]
+    fn take_over(&self, ledger: &Ledger, machine: &StreamMachine, now: Timestamp) -> ProbedDispatcher {
+        ProbedDispatcher::new(self.probe.as_deref(), ledger, machine, now)
+    }
+
+    #[cfg(feature = "testing")]
+    fn on_acks_applied(&self, replies: &[bytes::Bytes]) {
+        if let Some(probe) = &self.probe {
+            probe.on_acks_applied(replies);
+        }
     }
 
     async fn store_dead_letter(&self, letter: &DeadLetter) -> Result<Published, String> {
