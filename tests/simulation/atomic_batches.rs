@@ -1,17 +1,15 @@
 //! Atomic batches: publishers that retry, and readers that must see all of a batch or none of it.
 
 use std::collections::BTreeMap;
-use std::ops::{ControlFlow, RangeInclusive};
+use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::Duration;
 
-use levee_broker_core::stream::{PublishReply, Reply};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::api::ApiError;
 use levee_protocol::ids::Seq;
-use levee_protocol::record::{BlockBuilder, RecordFlags};
 
-use crate::clients::{ProposalOutcome, propose};
-use crate::plan::InjectedBug;
+use crate::connection::Client;
+use crate::injected_bug::InjectedBug;
+use crate::publishing::{ATTEMPT_HEADER, Answer, Publish, draw_timeout};
 use crate::rng::Rng;
 use crate::streams::{Stream, StreamKind};
 use crate::world::World;
@@ -19,7 +17,7 @@ use crate::world::World;
 /// A header that the stream does not allow: any message that carries it is rejected.
 const SPOILS: &str = "Nats-TTL: 1s\r\n";
 
-/// One batch, with single messages around it in its block.
+/// One batch.
 struct Batch {
     /// Unique prefix of the body of each of its messages.
     word: String,
@@ -28,8 +26,7 @@ struct Batch {
     ids: bool,
     /// Index of the message that must be rejected.
     spoiled: Option<usize>,
-    before: usize,
-    after: usize,
+
     attempts: u32,
 }
 
@@ -42,120 +39,77 @@ impl Batch {
             size: usize::try_from(size).unwrap_or(1),
             ids: rng.percent(80),
             spoiled: rng.percent(15).then_some(at),
-            before: rng.pick(&[0, 0, 1, 3]),
-            after: rng.pick(&[0, 0, 1, 3]),
+
             attempts: 0,
         }
     }
 
-    /// The batch's positions in the block.
-    fn positions(&self) -> RangeInclusive<usize> {
-        self.before..=self.before + self.size - 1
+    /// Sends the batch once, with single messages between its own. Returns whether to retry it.
+    async fn attempt(&mut self, client: &Client, rng: &mut Rng) -> bool {
+        let (world, timeout) = (&client.world, draw_timeout(rng));
+        self.attempts += 1;
+        let last = if world.plan.injected_bug == InjectedBug::BatchesAreTorn {
+            self.size / 2
+        } else {
+            self.size - 1
+        };
+        let word = |at: usize| format!("{}:{at}:{}", self.word, self.size);
+        for at in 0..last {
+            client.publish(format!("batch.{}", at % 3), "", &self.headers(at), word(at).as_bytes());
+            if rng.percent(10) {
+                drop(
+                    Publish::new("batch.single".to_owned(), format!("single{}", world.next_id()), rng)
+                        .send(client, timeout),
+                );
+            }
+            if rng.percent(10) {
+                tokio::time::sleep(rng.millis(0, 30)).await;
+            }
+        }
+        let headers = self.headers(last) + "Nats-Batch-Commit: 1\r\n";
+        let answer =
+            Answer::of(client.request(b"batch.last", &headers, word(last).as_bytes(), timeout).await);
+        world.oracles[&StreamKind::Batches].answered(&word(last), self.attempts, &answer);
+        let is_interrupted =
+            |error: &ApiError| error.err_code == ApiError::atomic_incomplete().err_code || error.code == 429;
+        let problem = match answer {
+            Answer::Stored { .. } if self.spoiled.is_some() => "it is stored, and part of it must not be",
+            Answer::Rejected(error) if self.spoiled.is_none() && is_interrupted(&error) => return true,
+            Answer::Rejected(_) if self.spoiled.is_none() && self.attempts == 1 => {
+                "it is refused without a reason"
+            }
+            Answer::Stored { .. } | Answer::Rejected(_) => return false,
+            Answer::Unavailable => return true,
+            Answer::Unknown => return self.ids,
+        };
+        world.oracle.violated(format!("batch {}: {problem}", self.word));
+        false
     }
 
-    fn write(&self, injected_bug: InjectedBug, block: &mut BlockBuilder) {
-        for at in 0..self.before {
-            self.write_single(&format!("{}<{at}", self.word), block);
+    fn headers(&self, at: usize) -> String {
+        let Self { word, attempts, .. } = self;
+        let mut headers = format!("Nats-Batch-Id: {word}-{attempts}\r\nNats-Batch-Sequence: {}\r\n", at + 1);
+        headers += &format!("{ATTEMPT_HEADER}: {attempts}\r\n");
+        if self.ids {
+            headers += &format!("Nats-Msg-Id: {word}:{at}\r\n");
         }
-        for at in 0..self.size {
-            let is_last = at + 1 == self.size;
-            let mut header = format!("NATS/1.0\r\nNats-Batch-Id: {}-{}\r\n", self.word, self.attempts);
-            header.push_str(&format!("Nats-Batch-Sequence: {}\r\n", at + 1));
-            if is_last {
-                header.push_str("Nats-Batch-Commit: 1\r\n");
-            }
-            if self.ids {
-                header.push_str(&format!("Nats-Msg-Id: {}:{at}\r\n", self.word));
-            }
-            if self.spoiled == Some(at) {
-                header.push_str(SPOILS);
-            }
-            header.push_str("\r\n");
-            let is_torn = injected_bug == InjectedBug::BatchesAreTorn && at == self.size / 2;
-            let ends = if is_last || is_torn { RecordFlags::ENDS_BATCH } else { RecordFlags::PUBLISHED };
-            let body = format!("{}:{at}:{} of a batch", self.word, self.size);
-            let subject = format!("batch.{}", at % 3);
-            let flags = RecordFlags::IN_BATCH.and(ends);
-            block.push_flagged(flags, subject.as_bytes(), header.as_bytes(), body.as_bytes());
+        if self.spoiled == Some(at) {
+            headers += SPOILS;
         }
-        for at in 0..self.after {
-            self.write_single(&format!("{}>{at}", self.word), block);
-        }
-    }
-
-    fn write_single(&self, word: &str, block: &mut BlockBuilder) {
-        let header =
-            if self.ids { format!("NATS/1.0\r\nNats-Msg-Id: {word}\r\n\r\n") } else { String::new() };
-        block.push(b"batch.single", header.as_bytes(), format!("{word} alone").as_bytes());
-    }
-
-    /// Validates the replies to the whole block.
-    fn check(&self, replies: &[PublishReply]) -> Result<(), String> {
-        let is_stored = |reply: &&PublishReply| matches!(reply, PublishReply::Stored { .. });
-        let own = replies.get(self.positions()).unwrap_or_default();
-        let stored = own.iter().filter(is_stored).count();
-        let wrong = |what: &str| Err(format!("batch {} of {}: {what}: {own:?}", self.word, self.size));
-        if own.len() != self.size || stored != 0 && stored != self.size {
-            return wrong("only part of it is stored");
-        }
-        if self.spoiled.is_some() && stored > 0 {
-            return wrong("it is stored, and part of it must not be");
-        }
-        if self.spoiled.is_none() && stored == 0 && self.attempts == 0 {
-            return wrong("it is refused without a reason");
-        }
-        Ok(())
+        headers
     }
 }
 
 /// Publishes batches one at a time, retrying each until it gets a reply.
 pub(crate) async fn batcher(world: Arc<World>, number: u64) {
-    let mut rng = Rng::new(world.seed, &format!("batcher {number}"));
-    let mut next = 0;
-    loop {
-        tokio::time::sleep(rng.millis(0, 300)).await;
-        if world.is_closing() {
-            return;
+    let (client, mut rng) = (Client::new(&world), Rng::new(world.seed, &format!("batcher {number}")));
+    while !world.is_closing() {
+        let mut batch = Batch::draw(&mut rng, format!("b{}", world.next_id()));
+        while batch.attempt(&client, &mut rng).await {
+            client.disconnect();
+            tokio::time::sleep(rng.millis(5, 300)).await;
         }
-        next += 1;
-        let mut batch = Batch::draw(&mut rng, format!("b{number}-{next}"));
-        while world.oracle.violation().is_none() && attempt(&world, &mut rng, &mut batch).await {}
-    }
-}
-
-/// Sends a batch once. Returns whether to retry it.
-async fn attempt(world: &World, rng: &mut Rng, batch: &mut Batch) -> bool {
-    let Some((host, process)) = world.target_of(StreamKind::Batches, rng) else {
-        tokio::time::sleep(rng.millis(20, 200)).await;
-        return true;
-    };
-    let stream = process.stream(StreamKind::Batches);
-    let timeout = Duration::from_millis(rng.pick(&[150, 800, 4000]));
-    let command = |now| {
-        let mut block = BlockBuilder::default();
-        batch.write(world.plan.injected_bug, &mut block);
-        StreamCommand::Publish(block.finish(now))
-    };
-    match propose(world, &host, stream, command, timeout).await {
-        ProposalOutcome::Answer(reply) => {
-            let checked = match &*reply {
-                Reply::Publish(replies) => batch.check(replies),
-                other => Err(format!("batch {} was answered with {other:?}", batch.word)),
-            };
-            if let Err(what) = checked {
-                world.oracle.violated(what);
-            }
-            false
-        }
-        ProposalOutcome::NotTaken => {
-            tokio::time::sleep(rng.millis(5, 150)).await;
-            true
-        }
-        ProposalOutcome::Nothing => {
-            batch.attempts += 1;
-            tokio::time::sleep(rng.millis(0, 100)).await;
-            batch.ids
-        }
+        tokio::time::sleep(world.plan.pause(&mut rng, 600)).await;
     }
 }
 
@@ -163,18 +117,12 @@ async fn attempt(world: &World, rng: &mut Rng, batch: &mut Batch) -> bool {
 pub(crate) async fn reader(world: Arc<World>) {
     let mut rng = Rng::new(world.seed, "reader of batches");
     while !world.is_closing() {
-        tokio::time::sleep(rng.millis(20, 400)).await;
-        let running = world.processes();
-        if running.is_empty() {
-            continue;
-        }
-        let at = usize::try_from(rng.below(running.len() as u64)).unwrap_or(0);
-        let (host, process) = &running[at];
-        let stream = process.stream(StreamKind::Batches);
-        if let Err(what) = inspect(stream)
-            && !stream.replica.may_fail()
+        tokio::time::sleep(rng.millis(20, 1000)).await;
+        let Some(stream) = world.any_replica(StreamKind::Batches, &mut rng) else { continue };
+        if let Err(what) = inspect(&stream)
+            && !stream.may_fail(&world)
         {
-            world.oracle.violated(format!("{}: {what}", host.id));
+            world.oracle.violated(format!("{stream}: {what}"));
         }
     }
 }

@@ -3,23 +3,27 @@
 
 use std::collections::BTreeMap;
 
-use levee_protocol::api::{AckPolicy, ConsumerConfig, ConsumerCreateAction};
-use levee_protocol::command::StreamCommand;
+use levee_protocol::api::{
+    AckPolicy, Call, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, call,
+};
 use levee_protocol::ids::ConsumerName;
-use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::time::Nanos;
 
 use crate::rng::Rng;
+use crate::streams::StreamKind;
 
 /// The subject of dead letters.
 pub(crate) const DEAD_LETTER_SUBJECT: &str = "dead.letters";
+/// A push consumer whose application subscribes only after the faults. Until then a wildcard covers its subject.
+pub(crate) const ABSENT: &str = "absent";
 
 /// Draws the consumers of a run.
 pub(crate) fn draw(rng: &mut Rng) -> Vec<ConsumerConfig> {
-    let kinds = [explicit, all, none, pushed, dying, keyed, freeing, everything];
+    let kinds = [explicit, all, none, pushed, dying, keyed, freeing, everything, absent];
     // A few at a time, so that each gets its share of a run.
     let first = rng.below(kinds.len() as u64);
-    let step = rng.pick(&[1, 3, 5]);
-    (0..rng.between(2, 4))
+    let step = rng.pick(&[1, 2, 4, 5]);
+    (0..rng.between(1, 3))
         .map(|at| {
             let at = usize::try_from((first + at * step) % kinds.len() as u64).unwrap_or(0);
             kinds[at](rng)
@@ -27,23 +31,13 @@ pub(crate) fn draw(rng: &mut Rng) -> Vec<ConsumerConfig> {
         .collect()
 }
 
-/// The command that creates a consumer.
-pub(crate) fn creation(config: &ConsumerConfig, now: Timestamp) -> StreamCommand {
-    StreamCommand::CreateConsumer {
-        now,
-        name: name(config),
-        config: Box::new(config.clone()),
-        action: ConsumerCreateAction::Create,
-        default_max: 0,
-    }
+/// The request that creates a consumer.
+pub(crate) fn creation(stream: &str, config: &ConsumerConfig) -> Call<ConsumerInfo> {
+    request(stream, config.clone(), ConsumerCreateAction::Create)
 }
 
-/// The command that changes a consumer's ack wait and `max_ack_pending`.
-pub(crate) fn update(
-    config: &ConsumerConfig,
-    (wait_ms, places): (i64, i64),
-    now: Timestamp,
-) -> StreamCommand {
+/// The request that changes a consumer's ack wait and `max_ack_pending`.
+pub(crate) fn update(config: &ConsumerConfig, (wait_ms, places): (i64, i64)) -> Call<ConsumerInfo> {
     let mut config = config.clone();
     if config.ack_policy != AckPolicy::None {
         config.max_ack_pending = places;
@@ -51,19 +45,32 @@ pub(crate) fn update(
             config.ack_wait = Nanos::from_millis(wait_ms);
         }
     }
-    StreamCommand::CreateConsumer {
-        now,
-        name: name(&config),
-        config: Box::new(config),
-        action: ConsumerCreateAction::Update,
-        default_max: 0,
-    }
+    request(StreamKind::Origin.name(), config, ConsumerCreateAction::Update)
 }
 
-/// The command that pauses or resumes a consumer.
-pub(crate) fn pause(config: &ConsumerConfig, span: Option<Nanos>, now: Timestamp) -> StreamCommand {
-    let until = span.map_or(Timestamp::ZERO, |span| now.plus(span));
-    StreamCommand::PauseConsumer { now, name: name(config), until }
+fn request(stream: &str, config: ConsumerConfig, action: ConsumerCreateAction) -> Call<ConsumerInfo> {
+    call::consumer_create(&ConsumerCreateRequest {
+        stream_name: stream.to_owned(),
+        config,
+        action,
+        pedantic: false,
+    })
+}
+
+/// A consumer that delivers to a mirror or a sourcing stream.
+pub(crate) fn for_copy(copy: StreamKind, rng: &mut Rng) -> ConsumerConfig {
+    let name = format!("to-{}", copy.name());
+    ConsumerConfig {
+        deliver_subject: format!("deliver.{name}"),
+        durable_name: name.clone(),
+        name,
+        ack_policy: AckPolicy::FlowControl,
+        flow_control: true,
+        idle_heartbeat: Nanos::from_secs(1),
+        max_deliver: -1,
+        max_ack_pending: rng.pick(&[1, 5, 20, 50]),
+        ..ConsumerConfig::default()
+    }
 }
 
 /// The consumer's name.
@@ -123,6 +130,14 @@ fn pushed(rng: &mut Rng) -> ConsumerConfig {
         flow_control,
         idle_heartbeat: if flow_control { Nanos::from_millis(500) } else { Nanos::ZERO },
         ..base("pushed", rng)
+    }
+}
+
+fn absent(rng: &mut Rng) -> ConsumerConfig {
+    ConsumerConfig {
+        ack_policy: AckPolicy::Explicit,
+        deliver_subject: format!("{ABSENT}.inbox"),
+        ..base(ABSENT, rng)
     }
 }
 

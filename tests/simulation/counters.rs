@@ -3,19 +3,15 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
-use levee_broker_core::stream::publish::counter::{PendingSums, body};
-use levee_broker_core::stream::{PublishReply, Reply};
-use levee_protocol::command::StreamCommand;
-use levee_protocol::record::{BlockBuilder, RecordFlags};
+use levee_protocol::api::{GetRequest, call};
 use levee_protocol::subject::Filter;
-use levee_protocol::time::Timestamp;
 use parking_lot::Mutex;
 
-use crate::clients::{ProposalOutcome, propose};
+use crate::connection::Client;
+use crate::injected_bug::InjectedBug;
 use crate::model::WORD_HEADER;
-use crate::plan::InjectedBug;
+use crate::publishing::{Answer, Publish, publish};
 use crate::rng::Rng;
 use crate::streams::{Stream, StreamKind};
 use crate::world::World;
@@ -63,125 +59,47 @@ fn check(counter: u64, shown: i64, before: Tally, after: Tally) -> Result<(), St
     Ok(())
 }
 
-/// One increment.
-struct Item {
-    counter: u64,
-    increment: i64,
-    /// Unique identifier.
-    word: String,
-    /// Whether it carries a message id. An increment without one is not retried when its outcome is unknown.
-    id: bool,
-    attempts: u32,
-}
-
 /// Adds to counters, a few increments at a time.
 pub(crate) async fn adder(world: Arc<World>, number: u64) {
-    let mut rng = Rng::new(world.seed, &format!("adder {number}"));
-    let mut next = 0;
-    loop {
-        tokio::time::sleep(rng.millis(0, 200)).await;
-        if world.is_closing() {
-            return;
-        }
-        let mut items: Vec<Item> = (0..rng.pick(&[1, 1, 2, 4]))
-            .map(|_| {
-                next += 1;
-                Item {
-                    counter: rng.below(COUNTERS),
-                    increment: rng.pick(&[1, 1, 7, 1000, -3]),
-                    word: format!("a{number}-{next}"),
-                    id: rng.percent(85),
-                    attempts: 0,
-                }
-            })
-            .collect();
-        for item in &items {
-            world.increments.sends(item.counter, item.increment);
-        }
-        while !items.is_empty() && world.oracle.violation().is_none() {
-            attempt(&world, &mut rng, &mut items).await;
-        }
-    }
-}
-
-/// Sends increments once and removes those that need no retry.
-async fn attempt(world: &World, rng: &mut Rng, items: &mut Vec<Item>) {
-    let Some((host, process)) = world.target_of(StreamKind::Counters, rng) else {
-        return tokio::time::sleep(rng.millis(20, 200)).await;
-    };
-    let stream = process.stream(StreamKind::Counters);
-    let timeout = Duration::from_millis(rng.pick(&[150, 800, 4000]));
-    let command = |now| written(world, stream, items, now);
-    match propose(world, &host, stream, command, timeout).await {
-        ProposalOutcome::Answer(reply) => {
-            let Reply::Publish(replies) = *reply else {
-                world.oracle.violated(format!("increments were answered with {reply:?}"));
-                return items.clear();
-            };
-            let mut replies = replies.into_iter();
-            items.retain(|item| match replies.next() {
-                // The sum was computed from a stale value.
-                Some(PublishReply::Outdated) => true,
-                Some(PublishReply::Duplicate { .. }) if item.attempts == 0 => {
-                    world.oracle.violated(format!("{} was never sent and is a duplicate", item.word));
-                    false
-                }
-                Some(PublishReply::Stored { .. } | PublishReply::Duplicate { .. }) => {
-                    world.increments.acknowledged(item.counter, item.increment);
-                    false
-                }
-                other => {
-                    world.oracle.violated(format!("{} was answered with {other:?}", item.word));
-                    false
-                }
-            });
-        }
-        ProposalOutcome::NotTaken => tokio::time::sleep(rng.millis(5, 150)).await,
-        ProposalOutcome::Nothing => {
-            items.retain(|item| item.id);
-            items.iter_mut().for_each(|item| item.attempts += 1);
-            tokio::time::sleep(rng.millis(0, 100)).await;
-        }
-    }
-}
-
-/// Computes and writes the sums on the leader, as the broker's composer does.
-fn written(world: &World, stream: &Stream, items: &[Item], now: Timestamp) -> StreamCommand {
-    let mut block = BlockBuilder::default();
-    let mut pending = PendingSums::new();
-    stream.replica.read(|machine, view| {
-        for item in items {
-            let subject = subject(item.counter).into_bytes();
-            let is_another = world.plan.injected_bug == InjectedBug::RetriesCountAgain && item.attempts > 0;
-            let word =
-                if is_another { format!("{}+{}", item.word, item.attempts) } else { item.word.clone() };
-            let id = if item.id { format!("Nats-Msg-Id: {word}\r\n") } else { String::new() };
-            let increment = item.increment.to_string();
-            let header = format!("NATS/1.0\r\n{id}{WORD_HEADER}: {word}\r\nNats-Incr: {increment}\r\n\r\n");
-            let sum = match machine.next_sum(&subject, &increment, &pending, view) {
-                Ok(Ok(sum)) => sum,
-                other => return world.oracle.violated(format!("{word} can't be added: {other:?}")),
-            };
-            block.push_flagged(RecordFlags::COUNTED, &subject, header.as_bytes(), &body(&sum));
-            pending.insert(subject.into(), sum);
-        }
-    });
-    StreamCommand::Publish(block.finish(now))
-}
-
-/// Checks the counters on a random node, after a read barrier.
-pub(crate) async fn summer(world: Arc<World>) {
-    let mut rng = Rng::new(world.seed, "summer");
+    let (client, mut rng) = (Client::new(&world), Rng::new(world.seed, &format!("adder {number}")));
     while !world.is_closing() {
-        tokio::time::sleep(rng.millis(20, 300)).await;
-        let Some((_, process)) = world.target_of(StreamKind::Counters, &mut rng) else { continue };
-        let stream = process.stream(StreamKind::Counters);
+        let (counter, increment) = (rng.below(COUNTERS), rng.pick(&[1, 1, 7, 1000, -3]));
+        let new = |has_id| {
+            let word = format!("a{}", world.next_id());
+            let headers = format!("{WORD_HEADER}: {word}\r\nNats-Incr: {increment}\r\n");
+            Publish { subject: subject(counter), word, has_id, headers, payload: String::new(), attempts: 0 }
+        };
+        let batch: Vec<_> = (0..rng.pick(&[1, 1, 2, 4])).map(|_| new(rng.percent(85))).collect();
+        batch.iter().for_each(|_| world.increments.sends(counter, increment));
+        publish(&client, StreamKind::Counters, &mut rng, batch, |message, answer| match answer {
+            Answer::Stored { .. } => world.increments.acknowledged(counter, increment),
+            Answer::Rejected(error) => {
+                world.oracle.violated(format!("{} is rejected: {error}", message.word))
+            }
+            Answer::Unknown if world.plan.injected_bug == InjectedBug::RetriesCountAgain => {
+                *message = new(true)
+            }
+            Answer::Unknown | Answer::Unavailable => {}
+        })
+        .await;
+        tokio::time::sleep(world.plan.pause(&mut rng, 400)).await;
+    }
+}
+
+/// Gets the sums, and checks them.
+pub(crate) async fn summer(world: Arc<World>) {
+    let (client, mut rng) = (Client::new(&world), Rng::new(world.seed, "summer"));
+    while !world.is_closing() {
+        tokio::time::sleep(world.plan.pause(&mut rng, 300)).await;
         let counter = rng.below(COUNTERS);
         let before = world.increments.of(counter);
-        if stream.group.read_barrier().await.is_err() || !stream.replica.is_alive() {
-            continue;
-        }
-        if let Err(what) = look(&world, stream, counter, before) {
+        let request = GetRequest { last_by_subj: subject(counter), ..GetRequest::default() };
+        let sum = match client.call(&call::message_get(StreamKind::Counters.name(), &request)).await {
+            Ok(message) => shown(&message.payload).expect("a counter has a sum"),
+            Err(error) if error.is_not_found() => 0,
+            Err(_) => continue,
+        };
+        if let Err(what) = check(counter, sum, before, world.increments.of(counter)) {
             world.oracle.violated(what);
         }
     }

@@ -58,8 +58,6 @@ pub(crate) struct Deliveries {
     copied: Copied,
     /// As of the latest time that any leader's clock has shown.
     expiry: Expiry,
-    sent: u64,
-    repeated: u64,
 }
 
 /// Decides which messages have expired at a time, whether or not a tick has removed them.
@@ -189,12 +187,6 @@ impl Deliveries {
         lives.flat_map(|(_, book)| &book.log.acked_by_flow).map(|seq| seq.0).collect()
     }
 
-    /// A one-line summary of the run's deliveries.
-    pub(crate) fn summary(&self) -> String {
-        let dead: usize = self.books.values().map(|book| book.log.dead.len()).sum();
-        format!("{} deliveries, {} repeated, {dead} dead", self.sent, self.repeated)
-    }
-
     /// Records that a leader starts a driver. Returns the driver's number.
     pub(crate) fn takes_over(
         &mut self,
@@ -251,8 +243,7 @@ impl Deliveries {
         let Some(book) = self.books.get_mut(&working.life) else { return Err("no such consumer".into()) };
         let (seq, attempt) = (delivery.record.seq, u32::try_from(delivery.attempt).unwrap_or(u32::MAX));
         let wrong = |what: String| Err(format!("{} sends {seq} (attempt {attempt}): {what}", working.life.0));
-        self.sent += 1;
-        self.repeated += u64::from(!book.sent.insert(seq));
+        book.sent.insert(seq);
         if book.max_deliver().is_some_and(|max| attempt > max) {
             return wrong(format!("more often than {:?}", book.max_deliver()));
         }
@@ -422,7 +413,9 @@ impl Deliveries {
             _ => return Ok(()),
         };
         let before = self.living.get(name).copied();
-        let ledger = machine.consumer(name);
+
+        // The server's own consumers for copies deliver nothing.
+        let ledger = machine.consumer(name).filter(|ledger| !ledger.config().sourcing);
         let now = ledger.map(Ledger::incarnation);
         if ends && before.is_some() && now == before {
             return Err(format!("{name} goes on as if it were neither reset nor deleted"));

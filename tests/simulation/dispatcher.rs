@@ -1,25 +1,79 @@
 //! Wraps the dispatcher of a real consumer driver: reports its deliveries and acks to the oracle, and injects
 //! the run's bug, if that concerns consumers.
 
+use std::collections::VecDeque;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use levee_broker_core::consumer::{AckOutcome, Advisory, Confirm, Delivery, Dispatch, Ledger, Step};
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
-use levee_jetstream::consumer::host::Dispatcher;
+use levee_jetstream::consumer::host::{Dispatcher, PlainDispatcher};
+use levee_jetstream::stream::probe::ConsumerProbe;
 use levee_protocol::api::{AckKind, AckReply};
-use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::ids::{ConsumerName, NodeId, Seq};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
+use parking_lot::Mutex;
 
-use crate::consumer_host::{Confirmation, Leadership};
+use crate::connection::INBOX_PREFIX;
 use crate::deliveries::Expiry;
+use crate::injected_bug::InjectedBug;
 use crate::model::Message;
-use crate::plan::InjectedBug;
+use crate::world::World;
+
+/// The consumers of one leader of the origin stream.
+pub(crate) struct CheckedConsumers(Arc<Leadership>);
+
+struct Leadership {
+    world: Arc<World>,
+    node: NodeId,
+    raft_term: u64,
+    /// Acks that are confirmed when their progress is applied, oldest first.
+    confirmations: Mutex<VecDeque<Confirmation>>,
+}
+
+/// An ack whose client wants a confirmation.
+struct Confirmation {
+    consumer: ConsumerName,
+    incarnation: u64,
+    seq: Seq,
+    reply: Bytes,
+}
+
+impl CheckedConsumers {
+    pub(crate) fn new(world: &Arc<World>, node: NodeId, raft_term: u64) -> Self {
+        Self(Arc::new(Leadership {
+            world: Arc::clone(world),
+            node,
+            raft_term,
+            confirmations: Mutex::default(),
+        }))
+    }
+}
+
+impl ConsumerProbe for CheckedConsumers {
+    fn take_over(&self, ledger: &Ledger, machine: &StreamMachine, now: Timestamp) -> Box<dyn Dispatcher> {
+        if ledger.config().sourcing {
+            return Box::new(PlainDispatcher(Dispatch::taking_over(ledger, machine, now)));
+        }
+        Box::new(CheckedDispatcher::new(&self.0, ledger, machine, now))
+    }
+
+    fn on_acks_applied(&self, replies: &[Bytes]) {
+        let Leadership { world, node, raft_term, confirmations } = &*self.0;
+        // Before a transfer, the leader also has a barrier of its own confirmed.
+        for reply in replies.iter().filter(|reply| reply.starts_with(INBOX_PREFIX.as_bytes())) {
+            match confirmations.lock().pop_front().filter(|ack| ack.reply == *reply) {
+                Some(ack) => world.oracle.confirmed(&ack.consumer, ack.incarnation, ack.seq, *raft_term),
+                None => world.oracle.violated(format!("{node} confirms {reply:?} out of order")),
+            }
+        }
+    }
+}
 
 /// One consumer's dispatcher on one leader.
-pub(crate) struct CheckedDispatcher {
+struct CheckedDispatcher {
     dispatch: Dispatch,
     name: ConsumerName,
     leadership: Arc<Leadership>,
@@ -33,19 +87,14 @@ pub(crate) struct CheckedDispatcher {
 
 impl CheckedDispatcher {
     /// Takes over from the ledger.
-    pub(crate) fn new(
-        leadership: &Arc<Leadership>,
-        ledger: &Ledger,
-        machine: &StreamMachine,
-        now: Timestamp,
-    ) -> Self {
+    fn new(leadership: &Arc<Leadership>, ledger: &Ledger, machine: &StreamMachine, now: Timestamp) -> Self {
         let Leadership { world, node, raft_term, .. } = &**leadership;
         let altered = altered(ledger, world.plan.injected_bug);
         let dispatch = Dispatch::taking_over(altered.as_ref().unwrap_or(ledger), machine, now);
         let (name, incarnation) = (crate::consumers::name(ledger.config()), dispatch.incarnation());
         let number = world.oracle.takes_over(&name, incarnation, ledger.config().clone(), *raft_term);
         world.trace.note(format_args!("{node} drives {name} ({number})"));
-        leadership.incarnations.lock().insert(name.clone(), incarnation);
+
         Self {
             dispatch,
             name,
@@ -81,6 +130,10 @@ impl CheckedDispatcher {
             "{} of {node} sends {seq} as {} (attempt {})",
             self.name, delivery.consumer_seq, delivery.attempt
         ));
+        world.oracle.read_back(*node, &delivery.record);
+        if self.name.as_str() == crate::consumers::ABSENT && !world.is_closing() {
+            world.oracle.violated(format!("{seq} is pushed to an application that has not subscribed"));
+        }
         world.oracle.sends(self.number, delivery, machine);
         true
     }
@@ -178,13 +231,14 @@ impl Dispatcher for CheckedDispatcher {
     fn on_flow_reply(&mut self, subject: &[u8], header: &[u8], now: Timestamp) {
         let stored = HeaderBlock(header).get_str("Nats-Last-Stream");
         if let Some(seq) = stored.and_then(|text| text.parse().ok()).map(Seq) {
+            self.leadership.world.oracle.acks(&self.name, seq, b"+ACK");
             self.leadership.world.oracle.receives_ack(self.number, seq, AckKind::Ack);
         }
         self.dispatch.on_flow_reply(subject, header, now);
     }
 
     fn on_configured(&mut self, ledger: &Ledger, now: Timestamp) {
-        let Leadership { world, raft_term, incarnations, .. } = &*self.leadership;
+        let Leadership { world, raft_term, .. } = &*self.leadership;
         let before = self.dispatch.incarnation();
         let is_adopted = match world.plan.injected_bug {
             InjectedBug::ChangesAreForgotten => ledger.incarnation() != before,
@@ -200,7 +254,6 @@ impl Dispatcher for CheckedDispatcher {
             world.oracle.configured(self.number, config);
         } else {
             self.number = world.oracle.takes_over(&self.name, incarnation, config.clone(), *raft_term);
-            incarnations.lock().insert(self.name.clone(), incarnation);
         }
     }
 }

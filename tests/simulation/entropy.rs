@@ -6,6 +6,8 @@
 #![allow(unsafe_code, reason = "defines a function of the C library, which is the only door to all of them")]
 
 use std::cell::Cell;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 static SEED: AtomicU64 = AtomicU64::new(0);
@@ -17,6 +19,18 @@ thread_local! {
 /// Sets the seed for threads that start after this call.
 pub(crate) fn seed(seed: u64) {
     SEED.store(seed, Ordering::Relaxed);
+}
+
+/// Turns off address randomization for a child process, because foldhash seeds its maps from addresses. Where a sandbox
+/// forbids that, runs are still valid, but may not repeat.
+pub(crate) fn fix_addresses(command: &mut Command) -> &mut Command {
+    // SAFETY: the closure only makes a system call.
+    unsafe {
+        command.pre_exec(|| {
+            libc::personality(libc::ADDR_NO_RANDOMIZE as libc::c_ulong);
+            Ok(())
+        })
+    }
 }
 
 /// Whether the override is in effect.

@@ -1,6 +1,6 @@
 //! Fast batches: publishers that respect flow control, ping when they get no response, and continue in a new
-//! batch when one ends early. Every response is checked against the stream, whether or not it reached the
-//! publisher.
+//! batch when one ends early. Every response is checked against the stream, even if the publisher then
+//! drops it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
@@ -12,17 +12,17 @@ use levee_broker_core::stream::publish::fast::FastResponse;
 use levee_protocol::api::fast_batch::Gap;
 use levee_protocol::ids::Seq;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::client_network::ClientMessage;
-use crate::ingest::Arrived;
+use crate::connection::{Client, Subscription};
+use crate::injected_bug::InjectedBug;
 use crate::rng::Rng;
 use crate::streams::{Stream, StreamKind};
 use crate::world::World;
 
 /// The subject of all fast-batch messages.
-pub(crate) const SUBJECT: &[u8] = b"batch.fast";
+const SUBJECT: &[u8] = b"batch.fast";
 /// A header that the stream does not allow: any message that carries it is rejected.
 const SPOILS: &str = "Nats-TTL: 1s\r\n";
 /// How long a publisher waits for a response before it pings.
@@ -52,7 +52,7 @@ struct Batch {
 
 impl Responses {
     /// Records a leader's response about a batch.
-    pub(crate) fn said(&self, id: &Bytes, said: &FastResponse) {
+    fn said(&self, id: &Bytes, said: &FastResponse) {
         let mut batches = self.0.lock();
         let batch = batches.get_mut(id).expect("a batch is begun before something is said of it");
         match said {
@@ -93,9 +93,10 @@ struct Job {
 /// Publishes jobs one at a time.
 pub(crate) async fn publisher(world: Arc<World>, number: u64) {
     let mut rng = Rng::new(world.seed, &format!("publisher of fast batches {number}"));
+    let client = Client::new(&world);
     let mut next = 0;
     loop {
-        tokio::time::sleep(rng.millis(0, 400)).await;
+        tokio::time::sleep(world.plan.pause(&mut rng, 800)).await;
         if world.is_closing() {
             return;
         }
@@ -111,15 +112,16 @@ pub(crate) async fn publisher(world: Arc<World>, number: u64) {
             done: 0,
             attempts: 0,
         };
-        while job.attempt(&world, &mut rng).await {
-            tokio::time::sleep(rng.millis(0, 150)).await;
+        while job.attempt(&client, &mut rng).await {
+            tokio::time::sleep(rng.millis(5, 300)).await;
         }
     }
 }
 
 impl Job {
     /// Publishes the remaining messages in one batch. Returns whether another attempt is needed.
-    async fn attempt(&mut self, world: &Arc<World>, rng: &mut Rng) -> bool {
+    async fn attempt(&mut self, client: &Client, rng: &mut Rng) -> bool {
+        let world = &client.world;
         self.attempts += 1;
         let id = Bytes::from(format!("{}-{}", self.word, self.attempts));
         let batch = Batch {
@@ -133,18 +135,19 @@ impl Job {
         };
         world.responses.0.lock().insert(id.clone(), batch);
         let mut sending = Sending {
-            world,
+            client,
+            rng: Rng::new(rng.draw(), "losses"),
             job: self,
-            inbox: world.client_network.open(&id),
-            id: id.clone(),
+            inbox: client.subscribe(&format!("{}.>", shown(&id))),
+            id,
             sent: 0,
             acked: None,
             flow: 0,
-            gives_up: (!world.client_network.is_reliable()).then(|| rng.millis(500, 4000)),
+            gives_up: (!world.is_closing()).then(|| rng.millis(500, 4000)),
         };
         let ended = sending.publish(rng).await;
         let acked = sending.acked.unwrap_or(0);
-        world.client_network.close(&id);
+
         match ended {
             Ended::After(count) if self.gap == Gap::Fail => self.done += count,
             // Missing messages are not resent.
@@ -166,10 +169,11 @@ enum Ended {
 
 /// A batch that is being published.
 struct Sending<'a> {
-    world: &'a Arc<World>,
+    client: &'a Client,
+    rng: Rng,
     job: &'a Job,
     id: Bytes,
-    inbox: mpsc::UnboundedReceiver<ClientMessage>,
+    inbox: Subscription,
     /// The last message that was sent.
     sent: u64,
     /// The last acked message; `None` until the batch is known to have begun.
@@ -218,31 +222,40 @@ impl Sending<'_> {
     async fn hear(&mut self, is_enough: impl Fn(&Self) -> bool) -> Option<Ended> {
         let began = Instant::now();
         while !is_enough(self) {
-            match tokio::time::timeout(PING_AFTER, self.inbox.recv()).await {
-                Ok(Some(ClientMessage::Fast(FastResponse::Ack { seq, msgs }))) => {
+            let Some(message) = self.inbox.next(PING_AFTER).await else {
+                if self.inbox.has_ended() || self.gives_up.is_some_and(|timeout| began.elapsed() > timeout) {
+                    return Some(Ended::Unknown);
+                }
+                self.send(4, false);
+                continue;
+            };
+            let world = &self.client.world;
+            world.trace.note(format_args!("{}: {}", shown(&message.subject), shown(&message.payload)));
+            let Some(response) = decode(&message.payload) else { return Some(Ended::Unknown) };
+            world.responses.said(&self.id, &response);
+            match response {
+                _ if world.client_drops(&mut self.rng) => {}
+                FastResponse::Ack { seq, msgs } => {
                     self.acked = self.acked.max(Some(seq));
                     self.flow = u64::from(msgs);
                 }
-                Ok(Some(ClientMessage::Fast(FastResponse::Ended { count, .. }))) => {
-                    return Some(Ended::After(count));
-                }
-                Ok(Some(ClientMessage::Fast(FastResponse::Refused(_))) | None) => {
-                    return Some(Ended::Unknown);
-                }
-                Ok(Some(_)) => {}
-                Err(_) if self.gives_up.is_some_and(|timeout| began.elapsed() > timeout) => {
-                    return Some(Ended::Unknown);
-                }
-                Err(_) => self.send(4, false),
+                FastResponse::Ended { count, .. } => return Some(Ended::After(count)),
+                FastResponse::Refused(_) => return Some(Ended::Unknown),
+                FastResponse::Gap { .. } | FastResponse::Error { .. } => {}
             }
         }
         None
     }
 
     /// Sends a message, a commit or a ping. Messages arrive in order or not at all.
-    fn send(&self, op: u8, spoiled: bool) {
+    fn send(&mut self, op: u8, spoiled: bool) {
+        let world = &self.client.world;
         let (id, sent, Job { word, flow, .. }) = (shown(&self.id), self.sent, self.job);
-        let gap = if self.job.gap == Gap::Ok { "ok" } else { "fail" };
+        let gap = if self.job.gap == Gap::Ok || world.plan.injected_bug == InjectedBug::ChainsAreLoose {
+            "ok"
+        } else {
+            "fail"
+        };
         let position = self.job.done + sent;
         let mut header = String::new();
         if self.job.ids && op < 3 {
@@ -251,37 +264,51 @@ impl Sending<'_> {
         if spoiled {
             header.push_str(SPOILS);
         }
-        if !header.is_empty() {
-            header = format!("NATS/1.0\r\n{header}\r\n");
+        if world.plan.injected_bug == InjectedBug::OutcomesAreAssumed && op < 3 {
+            world.responses.said(&self.id, &FastResponse::Ack { seq: sent, msgs: *flow });
         }
-        let message = Arrived {
-            reply: format!("{id}.{id}.{flow}.{gap}.{sent}.{op}.$FI").into(),
-            header: header.into(),
-            body: format!("{word}:{position} attempt {}", self.job.attempts).into(),
-        };
-        let leading = self.world.leading(StreamKind::Batches);
-        let leader = leading.and_then(|(_, process)| process.stream(StreamKind::Batches).replica.leader());
-        if let (Some(leader), Some(_)) = (leader, self.world.client_network.draw_latency()) {
-            leader.ingest.accept(message);
+        if !world.client_drops(&mut self.rng) {
+            let body = format!("{word}:{position} attempt {}", self.job.attempts);
+            self.client.publish(
+                SUBJECT,
+                &format!("{id}.{id}.{flow}.{gap}.{sent}.{op}.$FI"),
+                &header,
+                body.as_bytes(),
+            );
         }
     }
+}
+
+/// `None` for a status without a body.
+fn decode(payload: &[u8]) -> Option<FastResponse> {
+    let body: Value = serde_json::from_slice(payload).ok()?;
+    let number = |field: &str| body[field].as_u64().unwrap_or(0);
+    let (seq, error) = (number("seq"), serde_json::from_value(body["error"].clone()).ok());
+    Some(match (body["type"].as_str(), error) {
+        (Some("ack"), _) => FastResponse::Ack { seq, msgs: number("msgs").try_into().ok()? },
+        (Some("gap"), _) => FastResponse::Gap { expected: number("last_seq"), seq },
+        (Some("err"), Some(error)) => FastResponse::Error { seq, error },
+        (_, Some(error)) => FastResponse::Refused(error),
+        (_, None) => FastResponse::Ended {
+            seq: Seq(seq),
+            count: number("count"),
+            duplicate: body["duplicate"] == true,
+        },
+    })
 }
 
 /// Checks a random node after a read barrier.
 pub(crate) async fn reader(world: Arc<World>) {
     let mut rng = Rng::new(world.seed, "reader of fast batches");
     while !world.is_closing() {
-        tokio::time::sleep(rng.millis(20, 400)).await;
-        let Some((host, process)) = world.target_of(StreamKind::Batches, &mut rng) else { continue };
-        let stream = process.stream(StreamKind::Batches);
+        tokio::time::sleep(world.plan.pause(&mut rng, 400)).await;
+        let Some(stream) = world.any_replica(StreamKind::Batches, &mut rng) else { continue };
         let responses = world.responses.0.lock().clone();
-        if stream.group.read_barrier().await.is_err() || !stream.replica.is_alive() {
-            continue;
-        }
-        if let Err(what) = look(stream, &responses)
-            && !stream.replica.may_fail()
+        let Some(stream) = stream.after_barrier().await else { continue };
+        if let Err(what) = look(&stream, &responses)
+            && !stream.may_fail(&world)
         {
-            world.oracle.violated(format!("{}: {what}", host.id));
+            world.oracle.violated(format!("{stream}: {what}"));
         }
     }
 }

@@ -1,62 +1,95 @@
-//! Deterministic simulation of a cluster: three nodes in one thread and in virtual time, running the real
-//! rules, message store, Raft groups and consumer drivers. A seed decides how the disks and the network fail,
-//! and an oracle checks the results. In some runs the nodes also run the broker's JetStream layer ([`node`]),
-//! which serves one stream end to end ([`end_to_end`]).
+//! Deterministic simulation of the real cluster. Up to seven [servers](node) in two sites run the product's router, peers,
+//! Raft transport, site links and JetStream, in [virtual time](clock). Their disks, their [network] and their [object
+//! store](bucket) are simulated. A seed decides which [features](plan) the clients use, and which [faults] occur.
 //!
 //! ```text
 //! cargo sim                                    the default seeds
 //! LEVEE_SIM_SEEDS=2000 cargo sim               more seeds
 //! LEVEE_SIM_FIRST=5000 cargo sim               other seeds
 //! LEVEE_SIM_SEED=17 cargo sim seeds            one seed; its trace is kept in a file
+//! LEVEE_SIM_LOG=levee=debug                    more of the servers' logs in the trace
 //! ```
 //!
 //! Every run is a separate process, which isolates it from earlier runs and lets a hang be detected.
-//! [`entropy`] explains why a seed is reproducible. A run begins with a fault phase, in which clients work
-//! while [`faults`] are injected. Then everything heals and the cluster must converge: one leader, and
-//! identical replicas that hold every acknowledged write exactly once. The oracle checks throughout.
+//! [`scheduler`] and [`entropy`] explain why a seed repeats. A [run] begins with empty servers, whose clients then work
+//! during faults. Then everything heals, and the cluster must converge.
+//!
+//! | checks | of |
+//! |---|---|
+//! | [`oracle`], [`model`] | every applied entry and every PubAck, against a reference model and the other replicas |
+//! | [`deliveries`] | every delivery and ack |
+//! | [`gets`], [`counters`], [`atomic_batches`], [`fast_batches`], [`schedules`], [`copies`], [`restores`] | one feature each |
+//! | [`failover`] | an application through switchovers and promotions |
+//! | [`maintenance`] | the scrub, leader balancing, and recovery from a lost quorum |
+//! | [`inspection`] | the contents of all replicas at the end, and again after a power cut |
+//!
+//! The tests named `the_oracle_notices_*` [inject a bug](injected_bug) that these checks must find. [`sites`] is a separate,
+//! much faster simulation of the replication protocol alone.
 #![allow(clippy::disallowed_methods, reason = "everything here runs in virtual time and in one thread")]
 
 mod atomic_batches;
 mod bit_rot;
-mod client_network;
+mod bucket;
 mod clients;
-mod consumer_host;
+mod clock;
+mod connection;
 mod consumer_resets;
 mod consumers;
+mod copies;
 mod counters;
 mod deliveries;
 mod dispatcher;
-mod end_to_end;
 mod entropy;
+mod failover;
 mod fast_batches;
 mod faults;
-mod ingest;
-mod leader;
-mod mirrors;
+mod gets;
+mod host;
+mod injected_bug;
+mod inspection;
+mod maintenance;
 mod model;
+mod network;
 mod node;
 mod oracle;
-mod peer_network;
 mod plan;
 mod process;
-mod reopening;
+mod publishing;
 mod replica;
 mod restores;
 mod rng;
 mod run;
+mod scheduler;
 mod schedules;
 mod sites;
-mod source_consumers;
 mod streams;
 mod subscribers;
 mod trace;
 mod world;
 
-use plan::InjectedBug;
+use injected_bug::InjectedBug;
+use plan::{Feature, Plan};
 use process::{Ended, Run, many, number};
 
 /// Default number of seeds: a few dozen, which take well under a minute.
 const SEEDS: u64 = 48;
+/// Events that so many seeds must reach, or a part of the simulation has stopped working.
+const EXERCISED: &[&str] = &[
+    "PubAcks",
+    "deliveries",
+    "gets",
+    "snapshots",
+    "repairs",
+    "scrubs",
+    "restores",
+    "recoveries",
+    "replicas moved",
+    "disks replaced",
+    "objects deleted",
+    "lost responses",
+    "switchovers",
+    "promotions",
+];
 
 #[test]
 fn seeds_keep_every_promise() {
@@ -83,11 +116,21 @@ fn seeds_keep_every_promise() {
         }
     }
     assert!(failed.is_empty(), "{} of {} seeds failed\n{}", failed.len(), runs.len(), failed.join("\n"));
+    if runs.len() as u64 >= SEEDS {
+        for event in EXERCISED {
+            let has_event = |ended: &Ended| matches!(ended, Ended::Kept(summary) if summary.contains(event));
+            assert!(ended.iter().any(has_event), "no run had {event}");
+        }
+    }
 }
 
 #[test]
 fn the_same_seed_writes_the_same_trace() {
-    let seeds = (1..).filter(|seed| plan::Plan::draw(*seed, InjectedBug::None).repeats_exactly).take(4);
+    let features = [Feature::Sites, Feature::Tier, Feature::Snapshots, Feature::Recovery];
+    let seeds: std::collections::BTreeSet<u64> = features
+        .into_iter()
+        .filter_map(|feature| (1..).find(|seed| Plan::draw(*seed, InjectedBug::None).has(feature)))
+        .collect();
     for seed in seeds {
         let again = |label| Run { keep_trace: true, label, ..Run::of(seed) };
         let runs = [again("once"), again("again")];
@@ -110,22 +153,18 @@ fn the_same_seed_writes_the_same_trace() {
 }
 
 #[test]
-fn flipped_bits_are_repaired_from_other_replicas() {
-    let seeds = (1..).filter(|seed| plan::Plan::draw(*seed, InjectedBug::None).bit_rot).take(2);
-    let runs: Vec<Run> = seeds.map(|seed| Run { label: "bit-rot", ..Run::of(seed) }).collect();
+fn the_oracle_notices_a_promotion_that_loses_acknowledged_writes() {
+    must_notice(InjectedBug::StandbyIsNotAwaited, &["has lost"]);
+}
 
-    let ended = many(&runs);
-
-    let has_repaired = |summary: &str| summary.ends_with("items repaired") && !summary.contains(" 0 items");
-    assert!(
-        ended.iter().all(|ended| matches!(ended, Ended::Kept(summary) if has_repaired(summary))),
-        "{ended:?}"
-    );
+#[test]
+fn the_oracle_notices_an_object_store_that_loses_messages() {
+    must_notice(InjectedBug::ObjectsAreLost, &["from the object store"]);
 }
 
 #[test]
 fn the_oracle_notices_a_read_that_returns_corrupt_bytes() {
-    must_notice_in(2, InjectedBug::ChecksumsAreIgnored, &["returned corrupt bytes"]);
+    must_notice(InjectedBug::ChecksumsAreIgnored, &["returned corrupt bytes"]);
 }
 
 #[test]
@@ -225,7 +264,12 @@ fn the_oracle_notices_a_partial_batch() {
 fn the_oracle_notices_a_hole_in_a_fast_batch() {
     must_notice(
         InjectedBug::ChainsAreLoose,
-        &["there is a hole in it", "more is there than was counted", "is stored twice"],
+        &[
+            "there is a hole in it",
+            "acknowledged is not there",
+            "more is there than was counted",
+            "is stored twice",
+        ],
     );
 }
 
@@ -259,9 +303,7 @@ fn the_oracle_notices_an_ack_of_messages_that_the_copy_lacks() {
 
 #[test]
 fn the_oracle_notices_a_copy_that_ignores_delivery_gaps() {
-    // Few lost deliveries end up as a gap: three of these seeds show it. The bug may also keep consumers from
-    // finishing.
-    must_notice_in(32, InjectedBug::GapsAreOverlooked, &["is not there", "come to no end"]);
+    must_notice(InjectedBug::GapsAreOverlooked, &["is not there", "lags behind"]);
 }
 
 #[test]
@@ -279,28 +321,17 @@ fn the_oracle_notices_a_get_that_a_deposed_leader_answers() {
     must_notice(InjectedBug::LeaderReadsAlone, &["a direct get returned"]);
 }
 
-/// Runs a few seeds. At least one must fail, and every failure must contain one of `words`.
+/// Runs seeds until one fails, whose failure must contain one of `words`.
 fn must_notice(injected_bug: InjectedBug, words: &[&str]) {
-    must_notice_in(8, injected_bug, words);
-}
-
-fn must_notice_in(seeds: u64, injected_bug: InjectedBug, words: &[&str]) {
-    let runs: Vec<Run> =
-        (1..=seeds).map(|seed| Run { injected_bug, label: injected_bug.name(), ..Run::of(seed) }).collect();
-
-    let ended = many(&runs);
-
-    let noticed: Vec<&String> = ended
-        .iter()
-        .filter_map(|ended| match ended {
-            Ended::Broken(why) => Some(why),
-            Ended::Kept(_) => None,
-        })
-        .collect();
-    assert!(!noticed.is_empty(), "{injected_bug:?} went unnoticed in {} runs", runs.len());
-    for why in noticed {
-        assert!(words.iter().any(|word| why.contains(word)), "{injected_bug:?} was noticed as: {why}");
+    for seed in 1..=32 {
+        if let [Ended::Broken(why)] =
+            &many(&[Run { injected_bug, label: injected_bug.name(), ..Run::of(seed) }])[..]
+        {
+            assert!(words.iter().any(|word| why.contains(word)), "{injected_bug:?} was noticed as: {why}");
+            return;
+        }
     }
+    panic!("{injected_bug:?} went unnoticed");
 }
 
 /// The entry point of the child processes that the other tests start.

@@ -15,7 +15,7 @@ use levee_protocol::api::{ConsumerCreateAction, DiscardPolicy, RetentionPolicy, 
 use levee_protocol::command::progress::Settlement;
 use levee_protocol::command::{ConsumerProgress, StreamCommand};
 use levee_protocol::ids::ConsumerName;
-use levee_protocol::record::{Block, RecordFlags, RecordRef, stored_bytes};
+use levee_protocol::record::{Block, Record, RecordFlags, RecordRef, stored_bytes};
 use levee_protocol::subject::Filter;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBlock;
@@ -48,6 +48,12 @@ impl Message {
             at: record.timestamp,
             bytes: 0,
         }
+    }
+
+    /// Whether a record that was read has exactly this message.
+    pub(crate) fn is_stored_as(&self, record: &Record) -> bool {
+        (&self.subject, &self.header, &self.payload, self.at)
+            == (&record.subject, &record.header, &record.payload, record.timestamp)
     }
 
     /// Whether this is another stream's copy of `stored`. Headers are ignored, because a copy may add some.
@@ -134,19 +140,9 @@ impl Model {
         &self.live
     }
 
-    /// The sequence under which a body that begins with this word was stored, at any time.
-    pub(crate) fn stored(&self, word: &[u8]) -> Option<u64> {
-        self.stored.get(word).copied()
-    }
-
     /// The message that was stored under this sequence, at any time.
     pub(crate) fn ever(&self, seq: u64) -> Option<&Message> {
         self.ever.get(&seq)
-    }
-
-    /// How many messages were ever stored.
-    pub(crate) fn stored_count(&self) -> usize {
-        self.stored.len()
     }
 
     /// The counters.
@@ -222,11 +218,13 @@ impl Model {
                 }
                 Ok(Expected::Anything)
             }
-            StreamCommand::PauseConsumer { .. } | StreamCommand::RaiseLevel { .. } => Ok(Expected::Anything),
-            StreamCommand::Site { .. } => Err("a site command in a cluster without links".to_owned()),
-            StreamCommand::Tier { .. } => Err("a tier command in a cluster without a tier".to_owned()),
+            StreamCommand::PauseConsumer { .. }
+            | StreamCommand::RaiseLevel { .. }
+            | StreamCommand::Tier { .. } => Ok(Expected::Anything),
+            StreamCommand::Site { .. } => Err("a site command in a stream without a standby".to_owned()),
+
             StreamCommand::SkipLost { .. } => Err("a skip that no operator requested".to_owned()),
-            // No simulated client restores a stream.
+            // A restored stream has no model.
             StreamCommand::RestoreBegin { .. }
             | StreamCommand::RestoreConsumer { .. }
             | StreamCommand::Restore(_)

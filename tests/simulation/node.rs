@@ -1,141 +1,173 @@
-//! The broker's real JetStream layer on a simulated node: everything between its router and its log, built
-//! from the same parts as in `broker/node/src/lib.rs`. There are no sockets, and the routers of different nodes
-//! are not connected.
+//! A server's process: the product's router, peers, site links and JetStream, on the simulated disk, network and object
+//! store. It has no frontends and no monitoring.
 
-use std::collections::BTreeSet;
-use std::sync::{Arc, Weak};
+use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
-use levee_cluster::{Peers, PeersConfig};
-use levee_config::Config;
-use levee_config::account::Accounts;
-use levee_config::stream_limits::Limits;
-use levee_jetstream::meta::Meta;
-use levee_jetstream::meta::bootstrap::Bootstrap;
-use levee_jetstream::meta::machine::Machine;
-use levee_jetstream::quota::Quota;
-use levee_jetstream::services::StreamServices;
-use levee_jetstream::{Identity, JetStream, reconcile};
+use levee_auth::keyring::Keyring;
+use levee_cluster::{Peers, PeersConfig, site};
+use levee_jetstream::{Identity, JetStream, readiness};
+use levee_node::jetstream::{Parts, RaftParts};
 use levee_protocol::api::ServerLimits;
-use levee_protocol::ids::{AccountName, GroupId, NodeId};
-use levee_raft::{Groups, JoinMode};
-use levee_router::{Resolved, Router, Services};
+use levee_protocol::ids::AccountName;
+use levee_raft::GrpcTransport;
+use levee_router::{Router, peer_frames};
 use levee_runtime::clock::Clock;
-use levee_runtime::tasks::Scope;
-use levee_storage::{Storage, Sync};
+use levee_runtime::tasks::{Scope, Stop};
+use levee_storage::{Options, Storage};
+use levee_tier::Tier;
+use tokio::task::JoinHandle;
 
-use crate::trace::Trace;
-use crate::world::Host;
+use crate::bit_rot;
+use crate::faults::FaultKind;
+use crate::host::{CLUSTER_PORT, Host, LINK_PORT};
+use crate::network::raft::FaultyTransport;
+use crate::replica::NodeProbe;
+use crate::scheduler::Executor;
+use crate::streams::Stream;
+use crate::world::World;
 
-/// Virtual time advances only when every task is idle and no other thread is working, so a short sleep
-/// guarantees that all stopped tasks are gone.
-const MOMENT: Duration = Duration::from_millis(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The JetStream layer of one process.
-pub(crate) struct Node {
-    jetstream: Arc<JetStream>,
-    /// Keeps the services alive; the router holds only a weak reference.
-    _services: Arc<StreamServices>,
-    tasks: Scope,
+pub(crate) struct Process {
+    pub(crate) host: Arc<Host>,
+    pub(crate) executor: Executor,
+    pub(crate) jetstream: Arc<JetStream>,
+    /// Set when the server gives up, for example because its store has failed.
+    pub(crate) stop: Stop,
+    readiness: JoinHandle<()>,
+    _tasks: Scope,
 }
 
-impl Node {
-    /// Builds the layer on its process's store and groups. `voters` are the nodes that bootstrapped the
-    /// cluster.
-    pub(crate) async fn open(
-        (host, trace): (&Arc<Host>, &Arc<Trace>),
-        storage: &Arc<Storage>,
-        groups: &Arc<Groups>,
-        voters: BTreeSet<NodeId>,
-    ) -> Result<Self, levee_raft::Error> {
-        let jetstream = jetstream(host, trace, storage)?;
-        let services = StreamServices::new(Arc::clone(&jetstream));
-        jetstream.router().attach_services(Arc::new(Alive(Arc::downgrade(&services))));
-        jetstream.attach_groups(Arc::clone(groups));
-        let machine = Box::new(Machine::new(Arc::clone(jetstream.meta())));
-        let group = groups.open(GroupId::META, Sync::Always, machine, JoinMode::Bootstrap(voters)).await?;
-        jetstream.meta().attach(group);
-        let tasks = Scope::default();
-        tasks.spawn(
-            "reconcile streams",
-            reconcile::run(Arc::clone(jetstream.host()), Arc::clone(jetstream.rebuilds())),
+impl Process {
+    /// Takes the steps of `broker/node/src/start.rs`.
+    pub(crate) fn start(world: &Arc<World>, host: &Arc<Host>) -> Result<Arc<Self>, Box<dyn Error>> {
+        let executor = world.scheduler.add(host.name);
+        let _runtime = executor.handle.enter();
+        let (config, tasks, stop, router) = (&host.config, Scope::default(), Stop::new(), Router::new());
+        let options =
+            if world.plan.injects(FaultKind::BitRot) { bit_rot::uncached() } else { Options::default() };
+        let storage = Storage::open_memory(host.disk(), options)?;
+
+        let identity = identity(host);
+        let peers = peers(host, &identity, &router);
+        peers.connect_through(world.network.connector(host.ip));
+        let connections = GrpcTransport::new(
+            identity.node,
+            peer_frames::FORMAT,
+            String::new(),
+            Arc::<Peers>::clone(&peers),
+            Arc::clone(storage.buffer_pool()),
         );
-        Ok(Self { jetstream, _services: services, tasks })
+        let server = GrpcTransport::server().add_routes(peers.services(connections.service()));
+        tasks.spawn(
+            "cluster port",
+            server.serve_with_incoming(world.network.listen(host.address(CLUSTER_PORT))),
+        );
+
+        let name = format!("{host}.{}", world.next_id());
+        let transport =
+            FaultyTransport::new(Arc::clone(&connections), Arc::clone(&world.fault_rates), world.seed, name);
+        let tier = |settings| Arc::new(Tier::with_store(settings, Arc::new(world.bucket.clone())));
+        let machine = Arc::clone(host);
+        let jetstream = levee_node::jetstream::start(Parts {
+            config,
+            clock: &Clock::scripted(Arc::new(move || machine.now())),
+            storage,
+            tier: config.levee.tiering.as_ref().map(tier),
+            router: &router,
+            peers: &peers,
+            identity,
+            raft: RaftParts { connections, transport, config: world.plan.raft.clone() },
+            tasks: &tasks,
+            stop: &stop,
+            leaving: &Arc::default(),
+        })?;
+        jetstream.attach_probe(Box::new(NodeProbe::new(world, host, &jetstream)));
+        if let Some(links) = &config.levee.links {
+            let [listener, dialer] =
+                [LINK_PORT, LINK_PORT + 1].map(|port| world.network.bind(host.address(port)));
+            let transport =
+                site::Transport::with_sockets(Some(listener), dialer, Keyring::open(&links.tls)?)?;
+            tasks.spawn("site links", jetstream.links().start(transport, links));
+        }
+        peers.start();
+
+        let starting = Arc::clone(&jetstream);
+        let readiness = tokio::spawn(async move { readiness::wait(&starting).await });
+        Ok(Arc::new(Self {
+            host: Arc::clone(host),
+            executor: executor.clone(),
+            jetstream,
+            stop,
+            readiness,
+            _tasks: tasks,
+        }))
     }
 
-    /// The node's JetStream state.
-    pub(crate) fn jetstream(&self) -> &Arc<JetStream> {
-        &self.jetstream
+    /// Whether it accepts clients.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.readiness.is_finished()
     }
 
-    /// Closes all groups of the process and waits until writes have stopped, because the next process uses
-    /// the same disk.
-    pub(crate) async fn shutdown(&self) {
-        self.tasks.stop();
-        // Otherwise a group that is about to be opened would be missed.
-        tokio::time::sleep(MOMENT).await;
-        self.jetstream.shutdown().await;
-        // Stored messages are cleaned on other threads.
-        tokio::time::sleep(MOMENT).await;
+    /// Runs a task in the process. `None` if the process ends first.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> Option<T> {
+        self.executor.handle.spawn(task).await.ok()
+    }
+
+    /// Takes the steps of a graceful shutdown.
+    pub(crate) async fn shut_down(&self) {
+        let jetstream = Arc::clone(&self.jetstream);
+        let steps = async move {
+            let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.transfer_all_leadership()).await;
+            jetstream.forwarder().drain().await;
+            jetstream.stop_consumers();
+            jetstream.links().close().await;
+            let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.shutdown()).await;
+            jetstream.peers().stop();
+        };
+        self.run(steps).await;
+    }
+
+    /// Its replica of a stream, if that is open.
+    pub(crate) fn stream(self: &Arc<Self>, name: &str) -> Option<Stream> {
+        let group = self.jetstream.directory().group(&AccountName::global(), name)?;
+        Some(Stream { process: Arc::clone(self), replica: self.jetstream.replica(group)? })
     }
 }
 
-/// A weak reference to the services. In the broker, the router and JetStream hold each other until the
-/// process exits. Here that cycle would leak every simulated process and the timers of its groups.
-struct Alive(Weak<StreamServices>);
-
-impl Services for Alive {
-    fn resolve(&self, account: &AccountName, subject: &[u8]) -> Resolved {
-        self.0.upgrade().map(|services| services.resolve(account, subject)).unwrap_or_default()
-    }
-
-    fn generation(&self) -> u64 {
-        self.0.upgrade().map_or(0, |services| services.generation())
-    }
-}
-
-fn jetstream(
-    host: &Arc<Host>,
-    trace: &Arc<Trace>,
-    storage: &Arc<Storage>,
-) -> Result<Arc<JetStream>, levee_storage::Error> {
-    let (node, name, cluster) = (host.id, format!("n{}", host.id), "SIM".to_owned());
-    let router = Router::new();
-    let peers = Peers::new(
-        Arc::clone(&router),
-        PeersConfig {
-            node,
-            server_name: name.clone(),
-            cluster_name: Some(cluster.clone()),
-            version: "0".to_owned(),
-            cluster_address: String::new(),
-            routes: Vec::new(),
-            client_urls: Vec::new(),
-            jetstream: true,
-        },
-    );
-    let identity = Identity {
-        node,
-        name: name.clone(),
-        server_id: String::new(),
-        cluster,
-        domain: String::new(),
-        cluster_address: String::new(),
+fn identity(host: &Host) -> Identity {
+    let cluster = host.config.cluster.as_ref();
+    Identity {
+        node: host.node(),
+        name: host.name.to_owned(),
+        server_id: host.name.to_uppercase(),
+        cluster: cluster.and_then(|cluster| cluster.name.clone()).unwrap_or_default(),
+        domain: host.site.name().to_owned(),
+        cluster_address: cluster.map(|cluster| cluster.listen.to_string()).unwrap_or_default(),
         limits: ServerLimits::default(),
         tags: Vec::new(),
         unique_tag: String::new(),
+    }
+}
+
+fn peers(host: &Host, identity: &Identity, router: &Arc<Router>) -> Arc<Peers> {
+    let cluster = host.config.cluster.as_ref();
+    let config = PeersConfig {
+        node: identity.node,
+        server_name: identity.name.clone(),
+        cluster_name: cluster.and_then(|cluster| cluster.name.clone()),
+        version: levee_config::LEVEE_VERSION.to_owned(),
+        cluster_address: identity.cluster_address.clone(),
+        routes: cluster.iter().flat_map(|cluster| &cluster.routes).map(ToString::to_string).collect(),
+        client_urls: Vec::new(),
+        jetstream: true,
     };
-    let (host, trace, config) = (Arc::clone(host), Arc::clone(trace), Config::default());
-    Ok(JetStream::new(
-        identity,
-        Clock::scripted(Arc::new(move || host.now(&trace))),
-        Arc::clone(storage),
-        router,
-        peers,
-        Meta::load(storage)?,
-        Bootstrap::open(node, name, Arc::clone(storage))?,
-        Accounts::of(&config),
-        Quota::new(None, None, []),
-        Limits::of(&config),
-    ))
+    let peers = Peers::new(Arc::clone(router), config);
+    peers.set_bound_address(host.ip);
+    peers
 }

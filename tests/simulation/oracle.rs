@@ -3,22 +3,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use levee_broker_core::consumer::Delivery;
-use levee_broker_core::stream::{Outcome, PublishReply, Reply, StreamMachine};
+use levee_broker_core::stream::{PublishReply, Reply, StreamMachine};
 use levee_protocol::api::{AckKind, ConsumerConfig};
 use levee_protocol::command::StreamCommand;
-use levee_protocol::ids::{ConsumerName, NodeId, Seq};
+use levee_protocol::ids::{ConsumerName, GroupId, NodeId, Seq};
 use levee_protocol::record::{Block, Record};
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_raft::CommittedEntry;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
-use crate::bit_rot::Contents;
 use crate::deliveries::{Copied, Deliveries, Expiry, Letters};
-use crate::model::{Expected, Model, Totals, Verdict};
+use crate::model::{Expected, Message, Model, Totals, Verdict, identity};
+use crate::publishing::{ATTEMPT_HEADER, Answer};
 use crate::streams::StreamKind;
 use crate::trace::Trace;
 
@@ -52,8 +52,7 @@ impl Violations {
 
 /// Records and checks the actions of one stream's replicas and the replies to its clients.
 pub(crate) struct Oracle {
-    /// The stream's messages, in runs with bit rot.
-    pub(crate) contents: Contents,
+    group: OnceLock<GroupId>,
     which: StreamKind,
     trace: Arc<Trace>,
     verdicts: Arc<Violations>,
@@ -83,9 +82,14 @@ struct State {
     rows: BTreeMap<u64, u64>,
     /// Each node's incarnation and last applied index.
     nodes: BTreeMap<NodeId, (u64, u64)>,
-    acknowledged: u64,
-    highest_acknowledged: u64,
-    snapshots: u64,
+    /// The log index and contents of every message that a publish has stored.
+    stored: BTreeMap<Seq, (u64, Message)>,
+    /// Whether each attempt at a message was stored, according to the log or to its client.
+    attempts: BTreeMap<(Bytes, u32), bool>,
+    /// The highest log index and sequence that a publisher has had acknowledged.
+    acknowledged: (u64, Seq),
+    /// The messages that were live when the server's own consumer for a copy settled them.
+    handed_over: BTreeSet<(StreamKind, u64)>,
     /// The node incarnation that led under each leader id.
     leaders: BTreeMap<(u64, NodeId), u64>,
 }
@@ -102,7 +106,8 @@ struct Entry {
     raft_term: u64,
     payload: u64,
     reply: Reply,
-    changes: String,
+    /// The runs of live sequences.
+    live: Vec<(u64, u64)>,
     totals: Totals,
 }
 
@@ -116,7 +121,7 @@ impl Oracle {
         attached: Option<Attached>,
     ) -> Self {
         Self {
-            contents: Contents::default(),
+            group: OnceLock::new(),
             which,
             trace: Arc::clone(&verdicts.trace),
             verdicts: Arc::clone(verdicts),
@@ -125,6 +130,11 @@ impl Oracle {
             letters,
             attached,
         }
+    }
+
+    /// Whether this is the first group of the stream's name, which is the one that it checks.
+    pub(crate) fn follows(&self, group: GroupId) -> bool {
+        *self.group.get_or_init(|| group) == group
     }
 
     /// Records a violation.
@@ -169,21 +179,14 @@ impl Oracle {
         self.deliveries.lock().polls(expiry);
     }
 
-    /// The live messages that no leader has seen as expired, ascending.
-    pub(crate) fn unexpired(&self) -> Vec<u64> {
-        let expiry = self.deliveries.lock().expiry();
-        let state = self.state.lock();
-        state
-            .model
-            .live()
-            .iter()
-            .filter(|(_, message)| !expiry.covers(message))
-            .map(|(seq, _)| *seq)
-            .collect()
+    /// The messages that the stream has released because this copy had stored them.
+    pub(crate) fn handed_over(&self, copy: StreamKind) -> Vec<u64> {
+        self.state.lock().handed_over.iter().filter(|(to, _)| *to == copy).map(|(_, seq)| *seq).collect()
     }
 
     /// Checks a delivery to a client.
     pub(crate) fn sends(&self, number: u64, delivery: &Delivery, machine: &StreamMachine) {
+        self.trace.count("deliveries");
         let has = |seq| machine.is_live(seq);
         let looked = self.deliveries.lock().sends(number, delivery, has, &self.state.lock().model);
         self.judge(looked);
@@ -235,15 +238,15 @@ impl Oracle {
         self.state.lock().entries.keys().next_back().copied().unwrap_or(0)
     }
 
-    /// How many replies clients received, and the highest log index among them.
-    pub(crate) fn acknowledged(&self) -> (u64, u64) {
-        let state = self.state.lock();
-        (state.acknowledged, state.highest_acknowledged)
+    /// The highest log index and sequence that a publisher has had acknowledged.
+    pub(crate) fn acknowledged(&self) -> (u64, Seq) {
+        self.state.lock().acknowledged
     }
 
     /// Records a process's claim to lead. Leaders are identified by term and node; a restarted process must
     /// have been re-elected.
     pub(crate) fn leads(&self, raft_term: u64, node: NodeId, incarnation: u64) {
+        self.trace.count("leaders");
         let known = *self.state.lock().leaders.entry((raft_term, node)).or_insert(incarnation);
         if known != incarnation {
             self.violated(format!(
@@ -252,28 +255,15 @@ impl Oracle {
         }
     }
 
-    /// A one-line summary of the run.
-    pub(crate) fn summary(&self, elapsed: std::time::Duration) -> String {
-        let state = self.state.lock();
-        format!(
-            "{} entries, {} answers, {} messages stored, {} leaders, {} snapshots, {}, {} s",
-            state.entries.len(),
-            state.acknowledged,
-            state.model.stored_count(),
-            state.leaders.len(),
-            state.snapshots,
-            self.deliveries.lock().summary(),
-            elapsed.as_secs()
-        )
-    }
-
     /// Checks an entry that a replica applied.
-    pub(crate) fn applied(&self, seen: &Seen<'_>, outcome: &Outcome, machine: &StreamMachine) {
+    pub(crate) fn applied(&self, seen: &Seen<'_>, reply: &Reply, machine: &StreamMachine) {
         let (node, index) = (seen.node, seen.entry.index);
         let payload = hash(&seen.entry.payload);
         let totals = totals(machine);
+        // The keys of objects are random in every run.
+        let shown = if matches!(seen.command, StreamCommand::Tier { .. }) { 0 } else { payload };
         self.trace.note(format_args!(
-            "{node}.{} applied {index} of term {} of {} ({payload:016x}), {} to {}",
+            "{node}.{} applied {index} of term {} of {} ({shown:016x}), {} to {}",
             seen.incarnation,
             seen.entry.raft_term,
             self.which.name(),
@@ -281,7 +271,7 @@ impl Oracle {
             totals.last
         ));
         let expiry = self.deliveries.lock().expiry();
-        let applied = self.state.lock().applied(seen, payload, outcome, (machine, expiry), totals);
+        let applied = self.state.lock().applied(seen, payload, reply, (machine, expiry), totals);
         if let (Ok(Place::First), Some(Attached { consumer, key, copied })) = (&applied, &self.attached) {
             copied.lock().insert(consumer.clone(), machine.source(key).seq);
         }
@@ -296,7 +286,7 @@ impl Oracle {
                 | StreamCommand::DeleteConsumer { .. },
             ) => self.deliveries.lock().changes(seen.command, &self.state.lock().model, machine),
             (Place::First, StreamCommand::Publish(block)) if self.which == StreamKind::Dead => {
-                self.note_letters(block, &outcome.reply);
+                self.note_letters(block, reply);
                 Ok(())
             }
             _ => Ok(()),
@@ -329,68 +319,89 @@ impl Oracle {
             "{node}.{incarnation} loaded a snapshot, {} to {}",
             totals.first, totals.last
         ));
-        let mut state = self.state.lock();
-        state.nodes.remove(&node);
-        state.snapshots += 1;
+        self.state.lock().nodes.remove(&node);
+        self.trace.count("snapshots");
     }
 
-    /// Checks a live message read from a replica's store. Only committed messages can be live on any replica.
-    pub(crate) fn read_back(
-        &self,
-        node: NodeId,
-        seq: Seq,
-        read: Result<Option<Record>, levee_storage::Error>,
-    ) {
-        let problem = match read {
-            Err(error) => Some(format!("live message {seq} does not read: {error}")),
-            Ok(None) => Some(format!("live message {seq} is not there")),
-            Ok(Some(_)) if self.which.is_copy() => None,
-            Ok(Some(record)) => {
-                let word = crate::model::identity(&record.header, &record.payload);
-                let state = self.state.lock();
-                let stored = state.model.stored(&word);
-                let is_so = state
-                    .model
-                    .ever(seq.0)
-                    .is_some_and(|message| crate::model::identity(&message.header, &message.payload) == word);
-                (!is_so).then(|| {
-                    let word = String::from_utf8_lossy(&word).into_owned();
-                    format!("reading {seq} returned {word}, which was stored as {stored:?}")
-                })
-            }
+    /// Checks the bytes of a message that a replica has read.
+    pub(crate) fn read_back(&self, node: NodeId, record: &Record) {
+        let is_intact = match self.state.lock().stored.get(&record.seq) {
+            Some((_, stored)) => stored.is_stored_as(record),
+            None => self.which == StreamKind::Restored,
         };
-        if let Some(problem) = problem {
-            self.violated(format!("{node}: {problem}"));
+        if !is_intact {
+            self.violated(format!("{node}: reading {} returned corrupt bytes: {record:?}", record.seq));
         }
     }
 
-    /// Checks a reply to a client: it must be the outcome of exactly the command sent, at the reported index.
-    pub(crate) fn acknowledged_at(&self, index: u64, sent: &Bytes, reply: &Reply) {
-        let problem = {
-            let mut state = self.state.lock();
-            state.acknowledged += 1;
-            state.highest_acknowledged = state.highest_acknowledged.max(index);
-            match state.entries.get(&index) {
-                None => Some("nobody has applied it".to_owned()),
-                Some(entry) if entry.payload != hash(sent) => Some("it holds something else".to_owned()),
-                Some(entry) if entry.reply != *reply => {
-                    Some(format!("the client was told {reply:?}, applying it gave {:?}", entry.reply))
+    /// Checks the answer to a publish: an acknowledged message is committed under that sequence, and a refused attempt never is.
+    pub(crate) fn answered(&self, word: &str, attempt: u32, answer: &Answer) {
+        self.trace.note(format_args!("{word}, attempt {attempt}: {answer:?}"));
+        let (mut state, word) = (self.state.lock(), Bytes::copy_from_slice(word.as_bytes()));
+        self.judge(match answer {
+            Answer::Stored { seq, .. } => match state.stored.get(seq) {
+                Some((index, stored)) if identity(&stored.header, &stored.payload) == word => {
+                    self.trace.count("PubAcks");
+                    state.acknowledged = state.acknowledged.max((*index, *seq));
+                    Ok(())
                 }
-                Some(_) => None,
-            }
-        };
-        if let Some(problem) = problem {
-            self.violated(format!("acknowledged entry {index}: {problem}"));
+                other => Err(format!("{word:?} was acknowledged as {seq}, which is {other:?}")),
+            },
+            Answer::Rejected(_) | Answer::Unavailable => state.note_attempt(word, attempt, false),
+            Answer::Unknown => Ok(()),
+        });
+    }
+
+    /// Checks that a client's reply is the outcome of an entry after `index`.
+    pub(crate) fn replied_after(&self, index: u64, reply: &Reply) {
+        if !self.state.lock().entries.range(index + 1..).any(|(_, entry)| entry.reply == *reply) {
+            self.violated(format!("{reply:?} was acknowledged, and no entry after {index} has that outcome"));
         }
     }
 }
 
 impl State {
+    fn note_attempt(&mut self, word: Bytes, attempt: u32, is_stored: bool) -> Result<(), String> {
+        if self.attempts.insert((word.clone(), attempt), is_stored) == Some(!is_stored) {
+            return Err(format!("attempt {attempt} at {word:?} is stored, and was reported as not stored"));
+        }
+        Ok(())
+    }
+
+    fn note_stored(&mut self, seen: &Seen<'_>, reply: &Reply) -> Result<(), String> {
+        let (StreamCommand::Publish(block), Reply::Publish(replies)) = (seen.command, reply) else {
+            return Ok(());
+        };
+        for (position, reply) in (0..block.count()).zip(replies) {
+            let PublishReply::Stored { seq, .. } = reply else { continue };
+            let message = Message::of(&block.record(position));
+            let attempt =
+                HeaderBlock(&message.header).get_str(ATTEMPT_HEADER).and_then(|text| text.parse().ok());
+            self.note_attempt(identity(&message.header, &message.payload), attempt.unwrap_or(1), true)?;
+            self.stored.insert(*seq, (seen.entry.index, message));
+        }
+        Ok(())
+    }
+
+    fn note_handed_over(&mut self, command: &StreamCommand) {
+        let StreamCommand::Progress(progress) = command else { return };
+        for row in progress.consumers.iter().filter(|row| row.name.as_str().starts_with("JS_")) {
+            let copy = if row.name.as_str().starts_with("JS_MIRROR") {
+                StreamKind::Mirror
+            } else {
+                StreamKind::Sourced
+            };
+            for run in &row.settled {
+                self.handed_over.extend(self.model.live().range(..=run.last.0).map(|(seq, _)| (copy, *seq)));
+            }
+        }
+    }
+
     fn applied(
         &mut self,
         seen: &Seen<'_>,
         payload: u64,
-        outcome: &Outcome,
+        reply: &Reply,
         (machine, expiry): (&StreamMachine, Expiry),
         totals: Totals,
     ) -> Result<Place, String> {
@@ -404,19 +415,19 @@ impl State {
                 return Err(format!("it was applied after {before}, and {next:?} comes next"));
             }
         }
-        let changes = format!("{:?}", outcome.changes);
+        let live: Vec<_> = machine.live_runs(1, totals.last).collect();
         match self.entries.get(&index) {
             None => {
-                self.first(seen, payload, outcome, changes, (machine, expiry), totals)?;
+                self.first(seen, payload, reply, live, (machine, expiry), totals)?;
                 place = Place::First;
             }
             Some(known) if known.payload != payload || known.raft_term != seen.entry.raft_term => {
                 return Err(format!("another entry, of term {}, was applied there before", known.raft_term));
             }
-            Some(known) if known.reply != outcome.reply || known.changes != changes => {
+            Some(known) if known.reply != *reply || known.live != live => {
                 return Err(format!(
-                    "the outcome was {:?} with {}, and is {:?} with {changes}",
-                    known.reply, known.changes, outcome.reply
+                    "the outcome was {:?} with {:?}, and is {reply:?} with {live:?}",
+                    known.reply, known.live
                 ));
             }
             Some(known) if known.totals != totals => {
@@ -439,8 +450,8 @@ impl State {
         &mut self,
         seen: &Seen<'_>,
         payload: u64,
-        outcome: &Outcome,
-        changes: String,
+        reply: &Reply,
+        live: Vec<(u64, u64)>,
         (machine, expiry): (&StreamMachine, Expiry),
         totals: Totals,
     ) -> Result<(), String> {
@@ -456,6 +467,7 @@ impl State {
         let expected = if self.is_copy {
             Ok(Expected::Anything)
         } else {
+            self.note_handed_over(seen.command);
             let expired = self.model.expired_at_stake(seen.command, expiry);
             let expected = self.model.apply(index, seen.command, machine.clock());
             for seq in expired {
@@ -463,12 +475,12 @@ impl State {
             }
             expected
         };
-        let reply = outcome.reply.clone();
-        let entry = Entry { raft_term: seen.entry.raft_term, payload, reply, changes, totals };
+        self.note_stored(seen, reply)?;
+        let entry = Entry { raft_term: seen.entry.raft_term, payload, reply: reply.clone(), live, totals };
         self.entries.insert(index, entry);
         let expected = expected?;
-        if !is_as_expected(&expected, &outcome.reply) {
-            return Err(format!("the model expects {expected:?}, and the answer is {:?}", outcome.reply));
+        if !is_as_expected(&expected, reply) {
+            return Err(format!("the model expects {expected:?}, and the answer is {reply:?}"));
         }
         if !self.is_copy && self.model.totals() != totals {
             return Err(format!("the model has {:?}, and the stream {totals:?}", self.model.totals()));

@@ -7,10 +7,11 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::entropy;
-use crate::plan::{InjectedBug, Plan};
+use crate::injected_bug::InjectedBug;
+use crate::plan::Plan;
 use crate::run;
 
-/// Only detects a hang. The longest runs take about ten seconds of CPU time, on cores that other tests share.
+/// Only detects a hang. The longest runs take a few seconds of CPU time, on cores that other tests share.
 const TIMEOUT: Duration = Duration::from_secs(180);
 const AT_ONCE: usize = 2;
 
@@ -55,16 +56,16 @@ impl Run {
 
     fn start(&self) -> Child {
         let this = std::env::current_exe().expect("a running program has a file");
-        fs::create_dir_all(self.trace_file().parent().expect("it is in a directory"))
-            .expect("target is writable");
+        fs::create_dir_all(self.file("files")).expect("target is writable");
         let output = fs::File::create(self.file("output")).expect("target is writable");
         let errors = output.try_clone().expect("a file can be cloned");
-        Command::new(this)
+        entropy::fix_addresses(&mut Command::new(this))
             .args(["--exact", "one_run", "--ignored", "--nocapture", "--test-threads=1"])
             .env("LEVEE_SIM_RUN", self.seed.to_string())
             .env("LEVEE_SIM_BUG", self.injected_bug.name())
             .env("LEVEE_SIM_TRACE", self.trace_file())
             .env("LEVEE_SIM_RESULT", self.file("result"))
+            .current_dir(self.file("files"))
             .stdin(Stdio::null())
             .stdout(output)
             .stderr(errors)
@@ -87,6 +88,7 @@ impl Run {
         }
         let result = fs::read_to_string(self.file("result")).unwrap_or_default();
         let _ = fs::remove_file(self.file("result"));
+        let _ = fs::remove_dir_all(self.file("files"));
         let ended = match (status, result.split_once(' ')) {
             (None, _) => Ended::Broken(format!("it hangs; {}", self.output_tail())),
             (Some(_), Some(("kept", summary))) => Ended::Kept(summary.to_owned()),
@@ -146,7 +148,8 @@ pub(crate) fn one_run() {
     entropy::seed(seed);
     assert!(entropy::is_ours(), "random bytes come from somewhere else; no run would repeat");
     // A fresh thread, whose random sequence is unused.
-    let run = thread::spawn(move || run::run(seed, Plan::draw(seed, injected_bug)));
+
+    let run = thread::spawn(move || run::run(seed, Plan::draw(seed, injected_bug), Path::new(".")));
     let Ok((trace, outcome)) = run.join() else { panic!("the run panicked") };
     fs::write(file("LEVEE_SIM_TRACE"), trace).expect("the trace is writable");
     let result = match outcome {

@@ -1,303 +1,194 @@
-//! A stream on one simulated node: the real rules over the real message store, driven by the real Raft group
-//! and checked by the oracle.
+//! Shows the oracle each entry that the product's replicas apply, and each leader that they elect.
 
-use std::ops::ControlFlow;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Once, Weak};
 
-use levee_broker_core::stream::{Change, Event, MessageView, ReadFailed, StreamMachine};
-use levee_jetstream::stream::StoredMessages;
-use levee_jetstream::stream::machine::{load, write_rows};
+use levee_broker_core::stream::ReadFailed;
+use levee_jetstream::JetStream;
+use levee_jetstream::stream::Replica;
+use levee_jetstream::stream::probe::{ConsumerProbe, Probe};
 use levee_protocol::command::StreamCommand;
-use levee_protocol::ids::{GroupId, NodeId, Seq};
-use levee_protocol::record::summary::RecordSummary;
-use levee_protocol::record::{Record, RecordRef};
+use levee_protocol::ids::{NodeId, Seq};
 use levee_raft::{CommittedEntry, ReplicatedMachine, Reply};
-use levee_storage::{Batch, Error, MessageStore, Storage};
-use parking_lot::{Mutex, RwLock};
+use levee_storage::{Batch, Error, Storage};
+use parking_lot::Mutex;
 
-use crate::leader::Leader;
+use crate::bit_rot;
+use crate::dispatcher::CheckedConsumers;
+use crate::host::{Host, Site};
+use crate::injected_bug::InjectedBug;
 use crate::oracle::{Oracle, Seen};
-use crate::plan::{InjectedBug, Plan};
 use crate::rng::Rng;
-use crate::streams::StreamKind;
+use crate::streams::{StreamKind, may_fail};
+use crate::world::World;
 
-/// One node's replica, for the lifetime of its process.
-pub(crate) struct Replica {
-    /// The node.
-    pub(crate) node: NodeId,
-    /// How often the node has been started, including this time.
-    pub(crate) incarnation: u64,
-    group: GroupId,
-    machine: RwLock<StreamMachine>,
-    /// The stored messages, until the replica is closed.
-    messages: Mutex<Option<Arc<MessageStore>>>,
-    storage: Arc<Storage>,
-    oracle: Arc<Oracle>,
-    /// Cleared when the process ends. Failures after that are expected.
-    alive: AtomicBool,
-    leader: Mutex<Option<Arc<Leader>>>,
-    events: Mutex<Vec<Event>>,
-    injected_bug: InjectedBug,
-    has_bit_rot: bool,
-    rng: Mutex<Rng>,
+/// The probe of one process.
+pub(crate) struct NodeProbe {
+    world: Arc<World>,
+    host: Arc<Host>,
+    jetstream: Weak<JetStream>,
+    watches_repairs: Once,
+    /// For each open replica, its incarnation and the epoch of its last leadership.
+    opened: Mutex<BTreeMap<StreamKind, (u64, Option<u64>)>>,
 }
 
-impl Replica {
-    /// Loads the stream as of the last checkpoint.
-    pub(crate) fn load(
-        storage: &Arc<Storage>,
-        oracle: &Arc<Oracle>,
-        which: StreamKind,
-        (node, incarnation): (NodeId, u64),
-        rng: Rng,
-        plan: &Plan,
-    ) -> Result<Arc<Self>, Error> {
-        Ok(Arc::new(Self {
-            node,
-            incarnation,
-            group: which.group(),
-            machine: RwLock::new(load(storage, which.group())?),
-            messages: Mutex::new(Some(storage.messages(which.group())?)),
-            storage: Arc::clone(storage),
+impl NodeProbe {
+    pub(crate) fn new(world: &Arc<World>, host: &Arc<Host>, jetstream: &Arc<JetStream>) -> Self {
+        Self {
+            world: Arc::clone(world),
+            host: Arc::clone(host),
+            jetstream: Arc::downgrade(jetstream),
+            watches_repairs: Once::new(),
+            opened: Mutex::default(),
+        }
+    }
+
+    fn oracle(&self, replica: &Replica) -> Option<(&StreamKind, &Arc<Oracle>)> {
+        let found =
+            self.world.oracles.iter().find(|(which, _)| which.name() == replica.assignment().config.name);
+        found.filter(|(_, oracle)| self.host.is_in(Site::East) && oracle.follows(replica.group_id()))
+    }
+}
+
+impl Probe for NodeProbe {
+    fn machine(
+        &self,
+        replica: &Arc<Replica>,
+        inner: Box<dyn ReplicatedMachine>,
+    ) -> Box<dyn ReplicatedMachine> {
+        let jetstream = self.jetstream.upgrade().expect("it is opening a replica");
+        self.watches_repairs.call_once(|| bit_rot::count_repairs(&self.world, jetstream.groups()));
+        let Some((which, oracle)) = self.oracle(replica) else { return inner };
+        let incarnation = self.world.next_id();
+        if self.opened.lock().insert(*which, (incarnation, None)).is_some() {
+            self.world.trace.count("replicas reopened");
+        }
+        Box::new(CheckedMachine {
+            inner,
+            replica: Arc::clone(replica),
+            storage: Arc::clone(jetstream.storage()),
+            world: Arc::clone(&self.world),
+            host: Arc::clone(&self.host),
             oracle: Arc::clone(oracle),
-            alive: AtomicBool::new(true),
-            leader: Mutex::default(),
-            events: Mutex::default(),
-            injected_bug: plan.injected_bug,
-            has_bit_rot: plan.bit_rot,
-            rng: Mutex::new(rng),
-        }))
-    }
-
-    /// Reads the state machine and the stored messages as one consistent view.
-    pub(crate) fn read<T>(&self, look: impl FnOnce(&StreamMachine, &dyn MessageView) -> T) -> T {
-        look(&self.machine.read(), &CheckedView(self))
-    }
-
-    /// The stored messages.
-    pub(crate) fn messages(&self) -> Result<Arc<MessageStore>, Error> {
-        self.messages.lock().clone().ok_or_else(|| Error::Engine("the replica is closed".to_owned()))
-    }
-
-    /// Releases the stored messages, so that the same process can load the replica again.
-    pub(crate) fn close(&self) {
-        self.messages.lock().take();
-    }
-
-    /// Whether reads may fail: the replica has ended, or the store has recorded injected corruption.
-    pub(crate) fn may_fail(&self) -> bool {
-        !self.is_alive() || (self.has_bit_rot && self.storage.is_corrupt(self.group))
-    }
-
-    /// Marks the process as ended: errors are expected from now on.
-    pub(crate) fn die(&self) {
-        self.alive.store(false, Ordering::Relaxed);
-        let leader = self.leader.lock().take();
-        if let Some(leader) = leader {
-            leader.end();
-        }
-    }
-
-    /// Whether the process is running.
-    pub(crate) fn is_alive(&self) -> bool {
-        self.alive.load(Ordering::Relaxed)
-    }
-
-    /// The leader-side state, while the node leads.
-    pub(crate) fn leader(&self) -> Option<Arc<Leader>> {
-        self.leader.lock().clone()
-    }
-
-    /// Sets or clears the leader-side state.
-    pub(crate) fn set_leader(&self, leader: Option<Arc<Leader>>) {
-        if leader.is_none() {
-            self.events.lock().clear();
-        }
-        *self.leader.lock() = leader;
-    }
-
-    /// Checks the bytes that a read has returned.
-    fn check_bytes(&self, seq: Seq, record: &RecordRef<'_>) {
-        if self.has_bit_rot && !self.oracle.contents.is_intact(seq, record) {
-            self.oracle.violated(format!("{}: reading {seq} returned corrupt bytes: {record:?}", self.node));
-        }
-    }
-
-    /// Reads back one live message and checks it against the committed one.
-    fn read_one_back(&self) {
-        let seq = {
-            let machine = self.machine.read();
-            let (first, last) = (machine.first_seq().0, machine.last_seq().0);
-            if last < first {
-                return;
-            }
-            let from = self.rng.lock().between(first, last);
-            (from..=last).map(Seq).find(|seq| machine.is_live(*seq))
-        };
-        let Some(seq) = seq else { return };
-        let mut read = self.messages().and_then(|messages| messages.record(seq));
-        if let Ok(Some(record)) = &mut read {
-            if self.injected_bug == InjectedBug::ChecksumsAreIgnored && seq.0.is_multiple_of(17) {
-                record.timestamp.0 ^= 1;
-            }
-            self.check_bytes(seq, &record.borrowed());
-        }
-        if self.is_alive() && (read.is_ok() || !self.may_fail()) {
-            self.oracle.read_back(self.node, seq, read);
-        }
-    }
-
-    fn failed(&self, attempted: &str, error: &Error) {
-        // After an injected write failure the store returns errors everywhere, which is no violation.
-        if !self.may_fail() && self.storage.failed().is_none() {
-            self.oracle.violated(format!("{}: {attempted} failed: {error}", self.node));
-        }
-    }
-}
-
-/// A replica's stored messages. Reports corrupt bytes, and failed reads, which some readers would only retry.
-struct CheckedView<'a>(&'a Replica);
-
-impl CheckedView<'_> {
-    fn with<T>(
-        &self,
-        read: impl FnOnce(StoredMessages<'_>) -> Result<T, ReadFailed>,
-    ) -> Result<T, ReadFailed> {
-        let messages = self.0.messages().map_err(|_| ReadFailed::missing(Seq::NONE))?;
-        read(StoredMessages(&messages))
-            .inspect_err(|error| self.0.failed("reading", &Error::Engine(error.to_string())))
-    }
-}
-
-impl MessageView for CheckedView<'_> {
-    fn record(&self, seq: Seq) -> Result<Option<Record>, ReadFailed> {
-        let record = self.with(|view| view.record(seq))?;
-        record.as_ref().inspect(|record| self.0.check_bytes(seq, &record.borrowed()));
-        Ok(record)
-    }
-
-    fn scan(
-        &self,
-        from: Seq,
-        visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
-    ) -> Result<(), ReadFailed> {
-        self.with(|view| {
-            view.scan(from, &mut |seq, record| {
-                self.0.check_bytes(seq, &record);
-                visit(seq, record)
-            })
+            incarnation,
+            rng: Rng::new(self.world.seed, &format!("reads of {incarnation}")),
         })
     }
 
-    fn outlines(
-        &self,
-        from: Seq,
-        visit: &mut dyn FnMut(Seq, RecordSummary<'_>) -> ControlFlow<()>,
-    ) -> Result<(), ReadFailed> {
-        self.with(|view| view.outlines(from, visit))
+    fn leader(&self, replica: &Replica) -> Option<Box<dyn ConsumerProbe>> {
+        let (which, oracle) = self.oracle(replica)?;
+        let (leadership, node) = (*replica.group().leadership().borrow(), self.host.node());
+        self.world.trace.note(format_args!(
+            "{} leads term {} of {}",
+            self.host,
+            leadership.raft_term,
+            which.name()
+        ));
+        let mut opened = self.opened.lock();
+        let (incarnation, epoch) = opened.get_mut(which)?;
+        oracle.leads(leadership.raft_term, node, *incarnation);
+        // An accepted but unapplied entry is in doubt only if leadership, the group or the process ends.
+        if epoch.replace(leadership.epoch) == Some(leadership.epoch) && !replica.group().has_stopped() {
+            oracle.violated(format!("{} builds its leader state again without need", self.host));
+        }
+        if *which != StreamKind::Origin {
+            return None;
+        }
+        Some(Box::new(CheckedConsumers::new(&self.world, node, leadership.raft_term)))
     }
 }
 
-/// The machine of a [`Replica`], as the group drives it.
-pub(crate) struct Machine(pub(crate) Arc<Replica>);
+/// The product's state machine, from the opening of its replica until that closes.
+struct CheckedMachine {
+    inner: Box<dyn ReplicatedMachine>,
+    replica: Arc<Replica>,
+    storage: Arc<Storage>,
+    world: Arc<World>,
+    host: Arc<Host>,
+    oracle: Arc<Oracle>,
+    incarnation: u64,
+    rng: Rng,
+}
 
-impl Machine {
-    fn apply_command(&mut self, entry: &CommittedEntry) -> Result<Reply, Error> {
-        let replica = &*self.0;
-        let mut command =
-            StreamCommand::decode(entry.payload.clone()).map_err(|error| Error::Engine(error.to_string()))?;
-        if replica.injected_bug == InjectedBug::OneReplicaDiffers
-            && replica.node == NodeId(2)
-            && let StreamCommand::DeleteMessage { seq, .. } = &mut command
-        {
-            *seq = seq.next();
-        }
-        let messages = replica.messages()?;
-        let mut machine = replica.machine.write();
-        let outcome = machine
-            .apply(entry.index, &command, &StoredMessages(&messages))
-            .map_err(|error| Error::Engine(error.to_string()))?;
-        let leader = replica.leader();
-        for change in &outcome.changes {
-            match change {
-                Change::Stored { first_seq, holes } => {
-                    let (StreamCommand::Publish(block) | StreamCommand::Restore(block)) = &command else {
-                        return Err(Error::Engine(
-                            "something else than a publish stored messages".to_owned(),
-                        ));
-                    };
-                    messages.stored(entry.index, block, *first_seq, holes);
-                    if replica.has_bit_rot {
-                        replica.oracle.contents.stored(block, *first_seq, holes);
-                    }
-                    if let Some(leader) = &leader {
-                        leader.consumers.note_stored(block, *first_seq, holes);
-                    }
+impl CheckedMachine {
+    /// Reads back one live, local message and checks it against the committed one.
+    fn read_one_back(&mut self) {
+        let read = self.replica.read(|machine, view| {
+            let first = machine.first_seq().max(machine.tier().last().next());
+            let seq = machine.next_live(Seq(self.rng.between(first.0, machine.last_seq().max(first).0)))?;
+            Some(view.record(seq).and_then(|record| record.ok_or_else(|| ReadFailed::missing(seq))))
+        });
+        match read {
+            Some(Ok(mut record)) => {
+                if self.world.plan.injected_bug == InjectedBug::ChecksumsAreIgnored
+                    && record.seq.0.is_multiple_of(7)
+                {
+                    record.timestamp.0 ^= 1;
                 }
-                Change::Removed { first, last } => {
-                    messages.removed(*first, *last)?;
-                }
-                Change::Tiered { first, last, summary } => messages.tiered(*first, *last, summary.clone())?,
+                self.oracle.read_back(self.host.node(), &record);
             }
+            Some(Err(error)) => self.failed("reading a live message", &error),
+            None => {}
         }
-        let is_stored = outcome.changes.iter().any(|change| matches!(change, Change::Stored { .. }));
-        if !is_stored && matches!(command, StreamCommand::Publish(_) | StreamCommand::Restore(_)) {
-            messages.refused(entry.index);
+    }
+
+    fn failed(&self, attempted: &str, error: &dyn std::error::Error) {
+        if !may_fail(&self.world, &self.storage, &self.replica) {
+            self.oracle.violated(format!("{}: {attempted} failed: {error}", self.host));
         }
-        let seen = Seen { node: replica.node, incarnation: replica.incarnation, entry, command: &command };
-        replica.oracle.applied(&seen, &outcome, &machine);
-        if let Some(leader) = leader.filter(|_| !outcome.events.is_empty()) {
-            leader.consumers.note_removals(&outcome.events);
-            replica.events.lock().extend(outcome.events);
-        }
-        Ok(Box::new(outcome.reply))
     }
 }
 
-impl ReplicatedMachine for Machine {
+impl ReplicatedMachine for CheckedMachine {
     fn apply(&mut self, entry: CommittedEntry) -> Result<Reply, Error> {
-        self.apply_command(&entry).inspect_err(|error| {
-            self.0.failed(&format!("applying {}", entry.index), error);
-            // The entry may be half applied. The group stops until it is opened again.
-            self.0.die();
-        })
+        if !self.host.is_in(Site::East) {
+            return self.inner.apply(entry);
+        }
+        let (node, mut applied) = (self.host.node(), entry.clone());
+        let command = StreamCommand::decode(entry.payload.clone()).expect("a committed entry decodes");
+        if self.world.plan.injected_bug == InjectedBug::OneReplicaDiffers
+            && node == NodeId(2)
+            && let StreamCommand::DeleteMessage { now, seq } = command
+        {
+            applied.payload = StreamCommand::DeleteMessage { now, seq: seq.next() }.encode().into_bytes();
+        }
+        let reply = self.inner.apply(applied).inspect_err(|error| self.failed("applying", error))?;
+        let seen = Seen { node, incarnation: self.incarnation, entry: &entry, command: &command };
+        let outcome = reply.downcast_ref().expect("a stream answers with its own type");
+        self.replica.read(|machine, _| self.oracle.applied(&seen, outcome, machine));
+        Ok(reply)
     }
 
     fn flushed(&mut self) {
-        self.0.read_one_back();
-        let events = std::mem::take(&mut *self.0.events.lock());
-        if let Some(leader) = self.0.leader()
-            && !events.is_empty()
-        {
-            leader.consumers.on_events(&events);
+        self.inner.flushed();
+        if self.host.is_in(Site::East) {
+            self.read_one_back();
         }
-    }
-
-    fn unwritten_rows(&self) -> usize {
-        self.0.machine.read().unwritten_rows()
-    }
-
-    fn checkpoint(&mut self, batch: &mut Batch) -> Result<(), Error> {
-        write_rows(batch, self.0.group, self.0.machine.write().dirty_rows());
-        self.0.messages()?.checkpoint(batch);
-        Ok(())
     }
 
     fn reload(&mut self) -> Result<(), Error> {
-        let loaded = load(&self.0.storage, self.0.group).and_then(|machine| {
-            self.0.messages()?.reload()?;
-            Ok(machine)
-        });
-        let machine = loaded.inspect_err(|error| self.0.failed("loading a snapshot", error))?;
-        self.0.oracle.reloaded(self.0.node, self.0.incarnation, &machine);
-        *self.0.machine.write() = machine;
+        self.inner.reload().inspect_err(|error| self.failed("loading a snapshot", error))?;
+        self.replica.read(|machine, _| self.oracle.reloaded(self.host.node(), self.incarnation, machine));
         Ok(())
     }
 
+    fn unwritten_rows(&self) -> usize {
+        self.inner.unwritten_rows()
+    }
+
+    fn checkpoint(&mut self, batch: &mut Batch) -> Result<(), Error> {
+        self.inner.checkpoint(batch)
+    }
+
     fn purged(&mut self, index: u64) {
-        if let Err(error) = self.0.messages().and_then(|messages| messages.clean(index)) {
-            self.0.failed("cleaning", &error);
-        }
+        self.inner.purged(index);
+    }
+
+    fn purge_wanted(&self) -> Option<u64> {
+        self.inner.purge_wanted()
+    }
+
+    fn bytes(&self) -> u64 {
+        self.inner.bytes()
     }
 }

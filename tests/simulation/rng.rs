@@ -44,6 +44,12 @@ impl Rng {
         choices[usize::try_from(at).expect("below a length")]
     }
 
+    /// A random element of `choices`, if there is one.
+    pub(crate) fn choose<T>(&mut self, choices: Vec<T>) -> Option<T> {
+        let at = self.below(choices.len().max(1) as u64);
+        choices.into_iter().nth(usize::try_from(at).ok()?)
+    }
+
     /// A duration between `low` and `high` milliseconds.
     pub(crate) fn millis(&mut self, low: u64, high: u64) -> Duration {
         Duration::from_micros(self.between(low * 1000, high * 1000))

@@ -1,30 +1,24 @@
-//! Scheduled messages: the clients that schedule them, the leader task that stores them when due, and their
-//! model. A message is stored exactly once for each due time, and never early.
+//! Scheduled messages: the clients that schedule them, and their model.
+//! A message is stored exactly once for each due time, and never early.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::stream::{PublishReply, Reply};
-use levee_protocol::api::PublishIntent;
-use levee_protocol::command::StreamCommand;
-use levee_protocol::record::{Block, BlockBuilder, RecordRef};
-use levee_protocol::subject::Filter;
+use levee_protocol::api::{GetRequest, MessageDeleteRequest, call};
+use levee_protocol::record::RecordRef;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBlock;
-use levee_storage::kind::BLOCK;
 
-use crate::clients::{ProposalOutcome, propose};
-use crate::leader::Leader;
-use crate::plan::InjectedBug;
+use crate::clock;
+use crate::connection::Client;
+use crate::injected_bug::InjectedBug;
+use crate::publishing::{Publish, store};
 use crate::rng::Rng;
 use crate::streams::StreamKind;
 use crate::world::World;
 
-/// Minimum and maximum interval between the leader's checks.
-const LOOK: (Duration, Duration) = (Duration::from_millis(100), Duration::from_millis(1000));
+const STREAM: StreamKind = StreamKind::Schedules;
 /// Subjects of one planner.
 const PLANS: u64 = 3;
 const SECOND: i64 = 1_000_000_000;
@@ -63,8 +57,11 @@ impl Claim {
 }
 
 impl Timetable {
-    /// Records a stored message. The newest message of a subject decides whether a schedule is active.
+    /// Records a stored message. A client's newest message on a subject decides whether a schedule is active.
     pub(crate) fn stored(&mut self, subject: &Bytes, seq: u64, header: &[u8], at: Timestamp) {
+        if HeaderBlock(header).get("Nats-Scheduler").is_some() {
+            return;
+        }
         self.0.remove(subject);
         let Some(pattern) = HeaderBlock(header).get_str("Nats-Schedule") else { return };
         let waiting = match pattern.split_once(' ') {
@@ -135,169 +132,64 @@ fn whole_second(time: Timestamp) -> Timestamp {
     Timestamp(time - time.rem_euclid(SECOND))
 }
 
-/// Starts storing due messages, if the stream has schedules.
-pub(crate) fn start(leader: &Arc<Leader>) {
-    let forgets = leader.world.plan.injected_bug == InjectedBug::SchedulesAreForgotten;
-    if leader.stream.which == StreamKind::Schedules && !forgets {
-        leader.spawn(tick(Arc::clone(leader)));
+/// Whether nothing is scheduled any more.
+pub(crate) fn have_fired(world: &World) -> Result<(), String> {
+    if world.oracles.get(&STREAM).is_some_and(|oracle| !oracle.model().nothing_is_scheduled()) {
+        return Err("nothing comes of what is scheduled".to_owned());
     }
-}
-
-/// Advances the stream's time, as the broker's ticker does.
-async fn tick(leader: Arc<Leader>) {
-    let Leader { world, host, stream, .. } = &*leader;
-    loop {
-        while let Some(block) = due(&leader)
-            && fires(&leader, &block).await
-        {}
-        let due = stream.replica.read(|machine, _| machine.next_tick());
-        let wait = due.map_or(LOOK.1, |due| due.since(world.now(host)).max(Nanos::ZERO).to_std());
-        tokio::time::sleep(wait.clamp(LOOK.0, LOOK.1)).await;
-        if stream.replica.read(|machine, _| machine.next_tick()).is_some_and(|due| due <= world.now(host)) {
-            let command = |now| StreamCommand::Tick { now };
-            propose(world, host, stream, command, Duration::from_secs(5)).await;
-        }
-    }
-}
-
-fn due(leader: &Leader) -> Option<Block> {
-    let Leader { world, host, stream, .. } = leader;
-    let now = world.stamp(host, stream);
-    match stream.replica.read(|machine, view| machine.due_schedules(now, view)) {
-        Ok(block) => block,
-        Err(error) => {
-            if !stream.replica.may_fail() {
-                world.oracle.violated(format!("schedules of {} can't be read: {error}", host.id));
-            }
-            None
-        }
-    }
-}
-
-async fn fires(leader: &Leader, block: &Block) -> bool {
-    let proposal = leader.stream.group.propose(BLOCK, block.as_bytes().clone());
-    let Ok((_, reply)) = proposal.await else { return false };
-    let Ok(reply) = reply.downcast::<Reply>() else { return false };
-    matches!(*reply, Reply::Publish(replies) if replies.iter().any(|it| *it != PublishReply::Outdated))
-}
-
-/// A message that a planner publishes to one of its subjects.
-struct Plan {
-    subject: String,
-    word: String,
-    /// The schedule pattern; `None` cancels the schedule.
-    pattern: Option<String>,
-    ttl: &'static str,
-    attempts: u32,
-}
-
-impl Plan {
-    fn repeats(&self) -> bool {
-        self.pattern.as_ref().is_some_and(|pattern| pattern.starts_with("@every"))
-    }
-
-    fn header(&self) -> String {
-        let mut header = format!("NATS/1.0\r\nNats-Msg-Id: {}\r\n", self.word);
-        if let Some(pattern) = &self.pattern {
-            let target = self.subject.replace("plan.", "fired.");
-            header.push_str(&format!("Nats-Schedule: {pattern}\r\nNats-Schedule-Target: {target}\r\n"));
-            header.push_str(self.ttl);
-        }
-        header.push_str("\r\n");
-        header
-    }
+    Ok(())
 }
 
 /// Creates, changes and cancels schedules. Cancels all recurring ones at the end.
 pub(crate) async fn planner(world: Arc<World>, number: u64) {
-    let mut rng = Rng::new(world.seed, &format!("planner {number}"));
-    let mut next = 0;
-    let mut repeating: BTreeMap<String, bool> = BTreeMap::new();
+    let (client, mut rng) = (Client::new(&world), Rng::new(world.seed, &format!("planner {number}")));
+    let subject = |slot: u64| format!("plan.{number}.{}", slot % PLANS);
+    let mut repeating = BTreeMap::new();
     while !world.is_closing() {
-        tokio::time::sleep(rng.millis(50, 1500)).await;
-        let subject = format!("plan.{number}.{}", rng.below(PLANS));
+        tokio::time::sleep(rng.millis(50, 1000)).await;
+        let slot = rng.below(PLANS);
         if rng.percent(10) {
-            delete(&world, &mut rng, &subject).await;
+            delete_last(&client, subject(slot)).await;
             continue;
         }
-        next += 1;
-        let plan = Plan {
-            pattern: draw_pattern(&world, &mut rng),
-            word: format!("s{number}-{next}"),
-            ttl: rng.pick(&["", "", "Nats-Schedule-TTL: 2s\r\n"]),
-            subject: subject.clone(),
-            attempts: 0,
-        };
-        repeating.insert(subject, plan.repeats());
-        publish(&world, &mut rng, plan).await;
+        let mut message = Publish::new(subject(slot), format!("s{}", world.next_id()), &mut rng);
+        if let Some(pattern) = draw_pattern(&world, &mut rng) {
+            // Some deliver to the subject of another schedule, which must stay active.
+            let target = if rng.percent(40) { subject(slot + 1) } else { format!("fired.{number}.{slot}") };
+            let ttl = rng.pick(&["", "", "Nats-Schedule-TTL: 2s\r\n"]);
+            message.headers = format!("Nats-Schedule: {pattern}\r\nNats-Schedule-Target: {target}\r\n{ttl}");
+        }
+        repeating.insert(slot, message.headers.contains("@every"));
+        store(&client, STREAM, &mut rng, message).await;
     }
-    for (subject, _) in repeating.into_iter().filter(|(_, repeats)| *repeats) {
-        next += 1;
-        let word = format!("s{number}-{next}");
-        publish(&world, &mut rng, Plan { subject, word, pattern: None, ttl: "", attempts: 0 }).await;
+    repeating.retain(|_, repeats| *repeats);
+    for slot in repeating.into_keys() {
+        let message = Publish::new(subject(slot), format!("s{}", world.next_id()), &mut rng);
+        store(&client, STREAM, &mut rng, message).await;
     }
 }
 
+/// `None` cancels the schedule.
 fn draw_pattern(world: &World, rng: &mut Rng) -> Option<String> {
+    let is_forgotten = world.plan.injected_bug == InjectedBug::SchedulesAreForgotten;
+    let delay = Nanos::from_millis(if is_forgotten { 3_600_000 } else { rng.pick(&[0, 100, 700, 3000]) });
     match rng.below(100) {
-        0..60 => {
-            let soon = Nanos::from_millis(rng.pick(&[0, 100, 700, 3000]));
-            let now = world.hosts.first().map_or(Timestamp::ZERO, |host| world.now(host));
-            Some(format!("@at {}", now.plus(soon)))
-        }
+        0..60 => Some(format!("@at {}", clock::wall().plus(delay))),
         60..85 => Some(format!("@every {}", rng.pick(&["1s", "1500ms", "4s"]))),
         _ => None,
     }
 }
 
-/// Retries a publish until it gets a reply.
-async fn publish(world: &World, rng: &mut Rng, mut plan: Plan) {
-    while world.oracle.violation().is_none() {
-        let Some((host, process)) = world.target_of(StreamKind::Schedules, rng) else {
-            tokio::time::sleep(rng.millis(20, 200)).await;
-            continue;
-        };
-        let stream = process.stream(StreamKind::Schedules);
-        let header = plan.header();
-        let header = stream.replica.read(|machine, _| {
-            let intent = PublishIntent::parse(header.as_bytes()).unwrap_or_default();
-            let header = Cow::Borrowed(header.as_bytes());
-            match machine.composition() {
-                Some(composition) => composition.header(header, &intent).into_owned(),
-                None => header.into_owned(),
-            }
-        });
-        let command = |now| {
-            let mut block = BlockBuilder::default();
-            block.push(plan.subject.as_bytes(), &header, format!("{} planned", plan.word).as_bytes());
-            StreamCommand::Publish(block.finish(now))
-        };
-        let timeout = Duration::from_millis(rng.pick(&[150, 800, 4000]));
-        match propose(world, &host, stream, command, timeout).await {
-            ProposalOutcome::Answer(reply) => match &*reply {
-                Reply::Publish(replies)
-                    if matches!(replies[..], [PublishReply::Stored { .. }])
-                        || plan.attempts > 0 && matches!(replies[..], [PublishReply::Duplicate { .. }]) =>
-                {
-                    return;
-                }
-                other => world.oracle.violated(format!("{} was answered with {other:?}", plan.word)),
-            },
-            ProposalOutcome::NotTaken => tokio::time::sleep(rng.millis(5, 150)).await,
-            ProposalOutcome::Nothing => {
-                plan.attempts += 1;
-                tokio::time::sleep(rng.millis(0, 100)).await;
-            }
-        }
+async fn delete_last(client: &Client, last_by_subj: String) {
+    if let Ok(last) = client
+        .call(&call::message_get(STREAM.name(), &GetRequest { last_by_subj, ..GetRequest::default() }))
+        .await
+    {
+        let _ = client
+            .call(&call::message_delete(
+                STREAM.name(),
+                &MessageDeleteRequest { seq: last.seq.0, no_erase: true },
+            ))
+            .await;
     }
-}
-
-/// Removes the newest message of a subject.
-async fn delete(world: &World, rng: &mut Rng, subject: &str) {
-    let Some((host, process)) = world.target_of(StreamKind::Schedules, rng) else { return };
-    let stream = process.stream(StreamKind::Schedules);
-    let Ok(filter) = Filter::parse(subject) else { return };
-    let Some(seq) = stream.replica.read(|machine, _| machine.last_for(&filter)) else { return };
-    propose(world, &host, stream, |now| StreamCommand::DeleteMessage { now, seq }, Duration::from_secs(1))
-        .await;
 }

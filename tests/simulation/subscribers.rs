@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_jetstream::consumer::driver::{Request, RequestKind};
-use levee_protocol::api::{AckPolicy, AckReply, ConsumerConfig};
+use levee_protocol::api::{AckPolicy, AckReply, ConsumerConfig, Endpoint};
 use levee_protocol::ids::{ConsumerName, Seq};
-use levee_protocol::time::Nanos;
 use levee_protocol::wire::headers::HeaderBlock;
-use levee_router::{Inbound, MessageRef};
 use serde_json::json;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-use crate::client_network::ClientMessage;
+use crate::connection::Client;
 use crate::consumers;
+use crate::injected_bug::InjectedBug;
 use crate::rng::Rng;
 use crate::streams::StreamKind;
 use crate::world::World;
@@ -27,119 +27,121 @@ const AT_ONCE: usize = 8;
 /// finishes.
 const AT_ONCE_CLOSING: usize = 128;
 
+const IDLE: Duration = Duration::from_millis(500);
+
 /// One client of one consumer.
 struct Subscriber {
     world: Arc<World>,
-    consumer: ConsumerName,
-    policy: AckPolicy,
-    label: String,
+    client: Arc<Client>,
+    config: ConsumerConfig,
     rng: Rng,
-    inboxes: u64,
-    work: tokio::task::JoinSet<()>,
+    work: JoinSet<()>,
 }
 
-/// Consumes messages until the run is over.
-pub(crate) async fn subscriber(world: Arc<World>, config: ConsumerConfig, number: u64) {
-    let label = format!("{} {number}", config.name);
-    let subscriber = Subscriber {
-        rng: Rng::new(world.seed, &label),
-        consumer: consumers::name(&config),
-        policy: config.ack_policy,
-        label,
-        inboxes: 0,
-        work: tokio::task::JoinSet::new(),
-        world,
+/// Starts the clients of all consumers, which run until they are aborted.
+pub(crate) fn start(world: &Arc<World>, tasks: &mut JoinSet<()>) {
+    let subscriber = |config: &ConsumerConfig, number: u64| Subscriber {
+        world: Arc::clone(world),
+        client: Arc::new(Client::new(world)),
+        config: config.clone(),
+        rng: Rng::new(world.seed, &format!("{} {number}", config.name)),
+        work: JoinSet::new(),
     };
-    if config.is_push() { subscriber.listen(&config).await } else { subscriber.pull().await }
+    for config in &world.plan.consumers {
+        if config.is_push() {
+            tasks.spawn(subscriber(config, 0).listen());
+        } else {
+            for number in 0..world.plan.subscribers {
+                tasks.spawn(subscriber(config, number).pull());
+            }
+        }
+    }
+    if world.plan.injected_bug == InjectedBug::AnswersAreEarly {
+        tasks.spawn(subscriber(&world.plan.attached[0].1, 0).answer_early());
+    }
 }
 
 impl Subscriber {
     async fn pull(mut self) {
-        while !self.world.is_over() {
+        let subject =
+            Endpoint::ConsumerNext.target(&[StreamKind::Origin.name(), &self.config.name]).subject();
+        loop {
             let closing = self.world.is_closing();
-            if !closing {
-                let pause = self.rng.millis(0, 300);
-                tokio::time::sleep(pause).await;
-            }
-            let (inbox, mut messages) = self.open();
-            let batch = if closing { 200 } else { self.rng.pick(&[1, 5, 40]) };
-            let expires_ms = self.rng.pick(&[200, 1000, 3000]);
-            let (expires, no_wait) = (Nanos::from_millis(expires_ms).0, self.rng.percent(10));
-            let body = json!({ "batch": batch, "expires": expires, "no_wait": no_wait }).to_string();
-            let pull = MessageRef { reply: &inbox, payload: body.as_bytes(), ..MessageRef::default() };
-            send(&self.world, &self.consumer, RequestKind::Pull, pull, &mut self.rng);
-            let timeout = Duration::from_millis(u64::try_from(expires_ms).unwrap_or(0) + 300);
-            let deadline = tokio::time::Instant::now() + timeout;
-            let mut left = batch;
-            while left > 0 {
-                match tokio::time::timeout_at(deadline, messages.recv()).await {
-                    Ok(Some(ClientMessage::Message(message))) => {
-                        left -= 1;
-                        self.work_on(message.reply).await;
-                    }
-                    Ok(Some(ClientMessage::Confirmed | ClientMessage::Fast(_))) => {}
-                    Ok(Some(ClientMessage::Status { .. }) | None) | Err(_) => break,
+            tokio::time::sleep(self.rng.millis(5, if closing { 50 } else { 300 })).await;
+            let (batch, inbox) =
+                (if closing { 200 } else { self.rng.pick(&[1, 5, 40]) }, self.client.inbox());
+            let expires = Duration::from_millis(self.rng.pick(&[200, 1000, 3000]));
+            let body =
+                json!({ "batch": batch, "expires": expires.as_nanos(), "no_wait": self.rng.percent(10) });
+            let mut messages = self.client.subscribe(&inbox);
+            self.client.publish(&subject, &inbox, "", body.to_string().as_bytes());
+            for _ in 0..batch {
+                match messages.next(expires + IDLE).await {
+                    Some(message) if !message.reply.is_empty() => self.work_on(message.reply).await,
+                    _ => break,
                 }
             }
-            self.world.client_network.close(&inbox);
-        }
-    }
-
-    async fn listen(mut self, config: &ConsumerConfig) {
-        let subject = Bytes::copy_from_slice(config.deliver_subject.as_bytes());
-        while !self.world.is_over() {
-            let mut messages = self.world.client_network.open(&subject);
-            let stays = self.rng.millis(500, 8000);
-            let until = tokio::time::Instant::now() + stays;
-            loop {
-                match tokio::time::timeout_at(until, messages.recv()).await {
-                    Ok(Some(ClientMessage::Message(message))) => self.work_on(message.reply).await,
-                    Ok(Some(ClientMessage::Status { header, reply })) => {
-                        let stalled = HeaderBlock(&header).get("Nats-Consumer-Stalled").map(<[u8]>::to_vec);
-                        if let Some(subject) = reply.map(|reply| reply.to_vec()).or(stalled) {
-                            let answer = MessageRef { subject: &subject, ..MessageRef::default() };
-                            send(&self.world, &self.consumer, RequestKind::Ack, answer, &mut self.rng);
-                        }
-                    }
-                    Ok(Some(ClientMessage::Confirmed | ClientMessage::Fast(_))) => {}
-                    Ok(None) | Err(_) => break,
-                }
-                if self.world.is_over() {
-                    break;
-                }
-            }
-            if !self.world.is_closing() {
-                self.world.client_network.close(&subject);
-                let away = self.rng.millis(0, 1500);
-                tokio::time::sleep(away).await;
+            if self.rng.percent(10) {
+                self.client.disconnect();
             }
         }
     }
 
-    fn open(&mut self) -> (Bytes, tokio::sync::mpsc::UnboundedReceiver<ClientMessage>) {
-        self.inboxes += 1;
-        let inbox = Bytes::from(format!("_INBOX.{}.{}", self.label.replace(' ', "."), self.inboxes));
-        let messages = self.world.client_network.open(&inbox);
-        (inbox, messages)
+    async fn listen(mut self) {
+        while self.config.name == consumers::ABSENT && !self.world.is_closing() {
+            let _monitor = self.client.subscribe(&format!("{}.*", consumers::ABSENT));
+            tokio::time::sleep(IDLE).await;
+        }
+        loop {
+            let mut messages = self.client.subscribe(&self.config.deliver_subject);
+            let until = Instant::now() + self.rng.millis(500, 8000);
+            while !messages.has_ended() && (Instant::now() < until || self.world.is_closing()) {
+                let Some(message) = messages.next(IDLE).await else { continue };
+                let flow_control =
+                    HeaderBlock(&message.header).get("Nats-Consumer-Stalled").unwrap_or(&message.reply);
+                if AckReply::parse(&message.reply).is_some() {
+                    self.work_on(message.reply).await;
+                } else if !flow_control.is_empty() && !self.world.client_drops(&mut self.rng) {
+                    self.client.publish(flow_control, "", "", b"");
+                }
+            }
+            drop(messages);
+            self.client.disconnect();
+            tokio::time::sleep(self.rng.millis(5, 1500)).await;
+        }
+    }
+
+    /// Replies to the flow control of a copy's consumer, whatever the copy has stored.
+    async fn answer_early(self) {
+        let (mut messages, mut headers) =
+            (self.client.subscribe(&self.config.deliver_subject), String::new());
+        while let Some(message) = messages.next(self.world.plan.fault_phase).await {
+            if let Some(ack) = AckReply::parse(&message.reply) {
+                headers = format!(
+                    "Nats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n",
+                    ack.consumer_seq, ack.stream_seq
+                );
+            } else if !message.reply.is_empty() {
+                self.client.publish(&message.reply, "", &headers, b"");
+            }
+        }
     }
 
     /// Starts processing a message.
     async fn work_on(&mut self, ack: Bytes) {
-        if self.policy == AckPolicy::None {
+        if self.config.ack_policy == AckPolicy::None || self.world.client_drops(&mut self.rng) {
             return;
         }
         let at_once = if self.world.is_closing() { AT_ONCE_CLOSING } else { AT_ONCE };
         while self.work.len() >= at_once {
             let _ = self.work.join_next().await;
         }
-        let (confirm_to, confirmed) = self.open();
         let job = Job {
             world: Arc::clone(&self.world),
-            consumer: self.consumer.clone(),
+            client: Arc::clone(&self.client),
+            consumer: consumers::name(&self.config),
             rng: Rng::new(self.rng.draw(), "job"),
             ack,
-            confirm_to,
-            confirmed,
         };
         self.work.spawn(job.run());
     }
@@ -148,18 +150,16 @@ impl Subscriber {
 /// The work on one message.
 struct Job {
     world: Arc<World>,
+    client: Arc<Client>,
     consumer: ConsumerName,
     rng: Rng,
     ack: Bytes,
-    confirm_to: Bytes,
-    confirmed: tokio::sync::mpsc::UnboundedReceiver<ClientMessage>,
 }
 
 impl Job {
     async fn run(mut self) {
         if self.world.is_closing() {
-            self.say(b"+ACK", true).await;
-            return self.world.client_network.close(&self.confirm_to);
+            return self.say(b"+ACK", true).await;
         }
         let takes = self.rng.pick(&[0, 0, 20, 200, 900]);
         let takes = self.rng.millis(0, takes);
@@ -182,44 +182,22 @@ impl Job {
             // Send no ack.
             _ => {}
         }
-        self.world.client_network.close(&self.confirm_to);
     }
 
     /// Sends an ack. With `confirm`, retries while no confirmation arrives.
     async fn say(&mut self, body: &[u8], confirm: bool) {
         let seq = AckReply::parse(&self.ack).map_or(Seq::NONE, |ack| ack.stream_seq);
         self.world.oracle.acks(&self.consumer, seq, body);
-        for _ in 0..if confirm { ACK_ATTEMPTS } else { 1 } {
-            let reply = if confirm { &self.confirm_to[..] } else { &[] };
-            let ack = MessageRef { subject: &self.ack, reply, header: &[], payload: body };
-            send(&self.world, &self.consumer, RequestKind::Ack, ack, &mut self.rng);
-            if !confirm {
-                return;
-            }
-            let timeout = self.rng.millis(200, 1500);
-            if tokio::time::timeout(timeout, self.confirmed.recv()).await.is_ok() {
+        if !confirm {
+            return self.client.publish(&self.ack, "", "", body);
+        }
+        for _ in 0..ACK_ATTEMPTS {
+            let response = self.client.request(&self.ack, "", body, self.rng.millis(200, 1500)).await;
+            if response.is_some_and(|response| response.header.is_empty())
+                && !self.world.client_drops(&mut self.rng)
+            {
                 return;
             }
         }
     }
-}
-
-/// Sends a request to the consumer, usually on a node that claims to lead. On any other node it is lost.
-pub(crate) fn send(
-    world: &Arc<World>,
-    consumer: &ConsumerName,
-    kind: RequestKind,
-    message: MessageRef<'_>,
-    rng: &mut Rng,
-) {
-    let Some((_, process)) = world.target(rng) else { return };
-    let Some(late) = world.client_network.draw_latency() else { return };
-    let (consumer, request) = (consumer.clone(), Request { kind, batch: Inbound::one(message) });
-    tokio::spawn(async move {
-        tokio::time::sleep(late).await;
-        if let Some(leader) = process.stream(StreamKind::Origin).replica.leader() {
-            // A request that is not handled is lost, and its client times out.
-            let _ = leader.consumers.take(&consumer, request);
-        }
-    });
 }

@@ -1,104 +1,56 @@
-//! Three nodes, their disks and their network, within one thread.
+//! All state of a run: its hosts, their network and object store, and the oracles.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use levee_jetstream::JetStream;
-use levee_protocol::ids::NodeId;
-use levee_protocol::time::{Nanos, Timestamp};
-use levee_raft::{Groups, JoinMode, LocalNetwork, Transport};
-use levee_storage::{MemoryDisk, Options, Storage, Sync};
-use parking_lot::Mutex;
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::runtime::Handle;
+use tokio::time::Instant;
 
-use crate::bit_rot::{self, BitRot};
-use crate::client_network::ClientNetwork;
+use crate::bit_rot::BitRot;
+use crate::bucket::Bucket;
 use crate::counters::Increments;
 use crate::deliveries::{Copied, Deliveries, Letters};
-use crate::end_to_end::Acks;
 use crate::fast_batches::Responses;
-use crate::leader;
-use crate::node::Node;
+use crate::host::{Host, Site};
+use crate::network::raft::SharedFaultRates;
+use crate::network::{Network, Partition};
+use crate::node::Process;
 use crate::oracle::{Attached, Oracle, Violations};
-use crate::peer_network::{FaultRates, FaultyTransport, SharedFaultRates};
-use crate::plan::{InjectedBug, Plan};
-use crate::reopening;
-use crate::replica::{Machine, Replica};
+use crate::plan::Plan;
 use crate::restores::Restore;
 use crate::rng::Rng;
+use crate::scheduler::Scheduler;
 use crate::streams::{Stream, StreamKind};
 use crate::trace::Trace;
 
-/// Virtual time begins here, on every node.
-const EPOCH: Timestamp = Timestamp(1_767_225_600_000_000_000);
+/// How long any step may take while there are no faults.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 
-/// All state of a run.
 pub(crate) struct World {
-    /// The seed of all randomness.
     pub(crate) seed: u64,
-    /// The run's parameters.
     pub(crate) plan: Plan,
-    /// The event log.
     pub(crate) trace: Arc<Trace>,
+    pub(crate) scheduler: Arc<Scheduler>,
+    /// The runtime of the clients, the faults and the object store.
+    pub(crate) runtime: Handle,
     /// The oracle of the origin stream.
     pub(crate) oracle: Arc<Oracle>,
-    /// The oracle of each stream.
     pub(crate) oracles: BTreeMap<StreamKind, Arc<Oracle>>,
-    /// Leaders' responses about fast batches.
     pub(crate) responses: Responses,
-    /// Increments sent to counters.
     pub(crate) increments: Increments,
-    /// The archive being restored.
     pub(crate) restore: Restore,
-    /// Acks from the stream that the broker serves.
-    pub(crate) acks: Acks,
-    /// The injected corruption and its repairs.
     pub(crate) bit_rot: BitRot,
-    /// The network between nodes and clients.
-    pub(crate) client_network: Arc<ClientNetwork>,
-    /// The network between nodes.
-    pub(crate) network: Arc<LocalNetwork>,
-    /// That network's message fault rates.
+    pub(crate) network: Arc<Network>,
     pub(crate) fault_rates: Arc<SharedFaultRates>,
-    /// The nodes, running or not.
+    pub(crate) bucket: Bucket,
+    /// The hosts of both sites, running or not.
     pub(crate) hosts: Vec<Arc<Host>>,
+    ids: AtomicU64,
     /// Set when clients must finish their current work and start no more.
     closing: AtomicBool,
-    /// Set when clients must exit.
-    over: AtomicBool,
-}
-
-/// A node's machine: the state that outlives its process.
-pub(crate) struct Host {
-    /// The node.
-    pub(crate) id: NodeId,
-    /// Its disk.
-    pub(crate) disk: MemoryDisk,
-    /// How far its clock is off, in nanoseconds.
-    pub(crate) skew: AtomicI64,
-    /// Its process, while it has one.
-    running: Mutex<Option<Arc<Process>>>,
-    starts: AtomicU64,
-    /// The process's task that reopens replicas.
-    reopening: Mutex<JoinSet<()>>,
-    /// Held while the process starts or ends; contains the previous process's shutdown task.
-    pub(crate) lifecycle: tokio::sync::Mutex<Option<JoinHandle<()>>>,
-}
-
-/// A node's process.
-#[derive(Clone)]
-pub(crate) struct Process {
-    /// Its store.
-    pub(crate) storage: Arc<Storage>,
-    /// Its groups.
-    pub(crate) groups: Arc<Groups>,
-    streams: BTreeMap<StreamKind, Stream>,
-    /// The streams that corruption has kept from opening so far.
-    unopened: BTreeSet<StreamKind>,
-    node: Option<Arc<Node>>,
-    transport: Arc<FaultyTransport>,
 }
 
 /// The fate of unsynced writes when a process ends.
@@ -111,39 +63,11 @@ pub(crate) enum Loss {
 }
 
 impl World {
-    /// Three nodes that do not run yet.
-    pub(crate) fn new(seed: u64, plan: Plan) -> Arc<Self> {
-        let trace = Arc::new(Trace::new());
-        let verdicts = Arc::new(Violations::new(Arc::clone(&trace)));
-        let (letters, copied) = (Letters::default(), Copied::default());
-        let oracles: BTreeMap<StreamKind, Arc<Oracle>> = plan
-            .streams()
-            .into_iter()
-            .map(|which| {
-                let deliveries = Deliveries::new(Arc::clone(&letters), Arc::clone(&copied));
-                let source = plan.source(which, StreamKind::Origin);
-                let attached = source.consumer.as_ref().map(|consumer| Attached {
-                    consumer: consumer.name.clone(),
-                    key: if which == StreamKind::Mirror { String::new() } else { source.key() },
-                    copied: Arc::clone(&copied),
-                });
-                let letters = Arc::clone(&letters);
-                (which, Arc::new(Oracle::new(which, &verdicts, deliveries, letters, attached)))
-            })
-            .collect();
-        let network = LocalNetwork::new(seed);
-        network.set_delay(plan.delay.0, plan.delay.1);
-        let host = |number| {
-            Arc::new(Host {
-                id: NodeId(number),
-                disk: MemoryDisk::new(),
-                skew: AtomicI64::new(0),
-                running: Mutex::default(),
-                starts: AtomicU64::new(0),
-                reopening: Mutex::default(),
-                lifecycle: tokio::sync::Mutex::default(),
-            })
-        };
+    /// Hosts that do not run yet.
+    pub(crate) fn new(seed: u64, plan: Plan, directory: &Path) -> Arc<Self> {
+        let (trace, scheduler) = (Arc::new(Trace::new()), Arc::new(Scheduler::default()));
+        let runtime = scheduler.add("clients").handle;
+        let oracles = oracles(&plan, &trace);
         Arc::new(Self {
             seed,
             oracle: Arc::clone(&oracles[&StreamKind::Origin]),
@@ -151,57 +75,58 @@ impl World {
             responses: Responses::default(),
             increments: Increments::default(),
             restore: Restore::default(),
-            acks: Acks::default(),
             bit_rot: BitRot::default(),
-            client_network: Arc::new(ClientNetwork::new(seed, plan.client_loss, plan.delay.1)),
+            network: Network::new(seed, plan.network),
+            fault_rates: Arc::default(),
+            bucket: Bucket::new(seed, Arc::clone(&trace), runtime.clone()),
+            hosts: Host::all(&plan, directory),
+            ids: AtomicU64::new(1),
+            closing: AtomicBool::new(false),
+
             plan,
             trace,
-            network,
-            fault_rates: Arc::default(),
-            closing: AtomicBool::new(false),
-            over: AtomicBool::new(false),
-            hosts: (1..=3).map(host).collect(),
+            scheduler,
+            runtime,
         })
     }
 
-    /// All nodes.
-    pub(crate) fn voters(&self) -> BTreeSet<NodeId> {
-        self.hosts.iter().map(|host| host.id).collect()
+    /// A number that is unique in the run.
+    pub(crate) fn next_id(&self) -> u64 {
+        self.ids.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// The running processes.
-    pub(crate) fn processes(&self) -> Vec<(Arc<Host>, Arc<Process>)> {
-        let pair = |host: &Arc<Host>| Some((Arc::clone(host), host.process()?));
-        self.hosts.iter().filter_map(pair).collect()
+    pub(crate) fn processes(&self, site: Site) -> Vec<Arc<Process>> {
+        self.hosts.iter().filter(|host| host.is_in(site)).filter_map(|host| host.process()).collect()
     }
 
-    /// Picks a node for a client's request: usually one that claims to lead the origin stream, sometimes any.
-    pub(crate) fn target(&self, rng: &mut Rng) -> Option<(Arc<Host>, Arc<Process>)> {
-        self.target_of(StreamKind::Origin, rng)
+    /// The open replicas of a stream.
+    pub(crate) fn replicas(&self, site: Site, name: &str) -> Vec<Stream> {
+        self.processes(site).iter().filter_map(|process| process.stream(name)).collect()
     }
 
-    /// Like `target`, for any stream.
-    pub(crate) fn target_of(&self, which: StreamKind, rng: &mut Rng) -> Option<(Arc<Host>, Arc<Process>)> {
-        self.target_where(|process| process.leads(which), rng)
+    pub(crate) fn any_replica(&self, which: StreamKind, rng: &mut Rng) -> Option<Stream> {
+        rng.choose(self.replicas(Site::East, which.name()))
     }
 
-    /// Like `target`, with `leads` deciding which processes count as leaders.
-    pub(crate) fn target_where(
-        &self,
-        leads: impl Fn(&Process) -> bool,
-        rng: &mut Rng,
-    ) -> Option<(Arc<Host>, Arc<Process>)> {
-        let mut running = self.processes();
-        if rng.percent(90) {
-            running.retain(|(_, process)| leads(process));
-        }
-        let count = u64::try_from(running.len()).ok().filter(|count| *count > 0)?;
-        Some(running.swap_remove(usize::try_from(rng.below(count)).ok()?))
+    /// A replica that claims to lead.
+    pub(crate) fn leading(&self, which: StreamKind) -> Option<Stream> {
+        self.replicas(Site::East, which.name()).into_iter().find(Stream::leads)
     }
 
-    /// When the stream was created.
-    pub(crate) fn created(&self) -> Timestamp {
-        EPOCH
+    /// Separates the hosts that `is_inside` selects from all others.
+    pub(crate) fn isolate(&self, is_inside: impl Fn(&Host) -> bool) -> Partition {
+        let pairs = self.hosts.iter().flat_map(|from| self.hosts.iter().map(move |to| (from, to)));
+        self.network.block(
+            pairs
+                .filter(|(from, to)| is_inside(from) != is_inside(to))
+                .map(|(from, to)| (from.ip, to.ip))
+                .collect(),
+        )
+    }
+
+    /// Draws whether a client drops a message that it sends or receives.
+    pub(crate) fn client_drops(&self, rng: &mut Rng) -> bool {
+        rng.percent(self.plan.client_loss) && !self.is_closing()
     }
 
     /// Stops clients from starting new work.
@@ -209,302 +134,106 @@ impl World {
         self.closing.store(true, Ordering::Relaxed);
     }
 
-    /// Makes clients exit.
-    pub(crate) fn end(&self) {
-        self.over.store(true, Ordering::Relaxed);
-    }
-
-    /// Whether clients must exit.
-    pub(crate) fn is_over(&self) -> bool {
-        self.over.load(Ordering::Relaxed) || self.oracle.violation().is_some()
-    }
-
-    /// Whether clients must start no new work.
     pub(crate) fn is_closing(&self) -> bool {
-        self.closing.load(Ordering::Relaxed) || self.oracle.violation().is_some()
+        self.closing.load(Ordering::Relaxed)
     }
 
-    /// A process that claims to lead and has applied all earlier entries.
-    pub(crate) fn leading(&self, which: StreamKind) -> Option<(Arc<Host>, Arc<Process>)> {
-        self.processes().into_iter().find(|(_, process)| process.leads(which))
-    }
-
-    /// A host's clock.
-    pub(crate) fn now(&self, host: &Host) -> Timestamp {
-        host.now(&self.trace)
-    }
-
-    /// The timestamp that a leader gives a command.
-    pub(crate) fn stamp(&self, host: &Host, stream: &Stream) -> Timestamp {
-        let now = self.now(host);
-        if self.plan.stamps_run_back {
-            now
-        } else {
-            now.max(stream.replica.read(|machine, _| machine.clock()))
-        }
-    }
-
-    /// Starts a node, unless it is running.
-    pub(crate) async fn start(self: &Arc<Self>, host: &Arc<Host>) {
-        let mut lifecycle = host.lifecycle.lock().await;
-        if host.started().is_some() {
+    /// Starts a host's process, unless it has one.
+    pub(crate) fn start(self: &Arc<Self>, host: &Arc<Host>) {
+        if host.process().is_some() {
             return;
         }
-        if let Some(leaving) = lifecycle.take() {
-            let _ = leaving.await;
-        }
-        host.disk.resume();
-        host.disk.fail_after(None);
-        let incarnation = host.next_incarnation();
-        self.trace.note(format_args!("{}.{incarnation} starts", host.id));
-        match self.open(host, incarnation).await {
+        host.disk().resume();
+        host.disk().fail_after(None);
+        self.trace.note(format_args!("{host} starts as node {}", host.node()));
+        match Process::start(self, host) {
             Ok(process) => {
-                process.streams().for_each(|stream| self.follow(host, incarnation, stream));
-                if self.plan.bit_rot {
-                    let groups = Arc::clone(&process.groups);
-                    host.reopening.lock().spawn(reopening::run(Arc::clone(self), Arc::clone(host), groups));
-                }
-                *host.running.lock() = Some(Arc::new(process));
+                *host.running.lock() = Some(Arc::clone(&process));
+                self.runtime.spawn(Arc::clone(self).supervise(process));
             }
-            Err(error) => self.oracle.violated(format!("{}.{incarnation} does not start: {error}", host.id)),
+            Err(error) => self.oracle.violated(format!("{host} does not start: {error}")),
         }
     }
 
-    async fn open(
-        self: &Arc<Self>,
-        host: &Arc<Host>,
-        incarnation: u64,
-    ) -> Result<Process, levee_raft::Error> {
-        let options = if self.plan.bit_rot { bit_rot::uncached() } else { Options::default() };
-        let storage = Storage::open_memory(host.disk.clone(), options)?;
-        let transport = FaultyTransport::new(
-            self.network.transport(host.id),
-            Arc::clone(&self.fault_rates),
-            self.seed,
-            format!("{}.{incarnation}", host.id),
-        );
-        let way: Arc<dyn Transport> = Arc::<FaultyTransport>::clone(&transport);
-        let groups = Groups::new(host.id, Arc::clone(&storage), way, self.plan.raft.clone());
-        let (world, node) = (Arc::clone(self), host.id);
-        groups.on_repair(Box::new(move |event| bit_rot::on_repair(&world, node, event)));
-        let join = if incarnation == 1 { JoinMode::Bootstrap(self.voters()) } else { JoinMode::Existing };
-        let unopened = self.oracles.keys().copied().collect();
-        let mut process =
-            Process { storage, groups, streams: BTreeMap::new(), unopened, node: None, transport };
-        for which in self.oracles.keys() {
-            if let Some(stream) = self.open_stream(host, &process, *which, incarnation, join.clone()).await? {
-                process.insert(stream);
+    /// Ends a process that gives up.
+    async fn supervise(self: Arc<Self>, process: Arc<Process>) {
+        let (stop, host) = (process.stop.clone(), &process.host);
+        if process.run(async move { stop.stopped().await }).await.is_some() {
+            if process.jetstream.storage().failed().is_none() && host.is_in(host.site) {
+                self.oracle.violated(format!("{host} stops without a reason"));
             }
-        }
-        if self.plan.serves {
-            let node =
-                Node::open((host, &self.trace), &process.storage, &process.groups, self.voters()).await?;
-            process.node = Some(Arc::new(node));
-        }
-        Ok(process)
-    }
-
-    /// Opens a stream's replica. `None` if it must be repaired or rebuilt first.
-    pub(crate) async fn open_stream(
-        &self,
-        host: &Host,
-        Process { storage, groups, .. }: &Process,
-        which: StreamKind,
-        incarnation: u64,
-        join: JoinMode,
-    ) -> Result<Option<Stream>, levee_raft::Error> {
-        if groups.is_lost(which.group())? {
-            return Ok(None);
-        }
-        let sync =
-            if self.plan.injected_bug == InjectedBug::AckBeforeSync { Sync::Never } else { Sync::Always };
-        let rng = Rng::new(self.seed, &format!("reads of {} on {}.{incarnation}", which.name(), host.id));
-        let replica =
-            Replica::load(storage, &self.oracles[&which], which, (host.id, incarnation), rng, &self.plan)?;
-        match groups.open(which.group(), sync, Box::new(Machine(Arc::clone(&replica))), join).await {
-            Ok(group) => Ok(Some(Stream { which, group, replica })),
-            Err(error) if self.plan.bit_rot && storage.is_corrupt(which.group()) => {
-                self.trace.note(format_args!("{} cannot open {}: {error}", host.id, which.name()));
-                replica.die();
-                replica.close();
-                Ok(None)
-            }
-            Err(error) => Err(error),
+            self.exit(&process);
         }
     }
 
-    /// Watches leadership changes: traces them, and starts or stops the leader-side state.
-    pub(crate) fn follow(self: &Arc<Self>, host: &Arc<Host>, incarnation: u64, stream: &Stream) {
-        tokio::spawn(leader::watch(Arc::clone(self), Arc::clone(host), stream.clone()));
-        let mut leadership = stream.group.leadership();
-        let (node, name) = (host.id, stream.which.name());
-        let (trace, oracle) = (Arc::clone(&self.trace), Arc::clone(&self.oracles[&stream.which]));
-        tokio::spawn(async move {
-            loop {
-                let now = *leadership.borrow_and_update();
-                let leader = now.leader.map_or(0, |leader| leader.0);
-                let leading = if now.leading { ", leading" } else { "" };
-                trace.note(format_args!(
-                    "{node}.{incarnation} sees {leader} lead term {} of {name}{leading}",
-                    now.raft_term
-                ));
-                if now.leading {
-                    oracle.leads(now.raft_term, node, incarnation);
-                }
-                if leadership.changed().await.is_err() {
-                    return;
-                }
-            }
-        });
-    }
-
-    /// Ends a node's process without warning.
-    pub(crate) async fn crash(&self, host: &Arc<Host>, loss: Loss) {
-        let mut lifecycle = host.lifecycle.lock().await;
-        let Some(process) = host.take_process() else { return };
-        process.die();
-        process.transport.die();
-        let unsynced = host.disk.unsynced_writes();
+    /// Ends a host's process without warning.
+    pub(crate) fn crash(&self, host: &Host, loss: Loss) {
+        let Some(process) = host.running.lock().take() else { return };
+        process.executor.kill();
+        let unsynced = host.disk().unsynced_writes();
         let kept = match loss {
             Loss::Nothing => unsynced,
-            Loss::AllBut(share) => unsynced * usize::try_from(share).unwrap_or(0) / 100,
+            Loss::AllBut(share) => {
+                self.network.reset(|hosts| hosts.contains(&host.ip));
+                unsynced * usize::try_from(share).unwrap_or(0) / 100
+            }
         };
-        self.trace.note(format_args!("{} crashes, {kept} of {unsynced} unsynced writes stay", host.id));
-        self.network.kill(host.id);
-        host.disk.crash_keeping(kept);
-        // Fail the operations that were waiting for the disk.
-        while process.storage.step() {}
-        // Clean up the tasks that would die with a real process.
-        *lifecycle = Some(tokio::spawn(async move { process.shutdown().await }));
+        self.trace.note(format_args!("{host} ends, {kept} of {unsynced} unsynced writes stay"));
+        host.disk().crash_keeping(kept);
     }
 
-    /// Shuts a node's process down gracefully.
-    pub(crate) async fn stop(&self, host: &Arc<Host>) {
-        let _lifecycle = host.lifecycle.lock().await;
-        let Some(process) = host.take_process() else { return };
-        self.trace.note(format_args!("{} stops", host.id));
-        host.disk.resume();
-        while process.storage.step() {}
-        process.shutdown().await;
-        process.die();
+    /// Shuts a host's process down gracefully.
+    pub(crate) async fn stop(&self, host: &Host) {
+        let Some(process) = host.process() else { return };
+        self.trace.note(format_args!("{host} stops"));
+        process.shut_down().await;
+        self.exit(&process);
     }
 
-    /// Ends all faults and starts every node.
-    pub(crate) async fn heal(self: &Arc<Self>) {
-        self.trace.note(format_args!("everything heals"));
-        self.network.heal();
-        self.network.set_delay(self.plan.delay.0, self.plan.delay.1);
-        self.network.set_resets(0);
-        self.fault_rates.set(FaultRates::default());
-        self.client_network.heal();
-        for host in &self.hosts {
-            host.disk.set_free(None);
-            host.disk.resume();
-            host.disk.fail_after(None);
-            let process = host.started();
-            if let Some(process) = &process {
-                while process.storage.step() {}
-            }
-            // A store that failed takes no further writes until it is opened again.
-            if process.is_some_and(|process| process.storage.failed().is_some()) {
-                self.crash(host, Loss::Nothing).await;
-            }
-            self.start(host).await;
-        }
-    }
-
-    /// Waits for a condition, at most for `limit` of virtual time.
-    pub(crate) async fn until<T>(
-        &self,
-        limit: Duration,
-        mut condition: impl FnMut() -> Option<T>,
-    ) -> Option<T> {
-        let deadline = tokio::time::Instant::now() + limit;
-        loop {
-            if let Some(value) = condition() {
-                return Some(value);
-            }
-            if tokio::time::Instant::now() >= deadline || self.oracle.violation().is_some() {
-                return None;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+    fn exit(&self, process: &Arc<Process>) {
+        if process.host.process().is_some_and(|running| Arc::ptr_eq(&running, process)) {
+            self.crash(&process.host, Loss::Nothing);
         }
     }
 }
 
-impl Process {
-    /// One of its streams.
-    pub(crate) fn stream(&self, which: StreamKind) -> &Stream {
-        &self.streams[&which]
-    }
-
-    /// All of its streams.
-    pub(crate) fn streams(&self) -> impl Iterator<Item = &Stream> {
-        self.streams.values()
-    }
-
-    /// Whether it claims to lead a stream.
-    pub(crate) fn leads(&self, which: StreamKind) -> bool {
-        self.stream(which).group.leadership().borrow().leading
-    }
-
-    /// The broker's real JetStream layer, in runs that have it.
-    pub(crate) fn jetstream(&self) -> Option<&Arc<JetStream>> {
-        self.node.as_deref().map(Node::jetstream)
-    }
-
-    fn insert(&mut self, stream: Stream) {
-        self.unopened.remove(&stream.which);
-        self.streams.insert(stream.which, stream);
-    }
-
-    /// Closes all groups.
-    async fn shutdown(&self) {
-        match &self.node {
-            Some(node) => node.shutdown().await,
-            None => self.groups.shutdown().await,
+/// Waits until `condition` holds, and returns its last error if that takes too long.
+pub(crate) async fn eventually<T>(mut condition: impl FnMut() -> Result<T, String>) -> Result<T, String> {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        match condition() {
+            Ok(value) => return Ok(value),
+            Err(why) if Instant::now() >= deadline => {
+                return Err(format!("{why}, long after everything healed"));
+            }
+            Err(_) => {}
         }
-    }
-
-    /// Marks the process as dead, so that its replicas take no further action.
-    fn die(&self) {
-        for stream in self.streams.values() {
-            stream.replica.die();
-        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-impl Host {
-    /// Its process, if that has opened all streams. Clients use no other.
-    pub(crate) fn process(&self) -> Option<Arc<Process>> {
-        self.started().filter(|process| process.unopened.is_empty())
-    }
+/// Fails if `work` takes too long.
+pub(crate) async fn in_time<T>(
+    what: &str,
+    work: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
+    tokio::time::timeout(2 * PATIENCE, work)
+        .await
+        .map_err(|_| format!("{what} does not finish after everything healed"))?
+}
 
-    /// Its process, if it has one.
-    pub(crate) fn started(&self) -> Option<Arc<Process>> {
-        self.running.lock().clone()
-    }
-
-    /// The number of the next process, or of the next replica that a process reopens.
-    pub(crate) fn next_incarnation(&self) -> u64 {
-        self.starts.fetch_add(1, Ordering::Relaxed) + 1
-    }
-
-    /// Makes a reopened stream part of its process.
-    pub(crate) fn replace_stream(&self, stream: Stream) {
-        if let Some(process) = self.running.lock().as_mut() {
-            Arc::make_mut(process).insert(stream);
-        }
-    }
-
-    fn take_process(&self) -> Option<Arc<Process>> {
-        self.reopening.lock().abort_all();
-        self.running.lock().take()
-    }
-
-    /// Its clock.
-    pub(crate) fn now(&self, trace: &Trace) -> Timestamp {
-        let elapsed = i64::try_from(trace.elapsed().as_nanos()).unwrap_or(i64::MAX);
-        EPOCH.plus(Nanos(elapsed)).plus(Nanos(self.skew.load(Ordering::Relaxed)))
-    }
+fn oracles(plan: &Plan, trace: &Arc<Trace>) -> BTreeMap<StreamKind, Arc<Oracle>> {
+    let verdicts = Arc::new(Violations::new(Arc::clone(trace)));
+    let (letters, copied) = (Letters::default(), Copied::default());
+    let oracle = |which| {
+        let deliveries = Deliveries::new(Arc::clone(&letters), Arc::clone(&copied));
+        let source = plan.source(which, StreamKind::Origin);
+        let attached = source.consumer.as_ref().map(|consumer| Attached {
+            consumer: consumer.name.clone(),
+            key: if which == StreamKind::Mirror { String::new() } else { source.key() },
+            copied: Arc::clone(&copied),
+        });
+        (which, Arc::new(Oracle::new(which, &verdicts, deliveries, Arc::clone(&letters), attached)))
+    };
+    plan.streams().into_iter().map(oracle).collect()
 }

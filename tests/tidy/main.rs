@@ -75,11 +75,14 @@ const SEE_EVERYTHING: &[&str] = &["levee-tests", "levee-embedding", "levee-simul
 const PACKAGES: &[(&str, &[&str])] = &[
     ("rocksdb*", &["levee-storage"]),
     ("openraft*", &["levee-raft"]),
-    ("tonic*", &["levee-raft", "levee-cluster", "levee-jetstream", "levee-node", "levee-tests"]),
+    (
+        "tonic*",
+        &["levee-raft", "levee-cluster", "levee-jetstream", "levee-node", "levee-tests", "levee-simulation"],
+    ),
     ("metrics-exporter-prometheus", &["levee-node", "levee-connect"]),
-    ("object_store", &["levee-tier"]),
+    ("object_store", &["levee-tier", "levee-simulation"]),
     ("axum", &["levee-cluster", "levee-node", "levee-gateway", "levee-console", "levee-benches"]),
-    ("quinn*", &["levee-cluster", "levee-tests"]),
+    ("quinn*", &["levee-cluster", "levee-tests", "levee-simulation"]),
     (
         "rustls",
         &[

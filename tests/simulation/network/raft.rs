@@ -1,17 +1,17 @@
-//! Faults of individual messages between nodes: loss, delay and duplication. This layer sits between a node's
-//! groups and its transport into the in-process network, which preserves order and models partitions.
+//! Faults of individual Raft messages between nodes: loss, delay and duplication. This layer sits between a node's
+//! groups and its gRPC transport, which preserves order.
 //!
 //! A delayed message is overtaken by later ones, as when data from a broken connection is processed after
 //! data from its replacement. A duplicate arrives when no caller waits for its response any more.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_protocol::ids::NodeId;
 use levee_raft::transport::{Frame, Lane, Receiver, ResponseFuture, TransportError};
-use levee_raft::{LocalTransport, Transport};
+use levee_raft::{GrpcTransport, Transport};
 use parking_lot::Mutex;
 
 use crate::rng::Rng;
@@ -42,36 +42,23 @@ impl SharedFaultRates {
 
 /// One process's transport, with fault injection.
 pub(crate) struct FaultyTransport {
-    inner: Arc<LocalTransport>,
+    inner: Arc<GrpcTransport>,
     fault_rates: Arc<SharedFaultRates>,
     /// One generator per peer and lane, so that draws on one do not shift the others.
     rngs: Mutex<BTreeMap<(NodeId, bool), Rng>>,
     seed: u64,
     name: String,
-    dead: AtomicBool,
 }
 
 impl FaultyTransport {
     /// A transport for the incarnation of a node that `name` identifies.
     pub(crate) fn new(
-        inner: Arc<LocalTransport>,
+        inner: Arc<GrpcTransport>,
         fault_rates: Arc<SharedFaultRates>,
         seed: u64,
         name: String,
     ) -> Arc<Self> {
-        Arc::new(Self {
-            inner,
-            fault_rates,
-            rngs: Mutex::default(),
-            seed,
-            name,
-            dead: AtomicBool::new(false),
-        })
-    }
-
-    /// Marks the process as dead: it sends nothing more.
-    pub(crate) fn die(&self) {
-        self.dead.store(true, Ordering::Relaxed);
+        Arc::new(Self { inner, fault_rates, rngs: Mutex::default(), seed, name })
     }
 
     fn fate(&self, to: NodeId, lane: Lane) -> Fate {
@@ -112,9 +99,6 @@ impl Transport for FaultyTransport {
     }
 
     fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture {
-        if self.dead.load(Ordering::Relaxed) {
-            return Box::pin(std::future::ready(Err(TransportError::Disconnected)));
-        }
         match self.fate(to, lane) {
             Fate::Arrives => self.inner.call(to, lane, frame),
             Fate::Lost => Box::pin(std::future::pending()),

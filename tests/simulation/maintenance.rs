@@ -1,0 +1,123 @@
+//! What the cluster must manage after the faults: a scrub, balanced leaders, and a recovery from a lost quorum.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use levee_protocol::api::recovery::{RecoveryRequest, RecoveryStatus};
+use levee_protocol::api::scrub::{PassState, ProblemKind, ScrubRequest, ServerScrub};
+use levee_protocol::api::{PurgeRequest, call};
+
+use crate::connection::Client;
+use crate::faults::FaultKind;
+use crate::host::Site;
+use crate::plan::Feature;
+use crate::rng::Rng;
+use crate::world::{Loss, World, eventually};
+
+/// Several grace periods of the tier.
+const SPLIT_DURATION: Duration = Duration::from_secs(8);
+
+/// Runs a scrub, which must repair the injected corruption and find nothing else.
+pub(crate) async fn scrub(world: &Arc<World>) -> Result<(), String> {
+    let client = Client::system(world);
+    let start = call::scrub_start(&ScrubRequest::default());
+    client.poll(&start, |status| status.servers.iter().all(|server| server.error.is_empty())).await;
+    let is_done = |server: &ServerScrub| {
+        server.requested.as_ref().is_some_and(|pass| pass.state == PassState::Completed)
+            && server.problems.iter().all(|problem| problem.outcome.is_resolved())
+    };
+    for server in
+        client.poll(&call::scrub_status(), |status| status.servers.iter().all(is_done)).await.servers
+    {
+        let is_injected = |kind| kind == ProblemKind::Corrupt && world.plan.injects(FaultKind::BitRot);
+        if let Some(problem) = server.problems.iter().find(|problem| !is_injected(problem.kind)) {
+            return Err(format!("the scrub of {} reports {problem:?}", server.name));
+        }
+    }
+    world.trace.count("scrubs");
+    Ok(())
+}
+
+/// Waits until no stream has a replica on a server that leads two streams fewer than its leader's.
+pub(crate) async fn balance(world: &World) -> Result<(), String> {
+    let is_balanced = || {
+        let processes = world.processes(Site::East);
+        let led = |node| {
+            let process = processes.iter().filter(move |process| process.host.node() == node);
+            process
+                .flat_map(|process| process.jetstream.replicas().all())
+                .filter(|replica| replica.leader().is_some())
+        };
+        for node in processes.iter().map(|process| process.host.node()) {
+            let mut followers = led(node).flat_map(|replica| replica.assignment().replicas.clone());
+            if let Some(idle) = followers.find(|other| led(*other).count() + 1 < led(node).count()) {
+                return Err(format!(
+                    "{node} leads {} streams and {idle} leads {}",
+                    led(node).count(),
+                    led(idle).count()
+                ));
+            }
+        }
+        Ok(())
+    };
+    if is_balanced().is_err() {
+        world.trace.count("imbalances corrected");
+    }
+    eventually(is_balanced).await
+}
+
+/// Recovers the cluster without two of its servers, and replaces those by empty ones. The replicas must be equal, so that
+/// the recovery loses nothing.
+///
+/// With a tier, the two run on for a while behind a partition and purge their streams. That must not cost the recovered
+/// cluster an object.
+pub(crate) async fn recover(world: &Arc<World>) -> Result<(), String> {
+    let mut lost = world.processes(Site::East);
+    let first = Rng::new(world.seed, "recovery").pick(&[0, 1, 2]);
+    lost.rotate_left(first);
+    lost.truncate(2);
+    let partition = world.isolate(|host| lost.iter().any(|process| process.host.ip == host.ip));
+    let is_split = world.plan.has(Feature::Tier);
+    for process in &lost {
+        process.host.is_left_behind.store(true, Ordering::Relaxed);
+        if !is_split {
+            world.crash(&process.host, Loss::AllBut(0));
+        }
+    }
+
+    let client = Client::system(world);
+    loop {
+        let plan = client
+            .poll(&call::recover_plan(), |plan| {
+                plan.servers.iter().filter(|server| !server.survives).count() == 2
+            })
+            .await;
+        if client.call(&call::recover_start(&RecoveryRequest { servers: plan.servers })).await.is_ok() {
+            break;
+        }
+    }
+    match client
+        .poll(&call::recover_status(), |status| !matches!(status, RecoveryStatus::Running { .. }))
+        .await
+    {
+        RecoveryStatus::Done => world.trace.count("recoveries"),
+        status => return Err(format!("the recovery ends as {status:?}")),
+    }
+
+    if is_split {
+        let client = Client::new(world);
+        for which in world.plan.streams() {
+            client.connect_to(&lost[0]);
+            let _ = client.call(&call::stream_purge(which.name(), &PurgeRequest::default())).await;
+        }
+        tokio::time::sleep(SPLIT_DURATION).await;
+    }
+    for process in &lost {
+        world.crash(&process.host, Loss::AllBut(0));
+        process.host.replace_disk();
+        world.start(&process.host);
+    }
+    drop(partition);
+    Ok(())
+}
