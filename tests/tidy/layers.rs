@@ -38,11 +38,11 @@ const JETSTREAM_BASE: &[&str] = &[
     "quota",
     "remote_request",
     "resources",
+    "tier_ownership",
 ];
 
 const JETSTREAM: &[&str] = &[
     "consumer",
-    "tier_ownership",
     "stream",
     // The duties of leaders.
     "tiering",

@@ -23,3 +23,4 @@ pub mod remote_request;
 pub mod resources;
 pub mod server;
 pub mod spans;
+pub mod tier_ownership;

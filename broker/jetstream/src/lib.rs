@@ -39,14 +39,13 @@ pub mod services;
 mod shutdown;
 pub mod stream;
 mod subsystem;
-mod tier_ownership;
 pub mod tiering;
 pub mod upgrade;
 
 pub use levee_jetstream_base::{advisory, api_stats, directory, nodes, quota, resources, server};
 use levee_jetstream_base::{
     checkpoint, identity, json_size, lanes, leader_wait, leaf_interest, local_api, peer_info, permits,
-    remote_request, spans,
+    remote_request, spans, tier_ownership,
 };
 
 pub use self::api_stats::ApiCalls;

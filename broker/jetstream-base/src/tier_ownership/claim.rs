@@ -18,28 +18,33 @@ const RECENT_TOKENS: usize = 16;
 
 /// A period of ownership. Each adoption begins one. Field names are persisted.
 #[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
-pub(crate) struct OwnerEpoch {
-    pub(crate) number: u64,
+pub struct OwnerEpoch {
+    /// The number of adoptions so far.
+    pub number: u64,
     /// Decides between two clusters that adopt at the same time.
-    pub(crate) nonce: u64,
+    pub nonce: u64,
 }
 
 /// One server's marker.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Claim {
-    pub(crate) epoch: OwnerEpoch,
-    pub(crate) node: NodeId,
+pub struct Claim {
+    /// The epoch that the server is in.
+    pub epoch: OwnerEpoch,
+    /// The server.
+    pub node: NodeId,
     /// Identifies the server's store, and all copies of it.
-    pub(crate) store: u64,
-    pub(crate) token: u64,
+    pub store: u64,
+    /// Random, and new with each renewal.
+    pub token: u64,
     /// Whether the server knows that another cluster refers to the same objects.
-    pub(crate) is_shared: bool,
-    pub(crate) uid: String,
+    pub is_shared: bool,
+    /// The uid of the server's cluster.
+    pub uid: String,
 }
 
 impl Claim {
     /// Reads the file name that `Display` writes.
-    pub(crate) fn parse(name: &str) -> Option<Self> {
+    pub fn parse(name: &str) -> Option<Self> {
         let mut parts = name.splitn(7, '_');
         let mut number = || u64::from_str_radix(parts.next()?, 16).ok();
         let epoch = OwnerEpoch { number: number()?, nonce: number()? };
@@ -62,15 +67,19 @@ impl fmt::Display for Claim {
 /// How a server knows that another cluster refers to the same objects. The names are persisted.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize, thiserror::Error)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Sharing {
+pub enum Sharing {
+    /// Its cluster uid has changed.
     #[error("this cluster was recovered from a lost quorum, and the lost servers refer to the same objects")]
     Recovered,
+    /// The identity of its store directory has changed.
     #[error("this server's store directory is a copy, or was moved to another file system")]
     Relocated,
+    /// A claim of its store has a token that it did not write.
     #[error(
         "another server has used the object store with a copy of this server's store, or with a later state of it"
     )]
     Copied,
+    /// Another server's claim says so, or has another cluster uid.
     #[error("a recovered or copied cluster refers to the same objects")]
     Reported,
 }
@@ -78,45 +87,52 @@ pub(crate) enum Sharing {
 /// What a server keeps in its own store. Field names are persisted.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
-pub(crate) struct Claimant {
-    pub(crate) store: u64,
-    pub(crate) epoch: OwnerEpoch,
-    /// The cluster uid and the identity of the store directory when the server entered the epoch.
-    pub(crate) uid: String,
-    pub(crate) directory_id: String,
+pub struct Claimant {
+    /// See [`Claim::store`].
+    pub store: u64,
+    /// The epoch that it last entered.
+    pub epoch: OwnerEpoch,
+    /// The cluster uid when the server entered the epoch.
+    pub uid: String,
+    /// The identity of the store directory at that time.
+    pub directory_id: String,
     /// The tokens that it has used, the latest last.
-    pub(crate) tokens: Vec<u64>,
+    pub tokens: Vec<u64>,
     /// Kept until the next epoch.
-    pub(crate) sharing: Option<Sharing>,
+    pub sharing: Option<Sharing>,
     /// Whether it has had tiered messages while its claim was in the object store.
-    pub(crate) has_objects: bool,
+    pub has_objects: bool,
 }
 
 /// What the claims mean for a server.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
+    /// No other cluster refers to the objects.
     Owner,
+    /// Another cluster refers to them.
     Shared(Sharing),
+    /// Another cluster has adopted them.
     Superseded,
+    /// The object store has no claim, although the server has stored objects.
     WrongStore,
 }
 
 impl Claimant {
     /// Enters a later epoch, in which this cluster is the only owner.
-    pub(crate) fn enter(&mut self, epoch: OwnerEpoch, uid: &str, directory_id: &str) {
+    pub fn enter(&mut self, epoch: OwnerEpoch, uid: &str, directory_id: &str) {
         (self.epoch, self.uid, self.directory_id) = (epoch, uid.to_owned(), directory_id.to_owned());
         self.sharing = None;
     }
 
     /// Notes a recovery or a copy that the server can tell without the object store.
-    pub(crate) fn check_identity(&mut self, uid: &str, directory_id: &str) {
+    pub fn check_identity(&mut self, uid: &str, directory_id: &str) {
         let recovered = (self.uid != uid).then_some(Sharing::Recovered);
         let relocated = (self.directory_id != directory_id).then_some(Sharing::Relocated);
         self.sharing = self.sharing.or(recovered).or(relocated);
     }
 
     /// Notes what the claims in the object store show.
-    pub(crate) fn judge(&mut self, claims: &[Claim]) -> Verdict {
+    pub fn judge(&mut self, claims: &[Claim]) -> Verdict {
         if claims.is_empty() && self.has_objects {
             return Verdict::WrongStore;
         }
@@ -133,18 +149,19 @@ impl Claimant {
         self.sharing.map_or(Verdict::Owner, Verdict::Shared)
     }
 
-    pub(crate) fn wrote(&self, claim: &Claim) -> bool {
+    /// Whether this server wrote the claim, and not a copy of its store.
+    pub fn wrote(&self, claim: &Claim) -> bool {
         claim.store == self.store && self.tokens.contains(&claim.token)
     }
 
     /// The claim that should be in the object store. `None` before the first token.
-    pub(crate) fn claim(&self, node: NodeId) -> Option<Claim> {
+    pub fn claim(&self, node: NodeId) -> Option<Claim> {
         let (token, is_shared) = (*self.tokens.last()?, self.sharing.is_some());
         Some(Claim { epoch: self.epoch, node, store: self.store, token, is_shared, uid: self.uid.clone() })
     }
 
     /// Takes a new token, and forgets the old ones that are not among `claims`.
-    pub(crate) fn rotate(&mut self, token: u64, claims: &[Claim]) {
+    pub fn rotate(&mut self, token: u64, claims: &[Claim]) {
         let recent = self.tokens.split_off(self.tokens.len().saturating_sub(RECENT_TOKENS));
         self.tokens.retain(|token| claims.iter().any(|claim| claim.token == *token));
         self.tokens.extend(recent.into_iter().chain([token]));

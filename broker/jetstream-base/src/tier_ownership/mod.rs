@@ -1,8 +1,8 @@
 //! What this server may do in the object store, and what it knows of its peers' access (decision 94).
 //!
-//! The [checker](crate::tiering::checker) keeps it current. Every upload and every deletion asks here first.
+//! `tiering::checker` in `levee-jetstream` keeps it current. Every upload and every deletion asks here first.
 
-pub(crate) mod claim;
+pub mod claim;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,55 +31,65 @@ const DELETION_CHECK_AGE_MAX: Duration = Duration::from_secs(60);
 const UPLOAD_CHECK_AGE_MAX: Duration = Duration::from_secs(300);
 
 /// The state that the checker shares with uploaders, sweepers and request handlers.
-pub(crate) struct Ownership {
-    pub(crate) standing: watch::Sender<Standing>,
+pub struct Ownership {
+    /// Published by the checker.
+    pub standing: watch::Sender<Standing>,
     /// The latest report of each peer.
-    pub(crate) reports: Mutex<BTreeMap<NodeId, Report>>,
+    pub reports: Mutex<BTreeMap<NodeId, Report>>,
     /// Wakes the checker.
-    pub(crate) check_requested: Notify,
+    pub check_requested: Notify,
     /// The epoch that the operator has asked for.
-    pub(crate) adoption: Mutex<Option<OwnerEpoch>>,
+    pub adoption: Mutex<Option<OwnerEpoch>>,
     /// Whether an object was committed since the claim was last renewed.
-    pub(crate) has_uploaded: AtomicBool,
+    pub has_uploaded: AtomicBool,
 }
 
 /// The result of the latest check.
 #[derive(Clone, Default)]
-pub(crate) struct Standing {
-    pub(crate) report: Report,
+pub struct Standing {
+    /// This server's own report.
+    pub report: Report,
     /// When the latest check began, whether it succeeded or not.
-    pub(crate) attempted_at: Option<Instant>,
+    pub attempted_at: Option<Instant>,
     /// When the latest check began that found this server's access.
-    pub(crate) checked_at: Option<Instant>,
+    pub checked_at: Option<Instant>,
     /// Garbage that was found before this time has had its grace period.
-    pub(crate) deletable_before: Option<Instant>,
+    pub deletable_before: Option<Instant>,
     /// The peers that do not use the same object store.
-    pub(crate) differing: BTreeSet<NodeId>,
-    pub(crate) others: Vec<OtherTierUser>,
-    pub(crate) latest_epoch: OwnerEpoch,
+    pub differing: BTreeSet<NodeId>,
+    /// The servers outside the cluster that have claims.
+    pub others: Vec<OtherTierUser>,
+    /// The latest epoch among the claims.
+    pub latest_epoch: OwnerEpoch,
 }
 
 /// What a server tells its peers. Sent as JSON: never rename a field.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
-pub(crate) struct Report {
-    pub(crate) url: String,
-    pub(crate) access: TierAccess,
-    pub(crate) problem: String,
-    pub(crate) epoch: OwnerEpoch,
-    pub(crate) store: u64,
-    pub(crate) tokens: Vec<u64>,
+pub struct Report {
+    /// The location of its object store.
+    pub url: String,
+    /// What it may do there.
+    pub access: TierAccess,
+    /// What the operator has to resolve, or empty.
+    pub problem: String,
+    /// See [`claim::Claimant::epoch`].
+    pub epoch: OwnerEpoch,
+    /// See [`claim::Claim::store`].
+    pub store: u64,
+    /// The tokens of its recent claims.
+    pub tokens: Vec<u64>,
     /// Whether it has seen its own claim in its object store.
-    pub(crate) has_claim: bool,
+    pub has_claim: bool,
     /// Whether its latest check succeeded.
-    pub(crate) can_read: bool,
+    pub can_read: bool,
     /// The number of its checks that succeeded.
-    pub(crate) checks: u64,
+    pub checks: u64,
 }
 
 impl Report {
     /// The part whose change makes a peer check again.
-    pub(crate) fn summary(&self) -> (TierAccess, OwnerEpoch, u64, bool, bool) {
+    pub fn summary(&self) -> (TierAccess, OwnerEpoch, u64, bool, bool) {
         (self.access, self.epoch, self.store, self.has_claim, self.can_read)
     }
 }
@@ -95,11 +105,14 @@ impl Rpc for ReportRpc {
 
 /// Why a server uploads nothing.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum UploadRefused {
+pub enum UploadRefused {
+    /// No recent check has succeeded.
     #[error("the object store is unavailable")]
     Unchecked,
+    /// It is superseded, or uses the wrong store.
     #[error("this server may not write to the object store")]
     NoAccess,
+    /// No quorum of the replicas could read the object.
     #[error("the stream's replicas do not use the same object store")]
     ReplicasDiffer,
 }
@@ -119,12 +132,13 @@ impl Default for Ownership {
 
 impl Ownership {
     /// Records that this server has an object store. Called before any peer can ask.
-    pub(crate) fn configure(&self, location: &Location) {
+    pub fn configure(&self, location: &Location) {
         let report = Report { url: location.to_string(), ..Report::default() };
         self.standing.send_modify(|standing| standing.report = report);
     }
 
-    pub(crate) fn register_rpcs(self: &Arc<Self>, peers: &Peers) {
+    /// Responds to the peers' reports with this server's.
+    pub fn register_rpcs(self: &Arc<Self>, peers: &Peers) {
         let ownership = Arc::clone(self);
         peers.on_call(ReportRpc, move |node, Json(report)| {
             if ownership.record(node, report) {
@@ -135,7 +149,7 @@ impl Ownership {
     }
 
     /// Sends this server's report to the connected peers, and returns theirs. Earlier releases take no part.
-    pub(crate) async fn exchange(&self, peers: &Peers) -> BTreeMap<NodeId, Report> {
+    pub async fn exchange(&self, peers: &Peers) -> BTreeMap<NodeId, Report> {
         let own = &self.standing.borrow().report.clone();
         let nodes = peers.peers().into_iter().filter(|peer| peer.jetstream).map(|peer| peer.node);
         let call = |node| async move {
@@ -157,7 +171,7 @@ impl Ownership {
     }
 
     /// Waits for the first check, and says whether a stream with these replicas may upload.
-    pub(crate) async fn permit_upload(&self, replicas: &[NodeId]) -> Result<(), UploadRefused> {
+    pub async fn permit_upload(&self, replicas: &[NodeId]) -> Result<(), UploadRefused> {
         let mut standing = self.standing.subscribe();
         let standing = standing.wait_for(|standing| standing.attempted_at.is_some()).await;
         let standing = standing.map_err(|_| UploadRefused::Unchecked)?;
@@ -176,7 +190,7 @@ impl Ownership {
     }
 
     /// Has the claim renewed soon, so that a copy of the store from before this upload is seen to be outdated.
-    pub(crate) fn note_upload(&self, is_first: bool) {
+    pub fn note_upload(&self, is_first: bool) {
         self.has_uploaded.store(true, Ordering::Relaxed);
         if is_first {
             self.check_requested.notify_one();
@@ -184,20 +198,20 @@ impl Ownership {
     }
 
     /// Whether garbage that was found at this time may be deleted now.
-    pub(crate) fn may_delete(&self, found_at: Instant) -> bool {
+    pub fn may_delete(&self, found_at: Instant) -> bool {
         let standing = self.standing.borrow();
         standing.checked_at.is_some_and(|at| at.elapsed() < DELETION_CHECK_AGE_MAX)
             && standing.deletable_before.is_some_and(|before| found_at <= before)
     }
 
     /// Whether an object that this server does not find may be in the store that its peers use, or that it used before.
-    pub(crate) fn doubts_store(&self) -> bool {
+    pub fn doubts_store(&self) -> bool {
         let standing = self.standing.borrow();
         standing.report.access == TierAccess::WrongStore || !standing.differing.is_empty()
     }
 
     /// What the operator has to resolve. Empty if there is nothing.
-    pub(crate) fn problem(&self) -> String {
+    pub fn problem(&self) -> String {
         self.standing.borrow().report.problem.clone()
     }
 }
