@@ -71,7 +71,7 @@ use injected_bug::InjectedBug;
 use plan::{Feature, Plan};
 use process::{Ended, Run, many, number};
 
-/// Default number of seeds: a few dozen, which take well under a minute.
+/// Default number of seeds: a few dozen, of one or two CPU seconds each.
 const SEEDS: u64 = 48;
 /// Events that so many seeds must reach, or a part of the simulation has stopped working.
 const EXERCISED: &[&str] = &[
@@ -122,6 +122,13 @@ fn seeds_keep_every_promise() {
             assert!(ended.iter().any(has_event), "no run had {event}");
         }
     }
+}
+
+/// This seed has zero-loss writes in flight while a rejoin sets their stream aside.
+#[test]
+fn a_stream_that_is_set_aside_confirms_nothing() {
+    let ended = many(&[Run { label: "set-aside", ..Run::of(91) }]);
+    assert!(matches!(&ended[..], [Ended::Kept(summary)] if summary.contains("promotions")), "{ended:?}");
 }
 
 #[test]

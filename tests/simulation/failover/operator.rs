@@ -64,8 +64,11 @@ impl Application {
         let from = self.history.lock().active;
         let (old, new) = (clients.at(from), clients.at(from.other()));
         // A consumer is as safe as the messages that are acknowledged after its creation.
-        let latest = format!("latest{}", self.world.next_id());
-        old.poll(&create_consumer(&latest), |_| true).await;
+        // The second one follows while the origin is holding back further changes.
+        let [earlier, latest] = [(); 2].map(|()| format!("audit{}", self.world.next_id()));
+        for name in [&earlier, &latest] {
+            old.poll(&create_consumer(name), |_| true).await;
+        }
         self.store(clients, ORDERS, 0, rng).await;
 
         let partition = (!is_planned).then(|| self.world.isolate(|host| host.site == from));
@@ -84,6 +87,10 @@ impl Application {
             });
         } else {
             self.world.trace.note(format_args!("the {} is cut off", from.name()));
+            // In zero-loss mode, these may still wait for their PubAcks during the rejoin.
+            for _ in 0..BURST / 4 {
+                tokio::spawn(Arc::clone(self).order());
+            }
             tokio::time::sleep(rng.millis(0, 1000)).await;
         }
         let request = PromoteRequest { from: from.name().to_owned(), planned: is_planned };
