@@ -13,7 +13,6 @@ use crate::time::Timestamp;
 
 /// One entry of a stream's log.
 #[derive(Clone, Debug, PartialEq)]
-#[expect(clippy::large_enum_variant, reason = "a command is decoded once for each entry, and not stored")]
 pub enum StreamCommand {
     /// A batch of publishes. Time: the block's.
     Publish(Block),
