@@ -84,7 +84,8 @@ impl Ingest {
     /// Refuses publishes that could not be confirmed, so that they are not stored either.
     pub(super) fn check_sync_site(&self, replica: &Replica, config: &StreamConfig) -> Result<(), ApiError> {
         match config.sync_site() {
-            None if is_set_aside(config) => Err(ApiError::not_available()),
+            // A resent message may have reached the site that took over.
+            None if is_set_aside(config) => Err(ApiError::publish_outcome_unknown()),
             // A fenced stream's own error names the new origin.
             Some(site)
                 if !self.standbys.is_reachable(site) && !replica.read(|machine, _| machine.is_frozen()) =>
