@@ -40,6 +40,8 @@ pub(super) struct Pending {
     returned: BTreeMap<u64, (Batch, Fate)>,
     /// Unattended batches that have outlasted the hold time. They are sent first, and cause no backpressure.
     parked: VecDeque<Batch>,
+    /// When parked batches last left. They may be older than the receipt timeout, so it starts again then.
+    unparked_at: Option<Instant>,
     destination: Option<Destination>,
     last_token: u64,
     retry_at: Option<Instant>,
@@ -184,6 +186,9 @@ impl Pending {
 
     /// Fails batches whose receipt is overdue. Later batches may be stored by now, so they are not resent.
     pub(super) fn expire_sent(&mut self, now: Instant, effects: &mut impl Effects) {
+        if self.unparked_at.is_some_and(|at| now < at + RECEIPT_TIMEOUT) {
+            return;
+        }
         while let Some(first) = self.sent.first_entry()
             && now >= first.get().accepted_at + RECEIPT_TIMEOUT
         {
@@ -226,7 +231,7 @@ impl Pending {
         if !self.returned.is_empty() || self.retry_at.is_some_and(|at| now < at) {
             return;
         }
-        self.unpark(effects);
+        self.unpark(now, effects);
         // After a stall one batch probes the leader, so that retries do not send everything that is held each time.
         while (self.sent.is_empty() || !matches!(self.stall, Stall::Since(_)))
             && let Some(batch) = self.pop_held()
@@ -262,8 +267,9 @@ impl Pending {
         self.parked.insert(position, batch);
     }
 
-    fn unpark(&mut self, effects: &mut impl Effects) {
+    fn unpark(&mut self, now: Instant, effects: &mut impl Effects) {
         while let Some(mut batch) = self.parked.pop_back() {
+            self.unparked_at = Some(now);
             self.parked_size.remove(&batch);
             if batch.is_in_doubt {
                 // Its ids may have left the duplicate window.
