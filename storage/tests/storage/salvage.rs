@@ -281,6 +281,32 @@ fn segments_stay_while_a_group_has_lost_pointers_into_them() {
 }
 
 #[test]
+fn a_manifest_record_with_a_recycled_type_hangs_neither_a_scrub_nor_a_start() {
+    let dir = tempfile::tempdir().unwrap();
+    let flip_second_type = || {
+        let manifest = newest(dir.path(), "MANIFEST");
+        let mut bytes = fs::read(&manifest).unwrap();
+        let second = 7 + usize::from(u16::from_le_bytes([bytes[4], bytes[5]]));
+        bytes[second + 6] ^= 4;
+        fs::write(manifest, bytes).unwrap();
+    };
+    let storage = Storage::open(dir.path(), options()).unwrap();
+    fill(&storage);
+
+    flip_second_type();
+    assert_eq!(scrub(&storage).len(), 1);
+    assert_eq!(assert_accounted_for(&storage), []);
+
+    drop(storage);
+    // The next start moves the salvaged database into place.
+    drop(Storage::open(dir.path(), options()).unwrap());
+    flip_second_type();
+    let alone = Options { has_peers: false, ..options() };
+    let refusal = Storage::open(dir.path(), alone).err().unwrap().to_string();
+    assert!(refusal.contains("MANIFEST"), "{refusal}");
+}
+
+#[test]
 fn a_scrub_heals_the_log_and_the_manifest_of_a_running_store() {
     for part in [".log", "MANIFEST", "CURRENT"] {
         for (how, harm) in HARMS {

@@ -12,6 +12,7 @@ use parking_lot::RwLock;
 use rocksdb::{ColumnFamily, DB, DEFAULT_COLUMN_FAMILY_NAME, FlushOptions, WriteBatch, WriteOptions};
 
 use super::cursor::{RocksCursor, read_options};
+use super::salvage::manifest;
 use super::setup::{database_options, families};
 use super::{POINTERS, redundant};
 use crate::engine::keys::{self, HardItem, KeyRange, Table};
@@ -48,6 +49,7 @@ impl Database {
         how: &rocksdb::Options,
         options: &Options,
     ) -> Result<Self, Error> {
+        manifest::check_record_types(path)?;
         Ok(Self::new(DB::open_cf_descriptors_read_only(how, path, families(options), false)?))
     }
 

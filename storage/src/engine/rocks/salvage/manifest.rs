@@ -27,6 +27,8 @@ pub(super) const CURRENT: &str = "CURRENT";
 pub(super) const ONLY_TABLE: &str = "000002.sst";
 
 const HEADER_BYTES: usize = 7;
+/// The record types of a recycled write-ahead log, which no intact MANIFEST has.
+const RECYCLED_TYPES: [u8; 6] = [5, 6, 7, 8, 11, 131];
 /// Above the sequence number of any row, and within RocksDB's 56 bits.
 const SEQUENCE_MAX: u64 = 1 << 55;
 
@@ -50,6 +52,31 @@ pub(in crate::engine::rocks) fn read(
     let first_log = db.property_int_value(properties::MIN_LOG_NUMBER_TO_KEEP)?;
     let first_log = first_log.expect("every RocksDB instance has this property");
     Ok((Manifest { first_log, last_sequence: db.latest_sequence_number() }, table_names(&db)?))
+}
+
+/// Refuses a MANIFEST in which corruption has given a record a recycled type. RocksDB 11.8 would read that record again and
+/// again, and never return. It reports all other damage itself, an unreadable file included.
+pub(in crate::engine::rocks) fn check_record_types(database: &Path) -> Result<(), Error> {
+    let bytes = path(database).and_then(fs::read).unwrap_or_default();
+    if bytes.chunks(BLOCK_BYTES).any(reaches_recycled_type) {
+        return Err(Error::Engine("Corruption: a record of the MANIFEST has an invalid type".into()));
+    }
+    Ok(())
+}
+
+/// Like RocksDB, it ignores the rest of a block after a record that is cut short or fails its checksum.
+fn reaches_recycled_type(mut block: &[u8]) -> bool {
+    while let Some(&[checksum @ .., low, high, kind]) = block.first_chunk::<HEADER_BYTES>() {
+        if RECYCLED_TYPES.contains(&kind) {
+            return true;
+        }
+        let end = HEADER_BYTES + usize::from(u16::from_le_bytes([low, high]));
+        if block.get(HEADER_BYTES - 1..end).map(wal::masked_checksum) != Some(u32::from_le_bytes(checksum)) {
+            break;
+        }
+        block = &block[end..];
+    }
+    false
 }
 
 pub(super) fn table_names(db: &Database) -> Result<BTreeSet<String>, Error> {
