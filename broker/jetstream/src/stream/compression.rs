@@ -45,7 +45,8 @@ impl Replica {
         if block.len() <= INLINE_BYTES_MAX { work() } else { run_blocking(work) }
     }
 
-    /// `None` if the configuration asks for no compression.
+    /// `None` if the configuration asks for no compression, or there is nothing to report. So the response to a create
+    /// equals that of nats-server.
     pub(super) fn compression_info(&self, config: &StreamConfig) -> Option<CompressionInfo> {
         let codec = config.codec()?;
         let error = if self.assignment().level < FeatureLevel::V3 {
@@ -53,7 +54,7 @@ impl Replica {
         } else {
             ""
         };
-        Some(CompressionInfo {
+        (self.bytes() > 0 || !error.is_empty()).then(|| CompressionInfo {
             codec,
             stored_bytes: self.messages.compressed_size(self.bytes()),
             error: error.to_owned(),
