@@ -5,3 +5,4 @@ pub(crate) mod commits;
 pub(crate) mod messages;
 pub(crate) mod network;
 pub(crate) mod receive;
+mod stalls;

@@ -32,6 +32,7 @@ use crate::quiesce::instance::ServerMetrics;
 use crate::replication::codec::{self, LEADER_QUIESCED, LeaderView, Malformed, Writer as _};
 use crate::replication::commits::CommitPiggyback;
 use crate::replication::messages::{Failure, Kind, SNAPSHOT_DECLINED};
+use crate::replication::stalls::until_stalled;
 use crate::store::state_machine::{Applied, PurgeBounds, SnapshotData};
 use crate::transport::{Frame, Lane, ResponseFuture, Transport, TransportError};
 use crate::types::{
@@ -424,7 +425,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
     {
         let link = self.share();
         let in_flight = self.network.config.appends_in_flight.max(1);
-        let input = CommitPiggyback::new(input, self.network.config.commit_delay);
+        let input = CommitPiggyback::new(until_stalled(input), self.network.config.commit_delay);
         // `buffered` polls the requests in order and yields the results in order.
         let results: BoxStream<'s, _> =
             Box::pin(input.map(move |request| Self::append(&link, request)).buffered(in_flight));
