@@ -143,6 +143,8 @@ pub(crate) async fn run(groups: Weak<Groups>) {
         }
         if now >= next_beat {
             next_beat = now + node.config.heartbeat;
+            // This node may lead one of them again before the next scan.
+            stopped.retain(|id| node.group(*id).is_none_or(|group| group.0.is_stopped_or_abandoned()));
             node.send_node_heartbeats(&members, &stopped);
             if !members.is_empty() {
                 node.step_down_impaired(&mut step_downs);
@@ -195,7 +197,7 @@ impl Groups {
     fn stopped(&self) -> Vec<GroupId> {
         let mut stopped = Vec::new();
         self.for_each(|group| {
-            if *group.0.stopping.borrow() == Stopping::Stopped || group.0.has_abandoned_leadership() {
+            if group.0.is_stopped_or_abandoned() {
                 stopped.push(group.0.id);
             }
         });
@@ -451,6 +453,10 @@ impl GroupCore {
     pub(crate) fn has_abandoned_leadership(&self) -> bool {
         let seen = *self.leadership.borrow();
         self.election().has_abandoned(&seen)
+    }
+
+    fn is_stopped_or_abandoned(&self) -> bool {
+        *self.stopping.borrow() == Stopping::Stopped || self.has_abandoned_leadership()
     }
 
     /// Starts a campaign. Returns false if the call must be retried.

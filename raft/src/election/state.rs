@@ -30,6 +30,8 @@ pub(crate) struct Election {
     leader_lost_term: u64,
     /// Whether the only evidence of that is a vote request of the leader, which may predate its leadership.
     is_leader_loss_tentative: bool,
+    /// When that leader's first request after the latest such evidence arrived.
+    leader_loss_doubted_since: Option<u64>,
     /// The candidate that this voter last voted for.
     granted_vote: Option<GrantedVote>,
     /// The term in which this node gave up leadership.
@@ -79,6 +81,7 @@ impl Election {
             current_from: 0,
             leader_lost_term: 0,
             is_leader_loss_tentative: false,
+            leader_loss_doubted_since: None,
             granted_vote: None,
             abandoned_term: 0,
             resigned_term: 0,
@@ -102,9 +105,14 @@ impl Election {
             self.current_from = 0;
         }
         self.leader_contact_at = now;
-        // The leader has won after all. A request of another term proves nothing.
-        if self.is_leader_loss_tentative && self.leader_lost_term == raft_term {
-            self.leader_lost_term = 0;
+        // A request of another term proves nothing.
+        if self.leader_lost_term == raft_term {
+            // Evidence names no term, so it may be about an earlier leadership. A leader that has really given up repeats
+            // it with each node heartbeat.
+            let doubted_for = elapsed(*self.leader_loss_doubted_since.get_or_insert(now), now);
+            if self.is_leader_loss_tentative || doubted_for > config.quorum_lost_after {
+                self.leader_lost_term = 0;
+            }
         }
         LeaderContact { needs_position: self.current_from == 0, has_vote_floor: self.vote_floor.is_some() }
     }
@@ -120,6 +128,7 @@ impl Election {
         if did_lead {
             self.leader_lost_term = seen.raft_term;
             self.is_leader_loss_tentative = false;
+            self.leader_loss_doubted_since = None;
         }
         did_lead
     }

@@ -102,6 +102,20 @@ fn a_late_append_does_not_restore_a_leader_that_is_certainly_lost() {
 }
 
 #[test]
+fn a_leader_that_goes_on_appending_is_lost_only_while_it_reports_that() {
+    let (mut election, seen, config) = follower();
+    for now in (200..10_000).step_by(100) {
+        election.on_not_leading(LEADER, &seen);
+        election.on_leader_request(TERM, now, &config);
+        assert!(election.is_leader_lost(TERM));
+    }
+
+    election.on_leader_request(TERM, 12_000, &config);
+
+    assert!(election.is_settled(&seen));
+}
+
+#[test]
 fn a_replica_must_catch_up_again_after_a_long_silence() {
     let (mut election, _, config) = follower();
     assert!(!election.is_current(u64::MAX));
