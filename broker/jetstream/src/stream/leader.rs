@@ -91,7 +91,7 @@ pub fn watch(host: &Arc<StreamHost>, replica: Arc<Replica>) {
                 let mut now = *leadership.borrow_and_update();
                 let leader = replica.leader();
                 is_held_back = now.leading && leader.is_none() && !host.meta().may_serve(replica.group_id());
-                now.leading &= !is_held_back;
+                now.leading &= !is_held_back && !host.replicas().is_stopping();
                 let is_new = now.leading && leader.as_ref().is_none_or(|leader| leader.epoch != now.epoch);
                 new_epoch = is_new.then(|| adoption::record_recovery(host.server(), &replica)).flatten();
                 now.leading &= new_epoch.is_none();

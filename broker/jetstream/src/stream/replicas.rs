@@ -16,6 +16,7 @@ pub struct Replicas {
     by_group: RwLock<BTreeMap<GroupId, Arc<Replica>>>,
     /// Whether the replicas matched the meta state at the last check.
     is_reconciled: AtomicBool,
+    is_stopping: AtomicBool,
 }
 
 impl Replicas {
@@ -80,8 +81,14 @@ impl Replicas {
         }
     }
 
+    /// Whether no leader may start any more, because the groups are being closed.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Acquire)
+    }
+
     /// Drops the leader state of every replica, because this node is stopping.
     pub(crate) fn stop_leaders(&self) {
+        self.is_stopping.store(true, Ordering::Release);
         for replica in self.all() {
             end_leadership(&replica, Leader::node_stops);
         }
