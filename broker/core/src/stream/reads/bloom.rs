@@ -12,7 +12,6 @@ use std::hash::BuildHasher;
 use std::ops::ControlFlow;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use foldhash::quality::RandomState;
 use levee_protocol::record::summary::RecordSummary;
 
 use super::Reads;
@@ -28,12 +27,20 @@ const SOUGHT_MAX: usize = 64;
 /// Filter bits per subject. With `PROBES` bits set for each, the false positive rate is 1 in 270.
 const BITS: usize = 12;
 const PROBES: u64 = 6;
+/// Of Knuth's 64-bit linear congruential generator, which derives the probes from a hash.
+const PROBE_MULTIPLIER: u64 = 6_364_136_223_846_793_005;
+
+#[cfg(not(test))]
+type SubjectHasher = foldhash::quality::RandomState;
+/// Tests count reads, which false positives add to.
+#[cfg(test)]
+type SubjectHasher = foldhash::quality::FixedState;
 
 /// The Bloom filters of a stream.
 #[derive(Debug, Default)]
 pub(crate) struct SubjectBloomFilters {
     /// The seed may differ between nodes.
-    hasher: RandomState,
+    hasher: SubjectHasher,
     /// Keyed by span number. Needs a lock, because searches run concurrently with shared access to the
     /// stream.
     filters: Mutex<BTreeMap<u64, BloomFilter>>,
@@ -193,11 +200,11 @@ impl BloomFilter {
 
 /// The bit positions of a subject hash in a filter of `words` words.
 fn bit_positions(hash: u64, words: usize) -> impl Iterator<Item = (usize, u64)> {
-    let low = |number: u64| number & u64::from(u32::MAX);
-    (0..PROBES).map(move |probe| {
-        // Double hashing: the low half gives the first position as a fraction of the filter, the high half
-        // the stride.
-        let at = (low(low(hash) + probe * (hash >> 32)) * 64 * words as u64) >> 32;
+    let mut state = hash;
+    (0..PROBES).map(move |_| {
+        // With a constant stride, all probes of some subjects would hit the same bit in every filter.
+        state = state.wrapping_mul(PROBE_MULTIPLIER).wrapping_add(1);
+        let at = ((state >> 32) * 64 * words as u64) >> 32;
         ((at / 64) as usize, 1 << (at % 64))
     })
 }
@@ -252,6 +259,18 @@ mod tests {
 
     fn live(bench: &Bench) -> impl Iterator<Item = &Record> {
         bench.view.records().filter(move |record| bench.machine.is_live(record.seq))
+    }
+
+    #[test]
+    fn no_subject_is_a_false_positive_in_many_filters() {
+        let bloom = super::SubjectBloomFilters::default();
+        let mut hashes = others(20_000).map(|subject| bloom.hash(subject.as_bytes()));
+        let filters: Vec<_> =
+            (0..100).map(|_| super::BloomFilter::of(&mut hashes.by_ref().take(16).collect())).collect();
+
+        let hits = hashes.map(|hash| filters.iter().filter(|filter| filter.may_have_one_of(&[hash])).count());
+
+        assert!(hits.max() < Some(15));
     }
 
     /// The number of messages that `work` reads.
