@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
-use crate::stream::{Stream, says, sequences};
+use crate::stream::{Stream, remote, says, sequences};
 
 #[tokio::test]
 async fn of_two_promotions_to_one_epoch_exactly_one_is_fenced() -> Result<()> {
@@ -112,7 +112,7 @@ async fn a_standby_that_is_ahead_of_a_recovered_origin_stops_until_it_rejoins() 
 }
 
 #[tokio::test]
-async fn a_rejoin_notices_that_a_recovery_has_committed_the_log_of_a_deposed_leader() -> Result<()> {
+async fn copies_notice_that_a_recovery_has_committed_the_log_of_a_deposed_leader() -> Result<()> {
     let mut plan = Plan::new(3, 1);
     // The leader must still append a message after its followers have stopped.
     plan.site("east").levee = "failure_timeout: \"2s\"".to_owned();
@@ -121,14 +121,22 @@ async fn a_rejoin_notices_that_a_recovery_has_committed_the_log_of_a_deposed_lea
     let origin =
         Stream::origin(&sites.east.cluster.client(0).await?, "O", json!({ "num_replicas": 3 })).await?;
     let standby = Stream::standby(&sites.west.client().await?, "east", "O", 1).await?;
+    let mirror_of = async |name: &str, filter: &str| {
+        let mirror = remote("east", "O", json!({ "filter_subject": filter }));
+        Stream::create(&standby.client, name, json!({ "mirror": mirror })).await
+    };
+    let (intact, diverged) = (mirror_of("A", "O.a").await?, mirror_of("B", "O.b").await?);
     lead(&origin.client, "O", "n1").await?;
     origin.fill("a", 1..=2).await?;
     [1, 2].into_iter().try_for_each(|follower| sites.east.cluster.pause(follower))?;
     assert!(origin.try_publish("a", "uncommitted").await?["error"].is_object());
     sites.east.kill()?;
     [1, 2].into_iter().try_for_each(|follower| sites.east.cluster.start(follower))?;
-    Stream::named(&sites.east.client().await?, "O").fill("a", 3..=4).await?;
+    let successor = Stream::named(&sites.east.client().await?, "O");
+    successor.fill("b", [3]).await?;
+    successor.fill("c", [4]).await?;
     standby.holds(4).await?;
+    diverged.holds(1).await?;
 
     sites.east.kill()?;
     sites.east.cluster.start(0)?;
@@ -140,6 +148,8 @@ async fn a_rejoin_notices_that_a_recovery_has_committed_the_log_of_a_deposed_lea
     sites.west.levee(&["site", "rejoin", "--from", "east", "--all", "--yes"]).await?.success()?;
 
     assert_eq!(standby.equals(&origin).await?, [1, 2, 3]);
+    assert_eq!(sequences(&intact.holds(3).await?), [1, 2, 3]);
+    diverged.info_until("it stops", |info| says(&info["mirror"]["error"], "would skip new messages")).await?;
     Stream::named(&standby.client, "O_DIVERGED_1").holds(4).await.map(drop)
 }
 

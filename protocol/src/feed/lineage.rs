@@ -39,12 +39,17 @@ pub struct Promotion {
     #[prost(bool, tag = "5")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_rollback: bool,
+    /// After a recovery, when the stream's last message was stored. Otherwise 0. A copy with a later message has another
+    /// history, even below `after_seq`: a recovery may commit the log of a deposed leader. Feature level 3.
+    #[prost(sint64, tag = "6")]
+    #[serde(default, skip_serializing_if = "crate::api::stream_config::is_zero")]
+    pub last_time: i64,
 }
 
 impl Promotion {
-    /// A standby below feature level 3 forgets `is_rollback`.
+    /// A standby below feature level 3 forgets `is_rollback` and `last_time`.
     fn is_same(&self, other: &Self) -> bool {
-        *self == Self { is_rollback: self.is_rollback, ..*other }
+        *self == Self { is_rollback: self.is_rollback, last_time: self.last_time, ..*other }
     }
 }
 

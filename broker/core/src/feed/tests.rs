@@ -301,3 +301,20 @@ fn a_new_consumer_arrives_no_later_than_the_next_message() {
     let state = standby.machine.replication(&InfoRequest::default());
     assert_eq!((state.last_seq, state.consumers), (2, 1));
 }
+
+#[test]
+fn a_standby_below_level_3_stores_only_the_fields_of_a_promotion_that_older_replicas_know() {
+    let (mut origin, mut standby) = (origin(3), Bench::default());
+    standby.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V2 });
+    configure(&mut standby, standby_config(&config(), "east", 1), NOW.plus(Nanos(1)));
+    let revision = origin.machine.revision() + REVISION_GAP;
+    origin.apply(&StreamCommand::Configure { now: NOW, created: NOW, revision, config: Box::new(config()) });
+
+    follow(&origin, &mut standby);
+
+    let newer_fields = |stream: &Bench| {
+        let promotion = stream.machine.lineage().promotions[0];
+        (promotion.is_rollback, promotion.last_time)
+    };
+    assert_eq!([&origin, &standby].map(newer_fields), [(true, NOW.0), (false, 0)]);
+}

@@ -42,12 +42,22 @@ impl Epoch {
         promotion.map_or(Self::FIRST, |promotion| Self { number: promotion.epoch, at: promotion.at })
     }
 
+    fn later_promotions(self, lineage: &Lineage) -> impl Iterator<Item = &Promotion> {
+        let is_known = lineage.promotions.iter().any(|promotion| Self::begun_by(Some(promotion)) == self);
+        lineage
+            .promotions
+            .iter()
+            .filter(move |new| new.epoch > self.number || (!is_known && new.at > self.at))
+    }
+
+    /// Whether a rollback has lost this epoch's message of that time.
+    fn has_lost(self, time: Timestamp, lineage: &Lineage) -> bool {
+        self.later_promotions(lineage).any(|new| new.last_time != 0 && new.last_time < time.0)
+    }
+
     /// The last sequence of this epoch that all later epochs have kept. `None` if there is no later one.
     fn shared_seq(self, lineage: &Lineage) -> Option<u64> {
-        let promotions = || lineage.promotions.iter();
-        let is_known = promotions().any(|promotion| Self::begun_by(Some(promotion)) == self);
-        let is_later = |new: &&Promotion| new.epoch > self.number || (!is_known && new.at > self.at);
-        promotions().filter(is_later).map(|promotion| promotion.after_seq).min()
+        self.later_promotions(lineage).map(|promotion| promotion.after_seq).min()
     }
 
     /// The part of a position in this epoch that the origin still has.
@@ -104,7 +114,9 @@ impl OriginEpochs {
         if has.identity.is_empty() {
             has.identity.clone_from(&lineage.identity);
         }
-        let shared = self.position(&has).seq;
+        let is_replaced = mirror.is_live(mirror.last_seq())
+            && self.epoch_of(&has).is_some_and(|(_, epoch)| epoch.has_lost(mirror.last_time(), lineage));
+        let shared = self.position(&has).seq.min(has.seq.saturating_sub(u64::from(is_replaced)));
         if !has_epoch || shared == has.seq || has.seq < start_seq {
             return Ok(());
         }

@@ -222,6 +222,7 @@ impl Job {
             messages,
             at,
             is_rollback: true,
+            last_time: 0,
         });
         lineage
     }

@@ -68,7 +68,10 @@ impl StreamMachine {
             }
             let mut lineage = origin.lineage.clone();
             if self.level < FeatureLevel::V3 {
-                lineage.promotions.iter_mut().for_each(|promotion| promotion.is_rollback = false);
+                // A replica of an older release drops these fields, and all replicas must agree.
+                for promotion in &mut lineage.promotions {
+                    (promotion.is_rollback, promotion.last_time) = (false, 0);
+                }
             }
             let state = self.site.edit();
             state.lineage = Some(lineage);

@@ -130,7 +130,10 @@ impl StreamMachine {
 
     fn append_epoch(&mut self, epoch: u64, after_seq: u64, is_rollback: bool) {
         let (mut lineage, messages) = (self.lineage(), self.messages.count);
-        lineage.promotions.push(Promotion { epoch, after_seq, messages, at: self.clock.0, is_rollback });
+        // A restore, which promotes a standby, does not know the time of a last message that was removed.
+        let is_recovery = is_rollback && self.role() != Role::Standby;
+        let (at, last_time) = (self.clock.0, if is_recovery { self.messages.last_time.0 } else { 0 });
+        lineage.promotions.push(Promotion { epoch, after_seq, messages, at, is_rollback, last_time });
         self.site.edit().lineage = Some(lineage);
     }
 
