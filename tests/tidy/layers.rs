@@ -29,6 +29,7 @@ const JETSTREAM_BASE: &[&str] = &[
     "local_api",
     "leader_wait",
     "directory",
+    "forward",
     "leaf_interest",
     "meta",
     "nodes",

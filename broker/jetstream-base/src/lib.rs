@@ -8,6 +8,7 @@ pub mod advisory;
 pub mod api_stats;
 pub mod checkpoint;
 pub mod directory;
+pub mod forward;
 pub mod identity;
 pub mod json_size;
 pub mod lanes;

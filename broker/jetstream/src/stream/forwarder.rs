@@ -7,12 +7,10 @@
 //!
 //! | file | is |
 //! |---|---|
-//! | `pending` | the batches of one stream, and when each is sent |
 //! | `answers` | answers in place of a PubAck, and what may be resent |
 //! | `shutdown` | settling everything before a node stops |
 
 mod answers;
-mod pending;
 mod shutdown;
 
 use std::collections::BTreeMap;
@@ -33,8 +31,8 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
 use crate::directory::Directory;
+use crate::stream::forward::pending::{Batch, Destination, Effects, Pending, Sent};
 use crate::stream::forward::receipt::{self, Fate, Ticket};
-use crate::stream::forwarder::pending::{Batch, Destination, Effects, Pending, Sent};
 use crate::stream::ingest::{Admission, Ingest};
 use crate::stream::{StreamHost, forward};
 

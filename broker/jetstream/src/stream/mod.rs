@@ -9,7 +9,6 @@ pub mod announce;
 mod announcements;
 pub(crate) mod compression;
 pub(crate) mod duty;
-pub mod forward;
 pub mod forwarder;
 mod host;
 pub mod ingest;
@@ -49,6 +48,8 @@ use levee_runtime::blocking::{SHORT_WAIT, run_blocking};
 use levee_runtime::clock::Clock;
 use levee_storage::{MessageStore, Storage};
 use parking_lot::{Mutex, RwLock};
+
+pub use levee_jetstream_base::forward;
 
 pub use self::host::StreamHost;
 pub use self::leader::Leader;

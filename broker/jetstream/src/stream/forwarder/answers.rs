@@ -7,8 +7,8 @@ use levee_protocol::ids::{AccountName, GroupId};
 use levee_router::{Inbound, InboundItem, no_responders};
 
 use crate::directory::PublishSettings;
+use crate::stream::forward::pending::Batch;
 use crate::stream::forwarder::Forwarder;
-use crate::stream::forwarder::pending::Batch;
 
 /// How long a stream must still remember a message id for the message to be resent: the hold time, and the wait in the
 /// next leader's queue.

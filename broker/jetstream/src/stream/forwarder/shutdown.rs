@@ -12,7 +12,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_runtime::clock;
 
-use crate::stream::forwarder::pending::Pending;
+use crate::stream::forward::pending::Pending;
 use crate::stream::forwarder::{Forwarder, STALLED_POLL_INTERVAL};
 
 /// How long a stop waits for publishes to settle.

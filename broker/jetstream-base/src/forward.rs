@@ -6,7 +6,8 @@
 //! item    := subject_len u16 | reply_len u16 | header_len u32 | payload_len u32 | subject | reply | header | payload
 //! ```
 
-pub(crate) mod receipt;
+pub mod pending;
+pub mod receipt;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use levee_protocol::ids::{AccountName, GroupId};
@@ -22,7 +23,7 @@ pub fn encode(account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
 }
 
 /// Like [`encode`], after a prefix that the receiver splits off before it calls [`decode`].
-pub(crate) fn encode_after(prefix: &[u8], account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
+pub fn encode_after(prefix: &[u8], account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
     let account = account.as_str().as_bytes();
     let messages: usize = batch
         .items

@@ -12,7 +12,7 @@ use levee_protocol::ids::{AccountName, NodeId};
 use levee_router::Inbound;
 use tokio::time::Instant;
 
-use crate::stream::forward::receipt::{Fate, Ticket};
+use crate::forward::receipt::{Fate, Ticket};
 
 /// How long publishes wait for a leader. Clients wait five seconds for an ack.
 const HOLD_MAX: Duration = Duration::from_secs(4);
@@ -31,7 +31,7 @@ const PARKED_MAX: Size = Size { bytes: FULL.bytes / 4, messages: FULL.messages /
 
 /// A stream's unanswered batches.
 #[derive(Default)]
-pub(super) struct Pending {
+pub struct Pending {
     /// Not sent yet, in order.
     held: VecDeque<Batch>,
     /// In flight to `destination`, by token.
@@ -52,27 +52,32 @@ pub(super) struct Pending {
 }
 
 /// The publishes of one read chunk.
-pub(super) struct Batch {
-    pub(super) account: AccountName,
-    pub(super) messages: Inbound,
-    pub(super) accepted_at: Instant,
+pub struct Batch {
+    /// The publisher's account.
+    pub account: AccountName,
+    /// The publishes, in order.
+    pub messages: Inbound,
+    /// When this node took them.
+    pub accepted_at: Instant,
     /// An earlier attempt may have stored it.
-    pub(super) is_in_doubt: bool,
+    pub is_in_doubt: bool,
     /// No publisher would learn of its failure and retry, as with republished copies.
-    pub(super) is_unattended: bool,
+    pub is_unattended: bool,
 }
 
 /// A leader, and the connection to it. If either changes, batches in flight have gone to a former destination.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) struct Destination {
-    pub(super) node: NodeId,
-    pub(super) raft_term: u64,
+pub struct Destination {
+    /// The leader.
+    pub node: NodeId,
+    /// The term in which it leads.
+    pub raft_term: u64,
     /// `None` for this node.
-    pub(super) connection: Option<Connection>,
+    pub connection: Option<Connection>,
 }
 
 /// The result of an attempt to send a batch.
-pub(super) enum Sent {
+pub enum Sent {
     /// A receipt will come.
     Tracked,
     /// None will come, and none is needed.
@@ -82,7 +87,7 @@ pub(super) enum Sent {
 }
 
 /// The effects of [`Pending::advance`].
-pub(super) trait Effects {
+pub trait Effects {
     /// A token that is higher than all before it.
     fn token(&mut self) -> u64;
     /// Sends a batch to the current leader.
@@ -112,7 +117,7 @@ struct Size {
 
 impl Pending {
     /// Adds a batch behind all others. Returns it if too much is held already.
-    pub(super) fn push(&mut self, batch: Batch) -> Result<(), Batch> {
+    pub fn push(&mut self, batch: Batch) -> Result<(), Batch> {
         if self.held_size.reaches(HELD_MAX) {
             return Err(batch);
         }
@@ -123,7 +128,7 @@ impl Pending {
     }
 
     /// Applies a receipt. Ignores an abandoned token.
-    pub(super) fn settle(&mut self, token: u64, fate: Fate) {
+    pub fn settle(&mut self, token: u64, fate: Fate) {
         let Some(batch) = self.sent.remove(&token) else { return };
         if fate == Fate::Answered {
             self.size.remove(&batch);
@@ -134,20 +139,20 @@ impl Pending {
     }
 
     /// Stops waiting for receipts: the outcome of everything in flight is unknown.
-    pub(super) fn abandon_sent(&mut self) {
+    pub fn abandon_sent(&mut self) {
         let sent = std::mem::take(&mut self.sent);
         self.returned.extend(sent.into_iter().map(|(token, batch)| (token, (batch, Fate::Unknown))));
     }
 
     /// Ends the hold time, because no leader will come. Receipts that are due are still awaited.
-    pub(super) fn give_up(&mut self, now: Instant) {
+    pub fn give_up(&mut self, now: Instant) {
         if self.sent.is_empty() && self.is_holding() {
             self.stall = Stall::Expired(now);
         }
     }
 
     /// Sends what can be sent to `leader`, and fails what has waited too long.
-    pub(super) fn advance(&mut self, now: Instant, leader: Option<Destination>, effects: &mut impl Effects) {
+    pub fn advance(&mut self, now: Instant, leader: Option<Destination>, effects: &mut impl Effects) {
         match self.stall {
             Stall::Since(since) if now >= since + HOLD_MAX => self.stall = Stall::Expired(now),
             Stall::Expired(failed_at) if now >= failed_at + HOLD_MAX => self.stall = Stall::None,
@@ -185,7 +190,7 @@ impl Pending {
     }
 
     /// Fails batches whose receipt is overdue. Later batches may be stored by now, so they are not resent.
-    pub(super) fn expire_sent(&mut self, now: Instant, effects: &mut impl Effects) {
+    pub fn expire_sent(&mut self, now: Instant, effects: &mut impl Effects) {
         if self.unparked_at.is_some_and(|at| now < at + RECEIPT_TIMEOUT) {
             return;
         }
@@ -290,33 +295,33 @@ impl Pending {
     }
 
     /// Where batches are in flight to, if any are.
-    pub(super) fn in_flight_to(&self) -> Option<Destination> {
+    pub fn in_flight_to(&self) -> Option<Destination> {
         self.destination.filter(|_| !self.sent.is_empty())
     }
 
     /// Whether batches wait to be sent, or sent again.
-    pub(super) fn is_holding(&self) -> bool {
+    pub fn is_holding(&self) -> bool {
         !self.held.is_empty() || !self.returned.is_empty()
     }
 
     /// Whether batches are held or parked.
-    pub(super) fn has_unsent(&self) -> bool {
+    pub fn has_unsent(&self) -> bool {
         self.is_holding() || !self.parked.is_empty()
     }
 
     /// Whether every batch is answered or parked.
-    pub(super) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.sent.is_empty() && !self.is_holding()
     }
 
     /// Whether there is no state worth keeping.
-    pub(super) fn is_idle(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.is_empty() && self.parked.is_empty() && !matches!(self.stall, Stall::Expired(_))
     }
 
     /// Whether a publisher has to wait. The node itself waits only for held batches: streams that republish into each
     /// other would deadlock on what is in flight between them.
-    pub(super) fn is_full(&self, by_node: bool) -> bool {
+    pub fn is_full(&self, by_node: bool) -> bool {
         if by_node { self.held_size } else { self.size }.reaches(FULL)
     }
 }

@@ -1,4 +1,4 @@
-//! Hot path: the protocol between a node's [forwarder](crate::stream::forwarder) and a stream's ingest. A ticket goes with
+//! Hot path: the protocol between a node's forwarder and a stream's ingest. A ticket goes with
 //! each batch of publishes, and one receipt per block and node comes back.
 //!
 //! ```text
@@ -10,26 +10,26 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_router::Inbound;
 
-use crate::stream::forward::{self, Malformed};
+use crate::forward::{self, Malformed};
 
 const TICKET_BYTES: usize = 24;
 
 /// Identifies one attempt to send a batch, and fixes its place in the order of its node's batches.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Ticket {
+pub struct Ticket {
     /// Never 0. Grows with each attempt.
-    pub(crate) token: u64,
+    pub token: u64,
     /// The batch before it, unless the sender has all its receipts. The leader refuses a batch whose predecessor it did
     /// not accept, so no batch overtakes one that has to be sent again.
-    pub(crate) previous: Option<u64>,
+    pub previous: Option<u64>,
     /// The term of the leader it is meant for. A later leader refuses it: the sender may have given up on it by then.
-    pub(crate) raft_term: u64,
+    pub raft_term: u64,
 }
 
 /// The outcome of a batch at the leader.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[repr(u8)]
-pub(crate) enum Fate {
+pub enum Fate {
     /// Its messages were stored or rejected, and their publishers answered.
     Answered = 0,
     /// It reached no log and can be sent again.
@@ -40,9 +40,14 @@ pub(crate) enum Fate {
 
 /// The source of a queued batch, which decides where its [`Fate`] is reported.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Origin {
+pub enum Origin {
     /// A forwarder that keeps the batch until it has the receipt.
-    Tracked { node: NodeId, token: u64 },
+    Tracked {
+        /// The sender.
+        node: NodeId,
+        /// The token of its ticket.
+        token: u64,
+    },
     /// A node at feature level 1, which keeps nothing.
     Untracked,
     /// The leader itself: messages of an earlier batch that it proposes again.
@@ -51,7 +56,7 @@ pub(crate) enum Origin {
 
 impl Ticket {
     /// The frame that carries a batch with this ticket.
-    pub(crate) fn encode(self, account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
+    pub fn encode(self, account: &AccountName, group: GroupId, batch: &Inbound) -> Bytes {
         let mut prefix = [0; TICKET_BYTES];
         let mut out = &mut prefix[..];
         out.put_u64_le(self.token);
@@ -61,7 +66,7 @@ impl Ticket {
     }
 
     /// Splits the ticket off such a frame.
-    pub(crate) fn split_from(frame: &mut Bytes) -> Result<Self, Malformed> {
+    pub fn split_from(frame: &mut Bytes) -> Result<Self, Malformed> {
         if frame.len() < TICKET_BYTES {
             return Err(Malformed);
         }
@@ -71,7 +76,7 @@ impl Ticket {
 }
 
 /// The receipt for batches of one node.
-pub(crate) fn encode(group: GroupId, fate: Fate, tokens: impl IntoIterator<Item = u64>) -> Bytes {
+pub fn encode(group: GroupId, fate: Fate, tokens: impl IntoIterator<Item = u64>) -> Bytes {
     let mut frame = BytesMut::with_capacity(64);
     frame.put_u64_le(group.0);
     frame.put_u8(fate as u8);
@@ -80,7 +85,7 @@ pub(crate) fn encode(group: GroupId, fate: Fate, tokens: impl IntoIterator<Item 
 }
 
 /// Reads a receipt.
-pub(crate) fn decode(frame: &[u8]) -> Result<(GroupId, Fate, impl Iterator<Item = u64>), Malformed> {
+pub fn decode(frame: &[u8]) -> Result<(GroupId, Fate, impl Iterator<Item = u64>), Malformed> {
     let (mut head, tokens) = frame.split_at_checked(9).ok_or(Malformed)?;
     let group = GroupId(head.get_u64_le());
     let fate = match head.get_u8() {
