@@ -321,6 +321,21 @@ groups:
           summary: "A consumer of stream {{ $labels.stream }} cannot store its dead letters."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveedeadletterswaiting
 
+      - alert: LeveeCopiesWaiting
+        expr: max by (job, account, stream) (levee_problem{kind="copies_waiting"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The republished copies of stream {{ $labels.stream }} are not being stored."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecopieswaiting
+
+      - alert: LeveeCopiesDropped
+        expr: increase(levee_copies_dropped_total[10m]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Server {{ $labels.instance }} has dropped messages that a stream should have captured."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecopiesdropped
+
       - alert: LeveeSlowConsumers
         expr: increase(levee_slow_consumers_total[10m]) > 0
         labels: {severity: warning}

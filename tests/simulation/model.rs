@@ -220,6 +220,7 @@ impl Model {
             }
             StreamCommand::PauseConsumer { .. }
             | StreamCommand::RaiseLevel { .. }
+            | StreamCommand::UnconfirmedCopies { .. }
             | StreamCommand::Tier { .. } => Ok(Expected::Anything),
             StreamCommand::Site { .. } => Err("a site command in a stream without a standby".to_owned()),
 

@@ -33,6 +33,8 @@ pub const PEER_PENDING: &str = "levee_peer_pending_bytes";
 
 /// Publishes of other nodes' clients refused because a stream's queue was full.
 pub const FORWARDS_REFUSED: &str = "levee_forwarded_publishes_refused_total";
+/// The server's own messages, such as republished copies, that it gave up sending to the stream that captures them.
+pub const COPIES_DROPPED: &str = "levee_copies_dropped_total";
 
 /// Spans that the OpenTelemetry collector accepted.
 pub const SPANS_EXPORTED: &str = "levee_spans_exported_total";

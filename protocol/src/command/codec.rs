@@ -21,7 +21,7 @@ use crate::command::site::SiteBody;
 use crate::command::stream::StreamCommand;
 use crate::command::tier::TierBody;
 use crate::feature_level::FeatureLevel;
-use crate::ids::{ConsumerName, Seq};
+use crate::ids::{ConsumerName, GroupId, Seq};
 use crate::record::Block;
 use crate::time::Timestamp;
 
@@ -47,6 +47,7 @@ mod number {
     pub(super) const ERASE_MESSAGE: u8 = 70;
     pub(super) const SKIP_LOST: u8 = 71;
     pub(super) const TIER: u8 = 75;
+    pub(super) const UNCONFIRMED_COPIES: u8 = 80;
 }
 
 /// An encoded command, and how the log should keep it.
@@ -146,6 +147,10 @@ impl StreamCommand {
                 framed(number::SITE, &SiteBody { now: now.0, command: Some(command.clone()) })
             }
             Self::Tier { now, command } => framed(number::TIER, &TierBody::new(now.0, command)),
+            Self::UnconfirmedCopies { now, destination, from } => framed(
+                number::UNCONFIRMED_COPIES,
+                &CopiesBody { now: now.0, destination: destination.0, from: from.0 },
+            ),
         };
         Encoded::Inline(bytes)
     }
@@ -254,6 +259,14 @@ impl StreamCommand {
             number::TIER => {
                 let body: TierBody = message(body)?;
                 Ok(Self::Tier { now: Timestamp(body.now), command: body.into_command()? })
+            }
+            number::UNCONFIRMED_COPIES => {
+                let CopiesBody { now, destination, from } = message(body)?;
+                Ok(Self::UnconfirmedCopies {
+                    now: Timestamp(now),
+                    destination: GroupId(destination),
+                    from: Seq(from),
+                })
             }
             unknown => Err(Undecodable(format!(
                 "unknown stream command {unknown}; it may come from a newer release"
@@ -462,6 +475,16 @@ struct DeleteMessageBody {
     now: i64,
     #[prost(uint64, tag = "2")]
     seq: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct CopiesBody {
+    #[prost(sfixed64, tag = "1")]
+    now: i64,
+    #[prost(uint64, tag = "2")]
+    destination: u64,
+    #[prost(uint64, tag = "3")]
+    from: u64,
 }
 
 #[derive(Clone, PartialEq, Message)]

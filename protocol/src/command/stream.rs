@@ -7,7 +7,7 @@ use crate::command::progress::Progress;
 use crate::command::site::SiteCommand;
 use crate::command::tier::TierCommand;
 use crate::feature_level::FeatureLevel;
-use crate::ids::{ConsumerName, Seq};
+use crate::ids::{ConsumerName, GroupId, Seq};
 use crate::record::Block;
 use crate::time::Timestamp;
 
@@ -149,6 +149,15 @@ pub enum StreamCommand {
         /// The operation.
         command: TierCommand,
     },
+    /// Records which acknowledged messages may lack their republished copy in another stream. Feature level 3.
+    UnconfirmedCopies {
+        /// The leader's time.
+        now: Timestamp,
+        /// The stream that captures the copies.
+        destination: GroupId,
+        /// The first such message, or `Seq::NONE` if the destination has confirmed all copies.
+        from: Seq,
+    },
 }
 
 impl StreamCommand {
@@ -173,6 +182,7 @@ impl StreamCommand {
             | Self::RestoreEnd { now, .. }
             | Self::Site { now, .. }
             | Self::Tier { now, .. }
+            | Self::UnconfirmedCopies { now, .. }
             | Self::ResetConsumer { now, .. } => *now,
         }
     }

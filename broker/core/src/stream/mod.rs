@@ -21,14 +21,14 @@
 //! | [`update`] | which configuration fields may change |
 //! | `query` | read-only queries |
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use levee_protocol::api::{ApiError, PublishIntent, PurgeRequest, RetentionPolicy, StreamConfig};
 use levee_protocol::command::{Progress, StreamCommand};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::ids::{ConsumerName, GroupId, Seq};
 use levee_protocol::record::compressed::Codec;
 use levee_protocol::time::{Nanos, Timestamp};
 
@@ -104,6 +104,8 @@ pub struct StreamMachine {
     /// The stream's position in each source.
     sources: Sources,
     site: Site,
+    /// By republish destination, the first acknowledged message whose copy it has not confirmed.
+    unconfirmed_copies: BTreeMap<GroupId, Seq>,
     /// Message id of the last message, or empty.
     last_msg_id: String,
     /// There may be messages on subjects that the stream no longer captures.
@@ -214,6 +216,11 @@ impl StreamMachine {
                 self.delete_message(&settings, *seq, view)
             }
             StreamCommand::SkipLost { ranges, .. } => self.skip_lost(ranges, view),
+            StreamCommand::UnconfirmedCopies { destination, from, .. } => {
+                self.unconfirmed_copies.insert(*destination, *from);
+                self.unconfirmed_copies.retain(|_, from| *from != Seq::NONE);
+                Ok(Outcome::reply(Reply::None))
+            }
             StreamCommand::Tick { .. } => self.tick(&settings, view),
             StreamCommand::CreateConsumer { name, config, action, default_max, .. } => {
                 let (action, default_max) = (*action, *default_max);
@@ -245,6 +252,12 @@ impl StreamMachine {
     #[must_use]
     pub fn codec(&self) -> Option<Codec> {
         self.settings.as_ref()?.codec.filter(|_| self.level >= FeatureLevel::V3)
+    }
+
+    /// By republish destination, the first acknowledged message whose copy it has not confirmed.
+    #[must_use]
+    pub fn unconfirmed_copies(&self) -> &BTreeMap<GroupId, Seq> {
+        &self.unconfirmed_copies
     }
 
     /// When the last sequence was assigned.

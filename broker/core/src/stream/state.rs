@@ -7,7 +7,7 @@ use levee_protocol::api::tiering::LocalRetention;
 use levee_protocol::api::{StreamConfig, StreamSource};
 use levee_protocol::command::Undecodable;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::ConsumerName;
+use levee_protocol::ids::{ConsumerName, GroupId, Seq};
 use levee_protocol::record::compressed::Codec;
 use levee_protocol::subject::{Filter, Filters};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -159,6 +159,9 @@ struct StateValue {
     restored_to: u64,
     #[prost(uint64, tag = "26")]
     revision: u64,
+    /// Feature level 3.
+    #[prost(btree_map = "uint64, uint64", tag = "27")]
+    unconfirmed_copies: BTreeMap<u64, u64>,
 }
 
 impl StreamMachine {
@@ -234,6 +237,8 @@ impl StreamMachine {
         self.has_foreign_subjects = state.has_foreign_subjects;
         self.restoring = state.restoring;
         self.restored_to = state.restored_to;
+        self.unconfirmed_copies =
+            state.unconfirmed_copies.iter().map(|(group, from)| (GroupId(*group), Seq(*from))).collect();
         let settings = self.settings_for(&config);
         let messages = &mut self.messages;
         messages.first = state.first;
@@ -295,6 +300,11 @@ impl StreamMachine {
             restoring: self.restoring,
             restored_to: self.restored_to,
             revision: self.revision,
+            unconfirmed_copies: self
+                .unconfirmed_copies
+                .iter()
+                .map(|(group, from)| (group.0, from.0))
+                .collect(),
         };
         Some(StateRow::put(RowKind::State, &[], value.encode_to_vec()))
     }
@@ -388,6 +398,7 @@ impl Default for StreamMachine {
             window: DuplicateWindow::default(),
             sources: Sources::default(),
             site: Site::default(),
+            unconfirmed_copies: BTreeMap::new(),
             last_msg_id: String::new(),
             has_foreign_subjects: false,
             consumers: Consumers::default(),

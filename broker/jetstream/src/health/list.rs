@@ -38,6 +38,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
         found.extend(inferred::missing_replicas(&stream, assignment.replicas.len(), &assignment.config));
         add_followers(jetstream, config, led.replica.group(), &stream, &mut found);
         found.extend(waiting_dead_letters(&led, &stream));
+        found.extend(waiting_copies(jetstream, &led, &stream));
         tier::add_stream(jetstream, &led, &stream, &mut found);
         sites::add_stream(jetstream, &led, &stream, &mut found);
     }
@@ -178,6 +179,15 @@ fn waiting_dead_letters(led: &LeaderHandle, stream: &Affected) -> Option<Problem
     let failing = drivers.find(|driver| driver.retries_dead_letters())?;
     let cause = format!("consumer {} cannot store its dead letters", failing.name());
     Some(kinds::DEAD_LETTERS_WAITING.of(stream.clone(), cause))
+}
+
+/// Names the first stream that has not confirmed a stream's republished copies.
+fn waiting_copies(jetstream: &JetStream, led: &LeaderHandle, stream: &Affected) -> Option<Problem> {
+    let (destination, from) =
+        led.replica.read(|machine, _| machine.unconfirmed_copies().clone()).pop_first()?;
+    let name = jetstream.directory().name(destination)?;
+    let cause = format!("stream {name} has not confirmed the republished copies from sequence {from} on");
+    Some(kinds::COPIES_WAITING.of(stream.clone(), cause))
 }
 
 /// The disk and the limits of streams.

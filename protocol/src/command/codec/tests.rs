@@ -290,6 +290,8 @@ fn bytes_of_stream_commands_are_pinned() {
     pinned(&StreamCommand::DeleteMessage { now, seq: Seq(7) }, "120908070605040302011007");
     pinned(&StreamCommand::EraseMessage { now, seq: Seq(7) }, "460908070605040302011007");
     pinned(&StreamCommand::SkipLost { now, ranges: vec![(Seq(3), Seq(7))] }, "4709080706050403020112020307");
+    let copies = StreamCommand::UnconfirmedCopies { now, destination: GroupId(17), from: Seq(3) };
+    pinned(&copies, "5009080706050403020110111803");
     pinned(&StreamCommand::Purge { now, request }, "110908070605040302011203612e3e18ac022001");
     pinned(
         &StreamCommand::DeleteConsumer { now, name: name(), incarnation: None },

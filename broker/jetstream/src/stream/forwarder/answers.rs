@@ -5,6 +5,7 @@ use std::time::Duration;
 use levee_protocol::api::{ApiError, PubAck, PublishIntent, fast_batch};
 use levee_protocol::ids::{AccountName, GroupId};
 use levee_router::{Inbound, InboundItem, no_responders};
+use levee_runtime::metric_names::COPIES_DROPPED;
 
 use crate::directory::PublishSettings;
 use crate::stream::forward::pending::Batch;
@@ -50,6 +51,9 @@ impl Forwarder {
 
     /// Answers a batch that is not sent again.
     pub(super) fn fail(&self, group: GroupId, batch: &Batch) {
+        if batch.is_unattended && !self.directory.is_gone(group) {
+            metrics::counter!(COPIES_DROPPED).increment(batch.messages.items.len() as u64);
+        }
         if batch.is_in_doubt {
             self.answer_error(&batch.account, group, &batch.messages, &ApiError::publish_outcome_unknown());
         } else {
@@ -66,6 +70,9 @@ impl Forwarder {
         });
         messages.items = kept;
         let others = Inbound { chunk: messages.chunk.clone(), items };
+        if batch.is_unattended {
+            metrics::counter!(COPIES_DROPPED).increment(others.items.len() as u64);
+        }
         self.answer_error(&batch.account, group, &others, &ApiError::publish_outcome_unknown());
     }
 }

@@ -10,10 +10,10 @@ use levee_cluster::PeerView;
 use levee_frontend::nats::Totals;
 use levee_reports::histogram::Histogram;
 use levee_runtime::metric_names::{
-    CERTIFICATE_EXPIRY, CONNECTIONS, CONNECTIONS_TOTAL, CORRUPTION_FOUND, CORRUPTION_REPAIRED,
-    CORRUPTION_UNRESOLVED, DEAD_LETTERS, DISK_FULL, FORWARDS_REFUSED, IN_BYTES, IN_MSGS, LEADER_TRANSFERS,
-    LEADERS_MISPLACED, OUT_BYTES, OUT_MSGS, PEER_DROPPED, PEER_PENDING, PEER_RECEIVED, PEER_SENT, PEERS,
-    REASON_BALANCE, REASON_TAGS, REBUILDS, REBUILDS_BLOCKED, REBUILDS_RUNNING, SCRUB_BYTES,
+    CERTIFICATE_EXPIRY, CONNECTIONS, CONNECTIONS_TOTAL, COPIES_DROPPED, CORRUPTION_FOUND,
+    CORRUPTION_REPAIRED, CORRUPTION_UNRESOLVED, DEAD_LETTERS, DISK_FULL, FORWARDS_REFUSED, IN_BYTES, IN_MSGS,
+    LEADER_TRANSFERS, LEADERS_MISPLACED, OUT_BYTES, OUT_MSGS, PEER_DROPPED, PEER_PENDING, PEER_RECEIVED,
+    PEER_SENT, PEERS, REASON_BALANCE, REASON_TAGS, REBUILDS, REBUILDS_BLOCKED, REBUILDS_RUNNING, SCRUB_BYTES,
     SCRUB_CORRUPT_FILES, SCRUB_LAST_COMPLETED, SCRUB_MISMATCHES, SCRUB_PASSES, SCRUB_RUNNING, SLOW_CONSUMERS,
     SPANS_DROPPED, SPANS_EXPORTED, STALE_CONNECTIONS, STALLS, STORAGE_FAILED, STREAM_LEADERS, SUBSCRIPTIONS,
 };
@@ -67,6 +67,7 @@ const FAMILIES: &[(&str, Kind, &str)] = &[
     (PEER_DROPPED, Kind::OptionalCounter, "Messages not routed to a server because it was too far behind"),
     (PEER_PENDING, Kind::OptionalGauge, "Bytes queued for a server"),
     (FORWARDS_REFUSED, Kind::Counter, "Publishes from other servers refused because a stream's queue was full"),
+    (COPIES_DROPPED, Kind::Counter, "Republished copies and advisories that may not have reached their stream"),
     (SPANS_EXPORTED, Kind::OptionalCounter, "Spans that the OpenTelemetry collector accepted"),
     (SPANS_DROPPED, Kind::OptionalCounter, "Spans dropped because the collector was unreachable or too slow"),
     (DEAD_LETTERS, Kind::Counter, "Messages stored as dead letters"),
