@@ -1,9 +1,5 @@
 //! SIGKILL of nodes that republish messages. A PubAck waits until the destination stream has stored the copy,
-//! so every message acknowledged before a crash has a copy afterwards.
-//!
-//! The wait ends when the destination has no leader, and a `duplicate` ack may refer to an attempt from that
-//! period (decision 29). So if the destination's leader dies, only messages acknowledged as new while both
-//! streams were healthy are checked. If another node dies, all are.
+//! or the log says that the copy is unconfirmed (decision 29). So every acknowledged message has a copy afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -23,8 +19,6 @@ const SOURCE: &str = "SOURCE";
 const COPY: &str = "COPY";
 /// Many, so that there is always a fresh ack when a node dies.
 const PUBLISHERS: usize = 24;
-/// How long a leader stops waiting for copies after a wait has failed, plus a margin.
-const IMPATIENCE: Duration = Duration::from_secs(12);
 
 /// The nodes to kill.
 #[derive(Clone, Copy, Debug)]
@@ -109,12 +103,6 @@ async fn round(cluster: &mut Cluster, dies: Dies) -> Result<Vec<Acknowledged>> {
     for name in [SOURCE, COPY] {
         replicas_current(&client, name, 3).await?;
     }
-    let well = Instant::now();
-    let stays_well = matches!(dies, Dies::Source);
-    if !stays_well {
-        tokio::time::sleep(IMPATIENCE).await;
-    }
-    let well = well + IMPATIENCE;
     let last = last_seq(&client, COPY).await?;
     wait_until("what is published comes to the copy again", PATIENCE, async || {
         Ok((last_seq(&client, COPY).await? >= last + 200).then_some(()))
@@ -129,8 +117,7 @@ async fn round(cluster: &mut Cluster, dies: Dies) -> Result<Vec<Acknowledged>> {
         acknowledged.len(),
         acknowledged.iter().filter(|one| one.duplicate).count()
     );
-    let counts = |one: &Acknowledged| stays_well || !one.duplicate && (one.at < killed || one.at > well);
-    Ok(acknowledged.into_iter().filter(counts).collect())
+    Ok(acknowledged)
 }
 
 /// Checks that each acknowledged message has exactly one unchanged copy, in its publisher's order.
@@ -191,20 +178,67 @@ async fn acked_messages_have_a_copy_after_the_source_leader_dies() -> Result<()>
     copies_are_there(Dies::Source, 3).await
 }
 
+/// The source on the first server, and the destination on the second.
+async fn single_replicas(metadata: Value, max_msgs: i64) -> Result<(Cluster, Client)> {
+    let single = ["source", "copy"].map(|tag| format!("server_tags: [{tag}]")).into();
+    let cluster = Cluster::with(Setup { nodes: 3, single, ..Setup::default() }).await?;
+    let client = cluster.client(0).await?;
+    api_ok(&client, "STREAM.CREATE.COPY", &json!({ "name": COPY, "placement": { "tags": ["copy"] } }))
+        .await?;
+    let source = json!({
+        "name": SOURCE, "placement": { "tags": ["source"] }, "republish": { "src": SOURCE, "dest": COPY },
+        "metadata": metadata, "max_msgs": max_msgs,
+    });
+    api_ok(&client, "STREAM.CREATE.SOURCE", &source).await?;
+    Ok((cluster, client))
+}
+
+#[tokio::test]
+async fn a_confirmed_copy_survives_the_server_on_which_it_waited_and_the_removal_of_its_original()
+-> Result<()> {
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed("republished", "nats-server does not confirm copies");
+        return Ok(());
+    }
+    let (mut cluster, client) = single_replicas(json!({ "levee.republish": " Confirmed" }), 1).await?;
+    for (value, option, reason) in [
+        ("yes", "allow_atomic", "levee.republish must be"),
+        ("confirmed", "allow_atomic", "can not be combined with batches"),
+        ("confirmed", "allow_msg_counter", "can not be combined with batches or counters"),
+    ] {
+        let invalid = json!({ "name": "X", option: true, "metadata": { "levee.republish": value } });
+        let refusal = api_ok(&client, "STREAM.CREATE.X", &invalid).await.expect_err("it is refused");
+        assert!(format!("{refusal:#}").contains(reason), "{refusal:#}");
+    }
+    let publish = async |id: &'static str| -> Result<Value> {
+        let mut headers = async_nats::HeaderMap::new();
+        headers.insert("Nats-Msg-Id", id);
+        Ok(serde_json::from_slice(&client.request_with_headers(SOURCE, headers, id.into()).await?.payload)?)
+    };
+    cluster.stop(1).await?;
+
+    for id in ["1", "2", "1"] {
+        assert_eq!(publish(id).await?["error"]["err_code"], 60037);
+    }
+    cluster.kill(0)?;
+    [0, 1].into_iter().try_for_each(|server| cluster.start(server))?;
+    for id in ["1", "2"] {
+        let retry = async || Ok((publish(id).await?["duplicate"] == true).then_some(()));
+        wait_until("a retry succeeds", PATIENCE, retry).await?;
+    }
+
+    let bodies: Vec<String> = read_all(&client, COPY).await?.into_iter().map(|copy| copy.body).collect();
+    assert_eq!(bodies, ["1", "2"]);
+    Ok(())
+}
+
 #[tokio::test]
 async fn copies_wait_for_a_destination_that_is_down_for_longer_than_publishes_are_held() -> Result<()> {
     if !Program::subject()?.is_levee() {
         skip::not_claimed("republished", "nats-server drops the copies");
         return Ok(());
     }
-    let single = ["source", "copy"].map(|tag| format!("server_tags: [{tag}]")).into();
-    let mut cluster = Cluster::with(Setup { nodes: 3, single, ..Setup::default() }).await?;
-    let client = cluster.client(0).await?;
-    api_ok(&client, "STREAM.CREATE.COPY", &json!({ "name": COPY, "placement": { "tags": ["copy"] } }))
-        .await?;
-    let republish = json!({ "src": SOURCE, "dest": COPY });
-    let source = json!({ "name": SOURCE, "placement": { "tags": ["source"] }, "republish": republish });
-    api_ok(&client, "STREAM.CREATE.SOURCE", &source).await?;
+    let (mut cluster, client) = single_replicas(json!({}), 1).await?;
     let jetstream = async_nats::jetstream::new(client.clone());
     cluster.stop(1).await?;
 
@@ -220,4 +254,108 @@ async fn copies_wait_for_a_destination_that_is_down_for_longer_than_publishes_ar
         Ok(Some(()))
     })
     .await
+}
+
+#[tokio::test]
+async fn waiting_copies_survive_their_server_and_are_not_sent_again_once_confirmed() -> Result<()> {
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed("republished", "nats-server drops the copies");
+        return Ok(());
+    }
+    let (mut cluster, client) = single_replicas(json!({}), -1).await?;
+    let jetstream = async_nats::jetstream::new(client.clone());
+    let publish = async |body: &'static str| anyhow::Ok(jetstream.publish(SOURCE, body.into()).await?.await?);
+    let problems =
+        async |cluster: &Cluster| anyhow::Ok(cluster.node(0).monitoring("/problemz").await?.to_string());
+    publish("1").await?;
+    cluster.stop(1).await?;
+
+    publish("2").await?;
+    publish("3").await?;
+    assert!(
+        problems(&cluster)
+            .await?
+            .contains("COPY has not confirmed the republished copies from sequence 2 on")
+    );
+    cluster.kill(0)?;
+    [0, 1].into_iter().try_for_each(|server| cluster.start(server))?;
+    cluster.ready().await?;
+    wait_until("the copies are confirmed", PATIENCE, async || {
+        let has_arrived = last_seq(&client, COPY).await? == 3;
+        Ok((has_arrived && !problems(&cluster).await?.contains("copies_waiting")).then_some(()))
+    })
+    .await?;
+    cluster.kill(0)?;
+    cluster.start(0)?;
+    wait_until("the source is back", PATIENCE, async || last_seq(&client, SOURCE).await.map(Some)).await?;
+    publish("4").await?;
+
+    wait_until("the last copy arrives", PATIENCE, async || {
+        let bodies: Vec<String> = read_all(&client, COPY).await?.into_iter().map(|copy| copy.body).collect();
+        ensure!(bodies == ["1", "2", "3", "4"], "{bodies:?}");
+        Ok(Some(()))
+    })
+    .await
+}
+
+async fn expect_loss_alert(cluster: &Cluster, cause: &str) -> Result<()> {
+    let line = format!("'COPY' may lack republished copies of stream 'SOURCE' from sequence 1 on: .*{cause}");
+    cluster.node(0).logs("the loss is logged", PATIENCE, &line).await?;
+    assert!(cluster.node(0).metric("levee_copies_dropped_total").await? >= 1.0);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_waiting_copy_that_is_lost_with_its_original_raises_an_alert() -> Result<()> {
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed("republished", "nats-server drops the copies silently");
+        return Ok(());
+    }
+    let (mut cluster, client) = single_replicas(json!({}), 1).await?;
+    let jetstream = async_nats::jetstream::new(client);
+    cluster.stop(1).await?;
+    for body in ["1", "2"] {
+        jetstream.publish(SOURCE, body.into()).await?.await?;
+    }
+
+    cluster.kill(0)?;
+    [0, 1].into_iter().try_for_each(|server| cluster.start(server))?;
+
+    expect_loss_alert(&cluster, "1 originals are removed").await
+}
+
+#[tokio::test]
+async fn a_copy_that_is_refused_after_the_ack_raises_an_alert() -> Result<()> {
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed("republished", "nats-server drops the copies silently");
+        return Ok(());
+    }
+    let (mut cluster, client) = single_replicas(json!({}), -1).await?;
+    let jetstream = async_nats::jetstream::new(client);
+    for _ in 0..4 {
+        jetstream.publish(COPY, vec![0; 512 << 10].into()).await?.await?;
+    }
+    cluster.stop(1).await?;
+    jetstream.publish(SOURCE, vec![0; 512 << 10].into()).await?.await?;
+
+    cluster.reword(1, &[("max_file: 20GB", "max_file: 1MB")])?;
+    cluster.start(1)?;
+
+    expect_loss_alert(&cluster, "resources").await
+}
+
+#[tokio::test]
+async fn an_ack_waits_a_second_for_a_destination_that_does_not_respond() -> Result<()> {
+    if !Program::subject()?.is_levee() {
+        skip::not_claimed("republished", "nats-server does not wait for copies");
+        return Ok(());
+    }
+    let (cluster, client) = single_replicas(json!({}), -1).await?;
+    cluster.pause(1)?;
+    let began = Instant::now();
+
+    async_nats::jetstream::new(client).publish(SOURCE, "1".into()).await?.await?;
+
+    assert!(began.elapsed() >= Duration::from_secs(1));
+    Ok(())
 }

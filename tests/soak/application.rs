@@ -174,6 +174,9 @@ impl Application {
             let compress = |config: &mut Value| config["metadata"]["levee.compression"] = "zstd".into();
             Session::new(route).update(self.name(stream), compress).await?;
         }
+        // The other account keeps the default, in which PubAcks do not wait long for copies.
+        let confirm = |config: &mut Value| config["metadata"]["levee.republish"] = "confirmed".into();
+        Session::new(route).update(Name { account: ACCOUNTS[0], stream: "ORDERS" }, confirm).await?;
         // Both derived events keep the id of their cause.
         for (kind, subject) in [("invoice", "bus.derived.invoice"), ("receipt", "bus.derived.receipt")] {
             let transform = format!(".type = {kind:?}");

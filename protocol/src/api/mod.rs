@@ -60,6 +60,7 @@ pub mod publish;
 pub mod pull;
 pub mod rebalance;
 pub mod recovery;
+pub mod republish;
 pub mod response;
 pub mod schedule;
 pub mod scrub;

@@ -6,7 +6,8 @@ use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::leader_tags::LeaderTags;
 use levee_protocol::api::response::StreamCreated;
 use levee_protocol::api::{
-    Adjust, ApiError, Endpoint, StreamConfig, StreamConfigRequest, StreamSource, stream_check,
+    Adjust, ApiError, Endpoint, StreamConfig, StreamConfigRequest, StreamSource, compression, republish,
+    stream_check,
 };
 use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
@@ -16,7 +17,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::api::context::{ApiResult, Context};
 use crate::quota::Quota;
-use crate::stream::{compression, remote_info};
+use crate::stream::remote_info;
 use crate::{advisory, membership, tiering};
 
 /// The error code of [`ApiError::no_suitable_peers`].
@@ -62,7 +63,7 @@ pub(super) fn checked_config(
     // An archive can not be corrected before it is restored.
     if cx.request.endpoint != Endpoint::StreamRestore {
         LeaderTags::check(&config)?;
-        compression::check_config(cx.jetstream, cx.account, &config)?;
+        check_level_3_metadata(cx, &config)?;
         tiering::check_config(cx.jetstream, cx.account, &config)?;
     }
     super::tiers::limits(cx, &config)?.check_stream(&config)?;
@@ -73,6 +74,36 @@ pub(super) fn checked_config(
     check_cluster(cx, &config)?;
     config.store_metadata();
     Ok(config)
+}
+
+/// Validates the keys that the request sets or changes. An earlier release stored them as ordinary metadata.
+fn check_level_3_metadata(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+    // A standby has the metadata of its origin, whose site may be upgraded first.
+    if config.standby_of().is_some() {
+        return Ok(());
+    }
+    if config.confirms_copies() && (config.allow_atomic || config.allow_batched || config.allow_msg_counter) {
+        return Err(ApiError::stream_invalid_config(format_args!(
+            "metadata {} can not be combined with batches or counters, whose retries do not make missing copies",
+            republish::KEY
+        )));
+    }
+    cx.jetstream.meta().read(|meta| {
+        let old = StreamName::parse(&config.name).ok().and_then(|name| meta.stream(cx.account, &name));
+        let is_new = |key: &str| {
+            let value = config.metadata.get(key);
+            value.is_some() && value != old.and_then(|old| old.config.metadata.get(key))
+        };
+        if is_new(compression::KEY) {
+            compression::in_metadata(config)?;
+            meta.require_level("compression", FeatureLevel::V3)?;
+        }
+        if is_new(republish::KEY) {
+            republish::check(config)?;
+            meta.require_level("confirmed republishing", FeatureLevel::V3)?;
+        }
+        Ok(())
+    })
 }
 
 /// Validates against the existing streams that this one mirrors or sources: a mirror serves direct gets if

@@ -3,14 +3,12 @@
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use bytes::Bytes;
-use levee_protocol::api::compression::{self, CompressionInfo};
-use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::api::StreamConfig;
+use levee_protocol::api::compression::CompressionInfo;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::{AccountName, StreamName};
 use levee_protocol::record::compressed::{Codec, compress};
 use levee_runtime::blocking::run_blocking;
 
-use crate::server::Server;
 use crate::stream::Replica;
 
 /// A larger block takes long enough to delay the thread's other tasks.
@@ -60,23 +58,4 @@ impl Replica {
             error: error.to_owned(),
         })
     }
-}
-
-/// Validates `levee.compression` in the configuration of a create or update request.
-pub(crate) fn check_config(
-    server: &Server,
-    account: &AccountName,
-    config: &StreamConfig,
-) -> Result<(), ApiError> {
-    let Some(value) = config.metadata.get(compression::KEY) else { return Ok(()) };
-    server.meta().read(|meta| {
-        let old = StreamName::parse(&config.name).ok().and_then(|name| meta.stream(account, &name));
-        let is_unchanged = old.is_some_and(|old| old.config.metadata.get(compression::KEY) == Some(value));
-        // A standby has the metadata of its origin, whose site may be upgraded first.
-        if is_unchanged || config.standby_of().is_some() {
-            return Ok(());
-        }
-        compression::in_metadata(config)?;
-        meta.require_level("compression", FeatureLevel::V3)
-    })
 }

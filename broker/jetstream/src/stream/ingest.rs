@@ -16,6 +16,7 @@ mod admission;
 pub mod barrier;
 pub(crate) mod batches;
 pub(crate) mod compose;
+mod copy_backlog;
 pub(crate) mod deferred_acks;
 pub(crate) mod drain;
 pub mod internal_publish;
@@ -46,6 +47,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 pub(crate) use self::admission::{Admission, take_forwarded, take_tracked};
+use self::copy_backlog::CopyBacklog;
 use self::republishing::Republishing;
 use self::zero_loss::Unconfirmed;
 use crate::quota::Charge;
@@ -273,7 +275,11 @@ impl Ingest {
         };
         let mut composer = Composer::new(&host, replica.read(|machine, _| machine.last_seq()));
         composer.republishing = Arc::clone(&self.republishing);
+        let backlog = Arc::new(CopyBacklog::new(&host, &replica));
+        composer.backlog = Arc::clone(&backlog);
         drop((host, replica));
+        backlog.resend();
+        let mut settling = backlog.settle().boxed();
         let mut room = RepublishCapacity::terminated();
         let mut kept: Fuse<BoxFuture<'static, ()>> = Fuse::terminated();
         let mut unconfirmed_until = None;
@@ -296,6 +302,7 @@ impl Ingest {
                 () = tokio::time::sleep_until(unconfirmed_until.unwrap_or_else(monotonic)), if unconfirmed_until.is_some() => {}
                 answers = composer.deferred_acks.next() => self.send(answers),
                 () = &mut room => {}
+                () = &mut settling => {}
                 () = &mut kept => self.free_response_buffers(),
             }
             unconfirmed_until = self.release_confirmed(&mut self.answering.lock());

@@ -7,7 +7,7 @@
 pub mod adoption;
 pub mod announce;
 mod announcements;
-pub(crate) mod compression;
+mod compression;
 pub(crate) mod duty;
 pub mod forwarder;
 mod host;

@@ -26,7 +26,10 @@ use crate::advisory;
 use crate::server::Server;
 use crate::stream::ingest::PubAckStream;
 use crate::stream::ingest::batches::{BatchPermit, Batches, Offer};
-use crate::stream::ingest::deferred_acks::{Answer, CopyWait, DeferredAcks};
+use crate::stream::ingest::copy_backlog::CopyBacklog;
+use crate::stream::ingest::deferred_acks::{
+    Answer, AnswerKind, CopyWait, DEFER_TIMEOUT, DeferredAcks, Waited,
+};
 use crate::stream::ingest::republishing::{CopyCheck, Republishing, Sender, destination};
 use crate::stream::{Replica, StreamHost};
 
@@ -134,6 +137,7 @@ pub(crate) struct Composer {
     pub(crate) deferred_acks: DeferredAcks,
     /// Shared with the ingest.
     pub(super) republishing: Arc<Republishing>,
+    pub(super) backlog: Arc<CopyBacklog>,
     /// Messages up to this sequence were stored by earlier leaders, which may have failed before republishing
     /// them.
     inherited: Seq,
@@ -211,6 +215,7 @@ impl Composer {
             rng: Rng::new(),
             deferred_acks: DeferredAcks::default(),
             republishing: Arc::default(),
+            backlog: Arc::default(),
             inherited,
         }
     }
@@ -469,14 +474,9 @@ impl Composer {
         let mut text = Vec::with_capacity(128);
         let mut answers = Vec::new();
         let may_wait = composed.composition.republishes() || !self.deferred_acks.is_empty();
-        let mut tell = |route: &mut RouteBatch, account: &AccountName, to: &Bytes, text: &[u8], is_ack| {
+        let mut tell = |route: &mut RouteBatch, account: &AccountName, to: &Bytes, text: &[u8], kind| {
             if may_wait {
-                answers.push(Answer {
-                    account: account.clone(),
-                    to: to.clone(),
-                    text: text.to_vec(),
-                    is_ack,
-                });
+                answers.push(Answer { account: account.clone(), to: to.clone(), text: text.to_vec(), kind });
             } else {
                 route.answer(account, to, text);
             }
@@ -500,7 +500,8 @@ impl Composer {
                     let to = final_reply.as_ref().filter(|_| matches!(response, FastResponse::Ended { .. }));
                     let text = stream.encode_fast(ticket.id(), response);
                     let is_ack = matches!(response, FastResponse::Ack { .. } | FastResponse::Ended { .. });
-                    tell(route, &asker.account, to.unwrap_or(&asker.reply), &text, is_ack);
+                    let kind = if is_ack { AnswerKind::Stored } else { AnswerKind::Other };
+                    tell(route, &asker.account, to.unwrap_or(&asker.reply), &text, kind);
                 }
                 continue;
             }
@@ -514,27 +515,58 @@ impl Composer {
             let count = if asker.batch.is_empty() { 0 } else { asker.pieces.len() as u64 };
             text.clear();
             stream.encode(reply, (&asker.sum, &asker.batch, count), &mut text);
-            tell(route, &asker.account, &asker.reply, &text, acked_seq(reply).is_some());
+            let kind = match reply {
+                PublishReply::Stored { .. } => AnswerKind::Stored,
+                PublishReply::Duplicate { .. } => AnswerKind::Duplicate,
+                PublishReply::Skipped | PublishReply::Outdated | PublishReply::Rejected(_) => {
+                    AnswerKind::Other
+                }
+            };
+            tell(route, &asker.account, &asker.reply, &text, kind);
         }
         let into = self.republish_block(replica, route, composed, replies);
         if may_wait {
-            let through = replies.iter().filter_map(acked_seq).max().unwrap_or(Seq::NONE);
-            let wait = |destination: &(GroupId, bool)| -> CopyWait {
-                let name = stream.name.clone();
-                let stored = self.republishing.copies_stored(&self.host, *destination, through);
-                let rejection = move |error| {
-                    let mut text = Vec::new();
-                    PubAck::encode_rejection(&name, &error, &mut text);
-                    text
-                };
-                stored.map_err(rejection).boxed()
+            let acked = replies.iter().filter_map(acked_seq);
+            let waits = match acked.clone().min().zip(acked.max()) {
+                Some(range) if !answers.is_empty() => {
+                    into.iter().map(|group| self.wait_for_copies(replica, *group, range)).collect()
+                }
+                _ => Vec::new(),
             };
-            let modes = into.iter().map(|group| (*group, self.host.directory().is_zero_loss(*group)));
-            let (zero_loss, others): (Vec<_>, Vec<_>) = modes.partition(|(_, is_zero_loss)| *is_zero_loss);
-            let required = zero_loss.iter().filter(|_| !answers.is_empty()).map(wait).collect();
-            self.deferred_acks.send_after((required, || others.iter().map(wait).collect()), answers, route);
+            self.deferred_acks.send_after(waits, answers, route);
         }
         again
+    }
+
+    /// Completes when the copies of a range of messages are stored in `destination`, or are recorded as unconfirmed.
+    fn wait_for_copies(
+        &self,
+        replica: &Replica,
+        destination: GroupId,
+        (first, last): (Seq, Seq),
+    ) -> CopyWait {
+        let stream = replica.assignment();
+        let is_required = stream.config.confirms_copies() || self.host.directory().is_zero_loss(destination);
+        let stored = (is_required || !self.deferred_acks.is_bypassing())
+            .then(|| self.republishing.copies_stored(&self.host, (destination, is_required), last));
+        let (deadline, backlog) = (clock::monotonic() + DEFER_TIMEOUT, Arc::clone(&self.backlog));
+        let wait = async move {
+            let confirmed = match stored {
+                Some(stored) if is_required => Some(stored.await?),
+                Some(stored) => tokio::time::timeout_at(deadline, stored).await.ok().transpose()?,
+                None => Some(false),
+            };
+            if confirmed != Some(true) {
+                backlog.record(destination, first).await.map_err(|_| ApiError::publish_outcome_unknown())?;
+            }
+            Ok(if confirmed.is_some() { Waited::Briefly } else { Waited::UntilTimeout })
+        };
+        let rejection = move |error: ApiError| {
+            let mut text = Vec::new();
+            PubAck::encode_rejection(&stream.config.name, &error, &mut text);
+            text
+        };
+        wait.map_err(rejection).boxed()
     }
 
     /// Republishes a block whose publishers get an error although it is stored. Their retries wait for the copies.
@@ -592,18 +624,28 @@ impl Composer {
             replica.read(|machine, _| machine.lineage().promotions.last().map(|last| Seq(last.after_seq)));
         let doubtful =
             self.inherited.max(self.republishing.uncopied_through()).max(promoted.unwrap_or(Seq::NONE));
-        let inherited = replies.iter().filter_map(|reply| match reply {
-            PublishReply::Duplicate { seq } if *seq <= doubtful => Some(*seq),
+        let inherited = (0..).zip(replies).filter_map(|(position, reply)| match reply {
+            PublishReply::Duplicate { seq } if *seq <= doubtful => Some((position, *seq)),
             _ => None,
         });
-        let records = inherited.filter_map(|seq| {
+        let config = &replica.assignment().config;
+        let confirms = config.confirms_copies() || config.sync_site().is_some();
+        let records = inherited.filter_map(|(position, seq)| {
             let record =
                 replica.read(|machine, view| if machine.is_live(seq) { view.record(seq) } else { Ok(None) });
-            record.unwrap_or_else(|error| {
-                let stream = &replica.assignment().config.name;
-                tracing::error!("failed to republish message {seq} of stream '{stream}': {error}");
-                None
-            })
+            // The retry stands in for an original that is tiered or gone, unless it carries a counter's later sum.
+            let retry = || {
+                (composed.block.flags(position) == RecordFlags::PUBLISHED)
+                    .then(|| composed.block.record_owned(position, seq))
+            };
+            match record {
+                Ok(None) if confirms => retry(),
+                Ok(original) => original,
+                Err(error) => retry().or_else(|| {
+                    tracing::error!("failed to republish message {seq} of stream '{}': {error}", config.name);
+                    None
+                }),
+            }
         });
         let now = composed.block.timestamp();
         records.filter(|record| now.since(record.timestamp) <= RETRY_WINDOW).collect()

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt, join, join_all};
+use futures::future::{BoxFuture, FutureExt, join_all};
 use futures::stream::{FuturesOrdered, StreamExt};
 use levee_protocol::ids::AccountName;
 use levee_router::RouteBatch;
@@ -13,7 +13,7 @@ use levee_runtime::clock;
 use tokio::time::Instant;
 
 /// The longest an ack is deferred. Clients wait five seconds.
-const DEFER_TIMEOUT: Duration = Duration::from_secs(1);
+pub(crate) const DEFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// After a timeout, acks are not deferred for this long: a stream that is down must not slow down another.
 const BYPASS_AFTER_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -22,21 +22,41 @@ pub(crate) struct Answer {
     pub(crate) account: AccountName,
     pub(crate) to: Bytes,
     pub(crate) text: Vec<u8>,
-    /// Whether it says that messages are stored.
-    pub(crate) is_ack: bool,
+    pub(crate) kind: AnswerKind,
+}
+
+/// What a response says about its messages.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum AnswerKind {
+    Stored,
+    /// They were stored before.
+    Duplicate,
+    Other,
 }
 
 /// Completes when a destination has answered a block's copies. The error is the response that replaces the block's acks.
-pub(crate) type CopyWait = BoxFuture<'static, Result<(), Vec<u8>>>;
+pub(crate) type CopyWait = BoxFuture<'static, Result<Waited, Vec<u8>>>;
+
+/// How long a [`CopyWait`] took.
+#[derive(Eq, PartialEq)]
+pub(crate) enum Waited {
+    Briefly,
+    UntilTimeout,
+}
 
 /// Deferred responses, one set per block.
 #[derive(Default)]
 pub(crate) struct DeferredAcks {
     blocks: FuturesOrdered<BoxFuture<'static, Released>>,
     bypass_until: Option<Instant>,
+    /// The latest error, and how many of the blocks that waited behind it are left. Their duplicates may be retries of the
+    /// messages whose copies were refused.
+    refusal: (Vec<u8>, usize),
 }
 
+#[derive(Default)]
 struct Released {
+    error: Option<Vec<u8>>,
     answers: Vec<Answer>,
     timed_out: bool,
     then: Option<Box<dyn FnOnce() + Send>>,
@@ -48,47 +68,47 @@ impl DeferredAcks {
         self.blocks.is_empty()
     }
 
-    /// Sends responses once the waits have completed and all earlier responses are sent. `required` ones must end by
-    /// themselves; the others are skipped if they take too long.
-    pub(crate) fn send_after(
-        &mut self,
-        (required, waits): (Vec<CopyWait>, impl FnOnce() -> Vec<CopyWait>),
-        mut answers: Vec<Answer>,
-        route: &mut RouteBatch,
-    ) {
-        let now = clock::monotonic();
-        let is_impatient = self.bypass_until.is_some_and(|until| now < until);
-        let waits = if is_impatient || answers.is_empty() { Vec::new() } else { waits() };
-        if required.is_empty() && waits.is_empty() && self.is_empty() {
+    /// Whether a wait has timed out recently, so that optional waits are skipped.
+    pub(crate) fn is_bypassing(&self) -> bool {
+        self.bypass_until.is_some_and(|until| clock::monotonic() < until)
+    }
+
+    /// Sends responses once the waits have completed and all earlier responses are sent.
+    pub(crate) fn send_after(&mut self, waits: Vec<CopyWait>, answers: Vec<Answer>, route: &mut RouteBatch) {
+        if waits.is_empty() && self.is_empty() {
             return send(answers, route);
         }
         self.blocks.push_back(Box::pin(async move {
-            let waits = waits.into_iter().map(|wait| tokio::time::timeout_at(now + DEFER_TIMEOUT, wait));
-            let (required, waits) = join(join_all(required), join_all(waits)).await;
-            let timed_out = waits.iter().any(Result::is_err);
-            if let Some(error) = required.into_iter().chain(waits.into_iter().flatten()).find_map(Result::err)
-            {
-                answers
-                    .iter_mut()
-                    .filter(|answer| answer.is_ack)
-                    .for_each(|answer| answer.text.clone_from(&error));
-            }
-            Released { answers, timed_out, then: None }
+            let waits = join_all(waits).await;
+            let timed_out = waits.contains(&Ok(Waited::UntilTimeout));
+            Released { error: waits.into_iter().find_map(Result::err), answers, timed_out, then: None }
         }));
     }
 
     /// Calls `then` once the answers that wait now are sent. Drops it if they never are.
     pub(crate) fn after_all(&mut self, then: impl FnOnce() + Send + 'static) {
-        let released = Released { answers: Vec::new(), timed_out: false, then: Some(Box::new(then)) };
+        let released = Released { then: Some(Box::new(then)), ..Released::default() };
         self.blocks.push_back(Box::pin(std::future::ready(released)));
     }
 
     /// The next responses to send. Stays pending while there are none. Cancel safe.
     pub(crate) async fn next(&mut self) -> Vec<Answer> {
-        let Some(Released { answers, timed_out: in_vain, then }) = self.blocks.next().await else {
+        let Some(Released { error, mut answers, timed_out, then }) = self.blocks.next().await else {
             return std::future::pending().await;
         };
-        if in_vain {
+        let refused: &[AnswerKind] = if let Some(error) = error {
+            self.refusal = (error, self.blocks.len());
+            &[AnswerKind::Stored, AnswerKind::Duplicate]
+        } else if self.refusal.1 > 0 {
+            self.refusal.1 -= 1;
+            &[AnswerKind::Duplicate]
+        } else {
+            &[]
+        };
+        for answer in answers.iter_mut().filter(|answer| refused.contains(&answer.kind)) {
+            answer.text.clone_from(&self.refusal.0);
+        }
+        if timed_out {
             self.bypass_until = Some(clock::monotonic() + BYPASS_AFTER_TIMEOUT);
         }
         if let Some(then) = then {
@@ -120,11 +140,12 @@ mod tests {
 
     fn answer(text: &str) -> Vec<Answer> {
         let to = Bytes::from_static(b"r");
-        vec![Answer { account: AccountName::global(), to, text: text.into(), is_ack: true }]
+        let kind = if text == "duplicate" { AnswerKind::Duplicate } else { AnswerKind::Stored };
+        vec![Answer { account: AccountName::global(), to, text: text.into(), kind }]
     }
 
     fn after(copied: oneshot::Receiver<()>) -> Vec<CopyWait> {
-        vec![Box::pin(async move { copied.await.map_err(|_| b"refused".to_vec()) })]
+        vec![Box::pin(async move { copied.await.map(|()| Waited::Briefly).map_err(|_| b"refused".to_vec()) })]
     }
 
     fn text(answers: Option<Vec<Answer>>) -> Option<String> {
@@ -137,11 +158,11 @@ mod tests {
         let mut held = DeferredAcks::default();
         let ((tell_first, first), (tell_second, second)) = (oneshot::channel(), oneshot::channel());
 
-        held.send_after((Vec::new(), Vec::new), answer("at once"), &mut route);
+        held.send_after(Vec::new(), answer("at once"), &mut route);
         assert!(held.is_empty());
-        held.send_after((Vec::new(), || after(first)), answer("1"), &mut route);
-        held.send_after((Vec::new(), || after(second)), answer("2"), &mut route);
-        held.send_after((Vec::new(), Vec::new), answer("3"), &mut route);
+        held.send_after(after(first), answer("1"), &mut route);
+        held.send_after(after(second), answer("2"), &mut route);
+        held.send_after(Vec::new(), answer("3"), &mut route);
         tell_second.send(()).unwrap();
         assert_eq!(text(held.next_now()), None);
         tell_first.send(()).unwrap();
@@ -152,24 +173,35 @@ mod tests {
         assert!(held.is_empty());
     }
 
+    #[tokio::test]
+    async fn a_retry_that_waits_behind_a_refused_copy_is_refused_too() {
+        let mut route = Router::new().batch();
+        let mut held = DeferredAcks::default();
+
+        held.send_after(after(oneshot::channel().1), answer("original"), &mut route);
+        held.send_after(Vec::new(), answer("unrelated"), &mut route);
+        held.send_after(Vec::new(), answer("duplicate"), &mut route);
+        assert_eq!(text(held.next_now()).as_deref(), Some("refused"));
+        // A retry that comes after the refusal sends its copy again.
+        held.send_after(Vec::new(), answer("duplicate"), &mut route);
+
+        for expected in ["unrelated", "refused", "duplicate"] {
+            assert_eq!(text(Some(held.next().await)).as_deref(), Some(expected));
+        }
+    }
+
     #[tokio::test(start_paused = true)]
     async fn acks_are_not_deferred_for_a_while_after_a_timeout() {
         let mut route = Router::new().batch();
         let mut held = DeferredAcks::default();
-        let (never, copied) = oneshot::channel();
-        let begun = clock::monotonic();
 
-        held.send_after((Vec::new(), || after(copied)), answer("late"), &mut route);
+        held.send_after(vec![Box::pin(async { Ok(Waited::UntilTimeout) })], answer("late"), &mut route);
         assert_eq!(text(Some(held.next().await)).as_deref(), Some("late"));
-        assert_eq!(begun.elapsed(), DEFER_TIMEOUT);
-        held.send_after((Vec::new(), || unreachable!("it is not asked")), answer("at once"), &mut route);
-        assert!(held.is_empty());
+        assert!(held.is_bypassing());
 
         tokio::time::advance(BYPASS_AFTER_TIMEOUT).await;
-        let (notify, copied) = oneshot::channel();
-        held.send_after((Vec::new(), || after(copied)), answer("again"), &mut route);
-        assert!(!held.is_empty());
-        drop((never, notify));
+        assert!(!held.is_bypassing());
+        held.send_after(after(oneshot::channel().1), answer("again"), &mut route);
         assert_eq!(text(Some(held.next().await)).as_deref(), Some("refused"));
     }
 }

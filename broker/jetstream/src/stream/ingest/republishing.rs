@@ -37,7 +37,7 @@ const REFUSAL_MEMORY: Duration = Duration::from_secs(1);
 /// How long a barrier may take. A destination in zero-loss mode answers within three seconds.
 const VERDICT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// How often a destination that refuses copies is asked whether it still does.
-const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// An older copy is no longer held for a leader, so the state of its destination says nothing about it.
 const COPY_LIFETIME: Duration = Duration::from_secs(5);
 
@@ -131,20 +131,20 @@ impl Republishing {
     }
 
     /// Waits until a destination has answered the copies of the messages up to `through`. Fails if it has refused them, or
-    /// if it is in zero-loss mode and has not confirmed them in time.
+    /// if their confirmation is required and has not come in time. Otherwise returns whether it has come.
     pub(super) fn copies_stored(
         self: &Arc<Self>,
         host: &Arc<StreamHost>,
-        (group, is_zero_loss): (GroupId, bool),
+        (group, is_required): (GroupId, bool),
         through: Seq,
-    ) -> BoxFuture<'static, Verdict> {
+    ) -> BoxFuture<'static, Result<bool, ApiError>> {
         let verdict = verdict(host, group);
         let (this, host) = (Arc::clone(self), Arc::downgrade(host));
         Box::pin(async move {
-            let Err(error) = verdict.await else { return Ok(()) };
+            let Err(error) = verdict.await else { return Ok(true) };
             let is_unknown = error == ApiError::not_available();
-            if is_unknown && !is_zero_loss {
-                return Ok(());
+            if is_unknown && !is_required {
+                return Ok(false);
             }
             this.note_uncopied(through);
             let name = host.upgrade().and_then(|host| host.directory().name(group));
@@ -378,7 +378,7 @@ pub(super) fn destination(
 }
 
 /// Sends a barrier now, and waits for its verdict.
-fn verdict(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Output = Verdict> + use<> {
+pub(super) fn verdict(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Output = Verdict> + use<> {
     let (barrier, deadline) = (barrier::request(host, group), monotonic() + VERDICT_TIMEOUT);
     async move {
         let barrier = barrier.ok_or_else(ApiError::not_available)?;
