@@ -132,6 +132,18 @@ fn a_stream_that_is_set_aside_confirms_nothing() {
 }
 
 #[test]
+fn seeds_that_found_defects_pass() {
+    let seeds = [
+        (573, "retry-behind-refused-copy"),
+        (887, "leader-starts-during-shutdown"),
+        (1349, "appends-outlive-snapshot"),
+        (1727, "retry-of-tiered-original"),
+    ];
+    let ended = many(&seeds.map(|(seed, label)| Run { label, ..Run::of(seed) }));
+    assert!(ended.iter().all(|ended| matches!(ended, Ended::Kept(_))), "{ended:?}");
+}
+
+#[test]
 fn the_same_seed_writes_the_same_trace() {
     let features = [Feature::Sites, Feature::Tier, Feature::Snapshots, Feature::Recovery];
     let seeds: std::collections::BTreeSet<u64> = features

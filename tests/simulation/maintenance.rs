@@ -8,6 +8,7 @@ use levee_protocol::api::recovery::{RecoveryRequest, RecoveryStatus};
 use levee_protocol::api::scrub::{PassState, ProblemKind, ScrubRequest, ServerScrub};
 use levee_protocol::api::{PurgeRequest, call};
 
+use crate::bucket::BucketFaults;
 use crate::connection::Client;
 use crate::faults::FaultKind;
 use crate::host::Site;
@@ -86,6 +87,8 @@ pub(crate) async fn recover(world: &Arc<World>) -> Result<(), String> {
         }
     }
 
+    // The objects are safe only if the recovery begins within a grace period, and planning takes longer than this short one.
+    world.bucket.set_faults(BucketFaults { refused: 100, ..BucketFaults::default() });
     let client = Client::system(world);
     loop {
         let plan = client
@@ -97,6 +100,7 @@ pub(crate) async fn recover(world: &Arc<World>) -> Result<(), String> {
             break;
         }
     }
+    world.bucket.set_faults(BucketFaults::default());
     match client
         .poll(&call::recover_status(), |status| !matches!(status, RecoveryStatus::Running { .. }))
         .await
