@@ -19,6 +19,8 @@ pub(crate) struct History {
     /// By name, the consumers that a client has created under load and not begun to delete.
     pub(crate) durables: BTreeMap<String, Durable>,
     pub(crate) rollbacks: Vec<Rollback>,
+    /// When a server was cut off or resumed. Its leaders may have been replaced without knowing it.
+    pub(crate) stale_leaders: Vec<Moment>,
     /// The messages that `levee site rejoin` has set aside, by their former stream and their id.
     pub(crate) diverged: BTreeSet<(Name, String)>,
 }

@@ -20,8 +20,10 @@ const INTERVAL: Duration = Duration::from_secs(1);
 const JUDGED_SAMPLES_MIN: usize = 1100;
 /// Memtables, caches and leaderships make the memory swing. The rest is for the allocator.
 const MEMORY_GROWTH_MAX_MIB: u64 = 32;
-/// The number of table files and value segments varies by this much.
+/// Write-ahead logs and requests to the tier make the number vary.
 const DESCRIPTOR_GROWTH_MAX: u64 = 8;
+/// The gateway starts its worker processes on demand, and each takes four descriptors.
+const WORKER_DESCRIPTOR_GROWTH_MAX: u64 = 16;
 /// Servers open some of their connections to each other on first use.
 const SOCKET_GROWTH_MAX: u64 = 4;
 
@@ -32,12 +34,16 @@ pub(crate) struct Monitor {
     task: JoinHandle<()>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Sample {
     /// Anonymous memory, resident or swapped out. The pages of the program's file do not count.
     memory_mib: u64,
-    /// Without the sockets, which come and go with the clients at each failover.
+    /// Without the sockets, which come and go with the clients at each failover, and the next two.
     descriptors: u64,
+    /// Tables and value segments, whose number follows the data. One that stays open after its deletion counts in `descriptors`.
+    data_files: u64,
+    /// The pipes and process handles of worker processes.
+    of_workers: u64,
     sockets: u64,
 }
 
@@ -83,11 +89,15 @@ impl Monitor {
 
     pub(crate) fn latest(&self) -> String {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
-        let Sample { memory_mib, descriptors, .. } = samples.last().unwrap_or(&self.before_load);
-        format!("{} has {memory_mib} MiB and {descriptors} descriptors", self.name)
+        let Sample { memory_mib, descriptors, data_files, of_workers, .. } =
+            samples.last().unwrap_or(&self.before_load);
+        format!(
+            "{} has {memory_mib} MiB, {data_files} descriptors of data files, {of_workers} of workers and {descriptors} others",
+            self.name
+        )
     }
 
-    pub(crate) fn trends(&self) -> [Trend; 2] {
+    pub(crate) fn trends(&self) -> [Trend; 3] {
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
         let trend = |what: &str, value: fn(&Sample) -> u64, growth_max| {
             let values: Vec<u64> = samples.iter().map(value).collect();
@@ -96,6 +106,7 @@ impl Monitor {
         [
             trend("memory (MiB)", |sample| sample.memory_mib, MEMORY_GROWTH_MAX_MIB),
             trend("file descriptors", |sample| sample.descriptors, DESCRIPTOR_GROWTH_MAX),
+            trend("worker descriptors", |sample| sample.of_workers, WORKER_DESCRIPTOR_GROWTH_MAX),
         ]
     }
 }
@@ -114,12 +125,16 @@ impl Sample {
         };
         let memory =
             kibibytes("RssAnon:").context("the server has exited")? + kibibytes("VmSwap:").unwrap_or(0);
-        let mut sample = Self { memory_mib: memory >> 10, descriptors: 0, sockets: 0 };
+        let mut sample = Self { memory_mib: memory >> 10, ..Self::default() };
         for descriptor in std::fs::read_dir(format!("/proc/{pid}/fd"))?.flatten() {
             let target = std::fs::read_link(descriptor.path()).unwrap_or_default();
-            let is_socket = target.to_string_lossy().starts_with("socket:");
-            sample.descriptors += u64::from(!is_socket);
-            sample.sockets += u64::from(is_socket);
+            // The target of a deleted file ends with " (deleted)".
+            match &*target.to_string_lossy() {
+                target if target.starts_with("socket:") => sample.sockets += 1,
+                target if target.starts_with("pipe:") || target.contains("pidfd") => sample.of_workers += 1,
+                target if target.ends_with(".sst") || target.ends_with(".values") => sample.data_files += 1,
+                _ => sample.descriptors += 1,
+            }
         }
         Ok(sample)
     }

@@ -6,11 +6,21 @@
 //! | promotions | `sites.md`, "What can be lost" |
 //! | recovery | `recovery.md`, "Lost quorum" |
 //! | restore | `backup.md`, "What a backup guarantees" |
+//! | a stale leader | `clients.md`, "Consuming" |
 
 use std::time::Duration;
 
 use super::Rule;
-use crate::history::{Cause, Durable, Moment, Rollback, Write};
+use crate::history::{Cause, Durable, History, Moment, Rollback, Write};
+
+/// A leader notices within about two seconds that it has no quorum, and a client's pull takes up to one more.
+const STALE_LEADER_MAX: Duration = Duration::from_secs(4);
+
+/// Whether a delivery may have come from a leader that was replaced, and does not know its successor's acks.
+pub(super) fn may_be_stale(history: &History, received: Moment) -> bool {
+    let covers = |since: &Moment| (since.at..=since.at + STALE_LEADER_MAX).contains(&received.at);
+    history.stale_leaders.iter().any(|since| since.site == received.site && covers(since))
+}
 
 /// The allowances for one stream.
 pub(super) struct Allowances {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::allowances::may_be_stale;
 use super::{Findings, Round, check_order};
 use crate::history::Delivery;
 
@@ -64,6 +65,8 @@ fn fault_of(round: &Round<'_>, delivery: &Delivery) -> Option<String> {
         return Some(format!("under the sequence {:?} ({write})", delivery.seq));
     }
     let confirmed = *history.confirmed.get(&delivery.id)?;
-    (confirmed.at < delivery.received.at && !allowed.may_undo(confirmed))
-        .then(|| format!("again, after its ack was confirmed {confirmed:?}"))
+    (confirmed.at < delivery.received.at
+        && !allowed.may_undo(confirmed)
+        && !may_be_stale(history, delivery.received))
+    .then(|| format!("again, after its ack was confirmed {confirmed:?}"))
 }

@@ -168,6 +168,12 @@ fn consumers_that_vanish_skip_or_repeat_are_found() {
     finds("after its ack was confirmed", |case| case.deliver(4, 70));
     passes(|case| case.roll_back(Cause::ZeroLossPromotion).deliver(4, 70));
     finds("after its ack was confirmed", |case| case.next_round().roll_back(Cause::Promotion).deliver(1, 70));
+    let repeat_after_pause = |case: &mut Case, resumed| {
+        case.history.stale_leaders.push(at(resumed));
+        case.deliver(4, 70);
+    };
+    passes(|case| repeat_after_pause(case, 69));
+    finds("after its ack was confirmed", |case| repeat_after_pause(case, 60));
     let create = |case: &mut Case, cause| {
         let durable = Durable { stream: ORDERS, created: at(39), followed: at(41) };
         case.roll_back(cause).history.durables.insert("late".into(), durable);

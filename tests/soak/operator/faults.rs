@@ -42,6 +42,7 @@ impl Operator {
         self.announce("pausing", side, machine);
         self.sites[side].cluster.pause(machine)?;
         self.wait(LENGTH).await;
+        self.load.history().stale_leaders.push(self.route.moment(side));
         self.sites[side].cluster.resume(machine)
     }
 
@@ -50,6 +51,7 @@ impl Operator {
         self.rush().await;
         self.announce("isolating", side, machine);
         self.sites.isolate(side, machine)?;
+        self.load.history().stale_leaders.push(self.route.moment(side));
         self.wait(LENGTH).await;
         self.sites.network()?.heal()
     }
