@@ -34,6 +34,9 @@ pub struct Options {
     /// [write itself](crate::Storage::claim_write). Default 0.5 ms; beyond that, the two wake-ups that it saves hardly
     /// matter.
     pub quick_write: Duration,
+    /// A synced write with fewer bytes of blocks commits them in RocksDB, with one fsync instead of two. They move to the
+    /// value log later. Default 128 KiB; beyond that, writing them twice costs more than the second fsync.
+    pub inline_write_bytes: usize,
     /// Where message blocks are stored. Default [`Payloads::ValueLog`].
     pub payloads: Payloads,
     /// Maximum size of a value log segment. A segment is full at an eighth of the log's size, but at no less
@@ -118,6 +121,7 @@ impl Default for Options {
             queue_bytes: 32 << 20,
             batch_bytes: 8 << 20,
             quick_write: Duration::from_micros(500),
+            inline_write_bytes: 128 << 10,
             payloads: Payloads::default(),
             value_segment_bytes: 128 << 20,
             prepared_log_bytes: 16 << 20,

@@ -46,7 +46,7 @@ async fn cluster(nodes: usize, jetstream: &str) -> Result<Option<Cluster>> {
     Cluster::with(Setup { nodes, jetstream: jetstream.into(), ..Setup::default() }).await.map(Some)
 }
 
-/// Every other one is large enough for the value log.
+/// Every other one is large.
 fn payload(number: u64) -> String {
     format!("{number} {}", PAYLOAD.repeat(if number.is_multiple_of(2) { 2000 } else { 1 }))
 }

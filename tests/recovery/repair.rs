@@ -26,7 +26,7 @@ fn is_skipped(test: &str) -> Result<bool> {
     Ok(is_other)
 }
 
-/// Large enough for a block of its own in the value log, and too small for a block summary.
+/// Too small for a block summary. Two are enough to be moved to the value log.
 fn payload(number: u64) -> String {
     format!("<message {number:04}>{}", "x".repeat(20 << 10))
 }
@@ -43,6 +43,12 @@ async fn fill_and_stop(cluster: &mut Cluster, mut config: Value) -> Result<()> {
     }
     if replicas > 1 {
         replicas_current(&client, "HURT", replicas).await?;
+    }
+    for node in cluster.nodes() {
+        wait_until("the messages are in the value log", PATIENCE, async || {
+            (1..MESSAGES).try_for_each(|number| locate(node, number).map(drop)).map(Some)
+        })
+        .await?;
     }
     for index in 0..replicas {
         cluster.stop(index).await?;
@@ -191,7 +197,7 @@ async fn different_damage_on_all_three_servers_is_repaired_in_place() -> Result<
     std::fs::remove_dir_all(cluster.node(0).store().join("jetstream/values"))?;
     [2, 3, 7].into_iter().try_for_each(|number| corrupt(cluster.node(1), number))?;
     let (file, offset) = locate(cluster.node(2), 11)?;
-    truncate(&file, offset)?;
+    truncate(&file, file.metadata()?.len() - offset)?;
 
     let client = start(&mut cluster).await?;
 

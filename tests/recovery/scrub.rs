@@ -28,9 +28,9 @@ fn is_levee(test: &str) -> Result<bool> {
     Ok(is_levee)
 }
 
-/// Large enough for a block of its own in the value log.
+/// Large enough to go straight to the value log.
 fn payload(stream: &str, seq: u64) -> String {
-    format!("<{stream} {seq}>{}", "x".repeat(100_000))
+    format!("<{stream} {seq}>{}", "x".repeat(128 << 10))
 }
 
 async fn create(client: &Client, stream: &str, replicas: usize, messages: u64) -> Result<()> {
@@ -171,7 +171,7 @@ async fn a_pass_obeys_its_rate_can_be_stopped_and_is_remembered_across_a_restart
     let mut cluster = Cluster::with(Setup { extra, ..Setup::default() }).await?;
     let client = cluster.client(0).await?;
     // A pass over these takes 20 seconds or more at that rate.
-    create(&client, "ORDERS", 1, 210).await?;
+    create(&client, "ORDERS", 1, 160).await?;
     let began = std::time::Instant::now();
     api_ok(&client, "LEVEE.SCRUB.START", &json!({ "stream": "ORDERS" })).await?;
 

@@ -15,8 +15,7 @@ use rand::rngs::StdRng;
 use crate::facts::{Keeps, check};
 use crate::load::{Story, Work, consumer, patient, settle};
 
-/// Message sizes: small enough for one write-ahead log record; large enough for the value log in a batch; and
-/// large enough for the value log alone.
+/// Message sizes. A few large ones are committed in RocksDB and moved later, and eight go straight to the value log.
 pub(crate) const SMALL: usize = 128;
 pub(crate) const MIDDLE: usize = 1024;
 pub(crate) const LARGE: usize = 16 << 10;

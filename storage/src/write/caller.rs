@@ -19,7 +19,7 @@ const PAUSE_MAX: u32 = 4;
 /// The number of consecutive quick rounds of one group after which its caller may write.
 const STREAK_MIN: u32 = 8;
 /// The most that a caller writes in one round.
-const BYTES_MAX: usize = 16 << 10;
+const BYTES_MAX: usize = 64 << 10;
 
 /// Called on the writer thread when a caller's write is slow.
 pub(crate) type StallHook = Box<dyn Fn() + Send + Sync>;

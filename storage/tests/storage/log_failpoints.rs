@@ -11,7 +11,7 @@ use levee_storage::{LogEntry, LogId, Options, Storage, Sync};
 use crate::stream::{GROUP, append, block, block_entry, inline, vote};
 use crate::worker::{die_at, dir, say, worker_in};
 
-/// Entries of one append. Every other is a block that is large enough for the value log.
+/// Entries of one append. Every other is a block.
 const ENTRIES: u64 = 4;
 const KEPT: u64 = 20;
 
@@ -20,8 +20,14 @@ fn options() -> Options {
     Options { tail_bytes: 0, value_segment_bytes: 1 << 20, ..super::defaults() }
 }
 
+/// Most blocks are committed in RocksDB and moved later. Some are large enough to go straight to the value log.
 fn text(index: u64, raft_term: u64) -> String {
-    format!("{index} of {raft_term} ").repeat(if index.is_multiple_of(2) { 2000 } else { 2 })
+    let repeats = match index {
+        _ if index.is_multiple_of(40) => 20_000,
+        _ if index.is_multiple_of(2) => 2000,
+        _ => 2,
+    };
+    format!("{index} of {raft_term} ").repeat(repeats)
 }
 
 fn entry(index: u64, raft_term: u64) -> LogEntry {

@@ -104,9 +104,13 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// The id, repeated, so that it compresses. One in ten is large enough to go straight to the value log.
+/// The id, repeated, so that it compresses. One in ten is large, and some of those go straight to the value log.
 pub(super) fn payload(id: &str) -> Bytes {
-    let bytes = if id.ends_with('5') { 64 << 10 } else { 600 };
+    let bytes = match id.as_bytes() {
+        [.., b'0' | b'5', b'5'] => 130 << 10,
+        [.., b'5'] => 48 << 10,
+        _ => 600,
+    };
     format!("{id} ").repeat(bytes / (id.len() + 1)).into()
 }
 

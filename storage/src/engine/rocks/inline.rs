@@ -30,8 +30,9 @@ const AGE_MAX: Duration = Duration::from_secs(5);
 const AGE_MIN: Duration = Duration::from_secs(3);
 /// Fewer bytes stay inline at any age, because an append to the value log is padded to 4 KiB.
 const BATCH_BYTES_MIN: usize = 32 << 10;
-/// The size at which blocks are moved at any age. It is a quarter of what fills the memtable.
-const BATCH_BYTES_MAX: usize = 4 << 20;
+/// The size at which blocks are moved at any age. A larger append would delay concurrent fsyncs by milliseconds, and the
+/// smallest memtables hold only a few batches.
+const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_BLOCKS_MAX: usize = 16 << 10;
 /// Beyond this many tracked blocks, all become backlog. That bounds memory while nothing can be moved.
 const TRACKED_BLOCKS_MAX: usize = 16 * BATCH_BLOCKS_MAX;
@@ -94,6 +95,12 @@ impl InlineBlocks {
     /// The part of `range` that may hold an inline block, if any.
     pub(super) fn narrow(&self, range: &KeyRange) -> Option<KeyRange> {
         if self.is_tracking() { self.state.lock().narrow(range) } else { Some(range.clone()) }
+    }
+
+    /// Whether blocks are being moved, and fewer than `bytes` of them wait.
+    pub(super) fn has_less_than(&self, bytes: usize) -> bool {
+        let state = self.state.lock();
+        self.is_tracking() && state.backlog.is_none() && state.bytes < bytes
     }
 
     pub(super) fn has_backlog(&self) -> bool {
@@ -308,7 +315,7 @@ mod tests {
         assert_eq!(tracked.due(start + AGE_MAX).len(), 32);
 
         tracked.record(added(40..5000, 1 << 10), start + AGE_MIN);
-        assert_eq!(tracked.due(start + AGE_MIN).len(), 4096);
+        assert_eq!(tracked.due(start + AGE_MIN).len(), 1024);
 
         tracked.record(vec![InlineChange::RemovedRange(SPACE.range())], start);
         assert_eq!((tracked.blocks.len(), tracked.bytes), (0, 0));

@@ -5,6 +5,7 @@
 //! never in both. Small writes go to the table, where they cost one fsync instead of two, and
 //! `inline.rs` moves their blocks later.
 
+mod bulk;
 mod cursor;
 mod database;
 mod inline;
@@ -22,7 +23,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +31,7 @@ use levee_protocol::ids::GroupId;
 use parking_lot::{Mutex, ReentrantMutex, RwLock};
 use rocksdb::{LiveFile, Snapshot, WriteBatch};
 
+use self::bulk::BulkPointers;
 use self::cursor::{BlocksCursor, RocksCursor, ValueReader, read_options};
 use self::database::Database;
 use self::inline::{InlineBlocks, InlineChange};
@@ -46,8 +48,7 @@ use crate::blocks::buffer_pool::BufferPool;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::sync_mark::SyncMark;
 use crate::engine::{
-    Cursor, DiskUsage, Durability, Engine, MoveProgress, Operation, Pause, Scan, Value, ValueDurability,
-    View, WriteSet,
+    Cursor, DiskUsage, Durability, Engine, MoveProgress, Operation, Pause, Scan, Value, View, WriteSet,
 };
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
@@ -64,8 +65,6 @@ pub(crate) const STORE_DIRS: [&str; 2] = [DATABASE_DIR, VALUES_DIR];
 pub(crate) const STORE_FILES: [&str; 3] = [MARK_FILE, state_file::FILE, crate::version::FILE];
 /// The column family of pointers into the value log, with the keys of `blocks`.
 const POINTERS: &str = "places";
-/// A write with fewer bytes of synced values stays entirely in RocksDB: the value log costs a second fsync.
-const BULK_BYTES_MIN: usize = 16 << 10;
 /// The bytes that cleaning copies between two writes.
 const COPY_BYTES: usize = 4 << 20;
 /// The maximum number of values per such write. Each pointer is looked up while other writes wait.
@@ -105,6 +104,8 @@ pub(crate) struct RocksEngine {
     salvages: Salvages,
     saved: Mutex<state_file::Saved>,
     inline: InlineBlocks,
+    /// How many more synced writes count as part of a pipelined load.
+    pipelined_writes: AtomicU32,
     wiped: Mutex<Wiped>,
     /// The segments whose values are to be verified.
     suspect_segments: Mutex<BTreeSet<u64>>,
@@ -141,6 +142,7 @@ impl RocksEngine {
             salvages: Salvages::default(),
             saved: Mutex::default(),
             inline: InlineBlocks::default(),
+            pipelined_writes: AtomicU32::new(0),
             wiped: Mutex::default(),
             suspect_segments: Mutex::default(),
             dir: dir.to_path_buf(),
@@ -196,29 +198,6 @@ impl RocksEngine {
         Ok(self.db().live_files()?.iter().any(is_within))
     }
 
-    /// Appends the large values of a set to the value log, and the small ones if that costs no extra fsync.
-    fn append_bulk(&self, set: &WriteSet, durability: Durability) -> Result<BulkPointers, Error> {
-        let takes_small = self.inline.is_tracking() && is_bulk(set, durability);
-        let append = |wanted: ValueDurability| {
-            let large = set.operations.iter().filter_map(|operation| large_value(operation, takes_small));
-            let bulk: Vec<&[u8]> =
-                large.filter(|(keep, _)| *keep == wanted).map(|(_, value)| value).collect();
-            let bytes: usize = bulk.iter().map(|value| value.len()).sum();
-            match wanted {
-                _ if self.options.payloads != Payloads::ValueLog || bulk.is_empty() => Ok(Vec::new()),
-                ValueDurability::Durable if bytes < BULK_BYTES_MIN => Ok(Vec::new()),
-                ValueDurability::Durable => self.values.append(&bulk),
-                ValueDurability::Volatile => self.values.append_volatile(&bulk),
-            }
-        };
-        let places = |wanted| append(wanted).map(Vec::into_iter).map_err(value_log);
-        Ok(BulkPointers {
-            durable: places(ValueDurability::Durable)?,
-            volatile: places(ValueDurability::Volatile)?,
-            takes_small,
-        })
-    }
-
     /// Converts the set to a RocksDB batch, and reports what it deletes.
     fn rocks_batch(
         db: &Database,
@@ -233,19 +212,15 @@ impl RocksEngine {
             WriteBatch::with_capacity_bytes(if places.is_empty() { set.bytes + 64 } else { 4096 });
         for operation in &set.operations {
             match operation {
-                Operation::Put { table, key, value, .. } => {
-                    match large_value(operation, places.takes_small).and_then(|(keep, _)| places.next(keep)) {
-                        Some(place) => batch.put_cf(db.pointers(), key, place.encode()),
-                        None => {
-                            batch.put_cf(family(*table), key, value);
-                            if *table == Table::Blocks {
-                                removed
-                                    .inline
-                                    .push(InlineChange::Added { key: key.clone(), bytes: value.len() });
-                            }
+                Operation::Put { table, key, value, .. } => match places.next(operation) {
+                    Some(place) => batch.put_cf(db.pointers(), key, place.encode()),
+                    None => {
+                        batch.put_cf(family(*table), key, value);
+                        if *table == Table::Blocks {
+                            removed.inline.push(InlineChange::Added { key: key.clone(), bytes: value.len() });
                         }
                     }
-                }
+                },
                 Operation::Delete { table, key } => {
                     batch.delete_cf(family(*table), key);
                     if *table == Table::Blocks {
@@ -688,54 +663,6 @@ struct Removed {
     rows: Vec<(Table, KeyRange)>,
     /// The blocks that leave the `blocks` table or enter it, in set order.
     inline: Vec<InlineChange>,
-}
-
-/// The pointers to the large values of a set, per kind and in set order. Empty for a kind that stays in
-/// RocksDB.
-#[derive(Clone)]
-struct BulkPointers {
-    durable: std::vec::IntoIter<ValuePointer>,
-    volatile: std::vec::IntoIter<ValuePointer>,
-    /// Whether durable values of any size are included.
-    takes_small: bool,
-}
-
-impl BulkPointers {
-    fn is_empty(&self) -> bool {
-        self.durable.len() + self.volatile.len() == 0
-    }
-
-    fn next(&mut self, keep: ValueDurability) -> Option<ValuePointer> {
-        match keep {
-            ValueDurability::Durable => self.durable.next(),
-            ValueDurability::Volatile => self.volatile.next(),
-        }
-    }
-}
-
-/// Smaller values are committed in RocksDB.
-const fn value_bytes_min(keep: ValueDurability) -> usize {
-    match keep {
-        ValueDurability::Durable => 4 << 10,
-        // These need no fsync, so anything larger than a few pointers is cheaper in the value log.
-        ValueDurability::Volatile => 512,
-    }
-}
-
-/// The value of a put that may go to the value log.
-fn large_value(operation: &Operation, takes_small: bool) -> Option<(ValueDurability, &[u8])> {
-    let Operation::Put { table: Table::Blocks, value, keep, .. } = operation else { return None };
-    let is_taken =
-        value.len() >= value_bytes_min(*keep) || (takes_small && *keep == ValueDurability::Durable);
-    is_taken.then_some((*keep, value))
-}
-
-/// Whether the durable blocks of a set justify a synced append. Small ones count only if no publisher waits
-/// for the write, as in a snapshot import.
-fn is_bulk(set: &WriteSet, durability: Durability) -> bool {
-    let values = set.operations.iter().filter_map(|put| large_value(put, durability == Durability::Ordered));
-    let durable = values.filter(|(keep, _)| *keep == ValueDurability::Durable);
-    durable.map(|(_, value)| value.len()).sum::<usize>() >= BULK_BYTES_MIN
 }
 
 fn visit_pointers(places: &mut dyn Cursor, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {

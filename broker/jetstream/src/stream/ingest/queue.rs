@@ -22,7 +22,7 @@ const SMALL_IN_FLIGHT_MAX: usize = 2;
 const SMALL_MESSAGES: usize = 256;
 const SMALL_BYTES: usize = 128 * 1024;
 /// A larger chunk is from a pipelining publisher, whose next chunk should be read while this one is written.
-const LONE_BYTES_MAX: usize = 8 * 1024;
+const LONE_BYTES_MAX: usize = 32 * 1024;
 /// A block is closed when it holds this many messages or bytes.
 const BLOCK_MESSAGES_MAX: usize = 2048;
 const BLOCK_BYTES_MAX: usize = 1024 * 1024;

@@ -1,0 +1,146 @@
+//! Chooses the blocks of a write that go straight to the value log (decisions 16 and 102). They are written once, but the
+//! commit then waits for two fsyncs in a row. All other blocks are committed in RocksDB, and moved later.
+
+use std::sync::atomic::Ordering;
+
+use super::{RocksEngine, value_log};
+use crate::engine::keys::Table;
+use crate::engine::{Durability, Operation, ValueDurability, WriteSet};
+use crate::error::Error;
+use crate::options::Payloads;
+use crate::values::ValuePointer;
+
+/// A write with fewer bytes of durable values always stays in RocksDB.
+const BULK_BYTES_MIN: usize = 16 << 10;
+/// For this many synced writes after a large one, the load counts as pipelined: its throughput matters more than an fsync.
+const PIPELINED_WRITES: u32 = 4;
+
+impl RocksEngine {
+    /// Appends the large values of a set to the value log, and the small ones if that costs no extra fsync.
+    pub(super) fn append_bulk(&self, set: &WriteSet, durability: Durability) -> Result<BulkPointers, Error> {
+        let durable_bytes = bulk_bytes(set, durability);
+        let bytes_min = self.next_threshold(durable_bytes, durability);
+        let takes_small = self.inline.is_tracking() && durable_bytes >= bytes_min;
+        let append = |wanted: ValueDurability| {
+            let large = set.operations.iter().filter_map(|operation| large_value(operation, takes_small));
+            let bulk: Vec<&[u8]> =
+                large.filter(|(keep, _)| *keep == wanted).map(|(_, value)| value).collect();
+            let bytes: usize = bulk.iter().map(|value| value.len()).sum();
+            match wanted {
+                _ if self.options.payloads != Payloads::ValueLog || bulk.is_empty() => Ok(Vec::new()),
+                ValueDurability::Durable if bytes < bytes_min => Ok(Vec::new()),
+                ValueDurability::Durable => self.values.append(&bulk),
+                ValueDurability::Volatile => self.values.append_volatile(&bulk),
+            }
+        };
+        let places = |wanted| append(wanted).map(Vec::into_iter).map_err(value_log);
+        Ok(BulkPointers {
+            durable: places(ValueDurability::Durable)?,
+            volatile: places(ValueDurability::Volatile)?,
+            takes_small,
+        })
+    }
+
+    /// The threshold for the next write, which has this many bytes of durable values. Needs the pointer lock.
+    fn next_threshold(&self, bytes: usize, durability: Durability) -> usize {
+        if durability == Durability::Ordered {
+            return BULK_BYTES_MIN;
+        }
+        let inline_bytes = self.options.inline_write_bytes.max(BULK_BYTES_MIN);
+        let pipelined = self.pipelined_writes.load(Ordering::Relaxed);
+        let left = if bytes >= inline_bytes { PIPELINED_WRITES } else { pipelined.saturating_sub(1) };
+        self.pipelined_writes.store(left, Ordering::Relaxed);
+        // If the move falls behind, a flush writes the blocks a third time.
+        let is_move_current = self.inline.has_less_than(self.options.write_buffer_bytes / 3);
+        if pipelined == 0 && is_move_current { inline_bytes } else { BULK_BYTES_MIN }
+    }
+}
+
+/// The pointers to the large values of a set, per kind and in set order. Empty for a kind that stays in
+/// RocksDB.
+#[derive(Clone)]
+pub(super) struct BulkPointers {
+    durable: std::vec::IntoIter<ValuePointer>,
+    volatile: std::vec::IntoIter<ValuePointer>,
+    /// Whether durable values of any size are included.
+    takes_small: bool,
+}
+
+impl BulkPointers {
+    pub(super) fn is_empty(&self) -> bool {
+        self.durable.len() + self.volatile.len() == 0
+    }
+
+    /// The pointer for the set's next operation, if its value was appended.
+    pub(super) fn next(&mut self, operation: &Operation) -> Option<ValuePointer> {
+        match large_value(operation, self.takes_small)?.0 {
+            ValueDurability::Durable => self.durable.next(),
+            ValueDurability::Volatile => self.volatile.next(),
+        }
+    }
+}
+
+/// Smaller values are committed in RocksDB.
+const fn value_bytes_min(keep: ValueDurability) -> usize {
+    match keep {
+        ValueDurability::Durable => 4 << 10,
+        // These need no fsync, so anything larger than a few pointers is cheaper in the value log.
+        ValueDurability::Volatile => 512,
+    }
+}
+
+/// The value of a put that may go to the value log.
+fn large_value(operation: &Operation, takes_small: bool) -> Option<(ValueDurability, &[u8])> {
+    let Operation::Put { table: Table::Blocks, value, keep, .. } = operation else { return None };
+    let is_taken =
+        value.len() >= value_bytes_min(*keep) || (takes_small && *keep == ValueDurability::Durable);
+    is_taken.then_some((*keep, value))
+}
+
+/// The bytes of durable blocks that count towards a synced append. Small ones count only if no publisher waits
+/// for the write, as in a snapshot import.
+fn bulk_bytes(set: &WriteSet, durability: Durability) -> usize {
+    let values = set.operations.iter().filter_map(|put| large_value(put, durability == Durability::Ordered));
+    let durable = values.filter(|(keep, _)| *keep == ValueDurability::Durable);
+    durable.map(|(_, value)| value.len()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use levee_protocol::ids::GroupId;
+
+    use super::*;
+    use crate::engine::Engine;
+    use crate::engine::keys::Keyspace;
+    use crate::options::Options;
+
+    #[test]
+    fn a_medium_write_skips_the_value_log_unless_the_load_is_pipelined_or_the_move_is_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { prepared_log_bytes: 0, write_buffer_bytes: 6 << 20, ..Options::default() };
+        let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
+        let mut index = 0;
+        let mut is_inline = |kib: usize| {
+            index += 1;
+            let key = Keyspace { group: GroupId(16), generation: 0 }.numbered(index);
+            let mut set = WriteSet::default();
+            set.put(Table::Blocks, key.clone(), vec![7; kib << 10].into());
+            engine.write(set, Durability::Synced).unwrap();
+            RocksEngine::pointer(&engine.db(), &key).unwrap().is_none()
+        };
+        let move_blocks =
+            || engine.move_small_blocks(&mut |set| engine.write(set, Durability::Ordered)).unwrap();
+        assert!(!is_inline(64), "nothing would move it in a store of format 2");
+        move_blocks();
+
+        assert_eq!(
+            [64, 128, 64, 64, 64, 64, 64].map(&mut is_inline),
+            [true, false, false, false, false, false, true]
+        );
+        assert_eq!((0..40).filter(|_| is_inline(64)).count(), 30);
+        move_blocks();
+        assert!(is_inline(64));
+    }
+}
