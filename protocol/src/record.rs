@@ -70,6 +70,8 @@ const BLOCK_HEAD_BYTES_PLACED: usize = 24;
 const RECORD_HEAD_BYTES: usize = 16;
 const RECORD_HEAD_BYTES_WITHOUT_CHECKSUM: usize = 12;
 const RECORD_HEAD_BYTES_TIMED: usize = 24;
+/// A larger block keeps its spare capacity, which is at most as large as the block.
+const TRIMMED_BYTES_MAX: usize = 16 << 10;
 /// Space for a message's overhead in a block: its head and its offset.
 pub const RECORD_ROOM_BYTES: usize = RECORD_HEAD_BYTES_TIMED;
 const BLOCK_TIME_AT: usize = 8;
@@ -189,7 +191,14 @@ impl BlockBuilder {
     /// Stamps the batch with the leader's time and seals it.
     #[must_use]
     pub fn finish(self, now: Timestamp) -> Block {
-        self.finish_with(now, Bytes::from)
+        self.finish_with(now, |memory| {
+            // Logs and caches count a block by its length. A copy frees more than `shrink_to_fit` does in place.
+            if memory.len() <= TRIMMED_BYTES_MAX && memory.capacity() > memory.len() + memory.len() / 4 {
+                Bytes::copy_from_slice(&memory)
+            } else {
+                memory.into()
+            }
+        })
     }
 
     /// Like `finish`. `share` converts the buffer to `Bytes`, and may recycle it once the last reference is
@@ -627,6 +636,16 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+
+    #[test]
+    fn a_small_block_keeps_no_spare_capacity() {
+        let mut builder = BlockBuilder::default();
+        builder.push(b"subject", b"", b"payload");
+
+        let memory = builder.finish(Timestamp(7)).bytes.try_into_mut().unwrap();
+
+        assert_eq!(memory.capacity(), memory.len());
+    }
 
     #[test]
     fn a_block_fits_in_the_space_reserved_for_its_messages() {

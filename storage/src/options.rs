@@ -14,14 +14,14 @@ pub struct Options {
     /// larger value means fewer and larger flushes, and calls for a larger `prepared_log_bytes`.
     pub write_buffer_bytes: usize,
     /// The newest log entries of all groups, kept in memory for followers and for readers that restart.
-    /// Default 32 MiB.
+    /// Default 32 MiB. Up to half as much is kept in idle buffers for the next blocks.
     pub tail_bytes: usize,
     /// Cache of parsed message blocks for consumers: those read recently, and those stored on their stream's
     /// leader. Default 64 MiB.
     pub read_cache_bytes: usize,
     /// Cache of the summaries of recently stored or scanned blocks. Default 16 MiB, which covers ten
     /// gigabytes of 1 KiB messages on a few subjects. These can then be removed from their streams without a
-    /// disk read.
+    /// disk read. The cache of block index rows has the same size.
     pub summary_cache_bytes: usize,
     /// Cache of record offsets in large blocks, for single-message reads: 4 bytes per message. Default
     /// 16 MiB.

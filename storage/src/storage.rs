@@ -19,6 +19,7 @@ use crate::blocks::block_location::BlockLocation;
 use crate::blocks::buffer_pool::BufferPool;
 use crate::blocks::messages::MessageStore;
 use crate::blocks::read_ahead::ReadAhead;
+use crate::blocks::row_cache::RowBudget;
 use crate::checksummed::strip_checksum;
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::engine::memory::{MemEngine, MemoryDisk};
@@ -56,7 +57,7 @@ pub struct Storage {
     cache: BlockCache<Block>,
     summaries: BlockCache<BlockSummary>,
     locations: BlockCache<BlockLocation>,
-    row_cache_bytes: Arc<AtomicUsize>,
+    row_budget: Arc<RowBudget>,
     buffer_pool: Arc<BufferPool>,
     space: SpaceGate,
     exports: Arc<AtomicUsize>,
@@ -150,7 +151,7 @@ impl Storage {
             cache: BlockCache::new(options.read_cache_bytes),
             summaries: BlockCache::new(options.summary_cache_bytes),
             locations: BlockCache::new(options.offset_cache_bytes),
-            row_cache_bytes: Arc::default(),
+            row_budget: RowBudget::new(options.summary_cache_bytes),
             buffer_pool: block_memory,
             space: SpaceGate::new(reserve_bytes),
             exports,
@@ -438,9 +439,8 @@ impl Storage {
         &self.summaries
     }
 
-    /// The total bytes of rows that the block indexes cache.
-    pub(crate) fn row_cache_bytes(&self) -> &Arc<AtomicUsize> {
-        &self.row_cache_bytes
+    pub(crate) fn row_budget(&self) -> &Arc<RowBudget> {
+        &self.row_budget
     }
 
     pub(crate) fn locations(&self) -> &BlockCache<BlockLocation> {

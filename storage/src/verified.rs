@@ -79,7 +79,7 @@ impl VerifiedStore {
             (None, Some(encryption)) => key = Some(conversion::convert(&dir, &options, encryption)?),
             (None, None) => {}
         }
-        let memory = Arc::<BufferPool>::default();
+        let memory = Arc::new(BufferPool::new(options.tail_bytes / 2));
         let engine = Arc::new(RocksEngine::open(&dir, &options, &memory)?);
         Storage::start(with_key(&dir, engine, key.as_ref(), &memory)?, &options, memory, Some(lock), None)
     }

@@ -21,7 +21,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 use levee_protocol::record::Block;
 use parking_lot::Mutex;
@@ -31,7 +30,7 @@ use crate::blocks::erasures::Erasures;
 use crate::blocks::index_records::{DeadBlocks, Meta, RelocatedBounds};
 use crate::blocks::known_gaps::KnownGaps;
 use crate::blocks::numbers::{Numbers, Runs};
-use crate::blocks::row_cache::RowCache;
+use crate::blocks::row_cache::{RowBudget, RowCache};
 use crate::blocks::tiered::Tiered;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::{Scan, View};
@@ -127,13 +126,8 @@ fn decode_error(space: Keyspace, what: &str) -> Error {
 }
 
 impl Index {
-    /// Loads the index as of the last checkpoint. `found_rows` counts the cached bytes of all indexes of the
-    /// store.
-    pub(crate) fn load(
-        view: &dyn View,
-        space: Keyspace,
-        found_rows: &Arc<AtomicUsize>,
-    ) -> Result<Self, Error> {
+    /// Loads the index as of the last checkpoint.
+    pub(crate) fn load(view: &dyn View, space: Keyspace, budget: &Arc<RowBudget>) -> Result<Self, Error> {
         let damaged = |what| decode_error(space, what);
         let meta = Meta::load(view, space)?;
         let kept = match view.read(Table::BlockIndex, &space.tagged(TAG_META, RELOCATED_BOUNDS))? {
@@ -161,7 +155,7 @@ impl Index {
             relocated: kept,
             rows: BTreeMap::new(),
             gaps: Mutex::default(),
-            row_cache: Mutex::new(RowCache::new(found_rows)),
+            row_cache: Mutex::new(RowCache::new(budget)),
             complete_from: meta.last_seq + 1,
             dirty: BTreeSet::new(),
             dropped: BTreeMap::new(),
@@ -763,7 +757,7 @@ impl Meta {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use levee_protocol::ids::GroupId;
     use levee_protocol::record::BlockBuilder;
@@ -812,7 +806,7 @@ mod tests {
     /// Builds a checkpointed index in which only the first and the last block still have messages.
     fn hollow(storage: &Arc<Storage>) -> Index {
         drop(storage.messages(SPACE.group).unwrap());
-        let mut index = Index::load(storage.engine(), SPACE, &Arc::default()).unwrap();
+        let mut index = Index::load(storage.engine(), SPACE, storage.row_budget()).unwrap();
         store(storage, &mut index, 0..BLOCKS);
         index.removed(storage.engine(), 1 + RECORDS, (BLOCKS - 1) * RECORDS).unwrap();
         write(storage, &mut index);
@@ -851,7 +845,7 @@ mod tests {
     fn a_row_is_looked_up_once_until_it_changes() {
         let storage = Storage::in_memory(MemoryDisk::new());
         drop(storage.messages(SPACE.group).unwrap());
-        let mut index = Index::load(storage.engine(), SPACE, &Arc::default()).unwrap();
+        let mut index = Index::load(storage.engine(), SPACE, storage.row_budget()).unwrap();
         store(&storage, &mut index, 0..BLOCKS);
         let view = Counting(storage.engine(), AtomicUsize::new(0));
         let row = |index: &Index, seq| index.containing(&view, seq).unwrap();
@@ -891,7 +885,7 @@ mod tests {
     fn after_a_restart_each_region_is_scanned_once() {
         let storage = Storage::in_memory(MemoryDisk::new());
         drop(hollow(&storage));
-        let mut index = Index::load(storage.engine(), SPACE, &Arc::default()).unwrap();
+        let mut index = Index::load(storage.engine(), SPACE, storage.row_budget()).unwrap();
         let view = Counting(storage.engine(), AtomicUsize::new(0));
 
         let all = 1 + RECORDS..(BLOCKS - 1) * RECORDS;

@@ -23,9 +23,16 @@ const FILLED_STEP: usize = 32 << 10;
 const FILLED_BYTES_MAX: usize = 4 << 20;
 
 /// The buffer pool that all blocks of a node share.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct BufferPool {
     free: Mutex<Free>,
+    free_bytes_max: usize,
+}
+
+impl Default for BufferPool {
+    fn default() -> Self {
+        Self::new(FREE_BYTES_MAX)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -36,6 +43,10 @@ struct Free {
 }
 
 impl BufferPool {
+    pub(crate) fn new(free_bytes_max: usize) -> Self {
+        Self { free: Mutex::default(), free_bytes_max: free_bytes_max.min(FREE_BYTES_MAX) }
+    }
+
     /// Returns a builder with capacity for about `bytes` of messages.
     #[must_use]
     pub fn builder(&self, bytes: usize) -> BlockBuilder {
@@ -106,7 +117,7 @@ impl BufferPool {
 
     fn recycle(&self, memory: Vec<u8>) {
         let mut free = self.free.lock();
-        if free.bytes + memory.capacity() <= FREE_BYTES_MAX {
+        if free.bytes + memory.capacity() <= self.free_bytes_max {
             free.bytes += memory.capacity();
             free.buffers.push(memory);
         }

@@ -50,7 +50,7 @@ pub struct MessageStore {
 
 impl MessageStore {
     pub(crate) fn open(storage: &Arc<Storage>, group: Arc<Group>) -> Result<Arc<Self>, Error> {
-        let index = Index::load(storage.engine(), group.space(), storage.row_cache_bytes())?;
+        let index = Index::load(storage.engine(), group.space(), storage.row_budget())?;
         Ok(Arc::new(Self {
             storage: Arc::clone(storage),
             group,
@@ -170,7 +170,7 @@ impl MessageStore {
         let mut index = self.index.write();
         let space = self.group.space();
         if index.space != space {
-            *index = Index::load(self.storage.engine(), space, self.storage.row_cache_bytes())?;
+            *index = Index::load(self.storage.engine(), space, self.storage.row_budget())?;
         }
         Ok(())
     }

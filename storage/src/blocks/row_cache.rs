@@ -7,22 +7,35 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::blocks::block_row::BlockRow;
 
-/// The bytes that a stream may always cache: a few thousand rows.
-const BYTES_MIN: usize = 512 << 10;
-/// A stream may cache more while the total of all streams is below this.
-const BYTES_MAX: usize = 16 << 20;
+/// A stream may always cache this fraction of the budget: a few thousand rows by default.
+const GUARANTEED_SHARES: usize = 32;
+
+/// The bytes that the row caches of a store's streams share.
+pub(crate) struct RowBudget {
+    used: AtomicUsize,
+    max: usize,
+}
+
+impl RowBudget {
+    pub(crate) fn new(max: usize) -> Arc<Self> {
+        Arc::new(Self { used: AtomicUsize::new(0), max })
+    }
+
+    fn is_exhausted_for(&self, cached_bytes: usize) -> bool {
+        cached_bytes >= self.max / GUARANTEED_SHARES && self.used.load(Ordering::Relaxed) >= self.max
+    }
+}
 
 /// The cached rows of one stream.
 pub(crate) struct RowCache {
     rows: BTreeMap<u64, Arc<BlockRow>>,
     bytes: usize,
-    /// Bytes of all streams of the store.
-    total: Arc<AtomicUsize>,
+    budget: Arc<RowBudget>,
 }
 
 impl RowCache {
-    pub(crate) fn new(total: &Arc<AtomicUsize>) -> Self {
-        Self { rows: BTreeMap::new(), bytes: 0, total: Arc::clone(total) }
+    pub(crate) fn new(budget: &Arc<RowBudget>) -> Self {
+        Self { rows: BTreeMap::new(), bytes: 0, budget: Arc::clone(budget) }
     }
 
     /// The row whose block holds `seq`.
@@ -33,13 +46,13 @@ impl RowCache {
 
     /// Caches a row. If the cache is full, this stream's rows are evicted first.
     pub(crate) fn insert(&mut self, row: Arc<BlockRow>) {
-        if self.bytes >= BYTES_MIN && self.total.load(Ordering::Relaxed) >= BYTES_MAX {
+        if self.budget.is_exhausted_for(self.bytes) {
             self.clear();
         }
         self.remove(row.first_seq);
         let bytes = row.memory_bytes();
         self.bytes += bytes;
-        self.total.fetch_add(bytes, Ordering::Relaxed);
+        self.budget.used.fetch_add(bytes, Ordering::Relaxed);
         self.rows.insert(row.first_seq, row);
     }
 
@@ -47,7 +60,7 @@ impl RowCache {
         if let Some(row) = self.rows.remove(&first_seq) {
             let bytes = row.memory_bytes();
             self.bytes -= bytes;
-            self.total.fetch_sub(bytes, Ordering::Relaxed);
+            self.budget.used.fetch_sub(bytes, Ordering::Relaxed);
         }
     }
 
@@ -59,7 +72,7 @@ impl RowCache {
     }
 
     fn clear(&mut self) {
-        self.total.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
+        self.budget.used.fetch_sub(std::mem::take(&mut self.bytes), Ordering::Relaxed);
         self.rows.clear();
     }
 }
@@ -91,23 +104,24 @@ mod tests {
 
     #[test]
     fn a_stream_keeps_some_rows_however_many_others_have() {
-        let total = Arc::default();
+        let budget = RowBudget::new(1 << 20);
         let row_bytes = row(0).memory_bytes();
-        let (all, some) = (BYTES_MAX.div_ceil(row_bytes), BYTES_MIN.div_ceil(row_bytes));
-        let (mut large, mut small) = (RowCache::new(&total), RowCache::new(&total));
+        let (all, some) =
+            (budget.max.div_ceil(row_bytes), (budget.max / GUARANTEED_SHARES).div_ceil(row_bytes));
+        let (mut large, mut small) = (RowCache::new(&budget), RowCache::new(&budget));
 
         (0..all as u64).for_each(|first_seq| large.insert(row(first_seq)));
         assert!(large.containing(0).is_some());
         (0..some as u64).for_each(|first_seq| small.insert(row(first_seq)));
         assert!(small.containing(0).is_some());
-        assert_eq!(total.load(Ordering::Relaxed), (all + some) * row_bytes);
+        assert_eq!(budget.used.load(Ordering::Relaxed), (all + some) * row_bytes);
 
         small.insert(row(some as u64));
         assert!(small.containing(0).is_none(), "its rows were evicted");
         small.insert(row(some as u64));
         drop(large);
-        assert_eq!(total.load(Ordering::Relaxed), row_bytes);
+        assert_eq!(budget.used.load(Ordering::Relaxed), row_bytes);
         small.remove(some as u64);
-        assert_eq!(total.load(Ordering::Relaxed), 0);
+        assert_eq!(budget.used.load(Ordering::Relaxed), 0);
     }
 }

@@ -233,10 +233,11 @@ impl Composer {
         let limits = self.host.batch_limits();
         self.batches.limits = limits;
         self.fast.set_limits(limits.fast_per_stream_max, limits.idle_max);
-        let block = BlockBuilder::default();
-        let (host, mut arrived) = (Arc::clone(&self.host), arrived.peekable());
+        let (host, arrived) = (Arc::clone(&self.host), Vec::from_iter(arrived));
+        let block =
+            BlockBuilder::with_capacity(arrived.iter().map(|(_, batch)| super::stored_bytes(batch)).sum());
         // A fenced stream's own error names the new origin.
-        let first = arrived.peek().filter(|_| composition.republishes() && !machine.is_frozen());
+        let first = arrived.first().filter(|_| composition.republishes() && !machine.is_frozen());
         let copy_check = first.and_then(|(account, _)| {
             self.republishing.check(host.directory(), account, machine.is_replicated())
         });
