@@ -45,9 +45,9 @@ use clap::{Parser, Subcommand};
 use futures::future::LocalBoxFuture;
 use levee_broker::config::{LEVEE_VERSION, NATS_VERSION};
 
-// Many threads allocate and free buffers of many sizes, and the system allocator does not return that memory.
+// Many threads allocate and free buffers of many sizes, and the system allocator does not return that memory (decision 25).
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The exit code of a command that ran and found problems. 1 means that it could not run, and 2 is a usage error.
 const EXIT_PROBLEMS: u8 = 3;

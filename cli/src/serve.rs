@@ -31,6 +31,9 @@ pub(crate) enum Name {
 pub(crate) const END_WITH_PARENT: &str = "LEVEE_END_WITH_PARENT";
 /// Most blocking threads. One exists for each blocked operation.
 const BLOCKING_THREADS_MAX: usize = 4096;
+/// Idle blocking threads take turns, so with tokio's ten seconds a few operations a second would keep dozens of them alive, each
+/// with its stack, allocator cache and compression contexts.
+const BLOCKING_THREAD_IDLE: Duration = Duration::from_secs(1);
 
 /// Runs a node until it is signaled to stop. `program` is the name it was started under.
 pub(crate) fn run(name: Name, program: &str, arguments: impl Iterator<Item = String>) -> ExitCode {
@@ -93,6 +96,7 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .max_blocking_threads(BLOCKING_THREADS_MAX)
+        .thread_keep_alive(BLOCKING_THREAD_IDLE)
         .build()?;
     let done = runtime.block_on(run_node(config, program, files, &logging, &read));
     // Threads blocked on the disk would delay the exit; everything important was stopped cleanly.

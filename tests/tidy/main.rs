@@ -98,7 +98,7 @@ const PACKAGES: &[(&str, &[&str])] = &[
     ),
     ("tokio-rustls", &["levee-runtime", "levee-cluster", "levee-node", "levee-gateway", "levee-cli"]),
     ("clap", &["levee-cli", "levee-benches"]),
-    ("mimalloc", &["levee-cli"]),
+    ("tikv-jemallocator", &["levee-cli"]),
     ("criterion", &["levee-benches"]),
 ];
 

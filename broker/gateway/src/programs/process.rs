@@ -54,8 +54,8 @@ impl Process {
             .arg(memory_bytes.to_string())
             .env_clear()
             .envs(INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?))))
-            // The allocator would otherwise map 1 GiB before the limit is set, and could go on using that.
-            .env("MIMALLOC_ARENA_RESERVE", "32MiB")
+            // A worker may start no thread, and each of jemalloc's arenas would count towards its memory limit.
+            .env("MALLOC_CONF", "background_thread:false,narenas:1")
             .current_dir("/")
             // Ctrl-C in a terminal is for the server, which finishes its requests first.
             .process_group(0)
