@@ -37,6 +37,7 @@ const GENERATED: &[&str] = &["target", "levee-data", "__pycache__", "node_module
 /// The crates of the product, from the bottom up, and the crates directly below each. A manifest may name those and whatever is
 /// below them.
 const DIRECTIONS: &[(&str, &[&str])] = &[
+    ("base2histogram", &[]),
     ("levee-protocol", &[]),
     ("levee-broker-core", &["levee-protocol"]),
     ("levee-storage", &["levee-protocol"]),
