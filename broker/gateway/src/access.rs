@@ -100,7 +100,8 @@ impl Access {
         let given = Credentials { client: ClientDetails { address, ..ClientDetails::default() }, ..given };
         let certificate = connection.and_then(|connection| connection.certificate.as_ref());
         let identity =
-            tokio::time::timeout(TIMEOUT, self.authenticator.authenticate(given, certificate)).await;
+            Box::pin(tokio::time::timeout(TIMEOUT, self.authenticator.authenticate(given, certificate)))
+                .await;
         let identity = identity.map_err(|_| Problem::unavailable("too many passwords are being checked"))?;
         let identity = identity.map_err(|rejection| {
             if let Some(connection) =

@@ -1,6 +1,6 @@
 //! The routes with their OpenAPI document, and what applies to all of them: origins, draining, and the form of errors.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use axum::Router;
 use axum::extract::{Request, State};
@@ -27,9 +27,8 @@ use crate::{ingest, read};
 )]
 struct Document;
 
-/// The OpenAPI document, as JSON.
-#[derive(Clone)]
-struct Description(Bytes);
+/// The OpenAPI document, as JSON. It is no extension, whose layer would cost every request several allocations.
+static DESCRIPTION: OnceLock<Bytes> = OnceLock::new();
 
 pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
     let (router, mut document) = OpenApiRouter::with_openapi(Document::openapi())
@@ -59,8 +58,7 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
     let components = document.components.get_or_insert_default();
     components.add_security_scheme("basic", SecurityScheme::Http(Http::new(HttpAuthScheme::Basic)));
     components.add_security_scheme("bearer", SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
-    let description = Description(serde_json::to_vec(&document).expect("the document is plain data").into());
-    let router = router.layer(axum::Extension(description));
+    DESCRIPTION.get_or_init(|| serde_json::to_vec(&document).expect("the document is plain data").into());
     router
         .layer(middleware::from_fn_with_state(Arc::clone(gateway), surround))
         .with_state(Arc::clone(gateway))
@@ -68,7 +66,8 @@ pub(crate) fn router(gateway: &Arc<Gateway>) -> Router {
 
 /// This document.
 #[utoipa::path(get, path = "/v1/openapi.json", tag = "meta", responses((status = 200, description = "OpenAPI 3.1")))]
-async fn describe(axum::Extension(Description(json)): axum::Extension<Description>) -> Response {
+async fn describe() -> Response {
+    let json = DESCRIPTION.get().expect("it is set with the routes").clone();
     ([(header::CONTENT_TYPE, "application/json")], json).into_response()
 }
 
