@@ -28,8 +28,10 @@ use crate::kafka::{
     self, ATTRIBUTE_PREFIX, KEY, LastError, PROBE_INTERVAL, REQUEST_TIMEOUT, TIMESTAMP, TOMBSTONE, topic_ids,
 };
 use crate::mapping::{Mapping, Message, Record};
-use crate::writer::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX};
 
+/// A batch is full at either limit. Nothing is sent while its last PubAcks and its position are awaited, so it is large.
+const BATCH_MESSAGES_MAX: usize = 16 << 10;
+const BATCH_BYTES_MAX: usize = 16 << 20;
 const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// librdkafka goes on in a topic that was created again, so a batch is held for a check of the ids if the last is this old.
