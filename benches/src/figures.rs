@@ -47,6 +47,8 @@ pub enum Figure {
     FirstMessageMaxMs,
     /// CPU cores in use while idle.
     IdleCores,
+    /// Resident memory while idle, MiB.
+    IdleMemoryMib,
     /// Resident memory above that of empty servers, MiB.
     MemoryAboveEmptyMib,
     /// Creating all streams of a row, seconds.
@@ -61,6 +63,8 @@ pub enum Figure {
     RestartSeconds,
     /// Disk used, MiB, after it no longer changes.
     DiskMib,
+    /// Disk used above that of an empty store, MiB.
+    DiskGrowthMib,
     /// Size of the stream's live messages, MiB.
     LiveMib,
     /// Disk used per live byte.
@@ -120,6 +124,7 @@ impl Figure {
         Self::FirstMessageMs,
         Self::FirstMessageMaxMs,
         Self::IdleCores,
+        Self::IdleMemoryMib,
         Self::MemoryAboveEmptyMib,
         Self::CreateSeconds,
         Self::ReadySeconds,
@@ -128,6 +133,7 @@ impl Figure {
         Self::RestartSeconds,
         Self::LiveMib,
         Self::DiskMib,
+        Self::DiskGrowthMib,
         Self::DiskPerLiveByte,
         Self::SettleSeconds,
         Self::MemoryPerSubject,
@@ -166,7 +172,7 @@ impl Figure {
             Self::OthersShare => "CPU used by others",
             Self::Offered => "offered msg/s",
             Self::Kept => "answered msg/s",
-            Self::LatencyP50Us => "p50, us",
+            Self::LatencyP50Us => "median latency, us",
             Self::LatencyP99Us => "p99, us",
             Self::LatencyP999Us => "p99.9, us",
             Self::RoundTripP50Us => "PING to PONG, p50, us",
@@ -174,6 +180,7 @@ impl Figure {
             Self::FirstMessageMs => "time to first message, ms",
             Self::FirstMessageMaxMs => "longest time to first message, ms",
             Self::IdleCores => "CPU cores while idle",
+            Self::IdleMemoryMib => "memory while idle, MiB",
             Self::MemoryAboveEmptyMib => "memory above empty, MiB",
             Self::CreateSeconds => "creating the streams, s",
             Self::ReadySeconds => "SIGKILL, start, ready, s",
@@ -181,6 +188,7 @@ impl Figure {
             Self::ReadyMemoryMib => "memory when ready, MiB",
             Self::RestartSeconds => "restart, s",
             Self::DiskMib => "disk, MiB",
+            Self::DiskGrowthMib => "disk above empty, MiB",
             Self::LiveMib => "live, MiB",
             Self::DiskPerLiveByte => "disk per live byte",
             Self::SettleSeconds => "until disk use settled, s",

@@ -1,4 +1,6 @@
-//! Generates the protocol text of published messages, with incompressible payloads.
+//! Generates the protocol text of published messages.
+
+pub mod json;
 
 use std::io::Write as _;
 use std::sync::OnceLock;
@@ -45,6 +47,15 @@ pub enum Header {
     Ttl(u64),
 }
 
+/// What the bodies are made of.
+#[derive(Clone, Copy, Debug)]
+pub enum Body {
+    /// Random bytes, which do not compress.
+    Random,
+    /// Events of [`json::BYTES`].
+    Json,
+}
+
 /// The template for a publisher's messages.
 #[derive(Clone, Debug)]
 pub struct Messages {
@@ -56,13 +67,21 @@ pub struct Messages {
     pub payload_bytes: usize,
     /// The header of each message.
     pub header: Header,
+    /// What the bodies are made of.
+    pub body: Body,
 }
 
 impl Messages {
     /// Plain messages on one subject.
     #[must_use]
     pub fn plain(payload_bytes: usize, reply: &str) -> Self {
-        Self { subjects: Subjects::One, reply: reply.to_owned(), payload_bytes, header: Header::None }
+        Self {
+            subjects: Subjects::One,
+            reply: reply.to_owned(),
+            payload_bytes,
+            header: Header::None,
+            body: Body::Random,
+        }
     }
 
     /// Appends message `n`. The body begins with `stamp` if there is one.
@@ -79,7 +98,10 @@ impl Messages {
         };
         sizes.expect("a vector takes everything");
         let body = buffer.len();
-        buffer.extend_from_slice(payload(n, self.payload_bytes));
+        buffer.extend_from_slice(match self.body {
+            Body::Random => payload(n, self.payload_bytes),
+            Body::Json => json::payload(n),
+        });
         if let Some(stamp) = stamp {
             buffer[body..body + 8].copy_from_slice(&stamp.to_le_bytes());
         }

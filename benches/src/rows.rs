@@ -69,8 +69,10 @@ pub enum Target {
     AtMost(Figure, f64),
     /// Our figure is at most this.
     Limit(Figure, f64),
-    /// Our figure is at least that of our own row of this name.
-    NotBelow(Figure, String),
+    /// Our figure is at least this share of that of our own row of this name.
+    NotBelow(Figure, f64, String),
+    /// Our median latency exceeds theirs by at most this many synced writes.
+    WithinSyncs(f64),
 }
 
 /// Sizes of the long rows. With --tiny, defaults shrink to a thousandth (streams: a tenth).
@@ -221,7 +223,7 @@ impl Row {
     fn in_memory(&self) -> Self {
         let target = match (self.load, self.nodes) {
             (Load::OneAtATime { .. }, 1) => Target::AtLeast(Figure::Rate, 1.0),
-            _ => Target::NotBelow(Figure::Rate, self.name.clone()),
+            _ => Target::NotBelow(Figure::Rate, 1.0, self.name.clone()),
         };
         Self {
             name: self.name.replacen(" file,", " memory,", 1),
@@ -268,6 +270,7 @@ pub fn all(sizes: &Sizes) -> Vec<Row> {
         rows.extend(windowed(nodes));
         rows.extend(one_at_a_time(nodes));
     }
+    rows.extend(steady());
     rows.extend(many_streams(sizes));
     rows.extend(fetches());
     let in_memory: Vec<Row> =
@@ -276,7 +279,8 @@ pub fn all(sizes: &Sizes) -> Vec<Row> {
     rows.extend(streams::rows(sizes));
     rows.extend(consumers::rows(sizes));
     rows.push(replay(sizes));
-    rows.push(idle(sizes));
+    let empty = Row::new("idle: an empty server", 1, Load::Idle { streams: 0 }).long();
+    rows.extend([empty.target(Target::Limit(Figure::IdleMemoryMib, 35.0)), idle(sizes)]);
     rows.extend(recovery(sizes));
     rows.extend(space(sizes));
     rows.extend(sizes.subjects().into_iter().map(|subjects| {
@@ -418,16 +422,27 @@ fn one_at_a_time(nodes: usize) -> Vec<Row> {
         return vec![
             synced(&fifty).messages(40_000).offered(2000),
             synced(&one).messages(20_000).offered(1000).aims(1.5, 0.6),
-            fifty.messages(200_000).offered(20_000).aims(1.3, 0.8),
-            one.messages(20_000).offered(1000),
+            fifty.messages(200_000).offered(20_000).aims(1.0, 0.8),
+            one.messages(20_000).offered(1000).target(Target::WithinSyncs(1.5)),
         ];
     }
     vec![
         synced(&fifty).messages(20_000).offered(500),
-        synced(&one).messages(4000).offered(200),
-        fifty.messages(100_000).offered(5000).aims(1.3, 0.7),
+        synced(&one).messages(4000).offered(200).target(Target::AtLeast(Figure::Rate, 2.0)),
+        fifty.messages(100_000).offered(5000).aims(1.5, 0.7),
         one.messages(10_000).offered(300).aims(1.0, 0.7),
     ]
+}
+
+fn steady() -> [Row; 3] {
+    [(1, 20_000, SIZES[1], 600.0), (1, 2000, SIZES[2], 600.0), (3, 1000, (256, "256 B"), 750.0)].map(
+        |(nodes, rate, (payload_bytes, size), aim_us)| {
+            Row::new(format!("R{nodes} steady, {rate}/s, {size}"), nodes, Load::Steady)
+                .payload(payload_bytes)
+                .offered(rate)
+                .target(Target::Limit(Figure::LatencyP50Us, aim_us))
+        },
+    )
 }
 
 fn many_streams(sizes: &Sizes) -> Vec<Row> {
@@ -480,7 +495,7 @@ mod tests {
 
         assert_eq!(names.len(), rows.len());
         for target in rows.iter().flat_map(|row| &row.targets) {
-            if let Target::NotBelow(_, name) = target {
+            if let Target::NotBelow(_, _, name) = target {
                 assert!(names.contains(name.as_str()), "{name}");
             }
         }

@@ -1,4 +1,4 @@
-//! The CPU and memory cost of many idle streams.
+//! The CPU and memory cost of idle servers and streams.
 
 use std::time::{Duration, Instant};
 
@@ -8,6 +8,15 @@ use crate::servers::Servers;
 
 /// Idle time before the first measurement.
 const REST: Duration = Duration::from_secs(3);
+
+/// Measures the memory and the store of servers that have only the stream of their readiness check.
+pub fn empty(servers: &Servers) -> anyhow::Result<Outcome> {
+    std::thread::sleep(REST);
+    let mut outcome = Outcome::default();
+    outcome.set(Figure::IdleMemoryMib, mib(servers.memory()?));
+    outcome.set(Figure::DiskMib, mib(servers.disk_bytes()?));
+    Ok(outcome)
+}
 
 /// Measures memory without and with the streams, and CPU over `lasting` after an equally long idle period.
 pub fn run(servers: &Servers, streams: u64, lasting: Duration) -> anyhow::Result<Outcome> {

@@ -14,6 +14,7 @@ use crate::servers::Servers;
 use crate::setup::{self, STREAM, Storage};
 
 pub mod batches;
+pub mod compression;
 pub mod core;
 pub mod delivery;
 pub mod durables;
@@ -67,6 +68,10 @@ pub enum Load {
         /// The subjects to publish to.
         subjects: Subjects,
     },
+    /// Publishes on one connection at the row's offered rate, without waiting for acknowledgements.
+    Steady,
+    /// Publishes JSON events into a stream on one connection.
+    Compression(compression::Codec),
     /// Publishers that wait for every acknowledgement.
     OneAtATime {
         /// Connections that publish.
@@ -255,6 +260,15 @@ pub fn run(row: &Row, servers: &mut Servers, effort: &Effort) -> anyhow::Result<
             setup::expect_stored(servers, first + messages)?;
             with(latency, outcome)
         }
+        Load::Steady => {
+            setup::create_stream(servers, row.storage, json!({}))?;
+            let text = Messages::plain(payload_bytes, "_INBOX.acks.a");
+            let (latency, sent) =
+                publish::latency(setup::leader(servers, STREAM)?, &text, row.offered, effort)?;
+            setup::expect_stored(servers, sent)?;
+            latency
+        }
+        Load::Compression(codec) => compression::run(servers, codec, messages, effort)?,
         Load::OneAtATime { publishers } => {
             setup::create_stream(servers, row.storage, json!({}))?;
             let address = setup::leader(servers, STREAM)?;
@@ -286,6 +300,7 @@ pub fn run(row: &Row, servers: &mut Servers, effort: &Effort) -> anyhow::Result<
         }
         Load::Space { loss, messages } => space::run(servers, loss, messages, payload_bytes, effort)?,
         Load::ManySubjects { subjects } => subjects::run(servers, subjects, payload_bytes, effort)?,
+        Load::Idle { streams: 0 } => idle::empty(servers)?,
         Load::Idle { streams } => idle::run(servers, streams, effort.latency.recorded * 6)?,
         Load::AtomicBatches { batch, at_once } => {
             let shape = batches::Shape { batch, at_once, payload_bytes };

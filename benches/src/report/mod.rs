@@ -6,6 +6,7 @@ use crate::rows::{Row, Target};
 use crate::servers::Side;
 
 pub mod chart;
+mod overview;
 pub mod page;
 pub mod table;
 
@@ -105,14 +106,19 @@ impl<'a> Measured<'a> {
                     met: ours <= *aim,
                 }
             }
-            Target::NotBelow(figure, row) => {
+            Target::WithinSyncs(syncs) => {
+                let aim =
+                    self.theirs(Figure::LatencyP50Us)?.median + syncs * self.ours(Figure::SyncP50Us)?.median;
+                self.verdict(&Target::Limit(Figure::LatencyP50Us, aim.round()))?
+            }
+            Target::NotBelow(figure, share, row) => {
                 let other = spread(&self.results.outcomes(row, Side::Levee), *figure)?.median;
                 let ratio = (self.ours(*figure)?.median / other * 100.0).round() / 100.0;
                 Verdict {
                     figure: *figure,
-                    aim: ">= 1x of our file row".to_owned(),
+                    aim: format!(">= {share}x of our plain file row"),
                     measured: format!("{ratio:.2}x"),
-                    met: ratio >= 1.0,
+                    met: ratio >= *share,
                 }
             }
         };

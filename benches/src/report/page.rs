@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use crate::report::Measured;
 use crate::report::chart::Chart;
+use crate::report::overview::OVERVIEW;
 use crate::report::table::{LATENCY, OTHER, SPENDING, THROUGHPUT};
 use crate::results::Results;
 use crate::rows::{Group, Row};
@@ -31,6 +32,7 @@ pub fn text(rows: &[Row], results: &Results) -> String {
     for (place, text) in [
         ("{{setting}}", setting(results)),
         ("{{summary}}", summary(&measured)),
+        ("{{overview}}", OVERVIEW.text(&measured)),
         ("{{throughput}}", THROUGHPUT.text(&measured)),
         ("{{latency}}", LATENCY.text(&measured)),
         ("{{spending}}", SPENDING.text(&measured)),

@@ -1,12 +1,14 @@
-//! Rows for stream features: batches, counters, expiry, direct gets and key-value buckets.
+//! Rows for stream features: compression, batches, counters, expiry, direct gets and key-value buckets.
 
+use crate::figures::Figure;
 use crate::load::Load;
+use crate::load::compression::Codec;
 use crate::load::expiry::Leaves;
 use crate::load::get::{Get, SUBJECTS};
 use crate::load::key_value::{KEYS, Use};
 use crate::messages::{Header, Subjects};
 use crate::report::number;
-use crate::rows::{Row, Sizes, WINDOW};
+use crate::rows::{Row, Sizes, Target, WINDOW};
 
 /// Messages of an atomic batch.
 const BATCH: u64 = 100;
@@ -19,7 +21,7 @@ impl Sizes {
 
 /// All stream feature rows, in table order. They run in full mode, or when selected by name.
 pub(super) fn rows(sizes: &Sizes) -> Vec<Row> {
-    let mut rows = Vec::new();
+    let mut rows = Vec::from(compression());
     for nodes in [1, 3] {
         rows.extend(batches(nodes));
         rows.extend(counters(nodes));
@@ -30,6 +32,19 @@ pub(super) fn rows(sizes: &Sizes) -> Vec<Row> {
         rows.extend(key_value(nodes));
     }
     rows.into_iter().map(Row::long).collect()
+}
+
+fn compression() -> [Row; 3] {
+    let row = |what: &str, codec| {
+        Row::new(format!("R1 JSON, {what}, window {WINDOW}, 1 KiB"), 1, Load::Compression(codec))
+            .messages(1_000_000)
+    };
+    let plain = row("uncompressed", Codec::None);
+    let [s2, zstd] = [row("s2", Codec::S2), row("zstd against s2", Codec::Zstd)].map(|row| {
+        row.target(Target::NotBelow(Figure::Rate, 0.8, plain.name.clone()))
+            .target(Target::AtMost(Figure::DiskGrowthMib, 1.0))
+    });
+    [plain, s2, zstd]
 }
 
 fn batches(nodes: usize) -> [Row; 3] {
