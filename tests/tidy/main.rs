@@ -39,6 +39,7 @@ const GENERATED: &[&str] = &["target", "levee-data", "__pycache__", "node_module
 const DIRECTIONS: &[(&str, &[&str])] = &[
     ("base2histogram", &[]),
     ("levee-protocol", &[]),
+    ("levee-kafka-wire", &[]),
     ("levee-broker-core", &["levee-protocol"]),
     ("levee-storage", &["levee-protocol"]),
     ("levee-raft", &["levee-protocol", "levee-storage"]),
@@ -327,8 +328,14 @@ fn wrong_directions(name: &str, dependencies: &[String]) -> Vec<String> {
         if dependency.starts_with("levee-") && !may_name(dependency) {
             findings.push(format!("{name} must not depend on {dependency}"));
         }
-        if matches!(name, "levee-protocol" | "levee-broker-core" | "levee-events" | "levee-reports")
-            && NOT_IN_PURE_CRATES.contains(&dependency.as_str())
+        if matches!(
+            name,
+            "levee-protocol"
+                | "levee-kafka-wire"
+                | "levee-broker-core"
+                | "levee-events"
+                | "levee-reports"
+        ) && NOT_IN_PURE_CRATES.contains(&dependency.as_str())
         {
             findings.push(format!("{name} is pure and must not depend on {dependency}"));
         }

@@ -1,0 +1,10 @@
+#![doc = include_str!("../README.md")]
+
+pub mod batch;
+pub mod encoding;
+pub mod message;
+#[cfg(test)]
+mod mutation;
+pub mod names;
+mod reader;
+mod varint;
