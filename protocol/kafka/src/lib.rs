@@ -7,4 +7,7 @@ pub mod message;
 mod mutation;
 pub mod names;
 mod reader;
+pub mod report;
+pub mod request;
+pub mod response;
 mod varint;

@@ -1,0 +1,92 @@
+//! A server's topics and consumer groups, as `/jsz?protocols=true` has them.
+#![allow(missing_docs, reason = "the names of most fields are Kafka's terms")]
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// Its name among the reports of protocols.
+pub const KEY: &str = "kafka";
+
+/// The report of a server with a Kafka port.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Report {
+    /// All topics of the cluster.
+    pub topics: Vec<Topic>,
+    /// The groups that this server coordinates.
+    pub groups: Vec<Group>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Topic {
+    pub account: String,
+    pub name: String,
+    /// Without a partition's suffix.
+    pub stream: String,
+    pub partition_count: usize,
+    /// Those with a replica on this server.
+    pub partitions: Vec<Partition>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Partition {
+    pub index: usize,
+    pub stream: String,
+    pub leader: Option<String>,
+    pub start_offset: i64,
+    /// The offset of the next record.
+    pub end_offset: i64,
+    pub records: u64,
+    pub bytes: u64,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub struct Group {
+    pub account: String,
+    pub name: String,
+    /// Users with the permission to publish to it may use the group.
+    pub subject: String,
+    /// `classic` or `consumer`.
+    pub protocol: String,
+    /// By Kafka's names.
+    pub state: String,
+    pub members: usize,
+    /// By topic, the offsets between the commits and the ends of their partitions.
+    pub lag: BTreeMap<String, u64>,
+}
+
+impl Group {
+    #[must_use]
+    pub fn total_lag(&self) -> u64 {
+        self.lag.values().copied().fold(0, u64::saturating_add)
+    }
+}
+
+impl Report {
+    /// Joins the reports of several servers. Topics are sorted by account and name, and groups by lag, highest first.
+    #[must_use]
+    pub fn merge(reports: impl IntoIterator<Item = Self>) -> Self {
+        let (mut topics, mut groups) = (BTreeMap::<_, Topic>::new(), BTreeMap::new());
+        for report in reports {
+            for mut topic in report.topics {
+                let mut partitions = std::mem::take(&mut topic.partitions);
+                let known = topics.entry((topic.account.clone(), topic.name.clone())).or_insert(topic);
+                known.partitions.append(&mut partitions);
+            }
+            groups
+                .extend(report.groups.into_iter().map(|one| ((one.account.clone(), one.name.clone()), one)));
+        }
+        for Topic { partitions, .. } in topics.values_mut() {
+            partitions.sort_by_key(|one| (one.index, Reverse(one.end_offset), one.leader.is_none()));
+            partitions.dedup_by_key(|one| one.index);
+        }
+        let mut groups: Vec<Group> = groups.into_values().collect();
+        groups.sort_by_cached_key(|group| Reverse(group.total_lag()));
+        Self { topics: topics.into_values().collect(), groups }
+    }
+}
