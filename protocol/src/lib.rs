@@ -14,6 +14,7 @@
 //! | [`feature_level`] | which rules and formats a cluster uses, so that releases can be mixed |
 //! | [`mirror`] | what a stream asks another one for that it mirrors or sources, and what it gets |
 //! | [`feed`] | how an origin streams to a mirror in another site |
+//! | [`topic`] | partitions, and what else makes a stream a Kafka topic |
 //! | [`reader`] | internal: the byte reader of all binary decoders |
 //! | [`archive`] | backups of streams, as nats-server writes and reads them |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -29,4 +30,5 @@ pub mod reader;
 pub mod record;
 pub mod subject;
 pub mod time;
+pub mod topic;
 pub mod wire;

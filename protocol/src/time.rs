@@ -11,6 +11,12 @@ use time::format_description::well_known::Rfc3339;
 pub struct Timestamp(pub i64);
 
 impl Timestamp {
+    /// Whole milliseconds since the epoch.
+    #[must_use]
+    pub const fn millis(self) -> i64 {
+        self.0 / 1_000_000
+    }
+
     /// Go's zero time, `0001-01-01T00:00:00Z`, which NATS writes for "never". It lies before every real time.
     pub const ZERO: Self = Self(i64::MIN);
 

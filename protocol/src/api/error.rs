@@ -322,6 +322,9 @@ api_errors! {
     60100 409 tier_adoption_refused(reason) "{reason}";
     60105 503 backup_cut_ended(reason) "the stream must be read again: {reason}" => BACKUP_CUT_ENDED;
     60106 409 stream_being_restored(backup) "the stream is incomplete until its restore from backup {backup} has finished";
+    60110 400 stream_is_partitioned(stream) "stream {stream} is partitioned; name one of its partitions, such as {stream}~0";
+    60111 409 producer_out_of_order(sequence) "sequence number {sequence} does not follow the producer's last batch" => PRODUCER_OUT_OF_ORDER;
+    60112 409 producer_epoch_stale(epoch) "the producer has a later epoch than {epoch}" => PRODUCER_EPOCH_STALE;
 }
 
 #[cfg(test)]
@@ -331,7 +334,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 254);
+        assert_eq!(ERRORS.len(), 257);
     }
 
     #[test]

@@ -9,6 +9,7 @@ use crate::api::{AccountLimits, Placement, StreamConfig};
 use crate::feature_level::FeatureLevel;
 use crate::ids::{AccountName, GroupId, NodeId, StreamName};
 use crate::time::Timestamp;
+use crate::topic::Partition;
 
 /// One entry of the meta log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -293,6 +294,12 @@ pub struct StreamAssignment {
 }
 
 impl StreamAssignment {
+    /// Which partition this stream is, if it is one.
+    #[must_use]
+    pub fn partition(&self) -> Option<Partition<'_>> {
+        self.config.partition().filter(|_| self.level >= FeatureLevel::V3)
+    }
+
     /// The assignment of a new stream on these nodes.
     #[must_use]
     pub fn founded(

@@ -69,6 +69,21 @@ impl Lineage {
         self.promotions.last().map_or(1, |promotion| promotion.epoch)
     }
 
+    /// The epoch in which a sequence was assigned.
+    #[must_use]
+    pub fn epoch_of(&self, seq: u64) -> u64 {
+        self.promotions
+            .iter()
+            .rfind(|promotion| promotion.after_seq < seq)
+            .map_or(1, |promotion| promotion.epoch)
+    }
+
+    /// The last sequence that this history shares with a reader of an earlier epoch. `None` if that epoch has not ended.
+    #[must_use]
+    pub fn end_of(&self, epoch: u64) -> Option<u64> {
+        self.promotions.iter().filter(|later| later.epoch > epoch).map(|later| later.after_seq).min()
+    }
+
     /// The epoch that the last change of sites began; 1 if there was none.
     #[must_use]
     pub fn promoted_epoch(&self) -> u64 {

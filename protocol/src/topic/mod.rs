@@ -1,0 +1,49 @@
+//! What makes a stream a Kafka topic: partitions, the headers of a record, producers' batches, and compaction (decision 103).
+//! All of it needs feature level 3.
+
+mod compaction;
+mod partitions;
+mod run;
+
+pub use self::compaction::Compaction;
+pub use self::partitions::{
+    KEY_RULE_KEY, KeyRule, PARTITIONS_KEY, PARTITIONS_MAX, Partition, check, partition_name,
+};
+pub use self::run::{ProducerBatch, RUN_CLAIM, RunClaim};
+use crate::record::RecordRef;
+use crate::wire::headers::HeaderBlock;
+
+/// The start of the metadata keys that hold a topic's configs.
+pub const CONFIG_PREFIX: &str = "levee.kafka.";
+/// The stream of an account's consumer groups.
+pub const GROUPS_STREAM: &str = "$KAFKA_groups";
+
+const KEY_HEADER: &str = "Kafka-Key";
+/// The time is a record's first header, so that other messages cost one comparison.
+const TIMED_HEADER_START: &[u8] = b"NATS/1.0\r\nKafka-Timestamp: ";
+
+/// Whether a key of a stream's metadata is one of this module's.
+#[must_use]
+pub fn is_key(key: &str) -> bool {
+    key == PARTITIONS_KEY || key == KEY_RULE_KEY || key.starts_with(CONFIG_PREFIX)
+}
+
+/// The time that a producer gave a record, in milliseconds.
+#[inline]
+#[must_use]
+pub fn producer_time(header: &[u8]) -> Option<i64> {
+    let value = header.strip_prefix(TIMED_HEADER_START)?;
+    str::from_utf8(&value[..memchr::memchr(b'\r', value)?]).ok()?.parse().ok()
+}
+
+/// The producer's time of a message, or else the time at which it was stored, in milliseconds.
+#[must_use]
+pub fn record_time(record: &RecordRef<'_>) -> i64 {
+    producer_time(record.header).unwrap_or_else(|| record.timestamp.millis())
+}
+
+/// Whether a record deletes its key.
+#[must_use]
+pub fn is_tombstone(record: &RecordRef<'_>) -> bool {
+    record.payload.is_empty() && HeaderBlock(record.header).get("Kafka-Tombstone") == Some(b"true")
+}
