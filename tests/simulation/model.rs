@@ -223,7 +223,7 @@ impl Model {
             | StreamCommand::UnconfirmedCopies { .. }
             | StreamCommand::Tier { .. } => Ok(Expected::Anything),
             StreamCommand::Site { .. } => Err("a site command in a stream without a standby".to_owned()),
-
+            StreamCommand::Compact { .. } => Err("a compaction of a stream that is not compacted".to_owned()),
             StreamCommand::SkipLost { .. } => Err("a skip that no operator requested".to_owned()),
             // A restored stream has no model.
             StreamCommand::RestoreBegin { .. }

@@ -59,11 +59,15 @@ pub enum RowKind {
     Tier = 48,
     /// Stream: one object of its manifest. Key: its last sequence, big endian. Feature level 2.
     TierObject = 49,
+    /// Stream: the latest batches of an idempotent producer. Key: its id, big endian. Feature level 3.
+    Producer = 50,
+    /// Stream: the highest record time in a span of sequences. Key: the span's number, big endian. Feature level 3.
+    TimeSpan = 51,
 }
 
 impl RowKind {
     /// Every kind, in order of their numbers.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 23] = [
         Self::State,
         Self::Subject,
         Self::Consumer,
@@ -85,6 +89,8 @@ impl RowKind {
         Self::MetaResource,
         Self::Tier,
         Self::TierObject,
+        Self::Producer,
+        Self::TimeSpan,
     ];
 
     /// The kind with this number.
@@ -200,7 +206,10 @@ mod tests {
     fn row_kinds_are_pinned_and_unique() {
         let numbers: Vec<u8> = RowKind::ALL.into_iter().map(|kind| kind as u8).collect();
 
-        assert_eq!(numbers, [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32, 33, 34, 35, 40, 48, 49]);
+        assert_eq!(
+            numbers,
+            [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32, 33, 34, 35, 40, 48, 49, 50, 51]
+        );
         assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), numbers.len());
         for kind in RowKind::ALL {
             assert_eq!(RowKind::from_number(kind as u8), Ok(kind));

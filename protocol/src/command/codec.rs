@@ -21,6 +21,7 @@ use crate::command::site::SiteBody;
 use crate::command::stream::StreamCommand;
 use crate::command::tier::TierBody;
 use crate::feature_level::FeatureLevel;
+use crate::feed::Runs;
 use crate::ids::{ConsumerName, GroupId, Seq};
 use crate::record::Block;
 use crate::time::Timestamp;
@@ -48,6 +49,7 @@ mod number {
     pub(super) const SKIP_LOST: u8 = 71;
     pub(super) const TIER: u8 = 75;
     pub(super) const UNCONFIRMED_COPIES: u8 = 80;
+    pub(super) const COMPACT: u8 = 81;
 }
 
 /// An encoded command, and how the log should keep it.
@@ -147,6 +149,9 @@ impl StreamCommand {
                 framed(number::SITE, &SiteBody { now: now.0, command: Some(command.clone()) })
             }
             Self::Tier { now, command } => framed(number::TIER, &TierBody::new(now.0, command)),
+            Self::Compact { now, runs } => {
+                framed(number::COMPACT, &CompactBody { now: now.0, runs: runs.clone() })
+            }
             Self::UnconfirmedCopies { now, destination, from } => framed(
                 number::UNCONFIRMED_COPIES,
                 &CopiesBody { now: now.0, destination: destination.0, from: from.0 },
@@ -259,6 +264,10 @@ impl StreamCommand {
             number::TIER => {
                 let body: TierBody = message(body)?;
                 Ok(Self::Tier { now: Timestamp(body.now), command: body.into_command()? })
+            }
+            number::COMPACT => {
+                let CompactBody { now, runs } = message(body)?;
+                Ok(Self::Compact { now: Timestamp(now), runs })
             }
             number::UNCONFIRMED_COPIES => {
                 let CopiesBody { now, destination, from } = message(body)?;
@@ -475,6 +484,14 @@ struct DeleteMessageBody {
     now: i64,
     #[prost(uint64, tag = "2")]
     seq: u64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct CompactBody {
+    #[prost(sfixed64, tag = "1")]
+    now: i64,
+    #[prost(message, required, tag = "2")]
+    runs: Runs,
 }
 
 #[derive(Clone, PartialEq, Message)]

@@ -7,6 +7,7 @@ use crate::command::progress::Progress;
 use crate::command::site::SiteCommand;
 use crate::command::tier::TierCommand;
 use crate::feature_level::FeatureLevel;
+use crate::feed::Runs;
 use crate::ids::{ConsumerName, GroupId, Seq};
 use crate::record::Block;
 use crate::time::Timestamp;
@@ -158,6 +159,13 @@ pub enum StreamCommand {
         /// The first such message, or `Seq::NONE` if the destination has confirmed all copies.
         from: Seq,
     },
+    /// Remove superseded records and old tombstones of a compacted stream. Feature level 3.
+    Compact {
+        /// The leader's time.
+        now: Timestamp,
+        /// The messages.
+        runs: Runs,
+    },
 }
 
 impl StreamCommand {
@@ -182,6 +190,7 @@ impl StreamCommand {
             | Self::RestoreEnd { now, .. }
             | Self::Site { now, .. }
             | Self::Tier { now, .. }
+            | Self::Compact { now, .. }
             | Self::UnconfirmedCopies { now, .. }
             | Self::ResetConsumer { now, .. } => *now,
         }

@@ -342,6 +342,8 @@ impl MetaMachine {
                 | RowKind::DeferredRemoval
                 | RowKind::Tier
                 | RowKind::TierObject
+                | RowKind::Producer
+                | RowKind::TimeSpan
                 | RowKind::SubjectPage => {
                     return Err(Undecodable(format!("{:?} row in the meta group", row.kind)));
                 }

@@ -15,6 +15,7 @@ use levee_protocol::subject::Filter;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::reads::Reads;
+use super::topic::TimeIndex;
 use super::view::ReadFailed;
 use crate::consumer::RemovedSubjects;
 use crate::rows::RowKind;
@@ -34,6 +35,9 @@ pub(crate) struct Messages {
     pub(crate) bytes: u64,
     pub(crate) first_time: Timestamp,
     pub(crate) last_time: Timestamp,
+    /// See [`StreamMachine::log_start`](super::StreamMachine::log_start).
+    pub(crate) log_start: u64,
+    pub(crate) times: TimeIndex,
     pub(crate) deleted: DeletedSet,
     pub(crate) subjects: SubjectIndex,
     /// The oldest messages, whose contents are in the object store.
@@ -75,6 +79,8 @@ impl Default for Messages {
             bytes: 0,
             first_time: Timestamp::ZERO,
             last_time: Timestamp::ZERO,
+            log_start: 0,
+            times: TimeIndex::default(),
             deleted: DeletedSet::default(),
             subjects: SubjectIndex::default(),
             tier: Manifest::default(),
@@ -181,6 +187,7 @@ impl Messages {
     pub(crate) fn begin_at(&mut self, first: u64) {
         // A restored archive may have lower sequences than were purged.
         self.purged.clear();
+        self.log_start = first;
         if first > 0 {
             self.first = first;
             self.last = first - 1;
@@ -201,6 +208,7 @@ impl Messages {
         }
         self.count += 1;
         self.bytes += bytes;
+        self.times.append((self.first, seq), record);
         let held = IndexedMessage { seq, bytes: indexed_bytes(bytes) };
         let (subject, before, only_before) = self.subjects.stored(record.subject, held, self.keep_history);
         Appended { seq, subject, before, only_before }

@@ -420,6 +420,8 @@ impl StreamMachine {
                 } else if let Some(id) = intent.msg_id {
                     // Uses the origin's timestamp, so that the id expires when it does at the origin.
                     self.record_msg_id(settings, MsgId::of(id), self.messages.last, &record);
+                } else {
+                    self.follow_producer(&record);
                 }
                 Ok(reply)
             }

@@ -17,6 +17,7 @@
 //! | [`mirror`] | messages copied from mirrored and sourced streams |
 //! | `site` | its role between sites: origin, standby or fenced |
 //! | [`tier`] | the manifest of messages in the object store, and when to upload |
+//! | [`topic`] | idempotent producers, record times and compaction |
 //! | [`restore`] | restore from an archive |
 //! | [`update`] | which configuration fields may change |
 //! | `query` | read-only queries |
@@ -43,6 +44,7 @@ use self::retention::markers::PendingMarkers;
 use self::retention::purge::Purge;
 use self::site::Site;
 use self::state::Settings;
+use self::topic::Producers;
 use crate::consumer::CreateRequest;
 use crate::stream::retention::purge;
 
@@ -60,6 +62,7 @@ pub(crate) mod retention;
 pub(crate) mod site;
 mod state;
 pub mod tier;
+pub mod topic;
 pub mod update;
 pub mod view;
 
@@ -101,6 +104,7 @@ pub struct StreamMachine {
     /// Active schedules.
     schedules: Schedules,
     window: DuplicateWindow,
+    producers: Producers,
     /// The stream's position in each source.
     sources: Sources,
     site: Site,
@@ -160,6 +164,11 @@ impl StreamMachine {
         (self.messages.count_before, self.messages.bytes_before) = (self.messages.count, self.messages.bytes);
         let settings = match (command, &self.settings) {
             (StreamCommand::RaiseLevel { level }, _) => {
+                if self.level < FeatureLevel::V3 && *level >= FeatureLevel::V3 {
+                    // Earlier levels do not store it, so replicas may differ.
+                    self.messages.log_start = self.messages.first;
+                    self.messages.times.is_enabled = true;
+                }
                 self.level = self.level.max(*level);
                 self.dirty_level = true;
                 if self.config().is_some_and(|config| config.standby_of().is_some()) {
@@ -221,6 +230,7 @@ impl StreamMachine {
                 self.unconfirmed_copies.retain(|_, from| *from != Seq::NONE);
                 Ok(Outcome::reply(Reply::None))
             }
+            StreamCommand::Compact { runs, .. } => self.compact(&settings, runs, view),
             StreamCommand::Tick { .. } => self.tick(&settings, view),
             StreamCommand::CreateConsumer { name, config, action, default_max, .. } => {
                 let (action, default_max) = (*action, *default_max);

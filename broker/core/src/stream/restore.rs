@@ -78,6 +78,7 @@ impl StreamMachine {
             | StreamCommand::ResetConsumer { .. }
             | StreamCommand::Site { .. }
             | StreamCommand::Tier { .. }
+            | StreamCommand::Compact { .. }
             | StreamCommand::UnconfirmedCopies { .. }
             | StreamCommand::RestoreBegin { .. } => Ok(refused("the stream is being restored")),
         }

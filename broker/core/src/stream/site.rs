@@ -170,6 +170,12 @@ impl StreamMachine {
         self.site.state.lineage.clone().unwrap_or_else(own)
     }
 
+    /// When the stream was first created, in any site.
+    #[must_use]
+    pub fn born(&self) -> i64 {
+        self.recorded_lineage().map_or(self.created.0, |lineage| lineage.born)
+    }
+
     /// The recorded lineage, which a stream has only if it took part in a failover or followed an origin.
     pub(super) fn recorded_lineage(&self) -> Option<&Lineage> {
         self.site.state.lineage.as_ref()

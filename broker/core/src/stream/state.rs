@@ -16,6 +16,7 @@ use prost::Message;
 use super::StreamMachine;
 use super::mirror::Sources;
 use super::site::Site;
+use super::topic::Producers;
 use crate::consumer::Ledger;
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 use crate::stream::publish::compose::Composition;
@@ -162,6 +163,9 @@ struct StateValue {
     /// Feature level 3.
     #[prost(btree_map = "uint64, uint64", tag = "27")]
     unconfirmed_copies: BTreeMap<u64, u64>,
+    /// Feature level 3.
+    #[prost(uint64, tag = "28")]
+    log_start: u64,
 }
 
 impl StreamMachine {
@@ -184,6 +188,8 @@ impl StreamMachine {
             });
         }
         self.window.dirty_rows(&mut rows);
+        self.producers.dirty_rows(&mut rows);
+        self.messages.times.dirty_rows(&mut rows);
         self.messages.deleted.dirty_rows(&mut rows);
         self.messages.exempt.dirty_rows(&mut rows);
         self.expiries.dirty_rows(&mut rows);
@@ -210,6 +216,8 @@ impl StreamMachine {
         self.messages.subjects.all_rows(&mut rows);
         rows.extend(self.consumers.iter().map(|(name, ledger)| consumer_row(name, ledger)));
         self.window.all_rows(&mut rows);
+        self.producers.all_rows(&mut rows);
+        self.messages.times.all_rows(&mut rows);
         self.messages.deleted.all_rows(&mut rows);
         self.messages.exempt.all_rows(&mut rows);
         self.expiries.all_rows(&mut rows);
@@ -243,6 +251,7 @@ impl StreamMachine {
         let messages = &mut self.messages;
         messages.first = state.first;
         messages.last = state.last;
+        messages.log_start = state.log_start;
         messages.count = state.count;
         messages.bytes = state.bytes;
         messages.first_time = Timestamp(state.first_time);
@@ -300,6 +309,7 @@ impl StreamMachine {
             restoring: self.restoring,
             restored_to: self.restored_to,
             revision: self.revision,
+            log_start: if self.level >= FeatureLevel::V3 { self.messages.log_start } else { 0 },
             unconfirmed_copies: self
                 .unconfirmed_copies
                 .iter()
@@ -349,6 +359,8 @@ impl Loading {
             RowKind::DeferredRemoval => machine.site.load_deferred(key, value)?,
             RowKind::Tier => machine.messages.tier.load_state(value)?,
             RowKind::TierObject => machine.messages.tier.load_object(value)?,
+            RowKind::Producer => machine.producers.load_row(key, value)?,
+            RowKind::TimeSpan => machine.messages.times.load_row(key, value)?,
             RowKind::Dedup => {
                 self.window.insert(key.to_vec(), value.to_vec());
             }
@@ -368,6 +380,7 @@ impl Loading {
     pub fn finish(self) -> Result<StreamMachine, Undecodable> {
         let Self { mut machine, state, window, subjects } = self;
         machine.messages.subjects.load_pages(&subjects)?;
+        machine.messages.times.is_enabled = machine.level >= FeatureLevel::V3;
         let is_empty =
             machine.messages.subjects.len() == 0 && window.is_empty() && machine.consumers.is_empty();
         match state {
@@ -396,6 +409,7 @@ impl Default for StreamMachine {
             pending_markers: PendingMarkers::default(),
             schedules: Schedules::default(),
             window: DuplicateWindow::default(),
+            producers: Producers::default(),
             sources: Sources::default(),
             site: Site::default(),
             unconfirmed_copies: BTreeMap::new(),

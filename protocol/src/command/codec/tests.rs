@@ -292,6 +292,10 @@ fn bytes_of_stream_commands_are_pinned() {
     pinned(&StreamCommand::SkipLost { now, ranges: vec![(Seq(3), Seq(7))] }, "4709080706050403020112020307");
     let copies = StreamCommand::UnconfirmedCopies { now, destination: GroupId(17), from: Seq(3) };
     pinned(&copies, "5009080706050403020110111803");
+    pinned(
+        &StreamCommand::Compact { now, runs: [(3, 7)].into_iter().collect() },
+        "5109080706050403020112040a020304",
+    );
     pinned(&StreamCommand::Purge { now, request }, "110908070605040302011203612e3e18ac022001");
     pinned(
         &StreamCommand::DeleteConsumer { now, name: name(), incarnation: None },

@@ -19,6 +19,7 @@ use levee_protocol::api::{ApiError, PublishIntent, RetentionPolicy};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordFlags, RecordRef};
 use levee_protocol::subject::Filter;
+use levee_protocol::topic::RUN_CLAIM;
 use levee_protocol::wire::headers::HeaderBlock;
 
 use super::messages::Removals;
@@ -59,6 +60,11 @@ impl StreamMachine {
             if chain > 0 && broken.contains(&chain) {
                 replies.push(PublishReply::Skipped);
                 position += 1;
+                continue;
+            }
+            if flags == RUN_CLAIM {
+                position =
+                    self.publish_run(settings, (block, position), &mut reads, &mut removals, &mut replies)?;
                 continue;
             }
             if flags.contains(RecordFlags::IN_BATCH) {

@@ -176,6 +176,21 @@ impl Limits {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
+        let first = messages.first;
+        self.evict(messages, now, reads, removals)?;
+        if let Some((_, evicted)) = removals.runs.last().filter(|_| messages.first > first) {
+            messages.log_start = messages.first.min(evicted + 1).max(messages.log_start);
+        }
+        Ok(())
+    }
+
+    fn evict(
+        &self,
+        messages: &mut Messages,
+        now: Timestamp,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
         let bounded = self.discard == DiscardPolicy::Old;
         let max_msgs = self.max_msgs.filter(|_| bounded).unwrap_or(u64::MAX);
         let max_bytes = self.max_bytes.filter(|_| bounded).unwrap_or(u64::MAX);

@@ -83,7 +83,8 @@ impl StreamMachine {
     pub(in crate::stream) fn change_role(&mut self, new: &StreamConfig) {
         let Some(old) = self.config().cloned() else { return };
         let becomes_standby = new.standby_of().is_some();
-        if old.name != new.name {
+        let becomes_partition = new.partition().is_some_and(|partition| partition.stream == old.name);
+        if old.name != new.name && !becomes_partition {
             return self.set_aside();
         }
         match self.role() {
@@ -107,6 +108,7 @@ impl StreamMachine {
     }
 
     fn promote(&mut self, standby: &StreamConfig) {
+        self.messages.log_start = self.log_start().0;
         if let Some(lineage) = self.followed_lineage() {
             let site = standby.standby_of().filter(|site| *site != IMPORT_SITE);
             let origin = site.zip(standby.mirror.as_ref());

@@ -1,0 +1,125 @@
+//! Compaction. The leader reads each message once, when it has become old enough, and proposes the removals.
+
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+
+use foldhash::HashMap;
+use levee_protocol::feed::Runs;
+use levee_protocol::ids::Seq;
+use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::topic::{Compaction, is_tombstone};
+
+use crate::stream::messages::{REMOVAL_CHUNK_BYTES, Removals};
+use crate::stream::reads::Reads;
+use crate::stream::state::Settings;
+use crate::stream::{MessageView, Outcome, ReadFailed, Reply, StreamMachine};
+
+/// The removals of one command. Each may cost a read while the stream is locked.
+const REMOVALS_MAX: usize = 2048;
+
+/// One leader's progress. It is rebuilt from the start of the stream, and must be dropped if a proposal fails.
+#[derive(Debug)]
+pub struct Compactor {
+    policy: Compaction,
+    next: Seq,
+    /// When the message at `next` was stored, if that is known.
+    next_time: Timestamp,
+    /// By subject, the message below `next` that was the newest when it was read.
+    kept: HashMap<Box<[u8]>, u64>,
+    /// Those of them that are tombstones, with their times.
+    tombstones: BTreeMap<u64, Timestamp>,
+    removals: Vec<u64>,
+}
+
+impl Compactor {
+    /// A compactor that has read nothing.
+    #[must_use]
+    pub fn new(policy: Compaction) -> Self {
+        let (kept, tombstones, removals) = Default::default();
+        Self { policy, next: Seq::NONE, next_time: Timestamp::ZERO, kept, tombstones, removals }
+    }
+
+    /// The settings that it was made for.
+    #[must_use]
+    pub fn policy(&self) -> &Compaction {
+        &self.policy
+    }
+
+    /// Reads a little further, and returns the messages to remove. `None` if nothing is due. A step that fails can be repeated.
+    pub fn step(
+        &mut self,
+        machine: &StreamMachine,
+        view: &dyn MessageView,
+        now: Timestamp,
+    ) -> Result<Option<Runs>, ReadFailed> {
+        let (before, Compaction { lag, tombstone_retention, .. }) = (self.next, &self.policy);
+        let tombstone_age = Nanos(lag.0.saturating_add(tombstone_retention.0));
+        if now.since(self.next_time) >= *lag {
+            self.read(machine, view, now)?;
+        }
+        while self.removals.len() < REMOVALS_MAX
+            && let Some(oldest) =
+                self.tombstones.first_entry().filter(|oldest| now.since(*oldest.get()) >= tombstone_age)
+        {
+            self.removals.push(oldest.remove_entry().0);
+        }
+        if self.kept.len() > 2 * machine.messages.subjects.len() {
+            self.kept.retain(|_, seq| machine.messages.is_live(*seq));
+        }
+        let has_moved = self.next != before || !self.removals.is_empty();
+        Ok(has_moved.then(|| self.removals.drain(..).map(|seq| (seq, seq)).collect()))
+    }
+
+    fn read(
+        &mut self,
+        machine: &StreamMachine,
+        view: &dyn MessageView,
+        now: Timestamp,
+    ) -> Result<(), ReadFailed> {
+        let mut bytes = 0;
+        machine.scan_live(self.next, view, &mut |seq, record| {
+            self.next_time = record.timestamp;
+            if now.since(record.timestamp) < self.policy.lag
+                || bytes >= REMOVAL_CHUNK_BYTES
+                || self.removals.len() >= REMOVALS_MAX
+            {
+                return ControlFlow::Break(());
+            }
+            (self.next, bytes) = (seq.next(), bytes + record.framed_bytes() as u64);
+            if !record.subject.starts_with(self.policy.key_prefix.as_bytes()) {
+                return ControlFlow::Continue(());
+            }
+            if let Some(older) = self.kept.remove(record.subject) {
+                self.tombstones.remove(&older);
+                self.removals.push(older);
+            }
+            if machine.messages.subjects.get(record.subject).is_some_and(|entry| entry.last > seq.0) {
+                self.removals.push(seq.0);
+            } else {
+                self.kept.insert(record.subject.into(), seq.0);
+                self.tombstones.extend(is_tombstone(&record).then_some((seq.0, record.timestamp)));
+            }
+            ControlFlow::Continue(())
+        })
+    }
+}
+
+impl StreamMachine {
+    pub(in crate::stream) fn compact(
+        &mut self,
+        settings: &Settings,
+        runs: &Runs,
+        view: &dyn MessageView,
+    ) -> Result<Outcome, ReadFailed> {
+        // An update may have overtaken the proposal.
+        if settings.is_frozen || !matches!(Compaction::of(&settings.config), Ok(Some(_))) {
+            return Ok(Outcome::reply(Reply::None));
+        }
+        let (reads, mut removals) = (Reads::stored_only(view), Removals::default());
+        for run in runs.iter() {
+            self.messages.remove_run(run, &mut |_, _| true, &reads, &mut removals)?;
+        }
+        self.messages.resolve_bounds(&reads)?;
+        Ok(Outcome::removed(removals, Reply::Deleted))
+    }
+}

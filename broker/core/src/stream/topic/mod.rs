@@ -1,0 +1,68 @@
+//! The rules for clients that address a stream by offset, as Kafka's do (decision 103). Feature level 3.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `producers` | runs, and the batches of idempotent producers |
+//! | `times` | lookups by the time that a producer gave a record |
+//! | `compaction` | the removal of superseded records and old tombstones |
+
+mod compaction;
+mod producers;
+#[cfg(test)]
+pub(crate) mod tests;
+mod times;
+
+use std::ops::ControlFlow;
+
+use levee_protocol::api::RetentionPolicy;
+use levee_protocol::api::site::Role;
+use levee_protocol::ids::Seq;
+use levee_protocol::record::RecordRef;
+
+pub use self::compaction::Compactor;
+pub(crate) use self::producers::Producers;
+pub(crate) use self::times::TimeIndex;
+pub use self::times::TimeSearch;
+use super::{MessageView, ReadFailed, StreamMachine};
+
+/// A scan starts anew behind a longer run of removed messages, which the store may still have.
+const SCANNED_GAP_MAX: u64 = 256;
+
+impl StreamMachine {
+    /// Hot path: visits the live messages from a sequence on, until the visitor breaks. Fails if the store lacks one.
+    pub fn scan_live(
+        &self,
+        from: Seq,
+        view: &dyn MessageView,
+        visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
+    ) -> Result<(), ReadFailed> {
+        let mut wanted = self.next_live(from);
+        while let Some(start) = wanted {
+            view.scan(start, &mut |seq, record| {
+                if wanted == Some(seq) {
+                    wanted = visit(seq, record).continue_value().and_then(|()| self.next_live(seq.next()));
+                }
+                let is_near = wanted.is_some_and(|next| next > seq && next.0 - seq.0 <= SCANNED_GAP_MAX);
+                if is_near { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+            })?;
+            if wanted == Some(start) {
+                return Err(ReadFailed::missing(start));
+            }
+        }
+        Ok(())
+    }
+
+    /// The lowest sequence at which a reader is still in range. Unlike the first sequence, it does not move when single
+    /// messages are removed, which would make readers skip to the end.
+    #[must_use]
+    pub fn log_start(&self) -> Seq {
+        // A standby does not learn why its origin removed a message.
+        let follows_first = self.role() == Role::Standby
+            && self.config().is_some_and(|config| {
+                config.retention == RetentionPolicy::Limits
+                    && config.max_msgs_per_subject <= 0
+                    && !(config.is_compacted() || config.allow_rollup_hdrs || config.allow_msg_ttl)
+            });
+        Seq(if follows_first { self.messages.first } else { self.messages.log_start }.max(1))
+    }
+}

@@ -1,0 +1,226 @@
+//! Hot path: runs of records, and the table that stores each batch of an idempotent producer once.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use levee_protocol::api::ApiError;
+use levee_protocol::command::Undecodable;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::Lineage;
+use levee_protocol::ids::Seq;
+use levee_protocol::record::{Block, RecordRef};
+use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::topic::{ProducerBatch, RunClaim};
+use prost::Message;
+
+use crate::rows::{RowKind, StateRow, number_of_key};
+use crate::stream::messages::Removals;
+use crate::stream::reads::Reads;
+use crate::stream::state::Settings;
+use crate::stream::{PublishReply, ReadFailed, StreamMachine};
+
+/// As many as a producer may have in flight.
+const BATCHES_MAX: usize = 5;
+pub(super) const PRODUCERS_MAX: usize = 10_000;
+const IDLE_MAX: Nanos = Nanos::from_secs(86_400);
+const SEQUENCE_MASK: u32 = u32::MAX >> 1;
+
+/// The latest batches of a stream's idempotent producers.
+#[derive(Debug, Default)]
+pub(crate) struct Producers {
+    by_id: BTreeMap<u64, Producer>,
+    /// Their ids, least recently used first.
+    by_use: BTreeSet<(i64, u64)>,
+    dirty: BTreeSet<u64>,
+}
+
+/// A row of kind `Producer`. Fields are pinned: never renumber, add at the end.
+#[derive(Clone, PartialEq, Message)]
+struct Producer {
+    #[prost(uint32, tag = "1")]
+    epoch: u32,
+    #[prost(sint64, tag = "2")]
+    used_at: i64,
+    /// Oldest first.
+    #[prost(message, repeated, tag = "3")]
+    batches: Vec<StoredBatch>,
+}
+
+#[derive(Clone, Copy, PartialEq, Message)]
+struct StoredBatch {
+    #[prost(uint32, tag = "1")]
+    sequence: u32,
+    #[prost(uint32, tag = "2")]
+    count: u32,
+    #[prost(uint64, tag = "3")]
+    first_seq: u64,
+    /// A standby has seen its first record. A promotion may have cut off the rest.
+    #[prost(bool, tag = "4")]
+    is_copied: bool,
+}
+
+/// The records at the start of a batch that the stream has already.
+#[derive(Clone, Copy)]
+struct Known {
+    first_seq: u64,
+    count: u32,
+}
+
+impl Producer {
+    /// How far `sequence` is beyond the next expected one.
+    fn distance_to(&self, sequence: u32) -> u32 {
+        let next = self.batches.last().map_or(0, |last| last.sequence.wrapping_add(last.count));
+        sequence.wrapping_sub(next) & SEQUENCE_MASK
+    }
+}
+
+impl Producers {
+    /// `None` for a new batch.
+    fn check(&self, claim: &RunClaim, lineage: Option<&Lineage>) -> Result<Option<Known>, ApiError> {
+        let Some(batch) = claim.producer else { return Ok(None) };
+        let producer = self.by_id.get(&batch.id);
+        let Some(producer) = producer.filter(|known| known.epoch >= batch.epoch) else {
+            return match batch.sequence {
+                1.. if claim.follows_first => Err(ApiError::not_available()),
+                1.. if producer.is_some() => Err(ApiError::producer_out_of_order(batch.sequence)),
+                _ => Ok(None),
+            };
+        };
+        if producer.epoch > batch.epoch {
+            return Err(ApiError::producer_epoch_stale(batch.epoch));
+        }
+        let is_same =
+            |stored: &&StoredBatch| (stored.sequence, stored.count) == (batch.sequence, claim.count);
+        match producer.batches.iter().find(is_same) {
+            Some(stored @ &StoredBatch { first_seq, count, is_copied, .. }) => {
+                let may_be_cut = is_copied && producer.batches.last() == Some(stored);
+                let promotions =
+                    lineage.iter().filter(|_| may_be_cut).flat_map(|lineage| &lineage.promotions);
+                let kept =
+                    promotions.filter_map(|at| u32::try_from(at.after_seq.checked_sub(first_seq)? + 1).ok());
+                Ok(Some(Known { first_seq, count: kept.fold(count, u32::min) }))
+            }
+            None if producer.distance_to(batch.sequence) == 0 => Ok(None),
+            None => Err(ApiError::producer_out_of_order(batch.sequence)),
+        }
+    }
+
+    fn record(
+        &mut self,
+        ProducerBatch { id, epoch, .. }: ProducerBatch,
+        stored: StoredBatch,
+        now: Timestamp,
+    ) {
+        let producer = self.by_id.entry(id).or_default();
+        self.by_use.remove(&(producer.used_at, id));
+        producer.batches.retain(|earlier| producer.epoch == epoch && earlier.sequence != stored.sequence);
+        if producer.batches.len() >= BATCHES_MAX {
+            producer.batches.remove(0);
+        }
+        producer.batches.push(stored);
+        (producer.epoch, producer.used_at) = (epoch, now.0);
+        self.by_use.insert((now.0, id));
+        self.dirty.insert(id);
+        while let Some((used_at, oldest)) = self.by_use.first().copied()
+            && (self.by_id.len() > PRODUCERS_MAX || now.since(Timestamp(used_at)) > IDLE_MAX)
+        {
+            self.by_use.pop_first();
+            self.by_id.remove(&oldest);
+            self.dirty.insert(oldest);
+        }
+    }
+
+    fn row(&self, id: u64) -> StateRow {
+        let value = self.by_id.get(&id).map(Message::encode_to_vec);
+        StateRow { kind: RowKind::Producer, key: id.to_be_bytes().into(), value }
+    }
+
+    pub(crate) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
+        rows.extend(std::mem::take(&mut self.dirty).into_iter().map(|id| self.row(id)));
+    }
+
+    pub(crate) fn all_rows(&self, rows: &mut Vec<StateRow>) {
+        rows.extend(self.by_id.keys().map(|id| self.row(*id)));
+    }
+
+    pub(crate) fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
+        let id = number_of_key(RowKind::Producer, key)?;
+        let producer =
+            Producer::decode(value).map_err(|error| Undecodable(format!("Producer row: {error}")))?;
+        self.by_use.insert((producer.used_at, id));
+        self.by_id.insert(id, producer);
+        Ok(())
+    }
+}
+
+impl StreamMachine {
+    /// Applies the run whose claim is at `position`, and returns the position behind it. The reply to the claim is the outcome
+    /// of the whole run, with the sequence of its first record.
+    pub(in crate::stream) fn publish_run(
+        &mut self,
+        settings: &Settings,
+        (block, position): (&Block, u32),
+        reads: &mut Reads<'_>,
+        removals: &mut Removals,
+        replies: &mut Vec<PublishReply>,
+    ) -> Result<u32, ReadFailed> {
+        let claim = RunClaim::decode(block.record(position).payload).ok();
+        let Some(claim) = claim.filter(|claim| (1..block.count() - position).contains(&claim.count)) else {
+            replies.resize(block.count() as usize, PublishReply::Outdated);
+            return Ok(block.count());
+        };
+        let last = position + claim.count;
+        let outcome = match self.producers.check(&claim, self.recorded_lineage()) {
+            Err(error) => PublishReply::Rejected(error),
+            Ok(Some(known)) if known.count == claim.count => {
+                PublishReply::Duplicate { seq: Seq(known.first_seq) }
+            }
+            Ok(known) => {
+                let Known { first_seq, count } =
+                    known.unwrap_or(Known { first_seq: self.messages.last + 1, count: 0 });
+                let first = position + 1 + count;
+                replies.resize(first as usize, PublishReply::Skipped);
+                self.publish_batch(settings, (block, first, last), reads, removals, replies)?;
+                match &replies[last as usize] {
+                    PublishReply::Stored { .. } => PublishReply::Stored { seq: Seq(first_seq), before: None },
+                    refusal => refusal.clone(),
+                }
+            }
+        };
+        if let (Some(batch), PublishReply::Stored { seq, .. }) = (claim.producer, &outcome) {
+            let stored = StoredBatch {
+                sequence: batch.sequence,
+                count: claim.count,
+                first_seq: seq.0,
+                is_copied: false,
+            };
+            self.producers.record(batch, stored, self.clock);
+        }
+        replies.resize(last as usize + 1, PublishReply::Skipped);
+        replies[position as usize] = outcome;
+        Ok(last + 1)
+    }
+
+    /// Takes note of a producer's batch that begins with the record that this standby has just stored.
+    pub(in crate::stream) fn follow_producer(&mut self, record: &RecordRef<'_>) {
+        let origin = self.recorded_lineage().filter(|_| self.level >= FeatureLevel::V3);
+        let Some((batch, count)) =
+            origin.and_then(|origin| ProducerBatch::of_header(record.header, origin.born))
+        else {
+            return;
+        };
+        // A client may have published an old record again, with all its headers.
+        let is_old = self.producers.by_id.get(&batch.id).is_some_and(|known| {
+            known.epoch > batch.epoch
+                || (known.epoch == batch.epoch && known.distance_to(batch.sequence) > SEQUENCE_MASK / 2)
+        });
+        if !is_old {
+            let stored = StoredBatch {
+                sequence: batch.sequence,
+                count,
+                first_seq: self.messages.last,
+                is_copied: true,
+            };
+            self.producers.record(batch, stored, self.clock);
+        }
+    }
+}
