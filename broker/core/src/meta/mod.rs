@@ -8,6 +8,7 @@
 //! |---|---|
 //! | [`state`](self) | the replicated state and its checkpoint rows |
 //! | `streams` | create, update, delete; subject overlap |
+//! | `partitions` | the same for all partitions of a stream |
 //! | `nodes` | node registration |
 //! | `sites` | promotion and rejoin; sites whose new streams get standbys |
 //! | `resources` | the documents of the event gateway |
@@ -24,6 +25,7 @@ mod level;
 mod moves;
 mod nodes;
 mod offline;
+mod partitions;
 pub mod placement;
 pub(crate) mod recovery;
 mod replacement;
@@ -86,6 +88,8 @@ pub enum MetaReply {
     },
     /// The stream was deleted.
     Deleted(Box<StreamAssignment>),
+    /// These partitions of a stream are as requested, or were deleted.
+    Partitions(Vec<StreamAssignment>),
     /// A rule rejected the command; nothing changed.
     Rejected(ApiError),
 }
@@ -132,15 +136,26 @@ impl MetaMachine {
             }
             MetaCommand::CreateStream { now, account, config, alive, limits, restoring } => {
                 let now = self.advance_clock(*now);
-                self.create_stream(now, account, config, (alive, limits), *restoring)
+                match self.is_for_partitions(account, config) {
+                    true if *restoring => Err(ApiError::stream_is_partitioned(&config.name)),
+                    true => self.create_partitions(account, config, (alive, limits)),
+                    false => self
+                        .check_partition(account, config)
+                        .and_then(|()| self.create_stream(now, account, config, (alive, limits), *restoring)),
+                }
             }
             MetaCommand::UpdateStream { now, account, config, alive, limits, leader } => {
                 let now = self.advance_clock(*now);
-                self.update_stream(now, account, config, (alive, *leader, limits))
+                if self.is_for_partitions(account, config) {
+                    self.update_partitions(now, account, config, (alive, limits))
+                } else {
+                    self.check_partition(account, config)
+                        .and_then(|()| self.update_stream(now, account, config, (alive, *leader, limits)))
+                }
             }
             MetaCommand::DeleteStream { now, account, name } => {
                 self.advance_clock(*now);
-                self.delete_stream(account, name)
+                self.delete_stream(account, name).or_else(|_| self.delete_partitions(account, name))
             }
             MetaCommand::EndRestore { now, group, complete } => {
                 self.advance_clock(*now);
@@ -158,6 +173,7 @@ impl MetaMachine {
                 Ok(self.recover(now, lost, holders))
             }
         };
+        self.number_nodes();
         answer.unwrap_or_else(MetaReply::Rejected)
     }
 

@@ -55,7 +55,7 @@ impl MetaMachine {
         let (subjects, mut found) = (config.subjects.iter().map(String::as_bytes), None);
         let is_other = |other: &StreamName| {
             found = Some(other.clone());
-            other.as_str() != config.name
+            other.as_str() != config.name && !self.is_sibling(account, config, other)
         };
         let overlaps = self.captures.get(account)?.has_collision_with(subjects, is_other);
         found.filter(|_| overlaps)

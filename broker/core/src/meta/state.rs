@@ -30,6 +30,8 @@ pub struct MetaMachine {
     /// Removed nodes. Removal is permanent.
     pub(super) removed: BTreeSet<NodeId>,
     pub(super) protect_rules: Vec<(AccountName, ProtectRule)>,
+    /// Including those of removed nodes.
+    pub(super) node_numbers: BTreeMap<NodeId, u32>,
     pub(super) resources: Resources,
     streams: BTreeMap<AccountName, BTreeMap<StreamName, StreamAssignment>>,
     /// The stream that captures each subject. Derived from `streams`.
@@ -67,6 +69,8 @@ struct Counters {
     removed: BTreeSet<NodeId>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     protect_rules: Vec<(AccountName, ProtectRule)>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    node_numbers: Vec<(NodeId, u32)>,
 }
 
 impl Default for MetaMachine {
@@ -86,6 +90,7 @@ impl MetaMachine {
             nodes: BTreeMap::new(),
             removed: BTreeSet::new(),
             protect_rules: Vec::new(),
+            node_numbers: BTreeMap::new(),
             resources: Resources::default(),
             streams: BTreeMap::new(),
             captures: BTreeMap::new(),
@@ -113,6 +118,17 @@ impl MetaMachine {
         account: &AccountName,
     ) -> impl Iterator<Item = (&StreamName, &StreamAssignment)> {
         self.streams.get(account).into_iter().flatten()
+    }
+
+    /// The streams of an account whose names start with `prefix`.
+    pub(super) fn streams_with_prefix(
+        &self,
+        account: &AccountName,
+        prefix: String,
+    ) -> impl Iterator<Item = &StreamAssignment> + use<'_> {
+        let start = self.streams.get(account).zip(StreamName::parse(&prefix).ok());
+        let later = start.into_iter().flat_map(|(streams, first)| streams.range(first..));
+        later.take_while(move |(name, _)| name.as_str().starts_with(&prefix)).map(|(_, stream)| stream)
     }
 
     /// The streams of all accounts, including those that are being restored.
@@ -312,6 +328,7 @@ impl MetaMachine {
                     machine.next_group = counters.next_group;
                     machine.removed = counters.removed;
                     machine.protect_rules = counters.protect_rules;
+                    machine.node_numbers = counters.node_numbers.into_iter().collect();
                 }
                 RowKind::Level => machine.level = level_of_row(&value)?,
                 RowKind::MetaStream => {
@@ -379,6 +396,7 @@ impl MetaMachine {
             next_group: self.next_group,
             removed: self.removed.clone(),
             protect_rules: self.protect_rules.clone(),
+            node_numbers: self.node_numbers.clone().into_iter().collect(),
         };
         StateRow::put(RowKind::Meta, &[], to_value(&counters))
     }

@@ -167,7 +167,9 @@ impl MetaMachine {
         config: &StreamConfig,
     ) -> Result<(), ApiError> {
         let Some(captures) = self.captures.get(account) else { return Ok(()) };
-        let is_taken = captures.has_collision_with(added(captures, name, config), |other| other != name);
+        let is_taken = captures.has_collision_with(added(captures, name, config), |other| {
+            other != name && !self.is_sibling(account, config, other)
+        });
         if is_taken { Err(ApiError::stream_subject_overlap()) } else { Ok(()) }
     }
 

@@ -963,3 +963,53 @@ fn a_cluster_whose_level_is_not_set_yet_does_not_ask_for_an_upgrade() {
     assert!(!meta.is_level_pending());
     assert_eq!(meta.require_level("tiered storage", FeatureLevel::V2), Ok(()));
 }
+
+#[test]
+fn partitions_are_created_grown_and_deleted_together_or_not_at_all() {
+    let (mut meta, account) = (MetaMachine::new(), AccountName::global());
+    meta.apply(1, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
+    (1..=3).for_each(|id| drop(meta.apply(2, &register(id, &format!("n{id}"), "address"))));
+    let with = |name: &str, count: &str| StreamConfig {
+        metadata: [("levee.partitions".into(), count.into())].into(),
+        ..config(name, &["s.>"], 3)
+    };
+    let grow = |meta: &mut MetaMachine, config: StreamConfig| {
+        let (account, limits) =
+            (account.clone(), AccountLimits { max_streams: 3, ..AccountLimits::default() });
+        let command = MetaCommand::UpdateStream {
+            now: NOW,
+            account,
+            config: Box::new(config),
+            alive: alive(&[1, 2, 3]),
+            limits,
+            leader: None,
+        };
+        !matches!(meta.apply(9, &command), MetaReply::Rejected(_))
+    };
+    let streams = |meta: &MetaMachine| meta.all_streams().cloned().collect::<Vec<_>>();
+    create(&mut meta, &with("S", "1"), &[1, 2, 3]);
+    let plain = streams(&meta);
+
+    assert!(!grow(&mut meta, with("S", "4")));
+    assert_eq!(streams(&meta), plain);
+    assert!(grow(&mut meta, with("S", "3")));
+    let partitions = streams(&meta);
+    let leaders: Vec<_> =
+        partitions.iter().map(|one| (one.config.name.as_str(), one.replicas[0].0)).collect();
+    assert_eq!((leaders, partitions[0].group), (vec![("S~0", 1), ("S~1", 2), ("S~2", 3)], plain[0].group));
+
+    for refused in [with("S", "1"), with("S", "2"), with("S", "4"), with("S~1", "2"), with("T", "2")] {
+        assert!(!grow(&mut meta, refused.clone()), "{refused:?}");
+        assert!(matches!(create(&mut meta, &refused, &[1, 2, 3]), MetaReply::Rejected(_)), "{refused:?}");
+    }
+    assert_eq!(create(&mut meta, &with("S", "3"), &[1, 2, 3]), MetaReply::Partitions(partitions));
+    meta.apply(
+        9,
+        &MetaCommand::DeleteStream {
+            now: NOW,
+            account: account.clone(),
+            name: StreamName::parse("S").unwrap(),
+        },
+    );
+    assert_eq!(streams(&meta), []);
+}
