@@ -4,9 +4,11 @@
 //! leader id (term, node) wins: one term can have two leaders. The view may be stale, so a node never
 //! re-forwards a message for a stream that it does not lead.
 
+mod partitions;
+
 use std::collections::{BTreeSet, HashMap};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use foldhash::fast::RandomState;
@@ -16,6 +18,7 @@ use levee_protocol::subject::{Trie, has_wildcard};
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
+pub use self::partitions::Partitions;
 use crate::leader_wait::{LeaderWait, LeaderWaiters};
 
 /// One node's view of streams and their leaders.
@@ -57,6 +60,8 @@ struct StreamEntry {
     subjects: Vec<String>,
     /// Of a standby: the subjects of its origin.
     standby_subjects: Vec<String>,
+    /// Of a partition: the name of the partitioned stream.
+    partition_of: Option<String>,
     is_zero_loss: bool,
     allows_direct: bool,
     settings: PublishSettings,
@@ -78,6 +83,7 @@ pub struct PublishSettings {
 #[derive(Default)]
 struct AccountStreams {
     by_name: HashMap<String, GroupId>,
+    partitioned: HashMap<String, Arc<Partitions>>,
     captures: Trie<GroupId>,
     standby_captures: Trie<GroupId>,
 }
@@ -187,13 +193,36 @@ impl Directory {
         self.streams.read().by_group.keys().copied().collect()
     }
 
-    /// The stream that captures a subject.
+    /// The stream that captures a subject, or any partition of it.
     #[must_use]
     pub fn capturing(&self, account: &AccountName, subject: &[u8]) -> Option<GroupId> {
         let streams = self.streams.read();
         let mut found = None;
         streams.by_account.get(account)?.captures.for_each_match(subject, |group| found = Some(*group));
         found
+    }
+
+    /// The stream or partition that stores a message.
+    #[must_use]
+    pub fn storing(&self, account: &AccountName, subject: &[u8], header: &[u8]) -> Option<GroupId> {
+        let group = self.capturing(account, subject)?;
+        self.siblings(group).map_or(Some(group), |partitions| partitions.choose(subject, header))
+    }
+
+    /// The partitions of a stream, if it has any.
+    #[must_use]
+    pub fn partitions(&self, account: &AccountName, stream: &str) -> Option<Arc<Partitions>> {
+        self.streams.read().by_account.get(account)?.partitioned.get(stream).cloned()
+    }
+
+    /// All partitions of the stream of which this group is one.
+    #[must_use]
+    pub fn siblings(&self, group: GroupId) -> Option<Arc<Partitions>> {
+        let streams = self.streams.read();
+        let StreamEntry { account, partition_of, .. } = streams.by_group.get(&group)?;
+        partition_of
+            .as_ref()
+            .and_then(|stream| streams.by_account.get(account)?.partitioned.get(stream).cloned())
     }
 
     /// The standby whose origin captures a subject.
@@ -367,6 +396,12 @@ impl Streams {
             if account.by_name.get(&known.settings.name) == Some(&group) {
                 account.by_name.remove(&known.settings.name);
             }
+            if let Some(stream) = &known.partition_of
+                && let Some(partitions) = account.partitioned.get_mut(stream)
+                && !Arc::make_mut(partitions).remove(group)
+            {
+                account.partitioned.remove(stream);
+            }
             for subject in &known.subjects {
                 account.captures.remove(subject.as_bytes(), |captured| *captured == group);
             }
@@ -382,6 +417,10 @@ impl Streams {
         if !assignment.restoring {
             let account = self.by_account.entry(assignment.account.clone()).or_default();
             account.by_name.insert(assignment.config.name.clone(), assignment.group);
+            if let Some(partition) = assignment.partition() {
+                let partitions = account.partitioned.entry(partition.stream.to_owned()).or_default();
+                Arc::make_mut(partitions).insert(partition, assignment);
+            }
             for subject in &assignment.config.subjects {
                 account.captures.insert(subject.as_bytes(), assignment.group);
             }
@@ -394,6 +433,7 @@ impl Streams {
             account: assignment.account.clone(),
             subjects: assignment.config.subjects.clone(),
             standby_subjects: assignment.config.standby_subjects().map(str::to_owned).collect(),
+            partition_of: assignment.partition().map(|partition| partition.stream.to_owned()),
             is_zero_loss: assignment.config.sync_site().is_some(),
             allows_direct: assignment.config.allow_direct,
             settings: PublishSettings {

@@ -131,7 +131,7 @@ impl Inbound {
     /// Copies the messages to their own buffer if they are a small part of the shared one, so that a retained
     /// batch does not pin the whole read buffer.
     #[must_use]
-    pub(crate) fn compacted(self) -> Self {
+    pub fn compacted(self) -> Self {
         let parts = |item: &InboundItem| [item.subject, item.reply, item.header, item.payload];
         let used: usize = self.items.iter().flat_map(parts).map(Span::len).sum();
         if used > self.chunk.len() / 4 || self.chunk.len() <= COMPACT_MIN {

@@ -122,7 +122,8 @@ pub struct RestoreBegun {
 #[serde(default)]
 pub struct Purged {
     success: bool,
-    purged: u64,
+    /// How many messages were removed.
+    pub purged: u64,
 }
 
 impl Purged {

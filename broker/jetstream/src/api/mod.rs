@@ -25,6 +25,7 @@ mod get_pacing;
 pub(crate) mod internal;
 mod message;
 mod moves;
+mod partitioned;
 mod peer_call;
 mod peers;
 mod read_queue;
@@ -476,6 +477,10 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::cluster_required());
     }
     backup::check_whole(cx)?;
+    let partitions = partitioned::addressed(cx);
+    if !partitions.is_empty() {
+        return Box::pin(partitioned::handle(cx, partitions)).await;
+    }
     catch_up::before(cx).await;
     match cx.request.endpoint {
         Endpoint::AccountInfo => account_info::handle(cx).await,

@@ -12,10 +12,11 @@ use levee_protocol::api::{
 use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{NodeId, StreamName};
-use levee_protocol::subject;
+use levee_protocol::{subject, topic};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::api::context::{ApiResult, Context};
+use crate::api::partitioned;
 use crate::quota::Quota;
 use crate::stream::remote_info;
 use crate::{advisory, membership, tiering};
@@ -98,6 +99,13 @@ fn check_level_3_metadata(cx: &Context<'_>, config: &StreamConfig) -> Result<(),
             compression::in_metadata(config)?;
             meta.require_level("compression", FeatureLevel::V3)?;
         }
+        let has_topic_keys = config.metadata.keys().any(|key| topic::is_key(key) && is_new(key));
+        if has_topic_keys {
+            meta.require_level("a partitioned stream or a topic's config", FeatureLevel::V3)?;
+        }
+        if has_topic_keys || old.is_some_and(|old| old.partition().is_some() || old.config.is_compacted()) {
+            topic::check(config)?;
+        }
         if is_new(republish::KEY) {
             republish::check(config)?;
             meta.require_level("confirmed republishing", FeatureLevel::V3)?;
@@ -126,6 +134,12 @@ fn check_origins(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiE
         return Err(ApiError::source_max_msg_size_too_small());
     }
     let domain = cx.jetstream.domain();
+    let mut near = config.mirror.iter().chain(&config.sources).filter(|origin| origin.is_near(domain));
+    if let Some(origin) =
+        near.find(|origin| cx.jetstream.directory().partitions(cx.account, &origin.name).is_some())
+    {
+        return Err(ApiError::stream_is_partitioned(&origin.name));
+    }
     cx.jetstream.meta().read(|machine| machine.check_cycle(cx.account, config, domain))
 }
 
@@ -205,7 +219,11 @@ fn is_bounded(quota: &Quota, config: &StreamConfig) -> bool {
 /// The nodes with capacity to reserve the stream's `max_bytes` or, without that, those that allow its storage
 /// type. Runs on the meta leader, which assumes that all nodes have its own limits.
 pub(super) fn nodes_with_capacity(cx: &Context<'_>, config: &StreamConfig, nodes: &[NodeId]) -> Vec<NodeId> {
-    let wanted = config.reserved_local_bytes();
+    // A node gets an even share of the partitions' replicas.
+    let replicas = config.partition_count() as usize * config.replica_count();
+    let share =
+        if config.is_partitioned() { replicas.div_ceil(nodes.len().max(config.replica_count())) } else { 1 };
+    let wanted = config.reserved_local_bytes().saturating_mul(share as u64);
     let quota = cx.jetstream.quota();
     if !is_bounded(quota, config) {
         return nodes.to_vec();
@@ -278,6 +296,10 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
             assignment
         }
         MetaReply::Exists(assignment) => assignment,
+        MetaReply::Partitions(partitions) => {
+            let info = Box::pin(partitioned::decided(cx, &partitions, Action::Create)).await?;
+            return Ok(cx.request.endpoint.success(&StreamCreated { info, did_create: true }));
+        }
         _ => return Err(ApiError::not_available()),
     };
     let info = remote_info::decided(cx.jetstream, &assignment).await?;

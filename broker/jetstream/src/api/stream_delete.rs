@@ -19,14 +19,17 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         account: cx.account.clone(),
         name: cx.stream()?,
     };
-    match cx.jetstream.meta().propose(&command).await {
-        Ok(MetaReply::Rejected(error)) => Err(error),
-        Ok(MetaReply::Deleted(assignment)) => {
-            remote_info::await_deleted(cx.jetstream, assignment.group).await;
-            advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Delete);
-            Ok(cx.request.endpoint.success(&Done::OK))
-        }
-        Err(error) => Err(removal_failed(&error)),
-        Ok(_) => Err(ApiError::not_available()),
-    }
+    let deleted = match cx.jetstream.meta().propose(&command).await {
+        Ok(MetaReply::Rejected(error)) => return Err(error),
+        Ok(MetaReply::Deleted(assignment)) => vec![*assignment],
+        Ok(MetaReply::Partitions(partitions)) => partitions,
+        Err(error) => return Err(removal_failed(&error)),
+        Ok(_) => return Err(ApiError::not_available()),
+    };
+    futures::future::join_all(
+        deleted.into_iter().map(|stream| remote_info::await_deleted(cx.jetstream, stream.group)),
+    )
+    .await;
+    advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Delete);
+    Ok(cx.request.endpoint.success(&Done::OK))
 }

@@ -12,7 +12,7 @@ use levee_protocol::ids::{NodeId, StreamName};
 
 use crate::advisory;
 use crate::api::context::{ApiResult, Context};
-use crate::api::{self, stream_create};
+use crate::api::{self, partitioned, stream_create};
 use crate::stream::{members, remote_info};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
@@ -24,7 +24,13 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         // Otherwise the update would fail, and yet take effect when one of the stream's servers returns.
         return Err(ApiError::not_available());
     }
-    check_consumers(cx, &config).await?;
+    Box::pin(partitioned::check_renaming(cx, &config)).await?;
+    let partitions = cx.jetstream.directory().partitions(cx.account, &config.name);
+    let streams = partitions
+        .map(|all| all.groups.iter().filter_map(|group| cx.jetstream.directory().name((*group)?)).collect());
+    for stream in streams.unwrap_or_else(|| vec![config.name.clone()]) {
+        check_consumers(cx, &stream, &config).await?;
+    }
     let turn =
         if reserves_more(cx, &config) { stream_create::check_reservation(cx, &config).await? } else { None };
     let leader = current(cx, &config, |current| current.group)
@@ -52,6 +58,10 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
             assignment
         }
         Ok(MetaReply::Exists(assignment)) => assignment,
+        Ok(MetaReply::Partitions(partitions)) => {
+            let info = Box::pin(partitioned::decided(cx, &partitions, Action::Modify)).await?;
+            return Ok(cx.request.endpoint.success(&info));
+        }
         Ok(MetaReply::Rejected(error)) => {
             return Err(stream_create::name_offline_peers(error, offline.err()));
         }
@@ -113,14 +123,14 @@ fn current<T>(cx: &Context<'_>, config: &StreamConfig, of: impl FnOnce(&StreamAs
 }
 
 /// Checks the stream's consumers against the consumer limits of the new configuration.
-async fn check_consumers(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+async fn check_consumers(cx: &Context<'_>, stream: &str, config: &StreamConfig) -> Result<(), ApiError> {
     if config.consumer_limits == ConsumerLimits::default() {
         return Ok(());
     }
     let mut consumers: Vec<ConsumerConfig> = Vec::new();
     loop {
         let request = NamesRequest { offset: consumers.len() as i64, ..NamesRequest::default() };
-        let list = call::consumer_list(&config.name, &request);
+        let list = call::consumer_list(stream, &request);
         let subject = list.target.subject();
         // Requested like a client would, because the stream's leader knows the consumers.
         let caller = api::Caller { account: cx.account, client: cx.client };

@@ -8,9 +8,11 @@
 //! | file | is |
 //! |---|---|
 //! | `answers` | answers in place of a PubAck, and what may be resent |
+//! | `partitioned` | the choice of a partition |
 //! | `shutdown` | settling everything before a node stops |
 
 mod answers;
+mod partitioned;
 mod shutdown;
 
 use std::collections::BTreeMap;
@@ -33,6 +35,7 @@ use tokio::sync::Notify;
 use crate::directory::Directory;
 use crate::stream::forward::pending::{Batch, Destination, Effects, Pending, Sent};
 use crate::stream::forward::receipt::{self, Fate, Ticket};
+use crate::stream::forwarder::partitioned::PartitionedSink;
 use crate::stream::ingest::{Admission, Ingest};
 use crate::stream::{StreamHost, forward};
 
@@ -124,10 +127,15 @@ impl Forwarder {
 
     /// The sink for a subject that this stream captures. It has responders even without a leader: its publishes are held.
     pub(crate) fn resolve(self: &Arc<Self>, group: GroupId) -> Resolved {
-        Resolved {
-            sinks: vec![Arc::new(StreamSink { forwarder: Arc::clone(self), group })],
-            responders: true,
-        }
+        let forwarder = Arc::clone(self);
+        let sink: Arc<dyn Sink> = match self.directory.siblings(group) {
+            Some(partitions) => {
+                let group = partitions.groups.iter().find_map(|group| *group).unwrap_or(group);
+                Arc::new(PartitionedSink { forwarder, group, partitions })
+            }
+            None => Arc::new(StreamSink { forwarder, group }),
+        };
+        Resolved { sinks: vec![sink], responders: true }
     }
 
     /// A peer's link or a stream's leader changed: batches in flight are dealt with now, not at the next poll.

@@ -597,8 +597,8 @@ impl Composer {
             let (account, composition) = (&asker.account, &*composed.composition);
             let is_replicated =
                 composition.republishes() && replica.read(|machine, _| machine.is_replicated());
-            let mut published = |subject: &[u8]| {
-                into.extend(destination(self.host.directory(), account, subject, is_replicated));
+            let mut published = |subject: &[u8], header: &[u8]| {
+                into.extend(destination(self.host.directory(), account, (subject, header), is_replicated));
             };
             for record in &missed {
                 // The previous sequence on its subject is no longer known.
@@ -673,14 +673,14 @@ pub(crate) enum Acks {
     None,
 }
 
-/// Republishes a block's stored messages, if configured, and reports each subject to `published`.
-pub(super) fn republish(
+/// Republishes a block's stored messages, if configured, and reports each subject and header to `published`.
+pub fn republish(
     route: &mut RouteBatch,
     account: &AccountName,
     (composition, block): (&Composition, &Block),
     replies: &[PublishReply],
     rng: &mut Rng,
-    published: &mut dyn FnMut(&[u8]),
+    published: &mut dyn FnMut(&[u8], &[u8]),
 ) {
     if !composition.republishes() {
         return;
@@ -699,13 +699,13 @@ fn publish_copy(
     composition: &Composition,
     (record, seq, before): (&RecordRef<'_>, Seq, Seq),
     rng: &mut Rng,
-    published: &mut dyn FnMut(&[u8]),
+    published: &mut dyn FnMut(&[u8], &[u8]),
 ) {
     let Some(again) = composition.republished(record, (seq, before), &mut || rng.draw()) else { return };
     let payload = if again.with_body { record.payload } else { b"" };
     let (subject, header) = (&again.subject[..], &again.header[..]);
     route.publish(account, MessageRef { subject, header, payload, ..MessageRef::default() });
-    published(subject);
+    published(subject, header);
 }
 
 impl PendingAck {

@@ -145,7 +145,7 @@ fn resend(host: &StreamHost, replica: &Replica, destination: GroupId, from: Seq)
                     found += 1;
                     let copy = composition.republished(&record, (seq, Seq::NONE), &mut || rng.draw());
                     let copy = copy.filter(|copy| {
-                        host.directory().capturing(account, &copy.subject) == Some(destination)
+                        host.directory().storing(account, &copy.subject, &copy.header) == Some(destination)
                     });
                     copies.extend(copy.map(|copy| {
                         (if copy.with_body { record.payload.to_vec() } else { Vec::new() }, copy)

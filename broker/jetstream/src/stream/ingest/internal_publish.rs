@@ -52,7 +52,7 @@ pub async fn publish(
     account: &AccountName,
     message: MessageRef<'_>,
 ) -> Result<Published, NotStored> {
-    let Some(group) = server.directory().capturing(account, message.subject) else {
+    let Some(group) = server.directory().storing(account, message.subject, message.header) else {
         return Err(NotStored::because("no stream captures the subject"));
     };
     let Some(leader) = server.directory().leader(group) else {

@@ -263,8 +263,11 @@ impl CopyCheck<'_> {
                 self.directory.standby_capturing(&self.account, &subject).filter(|_| self.minds_standbys);
             return standby.map_or(Ok(()), |group| refuse(group, "it is a standby"));
         };
-        match self.refusing.get(&group) {
-            Some(error) => refuse(group, &error.description),
+        // The copy's key, which selects its partition, is known only once the message is stored.
+        let partitions = self.directory.siblings(group);
+        let others = partitions.iter().flat_map(|partitions| partitions.groups.iter().flatten());
+        match others.chain([&group]).find_map(|group| self.refusing.get_key_value(group)) {
+            Some((group, error)) => refuse(*group, &error.description),
             None if self.is_draining && sender == Sender::Other => {
                 refuse(group, "a switchover is in progress")
             }
@@ -317,8 +320,8 @@ impl Ingest {
         })?;
         if let Some((composition, is_replicated)) = republisher() {
             let mut destinations = BTreeSet::new();
-            let mut published = |subject: &[u8]| {
-                destinations.extend(destination(host.directory(), &account, subject, is_replicated))
+            let mut published = |subject: &[u8], header: &[u8]| {
+                destinations.extend(destination(host.directory(), &account, (subject, header), is_replicated))
             };
             republish(route, &account, (&composition, block), &replies, rng, &mut published);
             route.flush();
@@ -369,11 +372,11 @@ impl Ingest {
 pub(super) fn destination(
     directory: &Directory,
     account: &AccountName,
-    subject: &[u8],
+    (subject, header): (&[u8], &[u8]),
     is_replicated: bool,
 ) -> Option<GroupId> {
     directory
-        .capturing(account, subject)
+        .storing(account, subject, header)
         .or_else(|| is_replicated.then(|| directory.standby_capturing(account, subject)).flatten())
 }
 
