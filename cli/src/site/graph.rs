@@ -7,6 +7,7 @@ use futures::StreamExt as _;
 use levee_protocol::api::site::{ConsumerSurvey, InfoRequest, Replication};
 use levee_protocol::api::{NamesRequest, RetentionPolicy, StreamConfig, call};
 use levee_protocol::subject::{Transform, Trie};
+use levee_protocol::topic::partition_name;
 
 use crate::site::CONCURRENCY;
 use crate::site::api::Api;
@@ -41,6 +42,8 @@ enum EdgeKind {
     TrackedSource,
     /// MQTT's sessions refer to its messages.
     Mqtt,
+    /// Publishers need all partitions of a stream in one site.
+    Partition,
 }
 
 /// An edge between a stream that moves and one that stays.
@@ -164,6 +167,7 @@ impl std::fmt::Display for Edge {
             EdgeKind::DeadLetter => write!(out, "{from} sends dead letters to {to}"),
             EdgeKind::Source | EdgeKind::TrackedSource => write!(out, "{to} copies from {from}"),
             EdgeKind::Mqtt => write!(out, "MQTT needs both {from} and {to}"),
+            EdgeKind::Partition => write!(out, "{from} and {to} are partitions of one stream"),
         }
     }
 }
@@ -221,6 +225,10 @@ fn edges(streams: &BTreeMap<String, Replication>) -> BTreeSet<Edge> {
                 add(name, to, kind);
                 false
             });
+        }
+        let first_partition = config.partition().map(|partition| partition_name(partition.stream, 0));
+        if let Some(first) = first_partition.filter(|first| configs.contains_key(first.as_str())) {
+            add(&first, name, EdgeKind::Partition);
         }
         // Where the triggers of a gateway's bus put their dead letters by default.
         let dead_letters = name.strip_prefix("BUS_").map(|bus| format!("DEAD_{bus}"));

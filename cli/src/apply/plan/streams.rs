@@ -69,6 +69,11 @@ impl Plan<'_> {
         validate_update(&mut new, &ServerLimits::default(), Adjust::from_pedantic(pedantic))?;
         LeaderTags::check(&new)?;
         LocalRetention::check(&new)?;
+        if new.standby_of().is_none()
+            && old.as_ref().is_none_or(|old| levee_protocol::topic::check(old).is_ok())
+        {
+            levee_protocol::topic::check(&new)?;
+        }
         if let Some(old) = &old {
             LocalRetention::check_update(old, &new)?;
             check_update(old, &mut new)?;

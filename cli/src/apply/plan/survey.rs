@@ -1,13 +1,14 @@
 //! What a dry run reads about the whole account, for the rules that span streams. A real run leaves those rules to the server,
 //! because its user may lack the permissions to read all this.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{bail, ensure};
 use levee_client::{Client, Error};
 use levee_protocol::api::site::StatusRequest;
 use levee_protocol::api::{AccountInfo, AccountLimits, ApiError, StreamConfig, call};
 use levee_protocol::subject::Trie;
+use levee_protocol::topic::partition_name;
 
 /// A part is `None` if it was not read, and its rules then pass.
 #[derive(Default)]
@@ -27,6 +28,19 @@ struct Streams {
 /// Reports a request that failed as a gap in the dry run.
 pub(super) fn or_warn<T>(response: Result<T, Error>, unchecked: &str) -> Option<T> {
     response.map_err(|error| eprintln!("levee apply: the dry run can not check {unchecked}: {error}")).ok()
+}
+
+/// The streams that a configuration stands for: its partitions, or else itself.
+fn stream_names(config: &StreamConfig) -> BTreeSet<String> {
+    if !config.is_partitioned() {
+        return [config.name.clone()].into();
+    }
+    (0..config.partition_count()).map(|index| partition_name(&config.name, index)).collect()
+}
+
+/// A stream's name without the suffix of a partition.
+fn whole_name(config: &StreamConfig) -> &str {
+    config.partition().map_or(&config.name, |partition| partition.stream)
 }
 
 impl Survey {
@@ -49,6 +63,12 @@ impl Survey {
 
     /// Takes note of a new or changed stream.
     pub(super) fn record(&mut self, config: &StreamConfig) {
+        for name in stream_names(config) {
+            self.record_one(&StreamConfig { name, ..config.clone() });
+        }
+    }
+
+    fn record_one(&mut self, config: &StreamConfig) {
         let Some(Streams { configs, captures }) = &mut self.streams else { return };
         for subject in
             configs.insert(config.name.clone(), config.clone()).iter().flat_map(|old| &old.subjects)
@@ -91,20 +111,23 @@ impl Survey {
             let mut other = String::new();
             let is_other = |owner: &String| {
                 other.clone_from(owner);
-                *owner != new.name
+                configs.get(owner).is_none_or(|owner| whole_name(owner) != whole_name(new))
             };
             if captures.has_collision(subject.as_bytes(), is_other) {
                 bail!("its subject {subject:?} overlaps with stream {other}");
             }
         }
         let has_tiers = self.account.as_ref().is_some_and(|account| !account.tiers.is_empty());
+        let names = stream_names(new);
         let others = || {
-            configs
-                .values()
-                .filter(|other| other.name != new.name && (!has_tiers || other.replica_count() == replicas))
+            configs.values().filter(|other| {
+                other.name != new.name
+                    && !names.contains(&other.name)
+                    && (!has_tiers || other.replica_count() == replicas)
+            })
         };
         if old.is_none() && limits.max_streams > 0 {
-            limits.check_count(others().count())?;
+            limits.check_count(others().count() + names.len() - 1)?;
         }
         let reserved =
             |config: &StreamConfig| config.max_bytes.max(0).saturating_mul(config.num_replicas.max(1).into());
@@ -112,7 +135,10 @@ impl Survey {
             && old.is_none_or(|old| reserved(old) < reserved(new))
         {
             let others = others().filter(|other| other.storage == new.storage).map(reserved);
-            limits.check_reserved(new.storage, others.fold(reserved(new).max(1), i64::saturating_add))?;
+            limits.check_reserved(
+                new.storage,
+                others.fold(reserved(new).saturating_mul(names.len() as i64).max(1), i64::saturating_add),
+            )?;
         }
         Ok(())
     }
