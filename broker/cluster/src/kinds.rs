@@ -128,6 +128,10 @@ pub enum Call {
     PullAccounts = 141,
     /// A monitoring report for the web console of the caller. Feature level 2.
     ConsoleReport = 160,
+    /// Where streams that the peer holds begin and end. Feature level 3.
+    LogPositions = 170,
+    /// The address at which the peer serves clients that connect to a stream's leader. Feature level 3.
+    LogAddress = 171,
     /// Answered at once, to measure the round trip. Feature level 2.
     Echo = 90,
 }

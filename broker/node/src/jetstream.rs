@@ -115,6 +115,7 @@ pub fn start(parts: Parts<'_>) -> Result<Arc<JetStream>, StartError> {
         quota,
         Limits::of(config),
     );
+    levee_logs::attach(jetstream.host());
     if let Some(tier) = tier {
         tracing::info!("tiered streams keep their older messages in {}", tier.location());
         jetstream.attach_tier(tier);

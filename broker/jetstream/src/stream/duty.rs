@@ -12,7 +12,7 @@ use crate::server::Server;
 use crate::stream::{Leader, Replica, StreamHost};
 
 /// One kind of work of one leader, which calls its duties in the order of their registration.
-pub(crate) trait Duty: Any + Send + Sync {
+pub trait Duty: Any + Send + Sync {
     /// Called once, before publishes and requests can reach the leader.
     fn start(&self, _replica: &Arc<Replica>, _leader: &Leader) {}
 
@@ -37,11 +37,11 @@ type Constructor = Box<dyn Fn() -> Box<dyn Duty> + Send + Sync>;
 
 /// The kinds of duties on this node.
 #[derive(Default)]
-pub(crate) struct DutyRegistry(RwLock<Vec<Constructor>>);
+pub struct DutyRegistry(RwLock<Vec<Constructor>>);
 
 impl DutyRegistry {
     /// Gives each leader that starts from now on a duty made by `new`.
-    pub(crate) fn register<D: Duty>(&self, new: impl Fn() -> D + Send + Sync + 'static) {
+    pub fn register<D: Duty>(&self, new: impl Fn() -> D + Send + Sync + 'static) {
         self.0.write().push(Box::new(move || Box::new(new())));
     }
 

@@ -118,7 +118,7 @@ impl StreamHost {
     }
 
     /// The kinds of work that each leader starts.
-    pub(crate) fn duties(&self) -> &DutyRegistry {
+    pub fn duties(&self) -> &DutyRegistry {
         &self.duties
     }
 

@@ -18,6 +18,7 @@ pub(crate) mod batches;
 pub(crate) mod compose;
 mod copy_backlog;
 pub(crate) mod deferred_acks;
+mod direct;
 pub(crate) mod drain;
 pub mod internal_publish;
 pub(crate) mod queue;
@@ -47,8 +48,11 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 pub(crate) use self::admission::{Admission, take_forwarded, take_tracked};
+pub use self::compose::republish;
 use self::copy_backlog::CopyBacklog;
+pub use self::direct::DirectWrite;
 use self::republishing::Republishing;
+pub use self::zero_loss::CONFIRM_TIMEOUT;
 use self::zero_loss::Unconfirmed;
 use crate::quota::Charge;
 use crate::spans::{self, TracedBlock};
@@ -87,7 +91,7 @@ pub struct Ingest {
     answering: Mutex<Answering>,
     /// Bytes of the blocks in `answering` whose outcome is known.
     unanswered: AtomicUsize,
-    /// Blocks whose acks wait for republish destinations.
+    /// Blocks whose acks wait for republish destinations, and direct writes.
     deferred: AtomicUsize,
     /// Set while waiting for republish destinations. Streams that republish into this one may then exceed its
     /// queue limit, or a cycle would deadlock.

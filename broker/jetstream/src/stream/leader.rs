@@ -275,7 +275,7 @@ impl Leader {
     }
 
     /// This leader's duty of a kind that is registered.
-    pub(crate) fn duty<D: Duty>(&self) -> &D {
+    pub fn duty<D: Duty>(&self) -> &D {
         let found = self.duties.iter().find_map(|duty| (&**duty as &dyn Any).downcast_ref());
         found.expect("duties are registered before a replica opens")
     }

@@ -8,7 +8,7 @@ pub mod adoption;
 pub mod announce;
 mod announcements;
 mod compression;
-pub(crate) mod duty;
+pub mod duty;
 pub mod forwarder;
 mod host;
 pub mod ingest;
@@ -29,7 +29,7 @@ pub(crate) mod skips;
 pub mod testing;
 pub mod ticker;
 pub(crate) mod tier_damage;
-pub(crate) mod tier_reads;
+pub mod tier_reads;
 pub mod usage;
 
 use std::ops::ControlFlow;

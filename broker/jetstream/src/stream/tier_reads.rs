@@ -42,7 +42,8 @@ pub(crate) struct TierReader {
 
 /// Why a tiered message can't be read. The text is for clients, so it names no address or path.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-pub(crate) enum FetchFailed {
+#[expect(missing_docs, reason = "the texts describe the variants")]
+pub enum FetchFailed {
     #[error("message {0} is in the object store, which is unavailable")]
     Unavailable(Seq),
     #[error("the object that holds message {0} is missing from the object store")]
@@ -226,7 +227,7 @@ impl Replica {
 
     /// Waits until a read that failed with [`ReadFailed::Tiered`] is worth repeating. The message stays cached while the
     /// result is held. Cancel safe.
-    pub(crate) async fn fetch_tiered(&self, seq: Seq) -> Result<Option<Fetch>, FetchFailed> {
+    pub async fn fetch_tiered(&self, seq: Seq) -> Result<Option<Fetch>, FetchFailed> {
         let object_id = |machine: &StreamMachine| Objects::of(machine).holding(seq).map(|object| object.id);
         let (object, begun) = self.read(|machine, _| {
             let objects = Objects::of(machine);

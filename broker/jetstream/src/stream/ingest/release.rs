@@ -18,7 +18,7 @@ use crate::stream::ingest::{BlockSource, Ingest, Refused};
 
 /// A handover goes ahead after this long even if proposals are still in flight. Their outcome is then unknown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
+pub(super) const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Keeps an ingest from proposing until it is dropped.
 #[must_use]

@@ -15,7 +15,7 @@ use crate::stream::ingest::compose::acked_seq;
 use crate::stream::ingest::{Answering, BlockSource, Ingest, Outcome, Refused};
 
 /// After this long a publisher gets an error, before its own timeout of five seconds.
-pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
+pub const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A block that is committed here and waits for the standby.
 pub(super) struct Unconfirmed {
@@ -59,7 +59,7 @@ impl Ingest {
     }
 
     /// Waits until [`is_confirmed`](Self::is_confirmed), for the leader's own writes. Fails at once without a standby.
-    pub(crate) async fn until_confirmed(
+    pub async fn until_confirmed(
         &self,
         replica: &Replica,
         seq: u64,
