@@ -1,0 +1,125 @@
+//! The inputs that accompany a request, and the state that all groups of an account share.
+
+use kafka_protocol::ResponseError;
+use sha2::{Digest, Sha256};
+use uuid::Uuid;
+
+use crate::limits::{
+    ADMISSION_BYTES_MAX, CLIENT_BYTES_MAX, MEMBERS_MAX, MEMBERSHIP_BYTES_MAX, MEMORY_BYTES_MAX,
+    NAME_BYTES_MAX,
+};
+use crate::messages::require;
+use crate::{Response, Write};
+
+/// The sender of a request.
+#[derive(Clone, Copy)]
+pub struct Caller<'a> {
+    /// The request's API version.
+    pub version: i16,
+    /// The client id from the request header.
+    pub client_id: &'a str,
+    /// The client's address, as group descriptions show it.
+    pub client_host: &'a str,
+    /// The user's permissions.
+    pub access: &'a dyn Access,
+}
+
+impl Caller<'_> {
+    pub(crate) fn check_group(&self, id: &str) -> Result<(), ResponseError> {
+        require(id.len() <= NAME_BYTES_MAX, ResponseError::InvalidGroupId)?;
+        require(self.access.may_use_group(id), ResponseError::GroupAuthorizationFailed)
+    }
+
+    pub(crate) fn check_topic(&self, name: &str) -> Result<(), ResponseError> {
+        require(self.access.may_read_topic(name), ResponseError::TopicAuthorizationFailed)
+    }
+}
+
+/// A user's permissions. The names come from clients and can be any text.
+pub trait Access {
+    /// Whether the user may join, describe and delete the group, and use its offsets.
+    fn may_use_group(&self, group: &str) -> bool;
+    /// Whether the user may subscribe to the topic and use its offsets.
+    fn may_read_topic(&self, topic: &str) -> bool;
+}
+
+/// The topics of the account.
+pub trait Topics {
+    /// Looks up a topic.
+    fn get(&self, name: &str) -> Option<Topic>;
+    /// Lists all topics, in any order.
+    fn names(&self) -> Vec<String>;
+    /// A number that changes whenever `get` or `names` may have changed.
+    fn revision(&self) -> u64;
+    /// The partition's current site epoch.
+    fn epoch(&self, name: &str, partition: i32) -> i32;
+    /// The offset at which `epoch` ended, if it has.
+    fn end_of_epoch(&self, name: &str, partition: i32, epoch: i32) -> Option<i64>;
+}
+
+/// An existing topic.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Topic {
+    /// Differs from the id of every other topic, including earlier ones of the same name.
+    pub id: Uuid,
+    /// The number of partitions.
+    pub partitions: i32,
+}
+
+/// Identifies a request until it has a response.
+#[derive(Clone, Copy, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct Ticket(pub(crate) u64);
+
+/// The time, the account's usage, and the effects so far.
+#[derive(Default)]
+pub(crate) struct Context {
+    pub(crate) now_ms: i64,
+    /// The current request.
+    pub(crate) ticket: Ticket,
+    pub(crate) seed: u64,
+    pub(crate) memory_bytes: usize,
+    pub(crate) offset_count: usize,
+    /// The current group's size may have changed, or one of its deadlines may be earlier.
+    pub(crate) must_reindex: bool,
+    /// The current group's membership must be written. Implies `must_reindex`.
+    pub(crate) must_store: bool,
+    pub(crate) writes: Vec<Write>,
+    pub(crate) responses: Vec<(Ticket, Response)>,
+}
+
+impl Context {
+    pub(crate) fn respond(&mut self, response: Response) {
+        self.responses.push((self.ticket, response));
+    }
+
+    pub(crate) fn after(&self, delay_ms: impl Into<i64>) -> i64 {
+        self.now_ms.saturating_add(delay_ms.into())
+    }
+
+    /// Derives a member id for the current request. franz-go relies on a static member's id starting with its
+    /// instance id and a dash.
+    pub(crate) fn member_id(&self, prefix: &str) -> String {
+        let input = [self.seed.to_be_bytes(), self.ticket.0.to_be_bytes(), self.now_ms.to_be_bytes()];
+        let hash = Sha256::digest(input.as_flattened());
+        format!("{}-{}", truncated(prefix), Uuid::from_bytes(std::array::from_fn(|at| hash[at])))
+    }
+
+    pub(crate) fn admit_member(&self, members: usize) -> Result<(), ResponseError> {
+        let fits = members < MEMBERS_MAX && self.memory_bytes < ADMISSION_BYTES_MAX;
+        require(fits, ResponseError::GroupMaxSizeReached)
+    }
+
+    /// The size up to which a membership that now has `bytes` may grow.
+    pub(crate) fn membership_bytes_max(&self, bytes: usize) -> usize {
+        MEMBERSHIP_BYTES_MAX.min(bytes + MEMORY_BYTES_MAX.saturating_sub(self.memory_bytes))
+    }
+}
+
+/// Cuts a client id or host to its limit.
+pub(crate) fn truncated(text: &str) -> String {
+    (0..=text.len().min(CLIENT_BYTES_MAX))
+        .rev()
+        .find_map(|end| text.get(..end))
+        .unwrap_or_default()
+        .to_owned()
+}

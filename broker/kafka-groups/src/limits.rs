@@ -1,0 +1,56 @@
+//! Limits and timeouts, each with the error for exceeding it.
+//!
+//! The limits of an account give GROUP_MAX_SIZE_REACHED to members and INVALID_COMMIT_OFFSET_SIZE to commits.
+
+use std::ops::RangeInclusive;
+
+/// Groups per account.
+pub const GROUPS_MAX: usize = 10_000;
+/// Committed offsets per account.
+pub const OFFSETS_MAX: usize = 500_000;
+/// Estimated memory of an account at which new members and offsets are refused.
+pub const ADMISSION_BYTES_MAX: usize = 192 << 20;
+/// Estimated memory of an account at which existing members and offsets cannot grow either.
+pub const MEMORY_BYTES_MAX: usize = 256 << 20;
+
+/// Members per group, including ids that were issued but not yet used: GROUP_MAX_SIZE_REACHED.
+pub const MEMBERS_MAX: usize = 1000;
+/// A group's members with their metadata and assignments: GROUP_MAX_SIZE_REACHED. This keeps the stored value
+/// under 900 KiB.
+pub const MEMBERSHIP_BYTES_MAX: usize = 890 << 10;
+/// Partitions that the coordinator assigns in one group: GROUP_MAX_SIZE_REACHED.
+pub const PARTITIONS_MAX: usize = 100_000;
+
+/// A group id (INVALID_GROUP_ID), and other ids and names (INVALID_REQUEST).
+pub const NAME_BYTES_MAX: usize = 512;
+/// A client id or host. Longer ones are truncated.
+pub const CLIENT_BYTES_MAX: usize = 255;
+/// Protocols of a classic member: INVALID_REQUEST.
+pub const PROTOCOLS_MAX: usize = 16;
+/// Groups, topics, partitions and filters in one request: INVALID_REQUEST.
+pub const REQUEST_ITEMS_MAX: usize = 200_000;
+/// The estimated size of a ConsumerGroupDescribe response: MESSAGE_TOO_LARGE for the groups beyond it.
+pub const DESCRIPTION_BYTES_MAX: usize = 64 << 20;
+/// The metadata of an offset: OFFSET_METADATA_TOO_LARGE.
+pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
+/// The text of a regular expression: INVALID_REGULAR_EXPRESSION.
+pub const REGEX_BYTES_MAX: usize = 4096;
+/// A compiled regular expression: INVALID_REGULAR_EXPRESSION.
+pub const REGEX_COMPILED_BYTES_MAX: usize = 256 << 10;
+
+/// Session timeouts of classic members: INVALID_SESSION_TIMEOUT.
+pub const SESSION_TIMEOUTS_MS: RangeInclusive<i32> = 1000..=1_800_000;
+/// Longer rebalance timeouts are reduced to this.
+pub const REBALANCE_TIMEOUT_MS_MAX: i32 = 86_400_000;
+/// The first rebalance of a classic group waits this long after each join, up to the rebalance timeout.
+pub const INITIAL_REBALANCE_DELAY_MS: i64 = 500;
+/// The session timeout in the consumer protocol.
+pub const CONSUMER_SESSION_TIMEOUT_MS: i64 = 45_000;
+/// The heartbeat interval in the consumer protocol.
+pub const HEARTBEAT_INTERVAL_MS: i32 = 3000;
+/// The heartbeat interval of a member that is revoking or waiting for partitions.
+pub const RECONCILING_INTERVAL_MS: i32 = 500;
+/// An offset expires when it is this old and its group has been empty this long.
+pub const OFFSET_RETENTION_MS: i64 = 7 * 86_400_000;
+/// The interval at which a group is checked for expired offsets, and deleted if it is empty and has none left.
+pub const SWEEP_INTERVAL_MS: i64 = 600_000;

@@ -1,0 +1,236 @@
+//! Stored subjects and values. Tags are a format: never renumber or reuse one.
+//!
+//! Values hold the full names, because a subject can contain a hash instead.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use prost::{Enumeration, Message};
+use sha2::{Digest, Sha256};
+
+use crate::CommittedOffset;
+
+/// A change to the stream of groups.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Write {
+    /// The subject, which keeps only its last value.
+    pub subject: String,
+    /// The new value, which is never empty. `None` deletes the subject, which may not exist.
+    pub value: Option<Bytes>,
+}
+
+impl Write {
+    /// An offset that was committed in another cluster, whose records form the partition's first site epoch.
+    pub fn imported_offset(group: &str, commit: CommittedOffset, metadata: &str, now_ms: i64) -> Self {
+        let CommittedOffset { topic, topic_id, partition, offset } = commit;
+        let subject = offset_subject(group, &topic, partition);
+        let offset = Offset {
+            offset,
+            leader_epoch: -1,
+            metadata: metadata.to_owned(),
+            topic_id: topic_id.as_bytes().to_vec(),
+            site_epoch: 0,
+            committed_at_ms: now_ms,
+        };
+        let record = OffsetRecord { group: group.to_owned(), topic, partition, offset };
+        Self { subject, value: Some(record.encode_to_vec().into()) }
+    }
+}
+
+/// A stored message that the coordinator cannot use.
+#[derive(Debug, thiserror::Error)]
+#[error("{subject} does not hold a valid group or offset; it is corrupt or from a newer version")]
+pub struct LoadError {
+    /// The message's subject.
+    pub subject: String,
+}
+
+/// The subject of a group's membership, which is also the subject of the permission to use the group.
+pub fn group_subject(group: &str) -> String {
+    format!("{GROUP_PREFIX}{}", token(group))
+}
+
+pub(crate) fn offset_subject(group: &str, topic: &str, partition: i32) -> String {
+    format!("$KAFKA.offset.{}.{}.{partition}", token(group), token(topic))
+}
+
+fn token(name: &str) -> String {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-');
+    match name.len() {
+        1..=64 => utf8_percent_encode(name, ESCAPED).to_string(),
+        _ => format!("~{:x}", Sha256::digest(name)),
+    }
+}
+
+pub(crate) const GROUP_PREFIX: &str = "$KAFKA.group.";
+
+/// A member's number within a consumer group, from 1 to the member limit. It takes at most two stored bytes.
+pub(crate) type Slot = i32;
+
+/// The slot of no member.
+pub(crate) const UNASSIGNED: Slot = 0;
+
+#[derive(Clone, Copy, Debug, Enumeration, Eq, PartialEq)]
+pub(crate) enum Phase {
+    Empty = 0,
+    Joining = 1,
+    Syncing = 2,
+    Stable = 3,
+}
+
+#[derive(Clone, Copy, Debug, Enumeration, Eq, PartialEq)]
+pub(crate) enum Assignor {
+    Any = 0,
+    Uniform = 1,
+    Range = 2,
+}
+
+#[derive(Clone, Message, PartialEq)]
+pub(crate) struct OffsetRecord {
+    #[prost(string, tag = "1")]
+    pub(crate) group: String,
+    #[prost(string, tag = "2")]
+    pub(crate) topic: String,
+    #[prost(int32, tag = "3")]
+    pub(crate) partition: i32,
+    #[prost(message, required, tag = "4")]
+    pub(crate) offset: Offset,
+}
+
+#[derive(Clone, Message, PartialEq)]
+pub(crate) struct Offset {
+    #[prost(int64, tag = "1")]
+    pub(crate) offset: i64,
+    /// As the client sent it.
+    #[prost(int32, tag = "2")]
+    pub(crate) leader_epoch: i32,
+    #[prost(string, tag = "3")]
+    pub(crate) metadata: String,
+    #[prost(bytes = "vec", tag = "4")]
+    pub(crate) topic_id: Vec<u8>,
+    #[prost(int32, tag = "5")]
+    pub(crate) site_epoch: i32,
+    #[prost(int64, tag = "6")]
+    pub(crate) committed_at_ms: i64,
+}
+
+#[derive(Clone, Message, PartialEq)]
+pub(crate) struct GroupRecord {
+    #[prost(string, tag = "1")]
+    pub(crate) id: String,
+    #[prost(int64, tag = "2")]
+    pub(crate) empty_since_ms: i64,
+    /// Selects the protocol. The other one has no members.
+    #[prost(bool, tag = "3")]
+    pub(crate) is_consumer: bool,
+    #[prost(message, required, tag = "4")]
+    pub(crate) classic: ClassicRecord,
+    #[prost(message, required, tag = "5")]
+    pub(crate) consumer: ConsumerRecord,
+}
+
+#[derive(Clone, Message, PartialEq)]
+pub(crate) struct ClassicRecord {
+    #[prost(enumeration = "Phase", tag = "1")]
+    pub(crate) phase: i32,
+    #[prost(int32, tag = "2")]
+    pub(crate) generation: i32,
+    #[prost(string, tag = "3")]
+    pub(crate) protocol_type: String,
+    #[prost(string, tag = "4")]
+    pub(crate) protocol: String,
+    #[prost(string, tag = "5")]
+    pub(crate) leader: String,
+    #[prost(btree_map = "string, message", tag = "6")]
+    pub(crate) members: BTreeMap<String, ClassicMember>,
+}
+
+#[derive(Clone, Message, PartialEq)]
+pub(crate) struct ClassicMember {
+    #[prost(string, optional, tag = "1")]
+    pub(crate) instance_id: Option<String>,
+    #[prost(string, tag = "2")]
+    pub(crate) client_id: String,
+    #[prost(string, tag = "3")]
+    pub(crate) client_host: String,
+    #[prost(int32, tag = "4")]
+    pub(crate) session_timeout_ms: i32,
+    #[prost(int32, tag = "5")]
+    pub(crate) rebalance_timeout_ms: i32,
+    /// In the member's order of preference.
+    #[prost(message, repeated, tag = "6")]
+    pub(crate) protocols: Vec<Protocol>,
+    #[prost(bytes = "vec", tag = "7")]
+    pub(crate) assignment: Vec<u8>,
+}
+
+#[derive(Clone, Message, PartialEq)]
+pub(crate) struct Protocol {
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(bytes = "vec", tag = "2")]
+    pub(crate) metadata: Vec<u8>,
+}
+
+#[derive(Clone, Message, PartialEq)]
+pub(crate) struct ConsumerRecord {
+    /// The epoch of the group and of its target assignment, which is computed with each change.
+    #[prost(int32, tag = "1")]
+    pub(crate) epoch: i32,
+    #[prost(btree_map = "string, message", tag = "2")]
+    pub(crate) members: BTreeMap<String, ConsumerMember>,
+    /// By topic name. The topic need not exist.
+    #[prost(btree_map = "string, message", tag = "3")]
+    pub(crate) subscriptions: BTreeMap<String, Subscribers>,
+    #[prost(message, repeated, tag = "4")]
+    pub(crate) topics: Vec<AssignedTopic>,
+}
+
+#[derive(Clone, Message, PartialEq)]
+pub(crate) struct ConsumerMember {
+    #[prost(sint32, tag = "1")]
+    pub(crate) slot: Slot,
+    #[prost(int32, tag = "2")]
+    pub(crate) epoch: i32,
+    /// The epoch that the member still has if the response with `epoch` was lost.
+    #[prost(int32, tag = "3")]
+    pub(crate) previous_epoch: i32,
+    #[prost(string, optional, tag = "4")]
+    pub(crate) instance_id: Option<String>,
+    #[prost(string, optional, tag = "5")]
+    pub(crate) rack_id: Option<String>,
+    #[prost(string, tag = "6")]
+    pub(crate) client_id: String,
+    #[prost(string, tag = "7")]
+    pub(crate) client_host: String,
+    #[prost(int32, tag = "8")]
+    pub(crate) rebalance_timeout_ms: i32,
+    /// Empty for none.
+    #[prost(string, tag = "9")]
+    pub(crate) regex: String,
+    #[prost(enumeration = "Assignor", tag = "10")]
+    pub(crate) assignor: i32,
+}
+
+#[derive(Clone, Message, PartialEq)]
+pub(crate) struct Subscribers {
+    #[prost(sint32, repeated, tag = "1")]
+    pub(crate) by_name: Vec<Slot>,
+    #[prost(sint32, repeated, tag = "2")]
+    pub(crate) by_regex: Vec<Slot>,
+}
+
+#[derive(Clone, Message, PartialEq)]
+pub(crate) struct AssignedTopic {
+    #[prost(string, tag = "1")]
+    pub(crate) name: String,
+    #[prost(bytes = "vec", tag = "2")]
+    pub(crate) id: Vec<u8>,
+    /// The member that should own each partition. Empty once the topic is deleted or has no subscribers.
+    #[prost(sint32, repeated, tag = "3")]
+    pub(crate) targets: Vec<Slot>,
+    /// The member that owns each partition, negated while it is revoking. At least as long as `targets`.
+    #[prost(sint32, repeated, tag = "4")]
+    pub(crate) owners: Vec<Slot>,
+}
