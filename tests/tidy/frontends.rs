@@ -6,7 +6,7 @@ use crate::{SourceFile, code, demand_none, product_sources};
 const NAMES: &[&str] = &["mqtt", "sparkplug", "kafka", "eventgateway", "leveegateway"];
 
 /// The crates in `broker/` that are frontends, or that only those use or build on.
-const ABOVE: &[&str] = &["src/", "console/", "events/", "gateway/", "mqtt/"];
+const ABOVE: &[&str] = &["src/", "console/", "events/", "gateway/", "kafka/", "kafka-groups/", "mqtt/"];
 
 /// Files in `broker/`, and why each may name a frontend. A new protocol needs none of these.
 const EXEMPT: &[(&str, &str)] = &[

@@ -45,6 +45,7 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-raft", &["levee-protocol", "levee-storage"]),
     ("levee-tier", &["levee-protocol", "levee-storage"]),
     ("levee-events", &["levee-protocol"]),
+    ("levee-kafka-groups", &[]),
     ("levee-reports", &["levee-protocol"]),
     ("levee-runtime", &["levee-protocol"]),
     ("levee-config", &["levee-runtime", "levee-broker-core", "levee-raft", "levee-tier"]),
@@ -335,6 +336,7 @@ fn wrong_directions(name: &str, dependencies: &[String]) -> Vec<String> {
                 | "levee-kafka-wire"
                 | "levee-broker-core"
                 | "levee-events"
+                | "levee-kafka-groups"
                 | "levee-reports"
         ) && NOT_IN_PURE_CRATES.contains(&dependency.as_str())
         {

@@ -1,0 +1,165 @@
+//! The entry points, and the dispatch of requests to groups.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::ResponseError;
+
+use crate::context::{Context, Ticket};
+use crate::group::Group;
+use crate::limits::REQUEST_ITEMS_MAX;
+use crate::messages::require;
+use crate::registry::Registry;
+use crate::{Caller, GroupSummary, LoadError, Request, Response, Topics, Write, admin, offsets};
+
+/// The group coordinator of one account. Each request comes with a token `T`, which returns with its response.
+pub struct Coordinator<T> {
+    registry: Registry,
+    /// Between calls of `take_effects`, at most one request per classic member stays here.
+    tokens: BTreeMap<Ticket, T>,
+}
+
+impl<T> Coordinator<T> {
+    /// Creates a coordinator without groups. Member ids derive from `seed`, so use a new one each time.
+    pub fn new(seed: u64) -> Self {
+        let mut registry = Registry::default();
+        registry.cx.seed = seed;
+        Self { registry, tokens: BTreeMap::new() }
+    }
+
+    /// Restores one stored message, before `start`. An error changes nothing, so loading can continue.
+    pub fn load(&mut self, subject: &str, value: &[u8]) -> Result<(), LoadError> {
+        self.registry.load(subject, value).ok_or_else(|| LoadError { subject: subject.to_owned() })
+    }
+
+    /// Ends loading and gives every member a full session timeout. Times are milliseconds since the Unix epoch.
+    pub fn start(&mut self, now_ms: i64) {
+        self.registry.cx.now_ms = now_ms;
+        self.registry.start();
+    }
+
+    /// Handles a request. JoinGroup and SyncGroup may get their response from a later call.
+    pub fn handle(&mut self, now_ms: i64, caller: &Caller, request: Request, token: T, topics: &dyn Topics) {
+        let cx = &mut self.registry.cx;
+        cx.now_ms = now_ms;
+        cx.ticket.0 += 1;
+        self.tokens.insert(cx.ticket, token);
+        if let Err(error) = dispatch(&mut self.registry, caller, &request, topics) {
+            self.registry.cx.respond(request.refusal(caller.version, error));
+        }
+    }
+
+    /// Runs the timers that are due. A large backlog is spread over several calls.
+    pub fn tick(&mut self, now_ms: i64, topics: &dyn Topics) {
+        self.registry.cx.now_ms = now_ms;
+        self.registry.tick(topics);
+    }
+
+    /// Takes the effects of all calls since the last one. A group that changed several times is written once.
+    pub fn take_effects(&mut self) -> Effects<T> {
+        let responses = self.registry.cx.responses.drain(..).map(|(ticket, response)| {
+            (self.tokens.remove(&ticket).expect("a request gets one response"), response)
+        });
+        Effects { responses: responses.collect(), writes: self.registry.take_writes() }
+    }
+
+    /// Drops the coordinator and returns the tokens that `take_effects` has not returned.
+    pub fn into_tokens(self) -> Vec<T> {
+        self.tokens.into_values().collect()
+    }
+
+    /// Reports every group, for metrics.
+    pub fn summaries(&self) -> Vec<GroupSummary> {
+        self.registry.groups().map(Group::summary).collect()
+    }
+}
+
+/// The work that the coordinator leaves to its driver.
+#[derive(Debug)]
+#[must_use]
+pub struct Effects<T> {
+    /// To be committed in order.
+    pub writes: Vec<Write>,
+    /// To be sent once these and all earlier writes are committed.
+    pub responses: Vec<(T, Response)>,
+}
+
+/// On success the request has a response or is waiting in its group.
+fn dispatch(
+    registry: &mut Registry,
+    caller: &Caller,
+    request: &Request,
+    topics: &dyn Topics,
+) -> Result<(), ResponseError> {
+    require(request.items() <= REQUEST_ITEMS_MAX, ResponseError::InvalidRequest)?;
+    let find = |id: &str| caller.check_group(id).map(|()| registry.get(id));
+    let response = match request {
+        Request::JoinGroup(request) => {
+            let fits = registry.has_capacity_for(&request.group_id);
+            return as_member(registry, caller, &request.group_id, |group, cx| {
+                require(fits, ResponseError::GroupMaxSizeReached)?;
+                require(group.consumer.record.members.is_empty(), ResponseError::InconsistentGroupProtocol)?;
+                group.classic.join(cx, caller, request)
+            });
+        }
+        Request::SyncGroup(request) => {
+            return as_member(registry, caller, &request.group_id, |group, cx| {
+                group.classic.sync(cx, request)
+            });
+        }
+        Request::Heartbeat(request) => {
+            as_member(registry, caller, &request.group_id, |group, cx| group.classic.heartbeat(cx, request))?
+        }
+        Request::LeaveGroup(request) => as_member(registry, caller, &request.group_id, |group, cx| {
+            group.classic.leave(cx, caller.version, request)
+        })?,
+        Request::ConsumerGroupHeartbeat(request) => {
+            let fits = registry.has_capacity_for(&request.group_id);
+            as_member(registry, caller, &request.group_id, |group, cx| {
+                require(fits, ResponseError::GroupMaxSizeReached)?;
+                Ok(group.consumer_heartbeat(cx, caller, request, topics))
+            })?
+        }
+        Request::OffsetCommit(request) => {
+            caller.check_group(&request.group_id)?;
+            require(registry.has_capacity_for(&request.group_id), ResponseError::InvalidCommitOffsetSize)?;
+            registry
+                .update(&request.group_id, |group, cx| offsets::commit(group, cx, caller, request, topics))?
+        }
+        Request::OffsetFetch(request) => offsets::fetch_response(request, caller.version, |request| {
+            offsets::fetch(find(&request.group_id)?, caller, request, topics)
+        }),
+        Request::OffsetDelete(request) => {
+            find(&request.group_id)?.ok_or(ResponseError::GroupIdNotFound)?;
+            registry
+                .update(&request.group_id, |group, cx| offsets::delete(group, cx, caller, request, topics))?
+        }
+        Request::ConsumerGroupDescribe(request) => admin::describe_consumer(request, |id| {
+            let group = find(id)?.filter(|group| group.is_consumer).ok_or(ResponseError::GroupIdNotFound)?;
+            group.consumer.record.topics.iter().try_for_each(|topic| caller.check_topic(&topic.name))?;
+            Ok(group)
+        }),
+        Request::DescribeGroups(request) => admin::describe_classic(request, caller.version, find),
+        Request::ListGroups(request) => {
+            admin::list(request, registry.groups().filter(|group| caller.access.may_use_group(&group.id)))
+        }
+        Request::DeleteGroups(request) => admin::delete(request, |id| {
+            caller.check_group(id)?;
+            registry.get(id).ok_or(ResponseError::GroupIdNotFound)?;
+            registry.update(id, Group::delete)
+        }),
+    };
+    registry.cx.respond(response);
+    Ok(())
+}
+
+/// Runs a membership request. As in Kafka, the group with the empty id can have offsets but no members.
+fn as_member<R>(
+    registry: &mut Registry,
+    caller: &Caller,
+    id: &str,
+    change: impl FnOnce(&mut Group, &mut Context) -> Result<R, ResponseError>,
+) -> Result<R, ResponseError> {
+    caller.check_group(id)?;
+    require(!id.is_empty(), ResponseError::InvalidGroupId)?;
+    registry.update(id, change)
+}

@@ -1,0 +1,19 @@
+#![doc = include_str!("../README.md")]
+
+mod admin;
+mod classic;
+mod consumer;
+mod context;
+mod coordinator;
+mod group;
+pub mod limits;
+mod messages;
+mod offsets;
+mod records;
+mod registry;
+
+pub use context::{Access, Caller, Topic, Topics};
+pub use coordinator::{Coordinator, Effects};
+pub use group::{CommittedOffset, GroupProtocol, GroupState, GroupSummary};
+pub use messages::{Request, Response};
+pub use records::{LoadError, Write, group_subject};

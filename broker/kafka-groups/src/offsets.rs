@@ -1,0 +1,268 @@
+//! OffsetCommit, OffsetFetch and OffsetDelete.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kafka_protocol::ResponseError;
+use kafka_protocol::messages::offset_commit_request::OffsetCommitRequestPartition;
+use kafka_protocol::messages::offset_commit_response::{
+    OffsetCommitResponsePartition, OffsetCommitResponseTopic,
+};
+use kafka_protocol::messages::offset_delete_response::{
+    OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
+};
+use kafka_protocol::messages::offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics};
+use kafka_protocol::messages::offset_fetch_response::{
+    OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
+    OffsetFetchResponseTopic, OffsetFetchResponseTopics,
+};
+use kafka_protocol::messages::{
+    OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest,
+    OffsetFetchResponse,
+};
+use prost::Message;
+
+use crate::context::Context;
+use crate::group::Group;
+use crate::limits::{
+    ADMISSION_BYTES_MAX, MEMORY_BYTES_MAX, NAME_BYTES_MAX, OFFSET_METADATA_BYTES_MAX, OFFSETS_MAX,
+};
+use crate::messages::{error_code, require, text};
+use crate::records::{Offset, OffsetRecord, offset_subject};
+use crate::{Caller, Response, Topic, Topics, Write};
+
+pub(crate) fn commit(
+    group: &mut Group,
+    cx: &mut Context,
+    caller: &Caller,
+    request: &OffsetCommitRequest,
+    topics: &dyn Topics,
+) -> Result<Response, ResponseError> {
+    match request.generation_id_or_member_epoch {
+        // Admin clients and consumers that assign their own partitions are not members.
+        ..0 if group.member_count() == 0 => {}
+        epoch if group.is_consumer => group.consumer.check_member(&request.member_id, epoch)?,
+        _ => group.classic.check_commit(cx, request)?,
+    }
+    Ok(commit_response(request, |name, commit| {
+        let partition = commit.partition_index;
+        let topic = find_partition(caller, topics, name, partition)?;
+        let metadata = commit.committed_metadata.as_deref().unwrap_or_default();
+        require(metadata.len() <= OFFSET_METADATA_BYTES_MAX, ResponseError::OffsetMetadataTooLarge)?;
+        let key = (name.to_owned(), partition);
+        let fits = match group.offsets.get(&key) {
+            Some(old) => metadata.len() <= old.metadata.len() || cx.memory_bytes < MEMORY_BYTES_MAX,
+            None => cx.offset_count < OFFSETS_MAX && cx.memory_bytes < ADMISSION_BYTES_MAX,
+        };
+        require(fits, ResponseError::InvalidCommitOffsetSize)?;
+
+        let offset = Offset {
+            offset: commit.committed_offset,
+            leader_epoch: commit.committed_leader_epoch,
+            metadata: metadata.to_owned(),
+            topic_id: topic.id.as_bytes().to_vec(),
+            site_epoch: topics.epoch(name, partition),
+            committed_at_ms: cx.now_ms,
+        };
+        let record = OffsetRecord { group: group.id.clone(), topic: name.to_owned(), partition, offset };
+        let subject = offset_subject(&group.id, name, partition);
+        cx.writes.push(Write { subject, value: Some(record.encode_to_vec().into()) });
+        group.insert_offset(cx, key, record.offset);
+        Ok(())
+    }))
+}
+
+pub(crate) fn commit_response(
+    request: &OffsetCommitRequest,
+    mut commit: impl FnMut(&str, &OffsetCommitRequestPartition) -> Result<(), ResponseError>,
+) -> Response {
+    let topics = request.topics.iter().map(|topic| {
+        let partitions = topic.partitions.iter().map(|partition| {
+            OffsetCommitResponsePartition::default()
+                .with_partition_index(partition.partition_index)
+                .with_error_code(error_code(commit(&topic.name, partition)))
+        });
+        OffsetCommitResponseTopic::default()
+            .with_name(topic.name.clone())
+            .with_partitions(partitions.collect())
+    });
+    Response::OffsetCommit(OffsetCommitResponse::default().with_topics(topics.collect()))
+}
+
+type Fetched = Result<Vec<OffsetFetchResponseTopics>, ResponseError>;
+
+pub(crate) fn fetch(
+    group: Option<&Group>,
+    caller: &Caller,
+    request: &OffsetFetchRequestGroup,
+    topics: &dyn Topics,
+) -> Fetched {
+    if let Some(group) = group.filter(|group| group.is_consumer && request.member_epoch >= 0) {
+        group
+            .consumer
+            .check_member(request.member_id.as_deref().unwrap_or_default(), request.member_epoch)?;
+    }
+    // Sets drop repeats, which would let a small request multiply the stored metadata.
+    let mut wanted: BTreeMap<&str, BTreeSet<i32>> = BTreeMap::new();
+    if let Some(requested) = &request.topics {
+        for topic in requested {
+            require(topic.name.len() <= NAME_BYTES_MAX, ResponseError::InvalidRequest)?;
+            wanted.entry(&topic.name).or_default().extend(&topic.partition_indexes);
+        }
+    } else if let Some(group) = group {
+        for ((name, partition), offset) in &group.offsets {
+            if topics.get(name).is_some_and(|topic| offset.belongs_to(topic)) {
+                wanted.entry(name).or_default().insert(*partition);
+            }
+        }
+        wanted.retain(|name, _| caller.access.may_read_topic(name));
+    }
+
+    let fetched = wanted.into_iter().map(|(name, partitions)| {
+        let (access, topic) = (caller.check_topic(name), topics.get(name));
+        let partitions = partitions.into_iter().map(|partition| {
+            // A topic can be missing briefly. Withholding its offset then would reset the consumer's position.
+            let offset = group.and_then(|group| group.offsets.get(&(name.to_owned(), partition)));
+            match offset.filter(|offset| access.is_ok() && topic.is_none_or(|topic| offset.belongs_to(topic)))
+            {
+                Some(offset) => {
+                    offset.serve(partition, topics.end_of_epoch(name, partition, offset.site_epoch))
+                }
+                None => no_offset(partition, error_code(access)),
+            }
+        });
+        OffsetFetchResponseTopics::default()
+            .with_name(text(name).into())
+            .with_partitions(partitions.collect())
+    });
+    Ok(fetched.collect())
+}
+
+/// Runs `fetch` for each group. Versions before 8 have one group, in other structs.
+pub(crate) fn fetch_response(
+    request: &OffsetFetchRequest,
+    version: i16,
+    fetch: impl Fn(&OffsetFetchRequestGroup) -> Fetched,
+) -> Response {
+    let mut response = OffsetFetchResponse::default();
+    if version >= 8 {
+        let mut seen = BTreeSet::new();
+        for group in request.groups.iter().filter(|group| seen.insert(group.group_id.as_str())) {
+            let entry = OffsetFetchResponseGroup::default().with_group_id(group.group_id.clone());
+            response.groups.push(match fetch(group) {
+                Ok(topics) => entry.with_topics(topics),
+                Err(error) => entry.with_error_code(error.code()),
+            });
+        }
+        return Response::OffsetFetch(response);
+    }
+
+    let requested = request.topics.iter().flatten().map(|topic| {
+        OffsetFetchRequestTopics::default()
+            .with_name(topic.name.clone())
+            .with_partition_indexes(topic.partition_indexes.clone())
+    });
+    let group = OffsetFetchRequestGroup::default()
+        .with_group_id(request.group_id.clone())
+        .with_topics(request.topics.is_some().then(|| requested.collect()));
+    let topics = fetch(&group).unwrap_or_else(|error| {
+        response.error_code = error.code();
+        // Version 1 has error codes only for partitions.
+        let topics = group.topics.iter().flatten().filter(|_| version < 2).map(|topic| {
+            let partitions =
+                topic.partition_indexes.iter().map(|partition| no_offset(*partition, error.code()));
+            OffsetFetchResponseTopics::default()
+                .with_name(topic.name.clone())
+                .with_partitions(partitions.collect())
+        });
+        topics.collect()
+    });
+    Response::OffsetFetch(response.with_topics(topics.into_iter().map(before_version_8).collect()))
+}
+
+fn before_version_8(topic: OffsetFetchResponseTopics) -> OffsetFetchResponseTopic {
+    let partitions = topic.partitions.into_iter().map(|partition| {
+        OffsetFetchResponsePartition::default()
+            .with_partition_index(partition.partition_index)
+            .with_committed_offset(partition.committed_offset)
+            .with_committed_leader_epoch(partition.committed_leader_epoch)
+            .with_metadata(partition.metadata)
+            .with_error_code(partition.error_code)
+    });
+    OffsetFetchResponseTopic::default().with_name(topic.name).with_partitions(partitions.collect())
+}
+
+fn no_offset(partition: i32, code: i16) -> OffsetFetchResponsePartitions {
+    OffsetFetchResponsePartitions::default()
+        .with_partition_index(partition)
+        .with_committed_offset(-1)
+        .with_error_code(code)
+}
+
+pub(crate) fn delete(
+    group: &mut Group,
+    cx: &mut Context,
+    caller: &Caller,
+    request: &OffsetDeleteRequest,
+    topics: &dyn Topics,
+) -> Result<Response, ResponseError> {
+    let classic = &group.classic.record;
+    require(classic.members.is_empty() || classic.protocol_type == "consumer", ResponseError::NonEmptyGroup)?;
+    let classic_topics = group.classic.subscribed_topics();
+    let mut delete = |name: &str, partition| {
+        require(name.len() <= NAME_BYTES_MAX, ResponseError::InvalidRequest)?;
+        let key = (name.to_owned(), partition);
+        // The offsets of a deleted topic count toward the limits, so they can be deleted too.
+        if group.offsets.contains_key(&key) {
+            caller.check_topic(name)?;
+        } else {
+            find_partition(caller, topics, name, partition)?;
+        }
+        let is_subscribed = classic_topics.as_ref().is_none_or(|names| names.contains(name))
+            || group.consumer.record.subscriptions.contains_key(name);
+        require(!is_subscribed, ResponseError::GroupSubscribedToTopic)?;
+        group.delete_offset(cx, &key);
+        Ok(())
+    };
+    let results = request.topics.iter().map(|topic| {
+        let partitions = topic.partitions.iter().map(|partition| {
+            OffsetDeleteResponsePartition::default()
+                .with_partition_index(partition.partition_index)
+                .with_error_code(error_code(delete(&topic.name, partition.partition_index)))
+        });
+        OffsetDeleteResponseTopic::default()
+            .with_name(topic.name.clone())
+            .with_partitions(partitions.collect())
+    });
+    Ok(Response::OffsetDelete(OffsetDeleteResponse::default().with_topics(results.collect())))
+}
+
+fn find_partition(
+    caller: &Caller,
+    topics: &dyn Topics,
+    name: &str,
+    partition: i32,
+) -> Result<Topic, ResponseError> {
+    require(name.len() <= NAME_BYTES_MAX, ResponseError::InvalidRequest)?;
+    caller.check_topic(name)?;
+    let topic = topics.get(name).filter(|topic| (0..topic.partitions).contains(&partition));
+    topic.ok_or(ResponseError::UnknownTopicOrPartition)
+}
+
+impl Offset {
+    fn belongs_to(&self, topic: Topic) -> bool {
+        self.topic_id == topic.id.as_bytes()
+    }
+
+    /// Caps the offset at the end of its site epoch: after a promotion, later offsets belong to other records.
+    fn serve(&self, partition: i32, end_of_epoch: Option<i64>) -> OffsetFetchResponsePartitions {
+        let (offset, leader_epoch) = match end_of_epoch {
+            Some(end) if end < self.offset => (end, -1),
+            _ => (self.offset, self.leader_epoch),
+        };
+        OffsetFetchResponsePartitions::default()
+            .with_partition_index(partition)
+            .with_committed_offset(offset)
+            .with_committed_leader_epoch(leader_epoch)
+            .with_metadata(Some(text(&self.metadata)))
+    }
+}
