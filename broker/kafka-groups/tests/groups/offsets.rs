@@ -1,0 +1,148 @@
+use crate::requests::*;
+
+fn with_offset() -> Driver {
+    let mut driver = Driver::new();
+    assert_eq!(driver.commit(commit([0], 7)), 0);
+    driver.reload();
+    driver
+}
+
+#[test]
+fn offsets_and_denials_are_served_in_every_version() {
+    for version in 1..=9 {
+        let mut driver = with_offset();
+        driver.version = version;
+
+        assert_eq!((driver.fetch(0), driver.fetch(1)), (Ok(7), Ok(-1)));
+        assert_eq!(driver.commit(commit([0, 4], 8)), UnknownTopicOrPartition.code());
+        assert_eq!(driver.fetch(0), Ok(8));
+        for (name, error) in [("t", TopicAuthorizationFailed), ("g", GroupAuthorizationFailed)] {
+            driver.account.denied = Some(name);
+            assert_eq!((driver.commit(commit([0], 9)), driver.fetch(0)), (error.code(), Err(error.code())));
+        }
+    }
+}
+
+#[test]
+fn fetching_all_offsets_returns_metadata_and_omits_denied_topics() {
+    let mut driver = with_offset();
+    driver.version = 7;
+    let all = OffsetFetchRequest::default().with_group_id(text("g")).with_topics(None);
+
+    let fetched = call!(driver, OffsetFetch, all.clone()).topics[0].partitions.remove(0);
+    driver.account.denied = Some("t");
+
+    assert_eq!((fetched.committed_leader_epoch, fetched.metadata), (3, Some(text("m"))));
+    assert_eq!(call!(driver, OffsetFetch, all).topics, []);
+}
+
+#[test]
+fn only_current_members_commit_to_a_group_with_members() {
+    let (mut classic, mut consumer) = (Driver::new(), Driver::new());
+    let [member] = classic.form([join("")]);
+    consumer.heartbeat(full(&member.member_id, 0, &[]));
+    let at = |epoch| {
+        commit([0], 1).with_member_id(member.member_id.clone()).with_generation_id_or_member_epoch(epoch)
+    };
+
+    for (mut driver, stale) in [(classic, IllegalGeneration), (consumer, StaleMemberEpoch)] {
+        let codes = [commit([0], 1), at(2), at(1)].map(|request| driver.commit(request));
+        assert_eq!(codes, [UnknownMemberId.code(), stale.code(), 0]);
+    }
+}
+
+#[test]
+fn an_offset_is_capped_at_the_end_of_its_site_epoch() {
+    let mut driver = with_offset();
+    driver.commit(commit([1], 2));
+
+    driver.account.epoch_ends.push(5);
+    driver.commit(commit([2], 9));
+    driver.reload();
+
+    assert_eq!([0, 1, 2].map(|partition| driver.fetch(partition)), [Ok(5), Ok(2), Ok(9)]);
+}
+
+#[test]
+fn an_offset_outlives_a_missing_topic_but_is_not_served_for_a_new_one() {
+    let mut driver = with_offset();
+
+    for (id, partitions, expected) in [(1, 0, 7), (1, 4, 7), (2, 4, -1)] {
+        driver.account.set_topic("t", id, partitions);
+        driver.advance(SWEEP_INTERVAL_MS);
+        assert_eq!(driver.fetch(0), Ok(expected));
+    }
+}
+
+#[test]
+fn offsets_expire_seven_days_after_the_last_member_and_their_commit() {
+    let mut driver = with_offset();
+    driver.form([join("")]);
+    driver.advance(2 * OFFSET_RETENTION_MS);
+    driver.advance(OFFSET_RETENTION_MS - 1);
+    driver.reload();
+    assert_eq!(driver.fetch(0), Ok(7));
+
+    driver.commit(commit([1], 8));
+    driver.advance(SWEEP_INTERVAL_MS);
+    assert_eq!((driver.fetch(0), driver.fetch(1)), (Ok(-1), Ok(8)));
+
+    driver.advance(OFFSET_RETENTION_MS);
+    assert_eq!((driver.store.len(), driver.coordinator.summaries().len()), (0, 0));
+}
+
+#[test]
+fn an_offset_can_be_deleted_once_no_member_subscribes_to_its_topic() {
+    let topic = offset_delete_request::OffsetDeleteRequestTopic::default()
+        .with_name(text("t"))
+        .with_partitions(vec![Default::default()]);
+    let request = OffsetDeleteRequest::default().with_group_id(text("g")).with_topics(vec![topic]);
+    let (mut classic, mut consumer) = (with_offset(), with_offset());
+    classic.form([join("")]);
+    consumer.heartbeat(full("a", 0, &[]));
+
+    for mut driver in [classic, consumer] {
+        for (code, offset) in [(GroupSubscribedToTopic.code(), 7), (0, -1)] {
+            assert_eq!(call!(driver, OffsetDelete, request.clone()).topics[0].partitions[0].error_code, code);
+            driver.reload();
+            assert_eq!(driver.fetch(0), Ok(offset));
+            driver.advance(CONSUMER_SESSION_TIMEOUT_MS);
+        }
+    }
+}
+
+#[test]
+fn at_the_group_limit_only_existing_groups_are_served() {
+    let mut driver = with_offset();
+    for group in 1..GROUPS_MAX {
+        assert_eq!(driver.commit(commit([0], 1).with_group_id(text(&group.to_string()))), 0);
+    }
+
+    assert_eq!(driver.commit(commit([0], 1).with_group_id(text("new"))), InvalidCommitOffsetSize.code());
+    assert_eq!(
+        call!(driver, JoinGroup, join("").with_group_id(text("new"))).error_code,
+        GroupMaxSizeReached.code()
+    );
+    assert_eq!(driver.commit(commit([1], 1)), 0);
+}
+
+#[test]
+fn at_the_memory_limit_existing_offsets_advance_and_expiry_frees_capacity() {
+    let mut driver = Driver::new();
+    driver.account.set_topic("t", 1, i32::MAX);
+    let mut fill = |partition, bytes| {
+        let mut request = commit([partition], 1);
+        request.topics[0].partitions[0].committed_metadata = Some("m".repeat(bytes).into());
+        driver.store.clear();
+        driver.commit(request)
+    };
+    assert_eq!(fill(0, OFFSET_METADATA_BYTES_MAX + 1), OffsetMetadataTooLarge.code());
+
+    let mut partitions = 0..(ADMISSION_BYTES_MAX / OFFSET_METADATA_BYTES_MAX) as i32;
+    assert!(partitions.any(|at| fill(at, OFFSET_METADATA_BYTES_MAX) == InvalidCommitOffsetSize.code()));
+    assert_eq!(fill(0, OFFSET_METADATA_BYTES_MAX), 0);
+    assert_eq!(call!(driver, JoinGroup, join("")).error_code, GroupMaxSizeReached.code());
+
+    driver.advance(OFFSET_RETENTION_MS);
+    assert_eq!(driver.commit(commit(0..100, 1)), 0);
+}
