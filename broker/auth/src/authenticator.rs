@@ -228,6 +228,12 @@ impl Authenticator {
             .or_else(|| config.anonymous().filter(|guest| guest.user == user))
     }
 
+    /// The password of a configured user, for a login that proves it without sending it. `None` if it is a hash.
+    #[must_use]
+    pub fn password_of(&self, name: &str) -> Option<&str> {
+        self.users.user(name)?.password.plaintext()
+    }
+
     /// Whether a user of this name is configured.
     pub fn has_user(&self, name: &str) -> bool {
         self.users.user(name).is_some()

@@ -186,6 +186,7 @@ impl CalloutClient {
             ConnectionType::Standard => ("Client", "nats"),
             ConnectionType::WebSocket => ("Client", "websocket"),
             ConnectionType::Mqtt | ConnectionType::MqttWs => ("Client", "mqtt"),
+            ConnectionType::Kafka => ("Client", "kafka"),
             ConnectionType::LeafNode | ConnectionType::LeafNodeWs => ("Leafnode", ""),
         };
         let mut nats = json!({

@@ -97,6 +97,8 @@ pub enum ConnectionType {
     Mqtt,
     /// An MQTT client over WebSocket.
     MqttWs,
+    /// A Kafka client.
+    Kafka,
 }
 
 impl ConnectionType {
@@ -110,6 +112,7 @@ impl ConnectionType {
             Self::LeafNodeWs => |types| types.leafnode_ws,
             Self::Mqtt => |types| types.mqtt,
             Self::MqttWs => |types| types.mqtt_ws,
+            Self::Kafka => |types| types.kafka,
         }
     }
 
@@ -123,6 +126,7 @@ impl ConnectionType {
             Self::LeafNodeWs => "LEAFNODE_WS",
             Self::Mqtt => "MQTT",
             Self::MqttWs => "MQTT_WS",
+            Self::Kafka => "KAFKA",
         }
     }
 }

@@ -86,6 +86,11 @@ impl Secret {
         is_equal.into()
     }
 
+    /// The secret itself, unless only its hash is known.
+    pub(crate) fn plaintext(&self) -> Option<&str> {
+        (!self.is_hash()).then_some(&self.0)
+    }
+
     /// Whether the configuration gave a bcrypt hash instead of the secret itself.
     #[must_use]
     pub fn is_hash(&self) -> bool {

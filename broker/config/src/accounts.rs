@@ -42,6 +42,8 @@ pub struct ConnectionTypes {
     pub mqtt: bool,
     /// `MQTT_WS`
     pub mqtt_ws: bool,
+    /// `KAFKA`
+    pub kafka: bool,
 }
 
 impl ConnectionTypes {
@@ -54,7 +56,15 @@ impl ConnectionTypes {
 
 impl Default for ConnectionTypes {
     fn default() -> Self {
-        Self { standard: true, websocket: true, leafnode: true, leafnode_ws: true, mqtt: true, mqtt_ws: true }
+        Self {
+            standard: true,
+            websocket: true,
+            leafnode: true,
+            leafnode_ws: true,
+            mqtt: true,
+            mqtt_ws: true,
+            kafka: true,
+        }
     }
 }
 
@@ -130,7 +140,7 @@ const USER_UNSUPPORTED: &[&str] =
 
 /// nats-server's connection types. Levee supports all but the last.
 const CONNECTION_TYPES: &[&str] =
-    &["STANDARD", "WEBSOCKET", "LEAFNODE", "LEAFNODE_WS", "MQTT", "MQTT_WS", "IN_PROCESS"];
+    &["STANDARD", "WEBSOCKET", "LEAFNODE", "LEAFNODE_WS", "MQTT", "MQTT_WS", "KAFKA", "IN_PROCESS"];
 
 /// `accounts {}`, or the short form: a list of names.
 pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem>> {
@@ -290,8 +300,8 @@ fn connection_types(value: &Value) -> Option<ConnectionTypes> {
     };
     let has = |wanted: &str| types.iter().any(|name| name == wanted);
     let allowed = std::array::from_fn(|at| has(CONNECTION_TYPES[at]));
-    let [standard, websocket, leafnode, leafnode_ws, mqtt, mqtt_ws] = allowed;
-    let found = ConnectionTypes { standard, websocket, leafnode, leafnode_ws, mqtt, mqtt_ws };
+    let [standard, websocket, leafnode, leafnode_ws, mqtt, mqtt_ws, kafka] = allowed;
+    let found = ConnectionTypes { standard, websocket, leafnode, leafnode_ws, mqtt, mqtt_ws, kafka };
     let are_known = types.iter().all(|name| CONNECTION_TYPES.contains(&name.as_str()));
     (are_known && allowed.contains(&true)).then_some(found)
 }

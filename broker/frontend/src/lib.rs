@@ -49,6 +49,11 @@ pub trait Frontend: Send + Sync {
         Vec::new()
     }
 
+    /// Its name and its entry among the `protocols` of `/jsz`. Called on a blocking thread.
+    fn report(&self) -> Option<(&'static str, serde_json::Value)> {
+        None
+    }
+
     /// Lame duck mode: waits for `grace`, then disconnects the clients over `spread`. The node's
     /// [`listener::AcceptGate`] is closed by then.
     async fn drain(&self, grace: Duration, spread: Duration);

@@ -37,6 +37,9 @@ pub struct Jsz {
     pub account_details: Option<Vec<Account>>,
     /// The number of accounts on all pages.
     pub total: usize,
+    /// On request, how other client protocols present the streams, by the protocol's name. Only Levee has it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub protocols: Map<String, Value>,
 }
 
 /// The usage of a server or of an account. Sizes are in bytes.

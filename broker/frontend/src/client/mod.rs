@@ -168,6 +168,12 @@ impl<S> Client<S> {
         Ok(())
     }
 
+    /// See [`levee_auth::Authenticator::password_of`].
+    #[must_use]
+    pub fn password_of(&self, user: &str) -> Option<String> {
+        self.port.auth.load().of(&self.handle).0.password_of(user).map(str::to_owned)
+    }
+
     /// Whether the configuration was reloaded since the last call.
     #[must_use]
     pub fn needs_reauthorization(&self) -> bool {
@@ -373,11 +379,7 @@ impl<S> Client<S> {
         self.publisher.stage.flush_own();
         full.extend(self.publisher.stage.take_drain());
         let received = std::mem::take(&mut self.received);
-        if let Some(throttled) = self.admission.charge(received) {
-            full.push(throttled);
-        }
-        self.handle.count_received(received);
-        self.handle.liveness.last_received.store(clock::ticks(), Ordering::Relaxed);
+        full.extend(self.charge(received));
         (self.budget, self.should_flush) = (YieldBudget::default(), false);
         let socket = (!full.is_empty()).then(|| Arc::clone(&self.handle.outbound))?;
         Some(Box::pin(async move {
@@ -386,6 +388,14 @@ impl<S> Client<S> {
                 () = socket.cut_off() => {}
             }
         }))
+    }
+
+    /// Counts messages that bypass [`Self::publish`]. Over a rate limit, returns a future to await before taking more.
+    #[must_use]
+    pub fn charge(&mut self, received: TrafficCount) -> Option<BoxFuture<'static, ()>> {
+        self.handle.count_received(received);
+        self.handle.liveness.last_received.store(clock::ticks(), Ordering::Relaxed);
+        self.admission.charge(received)
     }
 
     /// Whether the user may subscribe to a filter, or receive a subject, in a queue group, which may be empty.

@@ -49,6 +49,11 @@ pub trait ClientHandler: Send + Sync + 'static {
         Vec::new()
     }
 
+    /// See [`Frontend::report`].
+    fn report(&self) -> Option<(&'static str, serde_json::Value)> {
+        None
+    }
+
     /// See [`Frontend::save`].
     async fn save(&self) {}
 }
@@ -118,6 +123,10 @@ impl<H: ClientHandler> Frontend for ClientPort<H> {
 
     fn problems(&self) -> Vec<Problem> {
         self.acceptor.handler.problems()
+    }
+
+    fn report(&self) -> Option<(&'static str, serde_json::Value)> {
+        self.acceptor.handler.report()
     }
 
     async fn drain(&self, _grace: Duration, _spread: Duration) {}

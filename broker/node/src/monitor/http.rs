@@ -104,6 +104,10 @@ pub trait MonitoringSource: Send + Sync + 'static {
     fn problem_list(&self) -> Problemz {
         Problemz::default()
     }
+    /// The `protocols` of `/jsz`. May wait for a busy stream.
+    fn protocol_reports(&self) -> serde_json::Map<String, Value> {
+        serde_json::Map::new()
+    }
     /// Metrics in Prometheus' text format, some of them from the `/varz` document. May block on the disk.
     fn metrics(&self, varz: &Value) -> String;
     /// The text of [`Self::metrics`] for a typed `/varz`. `/metrics` serves this.

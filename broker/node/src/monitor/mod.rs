@@ -274,6 +274,12 @@ impl MonitoringSource for Monitor {
         self.jetstream.as_ref().map_or_else(Vec::new, |jetstream| health::problems(jetstream, query))
     }
 
+    fn protocol_reports(&self) -> serde_json::Map<String, Value> {
+        let frontends = self.frontends().unwrap_or_default();
+        let reports = frontends.iter().filter_map(|frontend| frontend.report());
+        reports.map(|(name, report)| (name.to_owned(), report)).collect()
+    }
+
     fn problem_list(&self) -> Problemz {
         self.problemz()
     }

@@ -73,6 +73,11 @@ impl Monitor {
         }
     }
 
+    /// `None` while the server starts or stops.
+    pub(super) fn frontends(&self) -> Option<Arc<[Box<dyn Frontend>]>> {
+        self.scraper.problems.frontends.get()?.upgrade()
+    }
+
     fn find_problems(&self, now: Timestamp) -> Vec<Problem> {
         let (active, server) = (self.active_config.load_full(), || Affected::server(&self.name));
         let mut found = Vec::new();
@@ -93,7 +98,7 @@ impl Monitor {
             let cause = format!("the certificate {file} {verb} at {not_after}");
             found.push(kind.of(Affected { file: Some(file), ..server() }, cause));
         }
-        if let Some(frontends) = self.scraper.problems.frontends.get().and_then(Weak::upgrade) {
+        if let Some(frontends) = self.frontends() {
             // A frontend does not know the server's name.
             let of_frontends = frontends.iter().flat_map(|frontend| frontend.problems());
             found.extend(of_frontends.map(|mut problem| {

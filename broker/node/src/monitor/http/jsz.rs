@@ -79,6 +79,11 @@ pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -
         consumers_leader: totals.meta.is_some().then(|| led().map(|stream| stream.consumer_count).sum()),
         account_details,
         total: known.len(),
+        protocols: if parameters.boolean("protocols")? {
+            source.protocol_reports()
+        } else {
+            serde_json::Map::new()
+        },
     })
 }
 

@@ -61,6 +61,7 @@ fn table(report: Report) -> &'static [(&'static str, &'static str, Kind)] {
             ("leader_only", "leader-only", Flag),
             ("stream_leader_only", "stream-leader-only", Flag),
             ("raft", "raft", Flag),
+            ("protocols", "protocols", Flag),
             ("offset", "offset", Integer),
             ("limit", "limit", Integer),
         ],
