@@ -1,0 +1,264 @@
+//! Hot path: one client's task. Responses keep the order of their requests. Produce requests overlap, and any other request
+//! runs alone, as on Kafka.
+
+mod frames;
+mod login;
+mod scram;
+
+use std::fmt::Display;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt, OptionFuture};
+use futures::stream::{FuturesOrdered, StreamExt};
+use kafka_protocol::messages::{ApiKey, ApiVersionsResponse};
+use kafka_protocol::protocol::{Encodable, HeaderVersion};
+use levee_frontend::client::{Client, Event};
+use levee_kafka_wire::request::{self, Body, DecodeError, Header, Request};
+use levee_kafka_wire::response;
+use levee_router::closing::CloseReason;
+use levee_router::outbound::TrafficCount;
+use levee_runtime::clock;
+use levee_runtime::net::tcp::ReadHalf;
+use tokio::sync::OwnedSemaphorePermit;
+
+use self::frames::{Frame, Frames};
+use crate::api::produce::Producer;
+use crate::error::Code;
+use crate::server::Server;
+use crate::user::User;
+use crate::{Settings, api, monitoring};
+
+/// The socket is not read while this many Produce requests, or bytes of their records, await their responses.
+const IN_FLIGHT_MAX: usize = 128;
+const IN_FLIGHT_BYTES_MAX: u64 = 16 << 20;
+const HOUSEKEEPING_INTERVAL: Duration = Duration::from_secs(5);
+/// As on Kafka. Clients close their idle connections a minute earlier.
+const IDLE_MAX: Duration = Duration::from_secs(600);
+const CAUSE_CHARS_MAX: usize = 400;
+
+/// Why a connection ends.
+pub(crate) struct Closed {
+    reason: CloseReason,
+    /// For the log.
+    cause: Option<String>,
+}
+
+/// An encoded response, which is empty if the client expects none.
+#[derive(Default)]
+pub(crate) struct Reply {
+    frame: Vec<u8>,
+    /// The records in it.
+    pub(crate) sent: TrafficCount,
+}
+
+#[expect(clippy::large_enum_variant, reason = "it is only returned, and a box would cost each request")]
+enum Decoded {
+    Request(Request),
+    /// ApiVersions, which needs no login.
+    Answered(Header, Reply),
+}
+
+struct Connection<'a> {
+    client: &'a mut Client<Settings>,
+    frames: Frames,
+    user: Arc<User>,
+    producer: Producer,
+    /// With the bytes of their records.
+    produces: FuturesOrdered<BoxFuture<'static, (u64, Result<Reply, Closed>)>>,
+    bytes_in_flight: u64,
+    /// Another request, or the pause of a rate limit. It starts when `produces` is empty, and no frame is taken meanwhile.
+    exclusive: Option<BoxFuture<'static, Result<Reply, Closed>>>,
+}
+
+pub(crate) async fn serve(server: Arc<Server>, mut client: Client<Settings>, reader: ReadHalf) {
+    let Err(Closed { reason, cause }) = run(server, &mut client, Frames::new(reader)).await;
+    if let Some(cause) = cause {
+        tracing::warn!("{} - closing a Kafka connection: {cause}", client.label());
+    }
+    client.close(reason, b"");
+}
+
+async fn run(
+    server: Arc<Server>,
+    client: &mut Client<Settings>,
+    mut frames: Frames,
+) -> Result<std::convert::Infallible, Closed> {
+    server.is_used.store(true, Ordering::Relaxed);
+    if let Some(cause) = monitoring::missing_level(&server) {
+        return Err(Closed::because(CloseReason::ProtocolViolation, cause));
+    }
+    let first = Box::pin(login::run(client, &mut frames)).await?;
+    let account = server.account(&client.info().account);
+    account.metrics.connections.increment(1);
+    let user = Arc::new(User {
+        server,
+        account,
+        client: client.info().clone(),
+        max_payload: client.limits().max_payload,
+    });
+    let (producer, produces) = Default::default();
+    let mut connection =
+        Connection { client, frames, user, producer, produces, bytes_in_flight: 0, exclusive: None };
+    first.map_or(Ok(()), |request| connection.take(request, None))?;
+    connection.run().await
+}
+
+impl Connection<'_> {
+    async fn run(&mut self) -> Result<std::convert::Infallible, Closed> {
+        let (mut housekeeping, mut active_at) =
+            (tokio::time::interval(HOUSEKEEPING_INTERVAL), clock::ticks());
+        loop {
+            if self.client.needs_reauthorization() {
+                Box::pin(self.reauthorize()).await?;
+            }
+            let has_room = self.produces.len() < IN_FLIGHT_MAX && self.bytes_in_flight < IN_FLIGHT_BYTES_MAX;
+            let takes_frames = !self.client.is_congested() && has_room && self.exclusive.is_none();
+            let (frames, budget) = (&mut self.frames, &self.user.account.frame_budget);
+            let next_frame = async {
+                if takes_frames { frames.next(Some(budget)).await } else { Err(frames.closed().await) }
+            };
+            let exclusive = OptionFuture::from(self.exclusive.as_mut().filter(|_| self.produces.is_empty()));
+            // All are cancel safe.
+            tokio::select! {
+                biased;
+                event = self.client.event() => if let Event::Closed(reason) = event {
+                    return Err(reason.into());
+                },
+                Some(first) = self.produces.next() => self.acknowledge(first)?,
+                Some(reply) = exclusive => {
+                    self.exclusive = None;
+                    reply?.send(self.client);
+                }
+                frame = next_frame => {
+                    let Frame { bytes, reserved } = frame?;
+                    active_at = clock::ticks();
+                    match decode(bytes)? {
+                        Decoded::Request(request) => self.take(request, reserved)?,
+                        Decoded::Answered(_, reply) => self.exclusive = Some(std::future::ready(Ok(reply)).boxed()),
+                    }
+                }
+                _ = housekeeping.tick() => self.tidy(clock::since(active_at))?,
+            }
+        }
+    }
+
+    fn take(
+        &mut self,
+        Request { header, body }: Request,
+        reserved: Option<OwnedSemaphorePermit>,
+    ) -> Result<(), Closed> {
+        let (user, account) = (Arc::clone(&self.user), &self.user.account.name);
+        if !user.server.jetstream.accounts().may_have_streams(account) {
+            return Err(Closed::because(
+                CloseReason::ProtocolViolation,
+                format_args!("account {account} has no JetStream"),
+            ));
+        }
+        if let Body::Produce(request) = body {
+            let (received, reply) = self.producer.produce(user, &header, request);
+            self.bytes_in_flight += received.bytes;
+            self.produces.push_back(reply.map(move |reply| (received.bytes, reply)).boxed());
+            self.exclusive =
+                self.client.charge(received).map(|pause| pause.map(|()| Ok(Reply::default())).boxed());
+        } else {
+            // This only marks the client as active.
+            drop(self.client.charge(TrafficCount::default()));
+            self.exclusive = Some(api::respond(user, header, body).inspect(move |_| drop(reserved)).boxed());
+        }
+        Ok(())
+    }
+
+    /// Sends all Produce responses that are ready with one write.
+    fn acknowledge(&mut self, first: (u64, Result<Reply, Closed>)) -> Result<(), Closed> {
+        let mut all = Reply::default();
+        let ready = std::iter::from_fn(|| self.produces.next().now_or_never()?);
+        let outcome = std::iter::once(first).chain(ready).try_for_each(|(bytes, reply)| {
+            self.bytes_in_flight -= bytes;
+            reply.map(|reply| all.frame.extend(reply.frame))
+        });
+        all.send(self.client);
+        outcome
+    }
+
+    /// A waiting request has the earlier rights, so a change ends the connection. Clients reconnect and repeat it.
+    async fn reauthorize(&mut self) -> Result<(), Closed> {
+        self.client.reauthenticate().await.map_err(|_| CloseReason::AuthenticationFailure)?;
+        let rights = (&self.client.info().permissions, self.client.limits().max_payload);
+        if rights == (&self.user.client.permissions, self.user.max_payload) {
+            Ok(())
+        } else {
+            Err(CloseReason::Revocation.into())
+        }
+    }
+
+    fn tidy(&mut self, idle: Duration) -> Result<(), Closed> {
+        if self.frames.is_overdue() {
+            return Err(Closed::because(CloseReason::StaleConnection, "a large frame arrives too slowly"));
+        }
+        if idle > IDLE_MAX && self.exclusive.is_none() {
+            return Err(CloseReason::StaleConnection.into());
+        }
+        self.frames.shrink();
+        self.producer.expire();
+        if idle > HOUSEKEEPING_INTERVAL {
+            self.client.release_buffers();
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Connection<'_> {
+    fn drop(&mut self) {
+        self.user.account.metrics.connections.decrement(1);
+        // Their records stay queued, so their share of the budget must stay taken.
+        if !self.produces.is_empty() {
+            levee_runtime::tasks::spawn(
+                "abandoned Kafka requests",
+                std::mem::take(&mut self.produces).count(),
+            );
+        }
+    }
+}
+
+fn decode(frame: bytes::Bytes) -> Result<Decoded, Closed> {
+    let (header, error) = match request::decode(frame) {
+        Ok(Request { header, body: Body::ApiVersions(_) }) => (header, 0),
+        Ok(request) => return Ok(Decoded::Request(request)),
+        // The client tries again with a version from this response.
+        Err(DecodeError::UnsupportedVersion(header)) if header.api_key == ApiKey::ApiVersions => {
+            (Header { version: 0, ..header }, Code::UnsupportedVersion.code())
+        }
+        Err(error) => return Err(Closed::because(CloseReason::ParseError, error)),
+    };
+    let response =
+        ApiVersionsResponse::default().with_error_code(error).with_api_keys(request::api_versions());
+    Reply::new(&header, &response).map(|reply| Decoded::Answered(header, reply))
+}
+
+impl Reply {
+    pub(crate) fn new<R: Encodable + HeaderVersion>(header: &Header, response: &R) -> Result<Self, Closed> {
+        let frame = response::encode(header, response)
+            .map_err(|error| Closed::because(CloseReason::WriteError, error))?;
+        Ok(Self { frame: frame.into(), sent: TrafficCount::default() })
+    }
+
+    fn send(mut self, client: &Client<Settings>) {
+        if !self.frame.is_empty() {
+            client.send(&mut self.frame, self.sent);
+        }
+    }
+}
+
+impl Closed {
+    pub(crate) fn because(reason: CloseReason, cause: impl Display) -> Self {
+        Self { reason, cause: Some(cause.to_string().chars().take(CAUSE_CHARS_MAX).collect()) }
+    }
+}
+
+impl From<CloseReason> for Closed {
+    fn from(reason: CloseReason) -> Self {
+        Self { reason, cause: None }
+    }
+}

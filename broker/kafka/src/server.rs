@@ -1,0 +1,100 @@
+//! What the Kafka connections of a server share, and those of one account.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use arc_swap::ArcSwap;
+use levee_jetstream::JetStream;
+use levee_protocol::ids::AccountName;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use crate::Settings;
+use crate::brokers::Brokers;
+use crate::groups::Groups;
+use crate::monitoring::{LastFailure, Metrics};
+use crate::topics::KnownPositions;
+
+/// For an account's large request frames on this server.
+const FRAME_BUDGET_BYTES: usize = 64 << 20;
+/// For its decompressed records that are not acknowledged yet.
+const RECORD_BUDGET_BYTES: usize = 256 << 20;
+
+pub(crate) struct Server {
+    pub(crate) jetstream: Arc<JetStream>,
+    pub(crate) settings: Arc<ArcSwap<Settings>>,
+    pub(crate) brokers: Brokers,
+    pub(crate) positions: KnownPositions,
+    /// Whether any client has connected.
+    pub(crate) is_used: AtomicBool,
+    accounts: Mutex<BTreeMap<AccountName, Arc<Account>>>,
+}
+
+pub(crate) struct Account {
+    pub(crate) name: AccountName,
+    pub(crate) frame_budget: Arc<Semaphore>,
+    pub(crate) record_budget: Arc<Semaphore>,
+    pub(crate) groups: Groups,
+    pub(crate) metrics: Metrics,
+    /// Why its groups have no coordinator, or cannot commit.
+    pub(crate) failure: LastFailure,
+}
+
+impl Server {
+    pub(crate) fn new(
+        jetstream: Arc<JetStream>,
+        settings: Arc<ArcSwap<Settings>>,
+        bound_port: u16,
+    ) -> Arc<Self> {
+        let brokers = Brokers::new(&jetstream, settings.load().advertised(bound_port));
+        Arc::new(Self {
+            jetstream,
+            settings,
+            brokers,
+            positions: KnownPositions::default(),
+            is_used: AtomicBool::new(false),
+            accounts: Mutex::default(),
+        })
+    }
+
+    pub(crate) fn account(&self, name: &AccountName) -> Arc<Account> {
+        let new = || Account {
+            name: name.clone(),
+            frame_budget: Arc::new(Semaphore::new(FRAME_BUDGET_BYTES)),
+            record_budget: Arc::new(Semaphore::new(RECORD_BUDGET_BYTES)),
+            groups: Groups::default(),
+            metrics: Metrics::new(name),
+            failure: LastFailure::default(),
+        };
+        Arc::clone(self.accounts.lock().entry(name.clone()).or_insert_with(|| Arc::new(new())))
+    }
+
+    /// The accounts that have had a client or a coordinator here.
+    pub(crate) fn accounts(&self) -> Vec<Arc<Account>> {
+        self.accounts.lock().values().cloned().collect()
+    }
+
+    pub(crate) fn cluster_id(&self) -> String {
+        let cluster = Some(&self.jetstream.identity().cluster).filter(|name| !name.is_empty());
+        self.settings.load().cluster_id.as_ref().or(cluster).map_or("levee", String::as_str).to_owned()
+    }
+
+    /// The servers that can hold replicas. One that is down or still joining counts, because a stream keeps its replicas.
+    pub(crate) fn cluster_size(&self) -> i64 {
+        self.jetstream.meta().read(|meta| meta.nodes().count()).max(self.jetstream.reachable().len()) as i64
+    }
+
+    pub(crate) fn default_replicas(&self) -> i64 {
+        self.settings.load().default_replicas.unwrap_or_else(|| if self.cluster_size() < 3 { 1 } else { 3 })
+    }
+
+    /// The site for which this one only stands by. A stream that a client created here unasked would keep its namesake there
+    /// from getting a standby.
+    pub(crate) fn stands_by_for(&self, account: &AccountName) -> Option<String> {
+        self.jetstream.meta().read(|meta| {
+            let (_, rule) = meta.protect_rules().find(|(owner, _)| owner == account)?;
+            meta.streams(account).all(|stream| stream.config.subjects.is_empty()).then(|| rule.from.clone())
+        })
+    }
+}

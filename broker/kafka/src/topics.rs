@@ -1,0 +1,180 @@
+//! Topics as streams: their partitions, ids, offsets and leader epochs.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use levee_kafka_wire::names::{stream_of_topic, topic_of_stream};
+use levee_logs::{Log, Position};
+use levee_protocol::api::StreamConfig;
+use levee_protocol::api::site::{IMPORT_SITE, Role};
+use levee_protocol::feed::Lineage;
+use levee_protocol::ids::{AccountName, GroupId, Seq};
+use parking_lot::Mutex;
+use ring::digest::{SHA256, digest};
+use uuid::Uuid;
+
+use crate::error::{Code, Refusal};
+use crate::server::Server;
+use crate::user::User;
+
+pub(crate) struct Topic {
+    pub(crate) name: String,
+    /// The name of its stream, without a partition's suffix.
+    pub(crate) stream: String,
+    pub(crate) partitions: Vec<Option<GroupId>>,
+}
+
+pub(crate) type Positions = BTreeMap<GroupId, Arc<Position>>;
+
+/// The last position of each partition, with the stream's revision at the time. It stands in while a partition has no leader.
+#[derive(Default)]
+pub(crate) struct KnownPositions(Mutex<BTreeMap<GroupId, (u64, Arc<Position>)>>);
+
+/// A partition that this server leads, and a client may read.
+pub(crate) struct Readable {
+    pub(crate) log: Log,
+    pub(crate) position: Position,
+}
+
+impl Topic {
+    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.partitions.iter().flatten().copied()
+    }
+
+    /// The same in every site, and another for a topic that is created again.
+    pub(crate) fn id(&self, positions: &Positions) -> Option<Uuid> {
+        Some(topic_id(&self.name, &positions.get(&self.groups().next()?)?.lineage))
+    }
+}
+
+/// The id of a topic whose first partition has this lineage.
+pub(crate) fn topic_id(name: &str, Lineage { born, .. }: &Lineage) -> Uuid {
+    let hash = digest(&SHA256, format!("{name} {born}").as_bytes());
+    Uuid::from_bytes(*hash.as_ref().first_chunk().expect("a SHA-256 has 32 bytes"))
+}
+
+impl Server {
+    pub(crate) fn topic(&self, account: &AccountName, name: &str) -> Result<Topic, Refusal> {
+        let (stream, directory) = (stream_name(name)?, self.jetstream.directory());
+        let partitions = match directory.partitions(account, &stream) {
+            Some(partitions) => partitions.groups.clone(),
+            None => vec![Some(directory.group(account, &stream).ok_or(Code::UnknownTopicOrPartition)?)],
+        };
+        Ok(Topic { name: name.to_owned(), stream, partitions })
+    }
+
+    pub(crate) fn topics(&self, account: &AccountName) -> Vec<Topic> {
+        let names: BTreeSet<String> = self.jetstream.meta().read(|meta| {
+            let streams = meta
+                .streams(account)
+                .map(|one| one.partition().map_or(one.config.name.as_str(), |of| of.stream));
+            streams.filter_map(topic_of_stream).collect()
+        });
+        names.iter().filter_map(|name| self.topic(account, name).ok()).collect()
+    }
+
+    /// The configuration of a topic's stream, as an update takes it.
+    pub(crate) fn config(&self, topic: &Topic) -> Result<StreamConfig, Refusal> {
+        let first = self
+            .jetstream
+            .meta()
+            .read(|meta| topic.groups().find_map(|group| Some(meta.stream_of_group(group)?.config.clone())));
+        Ok(StreamConfig { name: topic.stream.clone(), ..first.ok_or(Code::UnknownTopicOrPartition)? })
+    }
+
+    pub(crate) async fn positions(&self, groups: Vec<GroupId>) -> Positions {
+        let revisions: Vec<(GroupId, u64)> = self.jetstream.meta().read(|meta| {
+            groups.iter().filter_map(|group| Some((*group, meta.stream_of_group(*group)?.revision))).collect()
+        });
+        let mut fresh = levee_logs::positions(&self.jetstream, &groups).await;
+        let mut known = self.positions.0.lock();
+        let positions = revisions.into_iter().filter_map(|(group, revision)| {
+            known.extend(fresh.remove(&group).map(|position| (group, (revision, Arc::new(position)))));
+            known
+                .get(&group)
+                .filter(|(as_of, _)| *as_of == revision)
+                .map(|(_, position)| (group, Arc::clone(position)))
+        });
+        positions.collect()
+    }
+
+    pub(crate) fn evict_deleted_positions(&self) {
+        self.positions.0.lock().retain(|group, _| !self.jetstream.directory().is_gone(*group));
+    }
+}
+
+impl User {
+    /// The log of a partition that this server leads.
+    pub(crate) fn log(&self, stream: &str, partition: i32) -> Result<Log, Refusal> {
+        let (jetstream, account) = (&self.server.jetstream, &self.account.name);
+        let group = match jetstream.directory().partitions(account, stream) {
+            Some(all) => usize::try_from(partition).ok().and_then(|index| *all.groups.get(index)?),
+            None => jetstream.directory().group(account, stream).filter(|_| partition == 0),
+        };
+        Ok(Log::open(jetstream.host(), group.ok_or(Code::UnknownTopicOrPartition)?)
+            .ok_or(Code::NotLeaderOrFollower)?)
+    }
+
+    /// `known_epoch` is the leader epoch in the client's metadata, or negative.
+    pub(crate) fn readable(
+        &self,
+        topic: &str,
+        partition: i32,
+        known_epoch: i32,
+    ) -> Result<Readable, Refusal> {
+        let stream = stream_name(topic)?;
+        self.require_fetch(&stream)?;
+        let log = self.log(&stream, partition)?;
+        let position = log
+            .position()
+            .filter(|position| is_served(&log.stream().config, position.role))
+            .ok_or(Code::NotLeaderOrFollower)?;
+        match leader_epoch(position.lineage.epoch()) {
+            epoch if known_epoch > epoch => Err(Code::UnknownLeaderEpoch.into()),
+            epoch if (0..epoch).contains(&known_epoch) => Err(Code::FencedLeaderEpoch.into()),
+            _ => Ok(Readable { log, position }),
+        }
+    }
+}
+
+/// A fenced stream has no leader for Kafka clients, and neither has one that a restore or a migration is filling.
+pub(crate) fn is_served(config: &StreamConfig, role: Role) -> bool {
+    role != Role::Fenced && config.standby_of() != Some(IMPORT_SITE)
+}
+
+pub(crate) fn stream_name(topic: &str) -> Result<String, Refusal> {
+    stream_of_topic(topic).ok_or_else(|| {
+        Refusal::new(
+            Code::InvalidTopicException,
+            "a topic's name has 1 to 249 of the characters a-z A-Z 0-9 . _ -",
+        )
+    })
+}
+
+/// A subject that a filter matches.
+pub(crate) fn default_subject(filter: &str) -> String {
+    filter
+        .split('.')
+        .map(|token| if matches!(token, "*" | ">") { "_" } else { token })
+        .collect::<Vec<_>>()
+        .join(".")
+}
+
+pub(crate) fn offset(seq: Seq) -> i64 {
+    seq.0.cast_signed() - 1
+}
+
+/// `None` for a negative offset.
+pub(crate) fn seq(offset: i64) -> Option<Seq> {
+    u64::try_from(offset).ok().map(|offset| Seq(offset + 1))
+}
+
+/// The leader epoch follows the site epoch, because a Raft term could go backwards across sites.
+pub(crate) fn leader_epoch(site_epoch: u64) -> i32 {
+    i32::try_from(site_epoch.saturating_sub(1)).unwrap_or(i32::MAX)
+}
+
+/// The offset behind the last record of a leader epoch. `None` if it has not ended.
+pub(crate) fn end_of_epoch(lineage: &Lineage, leader_epoch: i32) -> Option<i64> {
+    lineage.end_of(u64::try_from(leader_epoch).ok()? + 1).map(|last| offset(Seq(last).next()))
+}

@@ -1,0 +1,88 @@
+//! An authenticated client, and what its NATS permissions let it do.
+
+use std::sync::Arc;
+
+use levee_kafka_groups::{Access, group_subject};
+use levee_kafka_wire::names::stream_of_topic;
+use levee_protocol::api::{Call, Endpoint, StreamConfig};
+use levee_router::ClientInfo;
+use levee_router::local_client::LocalUser;
+use levee_streams::{Options, Streams};
+
+use crate::error::{Code, Refusal};
+use crate::server::{Account, Server};
+use crate::topics::default_subject;
+
+/// The consumer in the subject whose permission stands for fetching.
+const CONSUMER: &str = "kafka";
+
+/// The user of one connection. The connection ends if its permissions or limits change.
+pub(crate) struct User {
+    pub(crate) server: Arc<Server>,
+    pub(crate) account: Arc<Account>,
+    pub(crate) client: ClientInfo,
+    pub(crate) max_payload: usize,
+}
+
+impl User {
+    #[inline]
+    pub(crate) fn may_publish(&self, subject: &[u8]) -> bool {
+        self.client.permissions.as_ref().is_none_or(|permissions| permissions.may_publish(subject))
+    }
+
+    /// As with a NATS consumer, only a `deny` hides a stored message.
+    #[inline]
+    pub(crate) fn may_receive(&self, subject: &[u8]) -> bool {
+        self.client.permissions.as_ref().is_none_or(|permissions| !permissions.denies_delivery(subject, b""))
+    }
+
+    /// Requires the permission for a request of the JetStream API.
+    pub(crate) fn require(&self, endpoint: Endpoint, names: &[&str]) -> Result<(), Refusal> {
+        let subject = self.client.permissions.as_ref().map(|_| endpoint.target(names).subject());
+        subject
+            .filter(|subject| !self.may_publish(subject.as_bytes()))
+            .map_or(Ok(()), |subject| Err(forbidden(subject.as_bytes())))
+    }
+
+    pub(crate) fn require_fetch(&self, stream: &str) -> Result<(), Refusal> {
+        self.require(Endpoint::ConsumerCreate, &[stream, CONSUMER])
+    }
+
+    /// Whether the user can do anything with a topic, and so may see its metadata.
+    pub(crate) fn may_see(&self, stream: &str, config: &StreamConfig) -> bool {
+        let Some(permissions) = &self.client.permissions else { return true };
+        let allowed = permissions.grant().publish.allow.iter().map(|filter| filter.as_str());
+        let mut produced = config.subjects.iter().map(String::as_str).chain(allowed).map(default_subject);
+        let is_captured = |subject: &[u8]| {
+            config.subjects.iter().any(|own| levee_protocol::subject::matches(own.as_bytes(), subject))
+        };
+        self.require_fetch(stream).is_ok()
+            || self.require(Endpoint::StreamInfo, &[stream]).is_ok()
+            || produced.any(|subject| is_captured(subject.as_bytes()) && self.may_publish(subject.as_bytes()))
+    }
+
+    /// Sends a management request in the user's name, for the audit advisories. The caller has checked the permission, which
+    /// names the topic's stream also where the request names a partition.
+    pub(crate) async fn call<R>(&self, call: &Call<R>) -> Result<R, Refusal> {
+        let client = ClientInfo { permissions: None, ..self.client.clone() };
+        let user = LocalUser { client, domain_prefix: None, max_payload: usize::MAX };
+        Ok(Streams::start(self.server.jetstream.router(), user, Options::default()).call(call).await?)
+    }
+}
+
+impl Access for User {
+    fn may_use_group(&self, group: &str) -> bool {
+        self.client.permissions.is_none() || self.may_publish(group_subject(group).as_bytes())
+    }
+
+    fn may_read_topic(&self, topic: &str) -> bool {
+        stream_of_topic(topic).is_none_or(|stream| self.require_fetch(&stream).is_ok())
+    }
+}
+
+pub(crate) fn forbidden(subject: &[u8]) -> Refusal {
+    Refusal::new(
+        Code::TopicAuthorizationFailed,
+        format_args!("this needs the permission to publish to {}", subject.escape_ascii()),
+    )
+}
