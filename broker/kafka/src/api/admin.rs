@@ -1,0 +1,205 @@
+//! CreateTopics, DeleteTopics and CreatePartitions, as requests of the JetStream API.
+
+use kafka_protocol::messages::create_partitions_request::CreatePartitionsTopic;
+use kafka_protocol::messages::create_partitions_response::CreatePartitionsTopicResult;
+use kafka_protocol::messages::create_topics_request::CreatableTopic;
+use kafka_protocol::messages::create_topics_response::{CreatableTopicConfigs, CreatableTopicResult};
+use kafka_protocol::messages::delete_topics_response::DeletableTopicResult;
+use kafka_protocol::messages::{
+    CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
+    DeleteTopicsRequest, DeleteTopicsResponse,
+};
+use levee_protocol::api::{Endpoint, StreamConfig, call};
+use levee_protocol::topic::{PARTITIONS_KEY, PARTITIONS_MAX};
+use uuid::Uuid;
+
+use crate::api::{configs, metadata};
+use crate::error::{Code, Refusal};
+use crate::topic_config::{self, Configs};
+use crate::topics::stream_name;
+use crate::user::User;
+
+/// Each one's response lists all its configs.
+pub(super) const RESOURCES_MAX: usize = 4096;
+
+/// What is not set has the server's default.
+#[derive(Default)]
+pub(super) struct NewTopic {
+    partitions: Option<i64>,
+    replicas: Option<i64>,
+    configs: Configs,
+    is_dry_run: bool,
+}
+
+pub(super) fn check_resource_count(count: usize) -> Result<(), Refusal> {
+    if count <= RESOURCES_MAX {
+        return Ok(());
+    }
+    Err(Refusal::new(Code::InvalidRequest, format_args!("a request names at most {RESOURCES_MAX} resources")))
+}
+
+pub(super) async fn create(user: &User, name: &str, new: NewTopic) -> Result<StreamConfig, Refusal> {
+    let (server, stream) = (&user.server, stream_name(name)?);
+    user.require(Endpoint::StreamCreate, &[&stream])?;
+    if server.topic(&user.account.name, name).is_ok() {
+        return Err(Refusal::new(Code::TopicAlreadyExists, format_args!("Topic '{name}' already exists.")));
+    }
+    let partitions =
+        partition_count(new.partitions.unwrap_or_else(|| server.settings.load().default_partitions), 1)?;
+    let (replicas, servers) =
+        (new.replicas.unwrap_or_else(|| server.default_replicas()), server.cluster_size());
+    if !(1..=servers).contains(&replicas) {
+        return Err(Refusal::new(
+            Code::InvalidReplicationFactor,
+            format_args!("the replication factor must be from 1 to {servers}, the number of servers"),
+        ));
+    }
+    let config = topic_config::new_stream(&stream, partitions, replicas as i32, &new.configs)
+        .map_err(configs::invalid)?;
+    if !new.is_dry_run {
+        user.call(&call::stream_create(&config)).await?;
+    }
+    Ok(config)
+}
+
+fn partition_count(count: i64, least: u32) -> Result<u32, Refusal> {
+    let valid = u32::try_from(count).ok().filter(|count| (least..=PARTITIONS_MAX).contains(count));
+    valid.ok_or_else(|| {
+        Refusal::new(
+            Code::InvalidPartitions,
+            format_args!("the number of partitions must be from {least} to {PARTITIONS_MAX}"),
+        )
+    })
+}
+
+fn manual_placement() -> Refusal {
+    Refusal::new(
+        Code::InvalidReplicaAssignment,
+        "Levee places replicas itself; use the stream's placement tags instead",
+    )
+}
+
+pub(super) async fn create_topics(user: &User, request: CreateTopicsRequest) -> CreateTopicsResponse {
+    let mut response = CreateTopicsResponse::default();
+    for topic in &request.topics {
+        let outcome = create_topic(user, &request, topic).await;
+        let (code, message) = Refusal::fields(&outcome);
+        response.topics.push(
+            outcome
+                .unwrap_or_default()
+                .with_name(topic.name.clone())
+                .with_error_code(code)
+                .with_error_message(message),
+        );
+    }
+    response
+}
+
+async fn create_topic(
+    user: &User,
+    request: &CreateTopicsRequest,
+    topic: &CreatableTopic,
+) -> Result<CreatableTopicResult, Refusal> {
+    check_resource_count(request.topics.len())?;
+    if !topic.assignments.is_empty() {
+        return Err(manual_placement());
+    }
+    let [partitions, replicas] = [topic.num_partitions.into(), topic.replication_factor.into()]
+        .map(|count: i64| (count != -1).then_some(count));
+    let configs = topic
+        .configs
+        .iter()
+        .filter_map(|one| Some((one.name.to_string(), one.value.as_ref()?.to_string())))
+        .collect();
+    let config = create(
+        user,
+        &topic.name,
+        NewTopic { partitions, replicas, configs, is_dry_run: request.validate_only },
+    )
+    .await?;
+    let id = match user.server.topic(&user.account.name, &topic.name) {
+        Ok(created) => created.id(&user.server.positions(created.groups().take(1).collect()).await),
+        Err(_) => None,
+    };
+    let configs = configs::of_topic(&config).into_iter().map(|one| {
+        CreatableTopicConfigs::default()
+            .with_name(one.name)
+            .with_value(one.value)
+            .with_config_source(one.config_source)
+    });
+    Ok(CreatableTopicResult::default()
+        .with_topic_id(id.unwrap_or_default())
+        .with_num_partitions(config.partition_count().cast_signed())
+        .with_replication_factor(config.num_replicas as i16)
+        .with_configs(Some(configs.collect())))
+}
+
+pub(super) async fn delete_topics(user: &User, request: DeleteTopicsRequest) -> DeleteTopicsResponse {
+    let names = metadata::names_by_id(user, request.topics.iter().any(|topic| topic.name.is_none())).await;
+    let mut asked: Vec<_> = request.topic_names.into_iter().map(|name| (Some(name), Uuid::nil())).collect();
+    asked.extend(
+        request
+            .topics
+            .into_iter()
+            .map(|topic| (topic.name.or_else(|| names.get(&topic.topic_id).cloned()), topic.topic_id)),
+    );
+    let mut response = DeleteTopicsResponse::default();
+    for (name, id) in asked {
+        let deleted = async {
+            let stream = stream_name(name.as_ref().ok_or(Code::UnknownTopicId)?)?;
+            user.require(Endpoint::StreamDelete, &[&stream])?;
+            user.call(&call::stream_delete(&stream)).await
+        };
+        let (code, message) = Refusal::fields(&deleted.await);
+        response.responses.push(
+            DeletableTopicResult::default()
+                .with_name(name)
+                .with_topic_id(id)
+                .with_error_code(code)
+                .with_error_message(message),
+        );
+    }
+    response
+}
+
+pub(super) async fn create_partitions(
+    user: &User,
+    request: CreatePartitionsRequest,
+) -> CreatePartitionsResponse {
+    let mut response = CreatePartitionsResponse::default();
+    for CreatePartitionsTopic { name, count, assignments, .. } in request.topics {
+        let grow = |config: &mut StreamConfig| {
+            let count = partition_count(count.into(), config.partition_count() + 1)?;
+            config.metadata.insert(PARTITIONS_KEY.to_owned(), count.to_string());
+            if assignments.is_some_and(|all| !all.is_empty()) { Err(manual_placement()) } else { Ok(()) }
+        };
+        let (code, message) = Refusal::fields(&update(user, &name, request.validate_only, grow).await);
+        response.results.push(
+            CreatePartitionsTopicResult::default()
+                .with_name(name)
+                .with_error_code(code)
+                .with_error_message(message),
+        );
+    }
+    response
+}
+
+/// Changes the configuration of a topic's stream.
+pub(super) async fn update(
+    user: &User,
+    topic: &str,
+    is_dry_run: bool,
+    change: impl FnOnce(&mut StreamConfig) -> Result<(), Refusal>,
+) -> Result<(), Refusal> {
+    user.require(Endpoint::StreamUpdate, &[&stream_name(topic)?])?;
+    let mut config = user.server.config(&user.server.topic(&user.account.name, topic)?)?;
+    if let Some(site) = config.standby_of() {
+        return Err(Refusal::new(
+            Code::PolicyViolation,
+            format_args!("the topic is a standby; change it in site {site}"),
+        ));
+    }
+    change(&mut config)?;
+    levee_protocol::topic::check(&config).map_err(|error| configs::invalid(error.description))?;
+    if is_dry_run { Ok(()) } else { user.call(&call::stream_update(&config)).await.map(drop) }
+}

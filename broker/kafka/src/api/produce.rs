@@ -1,0 +1,271 @@
+//! Hot path: Produce. Each batch becomes one run of messages. Lookups and allocations are per batch.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt};
+use kafka_protocol::messages::produce_request::PartitionProduceData;
+use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
+use kafka_protocol::messages::{
+    InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse, TopicName,
+};
+use kafka_protocol::protocol::StrBytes;
+use levee_kafka_wire::batch::{Batch, RECORD_BYTES_MAX, Record};
+use levee_kafka_wire::message::{self, write_header_block};
+use levee_kafka_wire::names::write_key_token;
+use levee_kafka_wire::request::Header;
+use levee_logs::Run;
+use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::subject;
+use levee_protocol::topic::{Compaction, ProducerBatch};
+use levee_router::closing::CloseReason;
+use levee_router::outbound::TrafficCount;
+use levee_router::{Inbound, InboundItem, MessageRef};
+use levee_runtime::clock;
+
+use crate::connection::{Closed, Reply};
+use crate::error::{Code, Refusal};
+use crate::topic_config::MESSAGE_BYTES_DEFAULT;
+use crate::topics::{default_subject, offset, stream_name};
+use crate::user::{User, forbidden};
+
+pub(crate) const NO_TRANSACTIONS: &str =
+    "Levee does not support Kafka transactions; use an idempotent producer without transactional.id";
+/// Of one batch, as messages with their subjects and headers.
+const RUN_BYTES_MAX: usize = 16 << 20;
+/// The decompressed bytes of one request. Its later batches are refused, and the producer sends them again.
+const REQUEST_BYTES_MAX: usize = 64 << 20;
+const SUBJECT_BYTES_MAX: usize = 4096;
+/// What a typical record gains as a message, besides its subject.
+const HEADER_BYTES: usize = 64;
+/// How long the batches behind a producer's first one must not overtake it.
+const FIRST_BATCH_MEMORY: Duration = Duration::from_secs(5);
+const FIRST_BATCHES_MAX: usize = 16_384;
+
+/// The Produce requests of one connection.
+#[derive(Default)]
+pub(crate) struct Producer {
+    /// By stream and partition, the last batch with sequence number 0, and when it came.
+    first_batches: HashMap<(String, i32), (ProducerBatch, u64)>,
+}
+
+type Stored = BoxFuture<'static, Result<PartitionProduceResponse, Refusal>>;
+
+impl Producer {
+    /// Queues all batches at once. Returns what they count against rate limits, and the response.
+    pub(crate) fn produce(
+        &mut self,
+        user: Arc<User>,
+        header: &Header,
+        request: ProduceRequest,
+    ) -> (TrafficCount, impl Future<Output = Result<Reply, Closed>> + use<>) {
+        let (mut received, mut decompressed, mut topics) = (TrafficCount::default(), 0, Vec::new());
+        let checked = match request.acks {
+            _ if request.transactional_id.is_some() => {
+                Err(Refusal::new(Code::TransactionalIdAuthorizationFailed, NO_TRANSACTIONS))
+            }
+            -1..=1 => Ok(()),
+            _ => Err(Code::InvalidRequiredAcks.into()),
+        };
+        for topic in request.topic_data {
+            let partitions = topic.partition_data.into_iter().map(|data| {
+                (
+                    data.index,
+                    checked.clone().and_then(|()| {
+                        self.append(&user, &topic.name, data, &mut decompressed, &mut received)
+                    }),
+                )
+            });
+            // The name and the header are copied, so that the frame's memory is free for the next one.
+            topics.push((TopicName(topic.name.to_string().into()), partitions.collect()));
+        }
+        let header = (request.acks != 0).then(|| Header { client_id: StrBytes::default(), ..*header });
+        (received, respond(user, header, topics))
+    }
+
+    fn append(
+        &mut self,
+        user: &User,
+        topic: &str,
+        PartitionProduceData { index, records, .. }: PartitionProduceData,
+        decompressed: &mut usize,
+        received: &mut TrafficCount,
+    ) -> Result<Stored, Refusal> {
+        let busy = || Refusal::of_append(&ApiError::too_many_requests());
+        let (stream, records) = (stream_name(topic)?, records.unwrap_or_default());
+        let (log, sent_bytes) = (user.log(&stream, index), records.len());
+        // Before any refusal: the first batch counts most if it fails.
+        let producer =
+            Batch::producer(&records).map(|(id, epoch, sequence)| ProducerBatch { id, epoch, sequence });
+        let follows_first = producer.is_some_and(|batch| self.follows_first((stream, index), batch));
+        let log = log?;
+        let config = &log.stream().config;
+        let limit = config
+            .topic_config("max.message.bytes")
+            .and_then(|limit| limit.parse().ok())
+            .unwrap_or(MESSAGE_BYTES_DEFAULT);
+        if sent_bytes > limit {
+            return Err(Refusal::new(
+                Code::MessageTooLarge,
+                format_args!("the batch has {sent_bytes} bytes, and max.message.bytes is {limit}"),
+            ));
+        }
+        if *decompressed > REQUEST_BYTES_MAX {
+            return Err(busy());
+        }
+        let batch = Batch::decode(records);
+        *decompressed += batch.as_ref().map_or(RECORD_BYTES_MAX, Batch::record_bytes);
+        let batch = batch.map_err(|error| Refusal::new(error.code(), error))?;
+        let append_time = (config.topic_config("message.timestamp.type") == Some("LogAppendTime"))
+            .then(|| user.server.jetstream.clock().now().millis());
+        let messages = messages(user, config, &batch, append_time)?;
+        let (count, bytes) = (messages.items.len() as u64, messages.chunk.len());
+        let reserved = Arc::clone(&user.account.record_budget)
+            .try_acquire_many_owned(bytes as u32)
+            .map_err(|_| busy())?;
+        *received += TrafficCount { msgs: count, bytes: bytes as u64 };
+        let produced = user.account.metrics.produced.clone();
+        let stored =
+            log.append(Run { messages, producer, follows_first, is_published: true }).map(move |outcome| {
+                drop(reserved);
+                let first = outcome.map_err(|error| Refusal::of_append(&error))?;
+                produced.increment(count);
+                Ok(PartitionProduceResponse::default()
+                    .with_base_offset(offset(first))
+                    .with_log_append_time_ms(append_time.unwrap_or(-1)))
+            });
+        Ok(stored.boxed())
+    }
+
+    /// A stream takes any batch of a producer that it does not know. This keeps it from taking the second while the first,
+    /// which has failed, is on its way back to the client.
+    fn follows_first(&mut self, partition: (String, i32), batch: ProducerBatch) -> bool {
+        if batch.sequence == 0 && self.first_batches.len() < FIRST_BATCHES_MAX {
+            self.first_batches.insert(partition, (batch, clock::ticks()));
+            return false;
+        }
+        self.first_batches
+            .get(&partition)
+            .is_some_and(|(first, _)| (first.id, first.epoch) == (batch.id, batch.epoch))
+    }
+
+    pub(crate) fn expire(&mut self) {
+        self.first_batches.retain(|_, (_, at)| clock::since(*at) < FIRST_BATCH_MEMORY);
+    }
+}
+
+/// The records of a batch as messages of a stream.
+fn messages(
+    user: &User,
+    config: &StreamConfig,
+    batch: &Batch,
+    append_time: Option<i64>,
+) -> Result<Inbound, Refusal> {
+    let Some(first_subject) = config.subjects.first() else {
+        let of_standby =
+            config.standby_of().map(|site| Refusal::of_append(&ApiError::stream_is_standby(site)));
+        return Err(of_standby.unwrap_or_else(|| {
+            Refusal::new(Code::InvalidRecord, "the stream has no subjects, so it takes no records")
+        }));
+    };
+    let (default, compaction) = (default_subject(first_subject), Compaction::of(config).ok().flatten());
+    let may_use_default = user.may_publish(default.as_bytes());
+    let is_captured = |named: &&[u8]| {
+        named.len() <= SUBJECT_BYTES_MAX
+            && subject::is_valid_literal(named)
+            && str::from_utf8(named).is_ok()
+            && config.subjects.iter().any(|filter| subject::matches(filter.as_bytes(), named))
+    };
+    let expected = batch.record_bytes() + batch.count() * (default.len() + HEADER_BYTES);
+    let (mut chunk, mut items) =
+        (Vec::with_capacity(expected.min(RUN_BYTES_MAX)), Vec::with_capacity(batch.count()));
+    let (mut header, mut keyed) = (Vec::with_capacity(2 * HEADER_BYTES), Vec::new());
+    for record in batch.records() {
+        let own = match (&compaction, record.key) {
+            (None, _) => record.header(message::SUBJECT).filter(is_captured),
+            (Some(_), None) => {
+                return Err(Refusal::new(
+                    Code::InvalidRecord,
+                    "a compacted topic takes no record without a key",
+                ));
+            }
+            (Some(compaction), Some(key)) => {
+                compaction.key_prefix.as_bytes().clone_into(&mut keyed);
+                write_key_token(key, &mut keyed);
+                Some(&keyed[..])
+            }
+        };
+        let (subject, payload) = (own.unwrap_or(default.as_bytes()), record.value.unwrap_or_default());
+        if !own.map_or(may_use_default, |own| user.may_publish(own)) {
+            return Err(forbidden(subject));
+        }
+        header.clear();
+        write_header_block(
+            &Record { timestamp: append_time.unwrap_or(record.timestamp), ..record },
+            &mut header,
+        );
+        if header.len() + payload.len() > user.max_payload {
+            return Err(Refusal::new(
+                Code::MessageTooLarge,
+                format_args!("a record exceeds max_payload, {} bytes", user.max_payload),
+            ));
+        }
+        items.push(InboundItem::append(
+            &mut chunk,
+            MessageRef { subject, header: &header, payload, reply: b"" },
+        ));
+        if chunk.len() > RUN_BYTES_MAX {
+            return Err(Refusal::new(
+                Code::MessageTooLarge,
+                format_args!("the batch takes over {} MiB as messages", RUN_BYTES_MAX >> 20),
+            ));
+        }
+    }
+    Ok(Inbound { chunk: chunk.into(), items })
+}
+
+type Partitions = Vec<(i32, Result<Stored, Refusal>)>;
+
+/// `header` is `None` with `acks=0`. Only a disconnect then makes the producer notice an error.
+async fn respond(
+    user: Arc<User>,
+    header: Option<Header>,
+    topics: Vec<(TopicName, Partitions)>,
+) -> Result<Reply, Closed> {
+    let (mut responses, mut failure) = (Vec::with_capacity(topics.len()), None);
+    for (name, partitions) in topics {
+        let mut topic = TopicProduceResponse::default().with_name(name);
+        for (index, stored) in partitions {
+            let response = async { stored?.await }.await.unwrap_or_else(|refusal| {
+                user.account.metrics.failed_batches.increment(1);
+                let Refusal { code, message } = failure.insert(refusal).clone();
+                PartitionProduceResponse::default()
+                    .with_base_offset(-1)
+                    .with_error_code(code.code())
+                    .with_error_message(message)
+            });
+            topic.partition_responses.push(response.with_index(index));
+        }
+        responses.push(topic);
+    }
+    match (header, failure) {
+        (Some(header), _) => Reply::new(&header, &ProduceResponse::default().with_responses(responses)),
+        (None, None) => Ok(Reply::default()),
+        (None, Some(Refusal { code, message })) => Err(Closed::because(
+            CloseReason::ProtocolViolation,
+            format_args!("a batch with acks=0 failed with {code:?} {}", message.unwrap_or_default()),
+        )),
+    }
+}
+
+/// Ids are random, so servers and sites need no allocator.
+pub(super) fn init_producer_id(request: &InitProducerIdRequest) -> InitProducerIdResponse {
+    let response = InitProducerIdResponse::default();
+    match request.transactional_id {
+        Some(_) => {
+            response.with_error_code(Code::TransactionalIdAuthorizationFailed.code()).with_producer_epoch(-1)
+        }
+        None => response.with_producer_id(rand::random_range(1..=i64::MAX).into()),
+    }
+}
