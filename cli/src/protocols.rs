@@ -7,6 +7,8 @@ pub(crate) fn all() -> Protocols {
     Protocols::default()
         // MQTT 3.1.1 and 5.
         .with(levee_mqtt::Mqtt::default())
+        // Kafka's producers, consumers and tools.
+        .with(levee_kafka::Kafka)
         // CloudEvents over HTTP.
         .with(levee_gateway::EventGateway::default())
 }

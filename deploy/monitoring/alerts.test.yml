@@ -460,6 +460,7 @@ tests:
       - {series: 'levee_problem{job="levee", instance="n1", kind="dead_letters_waiting", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="copies_waiting", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_copies_dropped_total{job="levee", instance="n1"}', values: 0 0 3x4}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="kafka_failing", account="A"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="hook_suspended", account="A", hook="h"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="tier_not_owned", server="n1"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="leaf_link_down", server="n1", account="A", hub="h:7422"}', values: 1x6}
@@ -478,6 +479,7 @@ tests:
           - {labels: '{alertname="LeveeDeadLettersWaiting", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeCopiesWaiting", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeCopiesDropped", job="levee", instance="n1"}', value: 1}
+          - {labels: '{alertname="LeveeKafkaFailing", job="levee", account="A"}', value: 1}
           - {labels: '{alertname="LeveeHookSuspended", job="levee", account="A", hook="h"}', value: 1}
           - {labels: '{alertname="LeveeTierNotOwned", job="levee", instance="n1"}', value: 1}
           - {labels: '{alertname="LeveeLeafLinkDown", job="levee", instance="n1", account="A", hub="h:7422"}', value: 1}

@@ -426,6 +426,14 @@ groups:
 
   - name: levee-mqtt-leaves-and-connectors
     rules:
+      - alert: LeveeKafkaFailing
+        expr: max by (job, account) (levee_problem{kind="kafka_failing"})
+        for: 3m
+        labels: {severity: critical}
+        annotations:
+          summary: "Kafka clients cannot use their groups, or cannot reach a server."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveekafkafailing
+
       - alert: LeveeMqttFailing
         expr: max by (job, account) (levee_problem{kind="mqtt_failing"})
         for: 3m

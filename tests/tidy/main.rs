@@ -59,17 +59,22 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-logs", &["levee-jetstream"]),
     ("levee-node", &["levee-frontend", "levee-logs"]),
     ("levee-gateway", &["levee-events", "levee-node"]),
-    ("levee-console", &["levee-gateway"]),
+    ("levee-console", &["levee-gateway", "levee-kafka-wire"]),
     ("levee-mqtt", &["levee-node"]),
+    ("levee-kafka", &["levee-node", "levee-kafka-wire", "levee-kafka-groups"]),
     ("levee-broker", &["levee-gateway", "levee-mqtt"]),
     ("levee-client", &["levee-protocol"]),
     ("levee-backup", &["levee-client", "levee-runtime", "levee-tier"]),
-    ("levee-connect", &["levee-client", "levee-events"]),
-    ("levee-cli", &["levee-broker", "levee-console", "levee-mqtt", "levee-backup", "levee-connect"]),
+    ("levee-connect", &["levee-client", "levee-events", "levee-kafka-wire"]),
+    (
+        "levee-cli",
+        &["levee-broker", "levee-console", "levee-kafka", "levee-mqtt", "levee-backup", "levee-connect"],
+    ),
 ];
 
 /// Crates that reach streams only through the broker, and the crates below it that they must not name.
-const ABOVE_THE_BROKER: &[&str] = &["levee-gateway", "levee-console", "levee-mqtt", "levee-cli"];
+const ABOVE_THE_BROKER: &[&str] =
+    &["levee-gateway", "levee-console", "levee-kafka", "levee-mqtt", "levee-cli"];
 const BEHIND_THE_BROKER: &[&str] = &["levee-broker-core", "levee-storage", "levee-raft", "levee-tier"];
 
 /// Crates that see everything and that nothing sees.

@@ -63,7 +63,7 @@ impl NodeStatus {
 
 impl std::fmt::Display for NodeStatus {
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { name, ports: Ports { client, http, cluster, gateway }, .. } = self;
+        let Self { name, ports: Ports { client, http, cluster, gateway, .. }, .. } = self;
         write!(
             out,
             "{name}  nats://127.0.0.1:{client}  events http://127.0.0.1:{gateway}  monitoring http://127.0.0.1:{http}  cluster port {cluster}  "

@@ -45,8 +45,9 @@ pub(super) fn one_cluster(dir: &Path, first_port: u16) -> anyhow::Result<Vec<Nod
         std::fs::write(
             &file,
             format!(
-                "# `levee dev` overwrites this file at each start.\nlevee {{\n  {CONSOLE}\n  {}\n}}\n",
-                gateway(&ports)
+                "# `levee dev` overwrites this file at each start.\nlevee {{\n  {CONSOLE}\n  {}\n  {}\n}}\n",
+                gateway(&ports),
+                kafka(&ports)
             ),
         )
         .with_context(|| format!("can not write {}", file.display()))?;
@@ -100,7 +101,7 @@ impl SiteNode {
         let (near, far): (Vec<&Self>, Vec<&Self>) = all.iter().partition(|node| node.site == *site);
         let routes: Vec<String> = near.iter().map(|node| route(&node.ports)).collect();
         let urls: Vec<String> = far.iter().map(|node| format!("quic://127.0.0.1:{}", node.link)).collect();
-        let gateway = gateway(&self.ports);
+        let (gateway, kafka) = (gateway(&self.ports), kafka(&self.ports));
         let remote = far.first().map_or("", |node| node.site);
         let (store, pid_file) = (quoted(home), quoted(&home.join("levee.pid")));
         let [route_tls, link_tls] =
@@ -121,6 +122,7 @@ cluster {{
 levee {{
   {CONSOLE}
   {gateway}
+  {kafka}
   links {{
     listen: "127.0.0.1:{link}"
 {link_tls}
@@ -140,6 +142,11 @@ fn gateway(ports: &Ports) -> String {
         r#"event_gateway {{ listen: "127.0.0.1:{}", allow_sinks: ["0.0.0.0/0", "::/0"] }}"#,
         ports.gateway
     )
+}
+
+/// Both sites have one cluster id, so that clients can move between them.
+fn kafka(ports: &Ports) -> String {
+    format!(r#"kafka {{ listen: "127.0.0.1:{}", cluster_id: dev }}"#, ports.kafka)
 }
 
 fn route(ports: &Ports) -> String {

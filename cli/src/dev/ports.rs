@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// From the default client port to 8080.
 const GATEWAY_OFFSET: u16 = 8080 - 4222;
+const KAFKA_OFFSET: u16 = 9092 - 4222;
 
 /// The TCP ports of one node.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -15,6 +16,9 @@ pub(super) struct Ports {
     pub(super) http: u16,
     pub(super) cluster: u16,
     pub(super) gateway: u16,
+    /// An earlier release that is still running reports none.
+    #[serde(default)]
+    pub(super) kafka: u16,
 }
 
 impl Ports {
@@ -39,6 +43,7 @@ impl Ports {
                     http: take(first.checked_add(4000 + at))?,
                     cluster: take(first.checked_add(2000 + at))?,
                     gateway: take(first.checked_add(GATEWAY_OFFSET + at))?,
+                    kafka: take(first.checked_add(KAFKA_OFFSET + at))?,
                 })
             })
             .collect()

@@ -60,4 +60,9 @@ fn list(nodes: &[NodeStatus]) {
     if let Some(node) = nodes.first() {
         println!("\nConsole: http://127.0.0.1:{}/console", node.ports.http);
     }
+    for cluster in nodes.chunk_by(|one, other| one.cluster == other.cluster) {
+        let brokers: Vec<String> =
+            cluster.iter().map(|node| format!("127.0.0.1:{}", node.ports.kafka)).collect();
+        println!("Kafka:   {} ({})", brokers.join(","), cluster[0].cluster);
+    }
 }

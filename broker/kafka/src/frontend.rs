@@ -1,0 +1,95 @@
+//! Kafka as one of a node's protocols: its port, its entry in monitoring, and its subjects on leaf links.
+
+use std::sync::Arc;
+
+use levee_auth::ConnectionType;
+use levee_config::frontends::{BlockReader, FrontendBlock as _};
+use levee_config::{Config, Listen};
+use levee_frontend::Frontend;
+use levee_frontend::client::{AuthOverrides, Client, ClientHandler, ClientPort};
+use levee_node::{FrontendParts, Protocol};
+use levee_reports::problemz::Problem;
+use levee_router::ConnectionKind;
+use levee_router::leaf::rules::FrontendSubjects;
+use levee_runtime::net::tcp::ReadHalf;
+use levee_runtime::tasks;
+use serde_json::{Value, json};
+
+use crate::server::Server;
+use crate::{Settings, connection, groups, monitoring, report};
+
+/// Kafka, for a program's list of protocols.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Kafka;
+
+impl Protocol for Kafka {
+    fn key(&self) -> &'static str {
+        Settings::KEY
+    }
+
+    fn block_reader(&self) -> Option<BlockReader> {
+        Some(BlockReader::of::<Settings>())
+    }
+
+    fn frontend(&self, parts: FrontendParts) -> Option<Box<dyn Frontend>> {
+        let FrontendParts { config, port, gate, sessions, jetstream, .. } = parts;
+        let (jetstream, bound_port) = (jetstream?, port.listener.local_addr().ok()?.port());
+        let port = ClientPort::<Handler>::new(&config, &sessions, port, gate, |settings| {
+            let (server, tasks) =
+                (Server::new(jetstream, Arc::clone(settings), bound_port), tasks::Scope::default());
+            tasks.spawn("Kafka coordinators", groups::supervise(Arc::clone(&server)));
+            Handler { server, _tasks: tasks }
+        })?;
+        Some(Box::new(port))
+    }
+
+    fn scheme(&self) -> Option<&'static str> {
+        Some("kafka")
+    }
+
+    fn varz(&self, config: &Config, bound: Option<&Listen>) -> Option<(&'static str, Value)> {
+        let (settings, bound) = config.frontend::<Settings>().zip(bound)?;
+        let (host, port) = settings.advertised(bound.port);
+        let advertise = Listen { host, port }.to_string();
+        Some((
+            "kafka",
+            json!({ "host": bound.host, "port": bound.port, "advertise": advertise, "tls": settings.tls.is_some() }),
+        ))
+    }
+
+    /// Each side of a link has groups of its own.
+    fn leaf_subjects(&self, subjects: &mut FrontendSubjects) {
+        subjects.local.extend(["$KAFKA.group.", "$KAFKA.offset."]);
+    }
+}
+
+struct Handler {
+    server: Arc<Server>,
+    _tasks: tasks::Scope,
+}
+
+impl ClientHandler for Handler {
+    type Settings = Settings;
+
+    const KIND: ConnectionKind = ConnectionKind::Other("kafka");
+    const CONNECTION_TYPE: ConnectionType = ConnectionType::Kafka;
+
+    fn auth_overrides(settings: &Settings) -> AuthOverrides {
+        AuthOverrides { no_auth_user: settings.no_auth_user.clone(), ..AuthOverrides::default() }
+    }
+
+    fn serve(&self, client: Client<Settings>, reader: ReadHalf) {
+        tasks::spawn(
+            "Kafka connection",
+            Box::pin(connection::serve(Arc::clone(&self.server), client, reader)),
+        );
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        monitoring::problems(&self.server)
+    }
+
+    fn report(&self) -> Option<(&'static str, Value)> {
+        Some((levee_kafka_wire::report::KEY, json!(report::of(&self.server))))
+    }
+}

@@ -1,0 +1,92 @@
+//! A snapshot of an account's topics, because the coordinator's state machine cannot wait for other servers.
+
+use std::collections::BTreeMap;
+
+use kafka_protocol::messages::OffsetFetchRequest;
+use levee_kafka_groups as groups;
+use levee_logs::Position;
+use levee_protocol::api::site::Role;
+use levee_protocol::ids::AccountName;
+use uuid::Uuid;
+
+use crate::server::Server;
+use crate::topics::{Positions, Topic, end_of_epoch, leader_epoch, offset};
+
+#[derive(Default)]
+pub(super) struct Catalog {
+    /// The id is unknown while the first partition is unreachable.
+    topics: BTreeMap<String, (Topic, Option<Uuid>)>,
+    positions: Positions,
+    /// Of the directory, when the snapshot was taken.
+    generation: u64,
+    revision: u64,
+    is_complete: bool,
+}
+
+impl Catalog {
+    pub(super) async fn refresh(&mut self, server: &Server, account: &AccountName) {
+        self.generation = server.jetstream.directory().generation();
+        let topics = server.topics(account);
+        self.positions = server.positions(topics.iter().flat_map(Topic::groups).collect()).await;
+        self.is_complete = topics.iter().all(|topic| self.knows(topic));
+        let with_id = |topic: Topic| {
+            let earlier = self
+                .topics
+                .get(&topic.name)
+                .filter(|(earlier, _)| earlier.groups().next() == topic.groups().next());
+            let id = topic.id(&self.positions).or_else(|| earlier?.1);
+            (topic.name.clone(), (topic, id))
+        };
+        self.topics = topics.into_iter().map(with_id).collect();
+        self.revision += 1;
+    }
+
+    /// Whether topics or their epochs may have changed.
+    pub(super) fn is_outdated(&self, server: &Server) -> bool {
+        !self.is_complete || self.generation != server.jetstream.directory().generation()
+    }
+
+    fn knows(&self, topic: &Topic) -> bool {
+        topic.groups().all(|group| self.positions.contains_key(&group))
+    }
+
+    /// Whether the requested offsets can be checked against their partitions' epochs. Otherwise a consumer could skip records.
+    pub(super) fn covers(&self, request: &OffsetFetchRequest) -> bool {
+        let of_groups =
+            request.groups.iter().flat_map(|group| group.topics.iter().flatten()).map(|topic| &topic.name);
+        let mut names = request.topics.iter().flatten().map(|topic| &topic.name).chain(of_groups);
+        self.is_complete
+            || names.all(|name| self.topics.get(name.as_str()).is_none_or(|(topic, _)| self.knows(topic)))
+    }
+
+    pub(super) fn position(&self, topic: &str, partition: i32) -> Option<&Position> {
+        let group = self.topics.get(topic)?.0.partitions.get(usize::try_from(partition).ok()?)?;
+        self.positions.get(group.as_ref()?).map(|position| &**position)
+    }
+}
+
+impl groups::Topics for Catalog {
+    fn get(&self, name: &str) -> Option<groups::Topic> {
+        let (topic, id) = self.topics.get(name)?;
+        Some(groups::Topic { id: (*id)?, partitions: topic.partitions.len() as i32 })
+    }
+
+    fn names(&self) -> Vec<String> {
+        self.topics.keys().cloned().collect()
+    }
+
+    fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// An unknown epoch counts as the first, which may repeat records and never skips any.
+    fn epoch(&self, name: &str, partition: i32) -> i32 {
+        self.position(name, partition).map_or(0, |position| leader_epoch(position.lineage.epoch()))
+    }
+
+    /// A standby may be promoted where it ends now.
+    fn end_of_epoch(&self, name: &str, partition: i32, epoch: i32) -> Option<i64> {
+        let Position { lineage, role, last, .. } = self.position(name, partition)?;
+        end_of_epoch(lineage, epoch).or_else(|| (*role == Role::Standby).then(|| offset(last.next())))
+    }
+}

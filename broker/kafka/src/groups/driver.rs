@@ -1,0 +1,111 @@
+//! The task of one coordinator. It handles all waiting requests, commits their writes together, and then responds. If it
+//! ends, the requests that it has get NOT_COORDINATOR, and the next one loads the groups again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use levee_kafka_groups::{Caller, Coordinator, Effects, Request, Response};
+use levee_kafka_wire::request::Header;
+use levee_logs::Log;
+use levee_protocol::api::{ApiError, code};
+use levee_protocol::ids::Seq;
+use levee_runtime::clock;
+use tokio::sync::{mpsc, oneshot};
+
+use super::catalog::Catalog;
+use super::{WAITING_MAX, lag, store};
+use crate::error::Code;
+use crate::server::{Account, Server};
+use crate::user::User;
+
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
+const LAG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A client's request for the coordinator.
+pub(super) struct Call {
+    pub(super) user: Arc<User>,
+    pub(super) header: Header,
+    pub(super) request: Request,
+    pub(super) respond: oneshot::Sender<Response>,
+}
+
+pub(super) async fn run(server: Arc<Server>, account: Arc<Account>, log: Log, calls: mpsc::Receiver<Call>) {
+    if let Err(error) = coordinate(&server, &account, &log, calls).await
+        && !matches!(
+            error.err_code,
+            code::NOT_AVAILABLE | code::PUBLISH_OUTCOME_UNKNOWN | code::STREAM_FENCED
+        )
+    {
+        account.failure.record(&account.name, error.description);
+    }
+    account.groups.report.lock().clear();
+}
+
+async fn coordinate(
+    server: &Server,
+    account: &Account,
+    log: &Log,
+    mut queue: mpsc::Receiver<Call>,
+) -> Result<(), ApiError> {
+    let (mut catalog, mut calls) = (Catalog::default(), Vec::new());
+    // A jump of the wall clock must not expire sessions.
+    let (began, began_ms) = (clock::monotonic(), server.jetstream.clock().now().millis());
+    let now_ms = || began_ms + began.elapsed().as_millis() as i64;
+    let (mut coordinator, mut last) = load(log, now_ms).await?;
+    let (mut lag_due, mut _metrics) = (began, Vec::new());
+    while store::is_writable(log) {
+        let reads_offsets = calls.iter().any(|call: &Call| matches!(call.request, Request::OffsetFetch(_)));
+        if reads_offsets && !log.confirm().await {
+            break;
+        }
+        // Another writer, such as `levee migrate`, has stored what only a new load sees.
+        if log.position().is_none_or(|position| position.last != last) {
+            (coordinator, last) = load(log, now_ms).await?;
+        }
+        let is_lag_due = lag_due <= clock::monotonic();
+        if is_lag_due || reads_offsets || (!calls.is_empty() && catalog.is_outdated(server)) {
+            catalog.refresh(server, &account.name).await;
+        }
+        calls.drain(..).for_each(|call| handle(&mut coordinator, &catalog, now_ms(), call));
+        coordinator.tick(now_ms(), &catalog);
+        let Effects { writes, responses } = coordinator.take_effects();
+        if !writes.is_empty() {
+            store::commit(log, &writes).await?;
+            last.0 += writes.len() as u64;
+            account.failure.clear();
+        }
+        // A client may have disconnected.
+        responses.into_iter().for_each(|(respond, response)| drop(respond.send(response)));
+        if is_lag_due {
+            let groups = lag::measure(&account.name, &coordinator.summaries(), &catalog);
+            (lag_due, _metrics) = (clock::monotonic() + LAG_INTERVAL, lag::export(&account.name, &groups));
+            *account.groups.report.lock() = groups;
+        }
+        let _ = tokio::time::timeout(TICK_INTERVAL, queue.recv_many(&mut calls, WAITING_MAX)).await;
+    }
+    Ok(())
+}
+
+/// A started coordinator, and the last sequence that it knows.
+async fn load<T>(log: &Log, now_ms: impl Fn() -> i64) -> Result<(Coordinator<T>, Seq), ApiError> {
+    let mut coordinator = Coordinator::new(rand::random());
+    let last = store::load(log, &mut coordinator).await?;
+    coordinator.start(now_ms());
+    Ok((coordinator, last))
+}
+
+fn handle(
+    coordinator: &mut Coordinator<oneshot::Sender<Response>>,
+    catalog: &Catalog,
+    now_ms: i64,
+    call: Call,
+) {
+    let Call { user, header: Header { version, client_id, .. }, request, respond } = call;
+    if matches!(&request, Request::OffsetFetch(fetch) if !catalog.covers(fetch)) {
+        return drop(respond.send(request.refusal(version, Code::CoordinatorLoadInProgress)));
+    }
+    let client_host =
+        user.client.remote.map(|address| format!("/{}", address.ip().to_canonical())).unwrap_or_default();
+    let caller = Caller { version, client_id: &client_id, client_host: &client_host, access: &*user };
+    coordinator.handle(now_ms, &caller, request, respond, catalog);
+}

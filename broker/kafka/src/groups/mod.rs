@@ -1,0 +1,192 @@
+//! Consumer groups. An account's coordinator runs on the leader of its stream of groups.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `driver` | the task around the coordinator's state machine |
+//! | `store` | the stream of groups |
+//! | `catalog` | the account's topics, as the coordinator sees them |
+//! | `lag` | how far each group is behind |
+
+mod catalog;
+mod driver;
+mod lag;
+mod store;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kafka_protocol::messages::find_coordinator_response::Coordinator;
+use kafka_protocol::messages::{
+    BrokerId, FindCoordinatorRequest, FindCoordinatorResponse, ListGroupsResponse,
+};
+use kafka_protocol::protocol::StrBytes;
+use levee_kafka_groups::{Access as _, Request, Response};
+use levee_kafka_wire::report;
+use levee_kafka_wire::request::Header;
+use levee_protocol::api::site::Role;
+use levee_protocol::ids::AccountName;
+use levee_protocol::topic::GROUPS_STREAM;
+use levee_runtime::tasks;
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, oneshot};
+
+use self::driver::Call;
+pub use self::store::groups_stream;
+use crate::api::produce::NO_TRANSACTIONS;
+use crate::brokers::Broker;
+use crate::connection::{Closed, Reply};
+use crate::error::{Code, Refusal};
+use crate::server::{Account, Server};
+use crate::user::User;
+
+const SUPERVISION_INTERVAL: Duration = Duration::from_secs(1);
+/// Further connections wait. Each has one request at a time.
+const WAITING_MAX: usize = 1024;
+/// The kinds of keys in FindCoordinator.
+const GROUP: i8 = 0;
+const TRANSACTION: i8 = 1;
+
+/// An account's coordinator on this server.
+#[derive(Default)]
+pub(crate) struct Groups {
+    /// Closed when the coordinator has ended.
+    queue: Mutex<Option<mpsc::Sender<Call>>>,
+    report: Mutex<Vec<report::Group>>,
+}
+
+impl Groups {
+    /// The groups as of a few seconds ago. None unless the coordinator runs here.
+    pub(crate) fn report(&self) -> Vec<report::Group> {
+        self.report.lock().clone()
+    }
+}
+
+/// The account's coordinator, which is started if need be. `None` if it belongs on another server.
+fn coordinator(server: &Arc<Server>, account: &Arc<Account>) -> Option<mpsc::Sender<Call>> {
+    let mut running = account.groups.queue.lock();
+    if running.as_ref().is_none_or(mpsc::Sender::is_closed) {
+        *running = store::open(server, &account.name).map(|log| {
+            let (queue, calls) = mpsc::channel(WAITING_MAX);
+            tasks::spawn(
+                "Kafka coordinator",
+                driver::run(Arc::clone(server), Arc::clone(account), log, calls),
+            );
+            queue
+        });
+    }
+    running.clone()
+}
+
+/// Starts the coordinators that no client asks for, because sessions expire and lag grows meanwhile. Runs until dropped.
+pub(crate) async fn supervise(server: Arc<Server>) {
+    let (mut generation, mut accounts) = (0, Vec::<AccountName>::new());
+    loop {
+        tokio::time::sleep(SUPERVISION_INTERVAL).await;
+        let jetstream = &server.jetstream;
+        // This finds servers without a Kafka port, for the list of problems.
+        server.brokers.live(jetstream).await;
+        if std::mem::replace(&mut generation, jetstream.directory().generation()) != generation {
+            server.evict_deleted_positions();
+            accounts = jetstream.meta().read(|meta| {
+                meta.all_streams()
+                    .filter(|stream| stream.config.name == GROUPS_STREAM)
+                    .map(|stream| stream.account.clone())
+                    .collect()
+            });
+        }
+        for account in &accounts {
+            coordinator(&server, &server.account(account));
+        }
+    }
+}
+
+pub(crate) async fn respond(user: Arc<User>, header: Header, request: Request) -> Result<Reply, Closed> {
+    // A client asks every broker for its groups, and would take a list without the coordinator's for complete.
+    let is_list = matches!(request, Request::ListGroups(_));
+    let refusal = request.refusal(
+        header.version,
+        if is_list { Code::CoordinatorLoadInProgress } else { Code::NotCoordinator },
+    );
+    let response = match coordinator(&user.server, &user.account) {
+        Some(queue) => {
+            let (respond, response) = oneshot::channel();
+            // A coordinator that has ended drops the call.
+            let _ = queue.send(Call { user, header: header.clone(), request, respond }).await;
+            response.await.unwrap_or(refusal)
+        }
+        None if is_list && !store::is_leaderless(&user.server, &user.account.name) => {
+            Response::ListGroups(ListGroupsResponse::default())
+        }
+        None => refusal,
+    };
+    match &response {
+        Response::JoinGroup(response) => Reply::new(&header, response),
+        Response::SyncGroup(response) => Reply::new(&header, response),
+        Response::Heartbeat(response) => Reply::new(&header, response),
+        Response::LeaveGroup(response) => Reply::new(&header, response),
+        Response::ConsumerGroupHeartbeat(response) => Reply::new(&header, response),
+        Response::ConsumerGroupDescribe(response) => Reply::new(&header, response),
+        Response::OffsetCommit(response) => Reply::new(&header, response),
+        Response::OffsetFetch(response) => Reply::new(&header, response),
+        Response::OffsetDelete(response) => Reply::new(&header, response),
+        Response::DescribeGroups(response) => Reply::new(&header, response),
+        Response::ListGroups(response) => Reply::new(&header, response),
+        Response::DeleteGroups(response) => Reply::new(&header, response),
+    }
+}
+
+pub(crate) async fn find_coordinator(
+    user: &User,
+    version: i16,
+    request: FindCoordinatorRequest,
+) -> FindCoordinatorResponse {
+    let keys = if version < 4 { vec![request.key] } else { request.coordinator_keys };
+    let found = match request.key_type {
+        GROUP if keys.iter().any(|group| user.may_use_group(group)) => {
+            locate(user).await.map_err(|why| Refusal::new(Code::CoordinatorNotAvailable, why))
+        }
+        // Clients fail at once on this code, and retry most others.
+        TRANSACTION => Err(Refusal::new(Code::TransactionalIdAuthorizationFailed, NO_TRANSACTIONS)),
+        _ => Err(Code::InvalidRequest.into()),
+    };
+    let mut coordinators = keys.into_iter().map(|key| {
+        let is_denied = request.key_type == GROUP && !user.may_use_group(&key);
+        let found = if is_denied { Err(Code::GroupAuthorizationFailed.into()) } else { found.clone() };
+        let (code, message) = Refusal::fields(&found);
+        let Broker { id, host, port } =
+            found.unwrap_or_else(|_| Broker { id: BrokerId(-1), host: StrBytes::default(), port: -1 });
+        Coordinator::default()
+            .with_key(key)
+            .with_error_code(code)
+            .with_error_message(message)
+            .with_node_id(id)
+            .with_host(host)
+            .with_port(port)
+    });
+    let response = FindCoordinatorResponse::default();
+    if version >= 4 {
+        return response.with_coordinators(coordinators.collect());
+    }
+    let Coordinator { error_code, error_message, node_id, host, port, .. } =
+        coordinators.next().unwrap_or_default();
+    response
+        .with_error_code(error_code)
+        .with_error_message(error_message)
+        .with_node_id(node_id)
+        .with_host(host)
+        .with_port(port)
+}
+
+async fn locate(user: &User) -> Result<Broker, String> {
+    let (server, jetstream) = (&user.server, &user.server.jetstream);
+    let group = store::find_or_create(user).await?;
+    if server.positions(vec![group]).await.get(&group).is_some_and(|position| position.role != Role::Origin) {
+        return Err(format!("{GROUPS_STREAM} is a standby or fenced in this site"));
+    }
+    let mut live = server.brokers.live(jetstream).await;
+    jetstream
+        .directory()
+        .ready_leader(group)
+        .and_then(|leader| live.remove(&leader))
+        .ok_or_else(|| format!("{GROUPS_STREAM} has no leader"))
+}

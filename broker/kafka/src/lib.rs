@@ -1,0 +1,33 @@
+//! Kafka's protocol. A topic is a stream, a record is one ordinary message, and its offset is its sequence less one
+//! (decision 103). `levee-kafka-wire` has the wire format, and `levee-kafka-groups` the rules of consumer groups.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `frontend`, `settings` | what the node needs to know of Kafka; the configuration block |
+//! | `server`, `brokers` | the state that all connections share; the other servers' addresses |
+//! | `connection` | one client's task: frames, login, and the order of responses |
+//! | `user` | what a client may do |
+//! | `topics`, [`topic_config`] | topics as streams; their configs as a stream's settings |
+//! | `api` | the requests for records and topics |
+//! | `groups` | the coordinator of an account, its stream, and the lag of its groups |
+//! | `error`, `monitoring`, `report` | Kafka's codes for the broker's errors; metrics and problems; topics and groups for `/jsz` |
+//! | [`import`] | what `levee migrate` stores for the records and offsets of another cluster |
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+mod api;
+mod brokers;
+mod connection;
+mod error;
+mod frontend;
+mod groups;
+pub mod import;
+mod monitoring;
+mod report;
+mod server;
+mod settings;
+pub mod topic_config;
+mod topics;
+mod user;
+
+pub use self::frontend::Kafka;
+pub use self::settings::Settings;
