@@ -1,5 +1,6 @@
 //! `levee status`: the servers' lists of problems, the servers, and the streams' leaders.
 
+mod kafka;
 mod observation;
 mod report;
 mod summary;
@@ -26,7 +27,7 @@ pub(crate) const ALL_ACCOUNTS: u32 = 1_000_000;
 /// clients, or if a replica is missing or behind.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Status {
-    /// List all streams with their leaders, not only the first unhealthy ones.
+    /// List all streams with their leaders, not only the first unhealthy ones, and all Kafka topics and groups.
     #[arg(long)]
     streams: bool,
     /// Print JSON, with all streams.
@@ -62,7 +63,8 @@ pub(crate) async fn summarize(client: &Client, servers: &[Responder]) -> Summary
 }
 
 async fn observe<'a>(client: &Client, server: &'a Responder) -> Observation<'a> {
-    let streams = json!({"accounts": true, "streams": true, "config": true, "limit": ALL_ACCOUNTS});
+    let streams =
+        json!({"accounts": true, "streams": true, "config": true, "protocols": true, "limit": ALL_ACCOUNTS});
     let details = json!({"details": true, "problemz": true});
     let (jsz, healthz) =
         tokio::join!(server.report(client, "JSZ", &streams), server.report(client, "HEALTHZ", &details));

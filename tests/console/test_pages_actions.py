@@ -269,7 +269,7 @@ async def test_no_page_logs_an_error_or_overflows_a_phone(node, page, nats):
             (name.lower(), name)
             for name in ["Messages", "Consumers", "Buckets", "Events", "Sites", "Clients"]
         ),
-        *((name.lower(), name) for name in ["Watch", "Storage", "Accounts"]),
+        *((name.lower(), name) for name in ["Watch", "Storage", "Accounts", "Kafka"]),
     ]
 
     for view, title in views:

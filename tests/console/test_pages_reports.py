@@ -1,4 +1,4 @@
-"""The pages of the tier, backups, leaf links, accounts and clients, and a server's own figures."""
+"""The pages of the tier, backups, leaf links, Kafka, accounts and clients, and a server's own figures."""
 
 import asyncio
 import re
@@ -34,6 +34,31 @@ async def test_the_tier_and_the_last_backup_are_shown(start, page, nats, tmp_pat
     await expect(fact(page, "Uploaded up to")).to_contain_text("#")
     found = await node.api.get("messages", stream="OLD", payload="needle")
     assert [message["seq"] for message in found["messages"]] == [1]
+
+
+async def test_kafka_topics_and_groups_are_shown_to_their_account(start, page):
+    address = f"127.0.0.1:{free_port()}"
+    node = await start(top=ACCOUNTS, levee=f"kafka {{ listen: '{address}', no_auth_user: ann }}")
+    ann, bob = await node.login("ann"), await node.login("bob")
+    await ann.create_stream("shop:paid", "paid", metadata={"levee.partitions": "2"})
+    produce = "-P -t shop.paid -p 1"
+    for arguments in (produce, "-G <billing> -X auto.offset.reset=earliest -e shop.paid", produce):
+        command = ["kcat", "-b", address, *arguments.split()]
+        await asyncio.to_thread(subprocess.run, command, input=b"a\nb\nc\n", timeout=60, check=True)
+
+    await page.goto(node.console + "#/kafka")
+    await log_in(page, "ops")
+
+    await expect(rows(page, "Topics").locator("td")).to_contain_text(["shop.paid", "SHOP", "2", "6"])
+    await page.get_by_role("link", name="Consumer groups").click()
+    await expect(rows(page, "Consumer groups")).to_have_text(["<billing>SHOPEmptyclassic033 in shop.paid"])
+    await page.get_by_role("link", name="3 in shop.paid").click()
+    await expect(rows(page, "Partitions")).to_contain_text(["0shop:paid~0n1000", "1shop:paid~1n1066"])
+    assert (await ann.names("kafka/topics"), await ann.names("kafka/groups")) == (
+        ["shop.paid"],
+        ["<billing>"],
+    )
+    assert (await bob.names("kafka/topics"), await bob.names("kafka/groups")) == ([], [])
 
 
 async def test_leaf_links_accounts_and_subscriptions_are_shown(start, page, nats, tmp_path):

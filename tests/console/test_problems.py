@@ -72,6 +72,10 @@ def tiering(directory):
     return f"tiering {{ url: 'file://{directory}', grace_period: 1s }}"
 
 
+def kafka(host):
+    return f"kafka {{ listen: '127.0.0.1:{free_port()}', advertise: '{host}.localhost:9092' }}"
+
+
 async def fill(node, subject, count, size=100_000):
     client = await node.nats()
     for number in range(count):
@@ -105,14 +109,18 @@ async def servers_that_fail_or_differ(scraped, tmp_path, page):
     first, second, third = nodes
     tier = tiering(tmp_path / "tier")
     for node in nodes:
-        node.configure(nodes, levee=tier)
+        node.configure(nodes, levee=f"{tier}\n{kafka(node.name)}")
     await run(*nodes)
     await until(lambda: first.knows(3))
     await first.api.create_stream("S", "s", num_replicas=3)
     await first.api.create_stream("ALONE", "alone", placement={"tags": ["az:3"]})
+    copies = {"src": "original", "dest": "alone"}
+    await first.api.create_stream("ORIGINAL", "original", placement={"tags": ["az:1"]}, republish=copies)
 
     third.kill()
+    await fill(first, "original", 1, size=10)
     await watcher.sees(
+        copies_waiting="stream ALONE has not confirmed",
         server_offline="server cluster3 is offline",
         stream_unavailable="stream ALONE: all replicas are offline",
         quorum_at_risk="stream S: cluster3 is offline",
@@ -125,10 +133,13 @@ async def servers_that_fail_or_differ(scraped, tmp_path, page):
     second.kill()
     await watcher.sees(no_meta_leader="no meta leader", server_unhealthy="contact with a meta leader")
 
-    third.configure(nodes, levee=tiering(tmp_path / "other"))
+    third.configure(nodes, levee=f"{tiering(tmp_path / 'other')}\n{kafka(first.name)}")
     await run(second, third)
-    await watcher.sees_end(*watcher.alerts)
-    await watcher.sees(tier_settings_differ="server cluster3: its object store is not that of")
+    await watcher.sees_end(*watcher.alerts, healthy=False)
+    await watcher.sees(
+        tier_settings_differ="server cluster3: its object store is not that of",
+        kafka_failing="has the same Kafka address",
+    )
 
     await first.api.jetstream("STREAM.DELETE.ALONE")
     third.kill()
@@ -137,7 +148,7 @@ async def servers_that_fail_or_differ(scraped, tmp_path, page):
     await until(
         lambda: succeeds(first, "STREAM.UPDATE.S", {"name": "S", "subjects": ["s"], "num_replicas": 2})
     )
-    await watcher.sees_end("stream_degraded", "tier_settings_differ")
+    await watcher.sees_end("stream_degraded", "tier_settings_differ", "kafka_failing")
 
 
 async def succeeds(node, endpoint, body):

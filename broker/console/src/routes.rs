@@ -15,7 +15,7 @@ use crate::access::login;
 use crate::console::{Console, forbidden};
 use crate::content::{keys, messages, objects, publish, redrive, watch};
 use crate::reports::{
-    accounts, backup, clients, consumers, history, leaves, overview, streams, subscriptions,
+    accounts, backup, clients, consumers, history, kafka, leaves, overview, streams, subscriptions,
 };
 use crate::{assets, bridge, filter};
 
@@ -48,6 +48,9 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/consumers", get(consumers::list))
         .route("/clients", get(clients::list))
         .route("/subscriptions", get(subscriptions::list))
+        .route("/kafka/topics", get(kafka::topics))
+        .route("/kafka/partitions", get(kafka::partitions))
+        .route("/kafka/groups", get(kafka::groups))
         .route("/leaves", get(leaves::list))
         .route("/accounts", get(accounts::list))
         .route("/backup", get(backup::get))

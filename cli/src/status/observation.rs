@@ -1,5 +1,6 @@
 //! The reports of one server, and its problems.
 
+use levee_kafka_wire::report as kafka;
 use levee_reports::healthz::Healthz;
 use levee_reports::jsz::Jsz;
 use levee_reports::problemz::{Affected, Problem, Problemz, inferred, kinds};
@@ -38,6 +39,10 @@ impl<'a> Observation<'a> {
             report.problems.push(kinds::SERVER_UNHEALTHY.of(server, self.failures.join("; ")));
         }
         report
+    }
+
+    pub(super) fn kafka(&self) -> Option<kafka::Report> {
+        levee_reports::decode(self.jsz.protocols.get(kafka::KEY)?.clone()).ok()
     }
 
     fn inferred_problems(&self) -> Vec<Problem> {

@@ -6,6 +6,7 @@ use indicatif::{HumanBytes, HumanCount};
 use levee_protocol::time::Timestamp;
 use levee_reports::problemz::{self, Problem, Severity};
 
+use super::kafka;
 use super::summary::{Server, Stream, Summary};
 use crate::table::{self, NONE, count, printable};
 
@@ -26,7 +27,7 @@ pub(super) fn render(summary: &Summary, listed: Streams) -> String {
         Streams::All => summary.streams.len(),
         Streams::Unhealthy => unhealthy.min(UNHEALTHY_SHOWN_MAX),
     };
-    let mut text = String::new();
+    let mut text = kafka::render(&summary.kafka, listed);
     if shown > 0 {
         let header = ["ACCOUNT", "STREAM", "LEADER", "REPLICAS", "MESSAGES", "PROBLEMS"];
         text += &table::render(header, summary.streams.iter().take(shown).map(stream_row));

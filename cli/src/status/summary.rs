@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use levee_kafka_wire::report as kafka;
 use levee_reports::jsz::{self, OfflineStream};
 use levee_reports::problemz::{self, Affected, Problem, inferred, kinds};
 use serde::Serialize;
@@ -24,6 +25,7 @@ pub(crate) struct Summary {
     pub(super) servers: Vec<Server>,
     /// Those without a leader first, then the other unhealthy ones.
     pub(super) streams: Vec<Stream>,
+    pub(super) kafka: kafka::Report,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -106,6 +108,7 @@ impl Summary {
             problem_details: details,
             servers: servers.into_values().collect(),
             streams,
+            kafka: kafka::Report::merge(observations.iter().filter_map(Observation::kafka)),
         }
     }
 }

@@ -8,6 +8,7 @@ pub(crate) mod consumers;
 mod extras;
 pub(crate) mod history;
 mod inventory;
+pub(crate) mod kafka;
 pub(crate) mod leaves;
 mod merged;
 pub(crate) mod overview;
@@ -28,6 +29,7 @@ use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_gateway::{Client, Problem};
 use levee_node::monitor::Monitor;
+use levee_node::monitor::http::MonitoringSource as _;
 use levee_protocol::api::Endpoint;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId};
@@ -142,6 +144,7 @@ enum Query {
     Leaves(merged::Selection),
     Subscriptions(subscriptions::Connection, merged::Selection),
     Accounts { only: Option<String> },
+    Kafka,
     ServerHistory,
     StreamHistory(history::Target),
 }
@@ -188,6 +191,7 @@ fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
             serde_json::to_vec(&subscriptions::local_subscriptions(monitor, connection, selection))
         }
         Query::Accounts { only } => serde_json::to_vec(&accounts::local_traffic(monitor, only.as_deref())),
+        Query::Kafka => serde_json::to_vec(&monitor.protocol_reports().get(levee_kafka_wire::report::KEY)),
         Query::ServerHistory => serde_json::to_vec(&recorder.of_server(monitor)),
         Query::StreamHistory(target) => serde_json::to_vec(&recorder.of_stream(monitor, target)),
     };

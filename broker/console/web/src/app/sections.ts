@@ -8,6 +8,7 @@ import { Buckets } from "../pages/buckets/Buckets";
 import { Clients } from "../pages/Clients";
 import { Consumers } from "../pages/consumers/Consumers";
 import { Events } from "../pages/events/Events";
+import { Kafka } from "../pages/Kafka";
 import { Leaves } from "../pages/Leaves";
 import { Messages } from "../pages/messages/Messages";
 import { Overview } from "../pages/overview/Overview";
@@ -35,6 +36,7 @@ export const SECTIONS: Section[] = [
   { name: "consumers", title: "Consumers", key: "c", page: Consumers },
   { name: "buckets", title: "Buckets", key: "b", page: Buckets, needsLogin: true },
   { name: "events", title: "Events", key: "e", page: Events, needsLogin: true },
+  { name: "kafka", title: "Kafka", key: "k", page: Kafka },
   { name: "storage", title: "Storage", key: "t", page: Storage },
   { name: "sites", title: "Sites", key: "i", page: Sites, needsLogin: true },
   { name: "leaves", title: "Leaf links", key: "f", page: Leaves },
