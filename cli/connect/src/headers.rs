@@ -2,14 +2,10 @@
 
 use std::borrow::Cow;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+pub(crate) use levee_kafka_wire::encoding::{NULL, decode_value, encode_value};
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
-/// Marks a value that is not a line of text.
-const BINARY: &str = "base64:";
-/// Kafka's null, which differs from an empty value. It is not valid Base64, so no other value is encoded like it.
-pub(crate) const NULL: &str = "base64:-";
+/// Unlike values, names are not encoded as on the Kafka port: consumers rely on what released connectors write.
 const NOT_IN_NAMES: &AsciiSet = &CONTROLS.add(b' ').add(b':');
 /// A record must not instruct the server, as with `Nats-Rollup`, or forge what connectors add.
 const RESERVED: [&str; 3] = ["nats-", "levee-", "kafka-"];
@@ -67,22 +63,6 @@ pub(crate) fn encode_name(name: &[u8]) -> Cow<'_, str> {
     percent_encode(name, NOT_IN_NAMES).into()
 }
 
-/// Any bytes as a header value, which [`decode_value`] restores.
-pub(crate) fn encode_value(value: &[u8]) -> Cow<'_, str> {
-    match std::str::from_utf8(value) {
-        Ok(text) if text.trim() == text && !text.contains(char::is_control) && !text.starts_with(BINARY) => {
-            text.into()
-        }
-        _ => format!("{BINARY}{}", STANDARD.encode(value)).into(),
-    }
-}
-
-/// `None` is a null value.
-pub(crate) fn decode_value(value: &[u8]) -> Option<Cow<'_, [u8]>> {
-    let decoded = value.strip_prefix(BINARY.as_bytes()).and_then(|encoded| STANDARD.decode(encoded).ok());
-    (value != NULL.as_bytes()).then(|| decoded.map_or(Cow::Borrowed(value), Cow::Owned))
-}
-
 /// The rest of a name that starts with the prefix, in any case.
 pub(crate) fn strip_prefix<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
     let (start, rest) = name.split_at_checked(prefix.len())?;
@@ -92,26 +72,6 @@ pub(crate) fn strip_prefix<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn any_value_becomes_one_line_and_is_restored() {
-        let values: [&[u8]; 8] = [
-            b"",
-            b"plain text",
-            b" padded ",
-            b"a\r\nb: c",
-            b"\xff\0",
-            b"base64:AA==",
-            b"base64:-",
-            b"\xc3\xa9",
-        ];
-        for value in values {
-            let encoded = encode_value(value);
-
-            assert!(!encoded.contains(char::is_control) && encoded.trim() == encoded, "{encoded:?}");
-            assert_eq!(decode_value(encoded.as_bytes()).unwrap(), value);
-        }
-    }
 
     #[test]
     fn foreign_names_are_valid_and_not_reserved() {

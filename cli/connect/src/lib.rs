@@ -6,6 +6,7 @@
 //! | `supervisor`, `lease`, `bucket` | runs a connector while this instance holds its lease, and restarts it |
 //! | `gap`, `history` | what happens when the history that a position refers to has changed |
 //! | `kafka`, `postgres`, `redis_stream` | the connectors |
+//! | [`remote_kafka`] | a Kafka cluster as `levee migrate` reads it |
 //! | `mapping`, `template`, `headers` | a source's record as a NATS message or a CloudEvent |
 //! | `writer`, `dead_letters` | stores messages once and in order, or as dead letters |
 //! | `nats`, `raw` | connections to NATS |
@@ -45,6 +46,7 @@ use tokio::task::JoinSet;
 use crate::bucket::Key;
 pub use crate::config::Config;
 use crate::gap::Gap;
+pub use crate::kafka::remote as remote_kafka;
 pub use crate::nats::Nats;
 pub use crate::raw::{Inbox, OpenInbox, Received};
 use crate::status::Statuses;

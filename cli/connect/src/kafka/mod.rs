@@ -1,8 +1,11 @@
 //! What the Kafka source and sink share: librdkafka's configuration, its errors, and the headers for a record's key.
 
+mod admin;
+mod native;
+pub mod remote;
+mod scan;
 pub(crate) mod sink;
 pub(crate) mod source;
-mod topic_ids;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

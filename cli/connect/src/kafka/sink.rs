@@ -6,6 +6,7 @@ mod consumer;
 mod record;
 
 use std::collections::{BTreeMap, VecDeque};
+use std::num::NonZeroU64;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail, ensure};
@@ -39,8 +40,10 @@ pub(crate) struct Spec {
     consumer: Option<Spanned<String>>,
     #[serde(default)]
     filter_subjects: Vec<Spanned<String>>,
+    start_sequence: Option<NonZeroU64>,
     brokers: Spanned<Vec<String>>,
     topic: Spanned<String>,
+    partition: Option<u16>,
     key_header: Option<String>,
     tls: Option<Spanned<Tls>>,
     sasl: Option<Sasl>,
@@ -196,7 +199,14 @@ impl<'a> Producer<'a> {
         let (client, topic) = (self.client.clone(), self.spec.topic.value.clone());
         let partitions =
             tokio::task::spawn_blocking(move || super::partitions(client.client(), &topic)).await?;
-        partitions.map_err(|error| self.errors.explain(error))?;
+        let partitions = partitions.map_err(|error| self.errors.explain(error))?;
+        if let Some(wanted) = self.spec.partition {
+            ensure!(
+                partitions.contains(&wanted.into()),
+                "topic {} has no partition {wanted}",
+                self.spec.topic.value
+            );
+        }
         self.errors.take();
         Ok(())
     }
@@ -248,7 +258,8 @@ impl<'a> Producer<'a> {
 
     fn enqueue(&self, message: &Delivery, time: Time) -> Result<DeliveryFuture, KafkaError> {
         let Record { key, value, timestamp_ms, headers } = Record::new(message, self.spec, time);
-        let mut record = FutureRecord::<[u8], [u8]>::to(&self.spec.topic.value).key(&key).headers(headers);
+        let mut record = FutureRecord::<[u8], [u8]>::to(&self.spec.topic.value).headers(headers);
+        (record.key, record.partition) = (key.as_deref(), self.spec.partition.map(i32::from));
         (record.payload, record.timestamp) = (value, timestamp_ms);
         self.client.send_result(record).map_err(|(error, _)| error)
     }

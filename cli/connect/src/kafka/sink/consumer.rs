@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail, ensure};
 use async_nats::{Client, Subject};
 use bytes::Bytes;
 use levee_protocol::api::{
-    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, Endpoint, PullRequest, call,
+    AckPolicy, AckReply, ConsumerConfig, ConsumerCreateRequest, DeliverPolicy, Endpoint, PullRequest, call,
 };
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBlock;
@@ -64,6 +64,10 @@ impl<'a> Consumer<'a> {
         let what = || format!("consumer {name} of stream {stream}");
         let config = ConsumerConfig {
             durable_name: name.clone(),
+            deliver_policy: spec
+                .start_sequence
+                .map_or(DeliverPolicy::All, |_| DeliverPolicy::ByStartSequence),
+            opt_start_seq: spec.start_sequence.map_or(0, u64::from),
             ack_policy: AckPolicy::Explicit,
             filter_subjects: spec.filter_subjects.iter().map(|filter| filter.value.clone()).collect(),
             max_ack_pending: BATCH_MESSAGES_MAX as i64,

@@ -13,6 +13,9 @@ use super::consumer::Delivery;
 use crate::headers;
 use crate::kafka::{ATTRIBUTE_PREFIX, KEY, TIMESTAMP, TOMBSTONE};
 
+/// The server adds it for the idempotent producers of its Kafka port.
+const PRODUCER_BATCH: &str = "Kafka-Batch";
+
 /// Which time a record gets.
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(super) enum Time {
@@ -22,7 +25,7 @@ pub(super) enum Time {
 }
 
 pub(super) struct Record<'m> {
-    pub(super) key: Cow<'m, [u8]>,
+    pub(super) key: Option<Cow<'m, [u8]>>,
     pub(super) value: Option<&'m [u8]>,
     pub(super) timestamp_ms: Option<i64>,
     pub(super) headers: OwnedHeaders,
@@ -47,7 +50,10 @@ impl<'m> Record<'m> {
         for (name, value) in block.iter() {
             let name = std::str::from_utf8(name).map_or_else(|_| headers::encode_name(name), Cow::Borrowed);
             let is_for_server = headers::strip_prefix(&name, "nats-").is_some_and(|rest| rest != "Msg-Id");
-            if !(is_for_server || name == KEY || name == TOMBSTONE || (name == TIMESTAMP && is_own_time)) {
+            if !(is_for_server
+                || [KEY, TOMBSTONE, PRODUCER_BATCH].contains(&&*name)
+                || (name == TIMESTAMP && is_own_time))
+            {
                 all = all
                     .insert(Header { key: &kafka_name(&name), value: kafka_value(&name, value).as_deref() });
             }
@@ -63,7 +69,8 @@ impl<'m> Record<'m> {
         }
         let is_tombstone = message.payload.is_empty() && block.get(TOMBSTONE).is_some();
         Self {
-            key: key.unwrap_or(Cow::Borrowed(subject)),
+            // The subject stands in so that its messages share a partition.
+            key: key.or_else(|| spec.partition.is_none().then_some(Cow::Borrowed(subject))),
             value: (!is_tombstone).then_some(&message.payload[..]),
             timestamp_ms: (time == Time::Original).then(|| own_ms.unwrap_or(message.time.0 / 1_000_000)),
             headers: all,

@@ -25,7 +25,7 @@ use crate::config::Start;
 use crate::gap::Gap;
 use crate::headers::{self, Headers};
 use crate::kafka::{
-    self, ATTRIBUTE_PREFIX, KEY, LastError, PROBE_INTERVAL, REQUEST_TIMEOUT, TIMESTAMP, TOMBSTONE, topic_ids,
+    self, ATTRIBUTE_PREFIX, KEY, LastError, PROBE_INTERVAL, REQUEST_TIMEOUT, TIMESTAMP, TOMBSTONE, admin,
 };
 use crate::mapping::{Mapping, Message, Record};
 
@@ -136,7 +136,7 @@ impl Reader {
     }
 
     fn check_topic_ids(&mut self, consumer: &Consumer) -> anyhow::Result<()> {
-        let ids = topic_ids::fetch(consumer.client(), &self.spec.topics.value)?;
+        let ids = admin::topic_ids(consumer.client(), &self.spec.topics.value)?;
         self.sent.check_topic_ids(&ids)?;
         self.position.evidence.topic_ids.extend(ids);
         Ok(())
