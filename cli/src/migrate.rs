@@ -1,4 +1,4 @@
-//! `levee migrate`: copies the streams of an account from a running nats-server, follows it, and cuts over.
+//! `levee migrate`: copies the streams of an account from a running nats-server or Kafka, follows it, and cuts over.
 //!
 //! Each stream is copied into a standby that this command feeds through the import endpoint, and the cut-over promotes the
 //! standbys. The command keeps no state of its own: a standby's last sequence and lineage say where a new run continues.
@@ -7,7 +7,9 @@
 //! |---|---|
 //! | [`plan`] | decides what happens to each stream, and finds conflicts before anything is changed |
 //! | [`migration`] | runs the copies in rounds, and decides when to cut over |
-//! | [`copy`] | brings one standby up to date |
+//! | [`source`] | what the rounds need from either kind of source |
+//! | [`kafka`] | Kafka as the source |
+//! | [`copy`] | brings one standby up to date from nats-server |
 //! | [`observation`] | reads a stream's state on the source, and notices when clients change it |
 //! | [`reader`], [`pull`] | read messages from either side |
 //! | [`side`] | sends requests to the source or the target, and decides which failures to retry |
@@ -17,6 +19,8 @@
 
 mod consumers;
 mod copy;
+#[cfg(feature = "connect")]
+mod kafka;
 mod migration;
 mod observation;
 mod operator;
@@ -26,6 +30,7 @@ mod reader;
 mod removals;
 mod report;
 mod side;
+mod source;
 mod sources;
 mod standby;
 mod verify;
@@ -33,18 +38,21 @@ mod verify;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::ensure;
 use levee_protocol::ids::StreamName;
 
 use self::migration::Migration;
 use self::operator::Operator;
 use self::report::{Report, State};
 use self::side::Side;
+use self::source::Source;
 use crate::connection::{Connection, duration};
 use crate::progress::confirm;
 
 const SOURCE: &str = "Source";
+const KAFKA_SCHEME: &str = "kafka://";
 
-/// Copy an account from a running nats-server, follow it, and cut over.
+/// Copy a running nats-server's account or Kafka's topics, follow them, and cut over.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Without --once or --cutover, the command follows the source until you type `cutover` or send it SIGUSR1.\n\
@@ -54,6 +62,9 @@ pub(crate) struct Migrate {
     /// Migrate only this stream; may be repeated. Buckets are KV_<name> and OBJ_<name>.
     #[arg(long = "stream", value_name = "NAME", value_parser = stream_name)]
     streams: Vec<String>,
+    /// Migrate only this Kafka topic; may be repeated.
+    #[arg(long = "topic", value_name = "NAME", conflicts_with_all = ["streams", "all"])]
+    topics: Vec<String>,
     /// Migrate all streams but those of nats-server's MQTT, including those that are created meanwhile. This is the default.
     #[arg(long, conflicts_with = "streams")]
     all: bool,
@@ -88,15 +99,16 @@ pub(crate) struct Migrate {
     #[arg(short, long)]
     quiet: bool,
     #[command(flatten)]
-    source: Source,
+    source: SourceFlags,
     #[command(flatten)]
     target: Connection,
 }
 
 /// The connection flags of the source. The `NATS_*` variables and the selected context apply only to the target.
 #[derive(Debug, clap::Args)]
-struct Source {
-    /// Servers to copy from, separated by commas. A URL may have a user and a password in it, or a token.
+struct SourceFlags {
+    /// Servers to copy from, separated by commas. A URL may have a user and a password in it, or a token. For Kafka, write
+    /// kafka://HOST:PORT.
     #[arg(long, value_name = "URL", required_unless_present = "from_context", help_heading = SOURCE)]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     from: Option<String>,
@@ -137,9 +149,12 @@ struct Source {
     /// Prefix of reply subjects, instead of _INBOX.
     #[arg(long, value_name = "PREFIX", help_heading = SOURCE)]
     from_inbox_prefix: Option<String>,
+    /// A property of the Kafka client, by librdkafka's name, such as sasl.mechanism=SCRAM-SHA-512; may be repeated.
+    #[arg(long, value_name = "NAME=VALUE", help_heading = SOURCE)]
+    from_property: Vec<String>,
 }
 
-impl Source {
+impl SourceFlags {
     fn connection(&self, timeout: Option<Duration>) -> Connection {
         Connection {
             server: self.from.clone(),
@@ -162,7 +177,7 @@ impl Source {
     }
 }
 
-/// What all parts of a migration share.
+/// What all parts of a migration from nats-server share.
 struct Sides {
     source: Side,
     target: Side,
@@ -187,27 +202,51 @@ impl Migrate {
     }
 
     async fn migrate_into(self, report: &mut Report) -> anyhow::Result<()> {
+        if self
+            .source
+            .from
+            .as_ref()
+            .is_some_and(|from| from.trim().to_ascii_lowercase().starts_with(KAFKA_SCHEME))
+        {
+            #[cfg(feature = "connect")]
+            return kafka::migrate(self, report).await;
+            #[cfg(not(feature = "connect"))]
+            anyhow::bail!("this build has no Kafka client; build it with the feature `connect`");
+        }
+        ensure!(
+            self.topics.is_empty() && self.source.from_property.is_empty(),
+            "--topic and --from-property need a source like {KAFKA_SCHEME}HOST:PORT"
+        );
         let source = Side::connect("source", self.source.connection(self.target.timeout)).await?;
         let target = Side::connect("target", self.target.clone()).await?;
         let sides = Sides { source, target, options: self };
-        let options = &sides.options;
         let names = plan::check(&sides, report).await?;
-        if options.dry_run {
+        sides.options.execute(&sides, &names, report).await
+    }
+
+    /// Carries out a plan that has no conflicts.
+    async fn execute(
+        &self,
+        source: &impl Source,
+        names: &[String],
+        report: &mut Report,
+    ) -> anyhow::Result<()> {
+        if self.dry_run {
             report.state = State::Planned;
             return Ok(());
         }
-        if !options.quiet {
+        if !self.quiet {
             report.warnings.iter().for_each(|warning| eprintln!("Warning: {warning}"));
         }
-        if options.cutover {
+        if self.cutover {
             let question = format!(
                 "Copy {} streams and cut over when the source is idle? Later writes to the source are not copied.",
                 names.len()
             );
-            confirm(&question, options.yes)?;
+            confirm(&question, self.yes)?;
         }
-        let operator = Operator::listen(!(options.yes || options.once || options.cutover))?;
-        Migration::new(&sides, &names).run(operator, report).await
+        let operator = Operator::listen(!(self.yes || self.once || self.cutover))?;
+        Migration::new(source, self, names).run(operator, report).await
     }
 
     fn selects(&self, stream: &str) -> bool {

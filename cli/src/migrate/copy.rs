@@ -1,7 +1,6 @@
 //! The copy of one stream. Each turn reads the source's state and brings the standby up to it.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use levee_protocol::api::site::{IMPORT_SITE, ImportResponse, PromoteRequest, Replication};
@@ -18,45 +17,22 @@ use super::reader::Reader;
 use super::removals::RemovalSync;
 use super::report::{Counts, StreamReport, StreamState};
 use super::side::Transient;
+use super::source::{Activity, Depth, Reached, Source, TURN, Transfer};
 use super::sources;
 use super::standby::Standby;
 use super::verify::Verifier;
-use crate::progress::Progress;
+use crate::progress::{Progress, Unit};
 
-/// How long one stream copies or verifies before the others get a turn.
-const TURN: Duration = Duration::from_secs(5);
 const CONSUMERS_PER_UPDATE: usize = 64;
-
-/// How much a turn does.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) enum Depth {
-    /// Copies messages, removals and consumers.
-    Copy,
-    /// Also compares the messages.
-    Verify,
-    /// Also copies the exact state of consumers and sources, and compares the counts. The source must be idle.
-    Final,
-}
-
-/// What a turn achieved, relative to the source's state at its start.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) enum Reached {
-    Behind,
-    Copied,
-    Verified,
-    Promoted,
-    /// The source no longer has the stream.
-    Deleted,
-}
 
 pub(super) struct StreamCopy<'a> {
     sides: &'a Sides,
-    pub(super) name: String,
-    pub(super) reached: Reached,
+    name: String,
+    reached: Reached,
     /// The source as of the last turn.
-    pub(super) seen: Option<Observation>,
+    seen: Option<Observation>,
     /// Consumers that resume less exactly than they could.
-    pub(super) warning: Option<String>,
+    warning: Option<String>,
     /// `None` until the target was examined, and again after an error.
     feed: Option<Feed<'a>>,
     reader: Reader<'a>,
@@ -79,7 +55,7 @@ struct Feed<'a> {
 }
 
 impl<'a> StreamCopy<'a> {
-    pub(super) fn new(sides: &'a Sides, name: &str) -> Self {
+    fn new(sides: &'a Sides, name: &str) -> Self {
         Self {
             sides,
             name: name.to_owned(),
@@ -96,53 +72,8 @@ impl<'a> StreamCopy<'a> {
         }
     }
 
-    pub(super) async fn turn(&mut self, depth: Depth, progress: &Progress) -> anyhow::Result<()> {
-        if self.reached == Reached::Promoted {
-            return Ok(());
-        }
-        self.reached = Reached::Behind;
-        let result = self.try_turn(depth, progress).await;
-        if result.is_err() {
-            // The outcome of an update may be unknown, so the next turn asks the target where it is.
-            self.feed = None;
-        }
-        for reader in self.readers() {
-            reader.close_if_idle().await;
-        }
-        self.reached = result?;
-        Ok(())
-    }
-
-    /// Why reads are slower than they could be, if that is new.
-    pub(super) fn take_fallback(&mut self) -> Option<String> {
-        self.readers().find_map(Reader::take_fallback)
-    }
-
-    /// Deletes the temporary consumers.
-    pub(super) async fn close(&mut self) {
-        for reader in self.readers() {
-            reader.close().await;
-        }
-    }
-
     fn readers(&mut self) -> impl Iterator<Item = &mut Reader<'a>> {
         std::iter::once(&mut self.reader).chain(self.verifier.readers())
-    }
-
-    /// Reads the source's state again.
-    pub(super) async fn observe(&mut self) -> anyhow::Result<()> {
-        self.seen = Observation::take(&self.sides.source, &self.name, self.seen.as_ref()).await?;
-        Ok(())
-    }
-
-    /// Whether the source was seen unchanged over this time.
-    pub(super) fn is_idle_for(&self, time: Duration) -> bool {
-        self.seen.as_ref().is_some_and(|seen| seen.at.saturating_duration_since(seen.changed_at) >= time)
-    }
-
-    /// False for a stream that an earlier run has cut over.
-    pub(super) fn is_copied_by_this_run(&self) -> bool {
-        self.copied_identity.is_some()
     }
 
     async fn try_turn(&mut self, depth: Depth, progress: &Progress) -> anyhow::Result<Reached> {
@@ -200,7 +131,7 @@ impl<'a> StreamCopy<'a> {
     /// Finds or creates the standby. `None` if an earlier run has promoted it.
     async fn attach(&mut self, info: &StreamInfo) -> anyhow::Result<Option<Feed<'a>>> {
         let Sides { target, .. } = self.sides;
-        let state = match Existing::find(self.sides, info).await? {
+        let state = match Existing::find(target, &self.name, &plan::lineage(info)).await? {
             Existing::Promoted(found) => {
                 self.record_promotion(&found);
                 return Ok(None);
@@ -210,8 +141,10 @@ impl<'a> StreamCopy<'a> {
             }
             Existing::Nothing => {
                 self.start_over().await;
-                plan::check_promotion(self.sides, &info.config).await?;
-                target.call(call::stream_create(&plan::target_config(self.sides, &info.config))).await?;
+                plan::check_promotion(&self.sides.target, &self.sides.options, &info.config).await?;
+                target
+                    .call(call::stream_create(&plan::target_config(&self.sides.options, &info.config)))
+                    .await?;
                 ImportResponse::default()
             }
         };
@@ -232,7 +165,7 @@ impl<'a> StreamCopy<'a> {
             found.site == IMPORT_SITE
                 && identity.is_none_or(|identity| Some(identity) == self.copied_identity.as_ref())
         };
-        if plan::replication(self.sides, &self.name).await?.is_some_and(|found| is_own_copy(&found)) {
+        if plan::replication(&self.sides.target, &self.name).await?.is_some_and(|found| is_own_copy(&found)) {
             self.sides.target.call(call::stream_delete(&self.name)).await?;
         }
         self.start_over().await;
@@ -380,13 +313,14 @@ impl<'a> StreamCopy<'a> {
     }
 
     async fn prepare_promotion(&mut self, feed: &mut Feed<'_>, info: &StreamInfo) -> anyhow::Result<()> {
-        plan::check_promotion(self.sides, &info.config).await?;
+        plan::check_promotion(&self.sides.target, &self.sides.options, &info.config).await?;
         let sources = sources::positions(&self.sides.source, info).await?;
         if !sources.is_empty() {
             feed.standby.change(info, Changes { sources, ..Changes::default() }).await?;
         }
-        let found =
-            plan::replication(self.sides, &self.name).await?.context("the copy was deleted on the target")?;
+        let found = plan::replication(&self.sides.target, &self.name)
+            .await?
+            .context("the copy was deleted on the target")?;
         let (state, config) = (&info.state, &info.config);
         // The removals that were followed can be newer than `info`.
         let has_expired_more =
@@ -407,8 +341,64 @@ impl<'a> StreamCopy<'a> {
         Ok(())
     }
 
-    /// Makes the copy an ordinary stream, and checks that its consumers are there.
-    pub(super) async fn promote(&mut self) -> anyhow::Result<()> {
+    fn record_promotion(&mut self, found: &Replication) {
+        self.promoted_at = plan::promoted_at(found);
+        self.target =
+            Counts { messages: found.messages, last_seq: found.last_seq, consumers: found.consumers };
+    }
+}
+
+impl Source for Sides {
+    const UNIT: Unit = Unit::Bytes;
+
+    type Transfer<'a> = StreamCopy<'a>;
+
+    async fn survey(&self) -> anyhow::Result<Vec<String>> {
+        let names = self.source.stream_names(None).await?;
+        Ok(names.into_iter().filter(|name| self.options.selects(name)).collect())
+    }
+
+    fn transfer(&self, stream: &str) -> StreamCopy<'_> {
+        StreamCopy::new(self, stream)
+    }
+}
+
+impl Transfer for StreamCopy<'_> {
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn reached(&self) -> Reached {
+        self.reached
+    }
+
+    fn activity(&self) -> Option<&Activity> {
+        self.seen.as_ref().map(|seen| &seen.activity)
+    }
+
+    async fn turn(&mut self, depth: Depth, progress: &Progress) -> anyhow::Result<()> {
+        if self.reached == Reached::Promoted {
+            return Ok(());
+        }
+        self.reached = Reached::Behind;
+        let result = self.try_turn(depth, progress).await;
+        if result.is_err() {
+            // The outcome of an update may be unknown, so the next turn asks the target where it is.
+            self.feed = None;
+        }
+        for reader in self.readers() {
+            reader.close_if_idle().await;
+        }
+        self.reached = result?;
+        Ok(())
+    }
+
+    async fn observe(&mut self) -> anyhow::Result<()> {
+        self.seen = Observation::take(&self.sides.source, &self.name, self.seen.as_ref()).await?;
+        Ok(())
+    }
+
+    async fn promote(&mut self) -> anyhow::Result<()> {
         let target = &self.sides.target;
         let request = PromoteRequest { from: IMPORT_SITE.to_owned(), planned: false };
         let promoted = target.call(call::site_promote(&self.name, &request)).await?;
@@ -431,32 +421,51 @@ impl<'a> StreamCopy<'a> {
         Ok(())
     }
 
-    fn record_promotion(&mut self, found: &Replication) {
-        let first = found.lineage.as_ref().and_then(|lineage| lineage.promotions.first());
-        self.promoted_at = first.map_or(found.last_seq, |promotion| promotion.after_seq);
-        self.target =
-            Counts { messages: found.messages, last_seq: found.last_seq, consumers: found.consumers };
+    async fn close(&mut self) {
+        for reader in self.readers() {
+            reader.close().await;
+        }
     }
 
-    /// How many sequences the source has beyond the copy, or beyond the cut-over.
-    pub(super) fn lag(&self) -> u64 {
+    fn take_fallback(&mut self) -> Option<String> {
+        self.readers().find_map(Reader::take_fallback)
+    }
+
+    fn is_copied_by_this_run(&self) -> bool {
+        self.copied_identity.is_some()
+    }
+
+    fn lag(&self) -> u64 {
         let copied = if self.reached == Reached::Promoted { self.promoted_at } else { self.target.last_seq };
         self.seen.as_ref().map_or(0, |seen| seen.info.state.last_seq.0.saturating_sub(copied))
     }
 
-    pub(super) fn report(&self) -> StreamReport {
+    fn report(&self) -> StreamReport {
         let base = match &self.seen {
             Some(seen) => StreamReport::of(&seen.info, seen.durable_consumers().count()),
             None => StreamReport { name: self.name.clone(), ..StreamReport::default() },
         };
-        let state = match self.reached {
-            Reached::Promoted => StreamState::CutOver,
-            Reached::Verified => StreamState::InSync,
-            _ if self.copied_identity.is_some() => StreamState::Copying,
-            _ => StreamState::New,
-        };
+        let state = StreamState::of(self.reached, self.is_copied_by_this_run());
         let Verifier { messages: verified, checksum, .. } = self.verifier;
         let checksum = (verified > 0).then(|| format!("{checksum:032x}"));
         StreamReport { state, target: self.target, verified, checksum, ..base }
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let consumers = self.seen.iter().flat_map(Observation::durable_consumers);
+        let in_use = consumers.filter(|consumer| consumer.push_bound || consumer.num_waiting > 0);
+        let in_use =
+            in_use.map(|consumer| format!("consumer {} still has a client on the source", consumer.name));
+        self.warning
+            .clone()
+            .into_iter()
+            .chain(in_use)
+            .map(|warning| format!("{}: {warning}", self.name))
+            .collect()
+    }
+
+    fn origins(&self) -> Vec<&str> {
+        let origins = self.seen.iter().flat_map(|seen| plan::origins(&seen.info.config));
+        origins.filter(|origin| origin.external.is_none()).map(|origin| origin.name.as_str()).collect()
     }
 }

@@ -16,12 +16,12 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use indicatif::HumanCount;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::Sides;
-use super::copy::{Depth, Reached, StreamCopy};
+use super::Migrate;
 use super::operator::{Operator, Request};
-use super::plan::{CONCURRENCY, origins};
+use super::plan::CONCURRENCY;
 use super::report::{Report, State, StreamReport};
 use super::side::is_transient;
+use super::source::{Depth, Reached, Source, Transfer};
 use crate::progress::{Progress, Unit, Visibility};
 
 /// The pause between two rounds that found the copies up to date. It grows with the number of streams, because each costs the
@@ -36,9 +36,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Streams that one message names.
 const NAMED_MAX: usize = 5;
 
-pub(super) struct Migration<'a> {
-    sides: &'a Sides,
-    streams: BTreeMap<String, Entry<'a>>,
+pub(super) struct Migration<'a, S: Source> {
+    source: &'a S,
+    options: &'a Migrate,
+    streams: BTreeMap<String, Entry<S::Transfer<'a>>>,
     /// Why the source's streams cannot be listed.
     listing_failure: Option<Failure>,
     phase: Phase,
@@ -47,8 +48,8 @@ pub(super) struct Migration<'a> {
     has_noted_fallback: bool,
 }
 
-struct Entry<'a> {
-    copy: StreamCopy<'a>,
+struct Entry<T> {
+    copy: T,
     failure: Option<Failure>,
 }
 
@@ -73,12 +74,13 @@ struct Wanted {
     status: Cell<bool>,
 }
 
-impl<'a> Migration<'a> {
-    pub(super) fn new(sides: &'a Sides, names: &[String]) -> Self {
-        let progress = Progress::new("Copying", Unit::Bytes, 0, Visibility::silent_if(sides.options.quiet));
-        let streams = names.iter().map(|name| (name.clone(), Entry::new(sides, name))).collect();
+impl<'a, S: Source> Migration<'a, S> {
+    pub(super) fn new(source: &'a S, options: &'a Migrate, names: &[String]) -> Self {
+        let progress = Progress::new("Copying", S::UNIT, 0, Visibility::silent_if(options.quiet));
+        let streams = names.iter().map(|name| (name.clone(), Entry::new(source.transfer(name)))).collect();
         Self {
-            sides,
+            source,
+            options,
             streams,
             listing_failure: None,
             phase: Phase::Copying,
@@ -89,7 +91,7 @@ impl<'a> Migration<'a> {
 
     /// `report` has the plan, and gets the result.
     pub(super) async fn run(mut self, mut operator: Operator, report: &mut Report) -> anyhow::Result<()> {
-        let options = &self.sides.options;
+        let options = self.options;
         self.show_copied(&report.streams);
         let wanted = Wanted { cutover: Cell::new(options.cutover), ..Wanted::default() };
         let has_terminal = operator.has_terminal;
@@ -128,14 +130,14 @@ impl<'a> Migration<'a> {
         has_terminal: bool,
         warnings: &[String],
     ) -> anyhow::Result<State> {
-        let options = &self.sides.options;
+        let options = self.options;
         let (mut cutover_deadline, mut status_due) = (None, Instant::now());
         let mut has_reported = false;
         loop {
             self.round(if self.phase == Phase::Copying { Depth::Copy } else { Depth::Verify }).await?;
             let has_new_phase = self.advance_phase();
             let is_in_sync = self.phase == Phase::Following && self.is_in_sync();
-            if is_in_sync && self.streams.values().all(|entry| entry.copy.reached == Reached::Promoted) {
+            if is_in_sync && self.streams.values().all(|entry| entry.copy.reached() == Reached::Promoted) {
                 ensure!(!self.streams.is_empty(), "the source no longer has any of the streams");
                 return Ok(State::CutOver);
             }
@@ -187,18 +189,18 @@ impl<'a> Migration<'a> {
             .for_each_concurrent(CONCURRENCY, async |entry| {
                 if entry.failure.as_ref().is_none_or(Failure::may_retry) {
                     let result = entry.copy.turn(depth, progress).await;
-                    Failure::record(&mut entry.failure, result, &entry.copy.name, progress);
+                    Failure::record(&mut entry.failure, result, entry.copy.name(), progress);
                 }
             })
             .await;
-        self.streams.retain(|_, entry| entry.copy.reached != Reached::Deleted);
+        self.streams.retain(|_, entry| entry.copy.reached() != Reached::Deleted);
         for entry in self.streams.values_mut() {
             if let Some(fallback) = entry.copy.take_fallback().filter(|_| !self.has_noted_fallback) {
                 self.has_noted_fallback = true;
-                self.progress.note(&format!("{}: {fallback}", entry.copy.name));
+                self.progress.note(&format!("{}: {fallback}", entry.copy.name()));
             }
         }
-        let options = &self.sides.options;
+        let options = self.options;
         let is_fatal = |failure: &Failure| !failure.is_transient || failure.since.elapsed() >= options.wait;
         match self.failures().find(|(_, failure)| (options.once || options.cutover) && is_fatal(failure)) {
             Some((what, failure)) => bail!("{what}: {}", failure.text),
@@ -208,10 +210,10 @@ impl<'a> Migration<'a> {
 
     /// Adds the streams that were created on the source. Returns whether there were any.
     async fn list_streams(&mut self) -> bool {
-        let (sides, before) = (self.sides, self.streams.len());
-        let listed = sides.source.stream_names(None).await.map(|names| {
-            for name in names.into_iter().filter(|name| sides.options.selects(name)) {
-                self.streams.entry(name).or_insert_with_key(|name| Entry::new(sides, name));
+        let (source, before) = (self.source, self.streams.len());
+        let listed = source.survey().await.map(|names| {
+            for name in names {
+                self.streams.entry(name).or_insert_with_key(|name| Entry::new(source.transfer(name)));
             }
         });
         Failure::record(&mut self.listing_failure, listed, "listing streams", &self.progress);
@@ -225,7 +227,7 @@ impl<'a> Migration<'a> {
         if self.phase == Phase::Copying && works && self.have_reached(Reached::Copied) {
             self.phase = Phase::Verifying;
             self.progress.finish();
-            let visibility = Visibility::silent_if(self.sides.options.quiet);
+            let visibility = Visibility::silent_if(self.options.quiet);
             self.progress = Progress::new("Verifying", Unit::Count("messages"), 0, visibility);
         } else if self.phase == Phase::Verifying && works && self.have_reached(Reached::Verified) {
             self.phase = Phase::Following;
@@ -245,17 +247,21 @@ impl<'a> Migration<'a> {
 
     /// Estimates the copied bytes from the counts of messages.
     fn show_copied(&self, streams: &[StreamReport]) {
+        let size = |stream: &StreamReport| match S::UNIT {
+            Unit::Bytes => stream.bytes,
+            Unit::Count(_) => stream.source.messages,
+        };
         let copied = |stream: &StreamReport| {
             let share =
-                u128::from(stream.target.messages.min(stream.source.messages)) * u128::from(stream.bytes);
+                u128::from(stream.target.messages.min(stream.source.messages)) * u128::from(size(stream));
             share.checked_div(stream.source.messages.into()).unwrap_or(0) as u64
         };
-        self.progress.set(streams.iter().map(copied).sum(), streams.iter().map(|stream| stream.bytes).sum());
+        self.progress.set(streams.iter().map(copied).sum(), streams.iter().map(size).sum());
     }
 
     /// Whether every stream that works has got this far.
     fn have_reached(&self, goal: Reached) -> bool {
-        self.streams.values().all(|entry| entry.copy.reached >= goal || entry.failure.is_some())
+        self.streams.values().all(|entry| entry.copy.reached() >= goal || entry.failure.is_some())
     }
 
     fn is_in_sync(&self) -> bool {
@@ -270,12 +276,12 @@ impl<'a> Migration<'a> {
         self.listing_failure.iter().map(|failure| ("listing streams".to_owned(), failure)).chain(of_streams)
     }
 
-    fn unpromoted(&self) -> impl Iterator<Item = &StreamCopy<'a>> {
-        self.streams.values().map(|entry| &entry.copy).filter(|copy| copy.reached != Reached::Promoted)
+    fn unpromoted(&self) -> impl Iterator<Item = &S::Transfer<'a>> {
+        self.streams.values().map(|entry| &entry.copy).filter(|copy| copy.reached() != Reached::Promoted)
     }
 
     fn is_idle(&self) -> bool {
-        self.unpromoted().all(|copy| copy.is_idle_for(self.sides.options.idle))
+        self.unpromoted().all(|copy| copy.is_idle_for(self.options.idle))
     }
 
     /// Completes the copies, and returns whether the source has stayed as it was meanwhile.
@@ -293,15 +299,18 @@ impl<'a> Migration<'a> {
 
     /// Reads the source again, and returns the streams that this run copies and that have changed since their last turn.
     async fn changed_streams(&mut self) -> anyhow::Result<Vec<String>> {
+        self.source.survey().await?;
         let copies = self
             .streams
             .values_mut()
             .map(|entry| &mut entry.copy)
             .filter(|copy| copy.is_copied_by_this_run());
         let checks = futures::stream::iter(copies).map(async |copy| {
-            let before = copy.seen.as_ref().map(|seen| seen.changed_at);
+            let before = copy.activity().map(|seen| seen.changed_at);
             copy.observe().await?;
-            anyhow::Ok((copy.seen.as_ref().map(|seen| seen.changed_at) != before).then(|| copy.name.clone()))
+            anyhow::Ok(
+                (copy.activity().map(|seen| seen.changed_at) != before).then(|| copy.name().to_owned()),
+            )
         });
         let changed: Vec<Option<String>> = checks.buffered(CONCURRENCY).try_collect().await?;
         Ok(changed.into_iter().flatten().collect())
@@ -309,19 +318,18 @@ impl<'a> Migration<'a> {
 
     /// Promotes origins before the streams that mirror or source them.
     async fn promote(&mut self) -> anyhow::Result<()> {
-        let wait = self.sides.options.wait;
+        let wait = self.options.wait;
         loop {
-            let remaining: BTreeSet<String> = self.unpromoted().map(|copy| copy.name.clone()).collect();
-            let is_free = |copy: &StreamCopy<'_>| {
-                let mut origins = copy.seen.iter().flat_map(|seen| origins(&seen.info.config));
-                origins.all(|origin| origin.external.is_some() || !remaining.contains(&origin.name))
-            };
+            let remaining: BTreeSet<String> = self.unpromoted().map(|copy| copy.name().to_owned()).collect();
+            let is_free =
+                |copy: &S::Transfer<'a>| copy.origins().into_iter().all(|origin| !remaining.contains(origin));
             if remaining.is_empty() {
                 return Ok(());
             }
             let has_cycle = !self.unpromoted().any(is_free);
             let copies = self.streams.values_mut().map(|entry| &mut entry.copy);
-            let copies = copies.filter(|copy| remaining.contains(&copy.name) && (has_cycle || is_free(copy)));
+            let copies =
+                copies.filter(|copy| remaining.contains(copy.name()) && (has_cycle || is_free(copy)));
             let promotions = futures::stream::iter(copies).map(async |copy| {
                 let started = Instant::now();
                 loop {
@@ -329,7 +337,7 @@ impl<'a> Migration<'a> {
                         Err(error) if is_transient(&error) && started.elapsed() < wait => {
                             sleep(PAUSE_MIN).await
                         }
-                        result => return result.with_context(|| format!("stream {}", copy.name)),
+                        result => return result.with_context(|| format!("stream {}", copy.name())),
                     }
                 }
             });
@@ -362,13 +370,13 @@ impl<'a> Migration<'a> {
         let mut obstacles: Vec<String> =
             self.failures().map(|(what, failure)| format!("{what}: {}", failure.text)).collect();
         for copy in self.unpromoted() {
-            let change = copy.seen.as_ref().and_then(|seen| seen.change.as_ref());
-            match change.filter(|_| !copy.is_idle_for(self.sides.options.idle.max(PAUSE_MIN))) {
+            let change = copy.activity().and_then(|seen| seen.change.as_ref());
+            match change.filter(|_| !copy.is_idle_for(self.options.idle.max(PAUSE_MIN))) {
                 Some(change) => {
-                    obstacles.push(format!("{} is still in use on the source: {change}", copy.name))
+                    obstacles.push(format!("{} is still in use on the source: {change}", copy.name()))
                 }
-                None if copy.reached < Reached::Verified => {
-                    obstacles.push(format!("{} is behind", copy.name))
+                None if copy.reached() < Reached::Verified => {
+                    obstacles.push(format!("{} is behind", copy.name()))
                 }
                 None => {}
             }
@@ -377,12 +385,9 @@ impl<'a> Migration<'a> {
     }
 
     fn status(&self) -> String {
-        let lag: u64 = self.unpromoted().map(StreamCopy::lag).sum();
-        let idle = self
-            .unpromoted()
-            .filter_map(|copy| copy.seen.as_ref())
-            .map(|seen| seen.changed_at.elapsed())
-            .min();
+        let lag: u64 = self.unpromoted().map(Transfer::lag).sum();
+        let idle =
+            self.unpromoted().filter_map(Transfer::activity).map(|seen| seen.changed_at.elapsed()).min();
         format!(
             "Following {} streams: {} messages behind, {} failing; the source last changed {} s ago.",
             self.unpromoted().count(),
@@ -398,24 +403,19 @@ impl<'a> Migration<'a> {
             ..entry.copy.report()
         });
         let mut warnings = planned_warnings.to_vec();
-        for copy in self.streams.values().map(|entry| &entry.copy).filter(|_| state == State::CutOver) {
-            warnings.extend(copy.warning.iter().map(|warning| format!("{}: {warning}", copy.name)));
-            for consumer in copy.seen.iter().flat_map(|seen| seen.durable_consumers()) {
-                if consumer.push_bound || consumer.num_waiting > 0 {
-                    warnings.push(format!(
-                        "{}: consumer {} still has a client on the source",
-                        copy.name, consumer.name
-                    ));
-                }
-            }
+        if state == State::CutOver {
+            // The partitions of a topic have the same warnings.
+            let found: BTreeSet<String> =
+                self.streams.values().flat_map(|entry| entry.copy.warnings()).collect();
+            warnings.extend(found.into_iter().filter(|warning| !planned_warnings.contains(warning)));
         }
         Report { state, streams: streams.collect(), warnings, error: None }
     }
 }
 
-impl<'a> Entry<'a> {
-    fn new(sides: &'a Sides, name: &str) -> Self {
-        Self { copy: StreamCopy::new(sides, name), failure: None }
+impl<T> Entry<T> {
+    fn new(copy: T) -> Self {
+        Self { copy, failure: None }
     }
 }
 

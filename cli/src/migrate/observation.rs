@@ -5,18 +5,14 @@ use tokio::time::Instant;
 
 use super::consumers::is_copied;
 use super::side::{Side, is_transient};
+use super::source::Activity;
 
 #[derive(Clone)]
 pub(super) struct Observation {
     pub(super) info: StreamInfo,
     /// The consumers from just before `info`, so none is ahead of the stream. Messages are copied even if they cannot be listed.
     pub(super) consumers: Result<Vec<ConsumerInfo>, String>,
-    /// When the reading began.
-    pub(super) at: Instant,
-    /// When a change was last noticed, or the stream first seen.
-    pub(super) changed_at: Instant,
-    /// What that change was.
-    pub(super) change: Option<String>,
+    pub(super) activity: Activity,
 }
 
 impl Observation {
@@ -37,12 +33,9 @@ impl Observation {
             let Some(later) = source.stream_info(stream).await? else { return Ok(None) };
             info = later;
         }
-        let mut now = Self { info, consumers, at, changed_at: Instant::now(), change: None };
+        let mut now = Self { info, consumers, activity: Activity::new(at) };
         if let Some(before) = before {
-            now.change = now.change_since(before);
-            if now.change.is_none() {
-                (now.changed_at, now.change) = (before.changed_at, before.change.clone());
-            }
+            now.activity = before.activity.next(at, now.change_since(before));
         }
         Ok(Some(now))
     }

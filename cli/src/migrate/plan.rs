@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, bail, ensure};
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::api::site::{
-    IMPORT_SITE, InfoRequest, Replication, Role, StatusRequest, promoted_config, standby_config,
+    IMPORT_SITE, InfoRequest, Replication, Role, SiteStatus, StatusRequest, promoted_config, standby_config,
 };
 use levee_protocol::api::stream_check::{ServerLimits, validate_restored};
 use levee_protocol::api::{ConsumerInfo, Placement, StreamConfig, StreamInfo, StreamSource, call, code};
 use levee_protocol::feed::Lineage;
 
-use super::Sides;
 use super::consumers::is_copied;
 use super::pull::NAME_PREFIX;
 use super::report::{Counts, Report, StreamReport, StreamState};
-use super::side::is_transient;
+use super::side::{Side, is_transient};
+use super::{Migrate, Sides};
 use crate::api_error;
 
 /// Streams that are examined or copied at the same time.
@@ -32,10 +32,9 @@ pub(super) enum Existing {
 
 impl Existing {
     /// Fails if it is anything but a copy of this stream, which a migration must not touch.
-    pub(super) async fn find(sides: &Sides, source: &StreamInfo) -> anyhow::Result<Self> {
-        let name = &source.config.name;
-        let Some(found) = replication(sides, name).await? else { return Ok(Self::Nothing) };
-        let is_same = found.lineage.as_ref().map(|known| known.identity == lineage(source).identity);
+    pub(super) async fn find(target: &Side, name: &str, source: &Lineage) -> anyhow::Result<Self> {
+        let Some(found) = replication(target, name).await? else { return Ok(Self::Nothing) };
+        let is_same = found.lineage.as_ref().map(|known| known.identity == source.identity);
         if found.role == Role::Standby && found.site == IMPORT_SITE {
             ensure!(
                 is_same != Some(false),
@@ -46,18 +45,24 @@ impl Existing {
         }
         ensure!(
             is_same == Some(true) && found.epoch > 1,
-            "the target already has a stream with this name; delete it there, or select the other streams with --stream"
+            "the target already has a stream with this name; delete it there, or select the others with --stream or --topic"
         );
         Ok(Self::Promoted(found))
     }
 }
 
 /// `None` if the target has no such stream.
-pub(super) async fn replication(sides: &Sides, stream: &str) -> anyhow::Result<Option<Replication>> {
-    match sides.target.call(call::site_info(stream, &InfoRequest::default())).await {
+pub(super) async fn replication(target: &Side, stream: &str) -> anyhow::Result<Option<Replication>> {
+    match target.call(call::site_info(stream, &InfoRequest::default())).await {
         Err(error) if api_error::has_code(&error, code::STREAM_NOT_FOUND) => Ok(None),
         found => found.map(Some),
     }
+}
+
+/// The source's last sequence at the cut-over.
+pub(super) fn promoted_at(found: &Replication) -> u64 {
+    let first = found.lineage.as_ref().and_then(|lineage| lineage.promotions.first());
+    first.map_or(found.last_seq, |promotion| promotion.after_seq)
 }
 
 /// What ties a copy to its stream: the name and the time of creation.
@@ -66,11 +71,11 @@ pub(super) fn lineage(source: &StreamInfo) -> Lineage {
 }
 
 /// The configuration with which the standby is created. Its replicas and placement stay after the cut-over.
-pub(super) fn target_config(sides: &Sides, source: &StreamConfig) -> StreamConfig {
-    let replicas = sides.options.replicas.unwrap_or(source.num_replicas);
+pub(super) fn target_config(options: &Migrate, source: &StreamConfig) -> StreamConfig {
+    let replicas = options.replicas.unwrap_or(source.num_replicas);
     // The cluster and the preferred server in a placement are names of the source.
     let tags = source.placement.as_ref().map(|placement| placement.tags.clone());
-    let tags = tags.filter(|tags| !tags.is_empty() && !sides.options.no_placement);
+    let tags = tags.filter(|tags| !tags.is_empty() && !options.no_placement);
     let mut config = standby_config(source, IMPORT_SITE, replicas);
     config.placement = tags.map(|tags| Placement { tags, ..Placement::default() });
     if replicas == 1 {
@@ -80,12 +85,19 @@ pub(super) fn target_config(sides: &Sides, source: &StreamConfig) -> StreamConfi
 }
 
 /// Fails if the target would refuse the promotion, because of the configuration or of another stream's subjects.
-pub(super) async fn check_promotion(sides: &Sides, source: &StreamConfig) -> anyhow::Result<()> {
-    let mut promoted = promoted_config(&target_config(sides, source), source, None);
+pub(super) async fn check_promotion(
+    target: &Side,
+    options: &Migrate,
+    source: &StreamConfig,
+) -> anyhow::Result<()> {
+    let mut promoted = promoted_config(&target_config(options, source), source, None);
     validate_restored(&mut promoted, &ServerLimits::default()).context("Levee refuses its configuration")?;
+    let is_sibling = |name: &str| {
+        source.partition().zip(name.rsplit_once('~')).is_some_and(|(own, (stream, _))| own.stream == stream)
+    };
     for subject in &source.subjects {
-        let names = sides.target.stream_names(Some(subject)).await?;
-        if let Some(other) = names.iter().find(|name| **name != source.name) {
+        let names = target.stream_names(Some(subject)).await?;
+        if let Some(other) = names.iter().find(|name| **name != source.name && !is_sibling(name)) {
             bail!("its subject {subject:?} overlaps with stream {other} on the target");
         }
     }
@@ -112,9 +124,7 @@ pub(super) fn mqtt_contents(stream: &str) -> Option<&'static str> {
 /// Examines both sides and fills the report. Returns the names of the streams to migrate.
 pub(super) async fn check(sides: &Sides, report: &mut Report) -> anyhow::Result<Vec<String>> {
     let Sides { source, target, options } = sides;
-    let status = target.call(call::site_status(&StatusRequest::default())).await.context(
-        "the target must be a Levee cluster of this release, and the user must be in an account with JetStream",
-    )?;
+    let status = target_status(target).await?;
     let on_source = source.stream_names(None).await?;
     if let Some(unknown) = options.streams.iter().find(|name| !on_source.contains(name)) {
         bail!("the source has no stream {unknown}");
@@ -153,13 +163,7 @@ pub(super) async fn check(sides: &Sides, report: &mut Report) -> anyhow::Result<
              clients cannot publish new ones"
         ));
     }
-    let conflicts = report.streams.iter().filter(|stream| stream.state == StreamState::Conflict);
-    if let Some(first) = conflicts.clone().next() {
-        let (count, error) = (conflicts.count(), first.error.as_deref().unwrap_or_default());
-        let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
-        bail!("nothing was changed: stream {}: {error}{others}", first.name);
-    }
-    Ok(names)
+    refuse_conflicts(report).map(|()| names)
 }
 
 /// One stream's row and warnings. `None` if it was just deleted.
@@ -173,32 +177,8 @@ async fn examine(
     let consumers =
         if info.state.consumer_count > 0 { sides.source.consumers(name).await? } else { Vec::new() };
     let mut stream = StreamReport::of(&info, consumers.iter().filter(|consumer| is_copied(consumer)).count());
-    let checked = async {
-        let existing = Existing::find(sides, &info).await?;
-        let replicas = target_config(sides, &info.config).replica_count();
-        ensure!(
-            replicas <= servers || !matches!(existing, Existing::Nothing),
-            "it needs {replicas} replicas and the target has {servers} servers; add servers or pass --replicas"
-        );
-        if !matches!(existing, Existing::Promoted(_)) {
-            check_promotion(sides, &info.config).await?;
-        }
-        Ok(existing)
-    };
-    let counts = |found: Replication| Counts {
-        messages: found.messages,
-        last_seq: found.last_seq,
-        consumers: found.consumers,
-    };
-    match checked.await {
-        Ok(Existing::Nothing) => {}
-        Ok(Existing::Standby(found)) => (stream.state, stream.target) = (StreamState::Copying, counts(found)),
-        Ok(Existing::Promoted(found)) => {
-            (stream.state, stream.target) = (StreamState::CutOver, counts(found))
-        }
-        Err(error) if is_transient(&error) => return Err(error),
-        Err(error) => (stream.state, stream.error) = (StreamState::Conflict, Some(format!("{error:#}"))),
-    }
+    examine_target((&sides.target, servers), &sides.options, (&info.config, &lineage(&info)), &mut stream)
+        .await?;
 
     let mut warnings = Vec::new();
     let is_ephemeral = |consumer: &&ConsumerInfo| {
@@ -225,4 +205,56 @@ async fn examine(
         }
     }
     Ok(Some((stream, warnings)))
+}
+
+pub(super) async fn target_status(target: &Side) -> anyhow::Result<SiteStatus> {
+    target.call(call::site_status(&StatusRequest::default())).await.context(
+        "the target must be a Levee cluster of this release, and the user must be in an account with JetStream",
+    )
+}
+
+/// Completes a stream's row with what the target, which has this many servers, holds or would refuse.
+pub(super) async fn examine_target(
+    (target, servers): (&Side, usize),
+    options: &Migrate,
+    (config, lineage): (&StreamConfig, &Lineage),
+    stream: &mut StreamReport,
+) -> anyhow::Result<()> {
+    let checked = async {
+        let existing = Existing::find(target, &config.name, lineage).await?;
+        let replicas = target_config(options, config).replica_count();
+        ensure!(
+            replicas <= servers || !matches!(existing, Existing::Nothing),
+            "it needs {replicas} replicas and the target has {servers} servers; add servers or pass --replicas"
+        );
+        if !matches!(existing, Existing::Promoted(_)) {
+            check_promotion(target, options, config).await?;
+        }
+        Ok(existing)
+    };
+    let counts = |found: Replication| Counts {
+        messages: found.messages,
+        last_seq: found.last_seq,
+        consumers: found.consumers,
+    };
+    match checked.await {
+        Ok(Existing::Nothing) => {}
+        Ok(Existing::Standby(found)) => (stream.state, stream.target) = (StreamState::Copying, counts(found)),
+        Ok(Existing::Promoted(found)) => {
+            (stream.state, stream.target) = (StreamState::CutOver, counts(found))
+        }
+        Err(error) if is_transient(&error) => return Err(error),
+        Err(error) => (stream.state, stream.error) = (StreamState::Conflict, Some(format!("{error:#}"))),
+    }
+    Ok(())
+}
+
+pub(super) fn refuse_conflicts(report: &Report) -> anyhow::Result<()> {
+    let conflicts = report.streams.iter().filter(|stream| stream.state == StreamState::Conflict);
+    if let Some(first) = conflicts.clone().next() {
+        let (count, error) = (conflicts.count(), first.error.as_deref().unwrap_or_default());
+        let others = if count > 1 { format!(" (and {} more)", count - 1) } else { String::new() };
+        bail!("nothing was changed: stream {}: {error}{others}", first.name);
+    }
+    Ok(())
 }

@@ -6,6 +6,8 @@ use indicatif::{HumanBytes, HumanCount};
 use levee_protocol::api::StreamInfo;
 use serde::Serialize;
 
+use super::source::Reached;
+
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Report {
     pub(super) state: State,
@@ -66,8 +68,19 @@ pub(super) enum StreamState {
 pub(super) struct Counts {
     pub(super) messages: u64,
     pub(super) last_seq: u64,
-    /// Durable consumers.
+    /// Durable consumers, or Kafka groups with an offset.
     pub(super) consumers: usize,
+}
+
+impl StreamState {
+    pub(super) fn of(reached: Reached, has_standby: bool) -> Self {
+        match reached {
+            Reached::Promoted => Self::CutOver,
+            Reached::Verified => Self::InSync,
+            _ if has_standby => Self::Copying,
+            _ => Self::New,
+        }
+    }
 }
 
 impl StreamReport {
@@ -93,7 +106,12 @@ impl StreamReport {
         [
             self.name.clone(),
             state.to_owned(),
-            HumanBytes(self.bytes).to_string(),
+            // Kafka does not tell sizes.
+            if self.bytes == 0 && self.source.messages > 0 {
+                "-".to_owned()
+            } else {
+                HumanBytes(self.bytes).to_string()
+            },
             count(self.source.messages),
             count(self.target.messages),
             count(self.verified),

@@ -131,7 +131,7 @@ fn difference(info: &StreamInfo, seq: u64, what: &str) -> String {
 }
 
 /// The first 128 bits of the SHA-256 of everything that a client can see of a message.
-fn checksum(message: &Record) -> u128 {
+pub(super) fn checksum(message: &Record) -> u128 {
     let mut hash = Sha256::new();
     hash.update(message.seq.0.to_le_bytes());
     hash.update(message.timestamp.0.to_le_bytes());

@@ -69,6 +69,9 @@ pub struct SiteStatus {
     pub site: String,
     /// How many servers can hold replicas here.
     pub servers: usize,
+    /// That of the cluster. Earlier releases do not tell it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<crate::feature_level::FeatureLevel>,
     /// One for each configured remote.
     pub links: Vec<LinkStatus>,
     /// Sites whose new streams get a standby here.

@@ -22,6 +22,7 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
         let status = SiteStatus {
             site: cx.jetstream.domain().to_owned(),
             servers: meta.nodes().count(),
+            feature_level: Some(meta.level()),
             protects: rules.map(|(_, rule)| rule.clone()).collect(),
             total: meta.streams(cx.account).count(),
             ..SiteStatus::default()
