@@ -1,0 +1,59 @@
+"""Kafka's clients against real servers. Tests that leave the servers running share them, and all share a JVM."""
+
+import random
+import uuid
+
+import pytest
+from drivers import Java, Kafka
+from harness import take_ports_from
+from nodes import Servers
+
+# Below the ports of the gateway's suite, which runs at the same time.
+take_ports_from(random.randrange(9_200, 10_400))
+
+
+@pytest.fixture
+def servers(tmp_path):
+    with Servers(tmp_path) as servers:
+        yield servers
+
+
+@pytest.fixture(scope="session")
+def shared(tmp_path_factory):
+    with Servers(tmp_path_factory.mktemp("shared")) as servers:
+        yield servers
+
+
+@pytest.fixture(scope="session")
+def cluster(shared, tmp_path_factory):
+    return shared.start(3, levee=f"tiering {{ url: 'file://{tmp_path_factory.mktemp('tier')}' }}")
+
+
+@pytest.fixture
+def node(cluster):
+    return cluster[0]
+
+
+@pytest.fixture
+def kafka(cluster):
+    return Kafka(cluster)
+
+
+@pytest.fixture
+def name():
+    """For topics, streams and groups that no other test uses."""
+    return f"t{uuid.uuid4().hex[:10]}"
+
+
+@pytest.fixture(scope="session")
+def driver():
+    java = Java()
+    with java.process:
+        yield java
+        java.process.kill()
+
+
+@pytest.fixture
+def java(driver):
+    yield driver
+    driver("reset")

@@ -1,0 +1,127 @@
+"""Each client produces with its codecs to three partitions on three servers, and consumes in a group."""
+
+import json
+from collections import Counter
+from pathlib import Path
+
+import pytest
+from brokers import until
+from drivers import JavaError, JavaGroups, pairs, refused, row, rows, take, values
+from harness import TIMEOUT
+from kafka import KafkaConsumer, KafkaProducer
+from nodes import run
+
+CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
+BATCHES = {codec: pairs(100, 100 * index) for index, codec in enumerate(CODECS)}
+RECORDS = pairs(100 * len(CODECS))
+
+
+@pytest.fixture
+def check(java, kafka):
+    """Checks that a group has read each record where Java would put it, and has committed all."""
+    expected, ends = [], Counter()
+    for partition, record in zip(java.partitions([key for key, _ in RECORDS], 3), RECORDS, strict=True):
+        expected.append((partition, ends[partition], *record))
+        ends[partition] += 1
+
+    def check(group, received):
+        assert sorted(received) == sorted(expected)
+        assert kafka.committed(group) == ends
+
+    return check
+
+
+def test_java(kafka, java, name, check):
+    kafka.create(name, 3)
+    for codec, records in BATCHES.items():
+        java("producer", **kafka.settings, compression_type=codec)
+        java.send(name, records)
+        java.acks()
+
+    groups = JavaGroups(java, kafka, name)
+    groups.join("a")
+
+    until(lambda: groups.have_committed(len(RECORDS)))
+    for group in groups.names:
+        check(group, groups.records[group])
+    assert java.read(kafka, name, isolation_level="read_committed") == rows(kafka.read(name))
+
+
+def test_confluent_kafka(kafka, name, check):
+    kafka.create(name, 3)
+    for codec, records in BATCHES.items():
+        kafka.produce(name, records, compression_type=codec, enable_idempotence=codec == "zstd")
+
+    first = kafka.consume(name, name, 200, group_protocol="classic")
+    rest = kafka.consume(name, name, len(RECORDS) - 200, group_protocol="consumer")
+
+    check(name, rows(first + rest))
+
+
+def test_a_regex_subscription_picks_up_a_new_topic(kafka, name):
+    kafka.produce(f"{name}.eu", [("k", "first")])
+    kafka.produce(f"{name}.eu2", [("k", "unmatched")])
+    with kafka.consumer(name, group_protocol="consumer") as consumer:
+        consumer.subscribe([rf"^{name}\.[a-z]+"])
+        assert values(take(consumer, 1)) == [b"first"]
+
+        kafka.produce(f"{name}.us", [("k", "second")])
+
+        assert values(take(consumer, 1)) == [b"second"]
+        assert {entry.topic for entry in consumer.assignment()} == {f"{name}.eu", f"{name}.us"}
+
+
+def test_kafka_python(kafka, name, check):
+    kafka.create(name, 3)
+    for codec, records in BATCHES.items():
+        compression = None if codec == "none" else codec
+        producer = KafkaProducer(
+            bootstrap_servers=kafka.bootstrap, compression_type=compression, linger_ms=20
+        )
+        for ack in [producer.send(name, value.encode(), key.encode()) for key, value in records]:
+            ack.get(TIMEOUT)
+        producer.close()
+
+    settings = {"auto_offset_reset": "earliest", "consumer_timeout_ms": 1000 * TIMEOUT}
+    consumer = KafkaConsumer(name, bootstrap_servers=kafka.bootstrap, group_id=name, **settings)
+    received = [next(consumer) for _ in RECORDS]
+    consumer.commit(timeout_ms=1000 * TIMEOUT)
+    consumer.close()
+
+    check(name, [(r.partition, r.offset, r.key.decode(), r.value.decode()) for r in received])
+
+
+def test_kafkajs(kafka, name, check):
+    program = Path(__file__).parent / "javascript/round-trip.js"
+
+    received = json.loads(run("node", program, kafka.bootstrap, name, stdin=json.dumps(RECORDS)))
+
+    check(name, map(tuple, received))
+
+
+def test_kcat(kafka, name, check):
+    kafka.create(name, 3)
+    for codec, records in BATCHES.items():
+        lines = "".join(f"{key}:{value}\n" for key, value in records)
+        kafka.kcat(
+            "-P",
+            "-t",
+            name,
+            "-K:",
+            f"-Xcompression.codec={codec}",
+            "-Xpartitioner=murmur2_random",
+            stdin=lines,
+        )
+
+    printed = kafka.kcat("-G", name, "-Xauto.offset.reset=earliest", "-e", "-f", "%p %o %k %s\n", name)
+
+    check(name, [row(line.split()) for line in printed.splitlines()])
+    assert len(json.loads(kafka.kcat("-L", "-J"))["brokers"]) == 3
+
+
+def test_transactions_are_refused(kafka, java, name):
+    java("producer", **kafka.settings, transactional_id=name)
+    with pytest.raises(JavaError, match="TransactionalIdAuthorizationException"):
+        java("transact")
+    with refused("TRANSACTIONAL_ID_AUTHORIZATION_FAILED"):
+        kafka.producer(transactional_id=name).init_transactions(TIMEOUT)
