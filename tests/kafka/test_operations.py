@@ -1,0 +1,113 @@
+"""Metrics, problems, backups and tiering."""
+
+import re
+import secrets
+
+from brokers import until
+from confluent_kafka import KafkaError
+from confluent_kafka.admin import OffsetSpec
+from drivers import Kafka, pairs, refused, result, rows, take, values
+from harness import TIMEOUT
+from wire import Wire, batch, leader
+
+
+def test_a_group_is_described_measured_and_deleted(cluster, kafka, name):
+    def samples(metric, **labels):
+        return [value for node in cluster for value in node.samples(f"levee_kafka_{metric}", **labels)]
+
+    produced, fetched = sum(samples("produced_records_total")), sum(samples("fetched_records_total"))
+    kafka.create(name, 3)
+    kafka.produce(name, [{"value": "v", "partition": number % 3} for number in range(30)])
+    kafka.commit(name, name, {0: 4, 1: 9})
+
+    with kafka.consumer(name, client_id="billing") as consumer:
+        consumer.subscribe([name])
+        take(consumer, 17)
+        until(lambda: samples("group_lag", group=name, topic=name) == [7])
+        until(lambda: samples("group_members", group=name) == [1])
+        assert sum(samples("connections")) > 0
+        status = cluster[1].levee("status", "--streams", expect=None)
+        assert re.search(rf"{name} +3 +30 +", status) and re.search(rf"{name} +\w+ +1 +7\n", status), status
+        (member,) = result(kafka.admin.describe_consumer_groups([name])).members
+        assert (member.client_id, len(member.assignment.topic_partitions)) == ("billing", 3)
+        listed = kafka.admin.list_consumer_groups().result(TIMEOUT)
+        assert not listed.errors and [group.group_id for group in listed.valid].count(name) == 1
+        with refused("NON_EMPTY_GROUP"):
+            result(kafka.admin.delete_consumer_groups([name]))
+
+    assert sum(samples("produced_records_total")) == produced + 30
+    assert sum(samples("fetched_records_total")) >= fetched + 17
+    until(lambda: not result(kafka.admin.describe_consumer_groups([name])).members)
+    result(kafka.admin.delete_consumer_groups([name]))
+    assert kafka.committed(name) == {}
+
+
+def is_failing(node):
+    return any(node.samples("levee_problem", kind="kafka_failing"))
+
+
+def test_groups_that_cannot_be_stored_are_a_problem_until_the_limit_is_raised(servers):
+    def account(streams):
+        limited = f"A {{ jetstream {{ max_streams: {streams} }}, users [{{ user: a, password: pw }}] }}"
+        return f"accounts {{ {limited}, OPS {{ users [{{ user: ops, password: pw }}] }} }}, no_auth_user: a, system_account: OPS"
+
+    (node,) = servers.start(top=account(1))
+    kafka, wire = Kafka([node]), Wire(node)
+    kafka.create("orders")
+    assert not is_failing(node)
+
+    assert wire.coordinator().error_code == KafkaError.COORDINATOR_NOT_AVAILABLE
+
+    until(lambda: is_failing(node))
+    assert "kafka_failing" in node.levee("status", "--json", "--user", "ops", "--password", "pw", expect=None)
+    node.reload(top=account(2))
+    until(lambda: Wire(node).coordinator().error_code == 0)
+    kafka.commit("billing", "orders", {0: 0})
+    until(lambda: not is_failing(node))
+
+
+def test_servers_that_share_an_address_are_a_problem(servers):
+    nodes = servers.start(3)
+
+    nodes[2].configure(nodes, kafka=f"advertise: '127.0.0.1:{nodes[0].kafka}'")
+    nodes[2].restart()
+    until(lambda: any(map(is_failing, nodes)))
+
+    nodes[2].configure(nodes)
+    nodes[2].restart()
+    until(lambda: not any(map(is_failing, nodes)))
+
+
+def test_a_backup_restores_partitions_and_a_group(servers, java, tmp_path):
+    (old,), (new,) = servers.start(), servers.start()
+    kafka, key = Kafka([old]), tmp_path / "key"
+    key.write_text(secrets.token_hex(32))
+    kafka.create("shop.paid", 3, retention_ms=3_600_000)
+    sent = kafka.produce("shop.paid", pairs(60))
+    first = kafka.consume("billing", "shop.paid", 25)
+    kafka.create("retried")
+    retried = batch(b"once", producer=(7, 0, 0))
+    assert Wire(leader([old], "retried")).produce("retried", retried) == [(0, 0)]
+
+    old.levee("backup", "create", "--to", tmp_path / "backups", "--key-file", key)
+    new.levee("backup", "restore", "--from", tmp_path / "backups", "--key-file", key)
+
+    kafka = Kafka([new])
+    assert new.names() == old.names()
+    assert kafka.config("shop.paid")["retention.ms"] == "3600000"
+    assert rows(first + kafka.consume("billing", "shop.paid", 35)) == rows(sent)
+    assert new.publish("kafka.shop:paid.ann")["stream"] == f"shop:paid~{java.partitions(['ann'], 3)[0]}"
+    assert new.count("shop:paid") == 61
+    assert Wire(new).produce("retried", retried) == [(0, 0)]
+
+
+def test_tiered_partitions_are_read_and_searched_by_time(kafka, node, name):
+    node.create(name, num_replicas=3, metadata={"levee.partitions": "2", "levee.local_retention": "100KB"})
+    sent = [{"value": bytes([n]) * 50_000, "partition": n // 10, "timestamp": 1000 + n} for n in range(20)]
+    kafka.produce(name, sent, batch_num_messages=1)
+
+    until(lambda: all(node.info(f"{name}~{p}").get("tier", {}).get("last_seq", 0) >= 6 for p in range(2)))
+
+    assert sorted(values(kafka.read(name))) == [record["value"] for record in sent]
+    assert kafka.offset(name, OffsetSpec.for_timestamp(1003)) == 3
+    assert node.message(f"{name}~1", 1)[2] == sent[10]["value"]

@@ -1,0 +1,111 @@
+"""Topics and groups fail over to a standby site."""
+
+import pytest
+from brokers import until
+from confluent_kafka import KafkaError
+from drivers import JavaGroups, Kafka, pairs, rows
+from sites import site
+from wire import Wire, batch, leader, records
+
+GROUPS = "$KAFKA_groups"
+FROM_EAST = ("--from", "east", "--all", "--yes")
+
+
+@pytest.fixture
+def two_sites(servers):
+    return servers.start_sites()
+
+
+def catch_up(east, west, streams):
+    def ends(node):
+        return [node.request(f"$JS.API.LEVEE.SITE.INFO.{stream}").get("last_seq") for stream in streams]
+
+    until(lambda: ends(west) == ends(east))
+
+
+def test_a_group_and_a_producer_continue_after_a_promotion(two_sites):
+    east, west = two_sites
+    active, standby = Kafka([east]), Kafka([west])
+    active.create("shop.paid", 3)
+    active.create("retried")
+    sent = active.produce("shop.paid", pairs(60))
+    first = active.consume("billing", "shop.paid", 25)
+    early, late = batch(b"a", b"b", producer=(7, 0, 0)), batch(b"c", producer=(7, 0, 2))
+    origin, wire = Wire(leader([east], "retried")), Wire(west)
+    assert origin.produce("retried", early) == [(0, 0)]
+    site(west, "protect", *FROM_EAST)
+    assert origin.produce("retried", late) == [(0, 2)]
+    catch_up(east, west, east.names())
+    before = origin.topic("shop.paid")
+
+    assert rows(standby.read("shop.paid")) == rows(sent)
+    assert wire.topic("shop.paid").topic_id == before.topic_id
+    assert wire.coordinator().error_code == KafkaError.COORDINATOR_NOT_AVAILABLE
+    assert wire.produce("retried", batch(b"refused"))[0][0] != 0
+
+    east.kill()
+    site(west, "promote", *FROM_EAST)
+
+    after = wire.topic("shop.paid")
+    assert (wire.metadata("shop.paid").cluster_id, after.topic_id) == ("shop", before.topic_id)
+    assert after.partitions[0].leader_epoch > before.partitions[0].leader_epoch
+    sent += standby.produce("shop.paid", pairs(10, 60))
+    assert rows(first + standby.consume("billing", "shop.paid", 45)) == rows(sent)
+    assert (
+        west.publish(f"kafka.shop:paid.{sent[0].key().decode()}")["stream"]
+        == f"shop:paid~{sent[0].partition()}"
+    )
+    new = batch(b"d", producer=(7, 0, 3))
+    assert [wire.produce("retried", one) for one in (early, late, new)] == [[(0, 0)], [(0, 2)], [(0, 3)]]
+    assert records(wire.fetch("retried")) == list(enumerate([b"a", b"b", b"c", b"d"]))
+
+    east.restart()
+    until(lambda: [p.leader_id for p in Wire(east).topic("shop.paid").partitions] == [-1] * 3)
+
+
+def test_an_offset_beyond_the_standby_continues_at_the_first_new_record(two_sites, java):
+    east, west = two_sites
+    active, standby = Kafka([east]), Kafka([west])
+    groups = JavaGroups(java, standby, "orders")
+    active.produce("orders", pairs(10))
+    active.commit("billing", "orders", {0: 0})
+    site(west, "protect", *FROM_EAST)
+    catch_up(east, west, ["orders", GROUPS])
+    # The commits get ahead of the records, because only the topic is promoted while the sites are apart.
+    west.kill()
+    active.produce("orders", pairs(5, 10))
+    active.consume("billing", "orders", 15)
+    for group in groups.names:
+        active.commit(group, "orders", {0: 15})
+    east.kill()
+    west.restart()
+    west.api("LEVEE.SITE.PROMOTE.orders", **{"from": "east"})
+    east.restart()
+    catch_up(east, west, [GROUPS])
+    east.kill()
+    west.api(f"LEVEE.SITE.PROMOTE.{GROUPS}", **{"from": "east"})
+
+    new = rows(standby.produce("orders", pairs(8, 100)))
+
+    assert new[0][1] == 10 and standby.committed("billing") == {0: 10}
+    groups.join("a")
+    assert rows(standby.consume("billing", "orders", 8)) == new
+    assert standby.committed("billing") == {0: 18}
+    until(lambda: groups.follow() or list(groups.records.values()) == [new] * 2)
+
+
+def test_zero_loss_mode_holds_after_a_switchover(two_sites):
+    east, west = two_sites
+    active, standby = Kafka([east]), Kafka([west])
+    active.create("orders", 2)
+    site(west, "protect", *FROM_EAST)
+    east.update("orders", metadata=east.info("orders")["config"]["metadata"] | {"levee.sync_site": "west"})
+    sent = active.produce("orders", pairs(20), enable_idempotence=True)
+    assert west.count("orders~0") + west.count("orders~1") == 20
+
+    site(west, "switchover", *FROM_EAST)
+
+    sent += standby.produce("orders", pairs(20, 20), enable_idempotence=True)
+    assert rows(active.read("orders")) == rows(sent)
+    east.kill()
+    assert Wire(west).produce("orders", batch(b"unconfirmed"))[0][0] != 0
