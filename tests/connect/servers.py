@@ -113,6 +113,7 @@ class Kafka(Server):
             transaction.state.log.num.partitions=1
             group.initial.rebalance.delay.ms=0
             log.cleaner.dedupe.buffer.size=2097152
+            log.cleaner.backoff.ms=300
             num.network.threads=1
             num.io.threads=2
             ssl.keystore.type=PEM

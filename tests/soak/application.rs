@@ -13,6 +13,10 @@ use crate::route::{Route, Session};
 pub(crate) const ACCOUNTS: [&str; 2] = ["SHOP", "PLANT"];
 /// The account of the streams that stay in east.
 pub(crate) const LOCAL: &str = "LOCAL";
+pub(crate) const TOPIC: Name = Name { account: ACCOUNTS[1], stream: "CLICKS" };
+pub(crate) const PARTITIONS: [Name; 2] =
+    [Name { stream: "CLICKS~0", ..TOPIC }, Name { stream: "CLICKS~1", ..TOPIC }];
+pub(crate) const TOPIC_SUBJECT: &str = "clicks";
 pub(crate) const WORKER: &str = "worker";
 pub(crate) const WEBHOOK_SECRET: &str = "secret-of-the-trigger";
 /// More than a stream gets in one round, so that the checker sees each message before the limit removes it.
@@ -190,7 +194,24 @@ impl Application {
         for rule in self.rules.iter_mut().filter(|rule| rule.name.stream == "BUS_shop") {
             rule.consumers.extend(["trigger:shop:invoice", "trigger:shop:receipt"]);
         }
-        Ok(())
+        self.add_topic(route).await
+    }
+
+    async fn add_topic(&mut self, route: &Route) -> Result<()> {
+        let mut metadata = tiered();
+        metadata["levee.partitions"] = PARTITIONS.len().to_string().into();
+        let config = json!({
+            "name": TOPIC.stream, "subjects": [TOPIC_SUBJECT], "num_replicas": 3, "max_msgs": MESSAGES_MAX,
+            "compression": "s2", "metadata": metadata,
+        });
+        Session::new(route)
+            .request(TOPIC.account, &format!("STREAM.CREATE.{}", TOPIC.stream), &config)
+            .await?;
+        for Name { account, stream } in PARTITIONS {
+            self.expect(account, stream, Retention::Limits).is_consumed = true;
+        }
+        self.expect(TOPIC.account, "$KAFKA_groups", Retention::Internal);
+        crate::load::find_coordinator(route).await
     }
 
     async fn put(&self, route: &Route, resource: &str, body: Value) -> Result<()> {

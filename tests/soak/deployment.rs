@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::POLL_INTERVAL;
 use crate::application::{ACCOUNTS, LOCAL};
-use crate::route::{ATTEMPT, GATEWAY_PORT, MQTT_PORT, Route, STALL_MAX};
+use crate::route::{ATTEMPT, GATEWAY_PORT, KAFKA_PORT, MQTT_PORT, Route, STALL_MAX};
 
 pub(crate) const SIDES: [Side; 2] = [Side::East, Side::West];
 /// The machines of a site.
@@ -205,10 +205,13 @@ cluster {{
 
     /// Adds the settings that the latest release would refuse.
     pub(crate) fn use_latest_settings(&self, machine: usize) -> Result<()> {
-        self.cluster.reword(
-            machine,
-            &[("tiering {", &format!("cache_size: 16MB\n  tiering {{ grace_period: \"{GRACE_PERIOD:?}\","))],
-        )
+        let address = self.addresses[machine];
+        let settings = format!(
+            r#"cache_size: 16MB
+  kafka {{ listen: "{address}:{KAFKA_PORT}", cluster_id: soak }}
+  tiering {{ grace_period: "{GRACE_PERIOD:?}","#
+        );
+        self.cluster.reword(machine, &[("tiering {", &settings)])
     }
 
     /// Starts the members that are not running.

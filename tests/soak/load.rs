@@ -5,6 +5,7 @@
 mod churn;
 mod events;
 mod flow;
+mod kafka;
 mod keys;
 mod ledger;
 mod mqtt;
@@ -23,10 +24,11 @@ use levee_tests::sites::Side;
 use levee_tests::webhook::Webhook;
 use tokio::sync::{oneshot, watch};
 
+pub(crate) use self::kafka::find_coordinator;
 pub(crate) use self::mqtt::subscribe;
 pub(crate) use self::writer::ID_HEADER;
 use self::writer::Writer;
-use crate::application::{ACCOUNTS, Application, WORKER};
+use crate::application::{ACCOUNTS, Application, PARTITIONS, WORKER};
 use crate::history::{Delivery, History, Name};
 use crate::route::Route;
 
@@ -99,6 +101,12 @@ impl Load {
         for account in ACCOUNTS {
             let writer = Writer::new(self, Name { account, stream: "ORDERS" }, &format!("{account}-order"));
             clients.push(flow::produce(writer, "orders.new").boxed_local());
+        }
+        for (index, stream) in (0..).zip(PARTITIONS) {
+            clients.push(
+                kafka::produce(Writer::new(self, stream, &format!("click{index}")), index).boxed_local(),
+            );
+            clients.push(kafka::consume(self, stream, index).boxed_local());
         }
         for rule in application.rules.iter().filter(|rule| rule.consumers == [WORKER]) {
             clients.push(flow::work(self, rule.name).boxed_local());

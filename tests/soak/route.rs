@@ -23,6 +23,7 @@ pub(crate) const ATTEMPT: Duration = Duration::from_secs(5);
 pub(crate) const NATS_PORT: u16 = 4222;
 pub(crate) const GATEWAY_PORT: u16 = 8080;
 pub(crate) const MQTT_PORT: u16 = 1883;
+pub(crate) const KAFKA_PORT: u16 = 9092;
 
 /// A client's view of the load balancer, which the operator controls.
 #[derive(Clone)]
@@ -40,6 +41,8 @@ pub(crate) struct Balancer {
     pub(crate) is_closed: bool,
     /// Whether the other site refuses what only the active one may serve. The latest release serves MQTT in both.
     pub(crate) has_fallback: bool,
+    /// Whether the topic exists. The latest release has no Kafka port.
+    pub(crate) has_kafka: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -57,6 +60,7 @@ impl Route {
             active: Side::East,
             is_closed: false,
             has_fallback: false,
+            has_kafka: false,
         };
         Self { balancer: Arc::new(Mutex::new(balancer)), began: Instant::now(), choice: Choice::Active }
     }

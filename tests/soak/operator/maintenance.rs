@@ -50,7 +50,9 @@ impl Operator {
 
     pub(crate) async fn use_latest_features(&mut self) -> Result<()> {
         self.application.use_latest_features(&self.route).await?;
+        self.protect().await?;
         self.route.balancer().has_fallback = true;
+        self.route.balancer().has_kafka = true;
         self.sites.run(Side::West, "site drill --from east --all-accounts").await.map(drop)
     }
 
