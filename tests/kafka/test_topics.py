@@ -5,7 +5,7 @@ import time
 import pytest
 from brokers import until
 from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, TopicPartition
-from confluent_kafka.admin import NewPartitions, NewTopic, OffsetSpec
+from confluent_kafka.admin import ConfigResource, NewPartitions, NewTopic, OffsetSpec
 from drivers import pairs, refused, result, rows, values
 from kafka import KafkaConsumer
 from kafka import TopicPartition as Partition
@@ -158,6 +158,23 @@ def test_configs_are_described_changed_and_reset(kafka, node, name):
     until(lambda: kafka.config(name).items() >= defaults.items())
     node.update(name, max_age=7200 * 10**9)
     until(lambda: kafka.config(name)["retention.ms"] == "7200000")
+
+
+@pytest.mark.filterwarnings("ignore:alter_configs")
+def test_a_nats_stream_keeps_its_limits_unless_a_request_sets_them(kafka, node, name):
+    def limits():
+        config = node.info(name)["config"]
+        return config["max_age"], config["max_bytes"]
+
+    node.create(name, max_bytes=4 << 20)
+    until(lambda: name in kafka.topics())
+
+    result(kafka.admin.alter_configs([ConfigResource("topic", name, {"segment.ms": "5"})]))
+    assert limits() == (0, 4 << 20)
+    kafka.alter(name, retention_ms=None)
+    assert limits() == (0, 4 << 20)
+    kafka.alter(name, retention_ms="3600000")
+    assert limits() == (3600 * 10**9, 4 << 20)
 
 
 @pytest.mark.parametrize("before", [1, 2])

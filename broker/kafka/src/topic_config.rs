@@ -127,7 +127,7 @@ pub fn new_stream(
 ) -> Result<StreamConfig, String> {
     let mut config = StreamConfig {
         name: stream.to_owned(),
-        subjects: vec![format!("kafka.{stream}"), format!("kafka.{stream}.>")],
+        subjects: subjects(stream),
         num_replicas: replicas,
         allow_direct: true,
         metadata: [
@@ -140,8 +140,21 @@ pub fn new_stream(
     apply(&mut config, configs).map(|()| config)
 }
 
-/// Replaces the configs of a stream.
-pub(crate) fn apply(stream: &mut StreamConfig, configs: &Configs) -> Result<(), String> {
+fn subjects(stream: &str) -> Vec<String> {
+    vec![format!("kafka.{stream}"), format!("kafka.{stream}.>")]
+}
+
+/// Replaces the configs of an existing stream. One that was not created as a topic keeps the limits that `configs` omit,
+/// because Kafka's default retention would remove its old messages.
+pub(crate) fn replace(stream: &mut StreamConfig, mut configs: Configs) -> Result<(), String> {
+    if stream.subjects != subjects(&stream.name) {
+        configs.entry(RETENTION_MS.to_owned()).or_insert_with(|| shown(stream.max_age.0 / 1_000_000));
+        configs.entry(RETENTION_BYTES.to_owned()).or_insert_with(|| shown(stream.max_bytes));
+    }
+    apply(stream, &configs)
+}
+
+fn apply(stream: &mut StreamConfig, configs: &Configs) -> Result<(), String> {
     stream.metadata.retain(|key, _| !key.starts_with(CONFIG_PREFIX));
     for (name, value) in configs {
         check(name, value)?;
@@ -172,7 +185,6 @@ pub(crate) fn of_stream(stream: &StreamConfig) -> Configs {
         .iter()
         .filter_map(|(name, ..)| Some(((*name).to_owned(), stream.topic_config(name)?.to_owned())));
     let (mut configs, (age, bytes)) = (Configs::from_iter(set), limits(stream));
-    let shown = |limit: i64| if limit > 0 { limit } else { -1 }.to_string();
     if stream.max_age != age {
         configs.insert(RETENTION_MS.to_owned(), shown(stream.max_age.0 / 1_000_000));
     }
@@ -180,6 +192,11 @@ pub(crate) fn of_stream(stream: &StreamConfig) -> Configs {
         configs.insert(RETENTION_BYTES.to_owned(), shown(stream.max_bytes));
     }
     configs
+}
+
+/// A stream's limit as the value of a config.
+fn shown(limit: i64) -> String {
+    if limit > 0 { limit.to_string() } else { "-1".to_owned() }
 }
 
 #[cfg(test)]
@@ -213,8 +230,22 @@ mod tests {
         let mut set = of_stream(&stream);
         set.extend(configs(&[("segment.ms", "5")]));
 
-        apply(&mut stream, &set).unwrap();
+        replace(&mut stream, set).unwrap();
 
         assert_eq!((stream.max_age, stream.max_bytes), (Nanos::ZERO, 1 << 30));
+    }
+
+    #[test]
+    fn only_a_stream_that_was_created_as_a_topic_returns_to_the_default_retention() {
+        let mut topic = new_stream("t", 1, 1, &configs(&[(RETENTION_MS, "-1")])).unwrap();
+        let mut stream = StreamConfig::default();
+
+        for set in [configs(&[]), configs(&[("cleanup.policy", "compact")]), configs(&[])] {
+            replace(&mut topic, set.clone()).unwrap();
+            replace(&mut stream, set).unwrap();
+            assert_eq!(stream.max_age, Nanos::ZERO);
+        }
+
+        assert_eq!(topic.max_age, Nanos::from_secs(7 * 86_400));
     }
 }

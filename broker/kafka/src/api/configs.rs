@@ -112,7 +112,7 @@ async fn change(
     }
     let apply = |stream: &mut StreamConfig| {
         let mut configs = topic_config::of_stream(stream);
-        edit(&mut configs).and_then(|()| topic_config::apply(stream, &configs)).map_err(invalid)
+        edit(&mut configs).and_then(|()| topic_config::replace(stream, configs)).map_err(invalid)
     };
     admin::update(user, name, is_dry_run, apply).await
 }
