@@ -207,6 +207,30 @@ def test_republished_copies_go_to_the_partition_of_their_key(node, name, homes):
     assert contents(node, name) == dict(zip(KEYS, homes(KEYS), strict=True))
 
 
+@pytest.mark.parametrize("change", ["count", "rule"])
+def test_waiting_copies_that_would_now_go_elsewhere_are_reported(servers, change):
+    nodes = servers.start(3, kafka=None)
+    copy = nodes[0].create("copy", metadata=split())["config"]
+    config = nodes[0].create("in", republish={"src": "in.>", "dest": "copy.>"})["config"]
+    source = next(node for node in nodes if node.name == nodes[0].info("in")["cluster"]["leader"])
+    down = next(node for node in nodes if node is not source)
+    down.kill()
+    fill(source, "in")
+    if change == "count":
+        grown = json.dumps(copy | {"metadata": split(4)}).encode()
+        # The response is an error, because a partition does not answer.
+        until(lambda: source.request("$JS.API.STREAM.UPDATE.copy", grown) and source.names("copy~3"))
+    else:
+        moved = json.dumps(config | {"republish": {"src": "in.>", "dest": "other.>"}}).encode()
+        until(lambda: "error" not in source.request("$JS.API.STREAM.UPDATE.in", moved))
+
+    source.kill()
+    down.start()
+    source.start()
+
+    until(lambda: "or the republish rule, have changed" in source.log.read_text())
+
+
 def test_dead_letters_go_to_the_partition_of_their_key(node, name, homes):
     jobs = f"jobs-{name}"
     node.create(name, metadata=split(key="header:Customer"))

@@ -11,7 +11,8 @@ use futures::future::join_all;
 use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::{GroupId, Seq};
+use levee_protocol::ids::{AccountName, GroupId, Seq};
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_router::MessageRef;
 use levee_runtime::metric_names::COPIES_DROPPED;
 use levee_runtime::rng::Rng;
@@ -23,6 +24,8 @@ use crate::stream::{Replica, StreamHost};
 
 /// How much a new leader reads for one destination before it takes publishes. The forwarder keeps less than that.
 const RESENT_BYTES_MAX: usize = 32 << 20;
+/// A server may route by the old count this long after a partition's creation, by its own clock.
+const GROWTH_MARGIN: Nanos = Nanos::from_secs(5);
 
 /// One leader's view of its stream's unconfirmed copies.
 #[derive(Default)]
@@ -82,6 +85,9 @@ impl CopyBacklog {
             }
             return;
         }
+        if !has_subjects && !host.directory().is_gone(destination) {
+            self.report_loss(&host, destination, from, "it is a standby or has no subjects");
+        }
         let since_probe = self.since_probe.lock().await;
         let from = since_probe.get(&destination).copied().unwrap_or(Seq::NONE);
         if let Err(error) = self.commit(destination, from).await {
@@ -134,8 +140,8 @@ impl CopyBacklog {
 fn resend(host: &StreamHost, replica: &Replica, destination: GroupId, from: Seq) -> Result<(), String> {
     let (account, mut rng) = (&replica.assignment().account, Rng::new());
     // Collected first, because a publish must not start under the stream's lock.
-    let (mut copies, mut bytes) = (Vec::new(), 0);
-    let read = replica.read(|machine, view| {
+    let (mut copies, mut bytes, mut oldest) = (Vec::new(), 0, None);
+    let read: Result<(), String> = replica.read(|machine, view| {
         let Some(composition) = machine.composition() else { return Ok(()) };
         let (local, mut found) = (from.max(machine.tier().last().next()), 0);
         let scanned =
@@ -143,6 +149,7 @@ fn resend(host: &StreamHost, replica: &Replica, destination: GroupId, from: Seq)
                 bytes += record.subject.len() + record.header.len() + record.payload.len();
                 if machine.is_live(seq) {
                     found += 1;
+                    oldest = oldest.or(Some(record.timestamp));
                     let copy = composition.republished(&record, (seq, Seq::NONE), &mut || rng.draw());
                     let copy = copy.filter(|copy| {
                         host.directory().storing(account, &copy.subject, &copy.header) == Some(destination)
@@ -169,5 +176,17 @@ fn resend(host: &StreamHost, replica: &Replica, destination: GroupId, from: Seq)
         );
     }
     route.flush();
-    read
+    read?;
+    // The log does not say where each copy went, so the ones that now go elsewhere look like those of other destinations.
+    let is_rerouted = copies.is_empty() && !host.directory().is_gone(destination);
+    if is_rerouted || oldest.is_some_and(|oldest| has_grown(host, account, destination, oldest)) {
+        return Err("its subjects or partitions, or the republish rule, have changed".into());
+    }
+    Ok(())
+}
+
+fn has_grown(host: &StreamHost, account: &AccountName, partition: GroupId, since: Timestamp) -> bool {
+    let Some(all) = host.directory().siblings(partition) else { return false };
+    let newest = host.meta().read(|meta| meta.partitions(account, &all.stream).map(|one| one.created).max());
+    newest.is_some_and(|created| created.plus(GROWTH_MARGIN) > since)
 }
