@@ -51,6 +51,8 @@ pub trait Topics {
     fn names(&self) -> Vec<String>;
     /// A number that changes whenever `get` or `names` may have changed.
     fn revision(&self) -> u64;
+    /// False while the topic exists, but its id or the epochs of a partition cannot be determined.
+    fn is_known(&self, name: &str) -> bool;
     /// The partition's current site epoch.
     fn epoch(&self, name: &str, partition: i32) -> i32;
     /// The offset at which `epoch` ended, if it has.

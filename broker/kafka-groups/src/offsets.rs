@@ -55,12 +55,17 @@ pub(crate) fn commit(
         };
         require(fits, ResponseError::InvalidCommitOffsetSize)?;
 
+        // A consumer that survives a promotion may commit what it has read before it, and names that epoch.
+        let site_epoch = match commit.committed_leader_epoch {
+            ..0 => topics.epoch(name, partition),
+            read_in => read_in.min(topics.epoch(name, partition)),
+        };
         let offset = Offset {
             offset: commit.committed_offset,
             leader_epoch: commit.committed_leader_epoch,
             metadata: metadata.to_owned(),
             topic_id: topic.id.as_bytes().to_vec(),
-            site_epoch: topics.epoch(name, partition),
+            site_epoch,
             committed_at_ms: cx.now_ms,
         };
         let record = OffsetRecord { group: group.id.clone(), topic: name.to_owned(), partition, offset };
@@ -110,12 +115,14 @@ pub(crate) fn fetch(
         }
     } else if let Some(group) = group {
         for ((name, partition), offset) in &group.offsets {
-            if topics.get(name).is_some_and(|topic| offset.belongs_to(topic)) {
+            if !topics.is_known(name) || topics.get(name).is_some_and(|topic| offset.belongs_to(topic)) {
                 wanted.entry(name).or_default().insert(*partition);
             }
         }
         wanted.retain(|name, _| caller.access.may_read_topic(name));
     }
+    // An offset that is missing, or not capped at the end of its epoch, could make a consumer skip records.
+    require(wanted.keys().all(|name| topics.is_known(name)), ResponseError::CoordinatorLoadInProgress)?;
 
     let fetched = wanted.into_iter().map(|(name, partitions)| {
         let (access, topic) = (caller.check_topic(name), topics.get(name));

@@ -104,6 +104,8 @@ pub(crate) struct Account {
     pub(crate) epoch_ends: Vec<i64>,
     /// A group or topic that the user may not use.
     pub(crate) denied: Option<&'static str>,
+    /// Whether the epochs of all topics are unknown.
+    pub(crate) is_unreachable: bool,
     revision: u64,
 }
 
@@ -127,6 +129,10 @@ impl Topics for Account {
 
     fn revision(&self) -> u64 {
         self.revision
+    }
+
+    fn is_known(&self, _: &str) -> bool {
+        !self.is_unreachable
     }
 
     fn epoch(&self, _: &str, _: i32) -> i32 {

@@ -64,6 +64,32 @@ fn an_offset_is_capped_at_the_end_of_its_site_epoch() {
 }
 
 #[test]
+fn a_commit_after_a_promotion_is_capped_if_it_names_an_earlier_epoch() {
+    let mut driver = Driver::new();
+    driver.account.epoch_ends.push(5);
+
+    for (read_in, expected) in [(0, 5), (1, 9), (-1, 9)] {
+        let mut request = commit([0], 9);
+        request.topics[0].partitions[0].committed_leader_epoch = read_in;
+        assert_eq!(driver.commit(request), 0);
+        driver.reload();
+        assert_eq!(driver.fetch(0), Ok(expected));
+    }
+}
+
+#[test]
+fn no_offset_is_served_while_the_epochs_of_its_topic_are_unknown() {
+    let mut driver = with_offset();
+    driver.version = 7;
+    let all = OffsetFetchRequest::default().with_group_id(text("g")).with_topics(None);
+
+    driver.account.is_unreachable = true;
+
+    assert_eq!(driver.fetch(0), Err(CoordinatorLoadInProgress.code()));
+    assert_eq!(call!(driver, OffsetFetch, all).error_code, CoordinatorLoadInProgress.code());
+}
+
+#[test]
 fn an_offset_outlives_a_missing_topic_but_is_not_served_for_a_new_one() {
     let mut driver = with_offset();
 

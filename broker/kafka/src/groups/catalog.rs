@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use kafka_protocol::messages::OffsetFetchRequest;
 use levee_kafka_groups as groups;
 use levee_logs::Position;
 use levee_protocol::api::site::Role;
@@ -50,15 +49,6 @@ impl Catalog {
         topic.groups().all(|group| self.positions.contains_key(&group))
     }
 
-    /// Whether the requested offsets can be checked against their partitions' epochs. Otherwise a consumer could skip records.
-    pub(super) fn covers(&self, request: &OffsetFetchRequest) -> bool {
-        let of_groups =
-            request.groups.iter().flat_map(|group| group.topics.iter().flatten()).map(|topic| &topic.name);
-        let mut names = request.topics.iter().flatten().map(|topic| &topic.name).chain(of_groups);
-        self.is_complete
-            || names.all(|name| self.topics.get(name.as_str()).is_none_or(|(topic, _)| self.knows(topic)))
-    }
-
     pub(super) fn position(&self, topic: &str, partition: i32) -> Option<&Position> {
         let group = self.topics.get(topic)?.0.partitions.get(usize::try_from(partition).ok()?)?;
         self.positions.get(group.as_ref()?).map(|position| &**position)
@@ -77,6 +67,10 @@ impl groups::Topics for Catalog {
 
     fn revision(&self) -> u64 {
         self.revision
+    }
+
+    fn is_known(&self, name: &str) -> bool {
+        self.is_complete || self.topics.get(name).is_none_or(|(topic, _)| self.knows(topic))
     }
 
     /// An unknown epoch counts as the first, which may repeat records and never skips any.

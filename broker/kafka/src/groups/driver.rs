@@ -14,7 +14,6 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::catalog::Catalog;
 use super::{WAITING_MAX, lag, store};
-use crate::error::Code;
 use crate::server::{Account, Server};
 use crate::user::User;
 
@@ -101,9 +100,6 @@ fn handle(
     call: Call,
 ) {
     let Call { user, header: Header { version, client_id, .. }, request, respond } = call;
-    if matches!(&request, Request::OffsetFetch(fetch) if !catalog.covers(fetch)) {
-        return drop(respond.send(request.refusal(version, Code::CoordinatorLoadInProgress)));
-    }
     let client_host =
         user.client.remote.map(|address| format!("/{}", address.ip().to_canonical())).unwrap_or_default();
     let caller = Caller { version, client_id: &client_id, client_host: &client_host, access: &*user };
