@@ -94,6 +94,21 @@ def test_an_offset_beyond_the_standby_continues_at_the_first_new_record(two_site
     until(lambda: groups.follow() or list(groups.records.values()) == [new] * 2)
 
 
+def test_records_are_refused_while_their_copies_would_go_to_a_standby(two_sites):
+    east, west = two_sites
+    east.create("audit")
+    east.create("orders", republish={"src": "orders.>", "dest": "audit.>"})
+    site(west, "protect", *FROM_EAST)
+    east.publish("orders.a")
+    catch_up(east, west, ["audit", "orders"])
+    east.kill()
+
+    west.api("LEVEE.SITE.PROMOTE.orders", **{"from": "east"})
+
+    assert Wire(west).produce("orders", batch(b"uncopied")) == [(KafkaError.INVALID_RECORD, -1)]
+    assert west.count("orders") == 1
+
+
 def test_zero_loss_mode_holds_after_a_switchover(two_sites):
     east, west = two_sites
     active, standby = Kafka([east]), Kafka([west])

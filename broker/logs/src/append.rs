@@ -130,10 +130,14 @@ impl Log {
             return Ok(());
         };
         let (directory, mut rng) = (self.host.directory(), Rng::new());
+        // As for publishes, a stream that has always been in this site never meant its copies for a standby's origin.
+        let minds_standbys = self.replica.read(|machine, _| machine.is_replicated());
         let destination = messages.items.iter().find_map(|item| {
             let stored = composition.subject(messages.subject(item), &mut || rng.draw());
-            directory
-                .capturing(&stream.account, &composition.republished_subject(&stored, &mut || rng.draw())?)
+            let subject = composition.republished_subject(&stored, &mut || rng.draw())?;
+            let standby =
+                || directory.standby_capturing(&stream.account, &subject).filter(|_| minds_standbys);
+            directory.capturing(&stream.account, &subject).or_else(standby)
         });
         destination.and_then(|group| directory.name(group)).map_or(Ok(()), |name| {
             Err(ApiError::republish_refused(
