@@ -91,6 +91,17 @@ def test_clients_log_in(node, java, name, mechanism):
             java.read(kafka, name, **java_login(user, mechanism, password))
 
 
+def test_a_hashed_password_works_with_plain_and_not_with_scram(servers, java):
+    hashed = "$2a$04$abcdefghijklmnopqrstuuyvPXIbu7xe6/CED2DzX8z6Si09MlzlW"
+    (node,) = servers.start(top=f"authorization {{ users [{{ user: ann, password: '{hashed}' }}] }}")
+
+    wire_login(node, "ann")
+
+    for password in ("pw", hashed):
+        with pytest.raises(JavaError, match="SaslAuthenticationException"):
+            java.read(Kafka([node]), "orders", **java_login("ann", "SCRAM-SHA-256", password))
+
+
 def test_plain_carries_a_token(servers):
     (node,) = servers.start(top="authorization { token: s3cr3t }")
     kafka = login(node, "anyone", password="s3cr3t")

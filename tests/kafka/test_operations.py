@@ -2,12 +2,14 @@
 
 import re
 import secrets
+import subprocess
+from types import SimpleNamespace
 
 from brokers import until
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import OffsetSpec
 from drivers import Kafka, pairs, refused, result, rows, take, values
-from harness import TIMEOUT
+from harness import LEVEE, TIMEOUT, free_port
 from wire import Wire, batch, leader
 
 
@@ -111,3 +113,24 @@ def test_tiered_partitions_are_read_and_searched_by_time(kafka, node, name):
     assert sorted(values(kafka.read(name))) == [record["value"] for record in sent]
     assert kafka.offset(name, OffsetSpec.for_timestamp(1003)) == 3
     assert node.message(f"{name}~1", 1)[2] == sent[10]["value"]
+
+
+def test_levee_dev_serves_the_kafka_ports_that_it_prints(tmp_path):
+    output = tmp_path / "output"
+    command = [LEVEE, "dev", "--dir", "dev", "--port", str(free_port())]
+    with output.open("w") as log, subprocess.Popen(command, cwd=tmp_path, stdout=log, stderr=log) as dev:
+        try:
+            listed = until(lambda: re.search(r"^Kafka: +(\S+) \(", output.read_text(), re.MULTILINE))[1]
+            nodes = [SimpleNamespace(kafka=int(port)) for port in re.findall(r":(\d+)", listed)]
+            kafka, ports = Kafka(nodes), {node.kafka for node in nodes}
+
+            assert len(ports) == 3
+            until(
+                lambda: (
+                    {one.port for one in kafka.admin.list_topics(timeout=TIMEOUT).brokers.values()} == ports
+                )
+            )
+            sent = kafka.produce("orders", pairs(3))
+            assert rows(kafka.read("orders")) == rows(sent)
+        finally:
+            dev.terminate()

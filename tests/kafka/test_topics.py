@@ -6,7 +6,8 @@ import pytest
 from brokers import until
 from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, TopicPartition
 from confluent_kafka.admin import ConfigResource, NewPartitions, NewTopic, OffsetSpec
-from drivers import pairs, refused, result, rows, values
+from drivers import Kafka, pairs, refused, result, rows, values
+from harness import TIMEOUT
 from kafka import KafkaConsumer
 from kafka import TopicPartition as Partition
 from wire import Wire, leader
@@ -37,6 +38,17 @@ def test_a_producer_creates_a_topic_and_a_consumer_does_not(kafka, node, name):
     kafka.produce(name, [("k", "v")])
 
     assert (node.count(name), node.info(name)["config"]["num_replicas"]) == (1, 3)
+
+
+def test_a_producer_creates_no_topic_if_the_server_forbids_it(servers):
+    (node,) = servers.start(kafka="auto_create_topics: false")
+    kafka = Kafka([node])
+
+    found = kafka.producer().list_topics("orders", TIMEOUT).topics["orders"]
+
+    assert (found.error.code(), node.names()) == (KafkaError.UNKNOWN_TOPIC_OR_PART, [])
+    kafka.create("orders")
+    assert offsets(kafka.produce("orders", pairs(1))) == [0]
 
 
 def test_a_refused_or_validated_topic_is_not_created(kafka, node, name):
