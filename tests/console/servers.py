@@ -22,6 +22,12 @@ ACCOUNTS = """
 """
 
 
+def cluster_gateway(name, port, **others):
+    """A `gateway` block. `others` has the gateway port of each cluster to dial."""
+    remotes = [{"name": other, "url": f"nats://127.0.0.1:{at}"} for other, at in others.items()]
+    return f"gateway {{ name: {name}, listen: '127.0.0.1:{port}', gateways: {json.dumps(remotes)} }}"
+
+
 class Node(harness.Node):
     """`console` is the URL of its pages, and `api` a client without a login."""
 

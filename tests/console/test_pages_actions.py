@@ -263,6 +263,7 @@ async def test_no_page_logs_an_error_or_overflows_a_phone(node, page, nats):
         (f"messages/{long}?seq=1", long),
         ("leaves", "Leaf links"),
         (f"messages/{long}?payload=x", long),
+        ("clusters", "Super-cluster"),
         ("events/tester", "Events"),
         (f"consumers/{long}/{long}", long),
         *(

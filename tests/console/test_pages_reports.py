@@ -1,4 +1,4 @@
-"""The pages of the tier, backups, leaf links, Kafka, accounts and clients, and a server's own figures."""
+"""The pages of the tier, backups, leaf links, clusters, Kafka, accounts, clients and a server's figures."""
 
 import asyncio
 import re
@@ -7,7 +7,7 @@ import subprocess
 from harness import LEVEE, free_port
 from pages import fact, go, log_in, region, rows
 from playwright.async_api import expect
-from servers import ACCOUNTS, Node
+from servers import ACCOUNTS, Node, cluster_gateway
 
 
 async def test_the_tier_and_the_last_backup_are_shown(start, page, nats, tmp_path):
@@ -94,6 +94,29 @@ async def test_leaf_links_accounts_and_subscriptions_are_shown(start, page, nats
     finally:
         device.close()
         leaf.kill()
+
+
+async def test_other_clusters_are_shown_to_operators(start, page, tmp_path):
+    port = free_port()
+    east = await start(top=ACCOUNTS + cluster_gateway("east", free_port(), west=port))
+    west = Node(tmp_path, "w1", east.http)
+    west.configure([west], top=ACCOUNTS + cluster_gateway("west", port))
+    await page.goto(east.console + "#/clusters")
+    await log_in(page, "ops")
+    cells = rows(page, "Other clusters").locator("td")
+
+    await expect(cells).to_contain_text(["west", "n1", "Down", re.compile("[a-z]+ [a-z]+")])
+    west.start()
+    try:
+        await expect(cells).to_contain_text(["west", "n1", "Connected", f"w1127.0.0.1:{port}"])
+        inbound = cells.nth(6)
+        await expect(inbound).to_have_text("1")
+        (seen_by_west,) = (await west.api.get("clusters"))["items"]
+    finally:
+        west.kill()
+
+    assert (seen_by_west["name"], seen_by_west["configured"]) == ("east", False)
+    await (await east.login("ann")).get("clusters", expect=403)
 
 
 async def test_a_server_shows_its_cpu_memory_and_certificates(start, page, tmp_path):

@@ -15,7 +15,7 @@ use crate::access::login;
 use crate::console::{Console, forbidden};
 use crate::content::{keys, messages, objects, publish, redrive, watch};
 use crate::reports::{
-    accounts, backup, clients, consumers, history, kafka, leaves, overview, streams, subscriptions,
+    accounts, backup, clients, clusters, consumers, history, kafka, leaves, overview, streams, subscriptions,
 };
 use crate::{assets, bridge, filter};
 
@@ -52,6 +52,7 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/kafka/partitions", get(kafka::partitions))
         .route("/kafka/groups", get(kafka::groups))
         .route("/leaves", get(leaves::list))
+        .route("/clusters", get(clusters::list))
         .route("/accounts", get(accounts::list))
         .route("/backup", get(backup::get))
         .route("/history/servers", get(history::servers))

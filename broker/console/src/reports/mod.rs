@@ -4,6 +4,7 @@
 pub(crate) mod accounts;
 pub(crate) mod backup;
 pub(crate) mod clients;
+pub(crate) mod clusters;
 pub(crate) mod consumers;
 mod extras;
 pub(crate) mod history;
@@ -142,6 +143,7 @@ enum Query {
     Streams(inventory::Selection),
     Clients(merged::Selection),
     Leaves(merged::Selection),
+    Clusters(merged::Selection),
     Subscriptions(subscriptions::Connection, merged::Selection),
     Accounts { only: Option<String> },
     Kafka,
@@ -187,6 +189,7 @@ fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
         Query::Streams(selection) => serde_json::to_vec(&inventory::local_streams(monitor, *selection)),
         Query::Clients(selection) => serde_json::to_vec(&clients::local_clients(monitor, selection)),
         Query::Leaves(selection) => serde_json::to_vec(&leaves::local_links(monitor, selection)),
+        Query::Clusters(selection) => serde_json::to_vec(&clusters::local_clusters(monitor, selection)),
         Query::Subscriptions(connection, selection) => {
             serde_json::to_vec(&subscriptions::local_subscriptions(monitor, connection, selection))
         }

@@ -6,6 +6,7 @@ import type { IconName } from "../components/Icon";
 import { Accounts } from "../pages/Accounts";
 import { Buckets } from "../pages/buckets/Buckets";
 import { Clients } from "../pages/Clients";
+import { Clusters } from "../pages/Clusters";
 import { Consumers } from "../pages/consumers/Consumers";
 import { Events } from "../pages/events/Events";
 import { Kafka } from "../pages/Kafka";
@@ -40,6 +41,7 @@ export const SECTIONS: Section[] = [
   { name: "storage", title: "Storage", key: "t", page: Storage },
   { name: "sites", title: "Sites", key: "i", page: Sites, needsLogin: true },
   { name: "leaves", title: "Leaf links", key: "f", page: Leaves },
+  { name: "clusters", title: "Super-cluster", key: "u", page: Clusters },
   { name: "clients", title: "Clients", key: "l", page: Clients },
   { name: "accounts", title: "Accounts", key: "a", page: Accounts },
 ];

@@ -8,10 +8,11 @@ import { PagedList } from "../components/PagedList";
 import { Empty } from "../components/States";
 import type { Column } from "../components/Table";
 import { Clipped } from "../components/Text";
-import { address, bytes, count, roundTrip } from "../lib/format";
+import { type Traffic, trafficColumns } from "../components/trafficColumns";
+import { address, count, roundTrip } from "../lib/format";
 import type { Int } from "../lib/json";
 
-interface Link {
+interface Link extends Traffic {
   id: Int;
   name: string;
   server: string;
@@ -22,14 +23,9 @@ interface Link {
   is_spoke: boolean;
   rtt?: string;
   subscriptions: number;
-  in_msgs: Int;
-  out_msgs: Int;
-  in_bytes: Int;
-  out_bytes: Int;
 }
 
 export function Leaves() {
-  const traffic = (messages: Int, size: Int) => <span title={bytes(size)}>{count(messages)}</span>;
   const columns: Column<Link>[] = [
     {
       title: "Remote server",
@@ -55,18 +51,7 @@ export function Leaves() {
       optional: true,
       cell: ({ subscriptions }) => count(subscriptions),
     },
-    {
-      title: "Messages in",
-      kind: "number",
-      optional: true,
-      cell: (link) => traffic(link.in_msgs, link.in_bytes),
-    },
-    {
-      title: "Messages out",
-      kind: "number",
-      optional: true,
-      cell: (link) => traffic(link.out_msgs, link.out_bytes),
-    },
+    ...trafficColumns,
   ];
   return (
     <Page title="Leaf links">
