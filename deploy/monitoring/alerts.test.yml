@@ -625,3 +625,22 @@ tests:
           - {labels: '{alertname="LeveeConnectorFailing", job="levee-connect", connector="idle"}', value: 1}
           - {labels: '{alertname="LeveeConnectorStoppedAtGap", job="levee-connect", connector="gap"}', value: 1}
           - {labels: '{alertname="LeveeConnectorDeadLettering", job="levee-connect", connector="fine"}', value: 1}
+
+  - name: each unreachable cluster alerts, but not a short interruption
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="cluster_gateway_down", severity="error", server="n1", cluster="west"}', values: 1x4 stale}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="cluster_gateway_down", severity="error", server="n1", cluster="north"}', values: 1x4 stale}
+      - {series: 'levee_problem{job="levee", instance="n2", kind="cluster_gateway_down", severity="error", server="n2", cluster="west"}', values: _ _ 1 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 4m
+        exp_samples:
+          - {labels: '{alertname="LeveeClusterGatewayDown", job="levee", instance="n1", server="n1", cluster="west"}', value: 1}
+          - {labels: '{alertname="LeveeClusterGatewayDown", job="levee", instance="n1", server="n1", cluster="north"}', value: 1}
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: []

@@ -500,3 +500,13 @@ groups:
         annotations:
           summary: "Connector {{ $labels.connector }} stores records as dead letters."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconnectordeadlettering
+
+  - name: levee-super-clusters
+    rules:
+      - alert: LeveeClusterGatewayDown
+        expr: max without (kind, severity) (levee_problem{kind="cluster_gateway_down"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Server {{ $labels.instance }} reports that messages between clusters are lost."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclustergatewaydown

@@ -16,11 +16,11 @@ import pytest
 from harness import TIMEOUT, basic, event, free_port, until
 from pages import region
 from playwright.async_api import expect
-from servers import ACCOUNTS, Node
+from servers import ACCOUNTS, Node, cluster_gateway
 from sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
-JOBS = {"cluster": 3, "server": 1, "disk": 1, "tier": 1, "east": 1, "west": 1, "edge": 1, "tenant": 1}
+JOBS = {"cluster": 3} | dict.fromkeys(["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh"], 1)
 
 
 @pytest.fixture(scope="module")
@@ -101,6 +101,7 @@ async def test_problems_are_shown_alike_and_end(scraped, tmp_path, page, sink):
         scenarios.create_task(an_object_store_that_fails_loses_objects_or_is_shared(scraped, tmp_path))
         scenarios.create_task(a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path))
         scenarios.create_task(a_full_account_dead_letters_and_a_hook(scraped))
+        scenarios.create_task(an_unreachable_cluster(scraped, tmp_path))
         scenarios.create_task(triggers_mqtt_and_a_leaf_link(scraped, tmp_path, sink))
 
 
@@ -359,6 +360,23 @@ async def a_full_account_dead_letters_and_a_hook(scraped):
     await node.reload(top=top.replace("1MB", "2MB"))
     await watcher.sees_end(*watcher.alerts)
     await client.close()
+
+
+async def an_unreachable_cluster(scraped, tmp_path):
+    watcher, node = scraped("mesh")
+    other, port = Node(tmp_path, "other", node.http), free_port()
+    node.configure([node], top=cluster_gateway("north", free_port(), south=port))
+    other.configure([other], top=cluster_gateway("south", port))
+    await run(node)
+    await watcher.sees(cluster_gateway_down="south")
+
+    other.start()
+    try:
+        await watcher.sees_end("cluster_gateway_down")
+        metrics = (await node.metrics()).splitlines()
+    finally:
+        other.kill()
+    assert 'levee_cluster_gateway_up{remote_cluster="south"} 1' in metrics
 
 
 async def mqtt_connect(port):
