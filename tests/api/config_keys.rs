@@ -32,7 +32,7 @@ const WITHOUT_EFFECT: &[(&str, &str)] = &[
 
 /// The same for keys that are refused.
 const REFUSED: &[(&str, &str)] = &[
-    ("%", "gateway: {}, ocsp: true, ocsp_cache: true, proxies: {}, proxy_protocol: true"),
+    ("%", "ocsp: true, ocsp_cache: true, proxies: {}, proxy_protocol: true"),
     ("cluster { % }", "permissions: {}, accounts: [A]"),
     ("jetstream { % }", "tpm: {}, strict: false"),
     ("authorization { % }", "proxy_required: true"),
