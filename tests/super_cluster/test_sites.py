@@ -1,0 +1,148 @@
+"""East and west also have a site link. Publishers in all three clusters follow a promotion."""
+
+import asyncio
+import contextlib
+import functools
+import json
+
+import nats.errors
+import pytest
+import sites
+from clusters import join
+from harness import until
+from traffic import Api, repeating
+
+STREAM = "ORDERS"
+
+
+async def site(node, command, other):
+    return await asyncio.to_thread(sites.site, node, command, "--from", other, "--all", "--yes")
+
+
+@pytest.fixture
+async def nodes(servers):
+    """East has the stream and its consumer, and west their standby."""
+    clusters = [servers.cluster(name) for name in ("east", "west", "north")]
+    east, west, north = (cluster[0] for cluster in clusters)
+    blocks = sites.links(servers.directory, {"east": [east.name], "west": [west.name]})
+    for node in (east, west):
+        node.configure(top=f"levee {{ {blocks[node.name]} }}")
+    await join(*clusters, jetstream=True, accounts="")
+    for node in (east, west):
+        await until(lambda node=node: sites.is_linked(node))
+    api = Api(await east.client())
+    await api.create(STREAM, "orders.>")
+    await api.create_consumer(STREAM, ack_wait=10**9)
+    await site(west, "protect", "east")
+    return east, west, north
+
+
+class Publisher:
+    """Retries each message until it is acknowledged, on one connection."""
+
+    def __init__(self, name, client):
+        self.name, self.client, self.acks = name, client, {}
+
+    async def attempt(self, id):
+        with contextlib.suppress(nats.errors.NoRespondersError, nats.errors.TimeoutError):
+            response = await self.client.request(f"orders.{id}", timeout=1, headers={"Nats-Msg-Id": id})
+            ack = json.loads(response.data)
+            return "error" not in ack and ack
+
+    async def publish(self):
+        id = f"{self.name}-{len(self.acks)}"
+        self.acks[id] = await until(lambda: self.attempt(id))
+
+
+async def connect(*nodes):
+    return [Publisher(node.name, await node.client()) for node in nodes]
+
+
+def publishing(publishers):
+    return repeating(*(publisher.publish for publisher in publishers))
+
+
+def acknowledged(publishers):
+    return {id: ack for publisher in publishers for id, ack in publisher.acks.items()}
+
+
+async def reach(domain, publishers):
+    """Waits until that domain has acknowledged ten more messages of each publisher."""
+
+    def count(publisher):
+        return sum(ack["domain"] == domain for ack in publisher.acks.values())
+
+    before = {publisher: count(publisher) for publisher in publishers}
+    await until(lambda: all(count(publisher) >= before[publisher] + 10 for publisher in publishers))
+
+
+async def work(subscription, ids):
+    """Fetches and acknowledges one batch."""
+    try:
+        messages = await subscription.fetch(100, timeout=0.5)
+    except (nats.errors.Error, TimeoutError):
+        return
+    for message in messages:
+        ids.add(message.headers["Nats-Msg-Id"])
+        await message.ack()
+
+
+async def worker(node, ids):
+    subscription = await (await node.client()).jetstream().pull_subscribe_bind("c", STREAM)
+    return functools.partial(work, subscription, ids)
+
+
+async def assert_stored_once(node, publishers):
+    acks = acknowledged(publishers)
+    state = (await Api(await node.client()).call(f"STREAM.INFO.{STREAM}", subjects_filter=">"))["state"]
+    assert state["subjects"] == {f"orders.{id}": 1 for id in acks}
+    assert sorted(ack["seq"] for ack in acks.values()) == list(range(1, len(acks) + 1))
+
+
+async def test_publishers_and_running_pulls_follow_a_switchover(nodes):
+    east, west, north = nodes
+    publishers, in_east = await connect(*nodes), set()
+
+    async with repeating(await worker(east, in_east)):
+        async with publishing(publishers):
+            await reach("east", publishers)
+            await until(lambda: in_east)
+
+            await site(west, "switchover", "east")
+
+            await reach("west", publishers)
+        await until(lambda: in_east == set(acknowledged(publishers)))
+        origin = Api(await north.client(), "west")
+        await until(lambda: origin.settled(STREAM))
+
+    await assert_stored_once(west, publishers)
+
+
+async def test_publishers_follow_a_promotion_and_avoid_the_fenced_origin(nodes):
+    east, west, north = nodes
+    gone, *publishers = await connect(*nodes)
+    async with publishing([gone, *publishers]):
+        await reach("east", [gone, *publishers])
+    # Otherwise the promotion would lose the standby's lag.
+    standby, before = Api(await west.client()), len(acknowledged([gone, *publishers]))
+    await until(lambda: standby.has(STREAM, before))
+
+    east.kill()
+    async with publishing(publishers):
+        await site(west, "promote", "east")
+        await reach("west", publishers)
+
+    # The publishers pause, because an old origin accepts writes until its site link is up.
+    east.start()
+    await east.ready()
+    await until(lambda: east.problems("stream_fenced"))
+    await until(lambda: north.reaches(east.cluster))
+    publishers.append(Publisher("returned", await east.client()))
+    in_east = set()
+    async with repeating(await worker(east, in_east)):
+        async with publishing(publishers):
+            await reach("west", publishers)
+        await until(lambda: in_east >= set(publishers[-1].acks))
+
+    await assert_stored_once(west, [gone, *publishers])
+    assert await Api(await east.client()).count(STREAM) == before
