@@ -155,6 +155,21 @@ impl Servers {
         Ok(servers)
     }
 
+    /// Starts one server without JetStream, with more configuration, and waits until it accepts clients.
+    pub fn start_core(
+        binaries: &Binaries,
+        side: Side,
+        scratch: &Path,
+        name: &str,
+        options: &str,
+    ) -> anyhow::Result<Self> {
+        let mut servers = Self::empty(binaries, side, scratch)?;
+        let port = free_ports(1)?[0];
+        servers.add(port, &format!("server_name: {name}\nlisten: \"127.0.0.1:{port}\"\n{options}\n"))?;
+        servers.wait_until(|servers| Client::connect(servers.address(0)))?;
+        Ok(servers)
+    }
+
     /// Creates the directory, and starts no server.
     pub(crate) fn empty(binaries: &Binaries, side: Side, scratch: &Path) -> anyhow::Result<Self> {
         std::fs::create_dir_all(scratch).with_context(|| format!("can not create {}", scratch.display()))?;
