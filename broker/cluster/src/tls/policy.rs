@@ -77,7 +77,7 @@ impl Policy<'_> {
         let mut refusal = None;
         if self.settings.checks_known_urls {
             let mut routes = cluster.iter().flat_map(|cluster| &cluster.routes);
-            if routes.any(|route| peer.dns_names.iter().any(|name| matches_host(name, &route.address.host))) {
+            if routes.any(|route| peer.names_host(&route.address.host)) {
                 return Ok(admitted);
             }
             refusal = Some(CertificateRefusal::UnknownHost(peer.dns_names.clone()));
@@ -122,14 +122,6 @@ impl Policy<'_> {
         let domain = self.config.jetstream.as_ref().and_then(|jetstream| jetstream.domain.as_ref());
         let cluster = self.config.cluster.as_ref().and_then(|cluster| cluster.name.as_ref());
         domain.or(cluster).map(|name| name.to_ascii_lowercase()).into_iter().collect()
-    }
-}
-
-/// A wildcard stands for the leftmost label only (RFC 6125).
-fn matches_host(name: &str, host: &str) -> bool {
-    match name.strip_prefix("*.") {
-        Some(parent) => host.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(parent)),
-        None => name.eq_ignore_ascii_case(host),
     }
 }
 
@@ -188,14 +180,5 @@ mod tests {
         assert!(admit(&["levee://north/n1"], &["levee://east/n2"]).is_err());
         assert!(admit(&[], &["levee://east/n2"]).is_ok());
         assert!(admit(&[], &["levee://west/n2"]).is_err());
-    }
-
-    #[test]
-    fn a_wildcard_matches_one_label() {
-        assert!(matches_host("*.Example.com", "n1.example.com") && matches_host("N1", "n1"));
-        assert!(
-            !matches_host("*.example.com", "a.n1.example.com")
-                && !matches_host("*.example.com", "example.com")
-        );
     }
 }

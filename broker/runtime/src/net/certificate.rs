@@ -78,6 +78,20 @@ impl Certificate {
         let lines: String = self.der.chunks(48).map(|line| STANDARD.encode(line) + "\n").collect();
         format!("-----BEGIN CERTIFICATE-----\n{lines}-----END CERTIFICATE-----\n")
     }
+
+    /// Whether one of its DNS names matches a host.
+    #[must_use]
+    pub fn names_host(&self, host: &str) -> bool {
+        self.dns_names.iter().any(|name| matches_host(name, host))
+    }
+}
+
+/// A wildcard stands for the leftmost label only (RFC 6125).
+fn matches_host(name: &str, host: &str) -> bool {
+    match name.strip_prefix("*.") {
+        Some(parent) => host.split_once('.').is_some_and(|(_, rest)| rest.eq_ignore_ascii_case(parent)),
+        None => name.eq_ignore_ascii_case(host),
+    }
 }
 
 #[cfg(test)]
@@ -107,5 +121,14 @@ mod tests {
         assert_eq!(certificate.digest, format!("{:x}", Sha256::digest(signed.der())));
         assert_eq!(certificate.key_digest, format!("{:x}", Sha256::digest(key.subject_public_key_info())));
         assert_eq!(Certificate::read(&signed.der()[1..]), None);
+    }
+
+    #[test]
+    fn a_wildcard_matches_one_label() {
+        assert!(matches_host("*.Example.com", "n1.example.com") && matches_host("N1", "n1"));
+        assert!(
+            !matches_host("*.example.com", "a.n1.example.com")
+                && !matches_host("*.example.com", "example.com")
+        );
     }
 }
