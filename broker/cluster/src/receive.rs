@@ -16,12 +16,12 @@ use levee_router::peer_frames::{self, Hop, Malformed};
 use levee_router::peer_queue::Link;
 use levee_router::route::{AccountRoutes, RouteScope, RoutesByAccount, settle_uncounted};
 use levee_router::stage::{Stage, Staged};
+use levee_router::stall_budget::StallBudget;
 use levee_router::table::{AccountTable, Interest};
 use levee_router::yield_budget::YieldBudget;
 use levee_runtime::rng::Rng;
-use levee_runtime::{clock, tasks};
+use levee_runtime::tasks;
 use prost::Message;
-use tokio::time::Instant;
 use tonic::Streaming;
 
 use crate::proto::{Frame, Identity, frame};
@@ -30,7 +30,7 @@ use crate::{CallError, Peer, PeerEvent, Peers};
 /// Reads from a peer until it ends, stays silent for too long, or sends garbage.
 pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames: Streaming<Frame>) {
     let (peers, node) = (Arc::clone(&receiver.peers), receiver.node);
-    let mut budget = StallBudget::new(clock::monotonic());
+    let mut budget = StallBudget::default();
     let mut has_begun = false;
     loop {
         let frame = match tokio::time::timeout(IDLE_TIMEOUT, frames.message()).await {
@@ -59,11 +59,7 @@ pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames
             tracing::error!("server {node} sent {malformed}, closing the link");
             break;
         }
-        if budget.is_left(clock::monotonic()) {
-            let began = clock::monotonic();
-            receiver.stage.wait_for_drain().await;
-            budget.used(clock::monotonic() - began);
-        }
+        budget.wait_for_drain(&mut receiver.stage).await;
     }
 }
 
@@ -95,29 +91,6 @@ pub(super) fn on_stream_end(peers: &Peers, node: NodeId, connection: u64) {
         }
     }
     peers.update_peer_status(node);
-}
-
-/// The budget for stalling the link on slow clients. It smooths bursts. A persistently slow client would
-/// delay all messages, so it is left to reach its limit and be disconnected.
-struct StallBudget {
-    used: Duration,
-    at: Instant,
-}
-
-impl StallBudget {
-    fn new(now: Instant) -> Self {
-        Self { used: Duration::ZERO, at: now }
-    }
-
-    fn is_left(&mut self, now: Instant) -> bool {
-        self.used = self.used.saturating_sub((now - self.at) / STALL_REFILL_DIVISOR);
-        self.at = now;
-        self.used < STALL_BUDGET_MAX
-    }
-
-    fn used(&mut self, waited: Duration) {
-        self.used += waited;
-    }
 }
 
 /// The state of a peer's incoming stream.
@@ -387,9 +360,6 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const STAGED_MAX: usize = 1 << 20;
 /// A larger payload is shared, since its frame is not many times its size.
 const COPIED_MAX: usize = 64 << 10;
-const STALL_BUDGET_MAX: Duration = Duration::from_secs(5);
-/// The stall budget refills this many times slower than time passes.
-const STALL_REFILL_DIVISOR: u32 = 5;
 /// Calls of one peer that run at the same time.
 const CALLS_MAX: usize = 1024;
 
@@ -398,7 +368,7 @@ mod tests {
     use levee_protocol::time::Nanos;
     use levee_router::table::Subscription;
     use levee_router::{MessageRef, Router, Subscriber};
-    use levee_runtime::clock::Clock;
+    use levee_runtime::clock::{self, Clock};
 
     use super::*;
     use crate::testing;
@@ -476,24 +446,5 @@ mod tests {
 
         on_stream_start(&peers, node, 2);
         assert!(events.try_recv().is_err(), "an older stream replaces nothing");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_link_waits_through_a_burst_and_not_for_ever() {
-        let mut budget = StallBudget::new(clock::monotonic());
-        let mut waited = async |share: u32| {
-            let (mut waited, step) = (0, Duration::from_millis(10));
-            for _ in 0..10_000 {
-                if budget.is_left(clock::monotonic()) {
-                    budget.used(step * share / 100);
-                    waited += 1;
-                }
-                tokio::time::advance(step).await;
-            }
-            waited
-        };
-
-        assert_eq!(waited(15).await, 10_000, "somewhat slower clients are waited for");
-        assert!((3000..5000).contains(&waited(60).await), "slow ones only for a while");
     }
 }
