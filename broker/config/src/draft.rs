@@ -108,7 +108,7 @@ impl Draft {
         }
     }
 
-    pub(crate) fn finish(self) -> Result<Config, ConfigError> {
+    pub(crate) fn finish(mut self) -> Result<Config, ConfigError> {
         let mut config = self.config;
         if let Some(jetstream) = &mut config.jetstream {
             jetstream.store_dir = self.store_dir;
@@ -121,6 +121,12 @@ impl Draft {
         let auth_timeout =
             config.tls.as_ref().map_or(config.auth_timeout, |tls| tls.timeout + Duration::from_secs(1));
         config.auth_timeout = self.auth_timeout.unwrap_or(auth_timeout);
+        // A name alone makes no cluster, but must not contradict the gateway's.
+        if let Some(gateway) = &config.cluster_gateway {
+            gateway
+                .check_cluster_name(self.cluster.name.get_or_insert_with(|| gateway.name.clone()))
+                .map_err(ConfigError::Invalid)?;
+        }
         config.cluster = self.cluster.finish()?;
         config.validate()?;
         Ok(config)

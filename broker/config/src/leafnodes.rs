@@ -131,9 +131,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry) -> Result<(), Vec<Problem
                 .map(|timeout| leaf.dial_timeout = timeout),
             "write_deadline" => options::duration(warnings, entry, key)
                 .map(|deadline| leaf.write_deadline = Some(deadline).filter(|deadline| !deadline.is_zero())),
-            "write_timeout" => options::keeps_slow_clients(entry)
-                .and_then(|_| text(entry))
-                .map(|policy| leaf.keeps_slow_links = !policy.eq_ignore_ascii_case("close")),
+            "write_timeout" => options::keeps_slow_links(entry).map(|keeps| leaf.keeps_slow_links = keeps),
             "compression" if is_off(entry) => Ok(()),
             _ => other(config, entry, key, &[("compression", NOT_COMPRESSED)], &[], "leafnodes."),
         };
@@ -237,7 +235,7 @@ fn read_users(config: &mut Config, entry: &Entry) -> Result<Vec<(Login, AccountN
 }
 
 /// The elements of a list of blocks.
-fn blocks(entry: &Entry) -> Result<Vec<&Block>, Vec<Problem>> {
+pub(super) fn blocks(entry: &Entry) -> Result<Vec<&Block>, Vec<Problem>> {
     let Value::List(list) = &entry.value else { return Err(vec![mismatch(entry, "a list")]) };
     let blocks = list.iter().map(|element| match &element.value {
         Value::Block(block) => Ok(block),

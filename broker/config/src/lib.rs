@@ -39,6 +39,7 @@ mod routes;
 pub mod sharing;
 mod spelling;
 pub mod stream_limits;
+pub mod super_cluster;
 pub mod tls;
 mod url;
 mod websocket;
@@ -161,6 +162,8 @@ pub struct Config {
     pub lame_duck_grace_period: Duration,
     /// The cluster this node is part of. Default: none.
     pub cluster: Option<Cluster>,
+    /// The cluster gateway, which joins this cluster to a super-cluster. Default: none.
+    pub cluster_gateway: Option<Box<super_cluster::GatewayConfig>>,
     /// Leaf links, as a hub and as a leaf. Default: none.
     pub leafnodes: LeafNodes,
     /// JetStream. Default: off when run as nats-server, on in `./levee-data` for `levee serve`.
@@ -451,6 +454,7 @@ impl Default for Config {
             lame_duck_duration: Duration::from_secs(120),
             lame_duck_grace_period: Duration::from_secs(10),
             cluster: None,
+            cluster_gateway: None,
             leafnodes: LeafNodes::default(),
             jetstream: None,
             levee: Levee::default(),
@@ -541,6 +545,11 @@ impl Config {
         }
         config.check_frontend_files(&frontend_places, source)?;
         config.leafnodes.check_files(source).map_err(ConfigError::Invalid)?;
+        config
+            .cluster_gateway
+            .iter()
+            .try_for_each(|gateway| gateway.check_files(source))
+            .map_err(ConfigError::Invalid)?;
         config.levee.check_files(source).map_err(ConfigError::Invalid)?;
         Ok(config)
     }
@@ -569,6 +578,13 @@ impl Config {
     #[must_use]
     pub fn has_credentials(&self) -> bool {
         matches!(self.authorization, Authorization::Token(_)) || self.logins().next().is_some()
+    }
+
+    /// The configured name of the cluster. A single server with a gateway is a cluster of that name.
+    #[must_use]
+    pub fn cluster_name(&self) -> Option<&str> {
+        let named = self.cluster.as_ref().and_then(|cluster| cluster.name.as_deref());
+        named.or_else(|| self.cluster_gateway.as_ref().map(|gateway| gateway.name.as_str()))
     }
 
     /// The system account, with the default applied.
@@ -600,6 +616,10 @@ impl Config {
         }
         self.auth_callout.iter().try_for_each(|callout| callout.validate(self))?;
         self.leafnodes.validate(self).map_err(ConfigError::Invalid)?;
+        self.cluster_gateway
+            .iter()
+            .try_for_each(|gateway| gateway.validate(self))
+            .map_err(ConfigError::Invalid)?;
         self.validate_frontends()?;
         self.levee.validate(self).map_err(ConfigError::Invalid)?;
         if self.lame_duck_grace_period >= self.lame_duck_duration {

@@ -31,7 +31,7 @@ const NO_EFFECT: &[(&str, &str)] = &[
 ];
 
 /// Known to nats-server at the top level, refused here.
-const UNSUPPORTED: &[&str] = &["gateway", "ocsp", "ocsp_cache", "proxies", "proxy_protocol"];
+const UNSUPPORTED: &[&str] = &["ocsp", "ocsp_cache", "proxies", "proxy_protocol"];
 
 /// Why `syslog` and `remote_syslog` have no effect.
 pub(super) const NO_SYSLOG: &str = "the log goes to standard error or to `logfile`, not to syslog";
@@ -109,6 +109,7 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
         "jetstream" => return jetstream(draft, entry),
         "authorization" => return authorization(draft, entry),
         "accounts" => return accounts::read(&mut draft.config, entry),
+        "gateway" => return super::super_cluster::read(&mut draft.config, entry),
         "leafnodes" | "leaf" => return leafnodes::read(&mut draft.config, entry),
         "mappings" | "maps" => {
             return super::sharing::parse::mappings(entry).map(|mappings| draft.config.mappings = mappings);
@@ -252,12 +253,6 @@ fn top_value(draft: &mut Draft, entry: &Entry, key: &str) -> Read<()> {
                 note_no_effect(config, entry, key, "there is no profiling port");
             }
         }
-        "gateway" if !is_disabled(key, &entry.value) => {
-            return Err(entry.problem(
-                "\"gateway\" is not supported: connect clusters with site links (`levee.links`), which replicate streams, \
-                 or with leaf nodes (`leafnodes`), which carry messages",
-            ));
-        }
         "no_auth_user" => config.no_auth_user = optional(entry)?,
         "store_dir" | "storedir" => draft.store_in(&text(entry)?),
         "no_header_support" => {
@@ -285,9 +280,12 @@ fn cluster(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
     all_or_problems(each(block, |entry, key| {
         let cluster = &mut draft.cluster;
         let done = match key {
-            "authorization" => return routes::authorization(&mut draft.config, cluster, entry),
+            "authorization" => {
+                let read = routes::authorization(&mut draft.config, entry, "Cluster");
+                return read.map(|read| (cluster.authorization, cluster.auth_timeout) = read);
+            }
             "tls" => {
-                cluster.tls = Some(Box::new(tls::cluster::read(&mut draft.config, entry)?));
+                cluster.tls = Some(Box::new(tls::cluster::read(&mut draft.config, entry, "cluster")?));
                 cluster.tls_at = Some(entry.at.clone());
                 Ok(())
             }
@@ -793,4 +791,9 @@ pub(super) fn keeps_slow_clients(entry: &Entry) -> Read<bool> {
         "retry" => Ok(true),
         _ => Err(entry.problem("write_timeout must be default, close or retry")),
     }
+}
+
+/// `write_timeout` of a link between servers, whose default is to retry.
+pub(super) fn keeps_slow_links(entry: &Entry) -> Read<bool> {
+    keeps_slow_clients(entry).and_then(|_| text(entry)).map(|policy| !policy.eq_ignore_ascii_case("close"))
 }

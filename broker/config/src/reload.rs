@@ -8,6 +8,7 @@ use std::sync::Arc;
 use levee_protocol::time::Timestamp;
 
 use super::levee::Links;
+use super::super_cluster::GatewayConfig;
 use super::tls::Tls;
 use super::{
     Authorization, Cluster, Config, ConfigError, Encryption, JetStream, Listen, Log, WebSocket,
@@ -63,6 +64,7 @@ impl Config {
             lame_duck_duration: _,
             lame_duck_grace_period: _,
             cluster,
+            cluster_gateway,
             leafnodes,
             jetstream,
             levee,
@@ -91,6 +93,7 @@ impl Config {
             [operator, &new.operator].map(|mode| mode.as_ref().map(|mode| (&mode.trust, &mode.resolver)));
         require_equal("TrustedOperators and AccountResolver", &old_operator, &new_operator)?;
         check_cluster_reload(cluster.as_ref(), new.cluster.as_ref())?;
+        check_gateway_reload(cluster_gateway.as_deref(), new.cluster_gateway.as_deref())?;
         require_same_text("LeafNode listen", text(&leafnodes.listen), text(&new.leafnodes.listen))?;
         check_jetstream_reload(jetstream.as_ref(), new.jetstream.as_ref())?;
         check_links_reload(levee.links.as_ref(), new.levee.links.as_ref())?;
@@ -159,6 +162,7 @@ impl Config {
             ("websocket", self.websocket != new.websocket),
             ("jetstream.limits", limits(self) != limits(new)),
             ("cluster", self.cluster != new.cluster),
+            ("gateway", self.cluster_gateway != new.cluster_gateway),
             ("leafnodes", self.leafnodes != new.leafnodes),
             ("levee.links", self.levee.links != new.levee.links),
         ];
@@ -189,6 +193,16 @@ fn check_cluster_reload(old: Option<&Cluster>, new: Option<&Cluster>) -> Result<
     let [old_tls, new_tls] = [tls, &new.tls].map(|tls| tls.as_ref().map(|tls| &tls.common));
     check_tls_reload("cluster TLSConfig", old_tls, new_tls)?;
     require_same_text("cluster advertise", text(advertise), text(&new.advertise))
+}
+
+fn check_gateway_reload(old: Option<&GatewayConfig>, new: Option<&GatewayConfig>) -> Result<(), ConfigError> {
+    require_same_text("Gateway", old.is_some(), new.is_some())?;
+    let Some((old, new)) = old.zip(new) else { return Ok(()) };
+    require_same_text("Gateway name", &old.name, &new.name)?;
+    require_same_text("Gateway listen", &old.listen, &new.listen)?;
+    require_same_text("Gateway advertise", text(&old.advertise), text(&new.advertise))?;
+    let [old_tls, new_tls] = [old, new].map(|gateway| gateway.tls.as_ref().map(|tls| &tls.common));
+    check_tls_reload("Gateway TLSConfig", old_tls, new_tls)
 }
 
 fn check_jetstream_reload(old: Option<&JetStream>, new: Option<&JetStream>) -> Result<(), ConfigError> {

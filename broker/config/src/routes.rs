@@ -1,10 +1,12 @@
 //! Parses the routes and route authentication of `cluster {}`.
 
+use std::time::Duration;
+
 use super::accounts::Login;
 use super::grammar::{Entry, Problem};
 use super::options::{Read, all_or_problems, block_of, credential, each, other, seconds, texts};
 use super::url::{InvalidAddress, parse_address, split_user_info};
-use super::{Config, DraftCluster, Listen};
+use super::{Config, Listen};
 
 const DEFAULT_PORT: u16 = 6222;
 
@@ -33,30 +35,32 @@ const AUTHORIZATION_UNSUPPORTED: &[&str] = &[
     "proxy_required",
 ];
 
-/// `cluster { authorization {} }`
+/// The login and the timeout in the `authorization {}` of a port for servers. `port` is `Cluster` or `Gateway`.
 pub(super) fn authorization(
     config: &mut Config,
-    cluster: &mut DraftCluster,
     entry: &Entry,
-) -> Result<(), Vec<Problem>> {
-    let (mut user, mut password) = (None, None);
-    all_or_problems(each(block_of(entry, "cluster.authorization")?, |entry, key| {
+    port: &str,
+) -> Result<(Option<Login>, Option<Duration>), Vec<Problem>> {
+    let (mut user, mut password, mut timeout) = (None, None, None);
+    let block = format!("{}.authorization", port.to_ascii_lowercase());
+    all_or_problems(each(block_of(entry, &block)?, |entry, key| {
         let done = match key {
             "user" | "username" => credential(entry).map(|text| user = Some(text)),
             "pass" | "password" => credential(entry).map(|text| password = Some(text)),
-            "timeout" => seconds(&mut config.warnings, entry).map(|timeout| cluster.auth_timeout = timeout),
-            "token" => Err(entry.problem("Cluster authorization does not support tokens")),
-            "users" => Err(entry.problem("Cluster authorization does not allow multiple users")),
-            _ => other(config, entry, key, &[], AUTHORIZATION_UNSUPPORTED, "cluster.authorization."),
+            "timeout" => seconds(&mut config.warnings, entry).map(|read| timeout = read),
+            "token" => Err(entry.problem(format!("{port} authorization does not support tokens"))),
+            "users" => Err(entry.problem(format!("{port} authorization does not allow multiple users"))),
+            _ => other(config, entry, key, &[], AUTHORIZATION_UNSUPPORTED, &format!("{block}.")),
         };
         done.map_err(|problem| vec![problem])
     }))?;
-    cluster.authorization = match (user, password) {
-        (None, None) => None,
-        (Some(user), password) => Some(Login::unrestricted(user, password.unwrap_or_default())),
-        (None, Some(_)) => return Err(vec![entry.problem("a password needs a user")]),
-    };
-    Ok(())
+    match (user, password) {
+        (None, None) => Ok((None, timeout)),
+        (Some(user), password) => {
+            Ok((Some(Login::unrestricted(user, password.unwrap_or_default())), timeout))
+        }
+        (None, Some(_)) => Err(vec![entry.problem("a password needs a user")]),
+    }
 }
 
 /// `cluster { routes [] }`

@@ -128,11 +128,6 @@ fn a_key_that_is_only_a_variable_is_not_unknown() {
 fn known_options_that_are_missing_here_are_refused_with_a_sentence() {
     refuses("tls { ocsp_peer: true }", "c.conf:1:6: \"tls.ocsp_peer\" is not supported yet");
     refuses(
-        "Gateway: {}",
-        "c.conf:1:0: \"gateway\" is not supported: connect clusters with site links (`levee.links`), which replicate streams, \
-         or with leaf nodes (`leafnodes`), which carry messages",
-    );
-    refuses(
         "authorization { auth_callout: {} }",
         "c.conf:1:16: auth_callout needs an `issuer` and `auth_users`",
     );
@@ -1001,4 +996,43 @@ fn an_invalid_websocket_block_is_rejected() {
         "websocket { port: 1 }",
         "c.conf:1:0: websocket requires TLS configuration; write `no_tls: true` if a proxy encrypts, or TLS is not needed",
     );
+}
+
+#[test]
+fn a_gateway_names_its_cluster_and_the_others() {
+    let text = r#"cluster { port: 6222 }
+        gateway { name: east, listen: "127.0.0.1:7222", authorization { user: gw, password: pw }, reject_unknown: true
+          gateways: [{ name: east, url: "nats://e1:7222" }, { name: west, urls: ["gw://ann:p%40ss@w1", "[::1]:7000/"] }] }"#;
+
+    let config = load(text, &[]).unwrap();
+
+    assert_eq!(config.cluster.unwrap().name.as_deref(), Some("east"));
+    let gateway = config.cluster_gateway.unwrap();
+    assert_eq!((gateway.remotes().count(), gateway.rejects_unknown), (1, true));
+    let urls = &gateway.remote("west").unwrap().urls;
+    assert_eq!(urls.iter().map(ToString::to_string).collect::<Vec<_>>(), ["w1:7222", "[::1]:7000"]);
+    assert_eq!(urls[0].login.as_ref().unwrap().password, "p@ss");
+    for off in ["gateway {}", "gateway: false", "gateway { gateways: [] }"] {
+        assert_eq!(load(off, &[]).unwrap().cluster_gateway, None, "{off}");
+    }
+}
+
+#[test]
+fn an_incomplete_or_contradictory_gateway_is_refused() {
+    for (text, cause) in [
+        ("gateway { port: 7222 }", "gateway has no name"),
+        ("gateway { name: a }", "has no port specified"),
+        ("gateway { name: \"a b\", port: 7222 }", "cannot contain spaces"),
+        ("gateway { name: a, port: 4222 }", "needs a port of its own"),
+        ("gateway { name: a, port: 7222 }\ncluster { name: b }", "cluster name conflicts"),
+        ("gateway { name: a, port: 7222, gateways: [{ name: b }] }", "\"b\" has no URL"),
+        (
+            "gateway { name: a, port: 7222, gateways: [{ name: b, url: \"nats://u:secret@b:0\" }] }",
+            "url \"b:0\"",
+        ),
+        ("gateway { name: a, port: 7222, authorization { token: t } }", "does not support tokens"),
+    ] {
+        let error = load(text, &[]).unwrap_err().to_string();
+        assert!(error.contains(cause), "{text}: {error}");
+    }
 }

@@ -1,11 +1,11 @@
-//! `cluster { tls {} }`: the keys of the client port's block, with verification always on in both directions.
+//! The `tls {}` of `cluster` and of `gateway`: the keys of the client port's block, with verification always on in both directions.
 
 use super::{Tls, read_with};
 use crate::Config;
 use crate::grammar::{Entry, Problem};
 use crate::options::boolean;
 
-/// TLS between the servers of a cluster.
+/// TLS between servers.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct ClusterTls {
     /// Certificates, authorities, timeout and pinned keys. `verify` is always set.
@@ -21,13 +21,13 @@ pub struct ClusterTls {
 /// Keys that nats-server reads in this block and does not apply to routes.
 const CLIENTS_ONLY: &[&str] = &["connection_rate_limit", "first", "handshake_first", "immediate"];
 
-pub(crate) fn read(config: &mut Config, entry: &Entry) -> Result<ClusterTls, Vec<Problem>> {
+pub(crate) fn read(config: &mut Config, entry: &Entry, block: &str) -> Result<ClusterTls, Vec<Problem>> {
     let (mut insecure, mut checks_known_urls, mut notes) = (false, false, Vec::new());
     let common = read_with(config, entry, |entry, key| match key {
         "insecure" => Some(boolean(entry).map(|is| insecure = is)),
         "verify_cert_and_check_known_urls" => Some(boolean(entry).map(|is| checks_known_urls = is)),
         _ if CLIENTS_ONLY.contains(&key) => {
-            notes.push(format!("{}: cluster.tls.{key} changes nothing here: it is for clients", entry.at));
+            notes.push(format!("{}: {block}.tls.{key} changes nothing here: it is for clients", entry.at));
             Some(Ok(()))
         }
         _ => None,
@@ -42,5 +42,5 @@ pub(crate) fn read(config: &mut Config, entry: &Entry) -> Result<ClusterTls, Vec
             return Ok(ClusterTls { common: Tls { verify: true, ..common }, insecure, checks_known_urls });
         }
     };
-    Err(vec![entry.problem(format!("cluster.tls needs {missing}; `levee certs` writes these files"))])
+    Err(vec![entry.problem(format!("{block}.tls needs {missing}; `levee certs` writes these files"))])
 }
