@@ -10,6 +10,7 @@
 //! | a client publishes | yes | yes | yes |
 //! | the node publishes | no | yes | yes |
 //! | is an imported request | yes | no | yes |
+//! | comes from another cluster | no | yes | no |
 //! | is a response, or part of an imported stream | no | no | no |
 //!
 //! | file | contents |
@@ -76,6 +77,8 @@ pub(crate) enum Entry {
     Unmapped,
     /// A peer routed it here.
     Peer,
+    /// Another cluster routed it here.
+    Cluster,
     /// A service import.
     Request,
     /// A mapping renamed an imported request.
@@ -145,6 +148,7 @@ impl<'a> RouteBuilder<'a> {
         if let Some(rules) = rules.as_ref().filter(|_| route.verdict != Verdict::Denied) {
             self.add_crossings(route, rules, subject, entry);
         }
+        route.prefer_this_cluster(self.router, (&table.name, subject), self.stage.has_own() && !is_unchosen);
     }
 
     fn map(
@@ -174,7 +178,7 @@ impl<'a> RouteBuilder<'a> {
 
     fn add_crossings(&mut self, route: &mut Route, rules: &AccountRules, subject: &[u8], entry: Entry) {
         let is_published = matches!(entry, Entry::Client | Entry::Unmapped);
-        if (is_published || matches!(entry, Entry::Peer | Entry::Response))
+        if (is_published || matches!(entry, Entry::Peer | Entry::Cluster | Entry::Response))
             && let Some((replies, pending)) = rules.pending_reply(subject)
             && let Some(reverse) = &rules.own_replies
             && let Some(to) = pending.destination(subject).map(Cow::into_owned)
@@ -187,7 +191,7 @@ impl<'a> RouteBuilder<'a> {
             route.crossings.extend(self.cross(kind, &replies.table, to, Entry::Response, None));
             self.scope = scope;
         }
-        if is_published {
+        if is_published || entry == Entry::Cluster {
             rules.stream_importers.for_each_match(subject, |import| {
                 let local = import.subjects.to_local(subject);
                 let crossing = self.cross(CrossingKind::Stream, &import.importer, local, Entry::Stream, None);
@@ -237,6 +241,7 @@ impl<'a> RouteBuilder<'a> {
         let scope = self.scope;
         // A hub sends every node a copy of a stream's message, and one node a request or a mapped message.
         self.scope.from_hub &= matches!(kind, CrossingKind::Stream);
+        self.scope.is_imported |= matches!(kind, CrossingKind::Stream);
         self.depth += 1;
         self.build(&mut route, (table, &subject), entry, guard);
         self.depth -= 1;

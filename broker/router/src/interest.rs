@@ -15,7 +15,7 @@ use crate::leaf::{Announcer, Origin};
 use crate::outbound::Pressure;
 use crate::peer_frames::{self, InterestRecord};
 use crate::peer_queue::{FRAME_BYTES, Link};
-use crate::table::{AccountTable, RemoteInterest};
+use crate::table::{AccountTable, Interest, RemoteInterest};
 use crate::{Router, Subscriber};
 
 /// Counts local subscriptions and announces them on links.
@@ -141,14 +141,21 @@ impl LocalInterest {
 }
 
 impl LocalInterestState {
-    /// Reports an account's interest on this node and on peers, by key.
+    /// Reports an account's interest on this node, on peers and in other clusters, by key.
     fn report(&self, table: &AccountTable, add: &mut dyn FnMut(Box<[u8]>, Source, u32)) {
         for (key, count) in self.counts.get(&table.name).into_iter().flatten() {
             add(key.clone(), Source::Clients, *count);
         }
-        table.for_each_remote(|remote| match remote.weight.load(Ordering::Relaxed) {
-            0 => {}
-            weight => add(key(&remote.filter, &remote.queue), Source::peer(remote), weight),
+        table.for_each(|interest| match interest {
+            Interest::Remote(remote) => {
+                let weight = remote.weight.load(Ordering::Relaxed);
+                add(key(&remote.filter, &remote.queue), Source::peer(remote), weight);
+            }
+            Interest::Local(one) if one.owner.cluster().is_some() => {
+                let (source, queue) = Source::cluster(one);
+                add(key(&one.filter, queue), source, 1);
+            }
+            Interest::Local(_) => {}
         });
     }
 

@@ -33,8 +33,9 @@ use levee_protocol::ids::AccountName;
 use levee_runtime::rng::Rng;
 use sha2::{Digest as _, Sha256};
 
-pub use self::announcer::{Announcer, Served};
+pub use self::announcer::{Announcer, Reach, Served};
 pub use self::rules::LinkRules;
+use crate::super_cluster::ClusterEnd;
 
 /// The prefix of the subjects by which servers detect loops.
 pub const LOOP_PREFIX: &[u8] = b"$LDS.";
@@ -54,6 +55,8 @@ pub struct LeafEnd {
     pub rules: LinkRules,
     /// The permissions of the link's user, if they allow responses to the requests that it receives.
     pub responses: Option<Arc<PermissionChecker>>,
+    /// Set in the role [`Role::Gateway`].
+    pub cluster: Option<ClusterEnd>,
 }
 
 /// This node's role on a link. By default the server that dials is the leaf.
@@ -63,6 +66,8 @@ pub enum Role {
     Hub,
     /// The other server is this node's hub.
     Leaf,
+    /// The other server belongs to another cluster of a [super-cluster](crate::super_cluster).
+    Gateway,
 }
 
 /// The cluster behind a link, within one account. Every node computes the same value.

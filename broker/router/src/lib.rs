@@ -20,6 +20,7 @@
 //! | [`local_client`] | a client inside this process |
 //! | [`interest`] | interest propagation to and from peers |
 //! | [`leaf`] | leaf links: their interest, and what crosses them |
+//! | [`super_cluster`] | cluster gateways, which are leaf links for all accounts |
 //! | [`outbound`], [`peer_queue`] | the write queues of clients and peers |
 //! | [`services`], [`sink`] | the registry of services, such as JetStream, and how they receive publishes |
 //!
@@ -44,18 +45,21 @@ pub mod route;
 pub(crate) mod services;
 pub(crate) mod sink;
 pub mod stage;
+pub mod stall_budget;
 pub mod subscriber;
+pub mod super_cluster;
 pub mod table;
 pub(crate) mod watchers;
 pub mod yield_budget;
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 
 use foldhash::fast::RandomState;
 use levee_protocol::ids::AccountName;
 use parking_lot::RwLock;
+use tokio::sync::watch;
 
 pub use self::batch::RouteBatch;
 use self::changes::InterestLog;
@@ -81,11 +85,15 @@ pub const REPORT_BYTES_MAX: usize = 8 << 20;
 /// The node's routing table.
 pub struct Router {
     accounts: RwLock<HashMap<AccountName, Arc<AccountTable>, RandomState>>,
+    /// The same tables in the order of their creation.
+    tables: watch::Sender<Vec<Arc<AccountTable>>>,
     changes: InterestLog,
     services: ServiceRegistry,
     local_interest: LocalInterest,
     watchers: Watchers,
     crossings: crossing::registry::Registry,
+    /// The cluster's name, if it has a cluster gateway.
+    gateway_name: OnceLock<String>,
 }
 
 /// A borrowed message.
@@ -107,11 +115,13 @@ impl Router {
     pub fn new() -> Arc<Self> {
         Arc::new(Self {
             accounts: RwLock::new(HashMap::default()),
+            tables: watch::Sender::default(),
             changes: InterestLog::default(),
             services: ServiceRegistry::default(),
             local_interest: LocalInterest::default(),
             watchers: Watchers::default(),
             crossings: crossing::registry::Registry::default(),
+            gateway_name: OnceLock::new(),
         })
     }
 
@@ -156,8 +166,7 @@ impl Router {
     /// Whether `subject` has a subscriber, here or on a connected peer. Streams do not count.
     #[must_use]
     pub fn has_interest(&self, account: &AccountName, subject: &[u8]) -> bool {
-        let table = self.accounts.read().get(account).cloned();
-        table.is_some_and(|table| table.has_interest(subject))
+        self.find_account(account).is_some_and(|table| table.has_interest(subject))
     }
 
     /// Like [`Self::has_interest`], for one queue group. An empty name matches all subscribers.
@@ -166,15 +175,13 @@ impl Router {
         if group.is_empty() {
             return self.has_interest(account, subject);
         }
-        let table = self.accounts.read().get(account).cloned();
-        table.is_some_and(|table| table.has_queue_interest(subject, group))
+        self.find_account(account).is_some_and(|table| table.has_queue_interest(subject, group))
     }
 
     /// Like [`Self::has_interest`], ignoring wildcard subscriptions.
     #[must_use]
     pub fn has_literal_interest(&self, account: &AccountName, subject: &[u8]) -> bool {
-        let table = self.accounts.read().get(account).cloned();
-        table.is_some_and(|table| table.has_literal_interest(subject))
+        self.find_account(account).is_some_and(|table| table.has_literal_interest(subject))
     }
 
     /// Whether a stream lists exactly this subject, in the account or in one that imports the subject.
@@ -194,12 +201,20 @@ impl Router {
     /// The table of an account, created on first use.
     #[must_use]
     pub fn account(&self, name: &AccountName) -> Arc<AccountTable> {
-        if let Some(table) = self.accounts.read().get(name) {
-            return Arc::clone(table);
+        if let Some(table) = self.find_account(name) {
+            return table;
         }
         let mut accounts = self.accounts.write();
-        let table = accounts.entry(name.clone()).or_insert_with(|| Arc::new(AccountTable::new(name.clone())));
+        let table = accounts.entry(name.clone()).or_insert_with(|| {
+            let table = Arc::new(AccountTable::new(name.clone()));
+            self.tables.send_modify(|tables| tables.push(Arc::clone(&table)));
+            table
+        });
         Arc::clone(table)
+    }
+
+    fn find_account(&self, name: &AccountName) -> Option<Arc<AccountTable>> {
+        self.accounts.read().get(name).cloned()
     }
 
     /// Every account that was ever named, with the number of its subscriptions and peers' interests.
@@ -227,7 +242,12 @@ impl Router {
         &self.local_interest
     }
 
-    /// The interest that is announced on leaf links.
+    /// The name of this cluster, if it is part of a super-cluster.
+    pub fn gateway_name(&self) -> Option<&str> {
+        self.gateway_name.get().map(String::as_str)
+    }
+
+    /// The interest that is announced on leaf links and cluster gateways.
     pub fn leaves(&self) -> &leaf::Announcer {
         &self.local_interest.leaves
     }

@@ -29,7 +29,7 @@ pub struct Route {
     pub queues: Vec<QueueGroup>,
     /// Peers with subscriptions outside queue groups.
     pub links: Vec<LinkTarget>,
-    /// Leaf links.
+    /// Leaf links and other clusters.
     pub leaves: Vec<LeafTarget>,
     pub(crate) sinks: Vec<u32>,
     /// Whether a request on the subject can get a response.
@@ -81,6 +81,8 @@ pub struct QueueGroup {
     /// Peers with members.
     pub remote: Vec<RemoteMembers>,
     pub(crate) behind_leaves: Vec<LeafMembers>,
+    /// The nearest other cluster with members, as an index into [`Route::leaves`]. It is the last choice.
+    pub(crate) cluster: Option<u32>,
     /// While a message is staged: the link in [`Route::leaves`] that gets it for this group.
     pub(crate) picked_leaf: Option<u32>,
 }
@@ -107,6 +109,10 @@ pub struct RouteScope {
     pub local_only: bool,
     /// The message came from this node's hub, which sends peers their own copies.
     pub from_hub: bool,
+    /// The message came from another cluster, which has applied its mappings and service imports.
+    pub from_cluster: bool,
+    /// The message has passed a stream import. Other clusters apply that themselves.
+    pub is_imported: bool,
     /// The cluster behind the leaf link that the message came from.
     pub origin: Origin,
 }
@@ -157,6 +163,9 @@ impl Route {
             return 0;
         }
         let looked_at = table.for_each_match(subject, |interest| match interest {
+            Interest::Local(link) if link.owner.cluster().is_some() => {
+                self.add_cluster(link, subject, view, stage)
+            }
             Interest::Local(link) if link.owner.leaf.is_some() => self.add_leaf(link, subject, view, stage),
             Interest::Local(subscription) => {
                 let cid = subscription.owner.cid;
@@ -479,6 +488,7 @@ impl RouteCache {
     fn entry(&self, view: RouteScope) -> Entry {
         match (view.local_only, self.is_client) {
             (true, _) => Entry::Peer,
+            (false, _) if view.from_cluster => Entry::Cluster,
             (false, true) => Entry::Client,
             (false, false) => Entry::Unmapped,
         }
@@ -519,7 +529,7 @@ impl RouteCache {
     }
 }
 
-/// The routes of a publisher that spans all accounts: the node itself or a peer.
+/// The routes of a publisher that spans all accounts: the node itself, a peer or another cluster.
 #[derive(Default)]
 pub struct RoutesByAccount(Vec<AccountRoutes>);
 

@@ -19,12 +19,17 @@ pub trait Services: Any + Send + Sync {
         false
     }
 
+    /// Whether its sinks for a subject would only refuse the message, so that another cluster's service comes first.
+    fn defers(&self, _account: &AccountName, _subject: &[u8]) -> bool {
+        false
+    }
+
     /// Increases when a result of [`Self::resolve`] may have changed.
     fn generation(&self) -> u64 {
         0
     }
 
-    /// An account has got its first leaf link, over which only announced subjects arrive. Services that are to be reached
+    /// An account has got its first leaf link or cluster gateway, over which only announced subjects arrive. Services that are to be reached
     /// that way report their subjects to the router's leaf announcer, now and whenever they change.
     fn announce(&self, _account: &AccountName) {}
 }
@@ -92,6 +97,11 @@ impl ServiceRegistry {
 
     pub(super) fn is_stream_subject(&self, account: &AccountName, subject: &[u8]) -> bool {
         self.entries().any(|entry| entry.services.is_stream_subject(account, subject))
+    }
+
+    /// See [`Services::defers`].
+    pub(super) fn defers(&self, account: &AccountName, subject: &[u8]) -> bool {
+        self.entries().any(|entry| entry.services.defers(account, subject))
     }
 
     /// Changes when a result of [`Self::resolve`] may have changed, other than by a registration.

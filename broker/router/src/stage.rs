@@ -26,6 +26,7 @@ use crate::peer_frames::{self, Hop};
 use crate::peer_queue::Link;
 use crate::pending_flushes::FlushToken;
 use crate::route::{Route, Target, settle};
+use crate::super_cluster::replies::InboxAge;
 use crate::table::{Admission, Subscription};
 use crate::{MessageRef, Router, Subscriber};
 
@@ -52,6 +53,7 @@ pub struct Stage {
     staged: usize,
     has_own: bool,
     rng: Rng,
+    inbox_age: InboxAge,
     pub(crate) crossing: CrossingState,
 }
 
@@ -135,6 +137,7 @@ impl Stage {
             staged: 0,
             has_own: own.is_some(),
             rng: Rng::new(),
+            inbox_age: InboxAge::default(),
             crossing: CrossingState::default(),
         };
         if let Some(own) = own {
@@ -166,6 +169,11 @@ impl Stage {
             });
             self.links.len() as u32 - 1
         })
+    }
+
+    /// Whether the publisher is a client or a link, and not the node or a peer.
+    pub(crate) fn has_own(&self) -> bool {
+        self.has_own
     }
 
     /// Whether anything awaits a flush. Routes may then be evicted, but not their destinations.
@@ -349,6 +357,8 @@ impl Stage {
                     if let Via::Peer(slot) = via {
                         picks.push((slot, &group.name));
                     }
+                } else {
+                    group.picked_leaf = group.cluster;
                 }
             }
         }
@@ -395,6 +405,21 @@ impl Stage {
     pub fn reroute(&mut self, link: &Arc<Link>, account: &AccountName, staged: &Staged<'_>, queue: &[u8]) {
         let slot = self.link_slot(link);
         self.stage_for_peer(slot, account, staged, false, &[queue], Hop::Last);
+    }
+
+    /// Stages a message for a peer's plain subscribers, unless `route` has done so. Returns the number of copies.
+    pub(crate) fn deliver_to_unlisted_peer(
+        &mut self,
+        link: &Arc<Link>,
+        account: &AccountName,
+        route: &Route,
+        staged: &Staged<'_>,
+    ) -> usize {
+        let slot = self.link_slot(link);
+        if route.links.iter().any(|target| target.slot == slot) {
+            return 0;
+        }
+        self.stage_for_peer(slot, account, staged, true, &[], Hop::Last)
     }
 
     fn stage_for_peer(

@@ -12,6 +12,7 @@ use crate::encoding::Encoding;
 use crate::leaf::LeafEnd;
 use crate::outbound::Outbound;
 use crate::pending_flushes::PendingFlushes;
+use crate::super_cluster::ClusterEnd;
 use crate::{ClientInfo, Subscription};
 
 /// The owner of subscriptions. It outlives its client in the router's table and in the caches of publishers,
@@ -23,7 +24,7 @@ pub struct Subscriber {
     pub outbound: Arc<Outbound>,
     /// The format of messages in the outbound queue.
     pub(crate) encoding: Encoding,
-    /// Set for a leaf link. It gets one copy of a message, in the leaf protocol.
+    /// Set for a leaf link or a cluster gateway. It gets one copy of a message, in its own protocol.
     pub leaf: Option<Arc<LeafEnd>>,
     /// Publishers that have staged messages for it and not flushed them yet.
     pub pending_flushes: PendingFlushes,
@@ -73,6 +74,12 @@ impl Subscriber {
     pub fn for_test(cid: u64, max_pending: usize) -> Arc<Self> {
         let client = ClientInfo::unnamed(cid, ([127, 0, 0, 1], 1).into());
         Self::new(client, Arc::new(Outbound::without_socket(max_pending)), Encoding::NatsText)
+    }
+
+    /// Set for a cluster gateway.
+    #[inline]
+    pub fn cluster(&self) -> Option<&ClusterEnd> {
+        self.leaf.as_ref()?.cluster.as_ref()
     }
 
     /// The client's identity and self-description.

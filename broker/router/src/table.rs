@@ -13,6 +13,7 @@ use foldhash::fast::RandomState;
 use levee_auth::permissions::PermissionChecker;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::Trie;
+use levee_runtime::clock;
 use parking_lot::RwLock;
 
 use crate::crossing::rules::AccountRules;
@@ -92,6 +93,8 @@ pub struct Subscription {
     pub(crate) guard: Option<Arc<PermissionChecker>>,
     /// For a leaf link: the number of subscribers behind it. Otherwise 0.
     pub(super) weight: AtomicU32,
+    /// In [`clock::ticks`].
+    pub(crate) created: u64,
     delivered: AtomicU64,
     /// [`OPEN`], or after how many deliveries it ends, or [`CLOSED`].
     gate: AtomicU64,
@@ -195,11 +198,11 @@ impl AccountTable {
         count
     }
 
-    /// Visits the interest of all peers.
-    pub(super) fn for_each_remote(&self, mut visit: impl FnMut(&Arc<RemoteInterest>)) {
+    /// Visits all interest.
+    pub(super) fn for_each(&self, mut visit: impl FnMut(&Interest)) {
         self.interests.read().trie.for_each(|_, interest| {
-            if let Interest::Remote(remote) = interest {
-                visit(remote);
+            if interest.is_listed() {
+                visit(interest);
             }
         });
     }
@@ -347,6 +350,7 @@ impl Subscription {
             table: Arc::clone(table),
             guard,
             weight: AtomicU32::new(0),
+            created: clock::ticks(),
             delivered: AtomicU64::new(0),
             gate: AtomicU64::new(OPEN),
             is_listed: AtomicBool::new(false),

@@ -88,7 +88,10 @@ impl Router {
     /// logged and stays inactive. Requests in flight keep their reply subjects while the two accounts share any
     /// service.
     pub fn set_sharing(&self, config: &Config, server_name: &str) {
-        let cluster = config.cluster.as_ref().and_then(|cluster| cluster.name.as_deref());
+        let cluster = config.cluster_name();
+        if let Some(gateway) = &config.cluster_gateway {
+            self.gateway_name.get_or_init(|| gateway.name.clone());
+        }
         let server =
             ServerNames { server: server_name.to_owned(), cluster: cluster.unwrap_or("").to_owned() };
         let mut state = self.crossings.state.lock();

@@ -13,7 +13,7 @@ use super::caller::ServerNames;
 use super::imported_api::ImportedApi;
 use super::replies::{PendingReply, REPLY_PREFIX, ReplyTable};
 use crate::AccountTable;
-use crate::leaf::Served;
+use crate::leaf::{Reach, Served};
 
 /// The ways in which a message leaves a subject of one account.
 pub(crate) struct AccountRules {
@@ -90,6 +90,7 @@ impl AccountRules {
             served.push(Served {
                 filter: String::from_utf8_lossy(filter).into_owned(),
                 is_preferred_here: true,
+                reach: Reach::Leaves,
             });
         };
         self.mappings.for_each(|filter, _| add(filter));

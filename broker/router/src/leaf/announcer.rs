@@ -1,11 +1,12 @@
-//! The interest that this node announces on leaf links.
+//! The interest that this node announces on leaf links and cluster gateways.
 //!
 //! For each account that has a link, it keeps the weight of every subject and queue group by source. A link is sent the
 //! sum of the sources that it may see: all of it when it attaches, then each change. Other accounts cost nothing.
 
 mod importers;
+mod link;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,11 +14,12 @@ use foldhash::fast::RandomState;
 use levee_protocol::ids::AccountName;
 use parking_lot::Mutex;
 
-use super::{LOOP_PREFIX, LeafEnd, Origin, Role, encode};
-use crate::Subscriber;
+use self::link::AnnouncedLink;
+use super::{LOOP_PREFIX, LeafEnd, Origin, Role};
 use crate::interest::{key, parts};
-use crate::outbound::{Delivery, TrafficCount};
+use crate::super_cluster::{EVERY_CLUSTER_QUEUE, SERVICE_QUEUE, is_service_queue};
 use crate::table::RemoteInterest;
+use crate::{Subscriber, Subscription};
 
 /// Announces interest on the links of all accounts.
 #[derive(Default)]
@@ -35,6 +37,19 @@ pub struct Served {
     /// Whether a hub should send its messages to this node, if the cluster has several links to it. Their order is kept
     /// while only one node says so.
     pub is_preferred_here: bool,
+    /// Whether other clusters of a super-cluster learn of it.
+    pub reach: Reach,
+}
+
+/// Where the messages for a service may come from.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+pub enum Reach {
+    /// Leaf links only.
+    Leaves,
+    /// Also other clusters, if no nearer cluster has such a service.
+    OneCluster,
+    /// Also other clusters, whichever others have such a service.
+    EveryCluster,
 }
 
 /// A set of served subjects that changes together: a service's name, and a number of its choice.
@@ -50,12 +65,16 @@ pub(crate) enum Source {
     Peer { id: usize, origin: Origin },
     /// A link of this node.
     Leaf { cid: u64, origin: Origin, role: Role },
+    /// Another cluster. The id is the address of its subscription.
+    Cluster { id: usize },
     /// Services of the cluster.
     Served,
     /// Those of them that prefer this node.
     ServedHere,
-    /// Subscribers of accounts that import the subject, on this node or on peers.
-    Importer { is_of_peer: bool },
+    /// Those of them that other clusters reach, in the queue group for that.
+    ServedToClusters,
+    /// Subscribers of accounts that import the subject: on this node, on peers, or at this node's hub.
+    Importer { is_of_peer: bool, is_of_hub: bool },
 }
 
 impl Source {
@@ -63,13 +82,22 @@ impl Source {
         Self::Peer { id: Arc::as_ptr(remote).addr(), origin: remote.origin }
     }
 
-    fn is_announced_on(self, link: &LeafEnd, filter: &[u8]) -> bool {
+    /// The source of another cluster's subscription, and its queue group on leaf links. A leaf need not name services.
+    pub(crate) fn cluster(subscription: &Subscription) -> (Self, &[u8]) {
+        let queue = if is_service_queue(&subscription.queue) { &[] } else { &*subscription.queue };
+        (Self::Cluster { id: std::ptr::from_ref(subscription).addr() }, queue)
+    }
+
+    fn is_announced_on(self, link: &LeafEnd, filter: &[u8], queue: &[u8]) -> bool {
+        if link.role == Role::Gateway {
+            return self.is_announced_to_clusters(queue);
+        }
         // A loop can only be detected if its subject passes links in any role.
         let passes_any_role = link.role == Role::Hub || filter.starts_with(LOOP_PREFIX);
         match self {
             Self::Clients => true,
-            Self::Importer { is_of_peer } => !is_of_peer || link.role == Role::Hub,
-            Self::Peer { origin: Origin::NONE, .. } => link.role == Role::Hub,
+            Self::Importer { is_of_peer, .. } => !is_of_peer || link.role == Role::Hub,
+            Self::Peer { origin: Origin::NONE, .. } | Self::Cluster { .. } => link.role == Role::Hub,
             Self::Peer { origin, .. } => passes_any_role && origin != link.origin && !link.is_isolated,
             Self::Leaf { origin, role, .. } => {
                 (passes_any_role || role == Role::Hub) && origin != link.origin && !link.is_isolated
@@ -77,6 +105,19 @@ impl Source {
             Self::Served => link.service_queue.is_none(),
             // It is announced apart from the others, in the link's service queue.
             Self::ServedHere => false,
+            Self::ServedToClusters => false,
+        }
+    }
+
+    fn is_announced_to_clusters(self, queue: &[u8]) -> bool {
+        match self {
+            Self::ServedToClusters => true,
+            // A subscriber in a queue group of services would attract the publishes of other clusters' streams.
+            _ if is_service_queue(queue) => false,
+            Self::Clients | Self::Peer { .. } => true,
+            Self::Leaf { role, .. } => role == Role::Hub,
+            Self::Importer { is_of_hub, .. } => !is_of_hub,
+            Self::Cluster { .. } | Self::Served | Self::ServedHere => false,
         }
     }
 }
@@ -86,7 +127,7 @@ type Accounts = HashMap<AccountName, AccountInterest, RandomState>;
 
 #[derive(Default)]
 struct AccountInterest {
-    links: Vec<(Arc<Subscriber>, Arc<LeafEnd>)>,
+    links: Vec<AnnouncedLink>,
     entries: HashMap<Box<[u8]>, Weights, RandomState>,
     served: HashMap<ServedId, Vec<Served>, RandomState>,
     /// Whether it is tracked for the links of its exporters, and so stays without links of its own.
@@ -103,9 +144,14 @@ impl Announcer {
             let Some(interest) = accounts.get_mut(account) else { return };
             let (subjects, imports) = (subjects(), Arc::clone(&interest.imports));
             let before = interest.serve(id, subjects.clone());
-            importers::pass_served(accounts, &imports, &subjects, 1);
-            importers::pass_served(accounts, &imports, &before, -1);
+            importers::pass_served(accounts, (account, &imports), &subjects, 1);
+            importers::pass_served(accounts, (account, &imports), &before, -1);
         });
+    }
+
+    /// The accounts whose interest is announced, on their own links or their exporters'.
+    pub fn tracked_accounts(&self) -> Vec<AccountName> {
+        self.accounts.lock().keys().cloned().collect()
     }
 
     /// The accounts that have a link on this node.
@@ -117,7 +163,7 @@ impl Announcer {
     /// Whether the publisher with this number is one of the account's links.
     pub fn is_link(&self, account: &AccountName, cid: u64) -> bool {
         let accounts = self.accounts.lock();
-        accounts.get(account).is_some_and(|known| known.links.iter().any(|(link, _)| link.cid == cid))
+        accounts.get(account).is_some_and(|known| known.links.iter().any(|link| link.cid() == cid))
     }
 
     /// Sets the weight of one source; 0 removes it.
@@ -145,7 +191,7 @@ impl Announcer {
         link: &Arc<Subscriber>,
         existing: impl FnOnce(&mut dyn FnMut(Box<[u8]>, Source, u32)),
     ) -> bool {
-        let Some(end) = &link.leaf else { return false };
+        let Some(link) = AnnouncedLink::new(account, link) else { return false };
         let mut accounts = self.accounts.lock();
         // Set before the interest is read: a change that is not read then finds the flag, and waits for the lock.
         self.has_links.store(true, Ordering::SeqCst);
@@ -156,43 +202,41 @@ impl Announcer {
                 interest.entries.entry(key).or_default().push((source, weight))
             });
         }
-        interest.links.push((Arc::clone(link), Arc::clone(end)));
-        let mut lines = Vec::new();
-        for (key, weights) in &interest.entries {
-            let (filter, queue) = parts(key);
-            if !end.rules.announces(filter) {
-                continue;
-            }
-            let weight = visible_weight(weights, end, filter, queue);
-            if weight > 0 {
-                encode::interest(&mut lines, filter, queue, weight);
-            }
-            if let Some(queue) = &end.service_queue
-                && weights.iter().any(|(source, _)| *source == Source::ServedHere)
-            {
-                encode::interest(&mut lines, filter, queue, 1);
-            }
-        }
-        // There may be any number of subscriptions, and a link that can't take them would reconnect forever.
-        link.outbound.allow_large_message(lines.len());
-        send(link, &mut lines);
+        link.send_all(interest.entries.iter().map(|(key, weights)| (parts(key), weights)));
+        interest.links.push(link);
         is_first
     }
 
     pub(super) fn detach(&self, account: &AccountName, cid: u64) {
         let mut accounts = self.accounts.lock();
         let Some(interest) = accounts.get_mut(account) else { return };
-        interest.links.retain(|(link, _)| link.cid != cid);
-        if interest.links.is_empty() && !interest.is_importer && interest.imports.is_empty() {
-            accounts.remove(account);
-            for other in accounts.values_mut().filter(|other| !other.imports.is_empty()) {
-                other.imports =
-                    other.imports.iter().filter(|(exporter, _)| exporter != account).cloned().collect();
-            }
+        interest.links.retain(|link| link.cid() != cid);
+        if interest.links.is_empty() {
+            self.drop_unlinked(&mut accounts);
         }
+    }
+
+    /// Detaches a cluster gateway from all accounts.
+    pub(crate) fn detach_everywhere(&self, cid: u64) {
+        let mut accounts = self.accounts.lock();
+        accounts.values_mut().for_each(|interest| interest.links.retain(|link| link.cid() != cid));
+        self.drop_unlinked(&mut accounts);
+    }
+
+    /// Stops tracking the accounts whose interest no link needs.
+    fn drop_unlinked(&self, accounts: &mut Accounts) {
         if accounts.values().all(|known| known.links.is_empty()) {
             accounts.clear();
-            self.has_links.store(false, Ordering::SeqCst);
+            return self.has_links.store(false, Ordering::SeqCst);
+        }
+        let is_unneeded = |known: &AccountInterest| {
+            known.links.is_empty() && !known.is_importer && known.imports.is_empty()
+        };
+        let gone: BTreeSet<_> =
+            accounts.extract_if(|_, known| is_unneeded(known)).map(|(name, _)| name).collect();
+        for other in accounts.values_mut().filter(|other| !other.imports.is_empty()) {
+            other.imports =
+                other.imports.iter().filter(|(exporter, _)| !gone.contains(exporter)).cloned().collect();
         }
     }
 
@@ -210,8 +254,13 @@ impl AccountInterest {
         if before != subjects {
             // Additions come first, so that a subject in both sets is never withdrawn.
             for (subjects, change) in [(&subjects, 1), (&before, -1)] {
-                for Served { filter, is_preferred_here } in subjects {
-                    self.count_served(filter.as_bytes(), *is_preferred_here, change);
+                for Served { filter, is_preferred_here, reach } in subjects {
+                    let queue = match reach {
+                        Reach::Leaves => None,
+                        Reach::OneCluster => Some(SERVICE_QUEUE),
+                        Reach::EveryCluster => Some(EVERY_CLUSTER_QUEUE),
+                    };
+                    self.count_served(filter.as_bytes(), *is_preferred_here, queue, change);
                 }
             }
         }
@@ -221,11 +270,15 @@ impl AccountInterest {
         before
     }
 
-    fn count_served(&mut self, filter: &[u8], is_preferred_here: bool, change: i32) {
+    /// `queue` is the queue group in which other clusters reach the service.
+    fn count_served(&mut self, filter: &[u8], is_preferred_here: bool, queue: Option<&[u8]>, change: i32) {
         let counted = |count: u32| count.saturating_add_signed(change);
         self.set(filter, b"", Source::Served, counted);
         if is_preferred_here {
             self.set(filter, b"", Source::ServedHere, counted);
+        }
+        if let Some(queue) = queue {
+            self.set(filter, queue, Source::ServedToClusters, counted);
         }
     }
 
@@ -236,19 +289,8 @@ impl AccountInterest {
         let known = others.iter().position(|(known, _)| *known == source);
         let before = known.map_or(0, |at| others.swap_remove(at).1);
         let weight = change(before);
-        // For plain interest only its existence is announced.
-        let is_news = if queue.is_empty() { (before == 0) != (weight == 0) } else { before != weight };
-        let mut line = Vec::new();
-        for (link, end) in self.links.iter().filter(|(_, end)| is_news && end.rules.announces(filter)) {
-            if let (Source::ServedHere, Some(queue)) = (source, &end.service_queue) {
-                encode::interest(&mut line, filter, queue, weight.min(1).into());
-            } else if source.is_announced_on(end, filter) {
-                let rest = visible_weight(&others, end, filter, queue);
-                if rest == 0 || !queue.is_empty() {
-                    encode::interest(&mut line, filter, queue, rest + u64::from(weight));
-                }
-            }
-            send(link, &mut line);
+        for link in &self.links {
+            link.send_change((filter, queue), source, (before, weight), &others);
         }
         if weight > 0 {
             others.push((source, weight));
@@ -257,18 +299,5 @@ impl AccountInterest {
             self.entries.insert(key, others);
         }
         before
-    }
-}
-
-/// The sum of the weights that a link may see. For plain interest, the first of them.
-fn visible_weight(weights: &Weights, link: &LeafEnd, filter: &[u8], queue: &[u8]) -> u64 {
-    let visible = weights.iter().filter(|(source, _)| source.is_announced_on(link, filter));
-    visible.take(if queue.is_empty() { 1 } else { usize::MAX }).map(|(_, weight)| u64::from(*weight)).sum()
-}
-
-/// Queues lines and empties the buffer. The link's task writes them, because locks are held here.
-fn send(link: &Subscriber, lines: &mut Vec<u8>) {
-    if !lines.is_empty() {
-        link.outbound.push(lines, TrafficCount::default(), Delivery::Task);
     }
 }

@@ -8,6 +8,7 @@ use levee_protocol::ids::AccountName;
 use super::{Role, encode};
 use crate::outbound::{Delivery, TrafficCount};
 use crate::stage::Staged;
+use crate::super_cluster::encode::Address;
 use crate::table::Interest;
 use crate::{MessageRef, Router, Subscriber};
 
@@ -16,6 +17,7 @@ pub struct InterestedLink {
     /// This node's role on the link.
     pub role: Role,
     link: Arc<Subscriber>,
+    account: AccountName,
     subject: &'static str,
     queues: Vec<Box<[u8]>>,
 }
@@ -28,13 +30,35 @@ impl InterestedLink {
 
     /// Sends a message to the subscribers behind the link, and to one member of each of their queue groups.
     pub fn send(&self, reply: &[u8], payload: &[u8]) {
-        let (subject, mut bytes) = (self.subject.as_bytes(), Vec::new());
-        let staged =
-            Staged { message: MessageRef { subject, reply, header: b"", payload }, to: subject, tail: &[] };
-        encode::message(&mut bytes, &staged, b"", self.queues.iter().map(|queue| &**queue));
-        let count = TrafficCount { msgs: 1, bytes: payload.len() as u64 };
-        self.link.outbound.push(&mut bytes, count, Delivery::Task);
+        let message = MessageRef { subject: self.subject.as_bytes(), reply, header: b"", payload };
+        send(&self.link, &self.account, message, self.queues.iter().map(|queue| &**queue));
     }
+}
+
+/// Queues a message on a link, without its header.
+pub(crate) fn send<'a>(
+    link: &Subscriber,
+    account: &AccountName,
+    message: MessageRef<'_>,
+    queues: impl Iterator<Item = &'a [u8]>,
+) {
+    let (staged, mut bytes) = (Staged { message, to: message.subject, tail: &[] }, Vec::new());
+    match link.cluster() {
+        Some(cluster) => {
+            let address = Address {
+                account,
+                subject: [message.subject, &[]],
+                is_reply_routed: !message.reply.is_empty(),
+            };
+            cluster.put_message(&mut bytes, &address, &staged, b"", queues);
+        }
+        None => encode::message(&mut bytes, &staged, b"", queues),
+    }
+    link.outbound.push(
+        &mut bytes,
+        TrafficCount { msgs: 1, bytes: message.payload.len() as u64 },
+        Delivery::Task,
+    );
 }
 
 impl Router {
@@ -54,6 +78,7 @@ impl Router {
                 let known = links.entry(link.cid).or_insert_with(|| InterestedLink {
                     role: end.role,
                     link: Arc::clone(link),
+                    account: account.clone(),
                     subject,
                     queues: Vec::new(),
                 });

@@ -30,14 +30,27 @@ pub fn message<'a>(
     header: &[u8],
     queues: impl Iterator<Item = &'a [u8]>,
 ) {
+    out.extend_from_slice(if header.is_empty() { b"LMSG " } else { b"HMSG " });
+    out.extend_from_slice(staged.to);
+    after_subject(out, staged, header, b"", queues);
+}
+
+/// Appends the rest of a message, which is the same in the gateway protocol. `reply_prefix` precedes the reply subject.
+#[inline]
+pub(crate) fn after_subject<'a>(
+    out: &mut Vec<u8>,
+    staged: &Staged<'_>,
+    header: &[u8],
+    reply_prefix: &[u8],
+    queues: impl Iterator<Item = &'a [u8]>,
+) {
     let (message, mut queues) = (&staged.message, queues.peekable());
     let has_queues = queues.peek().is_some();
     // A consumer's delivery travels on the subject that it is routed by, and its own subject follows the reply.
     let is_delivery = message.reply.starts_with(AckReply::PREFIX.as_bytes()) && message.subject != staged.to;
-    out.extend_from_slice(if header.is_empty() { b"LMSG " } else { b"HMSG " });
-    out.extend_from_slice(staged.to);
     out.push(b' ');
     if !staged.tail.is_empty() && !has_queues && !is_delivery && header.len() == message.header.len() {
+        out.extend_from_slice(reply_prefix);
         out.extend_from_slice(staged.tail);
         return;
     }
@@ -45,6 +58,7 @@ pub fn message<'a>(
         out.extend_from_slice(if message.reply.is_empty() { b"| " } else { b"+ " });
     }
     if !message.reply.is_empty() {
+        out.extend_from_slice(reply_prefix);
         out.extend_from_slice(message.reply);
         if is_delivery {
             out.push(b'@');

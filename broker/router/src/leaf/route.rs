@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::{LeafEnd, Origin, Role};
+use crate::Subscriber;
 use crate::route::{Route, RouteScope};
 use crate::stage::Stage;
+use crate::super_cluster::route::ClusterTarget;
 use crate::table::{RemoteInterest, Subscription};
 
 /// A link with interest in a subject. It gets one copy, however many of its subscriptions match.
@@ -15,6 +17,7 @@ pub struct LeafTarget {
     pub(crate) headers: bool,
     /// Whether it has plain subscribers. Otherwise it gets only the messages for which its queue group is picked.
     pub is_plain: bool,
+    pub(crate) cluster: Option<ClusterTarget>,
 }
 
 /// Members of a queue group behind a link. They get a message only if the cluster has no member of its own.
@@ -43,8 +46,9 @@ impl Route {
         stage: &mut Stage,
     ) {
         let Some(end) = &subscription.owner.leaf else { return };
-        // A peer has its own link to the hub, and hubs are not joined through their leaves.
-        let is_second_hop = end.role == Role::Leaf && (scope.local_only || scope.from_hub);
+        // A peer or another cluster has its own link to the hub, and hubs are not joined through their leaves.
+        let is_second_hop =
+            end.role == Role::Leaf && (scope.local_only || scope.from_hub || scope.from_cluster);
         if is_second_hop
             || end.origin == scope.origin
             || !subscription.is_open()
@@ -52,12 +56,7 @@ impl Route {
         {
             return;
         }
-        let slot = stage.slot(&subscription.owner);
-        let at = self.leaves.iter().position(|known| known.slot == slot).unwrap_or_else(|| {
-            let headers = subscription.owner.headers.load(Ordering::Relaxed);
-            self.leaves.push(LeafTarget { slot, end: Arc::clone(end), headers, is_plain: false });
-            self.leaves.len() - 1
-        });
+        let at = self.leaf_target(&subscription.owner, end, stage);
         if subscription.queue.is_empty() {
             self.leaves[at].is_plain = true;
             return;
@@ -65,6 +64,27 @@ impl Route {
         let weight = subscription.weight();
         let members = LeafMembers { via: Via::Leaf(at as u32), origin: end.origin, weight };
         self.group(&subscription.queue).behind_leaves.push(members);
+    }
+
+    /// The position of a link in [`Route::leaves`], where it is added if it is new.
+    pub(crate) fn leaf_target(
+        &mut self,
+        link: &Arc<Subscriber>,
+        end: &Arc<LeafEnd>,
+        stage: &mut Stage,
+    ) -> usize {
+        let slot = stage.slot(link);
+        self.leaves.iter().position(|known| known.slot == slot).unwrap_or_else(|| {
+            let headers = link.headers.load(Ordering::Relaxed);
+            self.leaves.push(LeafTarget {
+                slot,
+                end: Arc::clone(end),
+                headers,
+                is_plain: false,
+                cluster: None,
+            });
+            self.leaves.len() - 1
+        })
     }
 
     /// Adds members of a queue group behind a link of the peer in `slot`.

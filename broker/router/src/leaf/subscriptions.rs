@@ -37,19 +37,10 @@ impl LeafSubscriptions {
             self.router.unsubscribe(&gone?);
             return None;
         }
-        let mut is_new = false;
-        let subscription = Arc::clone(owned.entry(sid).or_insert_with(|| {
-            is_new = true;
-            Subscription::new(&self.table, filter, queue, b"", Arc::clone(&self.link), None)
-        }));
+        let new = || Subscription::new(&self.table, filter, queue, b"", Arc::clone(&self.link), None);
+        let subscription = Arc::clone(owned.entry(sid).or_insert_with(new));
         drop(owned);
-        let before = subscription.weight.swap(weight, Ordering::Relaxed);
-        if is_new {
-            self.table.insert(Interest::Local(Arc::clone(&subscription)));
-        }
-        self.router.changes().add([filter]);
-        self.router.watchers().notify(&self.table.name, filter);
-        propagate(&self.router, &subscription, before, weight)
+        set_weight(&self.router, &subscription, weight)
     }
 
     /// The number of subjects and queue groups.
@@ -67,7 +58,23 @@ impl Drop for LeafSubscriptions {
     }
 }
 
-/// Passes a change of a link's subscription on to other links and, unless it is a hub's, to peers.
+/// Gives a link's subscription a weight above 0, and lists it if it is new. Returns a congested peer, if any.
+pub(crate) fn set_weight(
+    router: &Router,
+    subscription: &Arc<Subscription>,
+    weight: u32,
+) -> Option<Arc<Link>> {
+    let Subscription { table, filter, .. } = &**subscription;
+    let before = subscription.weight.swap(weight, Ordering::Relaxed);
+    if before == 0 {
+        table.insert(Interest::Local(Arc::clone(subscription)));
+    }
+    router.changes().add([&**filter]);
+    router.watchers().notify(&table.name, filter);
+    propagate(router, subscription, before, weight)
+}
+
+/// Passes a change of a link's subscription on to other links and, if it is a leaf's, to peers.
 pub(crate) fn propagate(
     router: &Router,
     subscription: &Subscription,
@@ -76,7 +83,10 @@ pub(crate) fn propagate(
 ) -> Option<Arc<Link>> {
     let Subscription { table, filter, queue, owner, .. } = subscription;
     let end = owner.leaf.as_ref()?;
-    let source = Source::Leaf { cid: owner.cid, origin: end.origin, role: end.role };
+    let (source, queue) = match end.role {
+        Role::Gateway => Source::cluster(subscription),
+        role => (Source::Leaf { cid: owner.cid, origin: end.origin, role }, &**queue),
+    };
     router.leaves().set(&table.name, filter, queue, source, weight);
     let change = i64::from(weight) - i64::from(before);
     (end.role == Role::Hub).then(|| {

@@ -14,6 +14,7 @@ use crate::crossing::replies::{PendingReply, ReplyTable, ReplyTerms};
 use crate::crossing::rules::ServiceImport;
 use crate::crossing::{Crossing, CrossingKind};
 use crate::route::Route;
+use crate::super_cluster::is_queue_of_importer;
 use crate::{AccountTable, ClientInfo, MessageRef};
 
 /// The part of a stage that only crossings use.
@@ -24,6 +25,8 @@ pub(crate) struct CrossingState {
     /// Whether the message is one of several copies that a hub sends to this cluster, and another copy is
     /// mapped and reaches the services.
     pub(crate) is_secondary_copy: bool,
+    /// Whether messages come from another cluster, which names the importers whose streams take them.
+    pub(crate) is_from_cluster: bool,
     times: ConnectionTimes,
     caller: Option<Arc<Caller>>,
     /// The roll for the next mapping, if the permission check has already drawn it.
@@ -133,7 +136,13 @@ impl Stage {
         }
         // After "no responders" the client retries, so a stream without a leader must not hold the message.
         let is_wanted = route.responders || copies > 0 || message.reply.is_empty();
-        if !route.sinks.is_empty() && is_wanted && !self.crossing.is_secondary_copy {
+        let is_for_services = || match passage.wanted {
+            Recipients::Named { queues, .. } if self.crossing.is_from_cluster => {
+                queues.iter().any(|queue| is_queue_of_importer(queue, &table.name))
+            }
+            _ => !self.crossing.is_secondary_copy,
+        };
+        if !route.sinks.is_empty() && is_wanted && is_for_services() {
             let is_taken = self.sink_copy(route, MessageRef { header: passage.header, ..staged.message });
             copies += usize::from(is_taken && route.responders);
         }

@@ -1,5 +1,6 @@
-//! Hot path: stages messages for leaf links. One copy per link, and no allocation.
+//! Hot path: stages messages for leaf links and other clusters. One copy per link, and no allocation.
 
+use super::crossings::Capture;
 use super::{MESSAGE_BYTES_USUAL, Recipients, SLOT_BYTES_USUAL, Stage, Staged, touch};
 use crate::leaf::encode;
 use crate::leaf::route::{LeafMembers, Via};
@@ -28,7 +29,7 @@ impl Stage {
         Some(picked.via)
     }
 
-    /// Stages a message for the links that have plain subscribers or a picked group. Returns the number of copies.
+    /// Stages a message for the links that have plain subscribers, a picked group or a chosen service. Returns the number of copies.
     pub(super) fn deliver_to_leaves(
         &mut self,
         route: &mut Route,
@@ -36,14 +37,27 @@ impl Stage {
         wanted: Recipients<'_>,
     ) -> usize {
         let is_for_plain = !matches!(wanted, Recipients::Named { plain: false, .. });
+        let is_for_services = self.crossing.capture != Capture::None && !self.crossing.is_secondary_copy;
         let mut copies = 0;
         for (at, leaf) in (0..).zip(&route.leaves) {
             let picked = route.queues.iter().filter(|group| group.picked_leaf == Some(at));
-            let is_wanted = (is_for_plain && leaf.is_plain) || picked.clone().next().is_some();
+            let services =
+                leaf.cluster.iter().filter(|_| is_for_services).flat_map(|cluster| &cluster.services);
+            let mut queues =
+                services.map(|service| &*service.queue).chain(picked.map(|group| &*group.name)).peekable();
+            let is_wanted = (is_for_plain && leaf.is_plain) || queues.peek().is_some();
             // Routes of a peer's messages are shared by all origins, so the origin is checked for each message.
             if !is_wanted || leaf.end.origin == self.origin {
                 continue;
             }
+            let to_cluster = match leaf.end.cluster.as_ref().zip(leaf.cluster.as_ref()) {
+                Some((end, target)) => {
+                    let is_reply_routed = self.inbox_age.is_recent(&target.table, staged.message.reply);
+                    let Some(address) = target.address(end, staged, is_reply_routed) else { continue };
+                    Some((end, address))
+                }
+                None => None,
+            };
             let slot = &mut self.slots[leaf.slot as usize];
             if slot.bytes.len() > SLOT_BYTES_USUAL && slot.cut_off_if_overrun() {
                 continue;
@@ -57,7 +71,10 @@ impl Stage {
             }
             let out = touch(slot, leaf.slot, &mut self.dirty, &mut self.pool);
             let before = out.len();
-            encode::message(out, staged, header, picked.map(|group| &*group.name));
+            match to_cluster {
+                Some((end, address)) => end.put_message(out, &address, staged, header, queues),
+                None => encode::message(out, staged, header, queues),
+            }
             let written = out.len() - before;
             if written > MESSAGE_BYTES_USUAL {
                 slot.to.outbound.allow_large_message(written);

@@ -8,9 +8,10 @@ use std::sync::atomic::Ordering;
 use levee_config::sharing::Renaming;
 use levee_protocol::ids::AccountName;
 
-use super::{Accounts, Announcer, LOOP_PREFIX, Served, Source};
+use super::{Accounts, Announcer, LOOP_PREFIX, Reach, Role, Served, Source};
 use crate::crossing::registry::StreamImports;
 use crate::interest::parts;
+use crate::super_cluster::IMPORTER_QUEUE;
 
 /// The exporter and the subjects of a stream import.
 pub(super) type Import = (AccountName, Renaming);
@@ -52,7 +53,7 @@ impl Announcer {
             let served: Vec<Served> = interest.served.values().flatten().cloned().collect();
             // Additions come first, so that a subject of both is never withdrawn.
             for (imports, is_added) in [(&wanted, true), (&before, false)] {
-                pass_served(&mut accounts, imports, &served, if is_added { 1 } else { -1 });
+                pass_served(&mut accounts, (&account, imports), &served, if is_added { 1 } else { -1 });
                 for (key, weights) in &entries {
                     for &(source, weight) in weights {
                         let change = if is_added { (0, weight) } else { (weight, 0) };
@@ -72,10 +73,13 @@ pub(super) fn pass_weight(
     source: Source,
     (before, weight): (u32, u32),
 ) {
-    let is_of_peer = match source {
-        Source::Clients | Source::Leaf { .. } => false,
-        Source::Peer { .. } => true,
-        Source::Served | Source::ServedHere | Source::Importer { .. } => return,
+    let (is_of_peer, is_of_hub) = match source {
+        Source::Clients => (false, false),
+        Source::Leaf { role, .. } => (false, role == Role::Leaf),
+        Source::Peer { .. } => (true, false),
+        // Another cluster announces its importers' interest in the exporter's account itself.
+        Source::Cluster { .. } => return,
+        Source::Served | Source::ServedHere | Source::ServedToClusters | Source::Importer { .. } => return,
     };
     // Of plain interest only the existence is known reliably.
     let most = if queue.is_empty() { 1 } else { u32::MAX };
@@ -85,18 +89,26 @@ pub(super) fn pass_weight(
         if let (Some(interest), Some(exported)) =
             (accounts.get_mut(exporter), subjects.filter_to_exported(filter))
         {
-            interest.set(&exported, queue, Source::Importer { is_of_peer }, changed);
+            interest.set(&exported, queue, Source::Importer { is_of_peer, is_of_hub }, changed);
         }
     }
 }
 
 /// Passes the subjects of an importer's streams on to its exporters. Imported messages do not reach its API.
-pub(super) fn pass_served(accounts: &mut Accounts, imports: &[Import], served: &[Served], change: i32) {
+pub(super) fn pass_served(
+    accounts: &mut Accounts,
+    (importer, imports): (&AccountName, &[Import]),
+    served: &[Served],
+    change: i32,
+) {
+    // The exporter's streams and each importer's store a message independently, so each has a queue group of its own.
+    let queue = [IMPORTER_QUEUE, importer.as_str().as_bytes()].concat();
     for (exporter, subjects) in imports {
         let Some(interest) = accounts.get_mut(exporter) else { continue };
         for one in served.iter().filter(|one| !one.filter.starts_with("$JS.")) {
             if let Some(exported) = subjects.filter_to_exported(one.filter.as_bytes()) {
-                interest.count_served(&exported, one.is_preferred_here, change);
+                let queue = (one.reach == Reach::OneCluster).then_some(&queue[..]);
+                interest.count_served(&exported, one.is_preferred_here, queue, change);
             }
         }
     }

@@ -1,0 +1,53 @@
+//! Sends one of the node's own messages to chosen clusters, where routing would not.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use levee_protocol::ids::AccountName;
+
+use super::{ClusterEnd, PULL_PREFIX, SERVICE_QUEUE};
+use crate::leaf::direct::send;
+use crate::table::Interest;
+use crate::{MessageRef, Router, Subscriber, Subscription};
+
+impl Router {
+    /// Sends a heartbeat to the nats-server clusters with interest in it, from which routing withholds heartbeats. `payload`
+    /// must not report JetStream.
+    pub fn send_heartbeat_to_nats_servers(
+        &self,
+        system: &AccountName,
+        subject: &[u8],
+        payload: impl FnOnce() -> Vec<u8>,
+    ) {
+        let links = self.interested_clusters(system, subject, |cluster, _| !cluster.is_levee);
+        if !links.is_empty() {
+            let message = MessageRef { subject, payload: &payload(), ..MessageRef::default() };
+            links.iter().for_each(|link| send(link, system, message, std::iter::empty()));
+        }
+    }
+
+    /// Passes a pull request on to the nearest cluster that has announced its consumer. False if there is none.
+    pub fn pass_pull_on(&self, account: &AccountName, pull: MessageRef<'_>) -> bool {
+        let links =
+            self.interested_clusters(account, pull.subject, |_, one| one.filter.starts_with(PULL_PREFIX));
+        let nearest = links.iter().min_by_key(|link| link.cluster().map(ClusterEnd::distance));
+        nearest.inspect(|link| send(link, account, pull, [SERVICE_QUEUE].into_iter())).is_some()
+    }
+
+    fn interested_clusters(
+        &self,
+        account: &AccountName,
+        subject: &[u8],
+        is_meant: impl Fn(&ClusterEnd, &Subscription) -> bool,
+    ) -> Vec<Arc<Subscriber>> {
+        let mut links = BTreeMap::new();
+        self.account(account).for_each_match(subject, |interest| {
+            if let Interest::Local(one) = interest
+                && one.owner.cluster().is_some_and(|cluster| is_meant(cluster, one))
+            {
+                links.insert(one.owner.cid, Arc::clone(&one.owner));
+            }
+        });
+        links.into_values().collect()
+    }
+}
