@@ -10,7 +10,6 @@ use levee_auth::{
 use levee_broker_core::permission::Grant;
 use levee_config::Version;
 use levee_config::tls::HandshakeFirst;
-use levee_protocol::wire::encode;
 use levee_router::closing::CloseReason;
 use levee_router::leaf::Role;
 use levee_runtime::net::certificate::Certificate;
@@ -19,15 +18,17 @@ use levee_runtime::{clock, tasks};
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::timeout;
 
-use super::connection::Connection;
-use super::decode::Op;
 use super::documents::{self, Connect, Info, LinkPermissions, SubjectLists};
-use super::link::{Ending, Link, Terms};
+use super::link::{Link, Terms};
 use super::registry::{Counterpart, LeafLinks, label};
 use super::settings::{PortSettings, Settings};
 use crate::admission::Admission;
 use crate::encrypted::{Halves, first_byte};
 use crate::nats::Encryption;
+use crate::server_link::connection::Connection;
+use crate::server_link::decode::{Dialect, Op};
+use crate::server_link::ending::Ending;
+use crate::server_link::line;
 
 /// Accepts leaves until the node stops accepting clients.
 pub(super) async fn listen(links: Arc<LeafLinks>, listener: TcpListener) {
@@ -66,7 +67,7 @@ impl LeafLinks {
         let mut leaf = Applicant::new(Arc::clone(self), address, ConnectionType::LeafNodeWs);
         leaf.encryption = tls;
         tasks::spawn("leaf link", async move {
-            let connection = Connection::new(halves, address);
+            let connection = Connection::new(halves, address, Dialect::Leaf);
             if matches!(timeout(HANDSHAKE_TIMEOUT, connection.send(&leaf.hello())).await, Ok(Ok(()))) {
                 leaf.serve(connection, permit).await;
             }
@@ -137,14 +138,14 @@ impl Applicant {
             tls_verify: tls.is_some_and(|tls| tls.verify),
             ..info(&self.links, &self.settings, self.id)
         };
-        documents::line("INFO", &info)
+        line("INFO", &info)
     }
 
     /// Sends INFO and runs the TLS handshake, in the configured order. `None` if that fails, which is logged.
     async fn greet(&mut self, mut stream: TcpStream) -> Option<Connection> {
         let Some(tls) = self.port().tls.clone() else {
             stream.write_all(&self.hello()).await.ok()?;
-            return Some(Connection::new(tcp::split(stream).ok()?, self.address));
+            return Some(Connection::new(tcp::split(stream).ok()?, self.address, Dialect::Leaf));
         };
         let is_first = match tls.keyring.settings().handshake_first {
             HandshakeFirst::No => false,
@@ -158,7 +159,7 @@ impl Applicant {
         let (halves, encryption) =
             tls.acceptor.handshake(&self.label(), stream, is_first, until).await.ok()?;
         self.encryption = Some(encryption);
-        let connection = Connection::new(halves, self.address);
+        let connection = Connection::new(halves, self.address, Dialect::Leaf);
         if is_first {
             connection.send(&self.hello()).await.ok()?;
         }
@@ -197,8 +198,7 @@ impl Applicant {
             },
             ..info(&self.links, &self.settings, self.id)
         };
-        let mut link =
-            Link::open(&self.links, connection, terms, admission, documents::line("INFO", &welcome));
+        let mut link = Link::open(&self.links, connection, terms, admission, line("INFO", &welcome));
         link.run(self.reauthenticate(identity)).await;
     }
 
@@ -327,17 +327,12 @@ impl Applicant {
         })
     }
 
-    async fn refuse(&self, mut connection: Connection, ending: Ending) {
-        let Some(error) = &ending.error else {
+    async fn refuse(&self, connection: Connection, ending: Ending) {
+        if ending.error.is_none() {
             return tracing::debug!("{} - Leafnode connection closed: {}", self.label(), ending.cause);
-        };
+        }
         tracing::warn!("{} - Leafnode connection refused: {}", self.label(), ending.cause);
-        let mut line = Vec::new();
-        encode::err(&mut line, error);
-        let _ = timeout(HANDSHAKE_TIMEOUT, connection.send(&line)).await;
-        connection.writer.send_close(ending.reason.status(), ending.reason.text());
-        connection.writer.shutdown();
-        connection.reader.discard().await;
+        connection.refuse(&ending).await;
     }
 
     /// Resolves when the leaf's credentials no longer give it `identity`: after a reload, an expiry or a revocation. A

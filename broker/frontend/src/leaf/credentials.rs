@@ -6,7 +6,7 @@ use levee_config::{Disk, LeafRemote, LeafUrl, Source as _};
 use nkeys::KeyPair;
 
 use super::documents::Connect;
-use super::error::HandshakeError;
+use crate::server_link::error::HandshakeError;
 
 /// A CONNECT with nothing but credentials. It reads the `credentials` file, so that a renewed one is used at the next
 /// dial.

@@ -5,31 +5,30 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use levee_auth::Identity;
-use levee_cluster::client_config_for_hub;
 use levee_config::tls::HandshakeFirst;
-use levee_config::{Disk, LeafRemote, LeafUrl};
+use levee_config::{LeafRemote, LeafUrl};
 use levee_protocol::subject::Filter;
-use levee_protocol::wire::{Span, encode};
+use levee_protocol::wire::encode;
 use levee_router::closing::CloseReason;
 use levee_router::leaf::Role;
 use levee_runtime::clock;
-use levee_runtime::net::certificate::Certificate;
 use levee_runtime::net::tcp::{self, HANDSHAKE_TIMEOUT, TcpStream};
-use levee_runtime::net::tls;
 use levee_runtime::rng::Rng;
 use rustls::pki_types::ServerName;
 use tokio::io::AsyncReadExt as _;
 use tokio::time::timeout;
 
-use super::connection::{Connection, HANDSHAKE_BYTES_MAX, READ_MIN};
-use super::decode::{Decoded, Op, decode};
 use super::documents::{self, Connect, Info, SubjectLists};
-use super::error::HandshakeError;
-use super::link::{Ending, Link, Terms};
+use super::link::{Link, Terms};
 use super::registry::{Counterpart, LeafLinks};
 use super::{credentials, websocket};
 use crate::admission::Admission;
 use crate::encrypted::Halves;
+use crate::server_link::connection::{Connection, HANDSHAKE_BYTES_MAX, READ_MIN};
+use crate::server_link::decode::{Decoded, Dialect, Op, decode};
+use crate::server_link::ending::Ending;
+use crate::server_link::error::{HandshakeError, parse_info, remote_error};
+use crate::server_link::{line, tls};
 use crate::settings::host_and_port;
 
 /// The pause after an error that only a change of the configuration ends, as on nats-server.
@@ -136,9 +135,10 @@ impl Dialer {
                 return Err(HandshakeError::TlsNotOffered);
             }
             let halves = self.split(stream, url, hello.tls_required).await?;
-            return Ok((Connection::new(halves, address), hello));
+            return Ok((Connection::new(halves, address, Dialect::Leaf), hello));
         }
-        let mut connection = Connection::new(self.split(stream, url, wants_tls).await?, address);
+        let mut connection =
+            Connection::new(self.split(stream, url, wants_tls).await?, address, Dialect::Leaf);
         let greeted = async move {
             if url.is_websocket {
                 connection = websocket::upgrade(connection, url).await?;
@@ -149,7 +149,7 @@ impl Dialer {
         timeout(time_limit, greeted).await.map_err(no_info)?
     }
 
-    /// Splits the connection, after a TLS handshake if `is_encrypted`. Renewed certificates are read at each dial.
+    /// Splits the connection, after a TLS handshake if `is_encrypted`.
     async fn split(
         &self,
         stream: TcpStream,
@@ -160,24 +160,9 @@ impl Dialer {
             return Ok(tcp::split(stream)?);
         }
         let settings = self.remote.tls.clone().unwrap_or_default();
-        let name = |url: &LeafUrl| ServerName::try_from(url.address.host.clone());
-        // Hubs advertise IP addresses, which certificates rarely have. A configured name then counts.
         let configured = self.remote.urls.iter().filter(|_| !self.remote.urls.contains(url));
-        let hosts = configured.filter_map(|url| name(url).ok()).collect();
-        let keys = settings.keys(&Disk).map_err(HandshakeError::Certificates)?;
-        let config = client_config_for_hub(&settings, keys, hosts).map_err(HandshakeError::Certificates)?;
-        let failed = |error: &dyn std::fmt::Display| HandshakeError::Tls(error.to_string());
-        let name = name(url).map_err(|error| failed(&error))?;
-        let (mut reader, writer) =
-            tls::split_as_client(stream, Arc::new(config), name).map_err(|error| failed(&error))?;
-        let agreed =
-            timeout(settings.common.timeout, reader.handshake()).await.map_err(|_| failed(&"timeout"))?;
-        let agreed = agreed.map_err(|error| failed(&error))?;
-        if !settings.common.pins(agreed.certificates.first().and_then(|der| Certificate::read(der)).as_ref())
-        {
-            return Err(failed(&"certificate not pinned"));
-        }
-        Ok((reader.into(), writer.into()))
+        let hosts: Vec<_> = configured.map(|url| url.address.host.as_str()).collect();
+        Ok(tls::connect(stream, &settings, &url.address.host, &hosts).await?.0)
     }
 
     fn connect(&self, url: &LeafUrl, hello: &Info) -> Result<Connect, HandshakeError> {
@@ -250,7 +235,8 @@ async fn read_plain_info(stream: &mut TcpStream) -> Result<Info, HandshakeError>
         }
         // Further lines can only be updates of the hub's addresses, which the next INFO repeats.
         if buf.ends_with(b"\n")
-            && let Decoded::Op(op, _) = decode(&buf, 0, 0).map_err(|_| HandshakeError::WrongPort)?
+            && let Decoded::Op(op, _) =
+                decode(&buf, 0, 0, Dialect::Leaf).map_err(|_| HandshakeError::WrongPort)?
         {
             return expect_info(op, &buf);
         }
@@ -264,7 +250,7 @@ async fn introduce(
     connect: &Connect,
     hello: &Info,
 ) -> Result<Info, HandshakeError> {
-    connection.send(&documents::line("CONNECT", connect)).await?;
+    connection.send(&line("CONNECT", connect)).await?;
     if !hello.info_on_connect {
         // An old hub may send no INFO. The PONG then shows that it has accepted the link.
         connection.send(encode::PING).await?;
@@ -293,14 +279,4 @@ fn expect_info(op: Op, buf: &[u8]) -> Result<Info, HandshakeError> {
         Op::Err { text } => Err(remote_error(text, buf)),
         _ => Err(HandshakeError::WrongPort),
     }
-}
-
-pub(super) fn parse_info(json: Span, buf: &[u8]) -> Result<Info, HandshakeError> {
-    serde_json::from_slice(json.of(buf)).map_err(HandshakeError::InvalidInfo)
-}
-
-/// The other server's `-ERR`, fit for the log.
-pub(super) fn remote_error(text: Span, buf: &[u8]) -> HandshakeError {
-    let text: String = String::from_utf8_lossy(text.of(buf)).trim_matches('\'').chars().take(300).collect();
-    HandshakeError::Remote(text)
 }

@@ -4,7 +4,7 @@ use levee_broker_core::permission::{GroupFilter, PublishGrant, SubscribeGrant};
 use levee_protocol::subject::Filter;
 use serde::{Deserialize, Serialize};
 
-use super::error::HandshakeError;
+use crate::server_link::error::HandshakeError;
 
 /// What a hub says of itself: before CONNECT, after it, and when its cluster changes.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
@@ -142,10 +142,4 @@ pub(super) fn without_queues(filters: &[Filter]) -> Vec<GroupFilter> {
 /// Publish permissions in the form of both directions of a link.
 pub(super) fn as_subscribe_grant(publish: &PublishGrant) -> SubscribeGrant {
     SubscribeGrant { allow: without_queues(&publish.allow), deny: without_queues(&publish.deny) }
-}
-
-/// A line with a verb and a document.
-pub(super) fn line(verb: &str, document: &impl Serialize) -> Vec<u8> {
-    let json = serde_json::to_string(document).expect("the keys of these documents are strings");
-    format!("{verb} {json}\r\n").into_bytes()
 }

@@ -12,8 +12,9 @@ use levee_protocol::ids::NodeId;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use super::{LeafLinks, accept, documents};
+use super::{LeafLinks, accept};
 use crate::admission::quota::Connected;
+use crate::server_link::line;
 
 /// Reports are repeated, so a peer that has restarted or missed one catches up.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -47,7 +48,7 @@ pub(super) async fn run(links: Arc<LeafLinks>) {
         let before = (std::mem::replace(&mut *links.urls.lock(), urls.clone()), websocket_urls);
         if (&before.0, &before.1) != (&urls, &advertised) {
             for link in links.handles().iter().filter(|link| link.is_accepted) {
-                link.send(documents::line("INFO", &accept::info(&links, &links.settings(), link.id)));
+                link.send(line("INFO", &accept::info(&links, &links.settings(), link.id)));
             }
         }
         websocket_urls = advertised;

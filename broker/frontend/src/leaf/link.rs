@@ -2,10 +2,9 @@
 //! chunk; no lock, allocation or system call per message.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::{Buf as _, BytesMut};
 use futures::future::BoxFuture;
 use levee_auth::Identity;
 use levee_auth::permissions::{PermissionChecker, Verdict};
@@ -21,24 +20,22 @@ use levee_router::publisher::Publisher;
 use levee_router::stage::Staged;
 use levee_router::yield_budget::YieldBudget;
 use levee_router::{ClientInfo, InboundItem, MessageRef, Subscriber, local_client};
-use levee_runtime::net::tcp::ReadHalf;
-use levee_runtime::{clock, tasks};
+use levee_runtime::tasks;
 use parking_lot::Mutex;
 
-use super::connection::{Connection, READ_MIN};
-use super::decode::{self, DecodeError, Decoded, Op};
-use super::dial::{parse_info, remote_error};
 use super::documents::{Info, LinkPermissions};
 use super::registry::{Counterpart, LeafLinks, LinkHandle};
 use crate::admission::{self, Admission};
 use crate::nats::{tail, without_domain};
+use crate::server_link::STAGED_MAX;
+use crate::server_link::connection::Connection;
+use crate::server_link::decode::{self, DecodeError, Decoded, Dialect, Op};
+use crate::server_link::ending::Ending;
+use crate::server_link::error::{parse_info, remote_error};
+use crate::server_link::input::{Input, Step};
+use crate::server_link::keep_alive::KeepAlive;
 
-const READ_MAX: usize = 256 << 10;
-/// Staged bytes after which a chunk is interrupted by a flush.
-const STAGED_MAX: usize = 1 << 20;
 const FIRST_PING: Duration = Duration::from_secs(1);
-/// A message rarely lists more queue groups. Longer lists are allocated.
-const QUEUES_USUAL: usize = 8;
 
 /// What a handshake has agreed on.
 pub(super) struct Terms {
@@ -58,40 +55,6 @@ pub(super) struct Terms {
     pub(super) responses: Option<Arc<PermissionChecker>>,
 }
 
-/// Why a link ends.
-pub(super) struct Ending {
-    pub(super) reason: CloseReason,
-    /// The `-ERR` for the other server.
-    pub(super) error: Option<String>,
-    /// For the log.
-    pub(super) cause: String,
-}
-
-impl Ending {
-    pub(super) fn error(reason: CloseReason, error: &str) -> Self {
-        Self { reason, error: Some(error.to_owned()), cause: error.to_owned() }
-    }
-
-    pub(super) fn silent(reason: CloseReason, cause: String) -> Self {
-        Self { reason, error: None, cause }
-    }
-
-    pub(super) fn because(self, cause: String) -> Self {
-        Self { cause, ..self }
-    }
-}
-
-impl From<DecodeError> for Ending {
-    fn from(error: DecodeError) -> Self {
-        let reason = match error {
-            DecodeError::MaxPayload => CloseReason::MaximumPayloadExceeded,
-            DecodeError::MaxControlLine => CloseReason::MaximumControlLineExceeded,
-            _ => CloseReason::ProtocolViolation,
-        };
-        Self::error(reason, &error.to_string())
-    }
-}
-
 /// The task's half of a link. Dropping it closes the link.
 pub(super) struct Link {
     /// The hub's last INFO, with its cluster's addresses.
@@ -107,19 +70,8 @@ pub(super) struct Link {
     /// `None` once the link has ended.
     subscriptions: Option<LeafSubscriptions>,
     publisher: Publisher,
-    reader: ReadHalf,
-    buf: BytesMut,
-    at: usize,
-    read_size: usize,
+    input: Input,
     received: TrafficCount,
-}
-
-/// Why processing of a chunk paused.
-enum Step {
-    /// This many more bytes are needed.
-    NeedMore(usize),
-    /// Much is staged, or the time slice is used up.
-    Pause,
 }
 
 impl Link {
@@ -131,7 +83,7 @@ impl Link {
         admission: Admission,
         mut welcome: Vec<u8>,
     ) -> Self {
-        let Connection { reader, writer, buf, address } = connection;
+        let Connection { reader, writer, buf, address, .. } = connection;
         let (router, account) = (links.sessions.router(), terms.identity.account.clone());
         let end = Arc::new(terms.end(links));
         let max_pending = links.sessions.limits().max_pending;
@@ -152,9 +104,7 @@ impl Link {
             counterpart: terms.counterpart,
             is_accepted: terms.hub_permissions.is_none(),
             received: Mutex::default(),
-            unanswered: AtomicU32::new(0),
-            pinged: AtomicU64::new(0),
-            round_trip: AtomicU64::new(0),
+            keep_alive: KeepAlive::default(),
         });
         let (label, name) = (handle.label(), &handle.counterpart.name);
         tracing::info!("{label} - Leafnode connection created for account: {account}, with server {name:?}");
@@ -185,10 +135,7 @@ impl Link {
             loop_subject,
             subscriptions,
             publisher,
-            reader,
-            buf,
-            at: 0,
-            read_size: READ_MIN,
+            input: Input::new(reader, buf),
             received: TrafficCount::default(),
         }
     }
@@ -200,24 +147,21 @@ impl Link {
         // Cancel safe: the read loop waits only after it has flushed.
         let ending = tokio::select! {
             biased;
-            () = outbound.cut_off() => {
-                let reason = outbound.ended().unwrap_or(CloseReason::ClientClosed);
-                Ending::silent(reason, reason.text().to_owned())
-            }
+            ending = Ending::of_cut_off(outbound) => ending,
             ending = revoked => ending,
             ending = reconfigured(&links, &handle, &end) => ending,
-            ending = keep_alive(&links, &handle) => ending,
+            ending = handle.keep_alive.run(&links.sessions, outbound, FIRST_PING, Duration::MAX) => ending,
             ending = self.read_loop() => ending,
         };
         handle.close(ending.reason, ending.error.as_deref().unwrap_or_default());
         self.unregister();
         let (label, account) = (handle.label(), &handle.account);
-        if matches!(ending.reason, CloseReason::ClientClosed | CloseReason::ServerShutdown) {
+        if ending.is_ordinary() {
             tracing::info!("{label} - Leafnode connection closed: {} - Account: {account}", ending.cause);
         } else {
             tracing::warn!("{label} - Leafnode connection closed: {} - Account: {account}", ending.cause);
         }
-        self.reader.discard().await;
+        self.input.discard().await;
         ending
     }
 
@@ -234,9 +178,9 @@ impl Link {
             if self.publisher.refresh_routes() {
                 self.load_limits();
             }
-            let buf = std::mem::take(&mut self.buf);
+            let buf = std::mem::take(&mut self.input.buf);
             let step = self.process(&buf);
-            self.buf = buf;
+            self.input.buf = buf;
             let full = self.flush();
             let step = match step {
                 Ok(step) => step,
@@ -248,13 +192,8 @@ impl Link {
             if self.publisher.stage.is_congested() {
                 self.publisher.stage.wait_for_drain().await;
             }
-            match step {
-                Step::Pause => tokio::task::yield_now().await,
-                Step::NeedMore(missing) => {
-                    if let Err(ending) = self.read(missing).await {
-                        return ending;
-                    }
-                }
+            if let Err(ending) = self.input.resume(step, &self.handle.keep_alive).await {
+                return ending;
             }
         }
     }
@@ -268,38 +207,16 @@ impl Link {
         }
     }
 
-    async fn read(&mut self, missing: usize) -> Result<(), Ending> {
-        if self.buf.is_empty() && self.buf.capacity() > 4 * self.read_size {
-            self.buf = BytesMut::new();
-        }
-        self.buf.reserve(missing.max(self.read_size));
-        let count = match self.reader.read(&mut self.buf).await {
-            Ok(0) => {
-                return Err(Ending::silent(
-                    CloseReason::ClientClosed,
-                    "the other server closed it".to_owned(),
-                ));
-            }
-            Ok(count) => count,
-            Err(error) => return Err(Ending::silent(CloseReason::ReadError, error.to_string())),
-        };
-        self.handle.unanswered.store(0, Ordering::Relaxed);
-        // A busy link gets a large buffer, for fewer and larger batches; a quiet link's buffer shrinks slowly.
-        let next =
-            if count >= self.read_size { self.read_size * 2 } else { self.read_size - self.read_size / 32 };
-        self.read_size = next.clamp(READ_MIN, READ_MAX);
-        Ok(())
-    }
-
     /// Processes the buffer for at most one time slice.
     fn process(&mut self, buf: &[u8]) -> Result<Step, Ending> {
         let mut budget = YieldBudget::default();
         loop {
-            let (op, next) = match decode::decode(buf, self.at, self.admission.max_payload())? {
-                Decoded::Op(op, next) => (op, next),
-                Decoded::NeedMore(missing) => return Ok(Step::NeedMore(missing)),
-            };
-            let should_yield = if let Op::Message { publish, queues } = op {
+            let (op, next) =
+                match decode::decode(buf, self.input.at, self.admission.max_payload(), Dialect::Leaf)? {
+                    Decoded::Op(op, next) => (op, next),
+                    Decoded::NeedMore(missing) => return Ok(Step::NeedMore(missing)),
+                };
+            let should_yield = if let Op::Message { publish, queues, .. } = op {
                 let work = self.message(&publish, queues, buf)? + self.publisher.take_looked_up();
                 self.admission.is_charge_due(self.received)
                     || self.publisher.stage.staged() > STAGED_MAX
@@ -308,7 +225,7 @@ impl Link {
                 self.operate(op, buf)?;
                 budget.is_time_up()
             };
-            self.at = next;
+            self.input.at = next;
             if should_yield {
                 return Ok(Step::Pause);
             }
@@ -331,25 +248,10 @@ impl Link {
         let tail = if reply == op.reply && queues.is_empty() { tail(op, buf) } else { &[] };
         let staged = Staged { message, to: to.of(buf), tail: if subject == to { tail } else { &[] } };
         let item = InboundItem { subject: to, reply, header: op.header, payload: op.payload };
-        if queues.is_empty() {
-            let item = self.end.service_queue.is_none().then_some(item);
-            return Ok(self.publisher.publish_from_leaf(&staged, &[], item));
-        }
-        let (mut usual, mut count) = ([b"".as_slice(); QUEUES_USUAL], 0);
-        let many: Vec<&[u8]>;
-        let mut names = decode::queue_names(queues, buf);
-        for (slot, name) in usual.iter_mut().zip(&mut names) {
-            *slot = name;
-            count += 1;
-        }
-        let names = if names.next().is_none() {
-            &usual[..count]
-        } else {
-            many = decode::queue_names(queues, buf).collect();
-            &many[..]
-        };
-        let is_for_services = self.end.service_queue.as_deref().is_none_or(|own| names.contains(&own));
-        Ok(self.publisher.publish_from_leaf(&staged, names, is_for_services.then_some(item)))
+        Ok(decode::with_queue_names(queues, buf, |names| {
+            let is_for_services = self.end.service_queue.as_deref().is_none_or(|own| names.contains(&own));
+            self.publisher.publish_from_leaf(&staged, names, is_for_services.then_some(item))
+        }))
     }
 
     /// Whether a message is taken. A leaf knows its permissions, so one that exceeds them loses its link.
@@ -388,21 +290,14 @@ impl Link {
     /// Executes any operation but a message.
     fn operate(&mut self, op: Op, buf: &[u8]) -> Result<(), Ending> {
         match op {
-            Op::Interest { filter, queue, weight } => {
+            Op::Interest { filter, queue, weight, .. } => {
                 return self.interest(filter.of(buf), queue.of(buf), weight);
             }
             Op::Ping => self.publisher.stage.own().extend_from_slice(encode::PONG),
-            Op::Pong => {
-                let pinged = self.handle.pinged.swap(0, Ordering::Relaxed);
-                if pinged > 0 {
-                    self.handle
-                        .round_trip
-                        .store(clock::ticks().saturating_sub(pinged).max(1), Ordering::Relaxed);
-                }
-            }
+            Op::Pong => drop(self.handle.keep_alive.on_pong()),
             Op::Info { json } => {
                 let Some(known) = &self.hub_permissions else { return Ok(()) };
-                let info = parse_info(json, buf)
+                let info: Info = parse_info(json, buf)
                     .map_err(|cause| Ending::silent(CloseReason::ParseError, cause.to_string()))?;
                 if info.connect_info && info.permissions != *known {
                     return Err(Ending::silent(
@@ -457,17 +352,8 @@ impl Link {
 
     /// Flushes everything that is staged. Returns the futures to await before the next chunk.
     fn flush(&mut self) -> Vec<BoxFuture<'static, ()>> {
-        let (mut full, done) = (Vec::new(), std::mem::take(&mut self.at));
         self.publisher.flush_messages();
-        if self.publisher.stage.has_sinks() {
-            let chunk = self.buf.split_to(done).freeze();
-            self.publisher.stage.flush_sinks(&self.client, &chunk, &mut full);
-        } else if done == self.buf.len() {
-            self.buf.clear();
-        } else {
-            self.buf.advance(done);
-        }
-        self.publisher.stage.flush_own();
+        let mut full = self.input.consume(&mut self.publisher.stage, &self.client);
         if self.received.msgs > 0 {
             if let Some(throttled) = self.admission.charge(self.received) {
                 full.push(throttled);
@@ -505,21 +391,8 @@ impl Terms {
                 frontends: links.frontend_subjects.load_full(),
             },
             responses: self.responses.clone(),
+            cluster: None,
         }
-    }
-}
-
-/// Pings the other server, and resolves when it has stopped answering.
-async fn keep_alive(links: &LeafLinks, link: &LinkHandle) -> Ending {
-    tokio::time::sleep(FIRST_PING).await;
-    loop {
-        let limits = links.sessions.limits();
-        if link.unanswered.fetch_add(1, Ordering::Relaxed) >= limits.ping_max {
-            return Ending::error(CloseReason::StaleConnection, "Stale Connection");
-        }
-        link.pinged.store(clock::ticks().max(1), Ordering::Relaxed);
-        link.send(encode::PING.to_vec());
-        tokio::time::sleep(limits.ping_interval).await;
     }
 }
 

@@ -1,5 +1,6 @@
 //! Leaf links: connections to servers outside the cluster, in nats-server's leaf protocol. This node accepts them as a
 //! hub, and dials its remotes as a leaf. What crosses a link is decided in [`levee_router::leaf`].
+//! The wire format, which cluster gateways share, is in `server_link`.
 //!
 //! | file | contents |
 //! |---|---|
@@ -8,21 +9,16 @@
 //! | [`remotes`] | whether each configured remote has a link |
 //! | [`settings`] | the settings in effect, with authentication and certificates |
 //! | [`accept`], [`dial`] | the two sides of the handshake |
-//! | [`connection`], [`websocket`] | sockets before the link opens |
-//! | [`error`] | the failures of a handshake |
+//! | [`websocket`] | the upgrade of a dialed connection |
 //! | [`documents`] | INFO and CONNECT |
 //! | [`credentials`] | what a leaf presents to its hub |
-//! | [`link`] | an open link: the read loop and keep-alive |
-//! | [`decode`] | the wire format |
+//! | [`link`] | an open link: its read loop |
 //! | [`gossip`] | the addresses and link counts of the cluster's other nodes |
 
 mod accept;
-mod connection;
 mod credentials;
-mod decode;
 mod dial;
 mod documents;
-mod error;
 mod gossip;
 mod link;
 mod registry;

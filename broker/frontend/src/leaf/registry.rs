@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -11,13 +11,11 @@ use levee_cluster::Peers;
 use levee_config::{Config, Listen};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
-use levee_protocol::wire::encode;
 use levee_router::Subscriber;
 use levee_router::closing::CloseReason;
 use levee_router::leaf::rules::FrontendSubjects;
 use levee_router::leaf::{LOOP_PREFIX, Origin, Role};
-use levee_router::outbound::{Delivery, TrafficCount};
-use levee_runtime::net::descriptors;
+use levee_router::outbound::TrafficCount;
 use levee_runtime::nuid;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
@@ -27,9 +25,8 @@ use super::settings::{PortTls, Settings};
 use crate::admission::quota::ConnectionQuota;
 use crate::listener::AcceptGate;
 use crate::nats::Sessions;
-
-/// Leaves in their handshake at one time; fewer under a small limit of open files. Further ones wait in the listen backlog.
-const HANDSHAKES_MAX: usize = 1024;
+use crate::server_link;
+use crate::server_link::keep_alive::KeepAlive;
 
 /// The leaf links of a node, and what their handshakes share.
 pub struct LeafLinks {
@@ -75,12 +72,7 @@ pub(super) struct LinkHandle {
     /// Whether the other server dialed.
     pub(super) is_accepted: bool,
     pub(super) received: Mutex<TrafficCount>,
-    /// PINGs since the last bytes arrived.
-    pub(super) unanswered: AtomicU32,
-    /// [`clock::ticks`](levee_runtime::clock::ticks) at the last PING.
-    pub(super) pinged: AtomicU64,
-    /// In nanoseconds; 0 before the first PONG.
-    pub(super) round_trip: AtomicU64,
+    pub(super) keep_alive: KeepAlive,
 }
 
 /// A link as monitoring shows it.
@@ -143,7 +135,7 @@ impl LeafLinks {
             urls: Mutex::new(settings.port.iter().flat_map(|port| port.urls.clone()).collect()),
             settings: watch::Sender::new(Arc::new(settings)),
             quota: ConnectionQuota::new(quotas(config)),
-            handshakes: Arc::new(Semaphore::new((descriptors::budget() / 8).clamp(8, HANDSHAKES_MAX))),
+            handshakes: server_link::handshake_permits(),
             frontend_subjects: ArcSwap::default(),
             remotes: Remotes::default(),
             state: Mutex::default(),
@@ -249,17 +241,13 @@ impl LinkHandle {
     }
 
     /// Sends protocol lines after everything that was flushed to the link.
-    pub(super) fn send(&self, mut lines: Vec<u8>) {
-        self.subscriber.outbound.push(&mut lines, TrafficCount::default(), Delivery::Task);
+    pub(super) fn send(&self, lines: Vec<u8>) {
+        server_link::send(&self.subscriber.outbound, lines);
     }
 
     /// Ends the link, with a final `-ERR` unless `error` is empty.
     pub(super) fn close(&self, reason: CloseReason, error: &str) {
-        let mut line = Vec::new();
-        if !error.is_empty() {
-            encode::err(&mut line, error);
-        }
-        self.subscriber.outbound.end(reason, &line);
+        server_link::close(&self.subscriber.outbound, reason, error);
     }
 
     fn add_traffic(&self, totals: &mut LeafTotals) {
@@ -282,7 +270,7 @@ impl LinkHandle {
             account: self.account.clone(),
             is_spoke: end.is_some_and(|end| end.role == Role::Leaf),
             is_isolated: end.is_some_and(|end| end.is_isolated),
-            round_trip: Duration::from_nanos(self.round_trip.load(Ordering::Relaxed)),
+            round_trip: self.keep_alive.round_trip(),
             received,
             sent: self.subscriber.outbound.tally(),
             subscriptions,

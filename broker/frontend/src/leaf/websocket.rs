@@ -6,8 +6,9 @@ use bytes::Buf as _;
 use levee_config::LeafUrl;
 use levee_runtime::net::tcp;
 
-use super::connection::Connection;
-use super::error::HandshakeError;
+use crate::server_link::connection::Connection;
+use crate::server_link::decode::Dialect;
+use crate::server_link::error::HandshakeError;
 use crate::websocket::accept_key;
 
 const HEADERS_MAX: usize = 100;
@@ -29,8 +30,8 @@ pub(super) async fn upgrade(mut connection: Connection, url: &LeafUrl) -> Result
     };
     // The hub's first frame may have arrived with the response.
     connection.buf.advance(len);
-    let Connection { reader, writer, buf, address } = connection;
-    Ok(Connection::new(tcp::websocket_to_server(reader, writer, buf), address))
+    let Connection { reader, writer, buf, address, .. } = connection;
+    Ok(Connection::new(tcp::websocket_to_server(reader, writer, buf), address, Dialect::Leaf))
 }
 
 /// The length of a complete response that accepts `key`.

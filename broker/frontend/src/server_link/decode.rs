@@ -1,4 +1,4 @@
-//! Hot path: decodes the leaf protocol. It does no I/O, keeps no state and allocates nothing: operations are spans of the
+//! Hot path: decodes the leaf and gateway protocols. It does no I/O, keeps no state and allocates nothing: operations are spans of the
 //! buffer. Every length comes from the other server, and is checked before anything is reserved for it.
 
 #[cfg(test)]
@@ -13,22 +13,53 @@ const DOCUMENT_MAX: usize = 1 << 20;
 /// The weight of a queue group beyond which it is capped, so that sums of weights do not overflow.
 const WEIGHT_MAX: usize = 1 << 20;
 
+/// A message rarely lists more queue groups. Longer lists are allocated.
+const QUEUES_USUAL: usize = 8;
+
+/// The two protocols differ in the first letter of their verbs, and in whether lines name an account.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Dialect {
+    /// `LMSG`, `LS+` and `LS-`, without an account.
+    Leaf,
+    /// `RMSG`, `RS+` and `RS-`.
+    Gateway,
+}
+
+impl Dialect {
+    /// The verbs for a message without a header, for interest, and for its end.
+    #[inline]
+    fn verbs(self) -> [&'static str; 3] {
+        match self {
+            Self::Leaf => ["LMSG", "LS+", "LS-"],
+            Self::Gateway => ["RMSG", "RS+", "RS-"],
+        }
+    }
+
+    #[inline]
+    fn account(self, words: &mut Words<'_>) -> Option<Span> {
+        if self == Self::Gateway { words.next() } else { Some(Span::default()) }
+    }
+}
+
 /// One operation of the other server.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Op {
-    /// `LMSG` or `HMSG`. `queues` lists the queue groups that are to get it, separated by blanks.
+pub(crate) enum Op {
+    /// A message. `queues` lists the queue groups that are to get it, separated by blanks.
     Message {
+        account: Span,
         publish: PublishOp,
         queues: Span,
     },
-    /// `LS+`, or `LS-` with a weight of 0. Plain interest has a weight of 1.
+    /// Interest, which ends with a weight of 0. Plain interest has a weight of 1.
     Interest {
+        account: Span,
         filter: Span,
         queue: Span,
         weight: u32,
     },
     Ping,
     Pong,
+    /// `+OK`, or a gateway's `A+` or `A-`, which mean nothing in interest-only mode.
     Ok,
     Info {
         json: Span,
@@ -44,16 +75,16 @@ pub(super) enum Op {
 
 /// The outcome of decoding.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Decoded {
+pub(crate) enum Decoded {
     /// An operation, and the offset of the next.
     Op(Op, usize),
     /// The operation is incomplete. At least this many more bytes are needed.
     NeedMore(usize),
 }
 
-/// Why the input is not the leaf protocol. The texts are those of the `-ERR` that closes the link.
+/// Why the input is not the protocol. The texts are those of the `-ERR` that closes the link.
 #[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-pub(super) enum DecodeError {
+pub(crate) enum DecodeError {
     #[error("Unknown Protocol Operation")]
     UnknownOperation,
     #[error("Invalid Arguments of {0}")]
@@ -68,7 +99,12 @@ pub(super) enum DecodeError {
 
 /// Decodes the operation at `at`. `max_payload` limits header and body together.
 #[inline]
-pub(super) fn decode(buf: &[u8], at: usize, max_payload: usize) -> Result<Decoded, DecodeError> {
+pub(crate) fn decode(
+    buf: &[u8],
+    at: usize,
+    max_payload: usize,
+    dialect: Dialect,
+) -> Result<Decoded, DecodeError> {
     let rest = &buf[at..];
     let is_document = matches!(rest.first(), Some(b'I' | b'i' | b'C' | b'c'));
     let line_max = if is_document { DOCUMENT_MAX } else { LINE_MAX };
@@ -83,15 +119,16 @@ pub(super) fn decode(buf: &[u8], at: usize, max_payload: usize) -> Result<Decode
     let mut words = Words { buf, start: at, end: at + len };
     let verb = words.next().ok_or(DecodeError::UnknownOperation)?.of(buf);
     let is = |name: &[u8]| verb.eq_ignore_ascii_case(name);
-    if verb == b"LMSG" || verb == b"HMSG" || is(b"LMSG") || is(b"HMSG") {
-        return message(words, matches!(verb[0], b'H' | b'h'), next, max_payload);
+    let [plain, added, removed] = dialect.verbs();
+    if verb == plain.as_bytes() || verb == b"HMSG" || is(plain.as_bytes()) || is(b"HMSG") {
+        return message(words, matches!(verb[0], b'H' | b'h'), next, max_payload, dialect);
     }
     let op = match () {
-        () if is(b"LS+") => subscribe(words).ok_or(DecodeError::Arguments("LS+"))?,
-        () if is(b"LS-") => unsubscribe(words).ok_or(DecodeError::Arguments("LS-"))?,
+        () if is(added.as_bytes()) => subscribe(words, dialect).ok_or(DecodeError::Arguments(added))?,
+        () if is(removed.as_bytes()) => unsubscribe(words, dialect).ok_or(DecodeError::Arguments(removed))?,
         () if is(b"PING") => Op::Ping,
         () if is(b"PONG") => Op::Pong,
-        () if is(b"+OK") => Op::Ok,
+        () if is(b"+OK") || (dialect == Dialect::Gateway && (is(b"A+") || is(b"A-"))) => Op::Ok,
         () if is(b"INFO") => Op::Info { json: words.rest() },
         () if is(b"CONNECT") => Op::Connect { json: words.rest() },
         () if is(b"-ERR") => Op::Err { text: words.rest() },
@@ -106,12 +143,14 @@ fn message(
     has_header: bool,
     body: usize,
     max_payload: usize,
+    dialect: Dialect,
 ) -> Result<Decoded, DecodeError> {
     let buf = words.buf;
-    let invalid = DecodeError::Arguments(if has_header { "HMSG" } else { "LMSG" });
+    let invalid = DecodeError::Arguments(if has_header { "HMSG" } else { dialect.verbs()[0] });
     let mut size = || words.next_back().and_then(|word| number(word.of(buf))).ok_or(invalid);
     let total = size()?;
     let header = if has_header { size()? } else { 0 };
+    let account = dialect.account(&mut words).ok_or(invalid)?;
     let subject = words.next().filter(|_| header <= total).ok_or(invalid)?;
     let (reply, queues) = match words.next() {
         None => (Span::default(), Span::default()),
@@ -132,31 +171,51 @@ fn message(
     }
     let (header, payload) = (span(body, body + header), span(body + header, end));
     let publish = PublishOp { subject, reply, header, payload, is_hpub: has_header };
-    Ok(Decoded::Op(Op::Message { publish, queues }, end + 2))
+    Ok(Decoded::Op(Op::Message { account, publish, queues }, end + 2))
 }
 
-fn subscribe(mut words: Words<'_>) -> Option<Op> {
-    let filter = words.next()?;
+fn subscribe(mut words: Words<'_>, dialect: Dialect) -> Option<Op> {
+    let (account, filter) = (dialect.account(&mut words)?, words.next()?);
     let Some(queue) = words.next() else {
-        return Some(Op::Interest { filter, queue: Span::default(), weight: 1 });
+        return Some(Op::Interest { account, filter, queue: Span::default(), weight: 1 });
     };
     let weight = number(words.next()?.of(words.buf))?.min(WEIGHT_MAX) as u32;
-    words.next().is_none().then_some(Op::Interest { filter, queue, weight })
+    words.next().is_none().then_some(Op::Interest { account, filter, queue, weight })
 }
 
-fn unsubscribe(mut words: Words<'_>) -> Option<Op> {
-    let (filter, queue) = (words.next()?, words.next().unwrap_or_default());
-    words.next().is_none().then_some(Op::Interest { filter, queue, weight: 0 })
+fn unsubscribe(mut words: Words<'_>, dialect: Dialect) -> Option<Op> {
+    let (account, filter, queue) =
+        (dialect.account(&mut words)?, words.next()?, words.next().unwrap_or_default());
+    words.next().is_none().then_some(Op::Interest { account, filter, queue, weight: 0 })
 }
 
 /// The names in the `queues` of a message.
-pub(super) fn queue_names(queues: Span, buf: &[u8]) -> impl Iterator<Item = &[u8]> {
+fn queue_names(queues: Span, buf: &[u8]) -> impl Iterator<Item = &[u8]> {
     queues.of(buf).split(|byte| is_blank(*byte)).filter(|name| !name.is_empty())
+}
+
+/// Calls `take` with those names.
+#[inline]
+pub(crate) fn with_queue_names<T>(queues: Span, buf: &[u8], take: impl FnOnce(&[&[u8]]) -> T) -> T {
+    if queues.is_empty() {
+        return take(&[]);
+    }
+    let (mut usual, mut count) = ([b"".as_slice(); QUEUES_USUAL], 0);
+    let mut names = queue_names(queues, buf);
+    for (slot, name) in usual.iter_mut().zip(&mut names) {
+        *slot = name;
+        count += 1;
+    }
+    if names.next().is_none() {
+        take(&usual[..count])
+    } else {
+        take(&queue_names(queues, buf).collect::<Vec<_>>())
+    }
 }
 
 /// Splits the reply subject of a consumer's delivery into the ack subject and the subject of the stored message.
 #[inline]
-pub(super) fn split_delivery(reply: Span, buf: &[u8]) -> Option<(Span, Span)> {
+pub(crate) fn split_delivery(reply: Span, buf: &[u8]) -> Option<(Span, Span)> {
     let text = reply.of(buf);
     if !text.starts_with(b"$JS.ACK.") {
         return None;
@@ -171,7 +230,7 @@ pub(super) fn split_delivery(reply: Span, buf: &[u8]) -> Option<(Span, Span)> {
 /// A hub with gateways puts `_GR_.<cluster>.<server>.` before reply subjects from other clusters. Clients may not publish
 /// on such subjects, and respond on the original one.
 #[inline]
-pub(super) fn without_gateway_prefix(reply: Span, buf: &[u8]) -> Span {
+pub(crate) fn without_gateway_prefix(reply: Span, buf: &[u8]) -> Span {
     let text = reply.of(buf);
     if !text.starts_with(b"_GR_.") {
         return reply;

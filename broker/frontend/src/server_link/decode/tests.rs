@@ -8,10 +8,10 @@ use super::*;
 const MAX_PAYLOAD: usize = 300;
 
 /// The operations of `input` as it arrives in pieces of `step` bytes, and the error that ends them.
-fn decode_all(input: &[u8], step: usize) -> (Vec<Op>, Option<DecodeError>) {
+fn decode_all(input: &[u8], step: usize, dialect: Dialect) -> (Vec<Op>, Option<DecodeError>) {
     let (mut ops, mut at, mut arrived) = (Vec::new(), 0, 0);
     loop {
-        match decode(&input[..arrived], at, MAX_PAYLOAD) {
+        match decode(&input[..arrived], at, MAX_PAYLOAD, dialect) {
             Ok(Decoded::Op(op, next)) => {
                 assert!(at < next && next <= arrived);
                 ops.push(op);
@@ -37,6 +37,9 @@ fn near_protocol() -> impl Strategy<Value = Vec<u8>> {
         "LMSG ",
         "HMSG ",
         "lmsg\t",
+        "RMSG ",
+        "RS+ ",
+        "RS- ",
         "LS+ ",
         "LS- ",
         "PING",
@@ -73,14 +76,15 @@ proptest! {
     fn any_input_decodes_alike_in_any_pieces_and_yields_no_separators(
         input in prop_oneof![near_protocol(), prop::collection::vec(any::<u8>(), 0..64)],
         step in 1..8_usize,
+        dialect in prop::sample::select(vec![Dialect::Leaf, Dialect::Gateway]),
     ) {
-        let whole = decode_all(&input, input.len());
-        prop_assert_eq!(&decode_all(&input, step), &whole);
+        let whole = decode_all(&input, input.len(), dialect);
+        prop_assert_eq!(&decode_all(&input, step, dialect), &whole);
 
         for op in whole.0 {
             // These parts are copied into the control lines of clients.
             let parts = match op {
-                Op::Message { publish, queues } => {
+                Op::Message { publish, queues, .. } => {
                     prop_assert!(!publish.subject.is_empty());
                     prop_assert!(publish.header.len() + publish.payload.len() <= MAX_PAYLOAD);
                     let reply = without_gateway_prefix(publish.reply, &input);
@@ -110,7 +114,7 @@ proptest! {
         let mut wire = Vec::new();
         encode::message(&mut wire, &Staged { message, to: &to, tail: &[] }, &header, queues.iter().map(Vec::as_slice));
 
-        let Ok(Decoded::Op(Op::Message { publish, queues: names }, end)) = decode(&wire, 0, MAX_PAYLOAD) else {
+        let Ok(Decoded::Op(Op::Message { publish, queues: names, .. }, end)) = decode(&wire, 0, MAX_PAYLOAD, Dialect::Leaf) else {
             panic!("{}", wire.escape_ascii());
         };
 
@@ -137,6 +141,6 @@ fn malformed_operations_are_refused_with_their_cause() {
         ("LMSG a 1\r\nxyz", DecodeError::MissingLineEnd),
         (long.as_str(), DecodeError::MaxControlLine),
     ] {
-        assert_eq!(decode(input.as_bytes(), 0, MAX_PAYLOAD), Err(error), "{input:.20}");
+        assert_eq!(decode(input.as_bytes(), 0, MAX_PAYLOAD, Dialect::Leaf), Err(error), "{input:.20}");
     }
 }

@@ -1,11 +1,14 @@
 //! The failures of a handshake, on either side. They are logged.
 
+use levee_protocol::wire::Span;
+use serde::de::DeserializeOwned;
+
 use super::connection::HANDSHAKE_BYTES_MAX;
 use super::decode::DecodeError;
 
 /// Why a link does not open.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum HandshakeError {
+pub(crate) enum HandshakeError {
     #[error(transparent)]
     Io(#[from] std::io::Error),
     #[error(transparent)]
@@ -14,7 +17,7 @@ pub(super) enum HandshakeError {
     DialTimeout,
     #[error("the hub sent no INFO in time; it may expect TLS first, or WebSocket")]
     InfoTimeout,
-    #[error("the hub did not answer CONNECT in time")]
+    #[error("the other server did not answer CONNECT in time")]
     ConnectTimeout,
     #[error("the connection was closed before INFO")]
     ClosedBeforeInfo,
@@ -30,6 +33,14 @@ pub(super) enum HandshakeError {
     NoInfo,
     #[error("this is not a leaf node port")]
     WrongPort,
+    #[error("the other server sent no INFO in time; it may expect TLS")]
+    GatewayInfoTimeout,
+    #[error("this is not a gateway port")]
+    NoGatewayPort,
+    #[error("the server there belongs to cluster {0:?}")]
+    OtherCluster(String),
+    #[error("interest-only mode (gateway_iom) is required, which nats-server has since 2.9")]
+    NotInterestOnly,
     /// The other server's `-ERR`.
     #[error("the other server reports {0:?}")]
     Remote(String),
@@ -58,4 +69,14 @@ pub(super) enum HandshakeError {
     Nonce,
     #[error(transparent)]
     Signature(nkeys::error::Error),
+}
+
+pub(crate) fn parse_info<T: DeserializeOwned>(json: Span, buf: &[u8]) -> Result<T, HandshakeError> {
+    serde_json::from_slice(json.of(buf)).map_err(HandshakeError::InvalidInfo)
+}
+
+/// The other server's `-ERR`, fit for the log.
+pub(crate) fn remote_error(text: Span, buf: &[u8]) -> HandshakeError {
+    let text: String = String::from_utf8_lossy(text.of(buf)).trim_matches('\'').chars().take(300).collect();
+    HandshakeError::Remote(text)
 }
