@@ -90,6 +90,9 @@ pub struct Affected {
     /// The first configured address of a leaf remote.
     #[serde(skip_serializing_if = "is_default")]
     pub hub: Option<String>,
+    /// Another cluster of the super-cluster, or this one if its servers lack the cluster gateway.
+    #[serde(skip_serializing_if = "is_default")]
+    pub remote_cluster: Option<String>,
     /// The file of a certificate.
     #[serde(skip_serializing_if = "is_default")]
     pub file: Option<String>,
@@ -145,7 +148,19 @@ impl Affected {
 
     /// The fields that are set, with their names.
     pub fn labels(&self) -> impl Iterator<Item = (&'static str, &str)> {
-        let Self { account, stream, server, site, remote_stream, bus, trigger, hook, hub, file } = self;
+        let Self {
+            account,
+            stream,
+            server,
+            site,
+            remote_stream,
+            bus,
+            trigger,
+            hook,
+            hub,
+            remote_cluster,
+            file,
+        } = self;
         let fields = [
             ("account", account),
             ("stream", stream),
@@ -156,6 +171,7 @@ impl Affected {
             ("trigger", trigger),
             ("hook", hook),
             ("hub", hub),
+            ("remote_cluster", remote_cluster),
             ("file", file),
         ];
         fields.into_iter().filter_map(|(name, value)| Some((name, value.as_deref()?)))

@@ -36,6 +36,8 @@ pub struct Statsz {
     #[serde(skip_serializing_if = "is_default")]
     pub routes: Vec<RouteStats>,
     #[serde(skip_serializing_if = "is_default")]
+    pub gateways: Vec<GatewayStats>,
+    #[serde(skip_serializing_if = "is_default")]
     pub jetstream: Option<JetStream>,
 }
 
@@ -56,4 +58,15 @@ pub struct RouteStats {
     pub sent: Traffic,
     pub received: Traffic,
     pub pending: u64,
+}
+
+/// The traffic with another cluster.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub struct GatewayStats {
+    pub gwid: u64,
+    pub name: String,
+    pub sent: Traffic,
+    pub received: Traffic,
+    pub inbound_connections: usize,
 }

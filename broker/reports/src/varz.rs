@@ -161,9 +161,43 @@ pub struct LeafRemote {
     pub urls: Vec<String>,
 }
 
-/// The settings of nats-server's gateways, which Levee does not have.
+/// The settings of the cluster gateway; empty without one.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
-pub struct Gateway {}
+#[serde(default)]
+pub struct Gateway {
+    #[serde(skip_serializing_if = "is_default")]
+    pub name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub host: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub port: u16,
+    #[serde(skip_serializing_if = "is_default")]
+    pub auth_timeout: f64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub tls_timeout: Option<f64>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub tls_required: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub tls_verify: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub advertise: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub connect_retries: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub gateways: Vec<GatewayRemote>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub reject_unknown: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pub tls_cert_not_after: Option<Timestamp>,
+}
+
+/// Another cluster, configured or discovered.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub struct GatewayRemote {
+    pub name: String,
+    pub urls: Vec<String>,
+}
 
 /// The settings of the WebSocket port; empty without one.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]

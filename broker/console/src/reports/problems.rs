@@ -47,7 +47,7 @@ impl Scope {
             }
             Affected { account: Some(account), .. } => self
                 .shows(account, &[(Endpoint::StreamList, &[])])
-                .then(|| Affected { hub: None, cluster: None, ..problem.affected.clone() })?,
+                .then(|| Affected { hub: None, remote_cluster: None, ..problem.affected.clone() })?,
             _ if problem.is(kinds::SERVER_OFFLINE) || problem.is(kinds::NO_META_LEADER) => {
                 return Some(problem);
             }
