@@ -43,6 +43,12 @@ pub enum Forward {
     TraceNotice = 110,
     /// To a node that can't join because of its name: the reason, as text. Feature level 3.
     JoinRefused = 97,
+    /// The address of the sender's cluster gateway, and the clusters that it has reached. Feature level 3.
+    GatewayReport = 131,
+    /// Another cluster waits for a response, and its interest may not have arrived. Feature level 3.
+    EarlyInterest = 132,
+    /// Whether the streams that the sender leads are fenced. Feature level 3.
+    Fences = 133,
 }
 
 /// RPCs, sent with [`Peers::call`](super::Peers::call). Each has one implementation of [`Rpc`](super::rpc::Rpc).

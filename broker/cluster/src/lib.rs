@@ -387,6 +387,16 @@ impl Peers {
         state.peers.get(&node).map(|peer| peer.identity.server_id.clone()).unwrap_or_default()
     }
 
+    /// The link to the connected peer whose id `is_it` accepts.
+    pub fn link_by_server_id(&self, is_it: impl Fn(&str) -> bool) -> Option<Arc<Link>> {
+        let state = self.state.lock();
+        state
+            .peers
+            .values()
+            .find(|peer| peer.is_up && is_it(&peer.identity.server_id))
+            .map(|peer| Arc::clone(&peer.link))
+    }
+
     /// Whether a peer is up.
     #[must_use]
     pub fn is_connected(&self, node: NodeId) -> bool {

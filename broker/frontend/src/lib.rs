@@ -12,7 +12,9 @@ pub mod leaf;
 pub mod listener;
 pub mod nats;
 pub mod nats_ports;
+mod server_link;
 pub mod settings;
+pub mod super_cluster;
 pub mod websocket;
 
 use std::sync::Arc;

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 /// Kinds of connections.
 pub(super) const CLIENT: u8 = 0;
 pub(super) const ROUTER: u8 = 1;
+const GATEWAY: u8 = 2;
 const LEAF: u8 = 4;
 
 /// The events so far.
@@ -45,8 +46,9 @@ impl Events {
             bytes_left = left;
             self.push("eg", event);
         }
-        for _ in route.leaves.iter().filter(|leaf| leaf.is_plain) {
-            self.add_untraced(LEAF, "");
+        for link in route.leaves.iter().filter(|link| link.is_plain) {
+            let cluster = link.cluster_name();
+            self.add_untraced(if cluster.is_some() { GATEWAY } else { LEAF }, cluster.unwrap_or_default());
         }
     }
 
