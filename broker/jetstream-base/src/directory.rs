@@ -5,6 +5,7 @@
 //! re-forwards a message for a stream that it does not lead.
 
 mod partitions;
+mod roles;
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,6 +20,7 @@ use parking_lot::RwLock;
 use tokio::time::Instant;
 
 pub use self::partitions::Partitions;
+pub use self::roles::FenceState;
 use crate::leader_wait::{LeaderWait, LeaderWaiters};
 
 /// One node's view of streams and their leaders.
@@ -43,12 +45,16 @@ pub struct StreamSubjects {
     pub subjects: Vec<String>,
     /// Whether it serves direct gets.
     pub allows_direct: bool,
+    /// Whether it is a standby or fenced.
+    pub is_passive: bool,
 }
 
 #[derive(Default)]
 struct Streams {
     by_account: HashMap<AccountName, AccountStreams, RandomState>,
     by_group: HashMap<GroupId, StreamEntry>,
+    /// As the streams' leaders have reported them.
+    fences: HashMap<GroupId, FenceState>,
     /// The newest group adopted. Meta numbers groups in order, and they are adopted in that order.
     newest: Option<GroupId>,
 }
@@ -63,6 +69,7 @@ struct StreamEntry {
     /// Of a partition: the name of the partitioned stream.
     partition_of: Option<String>,
     is_zero_loss: bool,
+    is_standby: bool,
     allows_direct: bool,
     settings: PublishSettings,
 }
@@ -145,6 +152,8 @@ impl Directory {
         let was_known = streams.remove(group);
         if let Some(assignment) = assignment {
             streams.insert(assignment);
+        } else if was_known {
+            streams.fences.remove(&group);
         }
         drop(streams);
         // Evict only streams known to be deleted: a leader's announcement may arrive before its assignment.
@@ -180,10 +189,12 @@ impl Directory {
 
     /// A stream's subjects.
     pub fn subjects(&self, group: GroupId) -> Option<StreamSubjects> {
-        self.streams.read().by_group.get(&group).map(|known| StreamSubjects {
+        let streams = self.streams.read();
+        streams.by_group.get(&group).map(|known| StreamSubjects {
             name: known.settings.name.clone(),
             subjects: known.subjects.clone(),
             allows_direct: known.allows_direct,
+            is_passive: known.is_standby || streams.is_fenced(group),
         })
     }
 
@@ -385,6 +396,10 @@ impl Streams {
         self.by_group.get(&group).map(|known| known.account.clone())
     }
 
+    fn is_fenced(&self, group: GroupId) -> bool {
+        self.fences.get(&group).is_some_and(|state| state.is_fenced)
+    }
+
     fn is_deleted(&self, group: GroupId) -> bool {
         Some(group) <= self.newest && !self.by_group.contains_key(&group)
     }
@@ -434,6 +449,7 @@ impl Streams {
             subjects: assignment.config.subjects.clone(),
             standby_subjects: assignment.config.standby_subjects().map(str::to_owned).collect(),
             partition_of: assignment.partition().map(|partition| partition.stream.to_owned()),
+            is_standby: assignment.config.standby_of().is_some(),
             is_zero_loss: assignment.config.sync_site().is_some(),
             allows_direct: assignment.config.allow_direct,
             settings: PublishSettings {

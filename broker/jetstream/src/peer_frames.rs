@@ -72,6 +72,7 @@ impl JetStream {
         on(Forward::BarrierReply, |jetstream, _, frame| {
             barrier::on_reply(jetstream.pending_barriers(), frame)
         });
+        on(Forward::Fences, |jetstream, _, frame| jetstream.directory().take_fences(frame));
         on(Forward::Leads, |jetstream, node, frame| jetstream.on_announcements(node, frame));
     }
 

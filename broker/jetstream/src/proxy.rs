@@ -122,6 +122,8 @@ impl Proxy {
     }
 
     fn listen_to_peers(&self) {
+        let directory = Arc::clone(&self.directory);
+        self.peers.on_forward(Forward::Fences, Arc::new(move |_, frame| directory.take_fences(frame)));
         let weak = self.weak.clone();
         self.peers.on_forward(
             Forward::Leads,
@@ -193,9 +195,8 @@ impl Proxy {
                 self.pulls.remove_stream(group);
             }
         };
-        if !self.catalog.refresh(&self.peers, node, apply).await {
-            return false;
-        }
+        let Some(domain) = self.catalog.refresh(&self.peers, node, apply).await else { return false };
+        self.leaves.learn_domain(&self.directory, &domain);
         if self.source.lock().replace(node).is_none() {
             // Cached routes say that nothing responds on the API's subjects.
             self.router.invalidate_routes();
@@ -264,7 +265,7 @@ impl Services for Proxy {
             if has_empty_token(subject) || self.source.lock().is_none() {
                 return Resolved::default();
             }
-            if let Some(proxy) = Target::of(subject).and_then(|_| self.weak.upgrade()) {
+            if let Some(proxy) = Target::of(subject, self.leaves.domain()).and_then(|_| self.weak.upgrade()) {
                 return Resolved { sinks: vec![proxy], responders: true };
             }
         }
@@ -272,6 +273,10 @@ impl Services for Proxy {
             .capturing(account, subject)
             .map(|group| self.forwarder.resolve(group))
             .unwrap_or_default()
+    }
+
+    fn defers(&self, account: &AccountName, subject: &[u8]) -> bool {
+        self.directory.defers(account, subject)
     }
 
     fn generation(&self) -> u64 {
@@ -295,7 +300,7 @@ impl Sink for Proxy {
         if !from.may_request() {
             return None;
         }
-        let target = |item: &InboundItem| Target::of(batch.subject(item));
+        let target = |item: &InboundItem| Target::of(batch.subject(item), self.leaves.domain());
         let runs = batch.items.chunk_by(|a, b| target(a) == target(b));
         let nodes: BTreeSet<NodeId> = runs
             .filter_map(|items| {
@@ -308,14 +313,14 @@ impl Sink for Proxy {
 }
 
 impl<'a> Target<'a> {
-    fn of(subject: &'a [u8]) -> Option<Self> {
+    fn of(subject: &'a [u8], domain: Option<&str>) -> Option<Self> {
         if let Some((stream, consumer)) = addressee(subject) {
             return Some(Self::Ack { stream, consumer });
         }
         if subject.starts_with(b"$JS.SNAPSHOT.") {
             return Some(Self::Request { stream: "" });
         }
-        let request = Endpoint::parse(std::str::from_utf8(subject).ok()?, None)?;
+        let request = Endpoint::parse(std::str::from_utf8(subject).ok()?, domain)?;
         let stream = request.stream;
         Some(if request.endpoint == Endpoint::ConsumerNext {
             Self::Pull { stream }

@@ -91,6 +91,10 @@ impl Services for StreamServices {
         self.jetstream.directory().lists_subject(account, subject)
     }
 
+    fn defers(&self, account: &AccountName, subject: &[u8]) -> bool {
+        self.remote.resolve(subject).is_none() && self.jetstream.directory().defers(account, subject)
+    }
+
     fn generation(&self) -> u64 {
         self.jetstream.directory().generation()
     }

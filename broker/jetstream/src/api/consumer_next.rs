@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use levee_protocol::api::Request;
 use levee_protocol::ids::AccountName;
-use levee_router::{Inbound, InboundItem};
+use levee_router::{Inbound, InboundItem, MessageRef};
 
 use crate::JetStream;
 use crate::consumer::driver::{self, RequestKind};
@@ -23,7 +23,15 @@ pub(super) fn take(
         return;
     }
     let pull = driver::Request { kind: RequestKind::Pull, batch: batch.only(item) };
-    if !leader.take(request.consumer, pull) {
-        reject_pull(jetstream.router(), account, batch.reply(item), batch.subject(item));
+    if leader.take(request.consumer, pull) {
+        return;
+    }
+    let (subject, reply) = (batch.subject(item), batch.reply(item));
+    let pull = MessageRef { subject, reply, payload: batch.payload(item), ..MessageRef::default() };
+    // A standby lacks its origin's consumers. It announces no pulls, so the request cannot come back.
+    if !(jetstream.directory().is_standby(account, request.stream)
+        && jetstream.router().pass_pull_on(account, pull))
+    {
+        reject_pull(jetstream.router(), account, reply, subject);
     }
 }

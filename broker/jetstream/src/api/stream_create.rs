@@ -171,13 +171,18 @@ pub(super) fn check_replicas(cx: &Context<'_>, replicas: i32) -> Result<(), ApiE
 
 /// There is one cluster to place streams in.
 fn check_cluster(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
-    let own = &cx.jetstream.identity().cluster;
-    match &config.placement {
-        Some(placement) if !own.is_empty() && !placement.cluster.is_empty() && placement.cluster != *own => {
-            Err(ApiError::no_suitable_peers("no suitable peers for placement"))
-        }
-        _ => Ok(()),
+    let in_super_cluster = cx.jetstream.router().gateway_name();
+    let own = in_super_cluster.unwrap_or_else(|| &cx.jetstream.identity().cluster);
+    let wanted = config.placement.as_ref().map_or("", |placement| &placement.cluster);
+    if own.is_empty() || wanted.is_empty() || wanted == own {
+        return Ok(());
     }
+    Err(ApiError::no_suitable_peers(match in_super_cluster {
+        None => "no suitable peers for placement",
+        Some(_) => {
+            "no suitable peers for placement: each cluster has its own JetStream. Use that cluster's domain, or move the stream with `levee site switchover`"
+        }
+    }))
 }
 
 /// Checks that an existing stream's nodes can reserve this many bytes; a new stream is checked on placement.

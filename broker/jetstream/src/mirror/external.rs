@@ -290,7 +290,7 @@ impl External {
         let text = match (failure, self.source.site()) {
             (Error::Api(error), _) => return error,
             (Error::Request(RequestError::NoResponders), Some(site)) => format!(
-                "no responders on {subjects}: no leaf link or import leads there, and site {site:?} is not listed \
+                "no responders on {subjects}: no leaf link, cluster gateway or import leads there, and site {site:?} is not listed \
                  in levee.links.remotes"
             ),
             (Error::Request(RequestError::NoResponders), None) => {

@@ -41,21 +41,24 @@ struct Difference {
     /// In the order of their groups, as the directory requires.
     changed: Vec<StreamAssignment>,
     removed: Vec<GroupId>,
+    /// The JetStream domain. Earlier releases do not send it.
+    #[serde(default)]
+    domain: String,
 }
 
 impl Catalog {
-    /// Fetches the changes from a node and applies each; `None` is a deleted stream. False if the node did not answer.
+    /// Fetches the changes from a node and applies each; `None` is a deleted stream. Returns the domain if the node answered.
     pub(super) async fn refresh(
         &self,
         peers: &Peers,
         node: NodeId,
         apply: impl Fn(GroupId, Option<&StreamAssignment>),
-    ) -> bool {
+    ) -> Option<String> {
         let mut known = self.0.lock().await;
         loop {
             let request = Json(known.iter().map(|(group, version)| (*group, *version)).collect());
             let response = peers.call(node, CatalogRpc, request, CALL_TIMEOUT).await;
-            let Ok(Some(Json(Difference { changed, removed }))) = response else { return false };
+            let Ok(Some(Json(Difference { changed, removed, domain }))) = response else { return None };
             for group in removed {
                 known.remove(&group);
                 apply(group, None);
@@ -65,7 +68,7 @@ impl Catalog {
                 apply(assignment.group, Some(assignment));
             }
             if changed.len() < PAGE_STREAMS_MAX {
-                return true;
+                return Some(domain);
             }
         }
     }
@@ -82,7 +85,7 @@ async fn answer(server: Arc<Server>, Json(known): Json<Vec<(GroupId, Version)>>)
     let known = BTreeMap::from_iter(known);
     let is_served = |account: &AccountName| server.accounts().may_have_streams(account);
     let difference = server.meta().read(|machine| difference(machine, &known, is_served));
-    Some(Json(difference))
+    Some(Json(Difference { domain: server.domain().to_owned(), ..difference }))
 }
 
 fn difference(
@@ -102,6 +105,7 @@ fn difference(
     Difference {
         changed: changed.into_iter().take(PAGE_STREAMS_MAX).cloned().collect(),
         removed: known.keys().copied().filter(is_removed).collect(),
+        domain: String::new(),
     }
 }
 

@@ -7,7 +7,8 @@ use levee_cluster::kinds::Forward;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::Leadership;
 
-use crate::stream::StreamHost;
+use crate::directory::FenceState;
+use crate::stream::{Replica, StreamHost};
 
 impl StreamHost {
     /// Handles a leadership change of a local replica.
@@ -30,7 +31,20 @@ impl StreamHost {
     /// Sends a newly connected peer the groups that this node leads, and their storage usage.
     pub fn on_peer_up(&self, node: NodeId) {
         announce(self.peers(), &self.replicas().groups_led(), Some(node));
+        self.replicas().all().iter().for_each(|replica| self.announce_fence(replica, Some(node)));
         self.quota().schedule_full_report(node);
+    }
+
+    /// Reports to one peer, or to all, whether a stream that this node leads is fenced.
+    pub(super) fn announce_fence(&self, replica: &Replica, to: Option<NodeId>) {
+        let Leadership { leading: true, raft_term, .. } = *replica.group().leadership().borrow() else {
+            return;
+        };
+        // Under the machine's lock, so that reports leave in the order of the changes.
+        replica.read(|machine, _| {
+            let state = FenceState { raft_term, is_fenced: machine.fenced_by().is_some() };
+            self.directory().report_fence(self.peers(), replica.group_id(), state, to);
+        });
     }
 
     /// Handles a peer's disconnect. The Raft groups detect by themselves whether its process ended.

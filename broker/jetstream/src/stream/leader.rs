@@ -252,6 +252,7 @@ impl Leader {
 
     fn configure_duties(&self) {
         if let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) {
+            host.announce_fence(&replica, None);
             self.duties.iter().for_each(|duty| duty.configure(&host, &replica, self));
         }
     }
