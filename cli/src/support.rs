@@ -132,7 +132,7 @@ impl Support {
 }
 
 /// The reports to request from each server, with their options.
-fn reports() -> [(&'static str, Value); 9] {
+fn reports() -> [(&'static str, Value); 10] {
     let jsz = json!({"accounts": true, "streams": true, "consumer": true, "config": true, "raft": true, "limit": ALL_ACCOUNTS});
     [
         ("HEALTHZ", json!({"details": true})),
@@ -142,6 +142,7 @@ fn reports() -> [(&'static str, Value); 9] {
         ("CONNZ", json!({"sort": "pending"})),
         ("ROUTEZ", json!({})),
         ("LEAFZ", json!({})),
+        ("GATEWAYZ", json!({})),
         ("SUBSZ", json!({})),
         ("ACCOUNTZ", json!({})),
         ("IPQUEUESZ", json!({"all": true})),

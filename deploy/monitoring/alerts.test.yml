@@ -629,9 +629,9 @@ tests:
   - name: each unreachable cluster alerts, but not a short interruption
     interval: 1m
     input_series:
-      - {series: 'levee_problem{job="levee", instance="n1", kind="cluster_gateway_down", severity="error", server="n1", cluster="west"}', values: 1x4 stale}
-      - {series: 'levee_problem{job="levee", instance="n1", kind="cluster_gateway_down", severity="error", server="n1", cluster="north"}', values: 1x4 stale}
-      - {series: 'levee_problem{job="levee", instance="n2", kind="cluster_gateway_down", severity="error", server="n2", cluster="west"}', values: _ _ 1 stale}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="cluster_gateway_down", severity="error", server="n1", remote_cluster="west"}', values: 1x4 stale}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="cluster_gateway_down", severity="error", server="n1", remote_cluster="north"}', values: 1x4 stale}
+      - {series: 'levee_problem{job="levee", instance="n2", kind="cluster_gateway_down", severity="error", server="n2", remote_cluster="west"}', values: _ _ 1 stale}
     promql_expr_test:
       - expr: *firing
         eval_time: 1m
@@ -639,8 +639,8 @@ tests:
       - expr: *firing
         eval_time: 4m
         exp_samples:
-          - {labels: '{alertname="LeveeClusterGatewayDown", job="levee", instance="n1", server="n1", cluster="west"}', value: 1}
-          - {labels: '{alertname="LeveeClusterGatewayDown", job="levee", instance="n1", server="n1", cluster="north"}', value: 1}
+          - {labels: '{alertname="LeveeClusterGatewayDown", job="levee", instance="n1", server="n1", remote_cluster="west"}', value: 1}
+          - {labels: '{alertname="LeveeClusterGatewayDown", job="levee", instance="n1", server="n1", remote_cluster="north"}', value: 1}
       - expr: *firing
         eval_time: 6m
         exp_samples: []

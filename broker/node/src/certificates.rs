@@ -19,6 +19,7 @@ pub(super) enum TlsBlock {
     /// In the block of the frontend with this key.
     Frontend(&'static str),
     Cluster,
+    ClusterGateway,
     Links,
 }
 
@@ -54,6 +55,7 @@ impl TlsBlock {
             Self::WebSocket => config.websocket.as_ref()?.tls.as_ref(),
             Self::Frontend(key) => config.frontend_ports().find(|port| port.key == key)?.tls,
             Self::Cluster => Some(&config.cluster.as_ref()?.tls.as_ref()?.common),
+            Self::ClusterGateway => Some(&config.cluster_gateway.as_ref()?.tls.as_ref()?.common),
             Self::Links => Some(&config.levee.links.as_ref()?.tls),
         }
     }
@@ -64,6 +66,7 @@ impl TlsBlock {
             Self::WebSocket => "websocket",
             Self::Frontend(key) => key,
             Self::Cluster => "cluster",
+            Self::ClusterGateway => "gateway",
             Self::Links => "levee.links",
         };
         format!("{parent}.tls")

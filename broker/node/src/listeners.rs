@@ -32,6 +32,7 @@ pub(super) struct ClientPorts {
     pub(super) nats: Port,
     pub(super) websocket: Option<Port>,
     pub(super) leafnodes: Option<tcp::TcpListener>,
+    pub(super) cluster_gateway: Option<Port>,
     /// By the key of their block.
     pub(super) protocols: BTreeMap<&'static str, Port>,
 }
@@ -108,13 +109,26 @@ impl ClientPorts {
             protocols.insert(port.key, open(port.listen, port.tls, port.purpose)?);
         }
         let leafnodes = config.leafnodes.listen.as_ref().map(|at| listen(at, "leaf nodes")).transpose()?;
-        Ok(Self { nats, websocket: websocket.transpose()?, leafnodes, protocols })
+        let gateway = config.cluster_gateway.as_ref();
+        let gateway = gateway
+            .map(|port| open(&port.listen, port.tls.as_ref().map(|tls| &tls.common), "other clusters"));
+        Ok(Self {
+            nats,
+            websocket: websocket.transpose()?,
+            leafnodes,
+            cluster_gateway: gateway.transpose()?,
+            protocols,
+        })
     }
 
     fn certificates(&self) -> Certificates {
         let mut certificates = Certificates::default();
         certificates.add(TlsBlock::Clients, self.nats.keyring.as_ref());
         certificates.add(TlsBlock::WebSocket, self.websocket.as_ref().and_then(|port| port.keyring.as_ref()));
+        certificates.add(
+            TlsBlock::ClusterGateway,
+            self.cluster_gateway.as_ref().and_then(|port| port.keyring.as_ref()),
+        );
         for (key, port) in &self.protocols {
             certificates.add(TlsBlock::Frontend(key), port.keyring.as_ref());
         }
@@ -127,7 +141,10 @@ impl ClientPorts {
     }
 
     fn with_keyrings(&self) -> impl Iterator<Item = &Port> {
-        std::iter::once(&self.nats).chain(&self.websocket).chain(self.protocols.values())
+        std::iter::once(&self.nats)
+            .chain(&self.websocket)
+            .chain(&self.cluster_gateway)
+            .chain(self.protocols.values())
     }
 }
 
@@ -137,7 +154,7 @@ fn open(at: &Listen, tls: Option<&Tls>, purpose: &'static str) -> Result<Port, S
 }
 
 /// A configured address with the port that was bound.
-fn bound(at: &Listen, listener: &tcp::TcpListener) -> Listen {
+pub(super) fn bound(at: &Listen, listener: &tcp::TcpListener) -> Listen {
     Listen { host: at.host.clone(), port: listener.local_addr().map_or(at.port, |address| address.port()) }
 }
 
@@ -195,6 +212,10 @@ pub(super) fn announce(config: &Config, monitor: &Monitor, protocols: &BoundProt
     }
     if let Some(leafnodes) = &addresses.leafnodes {
         tracing::info!("Listening for leafnode connections on {leafnodes}");
+    }
+    if let Some((gateway, settings)) = monitor.cluster_gateway.as_ref().zip(config.cluster_gateway.as_ref()) {
+        tracing::info!("Gateway name is {}", settings.name);
+        tracing::info!("Listening for gateways connections on {}", gateway.listen());
     }
     for port in config.frontend_ports() {
         if let Some((scheme, listen)) = protocols.url(port.key) {

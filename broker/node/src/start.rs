@@ -13,6 +13,7 @@ use levee_frontend::leaf::{LeafFrontend, LeafLinks};
 use levee_frontend::listener::{AcceptGate, Port};
 use levee_frontend::nats::Sessions;
 use levee_frontend::nats_ports::NatsPorts;
+use levee_frontend::super_cluster::{ClusterGateway, GatewayParts, SuperClusterFrontend};
 use levee_frontend::{Frontend, settings};
 use levee_jetstream::membership::Leaving;
 use levee_jetstream::proxy::Proxy;
@@ -219,7 +220,7 @@ impl Base {
                 &self.addresses,
                 &self.server_id,
                 &self.name,
-                self.cluster_name(),
+                config.cluster_name().or_else(|| self.cluster_name()),
                 has_store,
             ),
         );
@@ -242,7 +243,7 @@ impl Base {
             PeersConfig {
                 node,
                 server_name: self.name.clone(),
-                cluster_name: config.cluster.as_ref().and_then(|cluster| cluster.name.clone()),
+                cluster_name: config.cluster_name().map(str::to_owned),
                 version: LEVEE_VERSION.to_owned(),
                 cluster_address: advertised(config, addresses),
                 routes: routes(config),
@@ -328,6 +329,18 @@ impl Base {
             peers,
             &self.accept_gate,
         );
+        let gateway = self.config.cluster_gateway.as_deref().zip(ports.cluster_gateway.as_ref());
+        let cluster_gateway = gateway.map(|(gateway, port)| {
+            let parts = GatewayParts {
+                listen: listeners::bound(&gateway.listen, &port.listener),
+                keyring: port.keyring.clone(),
+                subjects: self.protocols.protocols.leaf_subjects(),
+                sessions,
+                peers,
+                gate: &self.accept_gate,
+            };
+            ClusterGateway::new(gateway, &self.config, parts)
+        });
         Ok(Arc::new(Monitor {
             id: self.server_id.clone(),
             name: self.name.clone(),
@@ -341,6 +354,7 @@ impl Base {
             clock: self.clock.clone(),
             sessions: Arc::clone(sessions),
             leaves: leaves.map_err(StartError::Tls)?,
+            cluster_gateway,
             peers: Arc::clone(peers),
             jetstream: streams.jetstream.clone(),
             scraper: monitor::prometheus::Scraper::default(),
@@ -384,7 +398,7 @@ impl Base {
     }
 
     fn start_frontends(&self, monitor: &Monitor, ports: ClientPorts) -> Frontends {
-        let ClientPorts { nats, websocket, leafnodes, protocols: mut ports } = ports;
+        let ClientPorts { nats, websocket, leafnodes, cluster_gateway, protocols: mut ports } = ports;
         let protocols = &self.protocols.protocols;
         let nats = NatsPorts::new(
             &self.config,
@@ -410,6 +424,9 @@ impl Base {
         let leaves = LeafFrontend::new(Arc::clone(&monitor.leaves), leafnodes, protocols.leaf_subjects());
         // NATS is first, because its reload changes the limits that the others read.
         let mut frontends: Vec<Box<dyn Frontend>> = vec![Box::new(nats), Box::new(leaves)];
+        if let Some((gateway, port)) = monitor.cluster_gateway.clone().zip(cluster_gateway) {
+            frontends.push(Box::new(SuperClusterFrontend::new(gateway, port.listener)));
+        }
         frontends.append(&mut others);
         Frontends::start(frontends, &self.tasks)
     }

@@ -66,6 +66,10 @@ fn ports(config: &Config) -> Vec<Port<'_>> {
             port("WebSocket", websocket.tls.as_ref(), Some(&websocket.listen), websocket.advertise.as_deref())
         }),
         routes,
+        config.cluster_gateway.as_ref().and_then(|gateway| {
+            // Other clusters may dial it by a name that only their configuration has.
+            port("other clusters", gateway.tls.as_ref().map(|tls| &tls.common), None, None)
+        }),
         port("leaf nodes", leaves.tls.as_ref(), leaves.listen.as_ref(), leaves.advertise.as_deref()),
         // Other sites expect the site's name, whatever address they dial.
         port("links", config.levee.links.as_ref().map(|links| &links.tls), None, None),

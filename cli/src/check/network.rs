@@ -33,6 +33,7 @@ fn tcp_ports(config: &Config) -> impl Iterator<Item = (&'static str, &Listen)> {
         ("clients", Some(&config.listen)),
         ("monitoring", config.http.as_ref().or(config.https.as_ref())),
         ("other servers", config.cluster.as_ref().map(|cluster| &cluster.listen)),
+        ("other clusters", config.cluster_gateway.as_ref().map(|gateway| &gateway.listen)),
         ("leaf nodes", config.leafnodes.listen.as_ref()),
         ("WebSocket", config.websocket.as_ref().map(|websocket| &websocket.listen)),
     ];

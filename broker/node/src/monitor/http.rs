@@ -6,6 +6,7 @@
 
 mod accountz;
 mod connz;
+mod gatewayz;
 mod healthz;
 mod ipqueuesz;
 mod jsz;
@@ -39,6 +40,7 @@ use levee_auth::keyring::Keyring;
 use levee_config::levee::ConsoleMode;
 use levee_config::{Config, Listen};
 use levee_frontend::nats::{Encryption, SubscriptionView, Totals};
+use levee_frontend::super_cluster::ClusterGateway;
 use levee_jetstream::ApiCalls;
 use levee_jetstream::health::{HealthProblem, HealthQuery};
 use levee_protocol::api::{PeerInfo, StorageType};
@@ -83,6 +85,10 @@ pub trait MonitoringSource: Send + Sync + 'static {
     /// Leaf links, with or without the subjects that they have announced.
     fn leaves(&self, _with_subjects: bool) -> LeafFacts {
         LeafFacts::default()
+    }
+    /// The cluster gateway, if the node has one.
+    fn cluster_gateway(&self) -> Option<&ClusterGateway> {
+        None
     }
     /// Subscriptions of this node's clients, in any order.
     fn subscriptions(&self) -> Vec<SubscriptionView>;

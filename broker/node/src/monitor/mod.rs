@@ -20,6 +20,7 @@ use levee_config::{ActiveConfig, Addresses};
 use levee_frontend::leaf::LeafLinks;
 use levee_frontend::listener::AcceptGate;
 use levee_frontend::nats::{ConnectionView, Sessions, SubscriptionView, Totals};
+use levee_frontend::super_cluster::ClusterGateway;
 use levee_jetstream::JetStream;
 use levee_jetstream::consumer::follower;
 use levee_jetstream::health::{self, HealthProblem, HealthQuery};
@@ -74,6 +75,8 @@ pub struct Monitor {
     pub sessions: Arc<Sessions>,
     /// Leaf links.
     pub leaves: Arc<LeafLinks>,
+    /// The connections to other clusters, if it has a cluster gateway.
+    pub cluster_gateway: Option<Arc<ClusterGateway>>,
     /// Other nodes.
     pub peers: Arc<Peers>,
     /// Streams, if it stores any.
@@ -122,6 +125,10 @@ impl MonitoringSource for Monitor {
         let of_leaves = self.leaves.totals();
         received += of_leaves.received;
         sent += of_leaves.sent;
+        if let Some(of_clusters) = self.cluster_gateway().map(ClusterGateway::totals) {
+            received += of_clusters.received;
+            sent += of_clusters.sent;
+        }
         for peer in self.peers.all_peers() {
             received += peer.received;
             sent += peer.sent;
@@ -149,6 +156,10 @@ impl MonitoringSource for Monitor {
             listen: self.addresses.leafnodes.clone(),
             certificate_not_after: self.leaves.certificate_not_after(),
         }
+    }
+
+    fn cluster_gateway(&self) -> Option<&ClusterGateway> {
+        self.cluster_gateway.as_deref()
     }
 
     fn account_traffic(&self) -> BTreeMap<AccountName, Totals> {
@@ -479,6 +490,7 @@ mod tests {
                 &AcceptGate::default(),
             )
             .unwrap(),
+            cluster_gateway: None,
             peers: Arc::clone(peers),
             jetstream: None,
             scraper: prometheus::Scraper::default(),

@@ -11,7 +11,7 @@
 //! | `scoped` | counters and gauges of the event gateway's buses and triggers |
 //! | `varz`, `jsz` | `nats_*`, with the names and labels of prometheus-nats-exporter (decision 67) |
 //! | `problems` | the list of problems |
-//! | `cluster`, `streams`, `replication`, `tiering`, `leaves` | Levee's own gauges |
+//! | `cluster`, `streams`, `replication`, `tiering`, `leaves`, `super_cluster` | Levee's own gauges |
 
 mod backlog_age;
 mod cluster;
@@ -24,6 +24,7 @@ mod replication;
 mod samples;
 mod scoped;
 mod streams;
+mod super_cluster;
 mod text;
 mod tiering;
 mod varz;
@@ -66,6 +67,7 @@ impl Scraper {
         cluster::write_server(monitor, varz, &mut out);
         problems::write(&monitor.problemz().problems, &mut out);
         leaves::write(&monitor.leaves, &mut out);
+        monitor.cluster_gateway.iter().for_each(|gateway| super_cluster::write(gateway, &mut out));
         varz::write(varz, &mut out);
         let Some(jetstream) = &monitor.jetstream else {
             jsz::write_disabled(varz, &mut out);

@@ -9,7 +9,7 @@ use levee_config::operator::{InvalidAccount, Resolver};
 use levee_protocol::ids::AccountName;
 use levee_reports::encode;
 use levee_reports::system::{ClaimsChanged, Failure, Response};
-use levee_router::leaf::Served;
+use levee_router::leaf::{Reach, Served};
 use levee_router::{ClientInfo, Inbound, Resolved, Router, Services, Sink};
 use levee_runtime::tasks;
 
@@ -19,7 +19,7 @@ use super::replication::{Outcome, Replication};
 use super::store::{Entry, Store, check_issue_time};
 
 pub(super) const DELETE_SUBJECT: &str = "$SYS.REQ.CLAIMS.DELETE";
-/// The subjects that are announced on leaf links: by every resolver, by one with a directory, and by a full one.
+/// The subjects that are announced on leaf links and to other clusters: by every resolver, by one with a directory, and by a full one.
 const OF_ANY: &[&str] = &["$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE", "$SYS.ACCOUNT.*.CLAIMS.UPDATE"];
 const OF_DIRECTORY: &[&str] = &["$SYS.REQ.CLAIMS.UPDATE", "$SYS.REQ.CLAIMS.LIST", DELETE_SUBJECT];
 const OF_FULL: &[&str] = &["$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP"];
@@ -102,7 +102,11 @@ impl Services for Requests {
         let Some(router) = self.router.upgrade() else { return };
         let sets = [(OF_ANY, true), (OF_DIRECTORY, self.has_directory), (OF_FULL, self.has_all)];
         let filters = sets.into_iter().filter(|(_, is_served)| *is_served).flat_map(|(filters, _)| filters);
-        let served = filters.map(|filter| Served { filter: (*filter).to_owned(), is_preferred_here: true });
+        let served = filters.map(|filter| Served {
+            filter: (*filter).to_owned(),
+            is_preferred_here: true,
+            reach: Reach::EveryCluster,
+        });
         router.leaves().serve(account, ("resolver", 0), || served.collect());
     }
 }

@@ -19,7 +19,7 @@ use levee_reports::varz::Varz;
 use serde::Serialize;
 
 use super::{
-    InvalidParameter, Monitoring, Parameters, ServerFacts, accountz, connz, healthz, ipqueuesz, jsz, leafz,
+    InvalidParameter, Monitoring, Parameters, accountz, connz, gatewayz, healthz, ipqueuesz, jsz, leafz,
     raftz, routez, statsz, subsz, varz,
 };
 
@@ -88,10 +88,7 @@ impl Monitoring {
             Report::Accountz => Document::Accountz(accountz::document(source, parameters)?.into()),
             Report::Accstatz => Document::Accstatz(accountz::statistics(source, parameters)?),
             Report::Connz => Document::Connz(connz::document(source, parameters)?),
-            Report::Gatewayz => {
-                let ServerFacts { id, now, .. } = source.server();
-                Document::Gatewayz(Gatewayz { server_id: id, now, ..Gatewayz::default() })
-            }
+            Report::Gatewayz => Document::Gatewayz(gatewayz::document(source, parameters)?),
             Report::Healthz => {
                 let (status, health) = healthz::document(source, parameters)?;
                 let problemz = parameters.boolean("problemz")?.then(|| source.problem_list());

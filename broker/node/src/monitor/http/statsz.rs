@@ -1,10 +1,11 @@
 //! `STATSZ`: the counters of a server's heartbeat, which `nats server list` and nats-surveyor read.
 
 use levee_config::account::Accounts;
+use levee_frontend::super_cluster::ClusterGateway;
 use levee_reports::statsz::{RouteStats, Statsz, Traffic};
 
 use super::process::Process;
-use super::{MonitoringSource, varz};
+use super::{MonitoringSource, gatewayz, varz};
 
 pub(super) fn document(source: &dyn MonitoringSource, process: &Process) -> Statsz {
     let (server, traffic, accounts) = (source.server(), source.traffic(), source.account_traffic());
@@ -22,7 +23,7 @@ pub(super) fn document(source: &dyn MonitoringSource, process: &Process) -> Stat
         config.store_dir = None;
     }
     let (slow, stale) = (traffic.slow_consumers, traffic.stale_connections);
-    let leaves = || source.leaves(false).totals;
+    let gateway = source.cluster_gateway();
     Statsz {
         start: server.start,
         mem: process.memory_bytes().unwrap_or(0),
@@ -37,12 +38,13 @@ pub(super) fn document(source: &dyn MonitoringSource, process: &Process) -> Stat
         received: Traffic { msgs: traffic.in_msgs, bytes: traffic.in_bytes },
         received_from_clients: Traffic { msgs: traffic.in_client_msgs, bytes: traffic.in_client_bytes },
         slow_consumers: slow,
-        active_servers: routes.len() + 1,
-        slow_consumer_stats: (slow > 0).then(|| varz::by_kind(slow, leaves().slow_consumers)),
+        active_servers: routes.len() + 1 + gateway.map_or(0, ClusterGateway::remote_servers),
+        slow_consumer_stats: (slow > 0).then(|| varz::cut_off(source, &traffic).0),
         stale_connections: stale,
-        stale_connection_stats: (stale > 0).then(|| varz::by_kind(stale, leaves().stale_connections)),
+        stale_connection_stats: (stale > 0).then(|| varz::cut_off(source, &traffic).1),
         stalled_clients: traffic.stalled_clients,
         routes: routes.collect(),
+        gateways: gateway.map(gatewayz::statistics).unwrap_or_default(),
         jetstream,
     }
 }

@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 
 use levee_config::tls::Tls;
 use levee_config::{LEVEE_VERSION, NATS_VERSION};
-use levee_reports::varz::{ByKind, Cluster, Gateway, JetStream, Varz, WebSocket};
+use levee_frontend::super_cluster::ClusterGateway;
+use levee_reports::varz::{ByKind, Cluster, JetStream, Varz, WebSocket};
 use serde_json::Map;
 
 use super::process::Process;
-use super::{MonitoringSource, ServerFacts, StreamDetail, jsz, nanos, signed, uptime};
+use super::{
+    MonitoringSource, ServerFacts, StreamDetail, TrafficFacts, gatewayz, jsz, nanos, signed, uptime,
+};
 
 pub(super) fn document(
     source: &dyn MonitoringSource,
@@ -18,6 +21,7 @@ pub(super) fn document(
     let (server, traffic, accounts) = (source.server(), source.traffic(), source.account_traffic());
     let (routes, leaves) = (source.routes().len(), source.leaves(false));
     let (config, tls) = (&server.config, server.config.tls.as_ref());
+    let (gateway, (slow, stale)) = (source.cluster_gateway(), cut_off(source, &traffic));
     let monitoring = server.http.as_ref().or(server.https.as_ref());
     Varz {
         server_id: server.id.clone(),
@@ -47,7 +51,10 @@ pub(super) fn document(
         max_pending: signed(config.max_pending),
         cluster: cluster(&server).unwrap_or_default(),
         leaf: leaves.settings(&config.leafnodes),
-        gateway: Gateway {},
+        gateway: gateway
+            .zip(config.cluster_gateway.as_deref())
+            .map(|(gateway, config)| gatewayz::settings(gateway, config))
+            .unwrap_or_default(),
         frontends: Map::new(),
         websocket: websocket(&server).unwrap_or_default(),
         jetstream: jetstream(source, &server).unwrap_or_default(),
@@ -81,8 +88,8 @@ pub(super) fn document(
         config_digest: config.file.as_ref().map(|file| file.digest.clone()).unwrap_or_default(),
         tags: config.server_tags.clone(),
         metadata: config.server_metadata.iter().cloned().collect(),
-        slow_consumer_stats: by_kind(traffic.slow_consumers, leaves.totals.slow_consumers),
-        stale_connection_stats: by_kind(traffic.stale_connections, leaves.totals.stale_connections),
+        slow_consumer_stats: slow,
+        stale_connection_stats: stale,
         tls_cert_not_after: server.certificate_not_after,
     }
 }
@@ -91,9 +98,15 @@ pub(super) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Only clients and leaf links are counted.
-pub(super) fn by_kind(clients: u64, leafs: u64) -> ByKind {
-    ByKind { clients, leafs, ..ByKind::default() }
+/// The connections that were cut off for being slow, and for being stale. Routes are not counted.
+pub(super) fn cut_off(source: &dyn MonitoringSource, traffic: &TrafficFacts) -> (ByKind, ByKind) {
+    let leaves = source.leaves(false).totals;
+    let gateway = source.cluster_gateway().map(ClusterGateway::totals).unwrap_or_default();
+    let by_kind = |clients, leafs, gateways| ByKind { clients, routes: 0, gateways, leafs };
+    (
+        by_kind(traffic.slow_consumers, leaves.slow_consumers, gateway.slow_consumers),
+        by_kind(traffic.stale_connections, leaves.stale_connections, gateway.stale_connections),
+    )
 }
 
 fn cluster(server: &ServerFacts) -> Option<Cluster> {

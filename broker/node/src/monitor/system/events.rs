@@ -79,7 +79,16 @@ impl System {
     }
 
     pub(super) fn send_heartbeat(&self) {
-        self.publish(&self.server_subject("STATSZ"), || self.heartbeat());
+        let subject = self.server_subject("STATSZ");
+        self.publish(&subject, || self.heartbeat());
+        // A new nats-server cluster counts this server as a member of its meta group until it reports no JetStream. It ignores
+        // the heartbeats of other domains.
+        self.router().send_heartbeat_to_nats_servers(&self.account, subject.as_bytes(), || {
+            let Heartbeat { mut server, mut statsz } = self.heartbeat();
+            (server.jetstream, server.flags, server.domain, statsz.jetstream) =
+                (false, 0, String::new(), None);
+            encode(&Heartbeat { server, statsz }).into_bytes()
+        });
     }
 
     fn send_counts(&self, accounts: &BTreeSet<AccountName>) {

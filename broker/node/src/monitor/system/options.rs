@@ -40,6 +40,13 @@ fn table(report: Report) -> &'static [(&'static str, &'static str, Kind)] {
             ("acc", "acc", Text),
             ("filter_subject", "filter_subject", Text),
         ],
+        Report::Gatewayz => &[
+            ("name", "gw_name", Text),
+            ("accounts", "accs", Flag),
+            ("account_name", "acc_name", Text),
+            ("subscriptions", "subs", Flag),
+            ("subscriptions_detail", "subs", Detail),
+        ],
         Report::Healthz => &[
             ("js-enabled", "js-enabled", Flag),
             ("js-enabled-only", "js-enabled-only", Flag),
@@ -74,7 +81,7 @@ fn table(report: Report) -> &'static [(&'static str, &'static str, Kind)] {
             ("offset", "offset", Integer),
             ("limit", "limit", Integer),
         ],
-        Report::Gatewayz | Report::Problemz | Report::Routez | Report::Statsz | Report::Varz => &[],
+        Report::Problemz | Report::Routez | Report::Statsz | Report::Varz => &[],
     }
 }
 
