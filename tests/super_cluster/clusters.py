@@ -109,7 +109,7 @@ class Node(harness.Node):
 
     async def samples(self, metric):
         """The values of a metric, by the text of their labels."""
-        found = re.findall(rf"^{metric}\{{(.*)\}} (\S+)$", await self.metrics(), re.MULTILINE)
+        found = re.findall(rf"^{metric}(?:\{{(.*)\}})? (\S+)$", await self.metrics(), re.MULTILINE)
         return {labels: float(value) for labels, value in found}
 
     async def problems(self, kind=None):

@@ -87,7 +87,7 @@ async def test_a_stalled_cluster_holds_up_no_other(servers):
         connection = (await east[0].outbound())["west"]["cid"]
 
         async def was_slow():
-            return (await east[0].samples("levee_cluster_gateway_slow_consumers_total")).get('cluster="west"')
+            return (await east[0].samples("levee_cluster_gateway_slow_consumers_total")).get("")
 
         relay.stall()
         async with asyncio.timeout(TIMEOUT):

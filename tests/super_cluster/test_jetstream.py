@@ -250,7 +250,7 @@ async def test_what_a_stream_sends_is_no_request_to_another_api(clusters, east, 
 async def test_a_cluster_that_is_gone_is_reported_and_blocks_no_other(servers, name):
     (survivor,), lost = await join(servers.cluster("east"), servers.cluster("west"), jetstream=True)
     api, subscriber = Api(await survivor.client()), await lost[0].client()
-    label = 'cluster="west"'
+    label = 'remote_cluster="west"'
 
     async def totals(node, direction, label):
         metrics = [f"levee_cluster_gateway_{direction}_{unit}_total" for unit in ("msgs", "bytes")]
@@ -263,7 +263,7 @@ async def test_a_cluster_that_is_gone_is_reported_and_blocks_no_other(servers, n
     await sync(api.client, subscriber)
     sent, received = (
         await totals(survivor, "sent", label),
-        await totals(lost[0], "received", 'cluster="east"'),
+        await totals(lost[0], "received", 'remote_cluster="east"'),
     )
     for messages, size in (sent, received):
         assert messages >= 100 and size >= 100_000
@@ -277,7 +277,7 @@ async def test_a_cluster_that_is_gone_is_reported_and_blocks_no_other(servers, n
     await store(api.client, name)
     await api.pull(name)
     (problem,) = await until(lambda: survivor.problems("cluster_gateway_down"))
-    assert problem["cluster"] == "west"
+    assert problem["remote_cluster"] == "west"
     assert await survivor.samples("levee_cluster_gateway_up") == {label: 0}
     # The counters outlive the connection.
     assert (await totals(survivor, "sent", label))[0] >= sent[0]

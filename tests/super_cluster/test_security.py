@@ -66,7 +66,7 @@ async def test_a_wrong_password_is_a_problem_until_a_reload_corrects_it(servers)
 
     async def is_refused():
         problems = await node.problems("cluster_gateway_down")
-        return any(one["cluster"] == "west" and "authoriz" in one["cause"].lower() for one in problems)
+        return any(one["remote_cluster"] == "west" and "authoriz" in one["cause"].lower() for one in problems)
 
     async def is_well():
         return not await node.problems("cluster_gateway_down")
