@@ -65,6 +65,8 @@ class Node(harness.Node):
         if jetstream:
             domain = f", domain: {name}" if self.cluster.kind == "levee" else ""
             lines.append(f"jetstream {{ store_dir: '{self.store}'{domain} }}")
+        else:
+            lines.append("jetstream: disabled")
         if len(nodes) > 1:
             routes = json.dumps([f"nats://127.0.0.1:{node.route}" for node in nodes])
             lines.append(f"cluster {{ name: {name}, listen: '127.0.0.1:{self.route}', routes: {routes} }}")
