@@ -1,4 +1,4 @@
-"""Measures Levee beside Apache Kafka with Kafka's own tools: `deploy/test --kafka-speed`. benches/KAFKA.md has the method."""
+"""Measures Levee beside Apache Kafka with Kafka's own tools: `deploy/test --kafka-speed`. benches/README.md has the method."""
 
 import os
 import re
