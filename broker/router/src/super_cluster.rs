@@ -46,7 +46,7 @@ pub(crate) const IMPORTER_QUEUE: &[u8] = b"_levee_streams.";
 
 const PULL_PREFIX: &[u8] = b"$JS.API.CONSUMER.MSG.NEXT.";
 /// The subjects of nats-server's Raft groups and reply routing.
-const INTERNAL_PREFIXES: [&[u8]; 4] = [b"$NRG.", b"$JSC.", b"$GR.", replies::ROUTED_PREFIX];
+const INTERNAL_PREFIXES: [&[u8]; 3] = [b"$NRG.", b"$GR.", replies::ROUTED_PREFIX];
 /// The subjects and the queue groups of one line. Together they stay below the 64 KiB at which a server closes the connection,
 /// which would let one account disconnect all.
 pub(crate) const SUBJECTS_BYTES_MAX: usize = 24 << 10;
@@ -138,8 +138,9 @@ impl LeafEnd {
     #[inline]
     pub(crate) fn stays_in_cluster(&self, account: &AccountName, subject: &[u8]) -> bool {
         let Some(cluster) = &self.cluster else { return false };
+        // In other accounts, `$JSC.` is the inbox of mirrors and sources.
         let is_of_meta_group = || {
-            subject.starts_with(b"$JS.")
+            (subject.starts_with(b"$JS.") || subject.starts_with(b"$JSC."))
                 && !subject.starts_with(b"$JS.EVENT.")
                 && *account == cluster.local.system
         };
