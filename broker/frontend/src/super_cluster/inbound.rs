@@ -17,6 +17,7 @@ use levee_router::super_cluster::replies::{ReturnPath, name_hash};
 use levee_router::yield_budget::YieldBudget;
 use levee_router::{ClientInfo, InboundItem, MessageRef};
 
+use super::documents::Info;
 use super::gossip;
 use super::handle::{Handle, Registration};
 use super::registry::ClusterGateway;
@@ -24,7 +25,7 @@ use crate::nats::{tail, without_domain};
 use crate::server_link::STAGED_MAX;
 use crate::server_link::decode::{self, DecodeError, Decoded, Dialect, Op};
 use crate::server_link::ending::Ending;
-use crate::server_link::error::remote_error;
+use crate::server_link::error::{parse_info, remote_error};
 use crate::server_link::input::{Input, Step};
 
 /// The largest message that the servers of a cluster exchange.
@@ -122,7 +123,11 @@ impl Reader<'_> {
                     ));
                 }
                 Op::Connect { .. } | Op::Interest { .. } => return Err(DecodeError::UnknownOperation.into()),
-                Op::Info { .. } | Op::Ok => {}
+                Op::Info { json } => {
+                    parse_info::<Info>(json, buf)
+                        .map_err(|cause| Ending::silent(CloseReason::ParseError, cause.to_string()))?;
+                }
+                Op::Ok => {}
             }
             self.input.at = next;
             if budget.should_yield_after(work) || self.receiver.stage.staged() > STAGED_MAX {
