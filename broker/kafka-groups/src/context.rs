@@ -53,8 +53,8 @@ pub trait Topics {
     fn revision(&self) -> u64;
     /// False while the topic exists, but its id or the epochs of a partition cannot be determined.
     fn is_known(&self, name: &str) -> bool;
-    /// The partition's current site epoch.
-    fn epoch(&self, name: &str, partition: i32) -> i32;
+    /// The partition's current site epoch. `None` while it has no leader.
+    fn epoch(&self, name: &str, partition: i32) -> Option<i32>;
     /// The offset at which `epoch` ended, if it has.
     fn end_of_epoch(&self, name: &str, partition: i32, epoch: i32) -> Option<i64>;
 }

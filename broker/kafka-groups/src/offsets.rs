@@ -55,10 +55,14 @@ pub(crate) fn commit(
         };
         require(fits, ResponseError::InvalidCommitOffsetSize)?;
 
-        // A consumer that survives a promotion may commit what it has read before it, and names that epoch.
-        let site_epoch = match commit.committed_leader_epoch {
-            ..0 => topics.epoch(name, partition),
-            read_in => read_in.min(topics.epoch(name, partition)),
+        let site_epoch = match (commit.committed_leader_epoch, topics.epoch(name, partition)) {
+            // A consumer that survives a promotion may commit what it has read before it, and names that epoch.
+            (read_in @ 0.., current) => current.map_or(read_in, |current| current.min(read_in)),
+            (_, Some(current)) => current,
+            // An epoch that is too early repeats the records since its end, and never skips any.
+            (_, None) => {
+                group.offsets.get(&key).filter(|old| old.belongs_to(topic)).map_or(0, |old| old.site_epoch)
+            }
         };
         let offset = Offset {
             offset: commit.committed_offset,

@@ -135,8 +135,8 @@ impl Topics for Account {
         !self.is_unreachable
     }
 
-    fn epoch(&self, _: &str, _: i32) -> i32 {
-        self.epoch_ends.len() as i32
+    fn epoch(&self, _: &str, _: i32) -> Option<i32> {
+        (!self.is_unreachable).then_some(self.epoch_ends.len() as i32)
     }
 
     fn end_of_epoch(&self, _: &str, _: i32, epoch: i32) -> Option<i64> {

@@ -78,6 +78,22 @@ fn a_commit_after_a_promotion_is_capped_if_it_names_an_earlier_epoch() {
 }
 
 #[test]
+fn a_commit_for_a_partition_without_a_leader_is_not_capped_at_an_old_promotion() {
+    let mut driver = Driver::new();
+    driver.account.epoch_ends.push(5);
+
+    // The second commit names no epoch, and keeps that of the first.
+    for (read_in, offset) in [(1, 8), (-1, 9)] {
+        let mut request = commit([0], offset);
+        request.topics[0].partitions[0].committed_leader_epoch = read_in;
+        driver.account.is_unreachable = true;
+        assert_eq!(driver.commit(request), 0);
+        driver.account.is_unreachable = false;
+        assert_eq!(driver.fetch(0), Ok(offset));
+    }
+}
+
+#[test]
 fn no_offset_is_served_while_the_epochs_of_its_topic_are_unknown() {
     let mut driver = with_offset();
     driver.version = 7;

@@ -73,9 +73,8 @@ impl groups::Topics for Catalog {
         self.is_complete || self.topics.get(name).is_none_or(|(topic, _)| self.knows(topic))
     }
 
-    /// An unknown epoch counts as the first, which may repeat records and never skips any.
-    fn epoch(&self, name: &str, partition: i32) -> i32 {
-        self.position(name, partition).map_or(0, |position| leader_epoch(position.lineage.epoch()))
+    fn epoch(&self, name: &str, partition: i32) -> Option<i32> {
+        self.position(name, partition).map(|position| leader_epoch(position.lineage.epoch()))
     }
 
     /// A standby may be promoted where it ends now.
