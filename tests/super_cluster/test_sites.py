@@ -10,7 +10,7 @@ import pytest
 import sites
 from clusters import join
 from harness import until
-from traffic import Api, repeating
+from traffic import PATIENCE, Api, repeating, store
 
 STREAM = "ORDERS"
 
@@ -92,6 +92,10 @@ async def worker(node, ids):
     return functools.partial(work, subscription, ids)
 
 
+async def has_consumer(standby):
+    return '"consumers": 1' in await asyncio.to_thread(sites.site, standby, "status", "--json", expect=None)
+
+
 async def assert_stored_once(node, publishers):
     acks = acknowledged(publishers)
     state = (await Api(await node.client()).call(f"STREAM.INFO.{STREAM}", subjects_filter=">"))["state"]
@@ -146,3 +150,28 @@ async def test_publishers_follow_a_promotion_and_avoid_the_fenced_origin(nodes):
 
     await assert_stored_once(west, [gone, *publishers])
     assert await Api(await east.client()).count(STREAM) == before
+
+
+async def test_a_late_ack_of_a_lost_message_does_not_settle_its_successor(nodes):
+    east, west, north = nodes
+    client = await north.client()
+    await until(lambda: has_consumer(west))
+    west.kill()
+    await store(client, "orders.lost")
+    lost = await Api(client).pull(STREAM)
+    east.kill()
+    west.start()
+    await west.ready()
+    await site(west, "promote", "east")
+    await until(lambda: north.knows(west.cluster, "orders.>"))
+    await store(client, "orders.new")
+    new = await Api(client).pull(STREAM)
+    assert lost.metadata.sequence == new.metadata.sequence
+
+    await lost.ack()
+    await new.nak()
+
+    again = await Api(client).pull(STREAM)
+    assert again.subject == "orders.new"
+    await again.ack_sync(PATIENCE)
+    assert await Api(await west.client()).settled(STREAM)

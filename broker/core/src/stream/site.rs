@@ -39,15 +39,16 @@ use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::Undecodable;
 use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::feed::{ConsumerState, Lineage, RemovedId};
+use levee_protocol::feed::{ConsumerState, Lineage, Promotion, RemovedId};
 use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use self::cut::{Deferred, PendingCut};
 use self::erasures::ErasureLog;
 pub(crate) use self::journal::Journal;
-use super::StreamMachine;
 use super::state::Settings;
+use super::{MessageView, StreamMachine};
 use crate::rows::{RowKind, StateRow};
 
 /// Everything that a stream keeps because of other sites.
@@ -174,6 +175,22 @@ impl StreamMachine {
     #[must_use]
     pub fn born(&self) -> i64 {
         self.recorded_lineage().map_or(self.created.0, |lineage| lineage.born)
+    }
+
+    /// When the current epoch began; `None` in the first.
+    #[must_use]
+    pub fn last_promoted_at(&self) -> Option<Timestamp> {
+        self.recorded_lineage()?.promotions.last().map(|promotion| Timestamp(promotion.at))
+    }
+
+    /// Whether a promotion has lost the message that was stored at `stored_at`, and another one has its sequence now. Reads a
+    /// message only if that is possible. A time before the stream's creation is from a client that makes up its ack subjects.
+    #[must_use]
+    pub fn has_replaced(&self, view: &dyn MessageView, seq: Seq, stored_at: Timestamp) -> bool {
+        let may_have_lost = |promotion: &Promotion| promotion.after_seq < seq.0 && stored_at.0 < promotion.at;
+        stored_at.0 >= self.born()
+            && self.recorded_lineage().is_some_and(|lineage| lineage.promotions.iter().any(may_have_lost))
+            && matches!(view.record(seq), Ok(Some(record)) if record.timestamp != stored_at)
     }
 
     /// The recorded lineage, which a stream has only if it took part in a failover or followed an origin.

@@ -3,6 +3,7 @@
 //! passes deliveries to the router in batches. That costs one lock, one flush and one wakeup per batch of
 //! deliveries, not per message.
 
+mod acks;
 mod clients;
 mod deliver_subject;
 mod events;
@@ -18,15 +19,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
-use levee_broker_core::consumer::{
-    Advisory, Closed, Confirm, Delivery, Dispatch, Notice, PendingScan, Step, WakeOn,
-};
+use levee_broker_core::consumer::{Closed, Delivery, Dispatch, Notice, PendingScan, Step, WakeOn};
 use levee_broker_core::stream::{Event, ReadFailed};
 use levee_protocol::api::{AckKind, AckReply, ConsumerInfo, PullRequest};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_router::{Inbound, InboundItem, InterestWatcher, MessageRef, RouteBatch, no_responders};
+use levee_router::{Inbound, InboundItem, InterestWatcher, MessageRef, RouteBatch};
 use levee_runtime::blocking::lock;
 use levee_runtime::{clock, nuid};
 use levee_storage::kind::INLINE;
@@ -580,14 +579,20 @@ impl<H: Host> Driver<H> {
             dispatch.supply_pin_id(nuid::generate(PIN_ID_CHARS));
         }
         for request in &inbox.requests {
-            for item in &request.batch.items {
-                match request.kind {
-                    RequestKind::Pull => self.pull(&mut dispatch, route, &request.batch, item, now),
-                    RequestKind::Ack => {
-                        let new_advisories =
-                            self.ack(&mut dispatch, route, &request.batch, item, now, &mut confirmations);
-                        advisories.extend(new_advisories);
-                    }
+            let batch = &request.batch;
+            match request.kind {
+                RequestKind::Pull => {
+                    batch.items.iter().for_each(|item| self.pull(&mut dispatch, route, batch, item, now));
+                }
+                RequestKind::Ack => {
+                    advisories.extend(self.acks(
+                        &mut dispatch,
+                        replica,
+                        route,
+                        batch,
+                        now,
+                        &mut confirmations,
+                    ));
                 }
             }
         }
@@ -694,40 +699,6 @@ impl<H: Host> Driver<H> {
         for notice in notices {
             self.notify(route, &notice);
         }
-    }
-
-    fn ack(
-        &self,
-        dispatch: &mut H::Dispatcher,
-        route: &mut RouteBatch,
-        batch: &Inbound,
-        item: &InboundItem,
-        now: Timestamp,
-        confirmations: &mut Vec<Bytes>,
-    ) -> Vec<Advisory> {
-        let subject = batch.subject(item);
-        let reply = batch.reply(item);
-        let Some(ack) = AckReply::parse(subject) else {
-            dispatch.on_flow_reply(subject, batch.header(item), now);
-            return Vec::new();
-        };
-        let outcome = dispatch.on_ack(&ack, AckKind::parse(batch.payload(item)), reply, now);
-        if reply.is_empty() {
-            return outcome.advisories;
-        }
-        match outcome.confirm {
-            Confirm::No => {}
-            Confirm::NoResponders => no_responders(route, &self.cx.account, reply, subject),
-            Confirm::Now => {
-                let empty = MessageRef { subject: reply, ..MessageRef::default() };
-                route.send(&self.cx.account, reply, empty);
-            }
-            Confirm::AfterProgress => confirmations.push(Bytes::copy_from_slice(reply)),
-        }
-        if let Some(next) = &outcome.next {
-            self.request(dispatch, route, next, reply, now);
-        }
-        outcome.advisories
     }
 
     fn deliver(

@@ -19,6 +19,14 @@ const UNCOMMITTED_MAX: u64 = 16_384;
 const DELETED_BY_LIMITS: &str = "Message deleted by stream limits";
 const DELETED_UNACKED: &str = "Unacknowledged message was deleted";
 
+impl AckOutcome {
+    /// The outcome of an ack that is not for a message of this consumer.
+    #[must_use]
+    pub fn of_stray(kind: AckKind<'_>) -> Self {
+        reply_only(kind, confirm_of_stray(kind))
+    }
+}
+
 impl Dispatch {
     /// Handles an ack: updates the working ack state and the progress to propose.
     pub fn on_ack(&mut self, ack: &AckReply<'_>, kind: AckKind<'_>, now: Timestamp) -> AckOutcome {
