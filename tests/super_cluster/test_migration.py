@@ -96,3 +96,27 @@ async def test_a_new_nats_server_cluster_elects_a_meta_leader_although_it_lists_
     await meshed(east, west)
     await Api(await west[0].client()).create("ORDERS", "orders")
     assert (await store(await east[0].client(), "orders"))["stream"] == "ORDERS"
+
+
+async def test_pulls_and_acks_for_a_nats_server_consumer_do_not_reach_its_namesake(newcomer, name):
+    east, west = newcomer
+    await until(lambda: is_led(west[0], len(west)))
+    await meshed(east, west)
+    levee, other = Api(await east[0].client()), Api(await west[0].client())
+    for api, subject in ((levee, f"{name}.levee"), (other, f"{name}.other")):
+        await api.create(name, subject, retention="workqueue")
+        await api.create_consumer(name)
+        for _ in range(3):
+            await store(api.client, subject)
+    await levee.pull(name)
+    for node in east:
+        await until(lambda node=node: node.knows(west, f"$JS.API.CONSUMER.MSG.NEXT.{name}.c"))
+    await sync(other.client, levee.client)
+
+    for _ in range(3):
+        message = await other.pull(name)
+        assert message.subject == f"{name}.other"
+        await message.ack_sync(PATIENCE)
+
+    await sync(other.client, levee.client)
+    assert (await levee.count(name), await levee.unacked(name)) == (3, 1)

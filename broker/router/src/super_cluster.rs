@@ -15,6 +15,7 @@
 //! | [`route`] | the other clusters among a subject's destinations |
 //! | [`receiver`] | the messages of an inbound connection |
 //! | [`replies`] | the subjects that lead a response or an ack back to one cluster |
+//! | [`namesakes`] | consumers of the same name in several clusters |
 //! | [`direct`] | the node's own messages to chosen clusters |
 //! | [`encode`] | `RS+`, `RS-`, `RMSG` and `HMSG` |
 
@@ -22,6 +23,7 @@ pub mod announcement;
 mod direct;
 pub(crate) mod encode;
 pub mod interest;
+mod namesakes;
 pub mod receiver;
 pub mod replies;
 pub(crate) mod route;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use levee_protocol::ids::AccountName;
 
 use super::names_services;
-use super::replies::AckQualifier;
+use super::namesakes::Namesakes;
 use crate::peer_queue::Link;
 use crate::route::{AccountRoutes, RouteScope, RoutesByAccount, settle_uncounted};
 use crate::stage::{Recipients, Stage, Staged};
@@ -21,7 +21,7 @@ pub struct ClusterReceiver {
     accounts: RoutesByAccount,
     /// The account of the last message, as an index into `accounts`.
     current: Option<usize>,
-    acks: AckQualifier,
+    namesakes: Namesakes,
 }
 
 /// A message from another cluster.
@@ -51,14 +51,14 @@ impl ClusterReceiver {
             link: Arc::clone(link),
             accounts: RoutesByAccount::default(),
             current: None,
-            acks: AckQualifier::default(),
+            namesakes: Namesakes::default(),
         }
     }
 
     /// Drops what may be stale. Call it after a flush.
     pub fn refresh(&mut self) {
         self.accounts.refresh(&self.router, &mut self.stage);
-        self.acks.reset();
+        self.namesakes.reset();
     }
 
     /// Selects the account of the next message. `None` if this node has no such account, and so no interest.
@@ -86,9 +86,9 @@ impl ClusterReceiver {
         if end.stays_in_cluster(&table.name, addressed) {
             return 0;
         }
-        if let Some(from) = &end.cluster
-            && let Some(reply) = self.acks.qualify(&self.router, table, from, staged.message.reply)
-        {
+        let Some(from) = &end.cluster else { return 0 };
+        let is_for_services = names_services(queues) && !self.namesakes.is_of_sender(table, from, staged.to);
+        if let Some(reply) = self.namesakes.qualify(&self.router, table, from, staged.message.reply) {
             staged = Staged { message: MessageRef { reply, ..staged.message }, tail: &[], ..staged };
         }
         let scope = RouteScope { from_cluster: true, ..RouteScope::default() };
@@ -103,7 +103,7 @@ impl ClusterReceiver {
         };
         let mut copies = self.stage.deliver(&table.name, at, route, &staged, wanted);
         settle_uncounted(&mut self.stage, route);
-        if names_services(queues) {
+        if is_for_services {
             self.stage.sink(route, item);
         }
         if let Some(peer) = requester {

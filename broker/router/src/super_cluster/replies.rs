@@ -3,9 +3,6 @@
 //! A request and the interest in its inbox use different connections, so the response can overtake the interest. While the
 //! subscription is new, the reply subject therefore crosses as `_GR_.<cluster>.<server>.<reply>`. The receiver removes that
 //! prefix, and keeps it as [early interest](super::interest::ClusterInterest::expect_response).
-//!
-//! An ack subject names a stream but no cluster. Where that is ambiguous, the receiver of a delivery changes it to
-//! `$JS.ACK._.<cluster>.<stream>...`, which clients read as the form with a domain and an account.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +12,8 @@ use levee_protocol::subject::{has_wildcard, matches};
 use levee_runtime::clock;
 use sha2::{Digest as _, Sha256};
 
-use super::ClusterEnd;
 use crate::crossing::replies::REPLY_PREFIX;
-use crate::table::Interest;
-use crate::{AccountTable, Router, Subscription};
+use crate::{AccountTable, Subscription};
 
 pub(super) const ROUTED_PREFIX: &[u8] = b"_GR_.";
 pub(super) const ACK_PREFIX: &[u8] = AckReply::PREFIX.as_bytes();
@@ -105,65 +100,4 @@ impl InboxAge {
         self.is_old = self.is_old || !self.inbox.as_deref().is_some_and(is_new);
         !self.is_old
     }
-}
-
-/// Gives the deliveries from one cluster ack subjects that lead back there.
-#[derive(Default)]
-pub(super) struct AckQualifier {
-    /// The account and the `$JS.ACK.<stream>.<consumer>.` that `is_ambiguous` is about.
-    table: Option<Arc<AccountTable>>,
-    consumer: Vec<u8>,
-    is_ambiguous: bool,
-    subject: Vec<u8>,
-}
-
-impl AckQualifier {
-    /// Drops the last decision, because streams and interest may have changed.
-    pub(super) fn reset(&mut self) {
-        self.table = None;
-    }
-
-    /// The subject to use in place of `reply`, if that is an ack subject which would not lead to `from` alone.
-    #[inline]
-    pub(super) fn qualify(
-        &mut self,
-        router: &Router,
-        table: &Arc<AccountTable>,
-        from: &ClusterEnd,
-        reply: &[u8],
-    ) -> Option<&[u8]> {
-        let position = reply.strip_prefix(ACK_PREFIX)?;
-        let is_known = self.table.as_ref().is_some_and(|known| Arc::ptr_eq(known, table));
-        if !is_known || !reply.starts_with(&self.consumer) {
-            let ack = AckReply::parse_short(reply)?;
-            self.table = Some(Arc::clone(table));
-            self.consumer.clear();
-            self.consumer
-                .extend(reply.iter().take(ACK_PREFIX.len() + ack.stream.len() + ack.consumer.len() + 2));
-            self.is_ambiguous = is_ambiguous(router, table, from, reply);
-        }
-        if !self.is_ambiguous {
-            return None;
-        }
-        self.subject.clone_from(&from.ack_prefix);
-        self.subject.extend_from_slice(position);
-        Some(&self.subject)
-    }
-}
-
-fn is_ambiguous(router: &Router, table: &AccountTable, from: &ClusterEnd, ack: &[u8]) -> bool {
-    let (mut leads_back, mut leads_elsewhere) = (false, false);
-    table.for_each_match(ack, |interest| {
-        if let Interest::Local(subscription) = interest
-            && let Some(cluster) = subscription.owner.cluster()
-            && subscription.filter.starts_with(ACK_PREFIX)
-        {
-            *(if cluster.name == from.name { &mut leads_back } else { &mut leads_elsewhere }) = true;
-        }
-    });
-    let services = router.services();
-    let is_taken_here =
-        !services.resolve(&table.name, ack).sinks.is_empty() && !services.defers(&table.name, ack);
-    // A standby announces no acks. nats-server announces none for a consumer that takes none.
-    if leads_back { leads_elsewhere || is_taken_here } else { from.is_levee }
 }
