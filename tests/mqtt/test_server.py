@@ -163,6 +163,29 @@ def test_both_sides_of_a_leaf_link_have_their_own_sessions_and_share_messages(st
     assert all(client.closed.empty() for client in clients)
 
 
+def test_each_cluster_of_a_super_cluster_keeps_the_messages_for_its_own_sessions(start, paho):
+    ports = {"east": free_port(), "west": free_port()}
+    remotes = ", ".join(f"{{ name: {name}, url: 'nats://127.0.0.1:{port}' }}" for name, port in ports.items())
+    east, west = (
+        start(top=f"gateway {{ name: {name}, listen: '127.0.0.1:{port}', gateways: [{remotes}] }}")[0]
+        for name, port in ports.items()
+    )
+    clients = [paho(node.mqtt, V5, "same", expiry=60) for node in (east, west)]
+    for client in clients:
+        client.subscribe("a", 2)
+        client.publish("elsewhere", "", 1, retain=True)
+    for listening, publishing in [(east, west), (west, east)]:
+        Nats(listening.port, listening.name).probe(Nats(publishing.port, "unused"), listening.name)
+
+    for qos, client in enumerate(clients, 1):
+        client.publish("a", str(qos), qos, retain=qos == 2)
+
+    assert [sorted(client.payloads(2)) for client in clients] == [["1", "2"]] * 2
+    late = paho(east.mqtt, V5)
+    late.subscribe("a", 1)
+    assert late.payloads(1) == ["2"]
+
+
 def test_overlapping_filters_deliver_one_copy_at_the_highest_qos(node, paho, name):
     client = paho(node.mqtt, V5)
     client.subscribe(f"{name}/+/c", 1, identifier=1)
