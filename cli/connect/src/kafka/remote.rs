@@ -2,11 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, ensure};
 use levee_kafka_wire::batch::Record;
 use rdkafka::ClientConfig;
+use rdkafka::client::Client;
 use rdkafka::config::RDKafkaLogLevel;
 use rdkafka::consumer::{BaseConsumer, Consumer as _};
 
@@ -34,7 +36,8 @@ const FIXED: [(&str, &str); 6] = [
 /// A client of the cluster.
 pub struct Cluster {
     /// It has a group, which it never joins: without one, librdkafka crashes when OffsetFetch meets a coordinator that has moved.
-    admin: BaseConsumer<LastError>,
+    admin: Mutex<BaseConsumer<LastError>>,
+    admin_config: ClientConfig,
     /// The simple consumer works only without a group.
     reader: BaseConsumer<LastError>,
 }
@@ -89,17 +92,23 @@ impl Cluster {
         }
         let reader = config.create_with_context(LastError::default()).map_err(without_value)?;
         let admin = config.set("group.id", "levee-migrate").create_with_context(LastError::default());
-        Ok(Self { admin: admin.map_err(without_value)?, reader })
+        Ok(Self { admin: Mutex::new(admin.map_err(without_value)?), admin_config: config, reader })
     }
 
     /// The selected topics, by name.
     pub fn survey(&self, selects: impl Fn(&str) -> bool) -> anyhow::Result<BTreeMap<String, Topic>> {
-        let surveyed = self.topics(selects);
+        let mut admin = self.admin.lock().unwrap_or_else(PoisonError::into_inner);
+        let surveyed = Self::topics(admin.client(), selects);
         // librdkafka reports causes through its queue, which would otherwise grow.
-        for client in [&self.admin, &self.reader] {
+        for client in [&*admin, &self.reader] {
             while client.poll(Duration::from_millis(1)).is_some() {}
         }
-        match (surveyed, self.admin.context().take()) {
+        let reason = admin.context().take();
+        if surveyed.is_err() {
+            // librdkafka would ask a group's former coordinator until its cache expires, after 15 minutes.
+            *admin = self.admin_config.create_with_context(LastError::default()).map_err(without_value)?;
+        }
+        match (surveyed, reason) {
             (Err(error), Some(reason)) => Err(anyhow!("{error:#}; the client's last error: {reason}")),
             (surveyed, _) => surveyed,
         }
@@ -116,8 +125,10 @@ impl Cluster {
         scan::scan(self.reader.client(), partition, offsets, visit)
     }
 
-    fn topics(&self, selects: impl Fn(&str) -> bool) -> anyhow::Result<BTreeMap<String, Topic>> {
-        let client = self.admin.client();
+    fn topics(
+        client: &Client<LastError>,
+        selects: impl Fn(&str) -> bool,
+    ) -> anyhow::Result<BTreeMap<String, Topic>> {
         let metadata = client.fetch_metadata(None, REQUEST_TIMEOUT).context("Kafka is unreachable")?;
         let listed: Vec<_> = metadata.topics().iter().filter(|topic| selects(topic.name())).collect();
         if listed.is_empty() {
@@ -129,7 +140,7 @@ impl Cluster {
         let all = listed.iter().flat_map(|topic| {
             (0..topic.partitions().len() as i32).map(|index| (topic.name().to_owned(), index))
         });
-        let mut partitions = self.partitions(&all.collect::<Vec<_>>())?.into_iter();
+        let mut partitions = Self::partitions(client, &all.collect::<Vec<_>>())?.into_iter();
         // Last, so that the offsets of a topic that was created again never count for the earlier one.
         let mut ids = admin::topic_ids(client, &names)?;
         let topics = names.into_iter().zip(listed).map(|(name, listed)| {
@@ -150,8 +161,8 @@ impl Cluster {
         topics.collect()
     }
 
-    fn partitions(&self, all: &[(String, i32)]) -> anyhow::Result<Vec<Partition>> {
-        let (client, mut commits) = (self.admin.client(), BTreeMap::<_, BTreeMap<_, _>>::new());
+    fn partitions(client: &Client<LastError>, all: &[(String, i32)]) -> anyhow::Result<Vec<Partition>> {
+        let mut commits = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (group, is_active) in admin::groups(client).context("list the groups")? {
             let found = admin::commits(client, &group)
                 .with_context(|| format!("read the offsets of group {group:?}"))?;
