@@ -502,6 +502,8 @@ async fn messages_of_one_publisher_arrive_complete_and_in_order() {
         }
     };
     tokio::join!(sending, receiving);
+    // A read is counted after its output is sent, and before the next read.
+    publisher.expect_nothing().await;
 
     let totals = server.sessions.totals();
     assert_eq!((totals.received.msgs, totals.sent.msgs), (count, count));
