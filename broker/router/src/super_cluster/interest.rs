@@ -23,7 +23,7 @@ const BYTES_MAX: usize = 4 * ACCOUNT_BYTES_MAX;
 /// Tables are never removed, so other clusters may create only so many.
 const TABLES_MAX: usize = 250_000;
 /// The memory for early interest. Beyond it the oldest is evicted, whose real interest has most likely arrived.
-const EARLY_BYTES_MAX: usize = ACCOUNT_BYTES_MAX / 16;
+const EARLY_BYTES_MAX: usize = 16 << 20;
 
 type Subscriptions = HashMap<Box<[u8]>, Arc<Subscription>, RandomState>;
 
