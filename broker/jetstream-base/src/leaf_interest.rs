@@ -88,11 +88,7 @@ impl LeafInterest {
         let of_stores =
             stream.subjects.iter().filter(|filter| filter.starts_with("$KV.") || filter.starts_with("$OBJ."));
         let mut filters: Vec<_> = of_stores.filter_map(|filter| self.in_domain(filter)).collect();
-        filters.extend(stream.subjects.into_iter().map(|filter| {
-            // Each cluster keeps MQTT's messages for its own sessions.
-            let is_of_mqtt = filter.starts_with("$MQTT.message.") || filter.starts_with("$MQTT.retained.");
-            (filter, if is_of_mqtt && !stream.is_passive { Reach::EveryCluster } else { reach })
-        }));
+        filters.extend(stream.subjects.into_iter().map(|filter| (filter, reach)));
         filters.push((format!("$JS.ACK.{name}.>"), reach));
         filters.push((format!("$JS.SNAPSHOT.*.{name}.>"), Reach::OneCluster));
         // The subject names no cluster, and a consumer ignores a response to flow control that it has not requested.

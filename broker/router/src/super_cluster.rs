@@ -33,6 +33,8 @@ mod tests;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use levee_protocol::api::Endpoint;
+use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::ids::AccountName;
 
 use crate::Router;
@@ -46,7 +48,6 @@ pub(crate) const EVERY_CLUSTER_QUEUE: &[u8] = b"_levee_streams@";
 /// With an account's name appended: the queue group of that importer's streams, in the exporter's account.
 pub(crate) const IMPORTER_QUEUE: &[u8] = b"_levee_streams.";
 
-const PULL_PREFIX: &[u8] = b"$JS.API.CONSUMER.MSG.NEXT.";
 /// The subjects of nats-server's Raft groups and reply routing.
 const INTERNAL_PREFIXES: [&[u8]; 3] = [b"$NRG.", b"$GR.", replies::ROUTED_PREFIX];
 /// The subjects and the queue groups of one line. Together they stay below the 64 KiB at which a server closes the connection,
@@ -148,9 +149,18 @@ impl LeafEnd {
         };
         matches!(subject.first(), Some(b'$' | b'_'))
             && (INTERNAL_PREFIXES.iter().any(|prefix| subject.starts_with(prefix))
-                || (self.rules.is_local_jetstream(subject) && !subject.starts_with(PULL_PREFIX))
+                || (self.rules.is_local_jetstream(subject) && !is_pull(subject))
                 || is_of_meta_group())
     }
+}
+
+/// Whether a subject or filter is that of pull requests without a domain.
+#[inline]
+fn is_pull(subject: &[u8]) -> bool {
+    [SUBJECT_START, Endpoint::ConsumerNext.words(), "."]
+        .iter()
+        .try_fold(subject, |rest, part| rest.strip_prefix(part.as_bytes()))
+        .is_some()
 }
 
 /// Whether a queue group stands for services.

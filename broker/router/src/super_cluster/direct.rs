@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use levee_protocol::ids::AccountName;
 
-use super::{ClusterEnd, PULL_PREFIX, SERVICE_QUEUE};
+use super::{ClusterEnd, SERVICE_QUEUE, is_pull};
 use crate::leaf::direct::send;
 use crate::table::Interest;
 use crate::{MessageRef, Router, Subscriber, Subscription};
@@ -28,8 +28,7 @@ impl Router {
 
     /// Passes a pull request on to the nearest cluster that has announced its consumer. False if there is none.
     pub fn pass_pull_on(&self, account: &AccountName, pull: MessageRef<'_>) -> bool {
-        let links =
-            self.interested_clusters(account, pull.subject, |_, one| one.filter.starts_with(PULL_PREFIX));
+        let links = self.interested_clusters(account, pull.subject, |_, one| is_pull(&one.filter));
         let nearest = links.iter().min_by_key(|link| link.cluster().map(ClusterEnd::distance));
         nearest.inspect(|link| send(link, account, pull, [SERVICE_QUEUE].into_iter())).is_some()
     }

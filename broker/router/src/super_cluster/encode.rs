@@ -4,7 +4,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::encode::CRLF;
 
-use super::{ClusterEnd, EVERY_CLUSTER_QUEUE, QUEUES_BYTES_MAX};
+use super::{ClusterEnd, EVERY_CLUSTER_QUEUE, QUEUES_BYTES_MAX, SERVICE_QUEUE};
 use crate::leaf;
 use crate::stage::Staged;
 
@@ -46,6 +46,10 @@ impl ClusterEnd {
         for part in [if exists { b"RS+ " } else { b"RS- " }, account.as_str().as_bytes(), b" ", filter] {
             out.extend_from_slice(part);
         }
+        // Each cluster stores a frontend's messages for its own sessions.
+        let is_for_every_cluster =
+            queue == SERVICE_QUEUE && self.local.frontends.published_topic(filter).is_some();
+        let queue = if is_for_every_cluster { EVERY_CLUSTER_QUEUE } else { queue };
         if !queue.is_empty() {
             out.push(b' ');
             out.extend_from_slice(queue);

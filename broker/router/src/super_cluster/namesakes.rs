@@ -9,7 +9,7 @@ use std::sync::Arc;
 use levee_protocol::api::AckReply;
 
 use super::replies::ACK_PREFIX;
-use super::{ClusterEnd, PULL_PREFIX};
+use super::{ClusterEnd, is_pull};
 use crate::table::Interest;
 use crate::{AccountTable, Router};
 
@@ -86,7 +86,7 @@ impl Decision {
         if !is_same || !self.table.as_ref().is_some_and(|known| Arc::ptr_eq(known, table)) {
             let length = match AckReply::parse_short(subject) {
                 Some(ack) => ACK_PREFIX.len() + ack.stream.len() + ack.consumer.len() + 2,
-                None if subject.starts_with(PULL_PREFIX) => subject.len(),
+                None if is_pull(subject) => subject.len(),
                 None => return false,
             };
             self.table = Some(Arc::clone(table));
