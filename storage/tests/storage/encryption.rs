@@ -33,7 +33,7 @@ fn rotation(from: &str, to: &str) -> Encryption {
 }
 
 fn options(encryption: Option<Encryption>) -> Options {
-    let caches = Options { tail_bytes: 0, read_cache_bytes: 0, ..Options::default() };
+    let caches = Options { tail_bytes: 0, read_cache_bytes: 0, ..crate::fixed_layout() };
     Options { prepared_log_bytes: 0, has_peers: true, encryption, ..caches }
 }
 

@@ -20,7 +20,7 @@ fn storage(dir: &Path) -> Arc<Storage> {
         prepared_log_bytes: 1 << 20,
         tail_bytes: 0,
         read_cache_bytes: 0,
-        ..Options::default()
+        ..crate::fixed_layout()
     };
     let storage = Storage::open(dir, options).unwrap();
     storage.require_format(3).unwrap();

@@ -31,6 +31,11 @@ mod wal_gaps;
 mod worker;
 mod writer;
 
+/// For tests that look for a large block in the value log. By default its place depends on timing, up to 128 KiB.
+fn fixed_layout() -> levee_storage::Options {
+    levee_storage::Options { inline_write_bytes: 0, ..levee_storage::Options::default() }
+}
+
 /// The base options of the modules that `encrypted.rs` runs again.
 fn defaults() -> levee_storage::Options {
     levee_storage::Options::default()

@@ -11,7 +11,7 @@ use crate::stream::{GROUP, Stream, append, inline};
 use crate::worker::copy;
 
 pub(crate) fn options() -> Options {
-    Options { prepared_log_bytes: 0, ..Options::default() }
+    Options { prepared_log_bytes: 0, ..crate::fixed_layout() }
 }
 
 /// Every file and directory with its mode, modification time and the checksum of its content.

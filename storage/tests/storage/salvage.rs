@@ -23,7 +23,7 @@ pub(crate) type Harm = fn(&Path);
 pub(crate) const HARMS: [(&str, Harm); 3] = [("flipped", flip), ("truncated", truncate), ("deleted", delete)];
 
 pub(crate) fn options() -> Options {
-    Options { prepared_log_bytes: 0, has_peers: true, ..Options::default() }
+    Options { prepared_log_bytes: 0, has_peers: true, ..crate::fixed_layout() }
 }
 
 /// Changes a bit in place, so that a process that has the file open sees it.

@@ -12,7 +12,7 @@ use crate::worker::{copy, die_at};
 
 /// Disables preallocation, so that the end of the file is the end of the write-ahead log.
 fn options() -> Options {
-    Options { prepared_log_bytes: 0, ..Options::default() }
+    Options { prepared_log_bytes: 0, ..crate::fixed_layout() }
 }
 
 fn newest(dir: &Path, extension: &str) -> PathBuf {
