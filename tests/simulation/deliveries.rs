@@ -128,6 +128,8 @@ struct Logged {
 struct DriverState {
     life: Incarnation,
     raft_term: u64,
+    /// It started after its successor, for example by applying a reset late. The log then has entries that it lacks.
+    is_deposed: bool,
     /// Attempts in the log at takeover, plus this leader's deliveries since.
     attempts: BTreeMap<Seq, u32>,
     /// The `max_ack_pending` limit, as known to this leader.
@@ -198,12 +200,15 @@ impl Deliveries {
         let life = (name.clone(), incarnation);
         let places = places(&config);
         let book = self.books.entry(life.clone()).or_insert_with(|| IncarnationRecord::of(config));
+        let is_deposed = self.working.values().any(|other| other.life == life && other.raft_term > raft_term);
+        let unacked = book.log.unacked.difference(&book.log.dead);
         let working = DriverState {
             life,
             raft_term,
+            is_deposed,
             places,
             attempts: book.log.attempts.clone(),
-            hands: book.log.unacked.difference(&book.log.dead).copied().collect(),
+            hands: unacked.copied().filter(|_| !is_deposed).collect(),
             delayed: BTreeSet::new(),
         };
         let number = self.working.len() as u64 + 1;
@@ -247,7 +252,7 @@ impl Deliveries {
         if book.max_deliver().is_some_and(|max| attempt > max) {
             return wrong(format!("more often than {:?}", book.max_deliver()));
         }
-        if book.config.ack_policy != AckPolicy::None {
+        if book.config.ack_policy != AckPolicy::None && !working.is_deposed {
             let before = working.attempts.insert(seq, attempt).unwrap_or(0);
             if attempt != before + 1 {
                 return wrong(format!("attempt {before} was the last that the log or this leader had"));

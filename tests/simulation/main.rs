@@ -134,6 +134,7 @@ fn a_stream_that_is_set_aside_confirms_nothing() {
 #[test]
 fn seeds_that_found_defects_pass() {
     let seeds = [
+        (473, "deposed-leader-applies-reset"),
         (573, "retry-behind-refused-copy"),
         (887, "leader-starts-during-shutdown"),
         (1349, "appends-outlive-snapshot"),
