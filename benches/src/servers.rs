@@ -165,7 +165,8 @@ impl Servers {
     ) -> anyhow::Result<Self> {
         let mut servers = Self::empty(binaries, side, scratch)?;
         let port = free_ports(1)?[0];
-        servers.add(port, &format!("server_name: {name}\nlisten: \"127.0.0.1:{port}\"\n{options}\n"))?;
+        let own = format!("server_name: {name}\nlisten: \"127.0.0.1:{port}\"\njetstream: disabled");
+        servers.add(port, &format!("{own}\n{options}\n"))?;
         servers.wait_until(|servers| Client::connect(servers.address(0)))?;
         Ok(servers)
     }
