@@ -1,5 +1,6 @@
 """Metrics, problems, backups and tiering."""
 
+import contextlib
 import re
 import secrets
 import subprocess
@@ -10,6 +11,7 @@ from confluent_kafka import KafkaError
 from confluent_kafka.admin import OffsetSpec
 from drivers import Kafka, pairs, refused, result, rows, take, values
 from harness import LEVEE, TIMEOUT, free_port
+from kafka import KafkaConsumer
 from wire import Wire, batch, leader
 
 
@@ -101,6 +103,35 @@ def test_a_backup_restores_partitions_and_a_group(servers, java, tmp_path):
     assert new.publish("kafka.shop:paid.ann")["stream"] == f"shop:paid~{java.partitions(['ann'], 3)[0]}"
     assert new.count("shop:paid") == 61
     assert Wire(new).produce("retried", retried) == [(0, 0)]
+
+
+def test_a_member_that_outlives_a_restore_skips_no_record(servers, tmp_path):
+    """kafka-python forgets the leader epoch of its position after an empty fetch."""
+    (node,) = servers.start()
+    kafka, key = Kafka([node]), tmp_path / "key"
+    key.write_text(secrets.token_hex(32))
+    kafka.produce("orders", pairs(10))
+    settings = {"auto_offset_reset": "earliest", "heartbeat_interval_ms": 300, "enable_auto_commit": False}
+    consumer = KafkaConsumer("orders", group_id="billing", bootstrap_servers=kafka.bootstrap, **settings)
+    received = set()
+
+    def has_received(records):
+        batches = consumer.poll(timeout_ms=100).values()
+        received.update(record.value.decode() for records in batches for record in records)
+        return {value for _, value in records} <= received
+
+    with contextlib.closing(consumer):
+        until(lambda: has_received(pairs(10)))
+        consumer.commit()
+        node.levee("backup", "create", "--to", tmp_path / "backups", "--key-file", key)
+        kafka.produce("orders", pairs(10, 10))
+        until(lambda: has_received(pairs(10, 10)))
+        consumer.poll(timeout_ms=1500)
+
+        node.levee("backup", "restore", "--from", tmp_path / "backups", "--key-file", key, "--overwrite")
+        kafka.produce("orders", pairs(20, 100))
+
+        until(lambda: has_received(pairs(20, 100)))
 
 
 def test_tiered_partitions_are_read_and_searched_by_time(kafka, node, name):

@@ -31,6 +31,12 @@ impl<T> Coordinator<T> {
         self.registry.load(subject, value).ok_or_else(|| LoadError { subject: subject.to_owned() })
     }
 
+    /// Has `start` remove the members of the loaded group with this subject, if any. They must join again, and then continue at
+    /// the committed offsets. After a promotion or a restore, their own positions may be past records that they never read.
+    pub fn evict_members(&mut self, subject: &str) {
+        self.registry.evict_members(subject);
+    }
+
     /// Ends loading and gives every member a full session timeout. Times are milliseconds since the Unix epoch.
     pub fn start(&mut self, now_ms: i64) {
         self.registry.cx.now_ms = now_ms;

@@ -1,6 +1,7 @@
 //! One group: its members in either protocol, its offsets, and their expiry.
 
 use std::collections::BTreeMap;
+use std::mem::take;
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::ConsumerGroupHeartbeatRequest;
@@ -11,7 +12,7 @@ use crate::consumer::{Consumer, Rejection};
 use crate::context::Context;
 use crate::limits::{OFFSET_RETENTION_MS, SWEEP_INTERVAL_MS};
 use crate::messages::require;
-use crate::records::{GroupRecord, Offset, Phase, offset_subject};
+use crate::records::{ClassicRecord, ConsumerRecord, GroupRecord, Offset, Phase, offset_subject};
 use crate::{Caller, Response, Topics, Write};
 
 #[derive(Default)]
@@ -49,6 +50,17 @@ impl Group {
             classic: self.classic.record.clone(),
             consumer: self.consumer.record.clone(),
         })
+    }
+
+    /// Only before `start`. The generation stays, so that the next one is new to every member.
+    pub(crate) fn evict_members(&mut self, cx: &mut Context) {
+        if self.member_count() > 0 {
+            let ClassicRecord { generation, protocol_type, .. } = take(&mut self.classic.record);
+            self.classic.record = ClassicRecord { generation, protocol_type, ..ClassicRecord::default() };
+            self.consumer.record =
+                ConsumerRecord { epoch: self.consumer.record.epoch, ..ConsumerRecord::default() };
+            cx.must_store = true;
+        }
     }
 
     pub(crate) fn start(&mut self, cx: &mut Context) {

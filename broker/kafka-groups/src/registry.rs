@@ -19,6 +19,8 @@ pub(crate) struct Registry {
     timers: BTreeSet<(i64, String)>,
     /// Groups whose stored membership is out of date.
     dirty: BTreeSet<String>,
+    /// The subjects of the groups that lose their members at the start.
+    evicted: BTreeSet<String>,
 }
 
 impl Registry {
@@ -79,8 +81,18 @@ impl Registry {
         }
     }
 
+    pub(crate) fn evict_members(&mut self, subject: &str) {
+        if subject.starts_with(GROUP_PREFIX) {
+            self.evicted.insert(subject.to_owned());
+        }
+    }
+
     pub(crate) fn start(&mut self) {
+        let evicted = take(&mut self.evicted);
         for (_, id) in take(&mut self.timers) {
+            if evicted.contains(&group_subject(&id)) {
+                self.update(&id, Group::evict_members);
+            }
             self.update(&id, Group::start);
         }
     }
