@@ -124,6 +124,29 @@ async fn buckets_object_stores_and_later_streams_are_protected_and_switched_over
     for stream in ["KV_B", "OBJ_O"] {
         equal_contents((&east, stream), (&west, stream)).await?;
     }
+    create(&west, "AFTERWARDS", 1).await?;
+    shows(&sites.east, "AFTERWARDS", "role", "standby").await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn later_streams_are_protected_after_a_rejoin_but_a_switchover_copies_no_local_stream() -> Result<()> {
+    let sites = Sites::linked(1, 1).await?;
+    let (east, west) = (sites.east.client().await?, sites.west.client().await?);
+    create(&east, "S", 1).await?;
+    create(&west, "LOCAL", 1).await?;
+    results(&sites.west, "protect --from east --all").await?;
+
+    let switched = site(&sites.west, "switchover --from east --all --yes").await?.success()?;
+
+    assert!(switched.contains("unless you run in east: levee site protect --from west --all"), "{switched}");
+    assert!(!site(&sites.east, "status").await?.success()?.contains("LOCAL"));
+
+    let rejoined = site(&sites.east, "rejoin --from west --all --yes").await?.success()?;
+
+    assert!(rejoined.contains("Streams that west creates later get a standby in east."), "{rejoined}");
+    create(&west, "LATER", 1).await?;
+    shows(&sites.east, "LATER", "role", "standby").await?;
     Ok(())
 }
 

@@ -152,6 +152,27 @@ impl Protect {
     }
 }
 
+/// Whether `protect --all` covers the streams that `origin` creates, with standbys in `standby`.
+pub(super) fn has_rule(standby: &Snapshot, origin: &Snapshot) -> bool {
+    standby.status.protects.iter().any(|rule| rule.from == origin.name())
+}
+
+/// After a failover, protects the streams that the new origin creates as those of the old one were. Returns a note.
+pub(super) async fn reverse_rule(old_origin: &Snapshot, new_origin: &Snapshot) -> String {
+    let (site, from) = (old_origin.name(), new_origin.name());
+    let rule = ProtectRule { from: from.to_owned(), ..ProtectRule::default() };
+    match old_origin.api.call(call::site_protect(&rule)).await {
+        Ok(_) => format!("Streams that {from} creates later get a standby in {site}."),
+        Err(error) => format!("{} The attempt failed: {error:#}", missing_rule(site, from)),
+    }
+}
+
+pub(super) fn missing_rule(site: &str, from: &str) -> String {
+    format!(
+        "Warning: streams that {from} creates later get no standby, unless you run in {site}: levee site protect --from {from} --all."
+    )
+}
+
 /// The result for a stream whose name is taken here.
 fn existing(local: &Replication, origin: &Replication, options: &Options) -> Row {
     let (name, from) = (&local.stream, &options.from);

@@ -7,7 +7,7 @@ use levee_protocol::api::site::{RejoinRequest, Replication, Role};
 
 use crate::site::api::Snapshot;
 use crate::site::check::resource_blockers;
-use crate::site::protect::create_standby;
+use crate::site::protect::{create_standby, has_rule, reverse_rule};
 use crate::site::report::{Outcome, Report, Row};
 use crate::site::{Options, accounts, catch_up, is_same_stream, outranks, resources};
 use crate::table;
@@ -45,14 +45,7 @@ impl Rejoin {
         ensure!(!report.streams.is_empty(), "site {from} is the origin of no stream in {scope}");
         report.note_divergence(sites[0].name());
         if report.has(Outcome::Done) {
-            let (selection, has_rule) = (options.selection(), |here: &Snapshot| {
-                here.status.protects.iter().any(|rule| rule.from == from)
-            });
-            if options.selects_all() && !sites.iter().all(has_rule) {
-                report.notes.push(format!(
-                    "To protect streams that {from} creates later: levee site protect --from {from} {selection}"
-                ));
-            }
+            let selection = options.selection();
             report
                 .notes
                 .push(format!("To move the origins here: levee site switchover --from {from} {selection}"));
@@ -120,6 +113,17 @@ impl Rejoin {
                 report.fail_where(|stream| resource_blockers(&resources, stream));
             }
             report.add_resources(here.account(), resources);
+        }
+        if options.selects_all() && report.has(Outcome::Done) && !has_rule(here, &there) {
+            let note = if has_rule(&there, here) {
+                reverse_rule(here, &there).await
+            } else {
+                format!(
+                    "To protect streams that {from} creates later: levee site protect --from {from} {}",
+                    options.selection()
+                )
+            };
+            report.note(here.account(), [note]);
         }
         Ok(report)
     }

@@ -16,7 +16,7 @@ use levee_protocol::api::site::Role;
 use self::plan::{Plan, Stage, swapped};
 use crate::site::api::{Snapshot, is_refusal};
 use crate::site::report::{ALL_STREAMS, Outcome, Report, Row};
-use crate::site::{Options, accounts, catch_up, has_moved, is_standby_of, loss, resources};
+use crate::site::{Options, accounts, catch_up, has_moved, is_standby_of, loss, protect, resources};
 use crate::table;
 
 #[derive(Debug, clap::Args)]
@@ -81,6 +81,9 @@ impl Switchover {
                     here.account(),
                     copied.notes().into_iter().map(|note| format!("In {from}: {note}")),
                 );
+            }
+            for plan in plans.iter().filter(|_| options.selects_all()) {
+                report.note(plan.here.account(), protect_later_streams(plan).await);
             }
             report.notes.push(format!("Point the clients at {site}."));
         }
@@ -164,6 +167,19 @@ impl Switchover {
         });
         report.finish(&self.options)
     }
+}
+
+/// Reverses the rule of `protect --all`, unless this site has streams of its own. Those may be meant to stay here, and a
+/// switchover back would move them.
+async fn protect_later_streams(Plan { here, there, .. }: &Plan<'_>) -> Option<String> {
+    if !protect::has_rule(here, there) || protect::has_rule(there, here) {
+        return None;
+    }
+    Some(if here.streams.keys().all(|name| there.streams.contains_key(name)) {
+        protect::reverse_rule(there, here).await
+    } else {
+        protect::missing_rule(there.name(), here.name())
+    })
 }
 
 /// The same row for each stream of the plans.
