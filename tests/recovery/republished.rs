@@ -229,7 +229,11 @@ async fn a_confirmed_copy_survives_the_server_on_which_it_waited_and_the_removal
 
     let bodies: Vec<String> = read_all(&client, COPY).await?.into_iter().map(|copy| copy.body).collect();
     assert_eq!(bodies, ["1", "2"]);
-    Ok(())
+
+    // The same holds for a destination in another account or cluster.
+    api_ok(&client, &format!("STREAM.DELETE.{COPY}"), &Value::Null).await?;
+    let refused = async || Ok((publish("3").await?["error"]["err_code"] == 60039).then_some(()));
+    wait_until("a publish without a destination is refused", PATIENCE, refused).await
 }
 
 #[tokio::test]

@@ -239,7 +239,8 @@ impl Composer {
         // A fenced stream's own error names the new origin.
         let first = arrived.first().filter(|_| composition.republishes() && !machine.is_frozen());
         let copy_check = first.and_then(|(account, _)| {
-            self.republishing.check(host.directory(), account, machine.is_replicated())
+            let confirms = machine.config().is_some_and(|config| config.confirms_copies());
+            self.republishing.check(host.directory(), account, machine.is_replicated(), confirms)
         });
         let (sums, chains) = (PendingSums::new(), BTreeMap::new());
         let mut draft = Draft { composition, block, sums, machine, view, chains, copy_check };

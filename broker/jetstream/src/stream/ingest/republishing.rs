@@ -69,6 +69,8 @@ pub(super) struct CopyCheck<'a> {
     account: AccountName,
     is_draining: bool,
     minds_standbys: bool,
+    /// Only a stream of this account and cluster can confirm a copy.
+    needs_destination: bool,
     refusing: BTreeMap<GroupId, ApiError>,
 }
 
@@ -87,22 +89,25 @@ pub(crate) struct OwnWrite(Arc<Republishing>);
 
 impl Republishing {
     /// `None` if nothing can be refused. A stream that is not [replicated](levee_broker_core::stream::StreamMachine::is_replicated)
-    /// has always been in this site, so its copies were never meant for a standby's origin.
+    /// has always been in this site, so its copies were never meant for a standby's origin. `needs_destination` is for the
+    /// publishes whose copies must be confirmed.
     pub(super) fn check<'a>(
         &self,
         directory: &'a Directory,
         account: &AccountName,
         is_replicated: bool,
+        needs_destination: bool,
     ) -> Option<CopyCheck<'a>> {
         let mut state = self.0.lock();
         let (is_draining, refusing) = (state.is_draining(), state.refusing.clone());
         drop(state);
         let minds_standbys = is_replicated && directory.has_standby_subjects(account);
-        (is_draining || !refusing.is_empty() || minds_standbys).then(|| CopyCheck {
+        (is_draining || !refusing.is_empty() || minds_standbys || needs_destination).then(|| CopyCheck {
             directory,
             account: account.clone(),
             is_draining,
             minds_standbys,
+            needs_destination,
             refusing,
         })
     }
@@ -261,7 +266,13 @@ impl CopyCheck<'_> {
         let Some(group) = self.directory.capturing(&self.account, &subject) else {
             let standby =
                 self.directory.standby_capturing(&self.account, &subject).filter(|_| self.minds_standbys);
-            return standby.map_or(Ok(()), |group| refuse(group, "it is a standby"));
+            return match standby {
+                Some(group) => refuse(group, "it is a standby"),
+                None if self.needs_destination && sender == Sender::Other => {
+                    Err(ApiError::republish_uncaptured(String::from_utf8_lossy(&subject)))
+                }
+                None => Ok(()),
+            };
         };
         // The copy's key, which selects its partition, is known only once the message is stored.
         let partitions = self.directory.siblings(group);
@@ -304,7 +315,7 @@ impl Ingest {
         // Before the check, so that a drain either refuses this write or waits for it.
         let _write = self.republishing.begin_write();
         if let Some((composition, is_replicated)) = republisher()
-            && let Some(check) = self.republishing.check(host.directory(), &account, is_replicated)
+            && let Some(check) = self.republishing.check(host.directory(), &account, is_replicated, false)
         {
             // A drain waits for pending markers, so they are never refused.
             let is_exempt =
