@@ -40,6 +40,7 @@ use crate::consumer::pending_scan::PendingScan;
 use crate::consumer::priority::{Priority, RequestRank};
 use crate::consumer::progress_batch::ProgressBatch;
 use crate::consumer::push::Push;
+use crate::consumer::recent_deliveries::RecentDeliveries;
 use crate::consumer::settle::{AckState, Run};
 use crate::consumer::slots::Slots;
 use crate::consumer::waiting::{Waiter, Waiting};
@@ -86,6 +87,8 @@ pub struct Dispatch {
     push: Option<Push>,
     replay: Option<Replay>,
     samples: Samples,
+    /// Empty in the stream's first epoch.
+    recent: RecentDeliveries,
     outbox: VecDeque<Step>,
     /// The last `poll` yielded in the middle of a search.
     has_yielded: bool,
@@ -166,6 +169,7 @@ impl Dispatch {
             push: None,
             replay: None,
             samples: Samples::default(),
+            recent: RecentDeliveries::default(),
             outbox: VecDeque::new(),
             has_yielded: false,
             has_backpressure: false,

@@ -32,6 +32,7 @@
 //! | [`dead_letter`] | publishing messages that failed for the last time to the dead-letter subject |
 //! | [`keyed`] | one message of a key at a time |
 //! | [`slots`] | unacked messages that do not count against `max_ack_pending` |
+//! | `recent_deliveries` | the timestamps that acks must name, once sequences may have been reused |
 //! | [`backoff`] | waits between attempts, and timers |
 //! | [`progress_batch`] | deliveries and settlements batched into runs |
 //! | [`notice`] | status messages, with the texts of NATS |
@@ -52,6 +53,7 @@ mod preview;
 mod priority;
 mod progress_batch;
 mod push;
+mod recent_deliveries;
 mod removed_subjects;
 pub mod settle;
 mod slots;

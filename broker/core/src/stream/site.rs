@@ -177,17 +177,18 @@ impl StreamMachine {
         self.recorded_lineage().map_or(self.created.0, |lineage| lineage.born)
     }
 
-    /// When the current epoch began; `None` in the first.
+    /// Whether the stream is past its first epoch.
     #[must_use]
-    pub fn last_promoted_at(&self) -> Option<Timestamp> {
-        self.recorded_lineage()?.promotions.last().map(|promotion| Timestamp(promotion.at))
+    pub fn was_promoted(&self) -> bool {
+        self.recorded_lineage().is_some_and(|lineage| !lineage.promotions.is_empty())
     }
 
     /// Whether a promotion has lost the message that was stored at `stored_at`, and another one has its sequence now. Reads a
     /// message only if that is possible. A time before the stream's creation is from a client that makes up its ack subjects.
     #[must_use]
     pub fn has_replaced(&self, view: &dyn MessageView, seq: Seq, stored_at: Timestamp) -> bool {
-        let may_have_lost = |promotion: &Promotion| promotion.after_seq < seq.0 && stored_at.0 < promotion.at;
+        // A cut-off origin also stores messages after the promotion.
+        let may_have_lost = |promotion: &Promotion| promotion.after_seq < seq.0;
         stored_at.0 >= self.born()
             && self.recorded_lineage().is_some_and(|lineage| lineage.promotions.iter().any(may_have_lost))
             && matches!(view.record(seq), Ok(Some(record)) if record.timestamp != stored_at)

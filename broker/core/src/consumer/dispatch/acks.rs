@@ -99,6 +99,13 @@ impl Dispatch {
         outcome
     }
 
+    /// Whether an ack is known to be for the message that has its sequence now. Otherwise
+    /// [`StreamMachine::has_replaced`](crate::stream::StreamMachine::has_replaced) decides.
+    #[must_use]
+    pub fn has_delivered(&self, ack: &AckReply<'_>) -> bool {
+        self.recent.contains(ack.stream_seq, ack.timestamp)
+    }
+
     /// The last sequence that the stream is known to have. After a filter change the backlog is not
     /// synchronized until the next `poll`, and acks can arrive before that.
     pub(super) fn last_known(&self) -> Seq {

@@ -294,6 +294,9 @@ impl Dispatch {
         }
         if self.config.ack_policy.is_of_messages() {
             self.wait_for_ack(record.seq, now, attempt);
+            if stream.was_promoted() {
+                self.recent.record(record.seq, record.timestamp, self.ack_state.num_unacked());
+            }
         }
         let Recipient { to, size, follows } = to;
         let delivery = Delivery { to, record, attempt: attempt.into(), consumer_seq, pending };

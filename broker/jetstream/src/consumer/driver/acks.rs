@@ -20,7 +20,7 @@ impl<H: Host> Driver<H> {
         now: Timestamp,
         confirmations: &mut Vec<Bytes>,
     ) -> Vec<Advisory> {
-        let promoted_at = replica.read(|machine, _| machine.last_promoted_at());
+        let was_promoted = replica.read(|machine, _| machine.was_promoted());
         let mut advisories = Vec::new();
         for item in &batch.items {
             let (subject, reply) = (batch.subject(item), batch.reply(item));
@@ -29,7 +29,8 @@ impl<H: Host> Driver<H> {
                 continue;
             };
             let kind = AckKind::parse(batch.payload(item));
-            let is_of_lost_message = promoted_at.is_some_and(|at| ack.timestamp < at)
+            let is_of_lost_message = was_promoted
+                && !dispatch.has_delivered(&ack)
                 && replica.read(|machine, view| machine.has_replaced(view, ack.stream_seq, ack.timestamp));
             let outcome = if is_of_lost_message {
                 AckOutcome::of_stray(kind)
