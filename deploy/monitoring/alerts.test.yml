@@ -644,3 +644,16 @@ tests:
       - expr: *firing
         eval_time: 6m
         exp_samples: []
+
+  - name: a shadowed bucket alerts at once
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="bucket_shadowed", severity="warning", server="n1", stream="OBJ_files", remote_cluster="west"}', values: 1 1 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="LeveeBucketShadowed", job="levee", instance="n1", server="n1", stream="OBJ_files", remote_cluster="west"}', value: 1}
+      - expr: *firing
+        eval_time: 3m
+        exp_samples: []

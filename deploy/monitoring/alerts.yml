@@ -510,3 +510,10 @@ groups:
         annotations:
           summary: "Server {{ $labels.instance }} reports that messages between clusters are lost."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclustergatewaydown
+
+      - alert: LeveeBucketShadowed
+        expr: max without (kind, severity) (levee_problem{kind="bucket_shadowed"})
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes that are meant for {{ $labels.stream }} in cluster {{ $labels.remote_cluster }} may be stored in this cluster."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveebucketshadowed

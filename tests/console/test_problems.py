@@ -366,7 +366,7 @@ async def an_unreachable_cluster(scraped, tmp_path):
     watcher, node = scraped("mesh")
     other, port = Node(tmp_path, "other", node.http), free_port()
     node.configure([node], top=cluster_gateway("north", free_port(), south=port))
-    other.configure([other], top=cluster_gateway("south", port))
+    harness.Node.configure(other, [other], top=cluster_gateway("south", port), jetstream="domain: south")
     await run(node)
     await watcher.sees(cluster_gateway_down="south")
 
@@ -374,9 +374,25 @@ async def an_unreachable_cluster(scraped, tmp_path):
     try:
         await watcher.sees_end("cluster_gateway_down")
         metrics = (await node.metrics()).splitlines()
+        await a_bucket_in_both_clusters(watcher, node, other)
     finally:
         other.kill()
     assert 'levee_cluster_gateway_up{remote_cluster="south"} 1' in metrics
+
+
+async def a_bucket_in_both_clusters(watcher, node, other):
+    await other.ready()
+    here, there = await node.nats(), await other.nats()
+    for client in (here, there):
+        await client.jetstream().create_object_store("files")
+
+    await here.jetstream(domain="south").object_store("files")
+    await watcher.sees(bucket_shadowed='opened this bucket in cluster "south"')
+
+    await there.jetstream().delete_object_store("files")
+    await watcher.sees_end("bucket_shadowed")
+    for client in (here, there):
+        await client.close()
 
 
 async def mqtt_connect(port):

@@ -4,12 +4,13 @@ import asyncio
 import contextlib
 import functools
 import json
+import re
 
 import nats.errors
 import pytest
 import sites
 from clusters import join
-from harness import until
+from harness import free_port, until
 from traffic import PATIENCE, Api, repeating, store
 
 STREAM = "ORDERS"
@@ -152,16 +153,43 @@ async def test_publishers_follow_a_promotion_and_avoid_the_fenced_origin(nodes):
     assert await Api(await east.client()).count(STREAM) == before
 
 
-async def test_a_late_ack_of_a_lost_message_does_not_settle_its_successor(nodes):
+async def test_the_old_origin_is_fenced_while_only_the_site_link_is_down(nodes):
+    east, west, _ = nodes
+    publishers = await connect(east, nodes[2])
+    west.kill()
+    west.configure(top=re.sub(r"127.0.0.1:\d+", lambda _: f"127.0.0.1:{free_port()}", west.settings["top"]))
+    west.start()
+    await west.ready()
+
+    await site(west, "promote", "east")
+
+    await until(lambda: east.problems("stream_fenced"))
+    async with publishing(publishers):
+        await reach("west", publishers)
+    assert not sites.is_linked(west)
+    await assert_stored_once(west, publishers)
+
+
+async def replace(running, stopped):
+    running.kill()
+    stopped.start()
+    await stopped.ready()
+
+
+@pytest.mark.parametrize("stored", ["before the promotion", "by the cut-off origin"])
+async def test_a_late_ack_of_a_lost_message_does_not_settle_its_successor(nodes, stored):
     east, west, north = nodes
     client = await north.client()
     await until(lambda: has_consumer(west))
     west.kill()
+    if stored == "by the cut-off origin":
+        await replace(east, west)
+        await site(west, "promote", "east")
+        await replace(west, east)
+    await until(lambda: north.knows(east.cluster, "orders.>"))
     await store(client, "orders.lost")
     lost = await Api(client).pull(STREAM)
-    east.kill()
-    west.start()
-    await west.ready()
+    await replace(east, west)
     await site(west, "promote", "east")
     await until(lambda: north.knows(west.cluster, "orders.>"))
     await store(client, "orders.new")

@@ -94,6 +94,7 @@ pub struct Router {
     crossings: crossing::registry::Registry,
     /// The cluster's name, if it has a cluster gateway.
     gateway_name: OnceLock<String>,
+    bucket_lookups: super_cluster::buckets::BucketLookups,
 }
 
 /// A borrowed message.
@@ -116,6 +117,7 @@ impl Router {
         Arc::new(Self {
             accounts: RwLock::new(HashMap::default()),
             tables: watch::Sender::default(),
+            bucket_lookups: super_cluster::buckets::BucketLookups::default(),
             changes: InterestLog::default(),
             services: ServiceRegistry::default(),
             local_interest: LocalInterest::default(),

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_cluster::site::{LinkError, Links, Service};
-use levee_protocol::api::{ApiError, Endpoint, envelope};
+use levee_protocol::api::{ApiError, Endpoint, call, envelope};
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_router::MessageRef;
@@ -37,6 +37,20 @@ pub async fn request_at<T: DeserializeOwned>(
     let response = request(server, site, account, &subject, body, REQUEST_TIMEOUT).await?;
     serde_json::from_slice(&response)
         .map_err(|error| ApiError::stream_general(format_args!("the response of site {site}: {error}")))
+}
+
+/// Sends an idempotent request about a stream over a cluster gateway, which may be up while the link is down. It is sent only
+/// while that stream takes writes, and has no response.
+pub fn notify_through_gateway(
+    server: &Server,
+    (site, account): (&str, &AccountName),
+    (endpoint, stream): (Endpoint, &str),
+    body: &impl Serialize,
+) {
+    let Ok(payload) = &serde_json::to_vec(body) else { return };
+    let subject = format!("{}.{}", call::domain_prefix(site), endpoint.target(&[stream]));
+    let request = MessageRef { subject: subject.as_bytes(), payload, ..MessageRef::default() };
+    server.router().notify_writable_stream(account, stream, request);
 }
 
 /// Sends one request of this server to another site and returns the response. `subject` is the one that a client of that

@@ -13,7 +13,7 @@ use levee_protocol::command::site::{Fence, RemoteStream, SiteCommand};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Lineage, StandbyPosition};
 
-use crate::remote_request::request_at;
+use crate::remote_request::{notify_through_gateway, request_at};
 use crate::replication::{Replicator, STREAM_NOT_FOUND};
 use crate::server::Server;
 use crate::stream::Replica;
@@ -43,6 +43,7 @@ pub(super) async fn fence(
         connected.mark_unchanged();
         let was_forced = request.planned;
         let endpoint = (Endpoint::SiteFence, origin.stream.as_str());
+        notify_through_gateway(&replicator.host, (&origin.site, &account), endpoint, &request);
         let fenced =
             request_at::<Replication>(&replicator.host, (&origin.site, &account), endpoint, &request).await;
         let is_done = match fenced {

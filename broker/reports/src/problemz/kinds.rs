@@ -32,6 +32,7 @@ pub const TIER_SETTINGS_DIFFER: Kind = warning("tier_settings_differ", "LeveeTie
 pub const LINK_DOWN: Kind = error("link_down", "LeveeLinkDown");
 pub const LEAF_LINK_DOWN: Kind = error("leaf_link_down", "LeveeLeafLinkDown");
 pub const CLUSTER_GATEWAY_DOWN: Kind = error("cluster_gateway_down", "LeveeClusterGatewayDown");
+pub const BUCKET_SHADOWED: Kind = warning("bucket_shadowed", "LeveeBucketShadowed");
 pub const MIRROR_BROKEN: Kind = error("mirror_broken", "LeveeMirrorBroken");
 pub const REPLICATION_LAGGING: Kind = warning("replication_lagging", "LeveeReplicationLagging");
 pub const STREAM_FENCED: Kind = error("stream_fenced", "LeveeStreamFenced");

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use levee_protocol::ids::AccountName;
 
+use super::replies::ACK_PREFIX;
 use super::{ClusterEnd, SERVICE_QUEUE, is_pull};
 use crate::leaf::direct::send;
 use crate::table::Interest;
@@ -31,6 +32,27 @@ impl Router {
         let links = self.interested_clusters(account, pull.subject, |_, one| is_pull(&one.filter));
         let nearest = links.iter().min_by_key(|link| link.cluster().map(ClusterEnd::distance));
         nearest.inspect(|link| send(link, account, pull, [SERVICE_QUEUE].into_iter())).is_some()
+    }
+
+    /// Sends an API request with a domain to that cluster, if `stream` takes writes there. It goes there even if a site link
+    /// would take it, and has no response.
+    pub fn notify_writable_stream(&self, account: &AccountName, stream: &str, request: MessageRef<'_>) {
+        let serves_api = |_: &ClusterEnd, one: &Subscription| *one.queue == *SERVICE_QUEUE;
+        for link in self.interested_clusters(account, request.subject, serves_api) {
+            if link.cluster().is_some_and(|cluster| self.has_writable_stream(&cluster.name, account, stream))
+            {
+                send(&link, account, request, [SERVICE_QUEUE].into_iter());
+            }
+        }
+    }
+
+    /// Whether another Levee cluster has such a stream. Standbys and fenced streams announce no acks.
+    pub(super) fn has_writable_stream(&self, cluster: &str, account: &AccountName, stream: &str) -> bool {
+        let ack = [ACK_PREFIX, stream.as_bytes(), b".consumer"].concat();
+        let takes_acks = |end: &ClusterEnd, one: &Subscription| {
+            end.name == cluster && *one.queue == *SERVICE_QUEUE && one.filter.starts_with(ACK_PREFIX)
+        };
+        !self.interested_clusters(account, &ack, takes_acks).is_empty()
     }
 
     fn interested_clusters(
