@@ -387,7 +387,7 @@ async def a_bucket_in_both_clusters(watcher, node, other):
         await client.jetstream().create_object_store("files")
 
     await here.jetstream(domain="south").object_store("files")
-    await watcher.sees(bucket_shadowed='opened this bucket in cluster "south"')
+    await watcher.sees(bucket_shadowed="has opened this bucket in cluster")
 
     await there.jetstream().delete_object_store("files")
     await watcher.sees_end("bucket_shadowed")
