@@ -6,6 +6,7 @@ import secrets
 import subprocess
 from types import SimpleNamespace
 
+import pytest
 from brokers import until
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import OffsetSpec
@@ -105,13 +106,16 @@ def test_a_backup_restores_partitions_and_a_group(servers, java, tmp_path):
     assert Wire(new).produce("retried", retried) == [(0, 0)]
 
 
-def test_a_member_that_outlives_a_restore_skips_no_record(servers, tmp_path):
+@pytest.mark.parametrize("selection", [[], ["--stream", "orders"]], ids=["with its group", "alone"])
+@pytest.mark.parametrize("commits_itself", [False, True], ids=["manual commits", "auto commit"])
+def test_a_member_that_outlives_a_restore_skips_no_record(servers, tmp_path, selection, commits_itself):
     """kafka-python forgets the leader epoch of its position after an empty fetch."""
     (node,) = servers.start()
     kafka, key = Kafka([node]), tmp_path / "key"
     key.write_text(secrets.token_hex(32))
     kafka.produce("orders", pairs(10))
-    settings = {"auto_offset_reset": "earliest", "heartbeat_interval_ms": 300, "enable_auto_commit": False}
+    settings = {"auto_offset_reset": "earliest", "heartbeat_interval_ms": 300}
+    settings |= {"enable_auto_commit": commits_itself, "auto_commit_interval_ms": 200}
     consumer = KafkaConsumer("orders", group_id="billing", bootstrap_servers=kafka.bootstrap, **settings)
     received = set()
 
@@ -128,7 +132,8 @@ def test_a_member_that_outlives_a_restore_skips_no_record(servers, tmp_path):
         until(lambda: has_received(pairs(10, 10)))
         consumer.poll(timeout_ms=1500)
 
-        node.levee("backup", "restore", "--from", tmp_path / "backups", "--key-file", key, "--overwrite")
+        restore = ["backup", "restore", "--from", tmp_path / "backups", "--key-file", key, "--overwrite"]
+        node.levee(*restore, *selection)
         kafka.produce("orders", pairs(20, 100))
 
         until(lambda: has_received(pairs(20, 100)))

@@ -49,7 +49,7 @@ pub trait Topics {
     fn get(&self, name: &str) -> Option<Topic>;
     /// Lists all topics, in any order.
     fn names(&self) -> Vec<String>;
-    /// A number that changes whenever `get` or `names` may have changed.
+    /// A number that changes whenever `get`, `names` or `epoch` may have changed.
     fn revision(&self) -> u64;
     /// False while the topic exists, but its id or the epochs of a partition cannot be determined.
     fn is_known(&self, name: &str) -> bool;

@@ -31,12 +31,6 @@ impl<T> Coordinator<T> {
         self.registry.load(subject, value).ok_or_else(|| LoadError { subject: subject.to_owned() })
     }
 
-    /// Has `start` remove the members of the loaded group with this subject, if any. They must join again, and then continue at
-    /// the committed offsets. After a promotion or a restore, their own positions may be past records that they never read.
-    pub fn evict_members(&mut self, subject: &str) {
-        self.registry.evict_members(subject);
-    }
-
     /// Ends loading and gives every member a full session timeout. Times are milliseconds since the Unix epoch.
     pub fn start(&mut self, now_ms: i64) {
         self.registry.cx.now_ms = now_ms;
@@ -49,6 +43,7 @@ impl<T> Coordinator<T> {
         cx.now_ms = now_ms;
         cx.ticket.0 += 1;
         self.tokens.insert(cx.ticket, token);
+        self.registry.follow_epochs(topics);
         if let Err(error) = dispatch(&mut self.registry, caller, &request, topics) {
             self.registry.cx.respond(request.refusal(caller.version, error));
         }
@@ -57,6 +52,7 @@ impl<T> Coordinator<T> {
     /// Runs the timers that are due. A large backlog is spread over several calls.
     pub fn tick(&mut self, now_ms: i64, topics: &dyn Topics) {
         self.registry.cx.now_ms = now_ms;
+        self.registry.follow_epochs(topics);
         self.registry.tick(topics);
     }
 

@@ -1,7 +1,6 @@
 //! One group: its members in either protocol, its offsets, and their expiry.
 
-use std::collections::BTreeMap;
-use std::mem::take;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::ConsumerGroupHeartbeatRequest;
@@ -12,7 +11,7 @@ use crate::consumer::{Consumer, Rejection};
 use crate::context::Context;
 use crate::limits::{OFFSET_RETENTION_MS, SWEEP_INTERVAL_MS};
 use crate::messages::require;
-use crate::records::{ClassicRecord, ConsumerRecord, GroupRecord, Offset, Phase, offset_subject};
+use crate::records::{GroupRecord, Offset, Phase, offset_subject};
 use crate::{Caller, Response, Topics, Write};
 
 #[derive(Default)]
@@ -50,17 +49,6 @@ impl Group {
             classic: self.classic.record.clone(),
             consumer: self.consumer.record.clone(),
         })
-    }
-
-    /// Only before `start`. The generation stays, so that the next one is new to every member.
-    pub(crate) fn evict_members(&mut self, cx: &mut Context) {
-        if self.member_count() > 0 {
-            let ClassicRecord { generation, protocol_type, .. } = take(&mut self.classic.record);
-            self.classic.record = ClassicRecord { generation, protocol_type, ..ClassicRecord::default() };
-            self.consumer.record =
-                ConsumerRecord { epoch: self.consumer.record.epoch, ..ConsumerRecord::default() };
-            cx.must_store = true;
-        }
     }
 
     pub(crate) fn start(&mut self, cx: &mut Context) {
@@ -110,6 +98,21 @@ impl Group {
         }
         self.classic.expire(cx);
         self.consumer.expire(cx, topics);
+    }
+
+    /// Whether a member may have a position in one of the topics.
+    pub(crate) fn reads_any(&self, names: &BTreeSet<String>) -> bool {
+        let classic_reads = || self.classic.subscribed_topics().is_none_or(|own| !own.is_disjoint(names));
+        self.consumer.record.subscriptions.keys().any(|name| names.contains(name))
+            || (self.classic.record.protocol_type == "consumer" && classic_reads())
+    }
+
+    pub(crate) fn remove_members(&mut self, cx: &mut Context, topics: &dyn Topics) {
+        if self.is_consumer {
+            self.consumer.remove_all(cx, topics);
+        } else {
+            self.classic.remove_all(cx);
+        }
     }
 
     pub(crate) fn delete(&mut self, cx: &mut Context) -> Result<(), ResponseError> {

@@ -5,6 +5,7 @@ mod classic;
 mod consumer;
 mod context;
 mod coordinator;
+mod epochs;
 mod group;
 pub mod limits;
 mod messages;

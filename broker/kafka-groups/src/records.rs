@@ -55,6 +55,10 @@ pub(crate) fn offset_subject(group: &str, topic: &str, partition: i32) -> String
     format!("$KAFKA.offset.{}.{}.{partition}", token(group), token(topic))
 }
 
+pub(crate) fn epochs_subject(topic: &str) -> String {
+    format!("{EPOCHS_PREFIX}{}", token(topic))
+}
+
 fn token(name: &str) -> String {
     const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-');
     match name.len() {
@@ -64,6 +68,8 @@ fn token(name: &str) -> String {
 }
 
 pub(crate) const GROUP_PREFIX: &str = "$KAFKA.group.";
+/// No group has this token, because `~` is only followed by a hash.
+pub(crate) const EPOCHS_PREFIX: &str = "$KAFKA.offset.~epochs.";
 
 /// A member's number within a consumer group, from 1 to the member limit. It takes at most two stored bytes.
 pub(crate) type Slot = i32;
@@ -113,6 +119,15 @@ pub(crate) struct Offset {
     pub(crate) site_epoch: i32,
     #[prost(int64, tag = "6")]
     pub(crate) committed_at_ms: i64,
+}
+
+#[derive(Clone, Message, PartialEq)]
+pub(crate) struct EpochsRecord {
+    #[prost(string, tag = "1")]
+    pub(crate) topic: String,
+    /// The site epoch of each partition.
+    #[prost(int32, repeated, tag = "2")]
+    pub(crate) epochs: Vec<i32>,
 }
 
 #[derive(Clone, Message, PartialEq)]

@@ -6,9 +6,12 @@ use std::mem::take;
 use prost::Message;
 
 use crate::context::Context;
+use crate::epochs::Epochs;
 use crate::group::Group;
 use crate::limits::GROUPS_MAX;
-use crate::records::{GROUP_PREFIX, GroupRecord, OffsetRecord, offset_subject};
+use crate::records::{
+    EPOCHS_PREFIX, EpochsRecord, GROUP_PREFIX, GroupRecord, OffsetRecord, epochs_subject, offset_subject,
+};
 use crate::{Topics, Write, group_subject};
 
 #[derive(Default)]
@@ -19,8 +22,7 @@ pub(crate) struct Registry {
     timers: BTreeSet<(i64, String)>,
     /// Groups whose stored membership is out of date.
     dirty: BTreeSet<String>,
-    /// The subjects of the groups that lose their members at the start.
-    evicted: BTreeSet<String>,
+    epochs: Epochs,
 }
 
 impl Registry {
@@ -72,6 +74,9 @@ impl Registry {
             let record = GroupRecord::decode(value).ok()?;
             let is_valid = group_subject(&record.id) == subject && record.is_valid();
             is_valid.then(|| self.update(&record.id.clone(), |group, _| group.restore(record)))
+        } else if subject.starts_with(EPOCHS_PREFIX) {
+            let record = EpochsRecord::decode(value).ok()?;
+            (epochs_subject(&record.topic) == subject).then(|| self.epochs.restore(record))
         } else {
             let OffsetRecord { group, topic, partition, offset } = OffsetRecord::decode(value).ok()?;
             let is_valid =
@@ -81,19 +86,22 @@ impl Registry {
         }
     }
 
-    pub(crate) fn evict_members(&mut self, subject: &str) {
-        if subject.starts_with(GROUP_PREFIX) {
-            self.evicted.insert(subject.to_owned());
+    pub(crate) fn start(&mut self) {
+        for (_, id) in take(&mut self.timers) {
+            self.update(&id, Group::start);
         }
     }
 
-    pub(crate) fn start(&mut self) {
-        let evicted = take(&mut self.evicted);
-        for (_, id) in take(&mut self.timers) {
-            if evicted.contains(&group_subject(&id)) {
-                self.update(&id, Group::evict_members);
-            }
-            self.update(&id, Group::start);
+    /// Removes the members of the groups that read a topic with a new epoch. Runs before each request, because a commit of such
+    /// a member would count as one of the new epoch.
+    pub(crate) fn follow_epochs(&mut self, topics: &dyn Topics) {
+        let changed = self.epochs.update(topics);
+        if changed.is_empty() {
+            return;
+        }
+        let readers = self.groups().filter(|group| group.reads_any(&changed));
+        for id in readers.map(|group| group.id.clone()).collect::<Vec<_>>() {
+            self.update(&id, |group, cx| group.remove_members(cx, topics));
         }
     }
 
@@ -108,13 +116,15 @@ impl Registry {
         }
     }
 
-    /// Memberships follow offsets, so a group whose deletion is interrupted keeps its retention time.
+    /// Memberships follow offsets, so a group whose deletion is interrupted keeps its retention time. Epochs come last, so
+    /// a removal of members that is interrupted is repeated.
     pub(crate) fn take_writes(&mut self) -> Vec<Write> {
         let mut writes = take(&mut self.cx.writes);
         for id in take(&mut self.dirty) {
             let value = self.get(&id).and_then(Group::record).map(|record| record.encode_to_vec().into());
             writes.push(Write { subject: group_subject(&id), value });
         }
+        writes.extend(self.epochs.take_writes());
         writes
     }
 }

@@ -117,6 +117,13 @@ impl Classic {
         }
     }
 
+    pub(crate) fn remove_all(&mut self, cx: &mut Context) {
+        while let Some(id) = self.record.members.keys().next().cloned() {
+            self.evict(cx, &id, ResponseError::UnknownMemberId);
+        }
+        self.complete_join(cx);
+    }
+
     pub(crate) fn deadlines(&self) -> impl Iterator<Item = i64> {
         let members = self.sessions.values().chain(self.issued_ids.values()).copied();
         members.chain(self.deadline_ms).chain(self.delay_until_ms)

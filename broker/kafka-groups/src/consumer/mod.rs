@@ -79,6 +79,11 @@ impl Consumer {
         }
     }
 
+    pub(crate) fn remove_all(&mut self, cx: &mut Context, topics: &dyn Topics) {
+        let ids: Vec<_> = self.record.members.keys().cloned().collect();
+        self.remove(cx, &ids, topics);
+    }
+
     pub(crate) fn deadlines(&self) -> impl Iterator<Item = i64> {
         self.sessions.values().map(Session::deadline_ms)
     }

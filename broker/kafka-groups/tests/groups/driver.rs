@@ -101,11 +101,11 @@ impl Driver {
 pub(crate) struct Account {
     pub(crate) topics: BTreeMap<String, Topic>,
     /// The end offset of each finished site epoch.
-    pub(crate) epoch_ends: Vec<i64>,
+    epoch_ends: Vec<i64>,
     /// A group or topic that the user may not use.
     pub(crate) denied: Option<&'static str>,
     /// Whether the epochs of all topics are unknown.
-    pub(crate) is_unreachable: bool,
+    is_unreachable: bool,
     revision: u64,
 }
 
@@ -114,6 +114,17 @@ impl Account {
     pub(crate) fn set_topic(&mut self, name: &str, id: u128, partitions: i32) {
         self.topics.insert(name.to_owned(), Topic { id: Uuid::from_u128(id), partitions });
         self.topics.retain(|_, topic| topic.partitions > 0);
+        self.revision += 1;
+    }
+
+    /// Begins a new site epoch of all topics.
+    pub(crate) fn end_epoch_at(&mut self, offset: i64) {
+        self.epoch_ends.push(offset);
+        self.revision += 1;
+    }
+
+    pub(crate) fn set_unreachable(&mut self, is_unreachable: bool) {
+        self.is_unreachable = is_unreachable;
         self.revision += 1;
     }
 }

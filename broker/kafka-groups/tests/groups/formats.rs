@@ -4,6 +4,7 @@ use crate::requests::*;
 fn populated() -> Driver {
     let mut driver = Driver::new();
     driver.commit(commit([1], 7));
+    driver.account.end_epoch_at(7);
     driver.join_all([static_join("i").with_group_id(text("classic"))]);
     let b = full("b", 0, &[])
         .with_subscribed_topic_regex(Some(text("t.*")))

@@ -26,6 +26,7 @@ mod requests;
 mod admin;
 mod classic;
 mod consumer;
+mod epochs;
 mod formats;
 mod offsets;
 mod simulation;

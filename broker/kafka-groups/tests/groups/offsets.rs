@@ -56,7 +56,7 @@ fn an_offset_is_capped_at_the_end_of_its_site_epoch() {
     let mut driver = with_offset();
     driver.commit(commit([1], 2));
 
-    driver.account.epoch_ends.push(5);
+    driver.account.end_epoch_at(5);
     driver.commit(commit([2], 9));
     driver.reload();
 
@@ -66,7 +66,7 @@ fn an_offset_is_capped_at_the_end_of_its_site_epoch() {
 #[test]
 fn a_commit_after_a_promotion_is_capped_if_it_names_an_earlier_epoch() {
     let mut driver = Driver::new();
-    driver.account.epoch_ends.push(5);
+    driver.account.end_epoch_at(5);
 
     for (read_in, expected) in [(0, 5), (1, 9), (-1, 9)] {
         let mut request = commit([0], 9);
@@ -80,15 +80,15 @@ fn a_commit_after_a_promotion_is_capped_if_it_names_an_earlier_epoch() {
 #[test]
 fn a_commit_for_a_partition_without_a_leader_is_not_capped_at_an_old_promotion() {
     let mut driver = Driver::new();
-    driver.account.epoch_ends.push(5);
+    driver.account.end_epoch_at(5);
 
     // The second commit names no epoch, and keeps that of the first.
     for (read_in, offset) in [(1, 8), (-1, 9)] {
         let mut request = commit([0], offset);
         request.topics[0].partitions[0].committed_leader_epoch = read_in;
-        driver.account.is_unreachable = true;
+        driver.account.set_unreachable(true);
         assert_eq!(driver.commit(request), 0);
-        driver.account.is_unreachable = false;
+        driver.account.set_unreachable(false);
         assert_eq!(driver.fetch(0), Ok(offset));
     }
 }
@@ -99,7 +99,7 @@ fn no_offset_is_served_while_the_epochs_of_its_topic_are_unknown() {
     driver.version = 7;
     let all = OffsetFetchRequest::default().with_group_id(text("g")).with_topics(None);
 
-    driver.account.is_unreachable = true;
+    driver.account.set_unreachable(true);
 
     assert_eq!(driver.fetch(0), Err(CoordinatorLoadInProgress.code()));
     assert_eq!(call!(driver, OffsetFetch, all).error_code, CoordinatorLoadInProgress.code());

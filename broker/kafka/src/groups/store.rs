@@ -79,17 +79,12 @@ pub(super) async fn find_or_create(user: &User) -> Result<GroupId, String> {
 /// Returns the last sequence. Skips values that do not decode, so that one of them cannot stop all groups.
 pub(super) async fn load<T>(log: &Log, coordinator: &mut Coordinator<T>) -> Result<Seq, ApiError> {
     let (mut next, mut skipped) = (Seq(1), Vec::new());
-    let lineage = log.position().ok_or_else(ApiError::not_available)?.lineage;
     let last = loop {
         let read = log.read(next, PAGE_BYTES, |seq, record| {
-            if record.payload.is_empty() {
-                return;
-            }
-            let subject = String::from_utf8_lossy(record.subject);
-            if coordinator.load(&subject, record.payload).is_err() {
+            if !record.payload.is_empty()
+                && coordinator.load(&String::from_utf8_lossy(record.subject), record.payload).is_err()
+            {
                 skipped.push(seq);
-            } else if lineage.epoch_of(seq.0) < lineage.epoch() {
-                coordinator.evict_members(&subject);
             }
         });
         let Page { through, last } = read.await?;

@@ -1,0 +1,71 @@
+//! Notices that a topic has begun a new site epoch, after a promotion, a restore or a recovery.
+//!
+//! Its offsets may then belong to other records. Several clients keep no leader epoch with their position, and would skip those
+//! records. So the members that read the topic are removed: they join again, and continue at the committed offsets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem::take;
+
+use prost::Message;
+
+use crate::records::{EpochsRecord, epochs_subject};
+use crate::{Topics, Write};
+
+/// The epochs in which the current members have obtained their positions.
+#[derive(Default)]
+pub(crate) struct Epochs {
+    /// By topic and partition. A partition without an entry is in its first epoch.
+    topics: BTreeMap<String, Vec<i32>>,
+    /// The revision of the topics at the last comparison.
+    revision: Option<u64>,
+    /// Topics whose stored epochs are out of date.
+    dirty: BTreeSet<String>,
+}
+
+impl Epochs {
+    pub(crate) fn restore(&mut self, record: EpochsRecord) {
+        self.topics.insert(record.topic, record.epochs);
+    }
+
+    /// Takes over the current epochs, and returns the topics that have a new one.
+    pub(crate) fn update(&mut self, topics: &dyn Topics) -> BTreeSet<String> {
+        if self.revision.replace(topics.revision()) == Some(topics.revision()) {
+            return BTreeSet::new();
+        }
+        let mut earlier = take(&mut self.topics);
+        let mut changed = BTreeSet::new();
+        for name in topics.names() {
+            let before = earlier.remove(&name).unwrap_or_default();
+            let epochs = current(topics, &name, &before);
+            if epochs != before {
+                changed.insert(name.clone());
+            }
+            if !epochs.is_empty() {
+                self.topics.insert(name, epochs);
+            }
+        }
+        // What remains of `earlier` belongs to deleted topics.
+        self.dirty.extend(earlier.into_keys().chain(changed.iter().cloned()));
+        changed
+    }
+
+    pub(crate) fn take_writes(&mut self) -> impl Iterator<Item = Write> {
+        take(&mut self.dirty).into_iter().map(|topic| {
+            let subject = epochs_subject(&topic);
+            let record = self.topics.get(&topic).cloned().map(|epochs| EpochsRecord { topic, epochs });
+            Write { subject, value: record.map(|record| record.encode_to_vec().into()) }
+        })
+    }
+}
+
+/// A topic's epochs without trailing zeros. A partition whose epoch is unknown keeps the one from `before`.
+fn current(topics: &dyn Topics, name: &str, before: &[i32]) -> Vec<i32> {
+    let Some(topic) = topics.get(name) else { return before.to_vec() };
+    let before = before.iter().copied().chain(std::iter::repeat(0));
+    let mut epochs: Vec<_> = (0..topic.partitions)
+        .zip(before)
+        .map(|(partition, before)| topics.epoch(name, partition).unwrap_or(before))
+        .collect();
+    epochs.truncate(epochs.iter().rposition(|epoch| *epoch != 0).map_or(0, |last| last + 1));
+    epochs
+}
