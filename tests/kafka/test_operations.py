@@ -106,6 +106,19 @@ def test_a_backup_restores_partitions_and_a_group(servers, java, tmp_path):
     assert Wire(new).produce("retried", retried) == [(0, 0)]
 
 
+def test_a_restore_names_the_topic_that_a_client_created_in_its_place(servers, tmp_path):
+    (old,), (new,) = servers.start(), servers.start()
+    key = tmp_path / "key"
+    key.write_text(secrets.token_hex(32))
+    Kafka([old]).create("orders", 2)
+    old.levee("backup", "create", "--to", tmp_path / "backups", "--key-file", key)
+    Kafka([new]).produce("orders", pairs(1))
+    restore = ["backup", "restore", "--from", tmp_path / "backups", "--key-file", key]
+
+    assert "the stream orders exists without partitions" in new.levee(*restore, expect=3)
+    assert new.count("orders") == 1
+
+
 @pytest.mark.parametrize("selection", [[], ["--stream", "orders"]], ids=["with its group", "alone"])
 @pytest.mark.parametrize("commits_itself", [False, True], ids=["manual commits", "auto commit"])
 def test_a_member_that_outlives_a_restore_skips_no_record(servers, tmp_path, selection, commits_itself):

@@ -16,6 +16,7 @@ use levee_protocol::api::backup::{BackedUpResource, PutRequest};
 use levee_protocol::api::call;
 use levee_protocol::ids::StreamName;
 use levee_protocol::time::Timestamp;
+use levee_protocol::topic::partition_name;
 use serde::Serialize;
 
 use self::plan::Point;
@@ -150,7 +151,12 @@ impl Run<'_> {
         if let Some(unknown) =
             options.streams.iter().find(|one| !accounts.iter().any(|account| has(account, one)))
         {
-            return refuse(format!("the backup has no stream {unknown}"));
+            let first = partition_name(unknown, 0);
+            return refuse(if accounts.iter().any(|account| has(account, &first)) {
+                format!("the backup has {unknown} as partitions; name each of them, from {first} on")
+            } else {
+                format!("the backup has no stream {unknown}")
+            });
         }
         accounts.retain(|account| {
             options.streams.is_empty() || options.streams.iter().any(|one| has(account, one))

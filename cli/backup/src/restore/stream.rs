@@ -12,6 +12,7 @@ use levee_protocol::api::site::{
 use levee_protocol::api::{Placement, StreamConfig, call, code, leader_tags};
 use levee_protocol::feed::{Changes, ConsumerState, Lineage, OriginState, Promotion, SourcePosition};
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::topic::Partition;
 use serde_json::Value;
 
 use super::import::Import;
@@ -151,7 +152,8 @@ impl Job {
         let (plan, options) = (&self.plan, run.options);
         let hidden = hidden(&plan.config, &run.point.first().id());
         if !matches!(self.found, Found::Unfinished(_)) {
-            api.call(call::stream_create(&standby(&hidden, run))).await?;
+            let created = api.call(call::stream_create(&standby(&hidden, run))).await;
+            created.map_err(|error| explain_taken_name(&plan.config, error))?;
         }
         let lineage = self.lineage(run.point.time(), messages);
         let mut import = Import::new(run.repository, api, run.progress, plan);
@@ -225,6 +227,18 @@ impl Job {
             last_time: 0,
         });
         lineage
+    }
+}
+
+/// The server refuses a partition while a plain stream has the name of the whole, as after a Kafka client has created the topic.
+fn explain_taken_name(config: &StreamConfig, error: Error) -> Error {
+    match config.partition() {
+        Some(Partition { stream, .. }) if error.has_code(&[code::STREAM_NAME_EXISTS]) => {
+            Error::Refused(format!(
+                "the stream {stream} exists without partitions; stop its publishers, save what you need of it, and delete it"
+            ))
+        }
+        _ => error,
     }
 }
 
