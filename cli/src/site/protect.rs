@@ -45,7 +45,7 @@ impl Protect {
         let (options, from) = (&self.options, self.options.from.as_str());
         let mut report = Report::new(here.name(), options);
         if self.stop {
-            if here.status.protects.iter().all(|rule| rule.from != from) {
+            if !has_rule(here, from) {
                 here.check_remote(from)?;
             }
             self.set_rule(here).await?;
@@ -153,8 +153,8 @@ impl Protect {
 }
 
 /// Whether `protect --all` covers the streams that `origin` creates, with standbys in `standby`.
-pub(super) fn has_rule(standby: &Snapshot, origin: &Snapshot) -> bool {
-    standby.status.protects.iter().any(|rule| rule.from == origin.name())
+pub(super) fn has_rule(standby: &Snapshot, origin: &str) -> bool {
+    standby.status.protects.iter().any(|rule| rule.from == origin)
 }
 
 /// After a failover, protects the streams that the new origin creates as those of the old one were. Returns a note.

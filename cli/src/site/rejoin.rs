@@ -114,8 +114,8 @@ impl Rejoin {
             }
             report.add_resources(here.account(), resources);
         }
-        if options.selects_all() && report.has(Outcome::Done) && !has_rule(here, &there) {
-            let note = if has_rule(&there, here) {
+        if options.selects_all() && report.has(Outcome::Done) && !has_rule(here, there.name()) {
+            let note = if has_rule(&there, here.name()) {
                 reverse_rule(here, &there).await
             } else {
                 format!(

@@ -172,7 +172,7 @@ impl Switchover {
 /// Reverses the rule of `protect --all`, unless this site has streams of its own. Those may be meant to stay here, and a
 /// switchover back would move them.
 async fn protect_later_streams(Plan { here, there, .. }: &Plan<'_>) -> Option<String> {
-    if !protect::has_rule(here, there) || protect::has_rule(there, here) {
+    if !protect::has_rule(here, there.name()) || protect::has_rule(there, here.name()) {
         return None;
     }
     Some(if here.streams.keys().all(|name| there.streams.contains_key(name)) {
