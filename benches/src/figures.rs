@@ -310,14 +310,7 @@ impl Meter {
         payload_bytes: u64,
         within: Duration,
     ) -> anyhow::Result<()> {
-        let (deadline, mut quiet) = (Instant::now() + within, 0);
-        let mut written = servers.written_bytes()?;
-        while quiet < 4 && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_millis(100));
-            let now = servers.written_bytes()?;
-            quiet = if now - written < 64 << 10 { quiet + 1 } else { 0 };
-            written = now;
-        }
+        let written = servers.wait_until_quiet(within)?;
         let cpu = servers.cpu_seconds()? - self.servers_cpu;
         outcome.set(Figure::CpuPerMillionSettled, cpu / (messages as f64 / 1e6));
         if payload_bytes > 0 {

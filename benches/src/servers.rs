@@ -276,6 +276,19 @@ impl Servers {
         self.pids().map(process::written_bytes).sum()
     }
 
+    /// Waits at most `within` for the servers to stop writing. Returns the bytes that they have written.
+    pub fn wait_until_quiet(&self, within: Duration) -> anyhow::Result<u64> {
+        let (deadline, mut quiet) = (Instant::now() + within, 0);
+        let mut written = self.written_bytes()?;
+        while quiet < 4 && Instant::now() < deadline {
+            std::thread::sleep(Duration::from_millis(100));
+            let now = self.written_bytes()?;
+            quiet = if now - written < 64 << 10 { quiet + 1 } else { 0 };
+            written = now;
+        }
+        Ok(written)
+    }
+
     /// Bytes of disk the stores take up.
     pub fn disk_bytes(&self) -> anyhow::Result<u64> {
         (0..self.nodes()).map(|node| process::disk_bytes(&self.root.join(format!("n{node}")))).sum()

@@ -8,6 +8,8 @@ use crate::servers::Servers;
 
 /// Idle time before the first measurement.
 const REST: Duration = Duration::from_secs(3);
+/// Idle time of the streams before they are measured. Levee's replicas quiesce after 20 s.
+const STREAMS_REST: Duration = Duration::from_secs(33);
 
 /// Measures the memory and the store of servers that have only the stream of their readiness check.
 pub fn empty(servers: &Servers) -> anyhow::Result<Outcome> {
@@ -18,12 +20,12 @@ pub fn empty(servers: &Servers) -> anyhow::Result<Outcome> {
     Ok(outcome)
 }
 
-/// Measures memory without and with the streams, and CPU over `lasting` after an equally long idle period.
+/// Measures memory without and with the streams, and CPU over `lasting`.
 pub fn run(servers: &Servers, streams: u64, lasting: Duration) -> anyhow::Result<Outcome> {
     std::thread::sleep(REST);
     let empty = servers.memory()?;
     let created = many_streams::create(servers, streams)?;
-    std::thread::sleep(REST + lasting);
+    std::thread::sleep(STREAMS_REST);
     let (cpu, start) = (servers.cpu_seconds()?, Instant::now());
     std::thread::sleep(lasting);
     let cpu = servers.cpu_seconds()? - cpu;

@@ -347,6 +347,8 @@ fn stored(
     effort: &Effort,
     work: impl FnOnce() -> anyhow::Result<()>,
 ) -> anyhow::Result<Outcome> {
+    // The latency phase leaves background writes, which are not a cost of these messages.
+    servers.wait_until_quiet(effort.settle_within)?;
     let meter = Meter::start(servers)?;
     work()?;
     let mut outcome = meter.finish(servers, messages)?;
