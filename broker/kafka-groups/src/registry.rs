@@ -100,8 +100,9 @@ impl Registry {
             return;
         }
         let readers = self.groups().filter(|group| group.reads_any(&changed));
-        for id in readers.map(|group| group.id.clone()).collect::<Vec<_>>() {
-            self.update(&id, |group, cx| group.remove_members(cx, topics));
+        let ids: Vec<_> = readers.map(|group| group.id.clone()).collect();
+        for id in &ids {
+            self.update(id, |group, cx| group.remove_members(cx, topics));
         }
     }
 
