@@ -78,7 +78,7 @@ fn a_regex_follows_the_readable_topics_whose_whole_name_matches() {
 fn a_refused_heartbeat_creates_nothing() {
     let mut driver = Driver::new();
     driver.account.denied = Some("secret");
-    driver.account.set_topic("huge", 2, i32::MAX);
+    driver.account.set_topic("huge", 2, PARTITIONS_MAX as i32 + 1);
     let joining = || full("a", 0, &[]);
     let long_names = (0..4000).map(|at| text(&format!("{at:0249}"))).collect();
 

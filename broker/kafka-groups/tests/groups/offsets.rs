@@ -171,7 +171,7 @@ fn at_the_group_limit_only_existing_groups_are_served() {
 #[test]
 fn at_the_memory_limit_existing_offsets_advance_and_expiry_frees_capacity() {
     let mut driver = Driver::new();
-    driver.account.set_topic("t", 1, i32::MAX);
+    driver.account.set_topic("t", 1, PARTITIONS_MAX as i32);
     let mut fill = |partition, bytes| {
         let mut request = commit([partition], 1);
         request.topics[0].partitions[0].committed_metadata = Some("m".repeat(bytes).into());
