@@ -21,7 +21,7 @@ use bytes::Bytes;
 use prost::Message;
 
 pub use self::cut::{Cut, Erasures};
-pub use self::lineage::{Lineage, Promotion};
+pub use self::lineage::{Epoch, Lineage, Promotion};
 pub use self::runs::Runs;
 use crate::api::schedule::ScheduleMark;
 use crate::api::{ApiError, StreamConfig};

@@ -1,6 +1,6 @@
 //! Mirrors and sources that are ahead of their restored origin, which gives their sequences to new messages.
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use async_nats::Client;
 use levee_tests::client::api_ok;
 use levee_tests::cluster::{Cluster, Setup};
@@ -94,6 +94,36 @@ async fn sources_neither_skip_nor_repeat_when_a_lost_stream_is_restored_twice_fr
             assert_eq!(bodies(client, name).await?, expected, "{name}");
         }
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn readers_of_one_restore_notice_the_restore_of_a_later_backup() -> Result<()> {
+    let (_cluster, [a, b], backups) = two_accounts().await?;
+    create(&a, "S", json!({})).await?;
+    publish_all(&a, "S.a", &["1"]).await?;
+    let early = backups.ok("create").await?["id"].take();
+    let early = early.as_str().context("no id")?;
+    publish_all(&a, "S.a", &["2", "3"]).await?;
+    backups.create().await?;
+    backups.ok(&format!("restore --overwrite --stream S --backup {early}")).await?;
+    publish_all(&a, "S.a", &["other 2"]).await?;
+    create(&b, "MIRROR", json!({ "mirror": of_a("S") })).await?;
+    create(&b, "SOURCE", json!({ "sources": [of_a("S")] })).await?;
+    for reader in ["MIRROR", "SOURCE"] {
+        holds(&b, reader, 2).await?;
+    }
+
+    backups.ok("restore --overwrite --stream S").await?;
+
+    holds(&b, "SOURCE", 4).await?;
+    assert_eq!(bodies(&b, "SOURCE").await?, ["1", "other 2", "2", "3"]);
+    wait_until("the mirror stops", PATIENCE, async || {
+        let error = stream(&b, "INFO", "MIRROR", Value::Null).await?["mirror"]["error"].to_string();
+        Ok(error.contains("uses the sequences after 1 again").then_some(()))
+    })
+    .await?;
+    assert_eq!(bodies(&b, "MIRROR").await?, ["1", "other 2"]);
     Ok(())
 }
 

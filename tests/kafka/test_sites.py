@@ -1,5 +1,7 @@
 """Topics and groups fail over to a standby site."""
 
+import secrets
+
 import pytest
 from brokers import until
 from confluent_kafka import KafkaError
@@ -92,6 +94,31 @@ def test_an_offset_beyond_the_standby_continues_at_the_first_new_record(two_site
     assert rows(standby.consume("billing", "orders", 8)) == new
     assert standby.committed("billing") == {0: 18}
     until(lambda: groups.follow() or list(groups.records.values()) == [new] * 2)
+
+
+def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(two_sites, tmp_path):
+    east, west = two_sites
+    active, standby, key = Kafka([east]), Kafka([west]), tmp_path / "key"
+    key.write_text(secrets.token_hex(32))
+    active.produce("orders", pairs(10))
+    active.consume("billing", "orders", 10)
+    east.levee("backup", "create", "--to", tmp_path / "backups", "--key-file", key)
+    unread = active.produce("orders", pairs(5, 10))
+    site(west, "protect", *FROM_EAST)
+    catch_up(east, west, ["orders", GROUPS])
+    # The topic's standby has diverged after this, while that of the groups goes on.
+    restore = ["backup", "restore", "--from", tmp_path / "backups", "--key-file", key]
+    east.levee(*restore, "--stream", "orders", "--overwrite")
+    active.produce("orders", pairs(10, 100))
+    active.consume("billing", "orders", 10)
+    catch_up(east, west, [GROUPS])
+    east.kill()
+
+    for stream in ["orders", GROUPS]:
+        west.api(f"LEVEE.SITE.PROMOTE.{stream}", **{"from": "east"})
+    new = standby.produce("orders", pairs(20, 200))
+
+    assert rows(standby.consume("billing", "orders", 25)) == rows(unread + new)
 
 
 def test_records_are_refused_while_their_copies_would_go_to_a_standby(two_sites):

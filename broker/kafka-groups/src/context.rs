@@ -9,7 +9,7 @@ use crate::limits::{
     NAME_BYTES_MAX,
 };
 use crate::messages::require;
-use crate::{Response, Write};
+use crate::{Epoch, Response, Write};
 
 /// The sender of a request.
 #[derive(Clone, Copy)]
@@ -53,10 +53,10 @@ pub trait Topics {
     fn revision(&self) -> u64;
     /// False while the topic exists, but its id or the epochs of a partition cannot be determined.
     fn is_known(&self, name: &str) -> bool;
-    /// The partition's current site epoch. `None` while it has no leader.
-    fn epoch(&self, name: &str, partition: i32) -> Option<i32>;
-    /// The offset at which `epoch` ended, if it has.
-    fn end_of_epoch(&self, name: &str, partition: i32, epoch: i32) -> Option<i64>;
+    /// The partition's latest site epoch whose number is at most `number_max`. `None` while the partition has no leader.
+    fn epoch(&self, name: &str, partition: i32, number_max: i32) -> Option<Epoch>;
+    /// The offset from which the partition may have other records than `epoch` had. `None` for the current epoch.
+    fn end_of_epoch(&self, name: &str, partition: i32, epoch: Epoch) -> Option<i64>;
 }
 
 /// An existing topic.

@@ -12,7 +12,7 @@ use crate::context::Context;
 use crate::limits::{OFFSET_RETENTION_MS, SWEEP_INTERVAL_MS};
 use crate::messages::require;
 use crate::records::{GroupRecord, Offset, Phase, offset_subject};
-use crate::{Caller, Response, Topics, Write};
+use crate::{Caller, Epoch, Response, Topics, Write};
 
 #[derive(Default)]
 pub(crate) struct Group {
@@ -194,6 +194,7 @@ impl Group {
             topic_id: Uuid::from_slice(&offset.topic_id).unwrap_or_default(),
             partition: *partition,
             offset: offset.offset,
+            site_epoch: offset.site_epoch,
         });
         GroupSummary {
             id: self.id.clone(),
@@ -243,6 +244,8 @@ pub struct CommittedOffset {
     pub partition: i32,
     /// The offset as committed, not capped at the end of its site epoch.
     pub offset: i64,
+    /// The epoch in which the group read the records before it.
+    pub site_epoch: Epoch,
 }
 
 /// A membership protocol.

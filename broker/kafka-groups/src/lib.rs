@@ -17,4 +17,4 @@ pub use context::{Access, Caller, Topic, Topics};
 pub use coordinator::{Coordinator, Effects};
 pub use group::{CommittedOffset, GroupProtocol, GroupState, GroupSummary};
 pub use messages::{Request, Response};
-pub use records::{LoadError, Write, group_subject};
+pub use records::{Epoch, LoadError, Write, group_subject};

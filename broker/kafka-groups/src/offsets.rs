@@ -28,7 +28,7 @@ use crate::limits::{
 };
 use crate::messages::{error_code, require, text};
 use crate::records::{Offset, OffsetRecord, offset_subject};
-use crate::{Caller, Response, Topic, Topics, Write};
+use crate::{Caller, Epoch, Response, Topic, Topics, Write};
 
 pub(crate) fn commit(
     group: &mut Group,
@@ -55,15 +55,16 @@ pub(crate) fn commit(
         };
         require(fits, ResponseError::InvalidCommitOffsetSize)?;
 
-        let site_epoch = match (commit.committed_leader_epoch, topics.epoch(name, partition)) {
-            // A consumer that survives a promotion may commit what it has read before it, and names that epoch.
-            (read_in @ 0.., current) => current.map_or(read_in, |current| current.min(read_in)),
-            (_, Some(current)) => current,
+        // A consumer that survives a promotion may commit what it has read before it, and names that epoch.
+        let read_in = Some(commit.committed_leader_epoch).filter(|number| *number >= 0);
+        let site_epoch = topics.epoch(name, partition, read_in.unwrap_or(i32::MAX)).unwrap_or_else(|| {
             // An epoch that is too early repeats the records since its end, and never skips any.
-            (_, None) => {
-                group.offsets.get(&key).filter(|old| old.belongs_to(topic)).map_or(0, |old| old.site_epoch)
-            }
-        };
+            let old = group.offsets.get(&key).filter(|old| old.belongs_to(topic));
+            let old = old.map_or_else(Epoch::default, |old| old.site_epoch);
+            read_in
+                .filter(|number| *number != old.number)
+                .map_or(old, |number| Epoch { number, ..Epoch::default() })
+        });
         let offset = Offset {
             offset: commit.committed_offset,
             leader_epoch: commit.committed_leader_epoch,

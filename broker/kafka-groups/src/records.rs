@@ -21,16 +21,16 @@ pub struct Write {
 }
 
 impl Write {
-    /// An offset that was committed in another cluster, whose records form the partition's first site epoch.
+    /// An offset that was committed in another cluster.
     pub fn imported_offset(group: &str, commit: CommittedOffset, metadata: &str, now_ms: i64) -> Self {
-        let CommittedOffset { topic, topic_id, partition, offset } = commit;
+        let CommittedOffset { topic, topic_id, partition, offset, site_epoch } = commit;
         let subject = offset_subject(group, &topic, partition);
         let offset = Offset {
             offset,
             leader_epoch: -1,
             metadata: metadata.to_owned(),
             topic_id: topic_id.as_bytes().to_vec(),
-            site_epoch: 0,
+            site_epoch,
             committed_at_ms: now_ms,
         };
         let record = OffsetRecord { group: group.to_owned(), topic, partition, offset };
@@ -115,10 +115,24 @@ pub(crate) struct Offset {
     pub(crate) metadata: String,
     #[prost(bytes = "vec", tag = "4")]
     pub(crate) topic_id: Vec<u8>,
-    #[prost(int32, tag = "5")]
-    pub(crate) site_epoch: i32,
     #[prost(int64, tag = "6")]
     pub(crate) committed_at_ms: i64,
+    #[prost(message, required, tag = "7")]
+    pub(crate) site_epoch: Epoch,
+}
+
+/// A site epoch of a partition. The default is the first one.
+#[derive(Clone, Copy, Eq, Message, PartialEq)]
+pub struct Epoch {
+    /// The leader epoch that clients see. Two histories of a partition can use the same number.
+    #[prost(int32, tag = "1")]
+    pub number: i32,
+    /// When it began, in nanoseconds since 1970. 0 if only the number is known.
+    #[prost(int64, tag = "2")]
+    pub began_at: i64,
+    /// The offset of its first record, if `began_at` is known.
+    #[prost(int64, tag = "3")]
+    pub start_offset: i64,
 }
 
 #[derive(Clone, Message, PartialEq)]
@@ -126,8 +140,8 @@ pub(crate) struct EpochsRecord {
     #[prost(string, tag = "1")]
     pub(crate) topic: String,
     /// The site epoch of each partition.
-    #[prost(int32, repeated, tag = "2")]
-    pub(crate) epochs: Vec<i32>,
+    #[prost(message, repeated, tag = "3")]
+    pub(crate) epochs: Vec<Epoch>,
 }
 
 #[derive(Clone, Message, PartialEq)]

@@ -7,7 +7,7 @@ use levee_kafka_wire::names::{stream_of_topic, topic_of_stream};
 use levee_logs::{Log, Position};
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::site::{IMPORT_SITE, Role};
-use levee_protocol::feed::Lineage;
+use levee_protocol::feed::{Epoch, Lineage};
 use levee_protocol::ids::{AccountName, GroupId, Seq};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
@@ -176,5 +176,6 @@ pub(crate) fn leader_epoch(site_epoch: u64) -> i32 {
 
 /// The offset behind the last record of a leader epoch. `None` if it has not ended.
 pub(crate) fn end_of_epoch(lineage: &Lineage, leader_epoch: i32) -> Option<i64> {
-    lineage.end_of(u64::try_from(leader_epoch).ok()? + 1).map(|last| offset(Seq(last).next()))
+    let epoch = Epoch::numbered(u64::try_from(leader_epoch).ok()? + 1);
+    epoch.shared_seq(lineage).map(|last| offset(Seq(last).next()))
 }

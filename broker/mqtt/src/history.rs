@@ -4,7 +4,7 @@
 //! last messages, and gives their sequences to new ones. The consumer's creation time alone tells neither, because a promotion
 //! may or may not keep it.
 
-use levee_protocol::feed::{Lineage, Promotion};
+use levee_protocol::feed::{Epoch, Lineage};
 
 /// All sequences hold.
 pub(crate) const ALL: u64 = u64::MAX;
@@ -14,34 +14,41 @@ pub(crate) const ALL: u64 = u64::MAX;
 pub(crate) struct History {
     /// The creation time of the session's consumer; 0 if it has none.
     pub(crate) consumer_created: i64,
-    /// The epoch of the stream; 0 if release 0.2 stored the session.
-    pub(crate) epoch: u64,
+    /// The epoch of the stream; `None` if release 0.2 stored the session.
+    pub(crate) epoch: Option<Epoch>,
 }
 
 impl History {
+    /// Moves on to an epoch that has kept all sequences, if it is a later one.
+    pub(crate) fn advance_to(&mut self, number: u64) {
+        if number > self.epoch.map_or(0, |own| own.number) {
+            self.epoch = Some(Epoch::numbered(number));
+        }
+    }
+
     /// The highest sequence that still holds for a consumer that was created at `created`, in a stream with this lineage.
     pub(crate) fn common_seq(self, created: i64, lineage: &Lineage) -> u64 {
         let was_promoted = !lineage.promotions.is_empty() && lineage.born <= self.consumer_created;
         if created != self.consumer_created && !was_promoted {
             return 0;
         }
-        let is_later = |promotion: &&Promotion| match self.epoch {
-            0 => promotion.at > self.consumer_created,
-            epoch => promotion.epoch > epoch,
-        };
-        lineage.promotions.iter().filter(is_later).map(|promotion| promotion.after_seq).min().unwrap_or(ALL)
+        let by_time = || lineage.promotions.iter().rfind(|promotion| promotion.at <= self.consumer_created);
+        self.epoch.unwrap_or_else(|| Epoch::begun_by(by_time())).limit(ALL, lineage)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use levee_protocol::feed::Promotion;
+
     use super::*;
 
     fn common_seq(saved: (i64, u64), created: i64, born: i64, promotions: &[(u64, u64, i64)]) -> u64 {
         let promotion = |&(epoch, after_seq, at)| Promotion { epoch, after_seq, at, ..Promotion::default() };
         let lineage =
             Lineage { born, promotions: promotions.iter().map(promotion).collect(), ..Lineage::default() };
-        History { consumer_created: saved.0, epoch: saved.1 }.common_seq(created, &lineage)
+        let epoch = (saved.1 > 0).then(|| Epoch::numbered(saved.1));
+        History { consumer_created: saved.0, epoch }.common_seq(created, &lineage)
     }
 
     #[test]
@@ -52,6 +59,20 @@ mod tests {
         assert_eq!(common_seq((200, 1), 200, 100, &promotions), 50);
         assert_eq!(common_seq((200, 2), 400, 100, &promotions), 70);
         assert_eq!(common_seq((200, 3), 200, 100, &promotions), ALL);
+    }
+
+    #[test]
+    fn no_sequence_of_an_epoch_holds_in_another_history_with_the_same_number() {
+        let lineage = |after_seq, at| Lineage {
+            promotions: vec![Promotion { epoch: 2, after_seq, at, ..Promotion::default() }],
+            ..Lineage::default()
+        };
+        let (recovered, promoted) = (lineage(10, 300), lineage(15, 400));
+
+        let history =
+            History { consumer_created: 200, epoch: Some(Epoch::begun_by(recovered.promotions.last())) };
+
+        assert_eq!([recovered, promoted].map(|lineage| history.common_seq(200, &lineage)), [ALL, 10]);
     }
 
     #[test]

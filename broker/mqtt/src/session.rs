@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::api::{PurgeRequest, call};
+use levee_protocol::feed::Epoch;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Record as Stored;
 use levee_protocol::time::{Nanos, Timestamp};
@@ -75,12 +76,12 @@ pub(crate) struct Record {
     /// Whether there may be a consumer or state to delete with the session.
     #[prost(bool, tag = "10")]
     pub(crate) has_state: bool,
-    /// The epoch of the stream in which the subscriptions' start sequences hold; see [`History`].
-    #[prost(uint64, tag = "11")]
-    pub(crate) epoch: u64,
     /// The id of the journal with later changes of the subscriptions. Empty if there is none.
     #[prost(string, tag = "12")]
     pub(crate) journal: String,
+    /// The epoch of the stream in which the subscriptions' start sequences hold; see [`History`].
+    #[prost(message, optional, tag = "13")]
+    pub(crate) epoch: Option<Epoch>,
 }
 
 /// Persisted: never renumber.

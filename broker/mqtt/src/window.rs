@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use levee_protocol::feed::Epoch;
 
 use crate::history::{self, History};
 
@@ -70,8 +71,8 @@ pub(crate) struct SavedWindow {
     last_id: u32,
     #[prost(message, repeated, tag = "4")]
     entries: Vec<SavedEntry>,
-    #[prost(uint64, tag = "5")]
-    epoch: u64,
+    #[prost(message, optional, tag = "6")]
+    epoch: Option<Epoch>,
 }
 
 #[derive(Clone, Copy, PartialEq, prost::Message)]

@@ -53,6 +53,69 @@ impl Promotion {
     }
 }
 
+/// An epoch as a reader stores it with its position. The number alone is ambiguous: a standby that has missed a recovery of
+/// its origin is promoted to a number that the origin has used.
+#[derive(Clone, Copy, Eq, PartialEq, Message)]
+pub struct Epoch {
+    /// As in [`Promotion::epoch`].
+    #[prost(uint64, tag = "1")]
+    pub number: u64,
+    /// As in [`Promotion::at`]. 0 if the reader knows only the number.
+    #[prost(sint64, tag = "2")]
+    pub at: i64,
+    /// As in [`Promotion::after_seq`], unless `at` is 0.
+    #[prost(uint64, tag = "3")]
+    pub after_seq: u64,
+}
+
+impl Epoch {
+    /// The epoch before any promotion.
+    pub const FIRST: Self = Self::numbered(1);
+
+    /// An epoch of which only the number is known.
+    #[must_use]
+    pub const fn numbered(number: u64) -> Self {
+        Self { number, at: 0, after_seq: 0 }
+    }
+
+    /// The epoch that a promotion began, or the first one.
+    #[must_use]
+    pub fn begun_by(promotion: Option<&Promotion>) -> Self {
+        promotion.map_or(Self::FIRST, |new| Self { number: new.epoch, at: new.at, after_seq: new.after_seq })
+    }
+
+    /// Whether the lineage lacks this epoch, because it has another history or has not reached the epoch yet.
+    #[must_use]
+    pub fn is_foreign_to(self, lineage: &Lineage) -> bool {
+        self.at != 0 && !lineage.promotions.iter().any(|promotion| Self::begun_by(Some(promotion)) == self)
+    }
+
+    /// The promotions that may have given sequences of this epoch to other messages.
+    pub fn later_promotions(self, lineage: &Lineage) -> impl Iterator<Item = &Promotion> {
+        let is_foreign = self.is_foreign_to(lineage);
+        lineage
+            .promotions
+            .iter()
+            .filter(move |new| new.epoch > self.number || (is_foreign && new.at > self.at))
+    }
+
+    /// The last sequence that the lineage shares with this epoch. `None` if the epoch has not ended in it.
+    #[must_use]
+    pub fn shared_seq(self, lineage: &Lineage) -> Option<u64> {
+        let ends = self.later_promotions(lineage).map(|promotion| promotion.after_seq);
+        let end = ends.min();
+        // Another history has none of this epoch's messages, however long it is.
+        let is_another = self.is_foreign_to(lineage) && (end.is_some() || lineage.epoch() == self.number);
+        end.into_iter().chain(is_another.then_some(self.after_seq)).min()
+    }
+
+    /// The part of a position in this epoch that the lineage still has.
+    #[must_use]
+    pub fn limit(self, seq: u64, lineage: &Lineage) -> u64 {
+        self.shared_seq(lineage).map_or(seq, |shared| shared.min(seq))
+    }
+}
+
 type Rank = (u64, i64, u64, u64);
 
 impl Lineage {
@@ -76,12 +139,6 @@ impl Lineage {
             .iter()
             .rfind(|promotion| promotion.after_seq < seq)
             .map_or(1, |promotion| promotion.epoch)
-    }
-
-    /// The last sequence that this history shares with a reader of an earlier epoch. `None` if that epoch has not ended.
-    #[must_use]
-    pub fn end_of(&self, epoch: u64) -> Option<u64> {
-        self.promotions.iter().filter(|later| later.epoch > epoch).map(|later| later.after_seq).min()
     }
 
     /// The epoch that the last change of sites began; 1 if there was none.
@@ -161,6 +218,27 @@ mod tests {
         check(&[(2, 10)], &[(2, 10), (3, 50)], Some(50));
         check(&[], &[(2, 10), (3, 4)], Some(4));
         check(&[(2, 10)], &[(3, 12)], Some(10));
+    }
+
+    #[test]
+    fn an_epoch_ends_at_the_next_promotion_and_where_it_began_in_another_history() {
+        let mut lineage = lineage(&[(2, 10), (3, 50)]);
+        (lineage.promotions[0].at, lineage.promotions[1].at) = (100, 200);
+
+        for ((number, at, after_seq), expected) in [
+            ((1, 0, 0), Some(10)),
+            ((2, 0, 0), Some(50)),
+            ((2, 100, 10), Some(50)),
+            ((3, 200, 50), None),
+            // The lineage is that of a standby, which has yet to reach the epoch.
+            ((4, 300, 60), None),
+            // Other histories.
+            ((3, 150, 20), Some(20)),
+            ((3, 300, 20), Some(20)),
+            ((7, 150, 70), Some(50)),
+        ] {
+            assert_eq!(Epoch { number, at, after_seq }.shared_seq(&lineage), expected, "{number} at {at}");
+        }
     }
 
     #[test]

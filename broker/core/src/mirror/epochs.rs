@@ -2,16 +2,14 @@
 //!
 //! The origin then gives the sequences that it lacks to new messages. A source that has copied the old ones must go back to
 //! the promotion, or it skips the new ones. A mirror cannot go back, and stops. So a position names its epoch, as
-//! `<identity>/<number>.<time>`. To the stream's log each epoch is then another incarnation of the origin, which shares the
-//! messages up to the promotion.
+//! `<identity>/<number>.<time>.<last sequence before>`. To the stream's log each epoch is then another incarnation of the origin,
+//! which shares the messages up to the promotion.
 //!
 //! A position that was recovered from a message header has no epoch. It belongs to the epoch in which the reader stored its last
 //! message.
 
-use std::fmt;
-
 use levee_protocol::api::ApiError;
-use levee_protocol::feed::{Lineage, Promotion};
+use levee_protocol::feed::{Epoch, Lineage};
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::time::Timestamp;
 
@@ -25,51 +23,6 @@ pub struct OriginEpochs {
     lineage: Option<Lineage>,
     /// When a position without an epoch was stored, at the latest.
     stored_at: Timestamp,
-}
-
-/// An epoch of the origin.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) struct Epoch {
-    number: u64,
-    /// When it began. Two restores of one backup begin epochs of the same number.
-    at: i64,
-}
-
-impl Epoch {
-    const FIRST: Self = Self { number: 1, at: 0 };
-
-    fn begun_by(promotion: Option<&Promotion>) -> Self {
-        promotion.map_or(Self::FIRST, |promotion| Self { number: promotion.epoch, at: promotion.at })
-    }
-
-    fn later_promotions(self, lineage: &Lineage) -> impl Iterator<Item = &Promotion> {
-        let is_known = lineage.promotions.iter().any(|promotion| Self::begun_by(Some(promotion)) == self);
-        lineage
-            .promotions
-            .iter()
-            .filter(move |new| new.epoch > self.number || (!is_known && new.at > self.at))
-    }
-
-    /// Whether a rollback has lost this epoch's message of that time.
-    fn has_lost(self, time: Timestamp, lineage: &Lineage) -> bool {
-        self.later_promotions(lineage).any(|new| new.last_time != 0 && new.last_time < time.0)
-    }
-
-    /// The last sequence of this epoch that all later epochs have kept. `None` if there is no later one.
-    fn shared_seq(self, lineage: &Lineage) -> Option<u64> {
-        self.later_promotions(lineage).map(|promotion| promotion.after_seq).min()
-    }
-
-    /// The part of a position in this epoch that the origin still has.
-    pub(super) fn limit(self, seq: u64, lineage: &Lineage) -> u64 {
-        self.shared_seq(lineage).map_or(seq, |shared| shared.min(seq))
-    }
-}
-
-impl fmt::Display for Epoch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}", self.number, self.at)
-    }
 }
 
 impl OriginEpochs {
@@ -115,7 +68,7 @@ impl OriginEpochs {
             has.identity.clone_from(&lineage.identity);
         }
         let is_replaced = mirror.is_live(mirror.last_seq())
-            && self.epoch_of(&has).is_some_and(|(_, epoch)| epoch.has_lost(mirror.last_time(), lineage));
+            && self.epoch_of(&has).is_some_and(|(_, epoch)| has_lost(epoch, mirror.last_time(), lineage));
         let shared = self.position(&has).seq.min(has.seq.saturating_sub(u64::from(is_replaced)));
         if !has_epoch || shared == has.seq || has.seq < start_seq {
             return Ok(());
@@ -131,7 +84,7 @@ impl OriginEpochs {
     #[must_use]
     pub fn reported_identity(&self, has: &Origin) -> String {
         let (identity, _) = split(&has.identity);
-        self.epoch_of(has).map_or_else(|| identity.to_owned(), |(_, epoch)| format!("{identity}/{epoch}"))
+        self.epoch_of(has).map_or_else(|| identity.to_owned(), |(_, epoch)| label(identity, epoch))
     }
 
     /// The incarnation under which to store the messages of the last response. Its `seq` is the last sequence that it shares
@@ -143,7 +96,7 @@ impl OriginEpochs {
         let identity = match &self.lineage {
             Some(lineage) => {
                 let epoch = own.map_or_else(|| Epoch::begun_by(lineage.promotions.last()), |(_, own)| own);
-                format!("{}/{epoch}", answer.identity)
+                label(&answer.identity, epoch)
             }
             None => answer.identity.clone(),
         };
@@ -162,6 +115,11 @@ impl OriginEpochs {
         let by_time = || lineage.promotions.iter().rfind(|promotion| promotion.at <= self.stored_at.0);
         Some((lineage, epoch.unwrap_or_else(|| Epoch::begun_by(by_time()))))
     }
+}
+
+/// Whether a rollback has lost the epoch's message of that time.
+fn has_lost(epoch: Epoch, time: Timestamp, lineage: &Lineage) -> bool {
+    epoch.later_promotions(lineage).any(|new| new.last_time != 0 && new.last_time < time.0)
 }
 
 /// The sequence up to which a reader certainly has this origin's messages.
@@ -186,17 +144,26 @@ pub fn identity_of(incarnation: &str) -> &str {
     split(incarnation).0
 }
 
+fn label(identity: &str, Epoch { number, at, after_seq }: Epoch) -> String {
+    format!("{identity}/{number}.{at}.{after_seq}")
+}
+
 /// The identity and the epoch in a position's incarnation.
 pub(super) fn split(incarnation: &str) -> (&str, Option<Epoch>) {
     let labeled = incarnation.split_once('/').and_then(|(identity, epoch)| {
-        let (number, at) = epoch.split_once('.')?;
-        Some((identity, Some(Epoch { number: number.parse().ok()?, at: at.parse().ok()? })))
+        let (number, rest) = epoch.split_once('.')?;
+        let (at, after_seq) = rest.split_once('.')?;
+        let epoch =
+            Epoch { number: number.parse().ok()?, at: at.parse().ok()?, after_seq: after_seq.parse().ok()? };
+        Some((identity, Some(epoch)))
     });
     labeled.unwrap_or((incarnation, None))
 }
 
 #[cfg(test)]
 mod tests {
+    use levee_protocol::feed::Promotion;
+
     use super::*;
 
     /// From an origin that was promoted after sequence 10 at time 100, and after sequence 20 at time 200.
@@ -210,13 +177,14 @@ mod tests {
     #[test]
     fn a_position_goes_back_to_the_first_promotion_after_its_epoch() {
         for (identity, stored_at, expected) in [
-            ("id/1.0", 300, 10),
-            ("id/2.100", 0, 20),
-            ("id/3.200", 0, 25),
-            ("id/4.300", 0, 25),
+            ("id/1.0.0", 300, 10),
+            ("id/2.100.10", 0, 20),
+            ("id/3.200.20", 0, 25),
+            ("id/4.300.22", 0, 25),
             // Epochs of a history that a restore has replaced.
-            ("id/3.150", 0, 20),
-            ("id/7.50", 0, 10),
+            ("id/3.150.23", 0, 20),
+            ("id/3.150.15", 0, 15),
+            ("id/7.50.12", 0, 10),
             ("id", 50, 10),
             ("id", 150, 20),
             ("id", 250, 25),
@@ -240,7 +208,7 @@ mod tests {
     fn a_reader_keeps_its_position_with_an_origin_of_an_earlier_release() {
         let (answer, has) = (
             FetchAnswer { lineage: None, ..answer() },
-            Origin { identity: "id/3.200".into(), created: 7, seq: 25 },
+            Origin { identity: "id/3.200.20".into(), created: 7, seq: 25 },
         );
         let mut epochs = OriginEpochs::new(Timestamp::ZERO);
 

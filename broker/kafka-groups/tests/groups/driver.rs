@@ -100,8 +100,8 @@ impl Driver {
 #[derive(Default)]
 pub(crate) struct Account {
     pub(crate) topics: BTreeMap<String, Topic>,
-    /// The end offset of each finished site epoch.
-    epoch_ends: Vec<i64>,
+    /// The site epochs after the first.
+    pub(crate) epochs: Vec<Epoch>,
     /// A group or topic that the user may not use.
     pub(crate) denied: Option<&'static str>,
     /// Whether the epochs of all topics are unknown.
@@ -119,8 +119,9 @@ impl Account {
 
     /// Begins a new site epoch of all topics.
     pub(crate) fn end_epoch_at(&mut self, offset: i64) {
-        self.epoch_ends.push(offset);
         self.revision += 1;
+        let number = self.epochs.len() as i32 + 1;
+        self.epochs.push(Epoch { number, began_at: self.revision as i64, start_offset: offset });
     }
 
     pub(crate) fn set_unreachable(&mut self, is_unreachable: bool) {
@@ -146,12 +147,16 @@ impl Topics for Account {
         !self.is_unreachable
     }
 
-    fn epoch(&self, _: &str, _: i32) -> Option<i32> {
-        (!self.is_unreachable).then_some(self.epoch_ends.len() as i32)
+    fn epoch(&self, _: &str, _: i32, number_max: i32) -> Option<Epoch> {
+        let epoch = self.epochs.iter().rfind(|epoch| epoch.number <= number_max);
+        (!self.is_unreachable).then(|| epoch.copied().unwrap_or_default())
     }
 
-    fn end_of_epoch(&self, _: &str, _: i32, epoch: i32) -> Option<i64> {
-        self.epoch_ends.get(epoch as usize).copied()
+    fn end_of_epoch(&self, _: &str, _: i32, epoch: Epoch) -> Option<i64> {
+        if epoch.began_at != 0 && !self.epochs.contains(&epoch) {
+            return Some(epoch.start_offset);
+        }
+        self.epochs.get(epoch.number as usize).map(|next| next.start_offset)
     }
 }
 

@@ -28,6 +28,21 @@ fn a_member_cannot_commit_its_position_from_before_a_new_epoch() {
 }
 
 #[test]
+fn an_epoch_of_another_history_is_a_new_one_although_its_number_is_the_same() {
+    let mut driver = Driver::new();
+    driver.account.end_epoch_at(5);
+    let [member] = driver.form([join("")]);
+    let request = commit([0], 9).with_member_id(member.member_id).with_generation_id_or_member_epoch(1);
+    assert_eq!((driver.commit(request.clone()), driver.fetch(0)), (0, Ok(9)));
+
+    driver.account.epochs.clear();
+    driver.account.end_epoch_at(5);
+    driver.reload();
+
+    assert_eq!((driver.commit(request), driver.fetch(0)), (UnknownMemberId.code(), Ok(5)));
+}
+
+#[test]
 fn an_interrupted_removal_is_repeated() {
     for completed in 0..2 {
         for (mut driver, request) in groups() {

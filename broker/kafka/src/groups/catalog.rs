@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use levee_kafka_groups as groups;
 use levee_logs::Position;
 use levee_protocol::api::site::Role;
-use levee_protocol::ids::AccountName;
+use levee_protocol::feed::Epoch;
+use levee_protocol::ids::{AccountName, Seq};
 use uuid::Uuid;
 
 use crate::server::Server;
-use crate::topics::{Positions, Topic, end_of_epoch, leader_epoch, offset};
+use crate::topics::{Positions, Topic, leader_epoch, offset};
 
 #[derive(Default)]
 pub(super) struct Catalog {
@@ -73,13 +74,30 @@ impl groups::Topics for Catalog {
         self.is_complete || self.topics.get(name).is_none_or(|(topic, _)| self.knows(topic))
     }
 
-    fn epoch(&self, name: &str, partition: i32) -> Option<i32> {
-        self.position(name, partition).map(|position| leader_epoch(position.lineage.epoch()))
+    fn epoch(&self, name: &str, partition: i32, number_max: i32) -> Option<groups::Epoch> {
+        let promotions = &self.position(name, partition)?.lineage.promotions;
+        let mut epochs = promotions.iter().map(|promotion| groups::Epoch {
+            number: leader_epoch(promotion.epoch),
+            began_at: promotion.at,
+            start_offset: offset(Seq(promotion.after_seq).next()),
+        });
+        Some(epochs.rfind(|epoch| epoch.number <= number_max).unwrap_or_default())
     }
 
-    /// A standby may be promoted where it ends now.
-    fn end_of_epoch(&self, name: &str, partition: i32, epoch: i32) -> Option<i64> {
+    fn end_of_epoch(&self, name: &str, partition: i32, read_in: groups::Epoch) -> Option<i64> {
         let Position { lineage, role, last, .. } = self.position(name, partition)?;
-        end_of_epoch(lineage, epoch).or_else(|| (*role == Role::Standby).then(|| offset(last.next())))
+        let epoch = Epoch {
+            number: u64::try_from(read_in.number).ok()? + 1,
+            at: read_in.began_at,
+            after_seq: read_in.start_offset.cast_unsigned(),
+        };
+        let ends = [
+            epoch.shared_seq(lineage).map(|last| offset(Seq(last).next())),
+            // Also if the lineage may yet reach the epoch, because a consumer fetches its offset only once.
+            epoch.is_foreign_to(lineage).then_some(read_in.start_offset),
+            // A standby may be promoted where it ends now.
+            (*role == Role::Standby).then(|| offset(last.next())),
+        ];
+        ends.into_iter().flatten().min()
     }
 }

@@ -52,12 +52,14 @@ pub(super) fn export(account: &AccountName, groups: &[Group]) -> Vec<Arc<MetricS
 
 fn by_topic<'a>(group: &'a GroupSummary, catalog: &Catalog) -> BTreeMap<&'a str, i64> {
     let mut lags = BTreeMap::<&str, i64>::new();
-    for CommittedOffset { topic, topic_id, partition, offset: committed } in &group.offsets {
+    for CommittedOffset { topic, topic_id, partition, offset: committed, site_epoch } in &group.offsets {
         let is_current = catalog.get(topic).is_some_and(|known| known.id == *topic_id);
         if let Some(position) = catalog.position(topic, *partition).filter(|_| is_current) {
+            let end = catalog.end_of_epoch(topic, *partition, *site_epoch);
+            let committed = end.map_or(*committed, |end| end.min(*committed));
             let lag = lags.entry(topic).or_default();
             *lag = lag.saturating_add(
-                (offset(position.last.next()) - offset(position.start).max(*committed)).max(0),
+                (offset(position.last.next()) - offset(position.start).max(committed)).max(0),
             );
         }
     }

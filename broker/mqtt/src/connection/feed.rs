@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::api::AckReply;
+use levee_protocol::feed::Epoch;
 use levee_router::local_client::{LocalClient, LocalSubscription, Received, Request, Requester, Response};
 use levee_runtime::clock;
 use tokio::time::Instant;
@@ -288,7 +289,7 @@ impl Connection {
             return Ok(None);
         }
         let lineage = site::lineage(&self.account.store).await?;
-        let epoch = lineage.epoch();
+        let epoch = Some(Epoch::begun_by(lineage.promotions.last()));
         let common_seq = |saved: History| {
             // A promotion that a connection survives is a lifted fence, which loses nothing.
             let saved = if is_receiving { History { epoch, ..saved } } else { saved };
