@@ -216,8 +216,10 @@ impl Job {
             Found::Other(replaced) => replaced.epoch,
             Found::Nothing | Found::Unfinished(None) => 0,
         };
-        // Above the replaced stream's too, whose readers must see that their sequences no longer hold.
-        let epoch = lineage.epoch().max(replaced).saturating_add(1);
+        // Readers see by a higher epoch that their sequences no longer hold. The last epoch of a stream that is deleted or lost
+        // is unknown, so its age in seconds stands in: that exceeds its promotions, and grows from one restore to the next.
+        let age = u64::try_from(crate::now().saturating_sub(lineage.born) / 1_000_000_000).unwrap_or(0);
+        let epoch = lineage.epoch().max(replaced).max(1 + age).saturating_add(1);
         lineage.promotions.push(Promotion {
             epoch,
             after_seq: self.plan.last_seq,
