@@ -111,7 +111,7 @@ pub(crate) struct Restore {
     /// Restore only this account of the backup.
     #[arg(long, value_name = "NAME")]
     account: Option<String>,
-    /// Restore only this stream, and the gateway resources on it. May be repeated.
+    /// Restore only this stream, with its partitions and the gateway resources on it. May be repeated.
     #[arg(long, value_name = "NAME")]
     stream: Vec<String>,
     /// Restore the stream as a copy under this name, without its subjects, sources, republishing and push consumers.

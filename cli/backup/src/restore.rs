@@ -147,16 +147,15 @@ impl Run<'_> {
                 ));
             }
         }
-        let has = |account: &str, stream: &str| !self.point.entries(account, stream).is_empty();
+        let has_plain = |account: &str, stream: &str| !self.point.entries(account, stream).is_empty();
+        let has = |account: &str, name: &str| {
+            let entries = self.point.manifests.iter().filter_map(|manifest| manifest.account(account));
+            entries.flat_map(|entry| &entry.streams).any(|stream| self.names(name, &stream.name))
+        };
         if let Some(unknown) =
             options.streams.iter().find(|one| !accounts.iter().any(|account| has(account, one)))
         {
-            let first = partition_name(unknown, 0);
-            return refuse(if accounts.iter().any(|account| has(account, &first)) {
-                format!("the backup has {unknown} as partitions; name each of them, from {first} on")
-            } else {
-                format!("the backup has no stream {unknown}")
-            });
+            return refuse(format!("the backup has no stream {unknown}"));
         }
         accounts.retain(|account| {
             options.streams.is_empty() || options.streams.iter().any(|one| has(account, one))
@@ -167,6 +166,10 @@ impl Run<'_> {
         match options.rename.as_deref().map(StreamName::parse) {
             Some(Err(error)) => refuse(format!("--as: {error}")),
             Some(Ok(_)) if options.streams.len() != 1 => refuse("--as needs exactly one --stream".to_owned()),
+            Some(Ok(_)) if !accounts.iter().any(|account| has_plain(account, &options.streams[0])) => {
+                let first = partition_name(&options.streams[0], 0);
+                refuse(format!("--as copies one partition at a time; name one, such as --stream {first}"))
+            }
             Some(Ok(_)) if options.rename.as_ref() == options.streams.first() => {
                 refuse("--as needs another name than the stream's own".to_owned())
             }
@@ -175,7 +178,16 @@ impl Run<'_> {
     }
 
     fn selects(&self, stream: &str) -> bool {
-        self.options.streams.is_empty() || self.options.streams.iter().any(|one| one == stream)
+        self.options.streams.is_empty() || self.options.streams.iter().any(|one| self.names(one, stream))
+    }
+
+    /// Whether `--stream name` means this stream. A name that the backup has only with a partition's suffix means all partitions.
+    fn names(&self, name: &str, stream: &str) -> bool {
+        let suffix = stream.strip_prefix(name).and_then(|rest| rest.strip_prefix('~'));
+        let mut accounts = self.point.manifests.iter().flat_map(|manifest| &manifest.accounts);
+        name == stream
+            || (suffix.is_some_and(|index| index.parse::<u32>().is_ok())
+                && accounts.all(|account| account.stream(name).is_none()))
     }
 
     async fn account(&self, account: &str, report: &mut Report) -> Result<(), Error> {
@@ -230,7 +242,7 @@ impl Run<'_> {
             for (name, job) in planned.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await? {
                 match job {
                     Ok(Some(job)) => drop(jobs.insert(name, job)),
-                    Ok(None) if self.options.streams.contains(&name) => {
+                    Ok(None) if !self.options.streams.is_empty() && self.selects(&name) => {
                         outcomes
                             .insert(name, Err(Error::Refused("it did not exist at that time".to_owned())));
                     }
