@@ -1,14 +1,16 @@
 """Metrics, problems, backups and tiering."""
 
 import contextlib
+import json
 import re
 import secrets
 import subprocess
+import time
 from types import SimpleNamespace
 
 import pytest
 from brokers import until
-from confluent_kafka import KafkaError
+from confluent_kafka import KafkaError, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 from drivers import Kafka, pairs, refused, result, rows, take, values
 from harness import LEVEE, TIMEOUT, free_port
@@ -150,6 +152,82 @@ def test_a_member_that_outlives_a_restore_skips_no_record(servers, tmp_path, sel
         kafka.produce("orders", pairs(20, 100))
 
         until(lambda: has_received(pairs(20, 100)))
+
+
+@pytest.fixture
+def backed_up(servers, tmp_path):
+    """A server, and a function that runs `levee backup` on it."""
+    (node,) = servers.start()
+    key = tmp_path / "key"
+    key.write_text(secrets.token_hex(32))
+
+    def backup(command, *arguments, **options):
+        place = ["--to" if command == "create" else "--from", tmp_path / "backups"]
+        return node.levee("backup", command, *place, "--key-file", key, *arguments, **options)
+
+    return node, backup
+
+
+def test_a_backup_that_is_restored_twice_after_a_deletion_skips_no_record(backed_up):
+    node, backup = backed_up
+    kafka = Kafka([node])
+    kafka.produce("orders", pairs(10))
+    backup("create")
+
+    def restore():
+        result(kafka.admin.delete_topics(["orders"]))
+        backup("restore", "--stream", "orders")
+        return Wire(node).topic("orders").partitions[0].leader_epoch
+
+    first_epoch = restore()
+    kafka.produce("orders", pairs(10, 10))
+    kafka.consume("billing", "orders", 20)
+    # An epoch's number counts whole seconds.
+    time.sleep(1)
+    second_epoch = restore()
+    new = kafka.produce("orders", pairs(20, 100))
+
+    assert second_epoch > first_epoch
+    until(lambda: node.samples("levee_kafka_group_lag", group="billing") == [20])
+    assert rows(kafka.consume("billing", "orders", 20)) == rows(new)
+    # A consumer outside a group has only its leader epoch.
+    with kafka.consumer("unused") as consumer:
+        consumer.assign([TopicPartition("orders", 0, 20, leader_epoch=first_epoch)])
+        assert rows(take(consumer, 20)) == rows(new)
+
+
+def test_an_offset_goes_back_to_where_a_longer_history_differs(backed_up):
+    node, backup = backed_up
+    kafka = Kafka([node])
+    kafka.produce("orders", pairs(10))
+    early = json.loads(backup("create", "--json"))["id"]
+    later = kafka.produce("orders", pairs(40, 10))
+    backup("create")
+    backup("restore", "--stream", "orders", "--overwrite", "--backup", early)
+    kafka.produce("orders", pairs(10, 100))
+    kafka.consume("billing", "orders", 20)
+
+    backup("restore", "--stream", "orders", "--overwrite")
+
+    assert rows(kafka.consume("billing", "orders", 40)) == rows(later)
+
+
+def test_a_partitioned_topic_is_restored_by_its_name(backed_up, capsys):
+    node, backup = backed_up
+    kafka = Kafka([node])
+    for topic in ["orders", "orders2"]:
+        kafka.create(topic, 3)
+    sent = kafka.produce("orders", pairs(30))
+    backup("create")
+    for topic in ["orders", "orders2"]:
+        result(kafka.admin.delete_topics([topic]))
+
+    backup("restore", "--stream", "orders", "--as", "copy", expect=1)
+    assert "name one, such as --stream orders~0" in capsys.readouterr().out
+    backup("restore", "--stream", "orders")
+
+    assert node.names() == ["orders~0", "orders~1", "orders~2"]
+    assert rows(kafka.read("orders")) == rows(sent)
 
 
 def test_tiered_partitions_are_read_and_searched_by_time(kafka, node, name):
