@@ -185,7 +185,8 @@ impl Leader {
         leader.consumers.start_proposing(Arc::clone(replica), now.raft_term);
         leader.duties.iter().for_each(|duty| duty.start(replica, &leader));
         replica.set_leader(Some(Arc::clone(&leader)));
-        // From here on the leader is notified of assignment changes.
+        // From here on the leader is notified of assignment changes. It may have missed one since it read the name.
+        leader.rebuild_if_renamed(replica);
         leader.tasks.spawn(
             "stream adoption",
             adoption::run(
@@ -320,14 +321,18 @@ impl Leader {
     pub fn assignment_changed(self: &Arc<Self>) {
         self.assignment_changed.notify_one();
         if let Some(replica) = self.replica.upgrade() {
-            if replica.assignment().config.name != self.ingest.stream_name() {
-                // A rejoin has set the stream aside under another name.
-                self.rebuild();
-            }
+            self.rebuild_if_renamed(&replica);
             self.consumers.start_drivers(&replica);
         }
         // A stream that was being restored begins to read its origins.
         self.configure_duties();
+    }
+
+    /// A stream is renamed when it gets partitions, and when a rejoin sets it aside.
+    fn rebuild_if_renamed(self: &Arc<Self>, replica: &Replica) {
+        if replica.assignment().config.name != self.ingest.stream_name() {
+            self.rebuild();
+        }
     }
 
     /// Ends leadership of a deleted stream and notifies waiting clients.
