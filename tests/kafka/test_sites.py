@@ -5,7 +5,7 @@ import secrets
 import pytest
 from brokers import until
 from confluent_kafka import KafkaError
-from drivers import JavaGroups, Kafka, pairs, rows
+from drivers import JavaGroups, Kafka, pairs, rows, values
 from sites import site
 from wire import Wire, batch, leader, records
 
@@ -119,6 +119,32 @@ def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(
     new = standby.produce("orders", pairs(20, 200))
 
     assert rows(standby.consume("billing", "orders", 25)) == rows(unread + new)
+
+
+def test_a_source_of_a_restored_topic_skips_nothing_of_the_site_that_had_taken_over(two_sites, tmp_path):
+    east, west = two_sites
+    active, standby, key = Kafka([east]), Kafka([west]), tmp_path / "key"
+    key.write_text(secrets.token_hex(32))
+    sent = active.produce("orders", pairs(10))
+    east.levee("backup", "create", "--to", tmp_path / "backups", "--key-file", key)
+    site(west, "protect", "--from", "east", "--stream", "orders")
+    catch_up(east, west, ["orders"])
+    east.kill()
+    west.api("LEVEE.SITE.PROMOTE.orders", **{"from": "east"})
+    sent += standby.produce("orders", pairs(20, 200))
+    west.kill()
+    east.restart()
+    east.levee("backup", "restore", "--from", tmp_path / "backups", "--key-file", key, "--overwrite")
+    sent += Kafka([east]).produce("orders", pairs(5, 100))
+    east.create("copy", subjects=[], sources=[{"name": "orders"}])
+    until(lambda: east.count("copy") == 15)
+
+    west.restart()
+    until(lambda: east.request("$JS.API.LEVEE.SITE.INFO.orders").get("role") == "fenced")
+    site(east, "rejoin", "--from", "west", "--stream", "orders", "--yes")
+
+    until(lambda: east.count("copy") == 35)
+    assert sorted(values(Kafka([east]).read("copy"))) == sorted(values(sent))
 
 
 def test_records_are_refused_while_their_copies_would_go_to_a_standby(two_sites):

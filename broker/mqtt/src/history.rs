@@ -33,7 +33,9 @@ impl History {
             return 0;
         }
         let by_time = || lineage.promotions.iter().rfind(|promotion| promotion.at <= self.consumer_created);
-        self.epoch.unwrap_or_else(|| Epoch::begun_by(by_time())).limit(ALL, lineage)
+        let epoch = self.epoch.unwrap_or_else(|| Epoch::begun_by(by_time()));
+        // No standby serves sessions, so a stream that lacks the epoch has another history.
+        epoch.limit(if epoch.is_foreign_to(lineage) { epoch.after_seq } else { ALL }, lineage)
     }
 }
 
@@ -62,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn no_sequence_of_an_epoch_holds_in_another_history_with_the_same_number() {
+    fn no_sequence_of_an_epoch_holds_in_another_history() {
         let lineage = |after_seq, at| Lineage {
             promotions: vec![Promotion { epoch: 2, after_seq, at, ..Promotion::default() }],
             ..Lineage::default()
@@ -72,7 +74,9 @@ mod tests {
         let history =
             History { consumer_created: 200, epoch: Some(Epoch::begun_by(recovered.promotions.last())) };
 
-        assert_eq!([recovered, promoted].map(|lineage| history.common_seq(200, &lineage)), [ALL, 10]);
+        let common =
+            [recovered, promoted, Lineage::default()].map(|lineage| history.common_seq(200, &lineage));
+        assert_eq!(common, [ALL, 10, 10]);
     }
 
     #[test]

@@ -21,6 +21,8 @@ use crate::stream::mirror::Origin;
 pub struct OriginEpochs {
     /// As of the last response. `None` if the origin does not report it.
     lineage: Option<Lineage>,
+    /// The highest sequence that the origin has reported with that lineage.
+    last_seq: u64,
     /// When a position without an epoch was stored, at the latest.
     stored_at: Timestamp,
 }
@@ -29,7 +31,7 @@ impl OriginEpochs {
     /// For a stream whose last message was stored at `stored_at`.
     #[must_use]
     pub fn new(stored_at: Timestamp) -> Self {
-        Self { lineage: None, stored_at }
+        Self { lineage: None, last_seq: 0, stored_at }
     }
 
     /// Takes the lineage of a response. False if its request may have skipped messages of a new epoch: the reader must then drop
@@ -44,8 +46,11 @@ impl OriginEpochs {
             return true;
         };
         if self.lineage.as_ref() == Some(lineage) {
-            return true;
+            let requested = self.position(has).seq;
+            self.last_seq = self.last_seq.max(answer.last_seq);
+            return self.position(has).seq == requested;
         }
+        self.last_seq = answer.last_seq;
         let known = self.lineage.replace(lineage.clone());
         known.is_none_or(|known| known.identity != lineage.identity) && self.position(has).seq == has.seq
     }
@@ -53,7 +58,9 @@ impl OriginEpochs {
     /// The stored position as a fetch names it: without the sequences that a promotion has given to other messages.
     #[must_use]
     pub fn position(&self, has: &Origin) -> Origin {
-        let seq = self.epoch_of(has).map_or(has.seq, |(lineage, epoch)| epoch.limit(has.seq, lineage));
+        let shared =
+            self.epoch_of(has).and_then(|(lineage, epoch)| shared_seq(epoch, lineage, self.last_seq));
+        let seq = shared.map_or(has.seq, |shared| shared.min(has.seq));
         Origin { identity: identity_of(&has.identity).to_owned(), created: has.created, seq }
     }
 
@@ -92,7 +99,9 @@ impl OriginEpochs {
     #[must_use]
     pub fn incarnation(&self, answer: &FetchAnswer, has: &Origin) -> Origin {
         // The reader's own epoch is the later one if the origin is a standby that has not seen the promotion yet.
-        let own = self.epoch_of(has).filter(|(lineage, epoch)| epoch.shared_seq(lineage).is_none());
+        let own = self
+            .epoch_of(has)
+            .filter(|(lineage, epoch)| shared_seq(*epoch, lineage, self.last_seq).is_none());
         let identity = match &self.lineage {
             Some(lineage) => {
                 let epoch = own.map_or_else(|| Epoch::begun_by(lineage.promotions.last()), |(_, own)| own);
@@ -117,6 +126,13 @@ impl OriginEpochs {
     }
 }
 
+/// As [`Epoch::shared_seq`]. A standby gets an epoch before its messages, so an origin that lacks the epoch and is past its
+/// beginning has another history.
+fn shared_seq(epoch: Epoch, lineage: &Lineage, last_seq: u64) -> Option<u64> {
+    let is_another = last_seq > epoch.after_seq && epoch.is_foreign_to(lineage);
+    epoch.shared_seq(lineage).or_else(|| is_another.then_some(epoch.after_seq))
+}
+
 /// Whether a rollback has lost the epoch's message of that time.
 fn has_lost(epoch: Epoch, time: Timestamp, lineage: &Lineage) -> bool {
     epoch.later_promotions(lineage).any(|new| new.last_time != 0 && new.last_time < time.0)
@@ -135,7 +151,8 @@ pub(super) fn stored_at_origin(origin: &StreamMachine, request: &FetchRequest, r
     }
     // A reader that follows epochs names its own from its second request on.
     let epoch = epoch.or_else(|| request.follows_epochs.then_some(Epoch::FIRST));
-    epoch.map_or(reader.stored, |epoch| epoch.limit(reader.stored, &lineage))
+    let shared = epoch.and_then(|epoch| shared_seq(epoch, &lineage, origin.last_seq().0));
+    shared.map_or(reader.stored, |shared| shared.min(reader.stored))
 }
 
 /// The identity in a position's incarnation, without the epoch.
@@ -201,6 +218,22 @@ mod tests {
                 (expected, expected)
             );
             assert_eq!(next.created > has.created, next.identity != has.identity, "{identity}");
+        }
+    }
+
+    #[test]
+    fn a_position_goes_back_once_an_origin_without_its_epoch_is_past_the_beginning() {
+        let has = Origin { identity: "id/9.300.22".into(), created: 7, seq: 25 };
+        let mut epochs = OriginEpochs::new(Timestamp::ZERO);
+
+        for (last_seq, continues, seq, label) in
+            [(22, true, 25, "id/9.300.22"), (23, false, 22, "id/3.200.20"), (30, true, 22, "id/3.200.20")]
+        {
+            let answer = FetchAnswer { last_seq, ..answer() };
+
+            assert_eq!(epochs.on_response(&answer, &has, Timestamp(400)), continues, "{last_seq}");
+            let next = epochs.incarnation(&answer, &has);
+            assert_eq!((epochs.position(&has).seq, next.seq, next.identity.as_str()), (seq, seq, label));
         }
     }
 
