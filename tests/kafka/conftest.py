@@ -1,6 +1,7 @@
 """Kafka's clients against real servers. Tests that leave the servers running share them, and all share a JVM."""
 
 import random
+import secrets
 import uuid
 
 import pytest
@@ -43,6 +44,19 @@ def kafka(cluster):
 def name():
     """For topics, streams and groups that no other test uses."""
     return f"t{uuid.uuid4().hex[:10]}"
+
+
+@pytest.fixture
+def backup(tmp_path):
+    """Runs `levee backup` on a server, with one repository and key for the test."""
+    key = tmp_path / "key"
+    key.write_text(secrets.token_hex(32))
+
+    def run(node, command, *arguments, **options):
+        place = ["--to" if command == "create" else "--from", tmp_path / "backups"]
+        return node.levee("backup", command, *place, "--key-file", key, *arguments, **options)
+
+    return run
 
 
 @pytest.fixture(scope="session")

@@ -3,7 +3,6 @@
 import contextlib
 import json
 import re
-import secrets
 import subprocess
 import time
 from types import SimpleNamespace
@@ -85,10 +84,9 @@ def test_servers_that_share_an_address_are_a_problem(servers):
     until(lambda: not any(map(is_failing, nodes)))
 
 
-def test_a_backup_restores_partitions_and_a_group(servers, java, tmp_path):
+def test_a_backup_restores_partitions_and_a_group(servers, java, backup):
     (old,), (new,) = servers.start(), servers.start()
-    kafka, key = Kafka([old]), tmp_path / "key"
-    key.write_text(secrets.token_hex(32))
+    kafka = Kafka([old])
     kafka.create("shop.paid", 3, retention_ms=3_600_000)
     sent = kafka.produce("shop.paid", pairs(60))
     first = kafka.consume("billing", "shop.paid", 25)
@@ -96,8 +94,8 @@ def test_a_backup_restores_partitions_and_a_group(servers, java, tmp_path):
     retried = batch(b"once", producer=(7, 0, 0))
     assert Wire(leader([old], "retried")).produce("retried", retried) == [(0, 0)]
 
-    old.levee("backup", "create", "--to", tmp_path / "backups", "--key-file", key)
-    new.levee("backup", "restore", "--from", tmp_path / "backups", "--key-file", key)
+    backup(old, "create")
+    backup(new, "restore")
 
     kafka = Kafka([new])
     assert new.names() == old.names()
@@ -108,26 +106,22 @@ def test_a_backup_restores_partitions_and_a_group(servers, java, tmp_path):
     assert Wire(new).produce("retried", retried) == [(0, 0)]
 
 
-def test_a_restore_names_the_topic_that_a_client_created_in_its_place(servers, tmp_path):
+def test_a_restore_names_the_topic_that_a_client_created_in_its_place(servers, backup):
     (old,), (new,) = servers.start(), servers.start()
-    key = tmp_path / "key"
-    key.write_text(secrets.token_hex(32))
     Kafka([old]).create("orders", 2)
-    old.levee("backup", "create", "--to", tmp_path / "backups", "--key-file", key)
+    backup(old, "create")
     Kafka([new]).produce("orders", pairs(1))
-    restore = ["backup", "restore", "--from", tmp_path / "backups", "--key-file", key]
 
-    assert "the stream orders exists without partitions" in new.levee(*restore, expect=3)
+    assert "the stream orders exists without partitions" in backup(new, "restore", expect=3)
     assert new.count("orders") == 1
 
 
 @pytest.mark.parametrize("selection", [[], ["--stream", "orders"]], ids=["with its group", "alone"])
 @pytest.mark.parametrize("commits_itself", [False, True], ids=["manual commits", "auto commit"])
-def test_a_member_that_outlives_a_restore_skips_no_record(servers, tmp_path, selection, commits_itself):
+def test_a_member_that_outlives_a_restore_skips_no_record(servers, backup, selection, commits_itself):
     """kafka-python forgets the leader epoch of its position after an empty fetch."""
     (node,) = servers.start()
-    kafka, key = Kafka([node]), tmp_path / "key"
-    key.write_text(secrets.token_hex(32))
+    kafka = Kafka([node])
     kafka.produce("orders", pairs(10))
     settings = {"auto_offset_reset": "earliest", "heartbeat_interval_ms": 300}
     settings |= {"enable_auto_commit": commits_itself, "auto_commit_interval_ms": 200}
@@ -142,41 +136,26 @@ def test_a_member_that_outlives_a_restore_skips_no_record(servers, tmp_path, sel
     with contextlib.closing(consumer):
         until(lambda: has_received(pairs(10)))
         consumer.commit()
-        node.levee("backup", "create", "--to", tmp_path / "backups", "--key-file", key)
+        backup(node, "create")
         kafka.produce("orders", pairs(10, 10))
         until(lambda: has_received(pairs(10, 10)))
         consumer.poll(timeout_ms=1500)
 
-        restore = ["backup", "restore", "--from", tmp_path / "backups", "--key-file", key, "--overwrite"]
-        node.levee(*restore, *selection)
+        backup(node, "restore", "--overwrite", *selection)
         kafka.produce("orders", pairs(20, 100))
 
         until(lambda: has_received(pairs(20, 100)))
 
 
-@pytest.fixture
-def backed_up(servers, tmp_path):
-    """A server, and a function that runs `levee backup` on it."""
+def test_a_backup_that_is_restored_twice_after_a_deletion_skips_no_record(servers, backup):
     (node,) = servers.start()
-    key = tmp_path / "key"
-    key.write_text(secrets.token_hex(32))
-
-    def backup(command, *arguments, **options):
-        place = ["--to" if command == "create" else "--from", tmp_path / "backups"]
-        return node.levee("backup", command, *place, "--key-file", key, *arguments, **options)
-
-    return node, backup
-
-
-def test_a_backup_that_is_restored_twice_after_a_deletion_skips_no_record(backed_up):
-    node, backup = backed_up
     kafka = Kafka([node])
     kafka.produce("orders", pairs(10))
-    backup("create")
+    backup(node, "create")
 
     def restore():
         result(kafka.admin.delete_topics(["orders"]))
-        backup("restore", "--stream", "orders")
+        backup(node, "restore", "--stream", "orders")
         return Wire(node).topic("orders").partitions[0].leader_epoch
 
     first_epoch = restore()
@@ -196,35 +175,35 @@ def test_a_backup_that_is_restored_twice_after_a_deletion_skips_no_record(backed
         assert rows(take(consumer, 20)) == rows(new)
 
 
-def test_an_offset_goes_back_to_where_a_longer_history_differs(backed_up):
-    node, backup = backed_up
+def test_an_offset_goes_back_to_where_a_longer_history_differs(servers, backup):
+    (node,) = servers.start()
     kafka = Kafka([node])
     kafka.produce("orders", pairs(10))
-    early = json.loads(backup("create", "--json"))["id"]
+    early = json.loads(backup(node, "create", "--json"))["id"]
     later = kafka.produce("orders", pairs(40, 10))
-    backup("create")
-    backup("restore", "--stream", "orders", "--overwrite", "--backup", early)
+    backup(node, "create")
+    backup(node, "restore", "--stream", "orders", "--overwrite", "--backup", early)
     kafka.produce("orders", pairs(10, 100))
     kafka.consume("billing", "orders", 20)
 
-    backup("restore", "--stream", "orders", "--overwrite")
+    backup(node, "restore", "--stream", "orders", "--overwrite")
 
     assert rows(kafka.consume("billing", "orders", 40)) == rows(later)
 
 
-def test_a_partitioned_topic_is_restored_by_its_name(backed_up, capsys):
-    node, backup = backed_up
+def test_a_partitioned_topic_is_restored_by_its_name(servers, backup, capsys):
+    (node,) = servers.start()
     kafka = Kafka([node])
     for topic in ["orders", "orders2"]:
         kafka.create(topic, 3)
     sent = kafka.produce("orders", pairs(30))
-    backup("create")
+    backup(node, "create")
     for topic in ["orders", "orders2"]:
         result(kafka.admin.delete_topics([topic]))
 
-    backup("restore", "--stream", "orders", "--as", "copy", expect=1)
+    backup(node, "restore", "--stream", "orders", "--as", "copy", expect=1)
     assert "name one, such as --stream orders~0" in capsys.readouterr().out
-    backup("restore", "--stream", "orders")
+    backup(node, "restore", "--stream", "orders")
 
     assert node.names() == ["orders~0", "orders~1", "orders~2"]
     assert rows(kafka.read("orders")) == rows(sent)

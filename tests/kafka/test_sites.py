@@ -1,7 +1,5 @@
 """Topics and groups fail over to a standby site."""
 
-import secrets
-
 import pytest
 from brokers import until
 from confluent_kafka import KafkaError
@@ -96,19 +94,17 @@ def test_an_offset_beyond_the_standby_continues_at_the_first_new_record(two_site
     until(lambda: groups.follow() or list(groups.records.values()) == [new] * 2)
 
 
-def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(two_sites, tmp_path):
+def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(two_sites, backup):
     east, west = two_sites
-    active, standby, key = Kafka([east]), Kafka([west]), tmp_path / "key"
-    key.write_text(secrets.token_hex(32))
+    active, standby = Kafka([east]), Kafka([west])
     active.produce("orders", pairs(10))
     active.consume("billing", "orders", 10)
-    east.levee("backup", "create", "--to", tmp_path / "backups", "--key-file", key)
+    backup(east, "create")
     unread = active.produce("orders", pairs(5, 10))
     site(west, "protect", *FROM_EAST)
     catch_up(east, west, ["orders", GROUPS])
     # The topic's standby has diverged after this, while that of the groups goes on.
-    restore = ["backup", "restore", "--from", tmp_path / "backups", "--key-file", key]
-    east.levee(*restore, "--stream", "orders", "--overwrite")
+    backup(east, "restore", "--stream", "orders", "--overwrite")
     active.produce("orders", pairs(10, 100))
     active.consume("billing", "orders", 10)
     catch_up(east, west, [GROUPS])
@@ -121,12 +117,11 @@ def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(
     assert rows(standby.consume("billing", "orders", 25)) == rows(unread + new)
 
 
-def test_a_source_of_a_restored_topic_skips_nothing_of_the_site_that_had_taken_over(two_sites, tmp_path):
+def test_a_source_of_a_restored_topic_skips_nothing_of_the_site_that_had_taken_over(two_sites, backup):
     east, west = two_sites
-    active, standby, key = Kafka([east]), Kafka([west]), tmp_path / "key"
-    key.write_text(secrets.token_hex(32))
+    active, standby = Kafka([east]), Kafka([west])
     sent = active.produce("orders", pairs(10))
-    east.levee("backup", "create", "--to", tmp_path / "backups", "--key-file", key)
+    backup(east, "create")
     site(west, "protect", "--from", "east", "--stream", "orders")
     catch_up(east, west, ["orders"])
     east.kill()
@@ -134,7 +129,7 @@ def test_a_source_of_a_restored_topic_skips_nothing_of_the_site_that_had_taken_o
     sent += standby.produce("orders", pairs(20, 200))
     west.kill()
     east.restart()
-    east.levee("backup", "restore", "--from", tmp_path / "backups", "--key-file", key, "--overwrite")
+    backup(east, "restore", "--overwrite")
     sent += Kafka([east]).produce("orders", pairs(5, 100))
     east.create("copy", subjects=[], sources=[{"name": "orders"}])
     until(lambda: east.count("copy") == 15)
