@@ -19,6 +19,7 @@ use levee_raft::{Error, Group, JoinMode, ProposeError};
 use levee_storage::kind::{BLOCK, INLINE};
 use levee_storage::{MemoryDisk, SpaceClass, Sync};
 use support::{Cluster, ListMachine, ids, payload, put, put_somewhere, quick, until};
+use tokio::sync::oneshot;
 
 const GROUP: GroupId = GroupId(20);
 
@@ -688,6 +689,32 @@ async fn a_broken_machine_stops_its_group_and_fails_all_proposals() {
     until("it to lead no more", || (!group.leadership().borrow().leading).then_some(())).await;
     assert!(matches!(put(&group, "late").await, Err(ProposeError::Stopped)));
     assert!(group.read_barrier().await.is_err());
+}
+
+#[tokio::test]
+async fn proposals_that_arrive_while_a_group_stops_fail_without_a_panic() {
+    // A callback can run after openraft has closed its queue, and before its task has ended.
+    fn propose_again(group: Group, attempts: u32, done: oneshot::Sender<()>) {
+        if attempts == 0 {
+            return done.send(()).unwrap();
+        }
+        let again = group.clone();
+        let then = move |_| propose_again(again, attempts - 1, done);
+        group.propose_then(INLINE, payload("poison"), Box::new(then));
+    }
+    let mut cluster = Cluster::new(1, quick());
+    cluster.found(GROUP).await;
+    cluster.leader(GROUP).await;
+    let group = cluster.nodes[&1].group(GROUP);
+
+    let (done, all_failed) = oneshot::channel();
+    propose_again(group.clone(), 10, done);
+
+    all_failed.await.expect("every attempt has an outcome");
+    let reason = until("the group to stop", || group.status().stopped).await;
+    assert!(reason.contains("injected"), "{reason}");
+    // openraft's task would hide a panic, which then poisons the lock that this takes.
+    cluster.nodes[&1].groups.close(GROUP).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

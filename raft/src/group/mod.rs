@@ -216,17 +216,23 @@ impl Group {
         let (answer, ticket) = core.pending_proposals.register(then);
         let proposed = Proposed { kind, payload };
         let leader = raft_term.map(|term| LeaderId { term, node_id: core.node });
-        let queue = move |raft: &Arc<Raft>| match leader {
-            None => poll_once(raft.client_write_ff(proposed, Some(answer))),
-            Some(leader) => {
-                poll_once(raft.write(proposed).responder(answer).with_leader(leader).into_future())
+        let queue = move |raft: &Arc<Raft>| {
+            let queued = match leader {
+                None => poll_once(raft.client_write_ff(proposed, Some(answer))),
+                Some(leader) => {
+                    poll_once(raft.write(proposed).responder(answer).with_leader(leader).into_future())
+                }
+            };
+            match queued {
+                Some(Ok(())) => Ok(()),
+                None if raft.metrics().borrow_watched().running_state.is_ok() => Err(ProposeError::Full),
+                None | Some(Err(_)) => Err(ProposeError::Stopped),
             }
         };
         let waiting = Arc::clone(&core.pending_proposals);
-        self.0.with_instance(queue, move |queued| match queued {
-            Some(Some(Ok(()))) => waiting.queued(ticket),
-            Some(Some(Err(_))) | None => waiting.resolve(ticket, Err(ProposeError::Stopped)),
-            Some(None) => waiting.resolve(ticket, Err(ProposeError::Full)),
+        self.0.with_instance(queue, move |queued| match queued.unwrap_or(Err(ProposeError::Stopped)) {
+            Ok(()) => waiting.queued(ticket),
+            Err(error) => waiting.resolve(ticket, Err(error)),
         });
         Ok(())
     }

@@ -56,18 +56,21 @@ impl Mpsc for Channels {
 
 impl<T: OptionalSend> MpscSender<Channels, T> for Sender<T> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        let Ok(permit) = self.0.free_slots.acquire().await else { return Err(SendError(message)) };
-        {
+        if let Ok(permit) = self.0.free_slots.acquire().await {
             let mut messages = self.0.messages.lock();
             // The receiver drains the channel when it is dropped, so a later message would never be freed.
-            if self.0.free_slots.is_closed() {
-                return Err(SendError(message));
+            if !self.0.free_slots.is_closed() {
+                messages.push_back(message);
+                drop(messages);
+                permit.forget();
+                self.0.changed.notify_one();
+                return Ok(());
             }
-            messages.push_back(message);
         }
-        permit.forget();
-        self.0.changed.notify_one();
-        Ok(())
+        // On this error openraft joins its core task, and every later call panics if that join is cancelled. So a call
+        // that `poll_once` drops must not get that far.
+        tokio::task::yield_now().await;
+        Err(SendError(message))
     }
 
     fn downgrade(&self) -> WeakSender<T> {

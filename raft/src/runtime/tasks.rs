@@ -21,7 +21,7 @@ where
 }
 
 /// Polls a future once. openraft's calls enqueue their message on the first poll if the group's queue has
-/// capacity, so this preserves call order. Returns `None` if the queue is full. Unconstrained, because
+/// capacity, so this preserves call order. Returns `None` if the queue is full or closed. Unconstrained, because
 /// tokio's cooperative budget would otherwise make a busy task yield although the queue has capacity.
 pub(crate) fn poll_once<T>(sending: impl Future<Output = T>) -> Option<T> {
     tokio::task::unconstrained(sending).now_or_never()
