@@ -54,8 +54,20 @@ impl AcceptGate {
     }
 
     /// Accepts clients on a port until [`AcceptGate::close`]. Before this call they wait in the listen backlog.
-    pub async fn accept_clients(self, listener: TcpListener, handshake: Handshake, sessions: Arc<Sessions>) {
+    ///
+    /// The call opens the gate, before its future is polled. The frontends that start later would otherwise take the server
+    /// for one that is stopping: they would refuse connections, and withdraw its address.
+    pub fn accept_clients(
+        self,
+        listener: TcpListener,
+        handshake: Handshake,
+        sessions: Arc<Sessions>,
+    ) -> impl Future<Output = ()> {
         self.opened.store(true, Ordering::Relaxed);
+        self.accept_until_closed(listener, handshake, sessions)
+    }
+
+    async fn accept_until_closed(self, listener: TcpListener, handshake: Handshake, sessions: Arc<Sessions>) {
         loop {
             // Cancel safe: both only wait.
             let (stream, remote) = tokio::select! {
@@ -68,5 +80,23 @@ impl AcceptGate {
                 Handshake::WebSocket(upgrades) => upgrades.accept(&sessions, stream, remote),
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_runtime::net::tcp;
+
+    use super::*;
+    use crate::nats::testing::Server;
+
+    #[tokio::test]
+    async fn the_gate_is_open_before_the_accept_task_first_runs() {
+        let (gate, listener) = (AcceptGate::default(), tcp::listen("127.0.0.1:0".parse().unwrap()).unwrap());
+        assert!(!gate.is_open());
+
+        let _not_polled = gate.clone().accept_clients(listener, Handshake::Plain, Server::start().sessions);
+
+        assert!(gate.is_open());
     }
 }

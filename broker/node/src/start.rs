@@ -422,7 +422,7 @@ impl Base {
             others.extend(frontend);
         }
         let leaves = LeafFrontend::new(Arc::clone(&monitor.leaves), leafnodes, protocols.leaf_subjects());
-        // NATS is first, because its reload changes the limits that the others read.
+        // NATS is first: its start opens the accept gate, and its reload changes the limits that the others read.
         let mut frontends: Vec<Box<dyn Frontend>> = vec![Box::new(nats), Box::new(leaves)];
         if let Some((gateway, port)) = monitor.cluster_gateway.clone().zip(cluster_gateway) {
             frontends.push(Box::new(SuperClusterFrontend::new(gateway, port.listener)));
