@@ -170,7 +170,14 @@ async def meshed(*clusters):
     for cluster in clusters:
         others = [other for other in clusters if other is not cluster]
         for node in cluster:
-            await until(lambda node=node, others=others: node.reaches(*others))
+            try:
+                await until(lambda node=node, others=others: node.reaches(*others))
+            except AssertionError as error:
+                # A fixture that fails has stopped its servers before their logs could be shown.
+                error.add_note(
+                    f"{node.name} reaches {list(await node.outbound())}\n{node.log.read_text()[-3000:]}"
+                )
+                raise
 
 
 async def join(*clusters, **settings):
