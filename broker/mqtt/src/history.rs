@@ -34,8 +34,8 @@ impl History {
         }
         let by_time = || lineage.promotions.iter().rfind(|promotion| promotion.at <= self.consumer_created);
         let epoch = self.epoch.unwrap_or_else(|| Epoch::begun_by(by_time()));
-        // No standby serves sessions, so a stream that lacks the epoch has another history.
-        epoch.limit(if epoch.is_foreign_to(lineage) { epoch.after_seq } else { ALL }, lineage)
+        // No standby serves sessions, so the stream cannot reach an epoch that it lacks.
+        epoch.shared_seq(lineage).unwrap_or(ALL)
     }
 }
 

@@ -85,8 +85,7 @@ impl Epoch {
     }
 
     /// Whether the lineage lacks this epoch, because it has another history or has not reached the epoch yet.
-    #[must_use]
-    pub fn is_foreign_to(self, lineage: &Lineage) -> bool {
+    fn is_foreign_to(self, lineage: &Lineage) -> bool {
         self.at != 0 && !lineage.promotions.iter().any(|promotion| Self::begun_by(Some(promotion)) == self)
     }
 
@@ -103,16 +102,18 @@ impl Epoch {
     #[must_use]
     pub fn shared_seq(self, lineage: &Lineage) -> Option<u64> {
         let ends = self.later_promotions(lineage).map(|promotion| promotion.after_seq);
-        let end = ends.min();
         // Another history has none of this epoch's messages, however long it is.
-        let is_another = self.is_foreign_to(lineage) && (end.is_some() || lineage.epoch() == self.number);
-        end.into_iter().chain(is_another.then_some(self.after_seq)).min()
+        ends.chain(self.is_foreign_to(lineage).then_some(self.after_seq)).min()
     }
 
-    /// The part of a position in this epoch that the lineage still has.
+    /// As [`shared_seq`](Self::shared_seq), for a stream that ends at `last_seq` and may be a standby. A standby gets an epoch
+    /// before its messages, so it can still reach one that begins after its end.
     #[must_use]
-    pub fn limit(self, seq: u64, lineage: &Lineage) -> u64 {
-        self.shared_seq(lineage).map_or(seq, |shared| shared.min(seq))
+    pub fn shared_seq_so_far(self, lineage: &Lineage, last_seq: u64) -> Option<u64> {
+        let may_reach = last_seq <= self.after_seq
+            && lineage.epoch() != self.number
+            && self.later_promotions(lineage).next().is_none();
+        self.shared_seq(lineage).filter(|_| !may_reach)
     }
 }
 
@@ -230,15 +231,24 @@ mod tests {
             ((2, 0, 0), Some(50)),
             ((2, 100, 10), Some(50)),
             ((3, 200, 50), None),
-            // The lineage is that of a standby, which has yet to reach the epoch.
-            ((4, 300, 60), None),
             // Other histories.
             ((3, 150, 20), Some(20)),
             ((3, 300, 20), Some(20)),
             ((7, 150, 70), Some(50)),
         ] {
-            assert_eq!(Epoch { number, at, after_seq }.shared_seq(&lineage), expected, "{number} at {at}");
+            let epoch = Epoch { number, at, after_seq };
+            assert_eq!(epoch.shared_seq(&lineage), expected, "{number} at {at}");
+            assert_eq!(epoch.shared_seq_so_far(&lineage, 0), expected, "{number} at {at}");
         }
+    }
+
+    #[test]
+    fn a_standby_can_reach_an_epoch_until_it_has_passed_its_beginning() {
+        let (lineage, epoch) = (lineage(&[(2, 10)]), Epoch { number: 3, at: i64::MAX, after_seq: 60 });
+
+        assert_eq!(epoch.shared_seq_so_far(&lineage, 60), None);
+        assert_eq!(epoch.shared_seq_so_far(&lineage, 61), Some(60));
+        assert_eq!(epoch.shared_seq(&lineage), Some(60));
     }
 
     #[test]

@@ -46,22 +46,29 @@ impl OriginEpochs {
             return true;
         };
         if self.lineage.as_ref() == Some(lineage) {
-            let requested = self.position(has).seq;
+            let requested = self.valid_seq(has);
             self.last_seq = self.last_seq.max(answer.last_seq);
-            return self.position(has).seq == requested;
+            return self.valid_seq(has) == requested;
         }
         self.last_seq = answer.last_seq;
         let known = self.lineage.replace(lineage.clone());
-        known.is_none_or(|known| known.identity != lineage.identity) && self.position(has).seq == has.seq
+        known.is_none_or(|known| known.identity != lineage.identity) && self.valid_seq(has) == has.seq
     }
 
     /// The stored position as a fetch names it: without the sequences that a promotion has given to other messages.
     #[must_use]
     pub fn position(&self, has: &Origin) -> Origin {
+        Origin {
+            identity: identity_of(&has.identity).to_owned(),
+            created: has.created,
+            seq: self.valid_seq(has),
+        }
+    }
+
+    fn valid_seq(&self, has: &Origin) -> u64 {
         let shared =
-            self.epoch_of(has).and_then(|(lineage, epoch)| shared_seq(epoch, lineage, self.last_seq));
-        let seq = shared.map_or(has.seq, |shared| shared.min(has.seq));
-        Origin { identity: identity_of(&has.identity).to_owned(), created: has.created, seq }
+            self.epoch_of(has).and_then(|(lineage, epoch)| epoch.shared_seq_so_far(lineage, self.last_seq));
+        shared.map_or(has.seq, |shared| shared.min(has.seq))
     }
 
     /// Fails if the origin has given sequences that this mirror has passed to other messages.
@@ -76,7 +83,7 @@ impl OriginEpochs {
         }
         let is_replaced = mirror.is_live(mirror.last_seq())
             && self.epoch_of(&has).is_some_and(|(_, epoch)| has_lost(epoch, mirror.last_time(), lineage));
-        let shared = self.position(&has).seq.min(has.seq.saturating_sub(u64::from(is_replaced)));
+        let shared = self.valid_seq(&has).min(has.seq.saturating_sub(u64::from(is_replaced)));
         if !has_epoch || shared == has.seq || has.seq < start_seq {
             return Ok(());
         }
@@ -101,7 +108,7 @@ impl OriginEpochs {
         // The reader's own epoch is the later one if the origin is a standby that has not seen the promotion yet.
         let own = self
             .epoch_of(has)
-            .filter(|(lineage, epoch)| shared_seq(*epoch, lineage, self.last_seq).is_none());
+            .filter(|(lineage, epoch)| epoch.shared_seq_so_far(lineage, self.last_seq).is_none());
         let identity = match &self.lineage {
             Some(lineage) => {
                 let epoch = own.map_or_else(|| Epoch::begun_by(lineage.promotions.last()), |(_, own)| own);
@@ -114,7 +121,7 @@ impl OriginEpochs {
         }
         // The log accepts another incarnation only if it is a later one.
         let created = answer.born.max(has.created.saturating_add(i64::from(identity != has.identity)));
-        Origin { identity, created, seq: self.position(has).seq }
+        Origin { identity, created, seq: self.valid_seq(has) }
     }
 
     /// The epoch of a position in the origin whose lineage is known.
@@ -124,13 +131,6 @@ impl OriginEpochs {
         let by_time = || lineage.promotions.iter().rfind(|promotion| promotion.at <= self.stored_at.0);
         Some((lineage, epoch.unwrap_or_else(|| Epoch::begun_by(by_time()))))
     }
-}
-
-/// As [`Epoch::shared_seq`]. A standby gets an epoch before its messages, so an origin that lacks the epoch and is past its
-/// beginning has another history.
-fn shared_seq(epoch: Epoch, lineage: &Lineage, last_seq: u64) -> Option<u64> {
-    let is_another = last_seq > epoch.after_seq && epoch.is_foreign_to(lineage);
-    epoch.shared_seq(lineage).or_else(|| is_another.then_some(epoch.after_seq))
 }
 
 /// Whether a rollback has lost the epoch's message of that time.
@@ -151,7 +151,7 @@ pub(super) fn stored_at_origin(origin: &StreamMachine, request: &FetchRequest, r
     }
     // A reader that follows epochs names its own from its second request on.
     let epoch = epoch.or_else(|| request.follows_epochs.then_some(Epoch::FIRST));
-    let shared = epoch.and_then(|epoch| shared_seq(epoch, &lineage, origin.last_seq().0));
+    let shared = epoch.and_then(|epoch| epoch.shared_seq_so_far(&lineage, origin.last_seq().0));
     shared.map_or(reader.stored, |shared| shared.min(reader.stored))
 }
 

@@ -92,9 +92,8 @@ impl groups::Topics for Catalog {
             after_seq: read_in.start_offset.cast_unsigned(),
         };
         let ends = [
+            // Even if a standby can still reach the epoch, because a consumer fetches its offset only once.
             epoch.shared_seq(lineage).map(|last| offset(Seq(last).next())),
-            // Also if the lineage may yet reach the epoch, because a consumer fetches its offset only once.
-            epoch.is_foreign_to(lineage).then_some(read_in.start_offset),
             // A standby may be promoted where it ends now.
             (*role == Role::Standby).then(|| offset(last.next())),
         ];
