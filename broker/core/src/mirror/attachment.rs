@@ -236,6 +236,8 @@ pub(super) fn stored_of(reader: &Reader, identity: &str, restored_to: u64) -> u6
 
 #[cfg(test)]
 mod tests {
+    use levee_protocol::feed::Lineage;
+
     use super::*;
 
     const NOW: Timestamp = Timestamp(5_000_000_000);
@@ -359,6 +361,19 @@ mod tests {
         assert_eq!(answer.to, "fc");
         assert_eq!(answer.header, b"NATS/1.0\r\nNats-Last-Consumer: 1\r\nNats-Last-Stream: 5\r\n\r\n");
         assert_eq!(attached.flow_reply(&reader(6)), None, "once");
+    }
+
+    #[test]
+    fn flow_control_does_not_acknowledge_by_a_position_in_another_history() {
+        let mut attached = attached(3);
+        attached.origin.lineage = Some(Lineage::default());
+        attached.message("1.5.1", NOW).unwrap();
+        attached.status("FlowControl Request", "fc", NOW).unwrap();
+        let in_epoch = |epoch: &str| Reader { identity: format!("first/{epoch}"), ..reader(9) };
+
+        // The origin lacks epoch 2, which began after sequence 3.
+        assert_eq!(attached.flow_reply(&in_epoch("2.100.3")), None);
+        assert!(attached.flow_reply(&in_epoch("1.0.0")).is_some());
     }
 
     #[test]
