@@ -115,6 +115,12 @@ impl Epoch {
             && self.later_promotions(lineage).next().is_none();
         self.shared_seq(lineage).filter(|_| !may_reach)
     }
+
+    /// The part of a position in this epoch that a stream which ends at `last_seq` has, or can still get.
+    #[must_use]
+    pub fn limit(self, seq: u64, lineage: &Lineage, last_seq: u64) -> u64 {
+        self.shared_seq_so_far(lineage, last_seq).map_or(seq, |shared| shared.min(seq))
+    }
 }
 
 type Rank = (u64, i64, u64, u64);

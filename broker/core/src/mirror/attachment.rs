@@ -180,8 +180,7 @@ impl Attachment {
     pub fn flow_reply(&mut self, reader: &Reader) -> Option<FlowReply> {
         let stored = stored_of(reader, &self.origin.identity, self.origin.restored_to);
         let epoch = epochs::split(&reader.identity).1.zip(self.origin.lineage.as_ref());
-        let shared = epoch.and_then(|(epoch, lineage)| epoch.shared_seq_so_far(lineage, self.stream_seq.0));
-        let stored = shared.map_or(stored, |shared| shared.min(stored));
+        let stored = epoch.map_or(stored, |(epoch, lineage)| epoch.limit(stored, lineage, self.stream_seq.0));
         let is_due = |asked: &mut PendingFlowReply| asked.consumer_seq == 0 || asked.stream_seq.0 <= stored;
         let asked = self.pending_reply.take_if(is_due)?;
         let mut header = HeaderBuilder::new();

@@ -66,9 +66,7 @@ impl OriginEpochs {
     }
 
     fn valid_seq(&self, has: &Origin) -> u64 {
-        let shared =
-            self.epoch_of(has).and_then(|(lineage, epoch)| epoch.shared_seq_so_far(lineage, self.last_seq));
-        shared.map_or(has.seq, |shared| shared.min(has.seq))
+        self.epoch_of(has).map_or(has.seq, |(lineage, epoch)| epoch.limit(has.seq, lineage, self.last_seq))
     }
 
     /// Fails if the origin has given sequences that this mirror has passed to other messages.
@@ -151,8 +149,7 @@ pub(super) fn stored_at_origin(origin: &StreamMachine, request: &FetchRequest, r
     }
     // A reader that follows epochs names its own from its second request on.
     let epoch = epoch.or_else(|| request.follows_epochs.then_some(Epoch::FIRST));
-    let shared = epoch.and_then(|epoch| epoch.shared_seq_so_far(&lineage, origin.last_seq().0));
-    shared.map_or(reader.stored, |shared| shared.min(reader.stored))
+    epoch.map_or(reader.stored, |epoch| epoch.limit(reader.stored, &lineage, origin.last_seq().0))
 }
 
 /// The identity in a position's incarnation, without the epoch.
