@@ -41,7 +41,7 @@ pub(crate) struct Process {
 }
 
 impl Process {
-    /// Takes the steps of `broker/node/src/start.rs`.
+    /// Takes the steps of `broker/server/node/src/start.rs`.
     pub(crate) fn start(world: &Arc<World>, host: &Arc<Host>) -> Result<Arc<Self>, Box<dyn Error>> {
         let executor = world.scheduler.add(host.name);
         let _runtime = executor.handle.enter();

@@ -65,7 +65,7 @@ async fn a_bad_channel_is_refused_with_the_cause_and_the_connection_stays() -> R
     let connection = greet(&sites, &Certificate::Valid, &hello(1, "west", "east")).await?;
     let oversized = [frame(b"$G"), ((16_u32 << 20) + 1).to_le_bytes().to_vec()].concat();
 
-    // The codes are those of broker/cluster/src/site/error.rs.
+    // The codes are those of broker/messaging/cluster/src/site/error.rs.
     for (bytes, code, cause) in [
         (frame(b"$SYS"), 1, r"account \$SYS is not listed for site west"),
         (frame(b"\xff\n"), 4, "malformed channel from site west: invalid account name"),
@@ -274,7 +274,7 @@ async fn greet(sites: &Sites, certificate: &Certificate, hello: &[u8]) -> Result
     Ok(connection)
 }
 
-/// The hello of an API connection, as laid out in broker/cluster/src/site/wire.rs.
+/// The hello of an API connection, as laid out in broker/messaging/cluster/src/site/wire.rs.
 fn hello(version: u16, site: &str, target: &str) -> Vec<u8> {
     let mut bytes = [&b"LVLK"[..], &version.to_le_bytes(), &version.to_le_bytes(), &[1], &[0; 8]].concat();
     for name in [site, "mock", target] {

@@ -7,12 +7,12 @@ const REST: &str = "*";
 
 /// The sources of a crate and its layers, from the bottom up. A module imports only from those before it.
 const ORDERS: &[(&str, &[&[&str]])] = &[
-    ("broker/runtime/src/", &[&[REST, "net"]]),
-    ("broker/config/src/", &[&["jwt", REST, "account"]]),
-    ("broker/cluster/src/", &[&[REST, "site"]]),
-    ("broker/jetstream-base/src/", &[JETSTREAM_BASE, &[REST]]),
-    ("broker/jetstream/src/", &[JETSTREAM_BASE, JETSTREAM, &[REST]]),
-    ("broker/node/src/", &[&["resolver", "protocols", "monitor", REST, "offline"]]),
+    ("broker/base/runtime/src/", &[&[REST, "net"]]),
+    ("broker/base/config/src/", &[&["jwt", REST, "account"]]),
+    ("broker/messaging/cluster/src/", &[&[REST, "site"]]),
+    ("broker/jetstream/meta/src/", &[JETSTREAM_BASE, &[REST]]),
+    ("broker/jetstream/api/src/", &[JETSTREAM_BASE, JETSTREAM, &[REST]]),
+    ("broker/server/node/src/", &[&["resolver", "protocols", "monitor", REST, "offline"]]),
 ];
 
 /// `levee-jetstream` names these through its own root.

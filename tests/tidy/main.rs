@@ -123,26 +123,26 @@ const NAMES: &[(&str, &[&str])] = &[
         "tonic",
         &[
             "raft/src/transport/",
-            "broker/cluster/src/",
-            "broker/node/src/lib.rs",
-            "broker/node/src/monitor/otlp.rs",
+            "broker/messaging/cluster/src/",
+            "broker/server/node/src/lib.rs",
+            "broker/server/node/src/monitor/otlp.rs",
         ],
     ),
-    ("quinn", &["broker/cluster/src/site/"]),
+    ("quinn", &["broker/messaging/cluster/src/site/"]),
     (
         "tokio::net",
-        &["broker/runtime/src/net/", "cli/connect/src/http.rs", "cli/src/connection/raw.rs", "cli/src/dev"],
+        &["broker/base/runtime/src/net/", "cli/connect/src/http.rs", "cli/src/connection/raw.rs", "cli/src/dev"],
     ),
     // Only answers and advisories differ.
     (
         "has_cluster_name",
         &[
-            "broker/jetstream-base/src/identity.rs",
-            "broker/jetstream/src/api/",
-            "broker/node/src/monitor/groups.rs",
-            "broker/node/src/monitor/mod.rs",
-            "broker/jetstream/src/membership.rs",
-            "broker/jetstream/src/stream/members.rs",
+            "broker/jetstream/meta/src/identity.rs",
+            "broker/jetstream/api/src/api/",
+            "broker/server/node/src/monitor/groups.rs",
+            "broker/server/node/src/monitor/mod.rs",
+            "broker/jetstream/api/src/membership.rs",
+            "broker/jetstream/api/src/stream/members.rs",
         ],
     ),
 ];

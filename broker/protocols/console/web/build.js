@@ -27,7 +27,7 @@ async function bundle() {
     lineLimit: 500,
     target: ["chrome123", "firefox135", "safari18.4"],
     banner: {
-      js: "/*! Generated from broker/console/web. The bundled libraries' licenses are in LICENSES.txt. */",
+      js: "/*! Generated from broker/protocols/console/web. The bundled libraries' licenses are in LICENSES.txt. */",
     },
   });
   const output = (ending) => outputFiles.find((file) => file.path.endsWith(ending)).text;
@@ -56,7 +56,7 @@ for (const [name, text] of Object.entries(assets)) {
   if (!process.argv.includes("--check")) {
     await writeFile(file, text);
   } else if (text !== (await readFile(file, "utf8").catch(() => null))) {
-    console.error(`broker/console/dist/${name} does not match its source: run "npm run build" and commit it`);
+    console.error(`broker/protocols/console/dist/${name} does not match its source: run "npm run build" and commit it`);
     process.exitCode = 1;
   }
 }

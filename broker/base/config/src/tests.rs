@@ -606,7 +606,7 @@ fn the_example_configurations_are_read() {
     struct Examples;
     impl Source for Examples {
         fn read(&self, path: &str) -> Result<Vec<u8>, String> {
-            let path = format!("{}/../../deploy/config/{path}", env!("CARGO_MANIFEST_DIR"));
+            let path = format!("{}/../../../deploy/config/{path}", env!("CARGO_MANIFEST_DIR"));
             std::fs::read(&path).map_err(|error| format!("{path}: {error}"))
         }
 
