@@ -1,4 +1,4 @@
-/** Requests to the console's HTTP API, which deploy/docs/console.md describes. */
+/** Requests to the console's HTTP API, which broker/protocols/console/README.md describes. */
 
 import { isObject, parseJson, toJson } from "../lib/json";
 import { type Params, queryString } from "../lib/router";
