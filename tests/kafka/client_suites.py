@@ -18,7 +18,7 @@ from nodes import run
 from reference import apache_kafka
 
 ROOT = BUILD / "kafka-suites"
-MANUAL = Path(__file__).parents[2] / "deploy/docs/compatibility.md"
+README = Path(__file__).with_name("README.md")
 SECONDS_MAX = 300
 
 
@@ -108,5 +108,5 @@ def test_the_manual_explains_what_only_levee_fails(suite, servers):
     passed = [test for test, outcome in outcomes(suite, "kafka")[1].items() if outcome == "passed"]
     assert passed, "run the suite on Kafka first"
     assert [
-        test for test in passed if ours.get(test) != "passed" and f"`{test}`" not in MANUAL.read_text()
+        test for test in passed if ours.get(test) != "passed" and f"`{test}`" not in README.read_text()
     ] == []
