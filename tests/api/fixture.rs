@@ -42,7 +42,7 @@ impl Ground {
 
     pub(crate) async fn three() -> Result<Self> {
         static THREE: OnceCell<Cluster> = OnceCell::const_new();
-        Self::on(THREE.get_or_try_init(Cluster::three).await?).await
+        Self::on(THREE.get_or_try_init(Cluster::three_steady).await?).await
     }
 
     async fn on(cluster: &'static Cluster) -> Result<Self> {

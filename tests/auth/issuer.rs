@@ -153,7 +153,7 @@ impl Operator {
 /// Starts servers that refuse anonymous clients, which the harness uses to wait for them.
 pub(crate) async fn start_servers(nodes: usize, extra: String) -> Result<Cluster> {
     let has_directory = extra.contains("RESOLVER_DIR");
-    let mut cluster = Cluster::with(Setup { nodes, started: 0, extra, ..Setup::default() }).await?;
+    let mut cluster = Cluster::with(Setup { nodes, started: 0, extra, ..Setup::steady() }).await?;
     for index in 0..nodes {
         if has_directory {
             cluster

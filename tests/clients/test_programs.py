@@ -7,13 +7,12 @@ import asyncio
 import collections
 import json
 import os
-import random
 import sys
 from pathlib import Path
 
 import aiohttp
 import nats
-from harness import TIMEOUT, Node, take_ports_from, until
+from harness import TIMEOUT, Node, until
 from proxy import Proxy
 
 SOURCES = Path(__file__).parents[2] / "deploy/clients"
@@ -215,8 +214,6 @@ class Run:
 
 
 async def test_each_program_gets_through_failovers_and_ends_at_a_permanent_error(tmp_path):
-    # Twelve servers take their ports at once, so they keep clear of the suite that runs beside this one.
-    take_ports_from(random.randrange(10_000, 10_900))
     # The programs mostly wait for timeouts, so they run at the same time.
     async with aiohttp.ClientSession() as http, asyncio.TaskGroup() as runs:
         for language in COMMANDS:

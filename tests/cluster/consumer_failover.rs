@@ -10,7 +10,7 @@ use async_nats::jetstream::stream::{Config, RetentionPolicy};
 use async_nats::jetstream::{self, AckKind, Message};
 use futures::StreamExt as _;
 use levee_tests::client::{lead, leader, replicas_current};
-use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::cluster::Cluster;
 use levee_tests::skip;
 use levee_tests::wait::{PATIENCE, wait_until};
 use tokio::sync::Mutex;
@@ -21,7 +21,7 @@ const FETCH: Duration = Duration::from_millis(500);
 const ACK_WITHIN: Duration = Duration::from_secs(1);
 
 async fn cluster(test: &str) -> Result<Option<Cluster>> {
-    let cluster = Cluster::with(Setup { nodes: 3, alone: true, ..Setup::default() }).await?;
+    let cluster = Cluster::three().await?;
     if !cluster.program().is_levee() {
         skip::not_claimed(test, "it is Levee's own");
         return Ok(None);

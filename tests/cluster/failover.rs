@@ -9,7 +9,7 @@ use async_nats::jetstream;
 use async_nats::jetstream::stream::{Config, StorageType};
 use levee_tests::checker::{Stored, check};
 use levee_tests::client::{leader, read_all, read_replica, replicas_current, take_within};
-use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::cluster::Cluster;
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::{Acknowledged, Workload, gap_around};
 use serde_json::json;
@@ -78,7 +78,7 @@ async fn progress(cluster: &Cluster, stream: &str, more: u64) -> Result<()> {
 }
 
 async fn leaders_die(storage: StorageType, rounds: usize) -> Result<()> {
-    let mut cluster = Cluster::with(Setup { nodes: 3, alone: true, ..Setup::default() }).await?;
+    let mut cluster = Cluster::three().await?;
     stream(&cluster, "ORDERS", storage).await?;
     let publishers = workload(&cluster, 4, "ORDERS").await?;
 

@@ -98,7 +98,7 @@ async fn a_node_joins_though_the_leader_that_admits_it_is_killed() -> Result<()>
     if !is_levee("a_node_joins_though_the_leader_that_admits_it_is_killed")? {
         return Ok(());
     }
-    let mut cluster = Cluster::with(Setup { nodes: 5, started: 3, alone: true, ..Setup::default() }).await?;
+    let mut cluster = Cluster::with(Setup { nodes: 5, started: 3, ..Setup::default() }).await?;
     for (joins, step) in [(3, "accepted our invitation"), (4, "joins the JetStream meta group")] {
         let leads = wait_until("somebody leads the meta group", PATIENCE, async || {
             let jsz = cluster.node(0).monitoring("/jsz").await?;

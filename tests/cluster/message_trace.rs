@@ -22,7 +22,7 @@ async fn a_trace_shows_the_subscribers_of_every_server_and_delivers_only_on_requ
         return levee_tests::skip::missing("message_trace", "there is no `nats`");
     };
     let extra = "mappings { old: orders.new }".to_owned();
-    let cluster = Cluster::with(Setup { nodes: 3, extra, ..Setup::default() }).await?;
+    let cluster = Cluster::with(Setup { nodes: 3, extra, ..Setup::steady() }).await?;
     let mut auditor = client(&cluster, 1, "auditor", "SUB orders.> 1\r\n").await?;
     let mut worker = client(&cluster, 2, "worker", "SUB orders.* billing 1\r\n").await?;
     client(&cluster, 0, "probe", "").await?.reaches("orders.new", &mut [&mut auditor, &mut worker]).await?;

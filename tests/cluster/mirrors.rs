@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::checker::{Stored, check};
 use levee_tests::client::{api_ok, leader, read_all, replicas_current};
-use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::cluster::Cluster;
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::Workload;
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ async fn last_seq(client: &async_nats::Client, stream: &str) -> Result<u64> {
 
 /// Three nodes with streams on all of them.
 async fn with(streams: &[Value]) -> Result<Cluster> {
-    let cluster = Cluster::with(Setup { nodes: 3, alone: true, ..Setup::default() }).await?;
+    let cluster = Cluster::three().await?;
     let client = cluster.any_client().await?;
     for config in streams {
         let mut config = config.clone();

@@ -86,7 +86,7 @@ async fn replicas_move_under_load_and_leave_nothing_behind() -> Result<()> {
     if !is_levee("replicas_move_under_load_and_leave_nothing_behind")? {
         return Ok(());
     }
-    let cluster = Cluster::with(Setup { nodes: 4, alone: true, ..Setup::default() }).await?;
+    let cluster = Cluster::with(Setup { nodes: 4, ..Setup::default() }).await?;
     let client = cluster.any_client().await?;
     create(&cluster, "MOVES", 3).await?;
     let publishers = Workload::start(vec![cluster.any_client().await?, cluster.any_client().await?], "MOVES");
@@ -140,7 +140,7 @@ async fn a_move_is_cancelled_while_the_new_replica_is_unavailable() -> Result<()
     if !is_levee("a_move_is_cancelled_while_the_new_replica_is_unavailable")? {
         return Ok(());
     }
-    let cluster = Cluster::with(Setup { nodes: 4, alone: true, ..Setup::default() }).await?;
+    let cluster = Cluster::with(Setup { nodes: 4, ..Setup::default() }).await?;
     create(&cluster, "KEPT", 3).await?;
     fill(&cluster, "KEPT", 50).await?;
     let client = cluster.any_client().await?;
@@ -204,7 +204,7 @@ async fn a_single_replica_moves_elsewhere_when_its_target_node_is_lost() -> Resu
     if !is_levee("a_single_replica_moves_elsewhere_when_its_target_node_is_lost")? {
         return Ok(());
     }
-    let mut cluster = Cluster::with(Setup { nodes: 4, alone: true, ..Setup::default() }).await?;
+    let mut cluster = Cluster::with(Setup { nodes: 4, ..Setup::default() }).await?;
     // Three nodes hold a stream each; the fourth is where the next replica goes.
     let mut idle = BTreeSet::from(["n1", "n2", "n3", "n4"].map(str::to_owned));
     for name in ["KEPT", "B", "C"] {
@@ -241,7 +241,7 @@ async fn a_stream_that_has_moved_is_reached_at_once_through_the_node_that_led_it
     }
     // Its group's next heartbeat is ten seconds away.
     const SOON: Duration = Duration::from_secs(3);
-    let cluster = Cluster::with(Setup { nodes: 3, alone: true, ..Setup::default() }).await?;
+    let cluster = Cluster::three().await?;
     create(&cluster, "QUIET", 1).await?;
     fill(&cluster, "QUIET", 10).await?;
     let left = cluster.index_of(&leader(&cluster.any_client().await?, "QUIET").await?)?;
@@ -267,7 +267,7 @@ async fn a_dead_node_is_removed_and_another_takes_its_place() -> Result<()> {
         return Ok(());
     }
     // The fourth is the spare.
-    let setup = Setup { nodes: 4, started: 3, extra: ACCOUNTS.to_owned(), alone: true, ..Setup::default() };
+    let setup = Setup { nodes: 4, started: 3, extra: ACCOUNTS.to_owned(), ..Setup::default() };
     let mut cluster = Cluster::with(setup).await?;
     let client = cluster.client(0).await?;
     let system = ConnectOptions::with_user_and_password("s".to_owned(), "s".to_owned());
@@ -331,7 +331,7 @@ async fn a_node_is_evacuated_and_removed_while_it_serves() -> Result<()> {
     if !is_levee("a_node_is_evacuated_and_removed_while_it_serves")? {
         return Ok(());
     }
-    let mut cluster = Cluster::with(Setup { nodes: 4, alone: true, ..Setup::default() }).await?;
+    let mut cluster = Cluster::with(Setup { nodes: 4, ..Setup::default() }).await?;
     let client = cluster.client(0).await?;
     let names: Vec<String> = (0..8).map(|number| format!("S{number}")).collect();
     for (number, name) in names.iter().enumerate() {
@@ -390,7 +390,7 @@ async fn a_move_resumes_after_a_restart() -> Result<()> {
 /// The only node that has the messages goes down after the move was decided, and before it has copied them to
 /// the target.
 async fn interrupted(end: End) -> Result<()> {
-    let mut cluster = Cluster::with(Setup { nodes: 3, alone: true, ..Setup::default() }).await?;
+    let mut cluster = Cluster::three().await?;
     let client = cluster.any_client().await?;
     let mut places = Vec::new();
     for number in 0..6 {

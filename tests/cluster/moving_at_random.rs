@@ -44,7 +44,7 @@ async fn random_moves_and_crashes_lose_nothing_acknowledged() -> Result<()> {
     }
     let (seed, steps) = (variable("LEVEE_MOVES_SEED", 1)?, variable("LEVEE_MOVES_STEPS", 40)?);
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut cluster = Cluster::with(Setup { nodes: NODES, alone: true, ..Setup::default() }).await?;
+    let mut cluster = Cluster::with(Setup { nodes: NODES, ..Setup::default() }).await?;
     let client = cluster.any_client().await?;
     let mut publishers = Vec::new();
     for (stream, replicas) in STREAMS {

@@ -27,7 +27,7 @@ const USERS: &str = r#"authorization {
 no_auth_user: any"#;
 
 async fn start() -> Result<Cluster> {
-    Cluster::with(Setup { nodes: 3, extra: USERS.to_owned(), ..Setup::default() }).await
+    Cluster::with(Setup { nodes: 3, extra: USERS.to_owned(), ..Setup::steady() }).await
 }
 
 async fn connect(cluster: &Cluster, node: usize, user: &str) -> Result<Raw> {

@@ -13,7 +13,7 @@ async fn tagged(jetstream: &str, started: usize) -> Result<Cluster> {
     let tags = ["[\"az:1\", SSD]", "[\"az:2\", \"ssd\"]", "[\"az:3\", \"ssd\"]", "\"az:3\""];
     let single = tags.iter().map(|tags| format!("server_tags: {tags}")).collect();
     let jetstream = jetstream.to_owned();
-    Cluster::with(Setup { nodes: 4, started, single, jetstream, ..Setup::default() }).await
+    Cluster::with(Setup { nodes: 4, started, single, jetstream, ..Setup::steady() }).await
 }
 
 async fn create(
@@ -173,7 +173,7 @@ async fn a_requested_move_honors_the_tags_of_the_stream_and_the_request() -> Res
 #[tokio::test]
 async fn no_server_reserves_more_storage_than_its_limit() -> Result<()> {
     let jetstream = "max_file: 10G".to_owned();
-    let cluster = Cluster::with(Setup { nodes: 3, jetstream, ..Setup::default() }).await?;
+    let cluster = Cluster::with(Setup { nodes: 3, jetstream, ..Setup::steady() }).await?;
     let client = cluster.client(0).await?;
     let ask = async |call: &str, name: &str, gibibytes: u64| {
         let config = json!({ "name": name, "max_bytes": gibibytes << 30 });

@@ -8,15 +8,9 @@ use levee_tests::cluster::Cluster;
 use levee_tests::raw::{Frame, Message, Raw};
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
-use tokio::sync::OnceCell;
 
 /// How long to check that no message arrives.
 const QUIET: Duration = Duration::from_millis(300);
-
-async fn three() -> Result<&'static Cluster> {
-    static THREE: OnceCell<Cluster> = OnceCell::const_new();
-    THREE.get_or_try_init(async || Ok(Cluster::three().await?.without_turn())).await
-}
 
 /// A raw connection whose INFOs have been consumed.
 async fn on(cluster: &Cluster, node: usize) -> Result<Raw> {
@@ -46,7 +40,7 @@ async fn shared(members: &mut [Raw], count: usize) -> Result<Vec<Vec<u32>>> {
 
 #[tokio::test]
 async fn interest_is_propagated_and_withdrawn() -> Result<()> {
-    let cluster = three().await?;
+    let cluster = &Cluster::three_steady().await?;
     let (mut here, mut there) = (on(cluster, 0).await?, on(cluster, 2).await?);
     there.send(b"SUB spread.* 1\r\n").await?;
     there.until_pong().await?;
@@ -69,7 +63,7 @@ async fn interest_is_propagated_and_withdrawn() -> Result<()> {
 
 #[tokio::test]
 async fn interest_of_a_disconnected_client_is_withdrawn() -> Result<()> {
-    let cluster = three().await?;
+    let cluster = &Cluster::three_steady().await?;
     let mut here = on(cluster, 0).await?;
     let mut there = on(cluster, 1).await?;
     there.send(b"SUB gone 1\r\n").await?;
@@ -87,7 +81,7 @@ async fn interest_of_a_disconnected_client_is_withdrawn() -> Result<()> {
 
 #[tokio::test]
 async fn a_queue_group_delivers_once_in_the_cluster_and_prefers_the_local_node() -> Result<()> {
-    let cluster = three().await?;
+    let cluster = &Cluster::three_steady().await?;
     let mut members = Vec::new();
     for node in 0..3 {
         let mut member = on(cluster, node).await?;
@@ -132,7 +126,7 @@ async fn a_queue_group_delivers_once_in_the_cluster_and_prefers_the_local_node()
 
 #[tokio::test]
 async fn a_group_and_a_plain_subscription_on_another_node_each_get_one() -> Result<()> {
-    let cluster = three().await?;
+    let cluster = &Cluster::three_steady().await?;
     let mut there = on(cluster, 1).await?;
     there.send(b"SUB both g 1\r\nSUB both 2\r\nSUB both g 3\r\nSUB both h 4\r\n").await?;
     there.until_pong().await?;
@@ -152,7 +146,7 @@ async fn a_group_and_a_plain_subscription_on_another_node_each_get_one() -> Resu
 
 #[tokio::test]
 async fn requests_are_answered_across_nodes_also_when_the_inbox_is_new() -> Result<()> {
-    let cluster = three().await?;
+    let cluster = &Cluster::three_steady().await?;
     let service = cluster.client(2).await?;
     let mut requests = service.subscribe("service").await?;
     service.flush().await?;
@@ -181,7 +175,7 @@ async fn requests_are_answered_across_nodes_also_when_the_inbox_is_new() -> Resu
 
 #[tokio::test]
 async fn no_responders_is_sent_once_and_only_if_there_are_none_in_the_cluster() -> Result<()> {
-    let cluster = three().await?;
+    let cluster = &Cluster::three_steady().await?;
     let mut here = on(cluster, 0).await?;
     here.send(b"SUB reply 1\r\n").await?;
     here.publish("nobody", "reply", "", "").await?;
@@ -205,7 +199,7 @@ async fn no_responders_is_sent_once_and_only_if_there_are_none_in_the_cluster() 
 
 #[tokio::test]
 async fn every_node_advertises_all_nodes_to_its_clients() -> Result<()> {
-    let cluster = three().await?;
+    let cluster = &Cluster::three_steady().await?;
     let all: BTreeSet<String> = cluster.nodes().iter().map(|node| node.address().to_owned()).collect();
 
     for node in cluster.nodes() {
@@ -248,7 +242,7 @@ async fn hears(raw: &mut Raw, so: impl Fn(&BTreeSet<String>) -> bool) -> Result<
 
 #[tokio::test]
 async fn an_api_request_is_answered_once_through_any_node() -> Result<()> {
-    let cluster = three().await?;
+    let cluster = &Cluster::three_steady().await?;
     let create = json!({ "name": "ONCE", "subjects": ["once.>"], "num_replicas": 3 }).to_string();
     let consumer =
         json!({ "stream_name": "ONCE", "config": { "durable_name": "c", "ack_policy": "explicit" } })

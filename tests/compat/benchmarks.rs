@@ -72,7 +72,7 @@ impl Bench<'_> {
 
 async fn on(test: &str, nodes: usize, check: impl AsyncFn(&Bench<'_>) -> Result<()>) -> Result<()> {
     let Some(cli) = tools::nats_cli() else { return skip::missing(test, "there is no `nats`") };
-    let cluster = Cluster::with(Setup { nodes, ..Setup::default() }).await?;
+    let cluster = Cluster::with(Setup { nodes, ..Setup::steady() }).await?;
     check(&Bench { cluster: &cluster, cli: &cli }).await
 }
 

@@ -21,7 +21,7 @@ impl Pair {
 
     /// Starts two clusters of this many nodes.
     pub(crate) async fn of(test: &str, nodes: usize) -> Result<Option<Self>> {
-        Self::with(test, &|| Setup { nodes, ..Setup::default() }).await
+        Self::with(test, &|| Setup { nodes, ..Setup::steady() }).await
     }
 
     /// Starts both servers with these lines in their `jetstream` block.

@@ -14,7 +14,6 @@ use std::process::{Command, Output, Stdio};
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::place::Dir;
 use levee_tests::program::Program;
-use levee_tests::turns::Turn;
 
 /// The test programs to run, and the minimum number of their tests that pass here with nats-server 2.15.1.
 const PROGRAMS: &[(&str, usize)] = &[
@@ -50,9 +49,7 @@ const ARGUMENTS: &[&str] = &[
 
 #[test]
 fn the_tests_of_async_nats_pass() -> Result<()> {
-    // Other tests keep running during the build, which takes minutes the first time.
     let programs = build()?;
-    let _turn = Turn::alone()?;
     let dir = Dir::new("async-nats")?;
     let names = name_server(&dir)?;
 
@@ -109,6 +106,8 @@ fn build() -> Result<BTreeMap<String, PathBuf>> {
     helper(&place, "jsonschema", "0.17.1", include_str!("suites/stubs.rs"))?;
 
     let mut cargo = Command::new(env!("CARGO"));
+    // These are meant for this repository's workspace.
+    cargo.env_remove("CARGO_BUILD_BUILD_DIR").env_remove("RUSTC_WORKSPACE_WRAPPER");
     cargo.args(["test", "--no-run", "--message-format", "json", "--target-dir"]).arg(place.join("target"));
     for (name, _) in PROGRAMS {
         cargo.args(["--test", name]);

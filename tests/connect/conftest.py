@@ -1,16 +1,9 @@
-import itertools
-import random
-
 import aiohttp
-import harness
 import nats
 import pytest
 from connector import Instance, Streams
 from harness import Node
 from servers import PASSWORD, Certificates, Kafka, Postgres, Redis
-
-# Below the ports of the gateway's suite, which runs at the same time.
-harness._ports = itertools.count(random.randrange(9_200, 10_400))
 
 
 @pytest.fixture(scope="session")

@@ -2,16 +2,19 @@
 
 import asyncio
 import base64
+import fcntl
 import inspect
-import itertools
 import json
 import os
 import random
 import signal
 import socket
 import subprocess
+import tempfile
 import time
+from collections import deque
 from dataclasses import dataclass
+from pathlib import Path
 
 import aiohttp
 import nats
@@ -22,23 +25,34 @@ TIMEOUT = 60
 STRUCTURED = {"content-type": "application/cloudevents+json"}
 BATCH = {"content-type": "application/cloudevents-batch+json"}
 
-# Below the ports of the Rust suites and of outgoing connections, so that a restarted server finds its ports free.
-_ports = itertools.count(random.randrange(11_000, 19_000))
+# The range and the lock files of tests/src/ports.rs, so that all suites can run at the same time.
+PORTS = range(21_000, 32_000)
+PORT_LOCKS = Path(tempfile.gettempdir()) / f"levee-tests-{os.geteuid()}" / "ports"
+# Older reservations are released, because `select` in some clients cannot handle more than 1,024 descriptors.
+RESERVATIONS_MAX = 256
+_reservations = deque()
 
-
-def take_ports_from(first):
-    global _ports
-    _ports = itertools.count(first)
+# Keeps a busy machine from causing elections. A server that is killed is still replaced at once.
+STEADY = "failure_timeout: '2s'"
 
 
 def free_port():
-    for port in _ports:
-        with socket.socket() as probe:
-            try:
+    """Reserves a port, which stays reserved while its server is down."""
+    PORT_LOCKS.mkdir(parents=True, exist_ok=True)
+    for port in (random.choice(PORTS) for _ in PORTS):
+        lock = os.open(PORT_LOCKS / str(port), os.O_CREAT | os.O_WRONLY, 0o644)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            with socket.socket() as probe:
                 probe.bind(("127.0.0.1", port))
-                return port
-            except OSError:
-                continue
+        except OSError:
+            os.close(lock)
+            continue
+        _reservations.append(lock)
+        if len(_reservations) > RESERVATIONS_MAX:
+            os.close(_reservations.popleft())
+        return port
+    raise OSError(f"no free port in {PORTS}")
 
 
 async def until(condition, timeout=TIMEOUT):
@@ -90,6 +104,7 @@ class Node:
                 listen: '127.0.0.1:{self.gateway}'
                 {gateway}
               }}
+              {STEADY if len(nodes) > 1 and "failure_timeout" not in levee else ""}
               {levee}
             }}
         """)

@@ -43,7 +43,7 @@ no_auth_user: a"#;
 /// A cluster with the domain `hub`, and a client of `A`, which has the stream `JOBS` with these messages.
 async fn start(nodes: usize, single: Vec<String>, messages: usize) -> Result<(Cluster, Client)> {
     let (extra, jetstream) = (ACCOUNTS.to_owned(), "domain: hub".to_owned());
-    let cluster = Cluster::with(Setup { nodes, single, extra, jetstream, ..Setup::default() }).await?;
+    let cluster = Cluster::with(Setup { nodes, single, extra, jetstream, ..Setup::steady() }).await?;
     let a = client(&cluster, 0, "a").await?;
     let stream = json!({ "name": "JOBS", "subjects": ["jobs"], "allow_batched": true });
     create_stream(&a, stream).await?;

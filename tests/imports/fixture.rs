@@ -37,7 +37,7 @@ pub(crate) const JETSTREAM: &str = r#"accounts {
 no_auth_user: a"#;
 
 pub(crate) async fn start(nodes: usize, accounts: &str) -> Result<Cluster> {
-    Cluster::with(Setup { nodes, extra: accounts.to_owned(), ..Setup::default() }).await
+    Cluster::with(Setup { nodes, extra: accounts.to_owned(), ..Setup::steady() }).await
 }
 
 pub(crate) async fn client(cluster: &Cluster, node: usize, user: &str) -> Result<Client> {

@@ -16,7 +16,7 @@ async fn start() -> Result<(Cluster, Cluster, Port)> {
     let address = format!("127.0.0.1:{}", port.number());
     let single = vec![format!("leafnodes {{ listen: \"{address}\" }}"), String::new(), String::new()];
     let hub =
-        Cluster::with(Setup { nodes: 3, single, extra: JETSTREAM.to_owned(), ..Setup::default() }).await?;
+        Cluster::with(Setup { nodes: 3, single, extra: JETSTREAM.to_owned(), ..Setup::steady() }).await?;
     let extra = format!(
         r#"accounts {{
           A {{ users [{{ user: a, password: a }}], jetstream: enabled }}

@@ -1,16 +1,12 @@
 """Kafka's clients against real servers. Tests that leave the servers running share them, and all share a JVM."""
 
-import random
 import secrets
 import uuid
 
 import pytest
 from drivers import Java, Kafka
-from harness import take_ports_from
+from harness import STEADY
 from nodes import Servers
-
-# Below the ports of the gateway's suite, which runs at the same time.
-take_ports_from(random.randrange(9_200, 10_400))
 
 
 @pytest.fixture
@@ -27,7 +23,8 @@ def shared(tmp_path_factory):
 
 @pytest.fixture(scope="session")
 def cluster(shared, tmp_path_factory):
-    return shared.start(3, levee=f"tiering {{ url: 'file://{tmp_path_factory.mktemp('tier')}' }}")
+    tier = tmp_path_factory.mktemp("tier")
+    return shared.start(3, levee=f"{STEADY}, tiering {{ url: 'file://{tier}' }}")
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from brokers import until
 from confluent_kafka import KafkaError, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 from drivers import Kafka, pairs, refused, result, rows, take, values
-from harness import LEVEE, TIMEOUT, free_port
+from harness import LEVEE, TIMEOUT
 from kafka import KafkaConsumer
 from wire import Wire, batch, leader
 
@@ -223,7 +223,8 @@ def test_tiered_partitions_are_read_and_searched_by_time(kafka, node, name):
 
 def test_levee_dev_serves_the_kafka_ports_that_it_prints(tmp_path):
     output = tmp_path / "output"
-    command = [LEVEE, "dev", "--dir", "dev", "--port", str(free_port())]
+    # It derives its other ports from this one. They are all below those that other tests reserve.
+    command = [LEVEE, "dev", "--dir", "dev", "--port", "5322"]
     with output.open("w") as log, subprocess.Popen(command, cwd=tmp_path, stdout=log, stderr=log) as dev:
         try:
             listed = until(lambda: re.search(r"^Kafka: +(\S+) \(", output.read_text(), re.MULTILINE))[1]

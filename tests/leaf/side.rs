@@ -77,7 +77,7 @@ impl Side {
             jetstream,
             program,
             extra: options.extra,
-            ..Setup::default()
+            ..Setup::steady()
         };
         let cluster = Cluster::with(setup).await?;
         Ok(Self { name, clients: cluster.clients().await?, cluster, ports })

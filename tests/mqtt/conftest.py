@@ -2,8 +2,9 @@ import itertools
 import uuid
 
 import pytest
-from brokers import Brokers, Levee, Mosquitto
+from brokers import Brokers, Mosquitto
 from clients import Nats, Paho, Raw
+from harness import STEADY
 
 
 @pytest.fixture
@@ -21,13 +22,13 @@ def two_sites(tmp_path):
 @pytest.fixture(scope="session")
 def shared(tmp_path_factory):
     """Brokers for the tests that leave them running, each started at its first use."""
-    kinds = {"levee": (1, Levee), "cluster": (3, Levee), "mosquitto": (1, Mosquitto)}
+    kinds = {"levee": {}, "cluster": {"count": 3, "top": f"levee {{ {STEADY} }}"}, "mosquitto": {"kind": Mosquitto}}
     started = {}
     with Brokers(tmp_path_factory.mktemp("shared")) as brokers:
 
         def nodes(name):
             if name not in started:
-                started[name] = brokers.start(*kinds[name])
+                started[name] = brokers.start(**kinds[name])
             return started[name]
 
         yield nodes

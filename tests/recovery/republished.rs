@@ -32,7 +32,7 @@ enum Dies {
 }
 
 async fn streams() -> Result<Cluster> {
-    let cluster = Cluster::with(Setup { nodes: 3, alone: true, ..Setup::default() }).await?;
+    let cluster = Cluster::three().await?;
     let client = cluster.any_client().await?;
     let again = json!({"src": ">", "dest": format!("{COPY}.>")});
     for (name, more) in [(COPY, json!({})), (SOURCE, json!({"republish": again}))] {

@@ -7,14 +7,15 @@ use std::process::Child;
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::{api_ok, connect_to, read_all};
 use levee_tests::place::Dir;
-use levee_tests::ports::Port;
 use levee_tests::program::Program;
-use levee_tests::turns::Turn;
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::fill;
 use levee_tests::{skip, spawn, tools};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
+
+/// `levee dev` derives its other ports from this one. They are all below those that other tests reserve.
+const FIRST_PORT: &str = "5222";
 
 /// A running `levee dev`. Its nodes end when it does.
 struct Dev {
@@ -24,12 +25,10 @@ struct Dev {
 }
 
 impl Dev {
-    fn start(program: Program, first_port: &Port) -> Result<Self> {
+    fn start(program: Program) -> Result<Self> {
         let dir = Dir::new("dev")?;
         let mut command = std::process::Command::new(program.path());
-        command
-            .args(["dev", "--sites", "2", "--port", &first_port.number().to_string(), "--dir"])
-            .arg(dir.path());
+        command.args(["dev", "--sites", "2", "--port", FIRST_PORT, "--dir"]).arg(dir.path());
         let process = spawn::start(&command, Some(File::create(dir.path().join("output"))?))?;
         Ok(Self { process, program, dir })
     }
@@ -76,9 +75,7 @@ async fn two_linked_sites_survive_killing_and_starting_one() -> Result<()> {
         skip::not_claimed("levee dev", "it is Levee's command");
         return Ok(());
     }
-    // Alone, because `levee dev` takes ports that other tests may have reserved without listening yet.
-    let (_turn, port) = (Turn::alone()?, Port::take()?);
-    let mut dev = Dev::start(program, &port)?;
+    let mut dev = Dev::start(program)?;
     let status =
         wait_until("the sites are up", PATIENCE, async || dev.run(&["status"]).await.map(Some)).await?;
     let (east, west) = (connect_to(&urls(&status, "east")).await?, connect_to(&urls(&status, "west")).await?);

@@ -18,7 +18,6 @@ use crate::ports::Port;
 use crate::program::Program;
 use crate::raw::Raw;
 use crate::spawn;
-use crate::turns::Turn;
 use crate::wait::{PATIENCE, wait_until};
 
 /// How many lines of each node's log are printed when a test fails.
@@ -39,8 +38,8 @@ pub struct Setup {
     pub single: Vec<String>,
     /// Lines for the JetStream block of each node.
     pub jetstream: String,
-    /// Whether the test needs the machine exclusively, because it measures time.
-    pub alone: bool,
+    /// The `failure_timeout` of Levee's nodes, if not the default.
+    pub failure_timeout: Option<Duration>,
     /// The server, if not the one under test.
     pub program: Option<Program>,
     /// The host of each node, if not 127.0.0.1.
@@ -60,12 +59,20 @@ impl Default for Setup {
             extra: String::new(),
             single: Vec::new(),
             jetstream: String::new(),
-            alone: false,
+            failure_timeout: None,
             program: None,
             hosts: Vec::new(),
             routes: Vec::new(),
             stores: Vec::new(),
         }
+    }
+}
+
+impl Setup {
+    /// The defaults for a test that is not about failover. With its longer failure timeout, a busy machine causes no election.
+    #[must_use]
+    pub fn steady() -> Self {
+        Self { failure_timeout: Some(Duration::from_secs(2)), ..Self::default() }
     }
 }
 
@@ -85,8 +92,6 @@ pub struct Cluster {
     program: Program,
     nodes: Vec<Node>,
     dir: Dir,
-    // Dropped last, so that the next test starts only after this one's processes have exited.
-    turn: Option<Turn>,
 }
 
 impl Cluster {
@@ -106,19 +111,26 @@ impl Cluster {
         Self::with(Setup { nodes: 3, ..Setup::default() }).await
     }
 
+    /// Like [`three`](Self::three), with [`Setup::steady`].
+    ///
+    /// # Errors
+    /// When they do not become ready.
+    pub async fn three_steady() -> Result<Self> {
+        Self::with(Setup { nodes: 3, ..Setup::steady() }).await
+    }
+
     /// Creates the cluster that `setup` describes and waits until its started nodes are ready.
     ///
     /// # Errors
     /// When it does not become ready.
     pub async fn with(setup: Setup) -> Result<Self> {
-        let turn = if setup.alone { Turn::alone()? } else { Turn::shared()? };
         let program = setup.program.clone().map_or_else(Program::subject, Ok)?;
         let dir = Dir::new(setup.name)?;
         let mut nodes = Vec::new();
         for index in 0..setup.nodes {
             nodes.push(Node::new(index, &setup, dir.path())?);
         }
-        let mut cluster = Self { name: setup.name, program, nodes, dir, turn: Some(turn) };
+        let mut cluster = Self { name: setup.name, program, nodes, dir };
         cluster.configure(&setup)?;
         for index in 0..setup.started.min(setup.nodes) {
             cluster.start(index)?;
@@ -127,14 +139,6 @@ impl Cluster {
             cluster.ready().await?;
         }
         Ok(cluster)
-    }
-
-    /// Releases the cluster's [`Turn`]. A cluster that tests share until the process exits must not block
-    /// exclusive tests for that long.
-    #[must_use]
-    pub fn without_turn(mut self) -> Self {
-        self.turn = None;
-        self
     }
 
     /// Writes the configuration of each node.
@@ -167,6 +171,9 @@ impl Cluster {
                     node.cluster,
                     routes.join("\n    ")
                 )?;
+                if let Some(timeout) = setup.failure_timeout.filter(|_| self.program.is_levee()) {
+                    set_levee_option(&mut text, &format!("failure_timeout: \"{}ms\"", timeout.as_millis()));
+                }
             }
             std::fs::write(&node.config, text).with_context(|| format!("write {}", node.config.display()))?;
         }
@@ -479,6 +486,15 @@ impl Drop for Cluster {
         }
         self.show_logs();
     }
+}
+
+/// Adds an option to the `levee` block of a configuration. A second block would replace the first.
+fn set_levee_option(config: &mut String, option: &str) {
+    const BLOCK: &str = "levee {";
+    if !config.contains(BLOCK) {
+        config.push_str("levee {\n}\n");
+    }
+    *config = config.replacen(BLOCK, &format!("{BLOCK}\n  {option}\n"), 1);
 }
 
 /// One node: its addresses and files, and its process while it runs.

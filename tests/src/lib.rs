@@ -29,7 +29,6 @@ pub mod skip;
 pub mod spawn;
 pub mod tier;
 pub mod tools;
-pub mod turns;
 pub mod upgrade;
 pub mod wait;
 pub mod webhook;

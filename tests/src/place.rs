@@ -48,7 +48,7 @@ impl Drop for Dir {
     }
 }
 
-/// The directory that all runs of this user share. It holds the lock files for turns and ports.
+/// The directory that all runs of this user share. It holds the lock files for ports.
 ///
 /// # Errors
 /// When it can not be created.

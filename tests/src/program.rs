@@ -16,12 +16,13 @@ pub struct Program {
 }
 
 impl Program {
-    /// The server under test: `LEVEE_SUBJECT`, or `levee` in the build directory of the tests.
+    /// The server under test: `LEVEE_SUBJECT`, the `LEVEE_BINARY` that `deploy/test` has built, or `levee` in the
+    /// build directory of the tests.
     ///
     /// # Errors
     /// When it does not exist.
     pub fn subject() -> Result<Self> {
-        match std::env::var_os(SUBJECT) {
+        match std::env::var_os(SUBJECT).or_else(|| std::env::var_os("LEVEE_BINARY")) {
             Some(path) => Self::at(Path::new(&path)),
             None => {
                 let tests = std::env::current_exe().context("where the tests are")?;

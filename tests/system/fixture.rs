@@ -20,7 +20,7 @@ max_connections: 1000
 
 pub(crate) fn with_accounts(nodes: usize) -> Setup {
     let single = (1..=nodes).map(|nth| format!("server_tags: [\"az:{nth}\"]")).collect();
-    Setup { nodes, extra: ACCOUNTS.to_owned(), single, ..Setup::default() }
+    Setup { nodes, extra: ACCOUNTS.to_owned(), single, ..Setup::steady() }
 }
 
 /// Starts a cluster, and waits until each node's requests reach all nodes.

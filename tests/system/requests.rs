@@ -80,7 +80,7 @@ async fn an_ordinary_account_sees_only_itself_on_all_servers() -> Result<()> {
 async fn without_accounts_unrestricted_clients_read_reports_and_send_no_commands() -> Result<()> {
     let extra = r#"no_auth_user: ann
         authorization { users [{ user: ann, password: secret }, { user: bob, password: secret, permissions { publish { deny: x } } }] }"#;
-    let cluster = Cluster::with(Setup { nodes: 3, extra: extra.to_owned(), ..Setup::default() }).await?;
+    let cluster = Cluster::with(Setup { nodes: 3, extra: extra.to_owned(), ..Setup::steady() }).await?;
     let (mut ann, mut bob) = (login(cluster.node(0), "ann").await?, login(cluster.node(0), "bob").await?);
     let mut watcher = login(cluster.node(1), "ann").await?;
     watcher.send(b"SUB $SYS.ACCOUNT.> 1\r\nSUB $SYS.SERVER.> 2\r\n").await?;
