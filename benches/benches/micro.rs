@@ -1,5 +1,5 @@
-//! Microbenchmarks: `cargo bench -p levee-benches --bench micro`. Add `--features storage` for the storage
-//! cases.
+//! Microbenchmarks: `cargo bench -p levee-benches --bench micro --features micro`. Add `--features storage`
+//! for the storage cases.
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use levee_benches::micro;

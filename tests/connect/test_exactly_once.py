@@ -148,6 +148,7 @@ async def test_beside_another_publisher(source, streams, connect):
     await load.verify(streams, others)
 
 
+@pytest.mark.slow
 async def test_a_full_stream_neither_reorders_nor_repeats_records(source, streams, connect):
     await streams.add(max_bytes=20_000, discard="new", duplicate_window=0.1)
     payloads = ["first", "x" * 30_000, *map(str, range(20))]
@@ -184,6 +185,7 @@ async def test_a_clean_stop_hands_over_at_once_and_needs_no_duplicate_window(sou
     assert await standby.metric("duplicates_total") == 0
 
 
+@pytest.mark.slow
 async def test_a_connector_outlasts_a_missing_stream_and_a_restart_of_nats(redis, nodes, streams, connect):
     source, numbers = RedisSource(redis), map(str, itertools.count())
     source.append(0, [next(numbers)])

@@ -64,6 +64,7 @@ async def test_a_postgres_that_reused_transaction_ids_is_a_gap_until_accepted(
     assert "has no connector" in await second.accept_gap("other", expect=1)
 
 
+@pytest.mark.slow
 async def test_a_postgres_that_went_back_is_followed_if_no_row_is_in_doubt(postgres, streams, connect):
     await streams.add()
     outbox = Outbox(postgres)
@@ -80,6 +81,7 @@ async def test_a_postgres_that_went_back_is_followed_if_no_row_is_in_doubt(postg
     assert (await streams.payloads(4))[2:] == encoded("new 1", "new 2")
 
 
+@pytest.mark.slow
 async def test_rows_whose_ids_were_used_before_are_no_duplicates(postgres, streams, connect):
     await streams.add()
     outbox = Outbox(postgres)

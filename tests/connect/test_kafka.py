@@ -118,6 +118,7 @@ async def test_latest_skips_only_what_preceded_the_first_start(kafka, streams, c
     assert await streams.payloads(2) == [b"new", b"in a new partition"]
 
 
+@pytest.mark.slow
 async def test_expired_records_are_not_skipped_silently(kafka, streams, connect):
     await streams.add()
     topic, admin = kafka.topic(), kafka.admin()
@@ -223,6 +224,7 @@ async def test_the_sink_makes_dead_letters_of_what_kafka_refuses(kafka, streams,
 
 
 @pytest.mark.parametrize("retention", ["limits", "workqueue"])
+@pytest.mark.slow
 async def test_the_sink_keeps_the_order_of_each_key_through_kills(kafka, streams, connect, retention):
     await streams.add(retention=retention)
     topic, keys, total = kafka.topic(3), 7, 0
@@ -251,6 +253,7 @@ async def test_the_sink_keeps_the_order_of_each_key_through_kills(kafka, streams
         assert list(dict.fromkeys(int(record.value()) for record in own)) == list(range(key, total, keys))
 
 
+@pytest.mark.slow
 async def test_both_report_an_outage_of_kafka_and_continue_after_it(kafka, streams, connect):
     await streams.add()
     await streams.add("OUT", "out")

@@ -231,6 +231,7 @@ def test_configs(create, old, new, node, migrate):
     ]
 
 
+@pytest.mark.slow
 def test_compaction_is_followed_and_continues(create, old, new, migrate):
     topic = create(cleanup_policy="compact", segment_ms=60_000, min_cleanable_dirty_ratio=0)
     records = [("a", "1"), ("b. *", "1"), ("c", "1"), ("a", "2"), ("c", None)]
@@ -278,6 +279,7 @@ def test_a_topic_that_is_written_is_not_cut_over(topic, old, new, migrate):
     assert new.topics()[topic].partitions[0].leader == -1
 
 
+@pytest.mark.slow
 def test_the_command_and_a_server_are_killed(create, old, three, migrate):
     topic, new = create(2), Kafka(three)
     stream = f"{topic}~0"
@@ -318,6 +320,7 @@ def test_a_run_after_the_cut_over_changes_nothing(topic, old, new, migrate):
     assert committed(new, topic, topic) == (7, None)
 
 
+@pytest.mark.slow
 def test_a_recreated_or_grown_topic_needs_a_new_copy(topic, kafka, old, new, node, migrate):
     command = migrate(topic, "--wait", "1s")
     command.reports("in_sync")
@@ -396,6 +399,7 @@ def test_the_way_back(create, old, new, levee, migrate, tmp_path):
         assert set(returned[4] or []) >= set(original[4] or [])
 
 
+@pytest.mark.slow
 def test_a_source_whose_coordinator_keeps_moving_is_surveyed(three, migrate):
     source, name = Kafka(three), unique("moving")
     source.create(name)

@@ -72,6 +72,7 @@ async def test_any_text_is_an_id_and_may_be_used_again(postgres, streams, connec
     assert messages[2].headers["Nats-Msg-Id"].startswith("c:a%20b%0D%0ANats-Rollup:%20all:")
 
 
+@pytest.mark.slow
 async def test_a_silent_host_is_passed_over(postgres, streams, connect):
     await streams.add()
     table = postgres.outbox()

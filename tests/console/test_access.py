@@ -357,6 +357,7 @@ async def test_inputs_have_limits(node):
     assert (await node.api.get("messages", stream="ORDERS"))["last_seq"] == 2
 
 
+@pytest.mark.slow
 async def test_unfinished_requests_leave_the_port_to_health_checks(node):
     head = "POST /console/api/session HTTP/1.1\r\nHost: localhost\r\nLevee-Console: 1\r\n"
     head += "Content-Length: 9\r\n\r\n"

@@ -3,6 +3,7 @@
 import json
 import re
 
+import pytest
 from harness import event, until
 from pages import act, button, fact, fill, first_column, go, log_in, region, rows
 from playwright.async_api import expect
@@ -141,6 +142,7 @@ async def test_a_user_sees_nothing_of_another_account(start, page, nats):
     await expect(button(page, "Purge")).to_be_disabled()
 
 
+@pytest.mark.slow
 async def test_charts_open_with_what_happened_before_and_a_watch_spans_servers(start, page, nats):
     nodes = await start(3, levee="balance_leaders: false")
     api, client = nodes[0].api, await nats(nodes[1])

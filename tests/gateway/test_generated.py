@@ -156,6 +156,7 @@ async def post(node, batch):
 
 
 @pytest.mark.parametrize("attempt", [try_program, try_schema, try_filter])
+@pytest.mark.slow
 async def test_no_generated_resource_ends_or_stalls_the_server(start, monkeypatch, attempt):
     # With one runtime thread, work that blocks it stalls every request.
     monkeypatch.setenv("TOKIO_WORKER_THREADS", "1")

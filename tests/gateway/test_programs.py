@@ -90,6 +90,7 @@ async def test_a_small_batch_can_not_grow_without_bound(node):
     assert "the transform of the bus large made more than" in problem["detail"]
 
 
+@pytest.mark.slow
 async def test_runaway_programs_leave_workers_for_other_accounts(start):
     node = await start(top=ACCOUNTS)
     await node.create("/v1/buses/orders", {"transform": ".data = 1"}, basic("b"))

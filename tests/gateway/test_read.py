@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 
+import pytest
 from aiohttp import web
 from harness import blocks, event, take, until
 
@@ -89,6 +90,7 @@ async def test_readers_are_limited_and_one_that_stops_reading_is_closed(start):
     await until(one_is_left)
 
 
+@pytest.mark.slow
 async def test_chromium_follows_a_stream_through_restarts_of_its_server(start, sink, tmp_path):
     nodes = await start(3, gateway=f"allowed_origins: ['{sink.url}']")
     await nodes[1].create("/v1/buses/orders")

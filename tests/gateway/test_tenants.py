@@ -187,6 +187,7 @@ def peak_memory_mib(node):
     return int(re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{node.process.pid}/status").read_text())[1]) >> 10
 
 
+@pytest.mark.slow
 async def test_an_account_that_does_its_worst_does_not_affect_another(
     start_with_few_files, sink, hung, stalled
 ):
@@ -310,6 +311,7 @@ async def test_a_signed_hook_evicts_stalled_uploads(start, stalled):
     assert b" 503 " in oldest
 
 
+@pytest.mark.slow
 async def test_a_trigger_gets_a_reserve_and_says_so_when_clients_hold_all_descriptors(new_node, sink):
     node = new_node("n1")
     node.launcher = ["prlimit", f"--nofile={FILES // 2}"]

@@ -9,6 +9,7 @@ import random
 import subprocess
 
 import aiohttp
+import pytest
 import standardwebhooks
 from aiohttp import web
 from cloudevents.core.bindings import http as sdk
@@ -235,6 +236,7 @@ async def leader_of(nodes, stream):
     return await until(find)
 
 
+@pytest.mark.slow
 async def test_ten_thousand_events_reach_a_failing_sink_while_leaders_are_killed(start, sink):
     nodes, accepted, chance = await start(3), set(), random.Random(2)
 

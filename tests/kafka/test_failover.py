@@ -64,6 +64,7 @@ def test_a_new_leader_and_a_restarted_cluster_know_the_batches_and_offsets(clust
     assert rows(kafka.consume(name, name, 2)) == [(0, 1, "key", "b"), (0, 2, "key", "c")]
 
 
+@pytest.mark.slow
 def test_groups_of_both_protocols_rebalance_while_their_coordinator_is_killed(cluster, kafka, java, name):
     kafka.create(name, 4)
     groups, sent = JavaGroups(java, kafka, name), []

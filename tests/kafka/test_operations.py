@@ -118,6 +118,7 @@ def test_a_restore_names_the_topic_that_a_client_created_in_its_place(servers, b
 
 @pytest.mark.parametrize("selection", [[], ["--stream", "orders"]], ids=["with its group", "alone"])
 @pytest.mark.parametrize("commits_itself", [False, True], ids=["manual commits", "auto commit"])
+@pytest.mark.slow
 def test_a_member_that_outlives_a_restore_skips_no_record(servers, backup, selection, commits_itself):
     """kafka-python forgets the leader epoch of its position after an empty fetch."""
     (node,) = servers.start()

@@ -94,6 +94,7 @@ def test_an_offset_beyond_the_standby_continues_at_the_first_new_record(two_site
     until(lambda: groups.follow() or list(groups.records.values()) == [new] * 2)
 
 
+@pytest.mark.slow
 def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(two_sites, backup):
     east, west = two_sites
     active, standby = Kafka([east]), Kafka([west])
@@ -117,6 +118,7 @@ def test_a_standby_that_missed_a_restore_caps_the_offsets_of_the_restored_topic(
     assert rows(standby.consume("billing", "orders", 25)) == rows(unread + new)
 
 
+@pytest.mark.slow
 def test_a_source_of_a_restored_topic_skips_nothing_of_the_site_that_had_taken_over(two_sites, backup):
     east, west = two_sites
     active, standby = Kafka([east]), Kafka([west])

@@ -115,6 +115,7 @@ def test_deleting_records_moves_the_start(cluster, kafka, node, name):
     assert offsets(kafka.produce(name, pairs(1))) == [10]
 
 
+@pytest.mark.slow
 def test_retention_by_size_and_then_by_age(kafka, name):
     kafka.create(name, retention_bytes=2 << 20)
     kafka.produce(name, [{"value": bytes(500_000), "timestamp": 1}] * 6, compression_type="lz4")

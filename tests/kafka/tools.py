@@ -1,6 +1,6 @@
 """Kafka's command-line tools, a distributed Connect worker and a Streams application.
 
-They start too many JVMs for CI. Run them with `deploy/test --kafka-tools`.
+They start too many JVMs for CI. Run them with `deploy/test --kafka-tools` or `--all`.
 """
 
 import contextlib

@@ -22,7 +22,11 @@ def two_sites(tmp_path):
 @pytest.fixture(scope="session")
 def shared(tmp_path_factory):
     """Brokers for the tests that leave them running, each started at its first use."""
-    kinds = {"levee": {}, "cluster": {"count": 3, "top": f"levee {{ {STEADY} }}"}, "mosquitto": {"kind": Mosquitto}}
+    kinds = {
+        "levee": {},
+        "cluster": {"count": 3, "top": f"levee {{ {STEADY} }}"},
+        "mosquitto": {"kind": Mosquitto},
+    }
     started = {}
     with Brokers(tmp_path_factory.mktemp("shared")) as brokers:
 

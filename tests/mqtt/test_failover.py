@@ -100,6 +100,7 @@ def test_a_lost_server_has_its_wills_published_and_no_puback_comes_without_a_quo
     assert publisher.read() is None
 
 
+@pytest.mark.slow
 def test_a_session_keeps_20000_filters_when_its_server_dies_while_it_subscribes(start, paho):
     nodes = start(3)
     hub = paho(nodes[0].mqtt, V5, "hub", expiry=600)

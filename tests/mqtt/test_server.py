@@ -218,6 +218,7 @@ def test_a_wildcard_subscriber_sees_no_internal_traffic(start, paho):
     assert everything.payloads(2) == ["1", "2"]
 
 
+@pytest.mark.slow
 def test_thousands_of_retained_messages_and_a_large_backlog_arrive(node, paho, name):
     publisher, absent = paho(node.mqtt, V3), paho(node.mqtt, V3, name, expiry=1)
     absent.subscribe(f"{name}/large", 1)
@@ -387,6 +388,7 @@ def test_a_bad_packet_closes_only_its_connection_and_names_the_cause(node, paho,
     assert len(bystander.next().payload) == (1 << 20) - 25
 
 
+@pytest.mark.slow
 def test_silent_connections_have_deadlines_and_a_slow_subscriber_is_closed(start, paho):
     (node,) = start(top="max_pending: 2MB", mqtt="authorization { token: pw, timeout: 0.5 }")
     credentials = {"flags": 0xC2, "tail": text("any") + text("pw")}

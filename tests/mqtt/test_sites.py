@@ -5,6 +5,7 @@ import os
 import socket
 import subprocess
 
+import pytest
 from brokers import until
 from clients import CONNACK, DISCONNECT, DUP, PUBACK, PUBCOMP, PUBREC, PUBREL, V3, V5, Raw, connect, text
 from harness import TIMEOUT
@@ -136,6 +137,7 @@ def test_exchanges_in_flight_continue_after_a_switchover_and_back(two_sites):
     meter.ping()
 
 
+@pytest.mark.slow
 def test_a_session_with_thousands_of_filters_continues_in_the_other_site(two_sites, paho):
     east, west = two_sites
     hub = paho(east.mqtt, V3, "hub", expiry=1)

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 
+import pytest
 from clusters import join, meshed
 from harness import TIMEOUT, until
 from relay import Relay
@@ -72,6 +73,7 @@ async def test_cutting_the_links_under_load_duplicates_nothing_and_loses_no_inte
         assert len(shared) == len(set(shared)) and max(shared) == last + 5
 
 
+@pytest.mark.slow
 async def test_a_stalled_cluster_holds_up_no_other(servers):
     east, west, north = (servers.cluster(name) for name in ("east", "west", "north"))
     async with Relay(west[0]) as relay:

@@ -1,5 +1,6 @@
 """Levee beside nats-server's JetStream, and the manual's steps for moving one cluster at a time."""
 
+import pytest
 from clusters import OPS, meshed
 from harness import until
 from traffic import PATIENCE, Api, echo, store, sync
@@ -88,6 +89,7 @@ async def test_one_cluster_moves_to_levee_while_the_other_keeps_working(establis
     await until(lambda: target.settled("ORDERS"))
 
 
+@pytest.mark.slow
 async def test_a_new_nats_server_cluster_elects_a_meta_leader_although_it_lists_levee(newcomer):
     east, west = newcomer
 
