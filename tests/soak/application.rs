@@ -172,8 +172,9 @@ impl Application {
         session.wait_for(self.name("JOBS"), |info| info["state"]["consumer_count"] == 2).await.map(drop)
     }
 
-    /// Adds what the latest release lacks. Call it between two rounds.
-    pub(crate) async fn use_latest_features(&mut self, route: &Route) -> Result<()> {
+    /// Turns on compression and confirmed republishing, and adds triggers and the topic, while the clients work. Call it between
+    /// two rounds.
+    pub(crate) async fn extend(&mut self, route: &Route) -> Result<()> {
         for stream in ["LEDGER", "JOBS", "KV_settings"] {
             let compress = |config: &mut Value| config["metadata"]["levee.compression"] = "zstd".into();
             Session::new(route).update(self.name(stream), compress).await?;

@@ -73,11 +73,8 @@ impl Deployment {
         let mut this = Self { sites, network, hub, route: route.clone(), dir, _port: port };
         for side in SIDES {
             this.issue_certificates(side).await?;
-            for machine in 0..MACHINES {
-                match release {
-                    Some(release) if machine < 3 => this[side].cluster.start_as(machine, release)?,
-                    _ => this[side].use_latest_settings(machine)?,
-                }
+            if let Some(release) = release {
+                (0..3).try_for_each(|machine| this[side].cluster.start_as(machine, release))?;
             }
             this.set_members(side, vec![0, 1, 2]);
             this[side].start()?;
@@ -184,7 +181,9 @@ impl Site {
                 r#"mqtt {{ listen: "{address}:{MQTT_PORT}", stream_replicas: 3 }}
 levee {{
   event_gateway {{ listen: "{address}:{GATEWAY_PORT}", allow_sinks: ["{hub}/32"] }}
-  tiering {{ {tier}, cache_size: 16MB }}
+  cache_size: 16MB
+  kafka {{ listen: "{address}:{KAFKA_PORT}", cluster_id: soak }}
+  tiering {{ grace_period: "{GRACE_PERIOD:?}", {tier}, cache_size: 16MB }}
   links {{
     listen: "{address}:{LINK_PORT}"
     {tls}
@@ -201,17 +200,6 @@ cluster {{
         }
         let addresses = hosts.iter().map(|host| host.address.parse()).collect::<Result<_, _>>()?;
         Ok(Self { cluster, tier, disks, members: Vec::new(), addresses })
-    }
-
-    /// Adds the settings that the latest release would refuse.
-    pub(crate) fn use_latest_settings(&self, machine: usize) -> Result<()> {
-        let address = self.addresses[machine];
-        let settings = format!(
-            r#"cache_size: 16MB
-  kafka {{ listen: "{address}:{KAFKA_PORT}", cluster_id: soak }}
-  tiering {{ grace_period: "{GRACE_PERIOD:?}","#
-        );
-        self.cluster.reword(machine, &[("tiering {", &settings)])
     }
 
     /// Starts the members that are not running.

@@ -89,7 +89,7 @@ async fn run(options: &Options) -> Result<()> {
 async fn soak(options: &Options, summary: &mut Vec<String>) -> Result<()> {
     let mut random = StdRng::seed_from_u64(options.seed);
     let mut schedule = Schedule::new(StdRng::from_rng(&mut random), options.faults.as_deref())?;
-    let release = options.upgrades.then(|| Release::SECOND.program()).transpose()?;
+    let release = options.upgrades.then(|| Release::THIRD.program()).transpose()?;
     let (application, route) = (Application::new(&mut random), Route::new());
     println!("times are seconds since {}", time::OffsetDateTime::now_utc());
     let sites = Deployment::start(&route, release.as_ref(), &mut random).await?;
@@ -102,10 +102,10 @@ async fn soak(options: &Options, summary: &mut Vec<String>) -> Result<()> {
 
     let mut monitor = None;
     let operate = async {
+        operator.extend_application().await?;
         if options.upgrades {
             operator.upgrade().await?;
         }
-        operator.use_latest_features().await?;
         let steady = operator.sites[Side::East].cluster.node(STEADY);
         let monitor = monitor.insert(Monitor::start(steady)?);
         disturb(&mut operator, &mut schedule, monitor, options.length).await?;

@@ -39,9 +39,9 @@ pub(crate) struct Balancer {
     pub(crate) active: Side,
     /// The operator has stopped the application.
     pub(crate) is_closed: bool,
-    /// Whether the other site refuses what only the active one may serve. The latest release serves MQTT in both.
+    /// Whether the other site refuses what only the active one may serve.
     pub(crate) has_fallback: bool,
-    /// Whether the topic exists. The latest release has no Kafka port.
+    /// Whether the topic exists.
     pub(crate) has_kafka: bool,
 }
 

@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 
 use crate::program::Program;
 
-/// `deploy/test` lists the same commits.
+/// `deploy/releases` lists the same commits.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Release {
     commit: &'static str,
@@ -19,8 +19,10 @@ pub struct Release {
 impl Release {
     /// Has no sites, gateway or tier.
     pub const FIRST: Self = Self { commit: "a8c9b3d", version: "0.1.0", level: 1 };
-    /// The latest release.
+    /// Has no Kafka port, compression or backups.
     pub const SECOND: Self = Self { commit: "5e52818", version: "0.2.0-dev", level: 2 };
+    /// The latest release. It has the feature level of this build.
+    pub const THIRD: Self = Self { commit: "d180bf75", version: "0.3.0-dev", level: 3 };
 
     /// Its server.
     ///

@@ -1,4 +1,4 @@
-//! The releases accepted `compression` and cannot read compressed blocks, so it takes effect only with the finalize.
+//! The first two releases accepted `compression` and cannot read compressed blocks, so it takes effect only with the finalize.
 
 use anyhow::{Result, ensure};
 use async_nats::Client;

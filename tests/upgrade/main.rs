@@ -80,7 +80,23 @@ async fn three_servers_of_the_second_release_are_upgraded_rolled_back_and_finali
     upgrade_roll_back_and_finalize(Release::SECOND).await
 }
 
-async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
+#[tokio::test(flavor = "multi_thread")]
+async fn three_servers_of_the_third_release_are_upgraded_and_can_always_be_rolled_back() -> Result<()> {
+    let (mut cluster, load) = upgrade_and_roll_back(Release::THIRD).await?;
+
+    replace(&mut cluster, 1, &Program::subject()?).await?;
+    upgrade::run(&cluster.node(0).url(), &["finalize"]).await?;
+    ensure!(level(&cluster, 0).await? == Release::THIRD.level, "there is no level to raise");
+    for index in 0..3 {
+        replace(&mut cluster, index, &Release::THIRD.program()?).await?;
+    }
+    exercise(&cluster, &load, "returned").await?;
+
+    load.finish_and_verify(&cluster).await
+}
+
+/// Upgrades three servers of the release under load, and rolls the second one back.
+async fn upgrade_and_roll_back(release: Release) -> Result<(Cluster, Load)> {
     let (old, new) = (release.program()?, Program::subject()?);
     let mut cluster =
         Cluster::with(Setup { nodes: 3, program: Some(old.clone()), ..Setup::default() }).await?;
@@ -97,6 +113,12 @@ async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
 
     replace(&mut cluster, 1, &old).await?;
     exercise(&cluster, &load, "rolled-back").await?;
+    Ok((cluster, load))
+}
+
+async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
+    let (old, new) = (release.program()?, Program::subject()?);
+    let (mut cluster, load) = upgrade_and_roll_back(release).await?;
     // The old server knows nothing of the new level, and must not be taken at its word.
     for index in 0..3 {
         finalize_is_refused(&cluster, index, &format!("server n2 still runs version {}", release.version))
@@ -128,7 +150,8 @@ async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
 #[tokio::test]
 async fn a_new_replica_installs_a_snapshot_of_the_other_release() -> Result<()> {
     let (first, second, new) = (Release::FIRST.program()?, Release::SECOND.program()?, Program::subject()?);
-    let cases = [&first, &second].map(|old| [(old, old, &new), (old, &new, old)]);
+    let third = Release::THIRD.program()?;
+    let cases = [&first, &second, &third].map(|old| [(old, old, &new), (old, &new, old)]);
     for (old, others, joining) in cases.into_iter().flatten() {
         let setup = Setup { nodes: 4, started: 3, program: Some(old.clone()), ..Setup::default() };
         let mut cluster = Cluster::with(setup).await?;
@@ -161,7 +184,7 @@ async fn a_new_replica_installs_a_snapshot_of_the_other_release() -> Result<()> 
 }
 
 #[tokio::test]
-async fn no_release_can_join_a_new_cluster() -> Result<()> {
+async fn no_release_with_a_lower_level_can_join_a_new_cluster() -> Result<()> {
     for release in [Release::FIRST, Release::SECOND] {
         let mut cluster = Cluster::with(Setup { nodes: 3, started: 2, ..Setup::default() }).await?;
         upgrade::wait_until_restart_is_safe(&cluster.node(0).url()).await?;
@@ -171,5 +194,16 @@ async fn no_release_can_join_a_new_cluster() -> Result<()> {
         let refusal = format!("the cluster is at level {LATEST_LEVEL}; upgrade that server");
         cluster.node(2).logs("the refusal", PATIENCE, &refusal).await?;
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_third_release_can_join_a_new_cluster() -> Result<()> {
+    let mut cluster = Cluster::with(Setup { nodes: 3, started: 2, ..Setup::default() }).await?;
+
+    cluster.start_as(2, &Release::THIRD.program()?)?;
+
+    cluster.ready().await?;
+    ensure!(level(&cluster, 2).await? == LATEST_LEVEL);
     Ok(())
 }

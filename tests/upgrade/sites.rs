@@ -23,16 +23,21 @@ const PROGRESS: u64 = 10;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standbys_keep_working_when_their_site_is_upgraded_first() -> Result<()> {
-    upgrade_both_sites(Side::West).await
+    upgrade_both_sites(Release::SECOND, Side::West).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn standbys_keep_working_when_their_origins_are_upgraded_first() -> Result<()> {
-    upgrade_both_sites(Side::East).await
+    upgrade_both_sites(Release::SECOND, Side::East).await
 }
 
-async fn upgrade_both_sites(first: Side) -> Result<()> {
-    let (old, new) = (Release::SECOND.program()?, Program::subject()?);
+#[tokio::test(flavor = "multi_thread")]
+async fn standbys_of_the_third_release_keep_working() -> Result<()> {
+    upgrade_both_sites(Release::THIRD, Side::West).await
+}
+
+async fn upgrade_both_sites(release: Release, first: Side) -> Result<()> {
+    let (old, new) = (release.program()?, Program::subject()?);
     let mut sites = start(&old).await?;
     let load = Load::create(&mut sites, &old).await?;
     let operate = async {
@@ -46,9 +51,15 @@ async fn upgrade_both_sites(first: Side) -> Result<()> {
                 }
                 load.switch_over_and_back(&mut sites, [&new, &old]).await.context(stage)?;
             }
+            if release.level == LATEST_LEVEL {
+                continue;
+            }
             // The manual finalizes last, but the sites must also work at different levels.
             let printed = upgrade::run(&side.of(&mut sites).url()?, &["finalize"]).await?;
-            ensure!(printed.contains(&format!("raised from 2 to {LATEST_LEVEL}")), "{printed}");
+            ensure!(
+                printed.contains(&format!("raised from {} to {LATEST_LEVEL}", release.level)),
+                "{printed}"
+            );
             let stage = format!("with {} finalized", side.name());
             load.switch_over_and_back(&mut sites, [&old, &new]).await.context(stage)?;
         }

@@ -17,7 +17,6 @@ const REPAIRED: i32 = 3;
 
 impl Operator {
     pub(crate) async fn protect(&self) -> Result<()> {
-        // The latest release lacks `--all-accounts`.
         for account in ACCOUNTS {
             insist(self.sites.levee(Side::West, account, "site protect --from east --all"), &[0]).await?;
         }
@@ -34,7 +33,6 @@ impl Operator {
                 self.rush().await;
                 self.announce("upgrading", side, machine);
                 self.sites[side].stop(machine).await?;
-                self.sites[side].use_latest_settings(machine)?;
                 self.sites[side].start()?;
                 self.sites[side].wait_until_healthy().await?;
                 self.sites.run(side, "upgrade status --wait 60s").await?;
@@ -48,8 +46,8 @@ impl Operator {
         self.end_round().await.context("after the upgrade")
     }
 
-    pub(crate) async fn use_latest_features(&mut self) -> Result<()> {
-        self.application.use_latest_features(&self.route).await?;
+    pub(crate) async fn extend_application(&mut self) -> Result<()> {
+        self.application.extend(&self.route).await?;
         self.protect().await?;
         self.route.balancer().has_fallback = true;
         self.route.balancer().has_kafka = true;
