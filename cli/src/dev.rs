@@ -360,6 +360,6 @@ mod tests {
 
     #[test]
     fn a_removed_node_is_recognized_by_its_log_line() {
-        assert!(include_str!("../../broker/jetstream/api/src/membership.rs").contains(REMOVED));
+        assert!(include_str!("../../broker/jetstream/upkeep/src/membership.rs").contains(REMOVED));
     }
 }

@@ -31,7 +31,7 @@ impl Protocol for Probe {
     }
 
     fn attach(&self, jetstream: &Arc<JetStream>, _tasks: &tasks::Scope) {
-        self.0.get_or_init(|| Arc::clone(jetstream.router()));
+        self.0.get_or_init(|| Arc::clone(jetstream.server.router()));
     }
 }
 

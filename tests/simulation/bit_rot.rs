@@ -54,20 +54,20 @@ pub(crate) fn count_repairs(world: &World, groups: &Groups) {
 /// Verifies all streams of a process, which starts the repair of what is corrupt. Fails unless all are intact and running.
 pub(crate) fn verify(process: &Process) -> Result<(), String> {
     let _runtime = process.executor.handle.enter();
-    let (jetstream, storage) = (&process.jetstream, process.jetstream.storage());
-    let assigned: Vec<_> = jetstream.meta().read(|meta| {
+    let (jetstream, storage) = (&process.jetstream, process.jetstream.server.storage());
+    let assigned: Vec<_> = jetstream.nodes.meta().read(|meta| {
         meta.all_streams()
-            .filter(|stream| stream.replicas.contains(&jetstream.node()))
+            .filter(|stream| stream.replicas.contains(&jetstream.nodes.node()))
             .map(|stream| stream.group)
             .collect()
     });
-    let mut result = if *jetstream.meta().caught_up().borrow() {
+    let mut result = if *jetstream.nodes.meta().caught_up().borrow() {
         Ok(())
     } else {
         Err(format!("{} is starting", process.host))
     };
     for group in assigned {
-        let is_intact = jetstream.replica(group).is_some_and(|replica| {
+        let is_intact = jetstream.host.replica(group).is_some_and(|replica| {
             storage.verify(group, VerifyPosition::default(), u64::MAX).is_ok()
                 && !storage.is_corrupt(group)
                 && !replica.group().has_stopped()

@@ -204,7 +204,7 @@ async fn serve(
 ) {
     let client = ClientInfo { account: account.clone(), ..ClientInfo::unnamed(0, process.host.address(1)) };
     let user = LocalUser { client, domain_prefix: None, max_payload: 1 << 20 };
-    let mut client = LocalClient::connect(process.jetstream.router(), user, PENDING_BYTES_MAX);
+    let mut client = LocalClient::connect(process.jetstream.server.router(), user, PENDING_BYTES_MAX);
     client.listen(format!("{inbox}.*").as_bytes());
     let (mut requests, mut subscriptions, mut chunk, mut sent) =
         (BTreeMap::new(), BTreeMap::new(), Vec::new(), 0_u64);

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use levee_broker_core::consumer::{AckOutcome, Advisory, Confirm, Delivery, Dispatch, Ledger, Step};
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
-use levee_jetstream::consumer::host::{Dispatcher, PlainDispatcher};
-use levee_jetstream::stream::probe::ConsumerProbe;
 use levee_protocol::api::{AckKind, AckReply};
 use levee_protocol::ids::{ConsumerName, NodeId, Seq};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_replica::consumer::host::{Dispatcher, PlainDispatcher};
+use levee_replica::stream::probe::ConsumerProbe;
 use parking_lot::Mutex;
 
 use crate::connection::INBOX_PREFIX;

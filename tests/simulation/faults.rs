@@ -240,7 +240,8 @@ impl Fault {
                 host.disk().fail_after(Some(self.rng.below(20)));
                 self.pause(100, 3000).await;
                 host.disk().fail_after(None);
-                if host.process().is_none_or(|process| process.jetstream.storage().failed().is_some()) {
+                if host.process().is_none_or(|process| process.jetstream.server.storage().failed().is_some())
+                {
                     self.power_cut(&host, 1000).await;
                 }
             }
@@ -332,7 +333,7 @@ impl Fault {
             .hosts
             .iter()
             .filter(|host| host.site == Site::East)
-            .partition(|host| assignment.replicas.contains(&host.node()));
+            .partition(|host| assignment.replicas.contains(&host.nodes.node()));
         let [from, to]: [Option<&Arc<Host>>; 2] = [holders, others].map(|hosts| self.rng.choose(hosts));
         let Some((from, to)) = from.zip(to) else { return };
         let request = ReplicaMove {
@@ -352,7 +353,7 @@ impl Fault {
         let step = || {
             host.process().is_some_and(|process| {
                 let _runtime = process.executor.handle.enter();
-                process.jetstream.storage().step()
+                process.jetstream.server.storage().step()
             })
         };
         for _ in 0..self.rng.between(1, 30) {
@@ -389,6 +390,7 @@ impl Fault {
         let streams = self.world.hosts.iter().filter_map(|host| host.process()).flat_map(|process| {
             process
                 .jetstream
+                .host
                 .replicas()
                 .all()
                 .into_iter()

@@ -14,12 +14,12 @@ use crate::{atomic_batches, copies, counters, fast_batches, restores};
 /// Whether exactly the site's servers are its members, and all have caught up with meta.
 pub(crate) fn has_formed(world: &World, site: Site) -> Result<(), String> {
     let hosts = || world.hosts.iter().filter(|host| host.site == site);
-    let nodes: BTreeSet<_> = hosts().map(|host| host.node()).collect();
+    let nodes: BTreeSet<_> = hosts().map(|host| host.nodes.node()).collect();
     for host in hosts() {
         let process = host.process().ok_or_else(|| format!("{host} does not run"))?;
-        let meta = process.jetstream.meta();
+        let meta = process.jetstream.nodes.meta();
         let members: BTreeSet<_> = meta.read(|meta| meta.nodes().map(|node| node.id).collect());
-        let is_connected = process.jetstream.peers().peers().len() + 1 == nodes.len();
+        let is_connected = process.jetstream.nodes.peers().peers().len() + 1 == nodes.len();
         if members != nodes || !*meta.caught_up().borrow() || !process.is_ready() || !is_connected {
             return Err(format!("{host} has not caught up with its cluster; it knows {members:?}"));
         }
@@ -33,7 +33,7 @@ pub(crate) fn converged(world: &World, site: Site, name: &str) -> Result<Vec<Str
     let leader =
         replicas.iter().find(|stream| stream.leads()).ok_or_else(|| format!("{name} has no leader"))?;
     let (assignment, group) = (leader.replica.assignment(), leader.replica.group());
-    let nodes: BTreeSet<_> = replicas.iter().map(|stream| stream.process.host.node()).collect();
+    let nodes: BTreeSet<_> = replicas.iter().map(|stream| stream.process.host.nodes.node()).collect();
     if nodes.len() != world.plan.servers(site).min(3)
         || assignment.moving.is_some()
         || !group.consists_of(&nodes)
@@ -43,7 +43,7 @@ pub(crate) fn converged(world: &World, site: Site, name: &str) -> Result<Vec<Str
     for stream in &replicas {
         let other = stream.replica.group();
         if other.applied_next() != group.applied_next()
-            || other.leadership().borrow().leader != Some(leader.process.host.node())
+            || other.leadership().borrow().leader != Some(leader.process.host.nodes.node())
         {
             return Err(format!("{stream} does not follow its leader"));
         }
@@ -130,9 +130,10 @@ fn inspect_messages(stream: &Stream, live: &BTreeMap<u64, Message>) -> Result<()
 pub(crate) fn describe_groups(world: &World) {
     for process in world.hosts.iter().filter_map(|host| host.process()) {
         let _runtime = process.executor.handle.enter();
-        let meta = process.jetstream.meta().group().map(|group| ("meta".to_owned(), group.clone()));
+        let meta = process.jetstream.nodes.meta().group().map(|group| ("meta".to_owned(), group.clone()));
         let streams = process
             .jetstream
+            .host
             .replicas()
             .all()
             .into_iter()

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use levee_auth::keyring::Keyring;
 use levee_cluster::{Peers, PeersConfig, site};
-use levee_jetstream::{Identity, JetStream, readiness};
+use levee_jetstream::{JetStream, readiness};
+use levee_meta::Identity;
 use levee_node::jetstream::{Parts, RaftParts};
 use levee_protocol::api::ServerLimits;
 use levee_protocol::ids::AccountName;
@@ -84,13 +85,13 @@ impl Process {
             stop: &stop,
             leaving: &Arc::default(),
         })?;
-        jetstream.attach_probe(Box::new(NodeProbe::new(world, host, &jetstream)));
+        jetstream.host.attach_probe(Box::new(NodeProbe::new(world, host, &jetstream)));
         if let Some(links) = &config.levee.links {
             let [listener, dialer] =
                 [LINK_PORT, LINK_PORT + 1].map(|port| world.network.bind(host.address(port)));
             let transport =
                 site::Transport::with_sockets(Some(listener), dialer, Keyring::open(&links.tls)?)?;
-            tasks.spawn("site links", jetstream.links().start(transport, links));
+            tasks.spawn("site links", jetstream.server.links().start(transport, links));
         }
         peers.start();
 
@@ -124,26 +125,26 @@ impl Process {
         let jetstream = Arc::clone(&self.jetstream);
         let steps = async move {
             let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.transfer_all_leadership()).await;
-            jetstream.forwarder().drain().await;
+            jetstream.host.forwarder().drain().await;
             jetstream.stop_consumers();
-            jetstream.links().close().await;
+            jetstream.server.links().close().await;
             let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.shutdown()).await;
-            jetstream.peers().stop();
+            jetstream.nodes.peers().stop();
         };
         self.run(steps).await;
     }
 
     /// Its replica of a stream, if that is open.
     pub(crate) fn stream(self: &Arc<Self>, name: &str) -> Option<Stream> {
-        let group = self.jetstream.directory().group(&AccountName::global(), name)?;
-        Some(Stream { process: Arc::clone(self), replica: self.jetstream.replica(group)? })
+        let group = self.jetstream.server.directory().group(&AccountName::global(), name)?;
+        Some(Stream { process: Arc::clone(self), replica: self.jetstream.host.replica(group)? })
     }
 }
 
 fn identity(host: &Host) -> Identity {
     let cluster = host.config.cluster.as_ref();
     Identity {
-        node: host.node(),
+        node: host.nodes.node(),
         name: host.name.to_owned(),
         server_id: host.name.to_uppercase(),
         cluster: cluster.and_then(|cluster| cluster.name.clone()).unwrap_or_default(),

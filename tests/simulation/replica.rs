@@ -5,11 +5,11 @@ use std::sync::{Arc, Once, Weak};
 
 use levee_broker_core::stream::ReadFailed;
 use levee_jetstream::JetStream;
-use levee_jetstream::stream::Replica;
-use levee_jetstream::stream::probe::{ConsumerProbe, Probe};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{NodeId, Seq};
 use levee_raft::{CommittedEntry, ReplicatedMachine, Reply};
+use levee_replica::stream::Replica;
+use levee_replica::stream::probe::{ConsumerProbe, Probe};
 use levee_storage::{Batch, Error, Storage};
 use parking_lot::Mutex;
 
@@ -57,7 +57,7 @@ impl Probe for NodeProbe {
         inner: Box<dyn ReplicatedMachine>,
     ) -> Box<dyn ReplicatedMachine> {
         let jetstream = self.jetstream.upgrade().expect("it is opening a replica");
-        self.watches_repairs.call_once(|| bit_rot::count_repairs(&self.world, jetstream.groups()));
+        self.watches_repairs.call_once(|| bit_rot::count_repairs(&self.world, jetstream.server.groups()));
         let Some((which, oracle)) = self.oracle(replica) else { return inner };
         let incarnation = self.world.next_id();
         if self.opened.lock().insert(*which, (incarnation, None)).is_some() {
@@ -66,7 +66,7 @@ impl Probe for NodeProbe {
         Box::new(CheckedMachine {
             inner,
             replica: Arc::clone(replica),
-            storage: Arc::clone(jetstream.storage()),
+            storage: Arc::clone(jetstream.server.storage()),
             world: Arc::clone(&self.world),
             host: Arc::clone(&self.host),
             oracle: Arc::clone(oracle),
@@ -77,7 +77,7 @@ impl Probe for NodeProbe {
 
     fn leader(&self, replica: &Replica) -> Option<Box<dyn ConsumerProbe>> {
         let (which, oracle) = self.oracle(replica)?;
-        let (leadership, node) = (*replica.group().leadership().borrow(), self.host.node());
+        let (leadership, node) = (*replica.group().leadership().borrow(), self.host.nodes.node());
         self.world.trace.note(format_args!(
             "{} leads term {} of {}",
             self.host,
@@ -125,7 +125,7 @@ impl CheckedMachine {
                 {
                     record.timestamp.0 ^= 1;
                 }
-                self.oracle.read_back(self.host.node(), &record);
+                self.oracle.read_back(self.host.nodes.node(), &record);
             }
             Some(Err(error)) => self.failed("reading a live message", &error),
             None => {}
@@ -144,7 +144,7 @@ impl ReplicatedMachine for CheckedMachine {
         if !self.host.is_in(Site::East) {
             return self.inner.apply(entry);
         }
-        let (node, mut applied) = (self.host.node(), entry.clone());
+        let (node, mut applied) = (self.host.nodes.node(), entry.clone());
         let command = StreamCommand::decode(entry.payload.clone()).expect("a committed entry decodes");
         if self.world.plan.injected_bug == InjectedBug::OneReplicaDiffers
             && node == NodeId(2)
@@ -168,7 +168,8 @@ impl ReplicatedMachine for CheckedMachine {
 
     fn reload(&mut self) -> Result<(), Error> {
         self.inner.reload().inspect_err(|error| self.failed("loading a snapshot", error))?;
-        self.replica.read(|machine, _| self.oracle.reloaded(self.host.node(), self.incarnation, machine));
+        self.replica
+            .read(|machine, _| self.oracle.reloaded(self.host.nodes.node(), self.incarnation, machine));
         Ok(())
     }
 

@@ -6,10 +6,10 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use futures::FutureExt as _;
-use levee_jetstream::consumer::host::StreamReplica as _;
-use levee_jetstream::stream::Replica;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
+use levee_replica::consumer::host::StreamReplica as _;
+use levee_replica::stream::Replica;
 use levee_storage::Storage;
 use levee_storage::kind::INLINE;
 
@@ -96,7 +96,7 @@ impl Stream {
     }
 
     pub(crate) fn may_fail(&self, world: &World) -> bool {
-        may_fail(world, self.process.jetstream.storage(), &self.replica)
+        may_fail(world, self.process.jetstream.server.storage(), &self.replica)
     }
 
     /// Proposes a tick at its host's time, which may lie before that of earlier entries.

@@ -145,7 +145,7 @@ impl World {
         }
         host.disk().resume();
         host.disk().fail_after(None);
-        self.trace.note(format_args!("{host} starts as node {}", host.node()));
+        self.trace.note(format_args!("{host} starts as node {}", host.nodes.node()));
         match Process::start(self, host) {
             Ok(process) => {
                 *host.running.lock() = Some(Arc::clone(&process));
@@ -159,7 +159,7 @@ impl World {
     async fn supervise(self: Arc<Self>, process: Arc<Process>) {
         let (stop, host) = (process.stop.clone(), &process.host);
         if process.run(async move { stop.stopped().await }).await.is_some() {
-            if process.jetstream.storage().failed().is_none() && host.is_in(host.site) {
+            if process.jetstream.server.storage().failed().is_none() && host.is_in(host.site) {
                 self.oracle.violated(format!("{host} stops without a reason"));
             }
             self.exit(&process);

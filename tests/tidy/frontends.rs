@@ -6,29 +6,29 @@ use crate::{SourceFile, code, demand_none, product_sources};
 const NAMES: &[&str] = &["mqtt", "sparkplug", "kafka", "eventgateway", "leveegateway"];
 
 /// The crates in `broker/` that are frontends, or that only those use or build on.
-const ABOVE: &[&str] = &["src/", "console/", "events/", "gateway/", "kafka/", "kafka-groups/", "mqtt/"];
+const ABOVE: &[&str] = &["src/", "protocols/"];
 
 /// Files in `broker/`, and why each may name a frontend. A new protocol needs none of these.
 const EXEMPT: &[(&str, &str)] = &[
-    ("config/src/mqtt.rs", "`Config::load` fills the released field"),
-    ("config/src/levee/event_gateway.rs", "`Config::load` fills the released field"),
-    ("config/src/lib.rs", "declares the released fields of `Config` and `Addresses`"),
-    ("config/src/levee.rs", "declares and fills the released field of `Levee`"),
-    ("config/src/options.rs", "passes the `mqtt` block to its parser"),
-    ("config/src/reload.rs", "lists every field of `Config`"),
-    ("config/src/frontends/released.rs", "presents the released fields as blocks"),
-    ("config/src/accounts.rs", "nats-server's `allowed_connection_types`"),
-    ("auth/src/credentials.rs", "nats-server's connection types, and what differs by them"),
-    ("auth/src/callout.rs", "nats-server's claims of an authorization request"),
-    ("router/src/sink.rs", "a released variant of `ConnectionKind`"),
-    ("jetstream/src/api/mod.rs", "lists every variant of `Endpoint`"),
-    ("jetstream-base/src/resources.rs", "a released error message"),
-    ("node/src/error.rs", "released variants of `StartError`"),
-    ("node/src/monitor/http.rs", "a released field of `ServerFacts`"),
-    ("node/src/monitor/mod.rs", "fills that field"),
-    ("node/src/monitor/http/connz.rs", "nats-server's `mqtt_client` field and filter"),
-    ("node/src/monitor/system/options.rs", "the same filter in a system request"),
-    ("reports/src/connz.rs", "the same field in the report"),
+    ("base/config/src/mqtt.rs", "`Config::load` fills the released field"),
+    ("base/config/src/levee/event_gateway.rs", "`Config::load` fills the released field"),
+    ("base/config/src/lib.rs", "declares the released fields of `Config` and `Addresses`"),
+    ("base/config/src/levee.rs", "declares and fills the released field of `Levee`"),
+    ("base/config/src/options.rs", "passes the `mqtt` block to its parser"),
+    ("base/config/src/reload.rs", "lists every field of `Config`"),
+    ("base/config/src/frontends/released.rs", "presents the released fields as blocks"),
+    ("base/config/src/accounts.rs", "nats-server's `allowed_connection_types`"),
+    ("base/auth/src/credentials.rs", "nats-server's connection types, and what differs by them"),
+    ("base/auth/src/callout.rs", "nats-server's claims of an authorization request"),
+    ("messaging/router/src/sink.rs", "a released variant of `ConnectionKind`"),
+    ("jetstream/api/src/api/mod.rs", "lists every variant of `Endpoint`"),
+    ("jetstream/meta/src/resources.rs", "a released error message"),
+    ("server/node/src/error.rs", "released variants of `StartError`"),
+    ("server/node/src/monitor/http.rs", "a released field of `ServerFacts`"),
+    ("server/node/src/monitor/mod.rs", "fills that field"),
+    ("server/node/src/monitor/http/connz.rs", "nats-server's `mqtt_client` field and filter"),
+    ("server/node/src/monitor/system/options.rs", "the same filter in a system request"),
+    ("base/reports/src/connz.rs", "the same field in the report"),
 ];
 
 fn named_frontends(file: &SourceFile) -> Vec<String> {
@@ -79,8 +79,11 @@ fn the_frontend_rule_finds_what_it_is_for() {
         named_frontends(&SourceFile { path: format!("broker/{path}"), text: text.to_owned() }).len()
     };
 
-    assert_eq!(findings("node/src/a.rs", "let port = MqttPort::new();\nconfig.levee.event_gateway;\n"), 2);
-    assert_eq!(findings("router/src/a.rs", "const PREFIX: &str = \"$KAFKA.\";\n"), 1);
-    assert_eq!(findings("node/src/a.rs", "// MQTT does this.\nReport::Gatewayz\n"), 0);
-    assert_eq!(findings("mqtt/src/a.rs", "pub struct Mqtt;\n"), 0);
+    assert_eq!(
+        findings("server/node/src/a.rs", "let port = MqttPort::new();\nconfig.levee.event_gateway;\n"),
+        2
+    );
+    assert_eq!(findings("messaging/router/src/a.rs", "const PREFIX: &str = \"$KAFKA.\";\n"), 1);
+    assert_eq!(findings("server/node/src/a.rs", "// MQTT does this.\nReport::Gatewayz\n"), 0);
+    assert_eq!(findings("protocols/mqtt/src/a.rs", "pub struct Mqtt;\n"), 0);
 }

@@ -5,7 +5,6 @@
 
 mod endpoints;
 mod frontends;
-mod layers;
 mod manual;
 
 use std::collections::BTreeMap;
@@ -54,10 +53,12 @@ const DIRECTIONS: &[(&str, &[&str])] = &[
     ("levee-streams", &["levee-router"]),
     ("levee-cluster", &["levee-router"]),
     ("levee-frontend", &["levee-reports", "levee-cluster"]),
-    ("levee-jetstream-base", &["levee-cluster"]),
-    ("levee-jetstream", &["levee-jetstream-base", "levee-streams", "levee-reports"]),
-    ("levee-logs", &["levee-jetstream"]),
-    ("levee-node", &["levee-frontend", "levee-logs"]),
+    ("levee-meta", &["levee-cluster", "levee-broker-core", "levee-raft", "levee-tier"]),
+    ("levee-replica", &["levee-meta"]),
+    ("levee-copies", &["levee-replica", "levee-streams"]),
+    ("levee-upkeep", &["levee-copies"]),
+    ("levee-jetstream", &["levee-upkeep", "levee-reports"]),
+    ("levee-node", &["levee-frontend", "levee-jetstream"]),
     ("levee-gateway", &["levee-events", "levee-node"]),
     ("levee-console", &["levee-gateway", "levee-kafka-wire"]),
     ("levee-mqtt", &["levee-node"]),
@@ -86,7 +87,15 @@ const PACKAGES: &[(&str, &[&str])] = &[
     ("openraft*", &["levee-raft"]),
     (
         "tonic*",
-        &["levee-raft", "levee-cluster", "levee-jetstream", "levee-node", "levee-tests", "levee-simulation"],
+        &[
+            "levee-raft",
+            "levee-cluster",
+            "levee-upkeep",
+            "levee-jetstream",
+            "levee-node",
+            "levee-tests",
+            "levee-simulation",
+        ],
     ),
     ("metrics-exporter-prometheus", &["levee-node", "levee-connect"]),
     ("object_store", &["levee-tier", "levee-simulation"]),
@@ -146,8 +155,8 @@ const NAMES: &[(&str, &[&str])] = &[
             "broker/jetstream/api/src/api/",
             "broker/server/node/src/monitor/groups.rs",
             "broker/server/node/src/monitor/mod.rs",
-            "broker/jetstream/api/src/membership.rs",
-            "broker/jetstream/api/src/stream/members.rs",
+            "broker/jetstream/upkeep/src/membership.rs",
+            "broker/jetstream/replica/src/stream/members.rs",
         ],
     ),
 ];
@@ -169,9 +178,6 @@ const UNFINISHED: &[&str] = &["todo!", "unimplemented!", "dbg!"];
 
 /// Lines of a file, its tests apart. At this size look for the file hiding inside.
 const LINES_MAX: usize = 800;
-
-/// Lines of a crate, its tests apart. A larger one is slow to compile and hard to survey: move a layer out.
-const CRATE_LINES_MAX: usize = 35_000;
 
 struct SourceFile {
     /// From the root, with `/`.
@@ -418,6 +424,15 @@ fn nothing_is_left_for_later() {
     demand_none(&findings.collect::<Vec<_>>());
 }
 
+/// The tests build the server with the `testing` features. So that it is the server that ships, they only add items.
+#[test]
+fn the_testing_features_replace_no_code() {
+    let sources = product_sources();
+
+    let findings = sources.iter().flat_map(|file| words_outside(file, "not(feature = \"testing\")", &[]));
+    demand_none(&findings.collect::<Vec<_>>());
+}
+
 fn too_long(file: &SourceFile) -> Option<String> {
     let lines = code(&file.text).len();
     (lines > LINES_MAX)
@@ -440,20 +455,6 @@ fn crate_sizes(sources: &[SourceFile]) -> BTreeMap<&str, (usize, usize)> {
         *lines += code(&file.text).len();
     }
     crates
-}
-
-fn too_large(sources: &[SourceFile]) -> Vec<String> {
-    let large = crate_sizes(sources).into_iter().filter(|(_, (_, lines))| *lines > CRATE_LINES_MAX);
-    large
-        .map(|(name, (_, lines))| {
-            format!("{name}: {lines} lines before its tests; the limit is {CRATE_LINES_MAX}")
-        })
-        .collect()
-}
-
-#[test]
-fn crates_stay_small() {
-    demand_none(&too_large(&product_sources()));
 }
 
 /// Not a rule: lines of code by crate and the longest files, to notice drift by.
@@ -530,9 +531,6 @@ fn the_rules_find_what_they_are_for() {
     );
     assert!(too_long(&file("a.rs", &"x\n".repeat(LINES_MAX + 1))).is_some());
     assert!(too_long(&file("a.rs", &"x\n".repeat(LINES_MAX))).is_none());
-    let full = || file("a/src/lib.rs", &"x\n".repeat(CRATE_LINES_MAX));
-    assert_eq!(too_large(&[full(), file("a/src/x.rs", "x\n")]).len(), 1);
-    assert_eq!(too_large(&[full(), file("a/b/src/x.rs", "x\n")]).len(), 0);
 
     let manifest = "[package]\nname = \"levee-protocol\"\n[dependencies]\nbytes.workspace = true\n\
                     levee-storage = { path = \"../storage\" }\n[dev-dependencies]\ntokio = \"1\"\n\

@@ -156,7 +156,7 @@ impl Application {
     fn diverged(&self, streams: &[&str]) -> Result<BTreeSet<Bytes>, String> {
         let mut found = BTreeSet::new();
         for process in self.world.hosts.iter().filter_map(|host| host.process()) {
-            for replica in process.jetstream.replicas().all() {
+            for replica in process.jetstream.host.replicas().all() {
                 if replica
                     .assignment()
                     .config

@@ -5,28 +5,31 @@ use std::sync::{Arc, Weak};
 use levee_cluster::Peers;
 use levee_config::account::Accounts;
 use levee_config::stream_limits::Limits;
+use levee_copies::backup::{self, Backups};
+use levee_copies::replication::{self, Replicator};
+use levee_copies::{mirror, tiering};
+use levee_meta::Identity;
+use levee_meta::Meta;
+use levee_meta::bootstrap::Bootstrap;
+use levee_meta::local_api::LocalApi;
+use levee_meta::nodes::Nodes;
+use levee_meta::quota::Quota;
+use levee_meta::resources::Resources;
+use levee_meta::server::Server;
+use levee_replica::log;
+use levee_replica::stream::StreamHost;
 use levee_router::Router;
 use levee_runtime::clock::Clock;
 use levee_storage::Storage;
+use levee_upkeep::balance::Balancer;
+use levee_upkeep::rebuild::Rebuilds;
+use levee_upkeep::recovery::Recovery;
+use levee_upkeep::scrub::Scrubber;
 
+use crate::JetStream;
 use crate::api_stats::ApiStats;
-use crate::backup::{self, Backups};
-use crate::balance::Balancer;
 use crate::lanes::Lanes;
-use crate::local_api::LocalApi;
-use crate::meta::Meta;
-use crate::meta::bootstrap::Bootstrap;
-use crate::nodes::Nodes;
-use crate::quota::Quota;
-use crate::rebuild::Rebuilds;
-use crate::recovery::Recovery;
-use crate::replication::{self, Replicator};
-use crate::resources::Resources;
-use crate::scrub::Scrubber;
-use crate::server::Server;
-use crate::stream::StreamHost;
 use crate::subsystem::endpoints::FrontendEndpoints;
-use crate::{Identity, JetStream, mirror, tiering};
 
 impl JetStream {
     /// Assembles the subsystem from its parts.
@@ -45,16 +48,22 @@ impl JetStream {
         limits: Limits,
     ) -> Arc<Self> {
         let nodes = Nodes::new(identity, peers, meta, bootstrap);
-        let host = StreamHost::new(Server::new(nodes, clock, storage, router, accounts, limits), quota);
+        Self::around(StreamHost::new(Server::new(nodes, clock, storage, router, accounts, limits), quota))
+    }
+
+    /// Adds the services and the duties of leaders to `host`, before it opens a replica.
+    pub(crate) fn around(host: Arc<StreamHost>) -> Arc<Self> {
         let (backups, rebuilds) = (Backups::new(Arc::clone(&host)), Rebuilds::new(Arc::clone(&host)));
         let jetstream = Arc::new_cyclic(|jetstream: &Weak<Self>| {
             let local_api = LocalApi::new(Weak::<Self>::clone(jetstream));
             Self {
                 replicator: Replicator::new(Arc::clone(&host), local_api.clone()),
-                resources: Resources::new(Arc::clone(host.server()), local_api.clone()),
+                resources: Resources::new(Arc::clone(&host.server), local_api.clone()),
                 scrubber: Scrubber::new(Arc::clone(&host), Arc::clone(&rebuilds)),
                 balancer: Balancer::new(Arc::clone(&host), Arc::clone(&backups)),
                 recovery: Recovery::new(Arc::clone(&host)),
+                nodes: Arc::clone(&host.nodes),
+                server: Arc::clone(&host.server),
                 host,
                 backups,
                 rebuilds,
@@ -64,11 +73,12 @@ impl JetStream {
                 frontend_endpoints: FrontendEndpoints::default(),
             }
         });
-        backup::register_duty(jetstream.backups());
+        backup::register_duty(&jetstream.backups);
         // Before replication, whose status of a standby's mirror replaces that of the mirror itself.
-        mirror::register_duty(jetstream.duties());
-        replication::register_duty(jetstream.replicator());
-        tiering::register_duty(jetstream.duties());
+        mirror::register_duty(jetstream.host.duties());
+        replication::register_duty(&jetstream.replicator);
+        tiering::register_duty(jetstream.host.duties());
+        log::register_duties(jetstream.host.duties());
         jetstream.listen_to_peers();
         jetstream
     }

@@ -8,6 +8,7 @@ mod tier;
 use std::collections::BTreeSet;
 
 use levee_broker_core::meta::MetaMachine;
+use levee_meta::nodes::Nodes;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, StreamName};
 use levee_raft::Group;
@@ -16,7 +17,6 @@ use serde::Serialize;
 
 pub use self::list::{is_quorum_at_risk, list};
 use crate::JetStream;
-use crate::nodes::Nodes;
 
 const DISK_FULL: &str = "the disk is nearly full: this server stores no new messages";
 const NO_LEADER: &str = "it has no leader";
@@ -98,7 +98,7 @@ pub fn problems(jetstream: &JetStream, question: &HealthQuery) -> Vec<HealthProb
     if question.only_enabled || question.only_meta {
         return Vec::new();
     }
-    match jetstream.meta().read(|machine| selected_streams(machine, jetstream, question)) {
+    match jetstream.nodes.meta().read(|machine| selected_streams(machine, &jetstream.nodes, question)) {
         Ok(asked) => asked.iter().filter_map(|stream| of_stream(jetstream, stream, question)).collect(),
         Err(missing) => vec![missing],
     }
@@ -106,37 +106,37 @@ pub fn problems(jetstream: &JetStream, question: &HealthQuery) -> Vec<HealthProb
 
 /// The first failure of a component that the streams depend on.
 fn server_failure(jetstream: &JetStream, question: &HealthQuery) -> Option<String> {
-    if let Some(reason) = jetstream.storage().failed() {
+    if let Some(reason) = jetstream.server.storage().failed() {
         return Some(reason);
     }
     if question.only_enabled {
         return None;
     }
     // First, because a full disk also keeps replicas from catching up.
-    if !question.only_meta && !jetstream.storage().has_space(SpaceClass::Messages) {
+    if !question.only_meta && !jetstream.server.storage().has_space(SpaceClass::Messages) {
         return Some(DISK_FULL.to_owned());
     }
-    if let Some(reason) = jetstream.nodes().join_refusal() {
+    if let Some(reason) = jetstream.nodes.join_refusal() {
         return Some(format!("this server can't join the cluster: {reason}"));
     }
-    if let Some(reason) = jetstream.rebuilds().problem(GroupId::META) {
+    if let Some(reason) = jetstream.rebuilds.problem(GroupId::META) {
         return Some(format!("JetStream is not current with the meta leader: {reason}"));
     }
-    if let Some(problem) = jetstream.scrubber().unresolved_problem(GroupId::META) {
+    if let Some(problem) = jetstream.scrubber.unresolved_problem(GroupId::META) {
         return Some(format!("JetStream's meta group is not intact: {problem}"));
     }
-    let meta = jetstream.meta().group().and_then(|group| Some((group, group.leader_seen()?)));
+    let meta = jetstream.nodes.meta().group().and_then(|group| Some((group, group.leader_seen()?)));
     let Some((meta, leader)) = meta else {
         return Some("JetStream has not established contact with a meta leader".to_owned());
     };
-    if let Some(reason) = replica_problem(jetstream, meta, leader) {
+    if let Some(reason) = replica_problem(&jetstream.nodes, meta, leader) {
         return Some(format!("JetStream is not current with the meta leader: {reason}"));
     }
     if question.only_meta || question.account.is_some() {
         return None;
     }
-    let reachable = jetstream.nodes().reachable();
-    let lacks_replicas = jetstream.meta().read(|machine| machine.can_add_missing_replicas(&reachable));
+    let reachable = jetstream.nodes.reachable();
+    let lacks_replicas = jetstream.nodes.meta().read(|machine| machine.can_add_missing_replicas(&reachable));
     lacks_replicas.then(|| "streams that lack replicas are about to get them".to_owned())
 }
 
@@ -194,7 +194,7 @@ fn selected_streams(
 
 /// What is wrong with the local replica of a stream. Cheap for a healthy one, because a node can have thousands.
 fn replica_failure(jetstream: &JetStream, group: GroupId) -> Option<String> {
-    let replica = jetstream.replica(group);
+    let replica = jetstream.host.replica(group);
     let leader = replica.as_ref().and_then(|replica| replica.group().leader_seen());
     let reason = match (&replica, leader) {
         (None, _) => Some("it is not open on this server yet".to_owned()),
@@ -202,13 +202,13 @@ fn replica_failure(jetstream: &JetStream, group: GroupId) -> Option<String> {
             Some(replica.group().status().stopped.unwrap_or_else(|| NO_LEADER.to_owned()))
         }
         (Some(replica), Some(leader)) => {
-            replica_problem(jetstream, replica.group(), leader).map(str::to_owned)
+            replica_problem(&jetstream.nodes, replica.group(), leader).map(str::to_owned)
         }
     };
     // A rebuild or corruption is usually the cause of the other reason.
     let not_current = |reason: String| format!("is not current: {reason}");
-    (jetstream.rebuilds().problem(group).map(not_current))
-        .or_else(|| Some(format!("is not intact: {}", jetstream.scrubber().unresolved_problem(group)?)))
+    (jetstream.rebuilds.problem(group).map(not_current))
+        .or_else(|| Some(format!("is not intact: {}", jetstream.scrubber.unresolved_problem(group)?)))
         .or_else(|| reason.map(not_current))
 }
 
@@ -223,7 +223,7 @@ fn of_stream(jetstream: &JetStream, stream: &CheckedStream, question: &HealthQue
             ..HealthProblem::new("STREAM", error)
         });
     }
-    let (consumer, replica) = (question.consumer.as_ref()?, jetstream.replica(*group)?);
+    let (consumer, replica) = (question.consumer.as_ref()?, jetstream.host.replica(*group)?);
     let is_there = |name: &ConsumerName| replica.read(|machine, _| machine.consumer(name).is_some());
     if ConsumerName::parse(consumer).is_ok_and(|name| is_there(&name)) {
         return None;
@@ -246,7 +246,7 @@ mod tests {
     use levee_runtime::testing::wait_until;
 
     use super::*;
-    use crate::meta::testing;
+    use crate::testing;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_node_that_only_replication_connects_with_its_leader_is_not_healthy() {

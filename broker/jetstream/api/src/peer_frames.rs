@@ -6,16 +6,18 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 use levee_cluster::kinds::Forward;
+use levee_copies::backup;
+use levee_meta::nodes::Nodes;
 use levee_protocol::api::Endpoint;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
+use levee_replica::consumer::subjects::addressee;
+use levee_replica::stream::ingest::barrier;
+use levee_replica::stream::{forward, ingest, no_responders};
 use levee_router::{Arrival, Inbound, InboundItem};
+use levee_upkeep::balance;
 
-use crate::consumer::subjects::addressee;
-use crate::nodes::Nodes;
 use crate::proxy::requests;
-use crate::stream::ingest::barrier;
-use crate::stream::{forward, ingest, no_responders};
-use crate::{JetStream, api, backup, balance, services};
+use crate::{JetStream, api, services};
 
 impl JetStream {
     /// Registers a handler for each kind of frame.
@@ -32,48 +34,48 @@ impl JetStream {
             );
         };
         on(Forward::Publish, |jetstream, node, frame| {
-            if let Err(error) = ingest::take_forwarded(jetstream, frame) {
-                log_malformed(jetstream.nodes(), node, &error);
+            if let Err(error) = ingest::take_forwarded(&jetstream.host, frame) {
+                log_malformed(&jetstream.nodes, node, &error);
             }
         });
         on(Forward::TrackedPublish, |jetstream, node, frame| {
-            if let Err(error) = ingest::take_tracked(jetstream, node, frame) {
-                log_malformed(jetstream.nodes(), node, &error);
+            if let Err(error) = ingest::take_tracked(&jetstream.host, node, frame) {
+                log_malformed(&jetstream.nodes, node, &error);
             }
         });
         on(Forward::Ack, |jetstream, node, frame| match forward::decode(frame) {
             Ok((account, group, batch)) => jetstream.take_acks(node, &account, group, &batch),
-            Err(error) => log_malformed(jetstream.nodes(), node, &error),
+            Err(error) => log_malformed(&jetstream.nodes, node, &error),
         });
         on(Forward::Request, |jetstream, node, frame| match forward::decode(frame) {
             Ok((account, group, batch)) => jetstream.take_requests(node, &account, group, &batch),
-            Err(error) => log_malformed(jetstream.nodes(), node, &error),
+            Err(error) => log_malformed(&jetstream.nodes, node, &error),
         });
         on(Forward::Proxied, |jetstream, node, frame| match requests::decode(frame) {
             Ok((client, group, batch)) => {
                 let account = client.account.clone();
                 jetstream.offload(node, &account, group, &batch, move |jetstream, _, batch| {
-                    requests::take(jetstream, &Arc::new(client), batch);
+                    requests::take(&jetstream.server, &Arc::new(client), batch);
                 });
             }
-            Err(error) => log_malformed(jetstream.nodes(), node, &error),
+            Err(error) => log_malformed(&jetstream.nodes, node, &error),
         });
         on(Forward::Transfer, |jetstream, node, frame| match forward::decode(frame) {
-            Ok((account, _, batch)) => backup::take_forwarded(jetstream.backups(), &account, &batch),
-            Err(error) => log_malformed(jetstream.nodes(), node, &error),
+            Ok((account, _, batch)) => backup::take_forwarded(&jetstream.backups, &account, &batch),
+            Err(error) => log_malformed(&jetstream.nodes, node, &error),
         });
-        on(Forward::Usage, |jetstream, _, frame| jetstream.quota().take_report(frame));
+        on(Forward::Usage, |jetstream, _, frame| jetstream.host.quota().take_report(frame));
         on(Forward::LeaderPinned, |jetstream, node, frame| {
-            balance::on_pinned(jetstream.balancer(), node, frame)
+            balance::on_pinned(&jetstream.balancer, node, frame)
         });
         on(Forward::BarrierRequest, |jetstream, node, frame| {
-            barrier::on_request(jetstream.host(), node, frame)
+            barrier::on_request(&jetstream.host, node, frame)
         });
         on(Forward::BarrierReply, |jetstream, _, frame| {
-            barrier::on_reply(jetstream.pending_barriers(), frame)
+            barrier::on_reply(jetstream.host.pending_barriers(), frame)
         });
-        on(Forward::Fences, |jetstream, _, frame| jetstream.directory().take_fences(frame));
-        on(Forward::Leads, |jetstream, node, frame| jetstream.on_announcements(node, frame));
+        on(Forward::Fences, |jetstream, _, frame| jetstream.server.directory().take_fences(frame));
+        on(Forward::Leads, |jetstream, node, frame| jetstream.host.on_announcements(node, frame));
     }
 
     /// Handles forwarded pull requests and direct gets.
@@ -109,7 +111,7 @@ impl JetStream {
         batch: &Inbound,
     ) {
         let take = |jetstream: &Arc<Self>, account: &AccountName, batch: &Inbound| {
-            services::take_acks(jetstream, account, batch, Arrival::Forwarded);
+            services::take_acks(&jetstream.host, account, batch, Arrival::Forwarded);
         };
         let addressee = batch.items.first().and_then(|item| addressee(batch.subject(item)));
         if addressee.is_some_and(|(_, consumer)| self.lacks_driver(group, consumer)) {
@@ -138,7 +140,7 @@ impl JetStream {
         let (jetstream, asker) = (Arc::clone(self), account.clone());
         let work = move || take(&jetstream, &asker, &copy);
         if !self.lanes.push((from, group), batch.chunk.len(), work) {
-            no_responders::reject_all(self, account, batch, &batch.items);
+            no_responders::reject_all(&self.server, account, batch, &batch.items);
         }
     }
 }

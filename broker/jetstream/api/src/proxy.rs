@@ -17,24 +17,24 @@ use bytes::Buf;
 use futures::future::BoxFuture;
 use levee_cluster::kinds::Forward;
 use levee_cluster::{PeerEvent, Peers};
+use levee_meta::directory::Directory;
 use levee_protocol::api::{AckKind, Endpoint};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::subject::has_empty_token;
+use levee_replica::consumer::pulls::{Pulls, ServedPullsRpc};
+use levee_replica::consumer::subjects::addressee;
+use levee_replica::stream::forward;
+use levee_replica::stream::forwarder::Forwarder;
+use levee_replica::stream::no_responders::{reject_acks, reject_pull};
+use levee_replica::stream::remote_info::ReachableRpc;
 use levee_router::{ClientInfo, Inbound, InboundItem, Resolved, Router, Services, Sink, no_responders};
 use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 use tokio::sync::broadcast::{self, error::RecvError};
 
-use crate::consumer::pulls::{Pulls, ServedPullsRpc};
-use crate::consumer::subjects::addressee;
-use crate::directory::Directory;
 use crate::leaf_interest::LeafInterest;
 use crate::proxy::catalog::Catalog;
-use crate::stream::forward;
-use crate::stream::forwarder::Forwarder;
-use crate::stream::no_responders::{reject_acks, reject_pull};
-use crate::stream::remote_info::ReachableRpc;
 
 /// How often the catalog is refreshed periodically. The meta leader also triggers a refresh after each
 /// change.

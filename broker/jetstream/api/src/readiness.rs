@@ -7,14 +7,14 @@
 use std::time::Duration;
 
 use levee_broker_core::meta::MetaMachine;
+use levee_meta::Meta;
+use levee_meta::bootstrap::{Membership, MembershipAdvert, Origin};
+use levee_meta::directory::Directory;
+use levee_meta::nodes::Nodes;
 use levee_protocol::ids::GroupId;
 use tokio::time::Instant;
 
 use crate::JetStream;
-use crate::directory::Directory;
-use crate::meta::Meta;
-use crate::meta::bootstrap::{Membership, MembershipAdvert, Origin};
-use crate::nodes::Nodes;
 
 /// How often readiness is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -29,22 +29,22 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns when every stream has a serving leader, or when progress stalls.
 pub async fn wait(jetstream: &JetStream) {
-    let (began, was_bound) = (Instant::now(), jetstream.nodes().cluster_uid().is_some());
+    let (began, was_bound) = (Instant::now(), jetstream.nodes.cluster_uid().is_some());
     let mut fewest = usize::MAX;
     let mut moved_at = began;
     let mut is_logged = false;
     loop {
-        let missing = missing(jetstream.meta(), jetstream.directory());
-        if (missing == Some(0) && !waits_for_level(jetstream.meta(), began))
-            || (!was_bound && is_new_cluster(jetstream, began))
+        let missing = missing(jetstream.nodes.meta(), jetstream.server.directory());
+        if (missing == Some(0) && !waits_for_level(jetstream.nodes.meta(), began))
+            || (!was_bound && is_new_cluster(&jetstream.nodes, began))
         {
             return;
         }
         // A blocked rebuild or a refusal may last, and the health check must be able to say why.
         let is_outside = began.elapsed() < JOIN_TIMEOUT
-            && is_waiting_to_join(jetstream)
-            && !jetstream.rebuilds().is_blocked(GroupId::META)
-            && jetstream.nodes().join_refusal().is_none();
+            && is_waiting_to_join(&jetstream.nodes)
+            && !jetstream.rebuilds.is_blocked(GroupId::META)
+            && jetstream.nodes.join_refusal().is_none();
         if is_outside && !is_logged && began.elapsed() >= PROGRESS_TIMEOUT {
             is_logged = true;
             tracing::warn!(
@@ -122,7 +122,7 @@ mod tests {
     use levee_storage::MemoryDisk;
 
     use super::*;
-    use crate::meta::testing;
+    use crate::testing;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_node_accepts_clients_at_once_unless_it_has_a_cluster_to_join() {
@@ -138,13 +138,13 @@ mod tests {
             );
             (peers, address)
         });
-        let jetstream = testing::jetstream(NodeId(2), joining, &MemoryDisk::new(), &network);
+        let jetstream = JetStream::around(testing::host(NodeId(2), joining, &MemoryDisk::new(), &network));
         tokio::time::timeout(PROGRESS_TIMEOUT, wait(&jetstream)).await.expect("nobody is there");
 
         let standing = MembershipAdvert { uid: Some("c1".to_owned()), ..MembershipAdvert::default() };
         member.set_meta(standing.encode());
-        jetstream.peers().add_route(&address);
-        wait_until("they are connected", || jetstream.peers().is_connected(NodeId(1))).await;
+        jetstream.nodes.peers().add_route(&address);
+        wait_until("they are connected", || jetstream.nodes.peers().is_connected(NodeId(1))).await;
 
         assert!(tokio::time::timeout(PROGRESS_TIMEOUT + DISCOVERY_TIMEOUT, wait(&jetstream)).await.is_err());
     }
@@ -174,11 +174,11 @@ mod tests {
         testing::open_meta(&jetstream, &[here]).await;
         wait_until("the meta group is led", || testing::leads(&jetstream)).await;
         let stream = testing::create(&jetstream, "S", there);
-        jetstream.directory().adopt(stream.group, Some(&stream));
+        jetstream.server.directory().adopt(stream.group, Some(&stream));
 
-        jetstream.directory().elected(stream.group, 1, there);
-        assert_eq!(missing(jetstream.meta(), jetstream.directory()), Some(1));
-        jetstream.directory().leads(stream.group, 1, there);
-        assert_eq!(missing(jetstream.meta(), jetstream.directory()), Some(0));
+        jetstream.server.directory().elected(stream.group, 1, there);
+        assert_eq!(missing(jetstream.nodes.meta(), jetstream.server.directory()), Some(1));
+        jetstream.server.directory().leads(stream.group, 1, there);
+        assert_eq!(missing(jetstream.nodes.meta(), jetstream.server.directory()), Some(0));
     }
 }

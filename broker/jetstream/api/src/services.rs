@@ -6,20 +6,20 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use levee_cluster::kinds::Forward;
+use levee_copies::backup::{self, TransferSink};
 use levee_protocol::api::{AckKind, call};
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::subject::has_empty_token;
+use levee_replica::consumer::driver::{Request, RequestKind};
+use levee_replica::consumer::subjects::addressee;
+use levee_replica::stream::no_responders::reject_acks;
+use levee_replica::stream::{LeaderHandle, StreamHost, forward};
 use levee_router::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
 
 use crate::JetStream;
 use crate::api::{self, RequestLimiter};
-use crate::backup::{self, TransferSink};
-use crate::consumer::driver::{Request, RequestKind};
-use crate::consumer::subjects::addressee;
 use crate::leaf_interest::LeafInterest;
 use crate::remote_api::{self, RemoteApi};
-use crate::stream::no_responders::reject_acks;
-use crate::stream::{LeaderHandle, StreamHost, forward};
 
 const API_PREFIX: &[u8] = call::SUBJECT_START.as_bytes();
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
@@ -41,13 +41,18 @@ impl StreamServices {
     #[must_use]
     pub fn new(jetstream: Arc<JetStream>) -> Arc<Self> {
         remote_api::serve(&jetstream);
-        let domain = jetstream.domain();
+        let domain = jetstream.nodes.domain();
         Arc::new(Self {
             api: Arc::new(ApiSink { jetstream: Arc::clone(&jetstream), calls: RequestLimiter::default() }),
             acks: Arc::new(AckSink { jetstream: Arc::clone(&jetstream) }),
-            transfers: Arc::new(TransferSink::of(Arc::clone(jetstream.backups()))),
-            remote: RemoteApi::new(&jetstream),
-            leaves: LeafInterest::follow(jetstream.directory(), jetstream.router(), jetstream.node(), domain),
+            transfers: Arc::new(TransferSink::of(Arc::clone(&jetstream.backups))),
+            remote: RemoteApi::new(&jetstream.server),
+            leaves: LeafInterest::follow(
+                jetstream.server.directory(),
+                jetstream.server.router(),
+                jetstream.nodes.node(),
+                domain,
+            ),
             domain_prefix: (!domain.is_empty())
                 .then(|| format!("{}.", call::domain_prefix(domain)).into_bytes()),
             jetstream,
@@ -75,32 +80,33 @@ impl Services for StreamServices {
                 return Resolved { sinks, responders: answered };
             }
             if let Some(resolved) =
-                backup::resolve(self.jetstream.backups(), account, &self.transfers, subject)
+                backup::resolve(&self.jetstream.backups, account, &self.transfers, subject)
             {
                 return resolved;
             }
         }
-        let captured = self.jetstream.directory().capturing(account, subject);
-        let Some(group) = captured.filter(|_| self.jetstream.accounts().may_have_streams(account)) else {
+        let captured = self.jetstream.server.directory().capturing(account, subject);
+        let Some(group) = captured.filter(|_| self.jetstream.server.accounts().may_have_streams(account))
+        else {
             return Resolved { sinks: Vec::new(), responders: false };
         };
-        self.jetstream.forwarder().resolve(group)
+        self.jetstream.host.forwarder().resolve(group)
     }
 
     fn is_stream_subject(&self, account: &AccountName, subject: &[u8]) -> bool {
-        self.jetstream.directory().lists_subject(account, subject)
+        self.jetstream.server.directory().lists_subject(account, subject)
     }
 
     fn defers(&self, account: &AccountName, subject: &[u8]) -> bool {
-        self.remote.resolve(subject).is_none() && self.jetstream.directory().defers(account, subject)
+        self.remote.resolve(subject).is_none() && self.jetstream.server.directory().defers(account, subject)
     }
 
     fn generation(&self) -> u64 {
-        self.jetstream.directory().generation()
+        self.jetstream.server.directory().generation()
     }
 
     fn announce(&self, account: &AccountName) {
-        self.leaves.announce(self.jetstream.directory(), account);
+        self.leaves.announce(self.jetstream.server.directory(), account);
     }
 }
 
@@ -111,8 +117,8 @@ struct AckSink {
 
 impl Sink for AckSink {
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
-        let passed_on = dispatch_acks(&self.jetstream, &from.account, &batch, Arrival::Client);
-        self.jetstream.peers().wait_for_drain(passed_on)
+        let passed_on = dispatch_acks(&self.jetstream.host, &from.account, &batch, Arrival::Client);
+        self.jetstream.nodes.peers().wait_for_drain(passed_on)
     }
 }
 
@@ -142,8 +148,8 @@ fn dispatch_acks(
             .count();
         let items = &batch.items[at..at + run];
         at += run;
-        let Some(group) = host.directory().group(account, stream) else {
-            reject_acks(host.router(), account, batch, items);
+        let Some(group) = host.server.directory().group(account, stream) else {
+            reject_acks(host.server.router(), account, batch, items);
             continue;
         };
         // An ack that requests more messages is tracked like any other pull request.
@@ -158,15 +164,15 @@ fn dispatch_acks(
         let take = || {
             let Some(LeaderHandle { leader, .. }) = host.local_leader(group) else { return false };
             if !leader.take(consumer, Request { kind: RequestKind::Ack, batch: part() }) {
-                reject_acks(host.router(), account, batch, items);
+                reject_acks(host.server.router(), account, batch, items);
             }
             true
         };
         let mut pass_on = || {
-            let Some(leader) = host.directory().leader(group) else { return false };
+            let Some(leader) = host.server.directory().leader(group) else { return false };
             let frame = forward::encode(account, group, &part());
             passed_on.insert(leader);
-            host.peers().forward(leader, Forward::Ack, frame).is_ok()
+            host.nodes.peers().forward(leader, Forward::Ack, frame).is_ok()
         };
         if take() || (arrival == Arrival::Client && pass_on()) {
             continue;
@@ -211,7 +217,7 @@ mod tests {
     use levee_storage::MemoryDisk;
 
     use super::*;
-    use crate::meta::testing::{create, lonely};
+    use crate::testing::{create, lonely};
 
     const NODE: NodeId = NodeId(1);
 
@@ -219,8 +225,8 @@ mod tests {
     async fn a_publish_fails_at_once_if_its_stream_was_deleted_after_routing() {
         let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
         let (account, group) = (AccountName::global(), create(&jetstream, "ORDERS", NODE).group);
-        let mut inbox = LocalClient::subscribe(jetstream.router(), &account, b"publisher", 1 << 20);
-        let sink = jetstream.forwarder().resolve(group).sinks.remove(0);
+        let mut inbox = LocalClient::subscribe(jetstream.server.router(), &account, b"publisher", 1 << 20);
+        let sink = jetstream.host.forwarder().resolve(group).sinks.remove(0);
         let message = MessageRef { subject: b"ORDERS", reply: b"publisher", ..MessageRef::default() };
 
         let full = sink.accept(&Arc::new(ClientInfo::node(account)), Inbound::one(message));
@@ -235,9 +241,9 @@ mod tests {
     async fn acks_and_pulls_get_backpressure_from_a_congested_leader() {
         let (jetstream, leader) = (lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7)), NodeId(2));
         let stream = create(&jetstream, "ORDERS", leader);
-        jetstream.directory().adopt(stream.group, Some(&stream));
-        jetstream.directory().leads(stream.group, 1, leader);
-        jetstream.peers().meet_silent(leader, "n2", Bytes::new());
+        jetstream.server.directory().adopt(stream.group, Some(&stream));
+        jetstream.server.directory().leads(stream.group, 1, leader);
+        jetstream.nodes.peers().meet_silent(leader, "n2", Bytes::new());
         let services = StreamServices::new(Arc::clone(&jetstream));
         let client = Arc::new(ClientInfo::unnamed(1, "127.0.0.1:1".parse().unwrap()));
         let waits = |subject: &[u8]| {
@@ -248,7 +254,7 @@ mod tests {
         let subjects: [&[u8]; 2] = [b"$JS.ACK.ORDERS.C.1.1.1.0.0", b"$JS.API.CONSUMER.MSG.NEXT.ORDERS.C"];
 
         assert_eq!(subjects.map(&waits), [false, false]);
-        jetstream.peers().forward(leader, Forward::Publish, vec![0_u8; 8 << 20].into()).unwrap();
+        jetstream.nodes.peers().forward(leader, Forward::Publish, vec![0_u8; 8 << 20].into()).unwrap();
         assert_eq!(subjects.map(&waits), [true, true]);
     }
 
@@ -261,7 +267,7 @@ mod tests {
         let services = StreamServices::new(Arc::clone(&jetstream));
 
         for (stream, is_reached) in [(stream, true), (old, false)] {
-            jetstream.directory().adopt(stream.group, Some(&stream));
+            jetstream.server.directory().adopt(stream.group, Some(&stream));
             for subject in ["ORDERS", "$JS.API.CONSUMER.MSG.NEXT.ORDERS.C"] {
                 let resolved = services.resolve(&stream.account, subject.as_bytes());
                 assert_eq!(!resolved.sinks.is_empty(), is_reached, "{subject} of {}", stream.account);
@@ -273,15 +279,15 @@ mod tests {
     async fn a_next_ack_without_a_leader_gets_a_leadership_change_status() {
         let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
         let (account, stream) = (AccountName::global(), create(&jetstream, "ORDERS", NODE));
-        jetstream.directory().adopt(stream.group, Some(&stream));
-        let mut inbox = LocalClient::subscribe(jetstream.router(), &account, b"worker", 1 << 20);
+        jetstream.server.directory().adopt(stream.group, Some(&stream));
+        let mut inbox = LocalClient::subscribe(jetstream.server.router(), &account, b"worker", 1 << 20);
         let subject = b"$JS.ACK.ORDERS.C.1.1.1.0.0";
         let ack = MessageRef { subject, reply: b"worker", payload: b"+NXT", ..MessageRef::default() };
 
         take_acks(&jetstream, &account, &Inbound::one(ack), Arrival::Forwarded);
 
         assert_eq!(inbox.next(), None);
-        jetstream.pulls().notify_leader_change(stream.group);
+        jetstream.host.pulls().notify_leader_change(stream.group);
         let notice = inbox.next().expect("there is a leader again");
         assert!(notice.header.starts_with(b"NATS/1.0 409 Leadership Change"), "{notice:?}");
     }

@@ -3,17 +3,18 @@
 use futures::future::{OptionFuture, join, join_all};
 use levee_protocol::ids::NodeId;
 use levee_raft::Group;
+use levee_upkeep::balance;
 
-use crate::{JetStream, balance};
+use crate::JetStream;
 
 impl JetStream {
     /// Transfers leadership of every group to another voter, if there is one, so that a shutdown causes no
     /// outage.
     pub async fn transfer_all_leadership(&self) {
-        balance::stop(self.balancer()).await;
+        balance::stop(&self.balancer).await;
         let streams = self.replicas().all().into_iter().filter_map(|replica| {
             let to = self.successor(replica.group())?;
-            let to = balance::successor_by_tags(self, &replica).unwrap_or(to);
+            let to = balance::successor_by_tags(&self.nodes, &replica).unwrap_or(to);
             Some(async move { replica.transfer_leadership(to).await })
         });
         let meta = self.meta().group().and_then(|group| Some(group.transfer(self.successor(group)?)));
@@ -31,7 +32,7 @@ impl JetStream {
     /// Closes all groups and checkpoints their in-memory state.
     pub async fn shutdown(&self) {
         self.replicas().stop_leaders();
-        self.close_groups().await;
+        self.server.close_groups().await;
     }
 
     /// The node to transfer leadership to, if this node leads the group.

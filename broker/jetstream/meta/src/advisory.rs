@@ -76,10 +76,10 @@ pub fn standby_updated(server: &Server, account: &AccountName, advisory: &Adviso
 
 /// Reports that this node leads the meta group.
 pub fn meta_leadership(server: &Server, group: &Group) {
-    let identity = server.identity();
+    let identity = server.nodes.identity();
     let advisory = Advisory::DomainLeaderElected {
         leader: identity.name.clone(),
-        replicas: peers(server, group),
+        replicas: peers(&server.nodes, group),
         cluster: identity.cluster.clone(),
     };
     publish_one(server, server.accounts().system(), &advisory);
@@ -90,7 +90,7 @@ pub fn server_removed(server: &Server, node: &NodeRegistration) {
     let advisory = Advisory::ServerRemoved {
         server: node.name.clone(),
         server_id: peer_id(node.id),
-        cluster: server.identity().cluster.clone(),
+        cluster: server.nodes.identity().cluster.clone(),
     };
     publish_one(server, server.accounts().system(), &advisory);
 }
@@ -98,14 +98,14 @@ pub fn server_removed(server: &Server, node: &NodeRegistration) {
 /// Reports that this node has accepted a `META.RESCUE`.
 pub fn meta_rescue(server: &Server, rescued: &Rescued) {
     let Rescued { server: name, server_id, prev_quorum, new_quorum } = rescued.clone();
-    let cluster = server.identity().cluster.clone();
+    let cluster = server.nodes.identity().cluster.clone();
     let advisory = Advisory::MetaRescue { server: name, server_id, prev_quorum, new_quorum, cluster };
     publish_one(server, server.accounts().system(), &advisory);
 }
 
 /// Reports that this node is out of storage.
 pub fn out_of_storage(server: &Server) {
-    let identity = server.identity();
+    let identity = server.nodes.identity();
     let advisory = Advisory::ServerOutOfStorage {
         server: identity.name.clone(),
         server_id: identity.server_id.clone(),
@@ -126,7 +126,7 @@ pub fn publish_to_account_and_system(
     let subject = advisory(String::new(), Vec::new()).subject();
     for (to, named) in [(account, String::new()), (server.accounts().system(), account.to_string())] {
         if is_wanted(server, to, subject.as_bytes()) {
-            publish_one(server, to, &advisory(named, peers(server, group)));
+            publish_one(server, to, &advisory(named, peers(&server.nodes, group)));
         }
     }
 }
@@ -178,7 +178,7 @@ pub fn api_audit(
         String::from_utf8_lossy(&bytes[..fitting]).into_owned()
     };
     let audit = ApiAudit {
-        server: server.identity().name.clone(),
+        server: server.nodes.identity().name.clone(),
         client: client.clone(),
         subject: text(subject),
         request: text(request),
@@ -189,7 +189,7 @@ pub fn api_audit(
 
 /// Reports the number of API requests dropped because of overload.
 pub fn api_limit_reached(server: &Server, dropped: u64) {
-    let advisory = Advisory::ApiLimitReached { server: server.identity().name.clone(), dropped };
+    let advisory = Advisory::ApiLimitReached { server: server.nodes.identity().name.clone(), dropped };
     publish_one(server, server.accounts().system(), &advisory);
 }
 
@@ -226,7 +226,7 @@ pub fn publish_one(server: &Server, account: &AccountName, advisory: &Advisory) 
 /// Publishes like a client, so that streams may capture `$JS.EVENT.>`.
 fn publish(server: &Server, route: &mut RouteBatch, account: &AccountName, advisory: &Advisory) {
     let id = nuid::generate(ID_CHARS);
-    let stamp = Stamp { id: &id, timestamp: server.clock().now(), domain: server.domain() };
+    let stamp = Stamp { id: &id, timestamp: server.clock().now(), domain: server.nodes.domain() };
     let (subject, payload) = (advisory.subject(), advisory.encode(stamp));
     route.publish(
         account,
@@ -251,9 +251,9 @@ mod tests {
     use serde_json::Value;
 
     use super::*;
+    use crate::Meta;
+    use crate::bootstrap::Bootstrap;
     use crate::identity::Identity;
-    use crate::meta::Meta;
-    use crate::meta::bootstrap::Bootstrap;
 
     fn server() -> Arc<Server> {
         let (node, config, storage) = (NodeId(1), Config::default(), Storage::in_memory(MemoryDisk::new()));

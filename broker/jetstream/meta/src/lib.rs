@@ -1,21 +1,17 @@
-//! What JetStream knows of its server and its cluster before there is any replica: the meta state, the directory of streams
-//! and their leaders, quotas and advisories. [`server::Server`] holds these parts, and `levee-jetstream` builds streams on them.
+//! What a server knows of JetStream without opening a replica: the [`Meta`] state, the directory of streams and their leaders,
+//! quotas and advisories. [`nodes::Nodes`] is the view of the cluster, and [`server::Server`] adds this server's facilities.
 //!
 //! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod advisory;
-pub mod api_stats;
+pub mod bootstrap;
 pub mod checkpoint;
 pub mod directory;
-pub mod forward;
-pub mod identity;
+mod identity;
 pub mod json_size;
-pub mod lanes;
 pub mod leader_wait;
-pub mod leaf_interest;
 pub mod local_api;
-pub mod meta;
 pub mod nodes;
 pub mod peer_info;
 pub mod permits;
@@ -23,5 +19,9 @@ pub mod quota;
 pub mod remote_request;
 pub mod resources;
 pub mod server;
-pub mod spans;
-pub mod tier_ownership;
+mod state;
+
+pub use self::identity::Identity;
+#[cfg(feature = "testing")]
+pub use self::state::testing;
+pub use self::state::{Meta, machine};

@@ -11,9 +11,9 @@ use levee_runtime::clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::Meta;
+use crate::bootstrap::{Bootstrap, Membership, MembershipAdvert};
 use crate::identity::Identity;
-use crate::meta::Meta;
-use crate::meta::bootstrap::{Bootstrap, Membership, MembershipAdvert};
 
 /// The meta leader repeats a refusal much more often than this, for as long as it has a cause.
 const REFUSAL_LIFETIME: Duration = Duration::from_secs(30);

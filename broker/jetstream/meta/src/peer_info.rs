@@ -12,18 +12,18 @@ use crate::server::Server;
 /// The nodes of a group, without this one. On a follower, only the leader is known to have everything.
 #[must_use]
 pub fn others(server: &Server, group: &Group) -> Vec<PeerInfo> {
-    let followers = followers(server, group);
+    let followers = followers(&server.nodes, group);
     if !followers.is_empty() {
         return followers;
     }
     let status = group.status();
     let leader = group.leader_seen();
-    let nodes = status.voters.union(&status.learners).filter(|node| **node != server.node());
+    let nodes = status.voters.union(&status.learners).filter(|node| **node != server.nodes.node());
     let mut others: Vec<PeerInfo> = nodes
         .map(|node| PeerInfo {
-            name: server.nodes().name(*node),
+            name: server.nodes.name(*node),
             current: leader == Some(*node),
-            offline: !server.peers().is_connected(*node),
+            offline: !server.nodes.peers().is_connected(*node),
             peer: peer_id(*node),
             ..PeerInfo::default()
         })

@@ -27,8 +27,8 @@ use levee_runtime::clock;
 use levee_storage::SpaceClass;
 use parking_lot::Mutex;
 
+use crate::Meta;
 use crate::advisory;
-use crate::meta::Meta;
 use crate::server::Server;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
@@ -498,7 +498,7 @@ impl Quota {
             written = written_now;
             let mut news = UsageByStream::new();
             if quiet <= IDLE_AFTER_ROUNDS || round.is_multiple_of(IDLE_SAMPLE_ROUNDS) {
-                let before = std::mem::replace(&mut led, self.sample(server.meta(), replicas));
+                let before = std::mem::replace(&mut led, self.sample(server.nodes.meta(), replicas));
                 news = changes(&before, &led);
             }
             let mut full = self.full();
@@ -507,7 +507,7 @@ impl Quota {
                 advisory::out_of_storage(server);
             }
             was_full = full;
-            send_reports(self, server.peers(), &led, &news);
+            send_reports(self, server.nodes.peers(), &led, &news);
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
     }

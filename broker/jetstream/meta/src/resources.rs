@@ -75,14 +75,14 @@ impl Rpc for ResourcesRpc {
 
 /// Serves other nodes' changes while this one leads the meta group.
 pub fn register_rpcs(resources: &Arc<Resources>) {
-    resources.server.peers().serve(ResourcesRpc, resources, respond);
+    resources.server.nodes.peers().serve(ResourcesRpc, resources, respond);
 }
 
 async fn respond(
     resources: Arc<Resources>,
     Json(request): Json<Request>,
 ) -> Option<Json<Result<u64, ApiError>>> {
-    let meta = resources.server.meta();
+    let meta = resources.server.nodes.meta();
     let group = meta.group().filter(|group| group.leadership().borrow().leading)?;
     let change = match request {
         Request::Change(Some(change)) => change,
@@ -139,10 +139,10 @@ pub async fn catch_up(nodes: &Nodes) -> Result<(), ApiError> {
 #[must_use]
 pub fn standby_capturing(server: &Server, account: &AccountName, subject: &[u8]) -> Option<(String, String)> {
     let group = server.directory().standby_capturing(account, subject)?;
-    server.meta().read(|meta| {
+    server.nodes.meta().read(|meta| {
         let config = &meta.stream_of_group(group)?.config;
         // Otherwise meta has just promoted it, and the directory is about to follow.
-        let site = config.standby_of().unwrap_or_else(|| server.domain());
+        let site = config.standby_of().unwrap_or_else(|| server.nodes.domain());
         Some((config.name.clone(), site.to_owned()))
     })
 }

@@ -1,6 +1,5 @@
 //! The facilities of this server that JetStream uses and that know no replica.
 
-use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::{ArcSwap, Guard};
@@ -19,9 +18,10 @@ use crate::directory::Directory;
 use crate::nodes::Nodes;
 use crate::permits::Permits;
 
-/// This server's store, connections and settings. It dereferences to its [`Nodes`].
+/// This server's store, connections and settings.
 pub struct Server {
-    nodes: Nodes,
+    /// The nodes of the cluster.
+    pub nodes: Arc<Nodes>,
     clock: Clock,
     storage: Arc<Storage>,
     groups: OnceLock<Arc<Groups>>,
@@ -50,7 +50,7 @@ impl Server {
         Arc::new(Self {
             links: Links::new(nodes.domain(), &nodes.identity().name, nodes.peers()),
             stream_limits: ArcSwap::from_pointee((nodes.identity().limits, limits.batches)),
-            nodes,
+            nodes: Arc::new(nodes),
             clock,
             storage,
             groups: OnceLock::new(),
@@ -71,12 +71,6 @@ impl Server {
     /// Sets the object store, once.
     pub fn set_tier(&self, tier: Arc<Tier>) {
         assert!(self.tier.set(tier).is_ok(), "the tier is attached once");
-    }
-
-    /// The nodes of the cluster.
-    #[must_use]
-    pub fn nodes(&self) -> &Nodes {
-        &self.nodes
     }
 
     /// The node's clock.
@@ -179,13 +173,5 @@ impl Server {
         if let Some(groups) = self.groups.get() {
             groups.shutdown().await;
         }
-    }
-}
-
-impl Deref for Server {
-    type Target = Nodes;
-
-    fn deref(&self) -> &Nodes {
-        &self.nodes
     }
 }

@@ -11,8 +11,8 @@ use levee_config::levee::Rate;
 use levee_events::Invalid;
 use levee_events::json::convert;
 use levee_events::resource::{Bus, HookSpec, Trigger, TypeSpec};
-use levee_jetstream::meta::Meta;
-use levee_jetstream::resources;
+use levee_meta::Meta;
+use levee_meta::resources;
 use levee_protocol::ids::{AccountName, StreamName};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -287,14 +287,14 @@ fn live_bus(account: &AccountName, name: &str, rules: Bus) -> LiveBus {
 pub(crate) async fn refreshed(gateway: &Arc<Gateway>) -> Arc<Snapshot> {
     let shared = Arc::clone(gateway);
     // After a panic the last snapshot stays.
-    let _ = tokio::task::spawn_blocking(move || shared.catalog.refresh(shared.jetstream.meta())).await;
+    let _ = tokio::task::spawn_blocking(move || shared.catalog.refresh(shared.jetstream.nodes.meta())).await;
     gateway.catalog.snapshot()
 }
 
 /// The resources with every change that was acknowledged before the call, on any server.
 pub(crate) async fn current(gateway: &Arc<Gateway>) -> Result<Arc<Snapshot>, Problem> {
     // A new cluster raises its feature level a moment after it has a leader, and before it registers a server.
-    let meta = gateway.jetstream.meta();
+    let meta = gateway.jetstream.nodes.meta();
     let mut changes = meta.changes();
     while meta.read(|meta| meta.is_new()) {
         let changed = tokio::time::timeout(TIMEOUT, changes.changed()).await;
@@ -303,7 +303,7 @@ pub(crate) async fn current(gateway: &Arc<Gateway>) -> Result<Arc<Snapshot>, Pro
             .and_then(Result::ok)
             .ok_or_else(|| Problem::unavailable("the cluster has not formed yet"))?;
     }
-    resources::catch_up(&gateway.jetstream).await?;
+    resources::catch_up(&gateway.jetstream.nodes).await?;
     Ok(refreshed(gateway).await)
 }
 
@@ -322,7 +322,7 @@ pub(crate) async fn bus(
 
 /// Keeps the catalog up to date. Runs until dropped.
 pub(crate) async fn follow(gateway: Arc<Gateway>) {
-    let mut changes = gateway.jetstream.meta().changes();
+    let mut changes = gateway.jetstream.nodes.meta().changes();
     loop {
         refreshed(&gateway).await;
         if changes.changed().await.is_err() {

@@ -60,6 +60,7 @@ fn find(gateway: &Gateway, account: &AccountName, stream: &str) -> Option<(Strea
     let name = StreamName::parse(stream).ok()?;
     gateway
         .jetstream
+        .nodes
         .meta()
         .read(|meta| meta.stream(account, &name).map(|one| (StreamConfig::clone(&one.config), one.created)))
 }

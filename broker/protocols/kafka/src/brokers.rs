@@ -54,7 +54,7 @@ impl Rpc for AddressRpc {
 impl Brokers {
     pub(crate) fn new(jetstream: &JetStream, own: Address) -> Self {
         let address = own.clone();
-        jetstream.peers().on_call(AddressRpc, move |_, ()| std::future::ready(Json(address.clone())));
+        jetstream.nodes.peers().on_call(AddressRpc, move |_, ()| std::future::ready(Json(address.clone())));
         Self { own, others: Mutex::default() }
     }
 
@@ -64,15 +64,15 @@ impl Brokers {
             Some((node, Broker { id, host: host.into(), port: port.into() }))
         };
         let nodes =
-            jetstream.reachable().into_iter().filter_map(|node| Some((node, id_of(jetstream, node)?)));
+            jetstream.nodes.reachable().into_iter().filter_map(|node| Some((node, id_of(jetstream, node)?)));
         join_all(nodes.map(find)).await.into_iter().flatten().collect()
     }
 
     async fn address(&self, jetstream: &JetStream, node: NodeId) -> Option<Address> {
-        if node == jetstream.node() {
+        if node == jetstream.nodes.node() {
             return Some(self.own.clone());
         }
-        let peers = jetstream.peers();
+        let peers = jetstream.nodes.peers();
         let connection = peers.connection(node).filter(|_| peers.silent_for(node) < SILENCE_MAX)?;
         let since = match self.others.lock().get(&node).filter(|known| known.connection == connection) {
             Some(Peer { address: Some(address), .. }) => return Some(address.clone()),
@@ -88,7 +88,7 @@ impl Brokers {
         let others = self.others.lock();
         let mut connected = others
             .iter()
-            .filter(|(node, peer)| jetstream.peers().connection(**node) == Some(peer.connection));
+            .filter(|(node, peer)| jetstream.nodes.peers().connection(**node) == Some(peer.connection));
         connected.find_map(|(node, peer)| {
             let cause = match &peer.address {
                 None if peer.since.elapsed() > START_TIME_MAX => {
@@ -99,12 +99,12 @@ impl Brokers {
                 }
                 _ => return None,
             };
-            Some(format!("server {} {cause}", jetstream.name(*node)))
+            Some(format!("server {} {cause}", jetstream.nodes.name(*node)))
         })
     }
 }
 
 /// `None` below feature level 3.
 pub(crate) fn id_of(jetstream: &JetStream, node: NodeId) -> Option<BrokerId> {
-    jetstream.meta().read(|meta| meta.node_number(node)).map(|number| BrokerId(number.cast_signed()))
+    jetstream.nodes.meta().read(|meta| meta.node_number(node)).map(|number| BrokerId(number.cast_signed()))
 }

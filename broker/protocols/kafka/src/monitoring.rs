@@ -68,6 +68,7 @@ impl LastFailure {
 pub(crate) fn missing_level(server: &Server) -> Option<String> {
     server
         .jetstream
+        .nodes
         .meta()
         .read(|meta| meta.require_level("Kafka", FeatureLevel::V3))
         .err()

@@ -11,9 +11,9 @@ use crate::topics::{Topic, is_served, offset};
 pub(crate) fn of(server: &Server) -> Report {
     let jetstream = &server.jetstream;
     let accounts: BTreeSet<AccountName> =
-        jetstream.meta().read(|meta| meta.all_streams().map(|stream| stream.account.clone()).collect());
+        jetstream.nodes.meta().read(|meta| meta.all_streams().map(|stream| stream.account.clone()).collect());
     let mut report = Report::default();
-    for account in accounts.iter().filter(|account| jetstream.accounts().may_have_streams(account)) {
+    for account in accounts.iter().filter(|account| jetstream.server.accounts().may_have_streams(account)) {
         for Topic { name, stream, partitions } in server.topics(account) {
             let local = partitions
                 .iter()
@@ -34,15 +34,15 @@ pub(crate) fn of(server: &Server) -> Report {
 
 fn partition(server: &Server, index: usize, group: GroupId) -> Option<Partition> {
     let jetstream = &server.jetstream;
-    let replica = jetstream.replica(group)?;
+    let replica = jetstream.host.replica(group)?;
     let (start, state, role) =
         replica.read(|machine, _| (machine.log_start(), machine.state(), machine.role()));
     let config = &replica.assignment().config;
-    let leader = jetstream.directory().ready_leader(group).filter(|_| is_served(config, role));
+    let leader = jetstream.server.directory().ready_leader(group).filter(|_| is_served(config, role));
     Some(Partition {
         index,
         stream: config.name.clone(),
-        leader: leader.map(|node| jetstream.nodes().name(node)),
+        leader: leader.map(|node| jetstream.nodes.name(node)),
         start_offset: offset(start),
         end_offset: offset(state.last_seq.next()),
         records: state.messages,

@@ -76,13 +76,17 @@ impl Server {
     }
 
     pub(crate) fn cluster_id(&self) -> String {
-        let cluster = Some(&self.jetstream.identity().cluster).filter(|name| !name.is_empty());
+        let cluster = Some(&self.jetstream.nodes.identity().cluster).filter(|name| !name.is_empty());
         self.settings.load().cluster_id.as_ref().or(cluster).map_or("levee", String::as_str).to_owned()
     }
 
     /// The servers that can hold replicas. One that is down or still joining counts, because a stream keeps its replicas.
     pub(crate) fn cluster_size(&self) -> i64 {
-        self.jetstream.meta().read(|meta| meta.nodes().count()).max(self.jetstream.reachable().len()) as i64
+        self.jetstream
+            .nodes
+            .meta()
+            .read(|meta| meta.nodes().count())
+            .max(self.jetstream.nodes.reachable().len()) as i64
     }
 
     pub(crate) fn default_replicas(&self) -> i64 {
@@ -92,7 +96,7 @@ impl Server {
     /// The site for which this one only stands by. A stream that a client created here unasked would keep its namesake there
     /// from getting a standby.
     pub(crate) fn stands_by_for(&self, account: &AccountName) -> Option<String> {
-        self.jetstream.meta().read(|meta| {
+        self.jetstream.nodes.meta().read(|meta| {
             let (_, rule) = meta.protect_rules().find(|(owner, _)| owner == account)?;
             meta.streams(account).all(|stream| stream.config.subjects.is_empty()).then(|| rule.from.clone())
         })

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use levee_kafka_wire::names::{stream_of_topic, topic_of_stream};
-use levee_logs::{Log, Position};
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::site::{IMPORT_SITE, Role};
 use levee_protocol::feed::{Epoch, Lineage};
 use levee_protocol::ids::{AccountName, GroupId, Seq};
+use levee_replica::log::{Log, Position};
 use parking_lot::Mutex;
 use ring::digest::{SHA256, digest};
 use uuid::Uuid;
@@ -55,7 +55,7 @@ pub(crate) fn topic_id(name: &str, Lineage { born, .. }: &Lineage) -> Uuid {
 
 impl Server {
     pub(crate) fn topic(&self, account: &AccountName, name: &str) -> Result<Topic, Refusal> {
-        let (stream, directory) = (stream_name(name)?, self.jetstream.directory());
+        let (stream, directory) = (stream_name(name)?, self.jetstream.server.directory());
         let partitions = match directory.partitions(account, &stream) {
             Some(partitions) => partitions.groups.clone(),
             None => vec![Some(directory.group(account, &stream).ok_or(Code::UnknownTopicOrPartition)?)],
@@ -64,7 +64,7 @@ impl Server {
     }
 
     pub(crate) fn topics(&self, account: &AccountName) -> Vec<Topic> {
-        let names: BTreeSet<String> = self.jetstream.meta().read(|meta| {
+        let names: BTreeSet<String> = self.jetstream.nodes.meta().read(|meta| {
             let streams = meta
                 .streams(account)
                 .map(|one| one.partition().map_or(one.config.name.as_str(), |of| of.stream));
@@ -75,18 +75,18 @@ impl Server {
 
     /// The configuration of a topic's stream, as an update takes it.
     pub(crate) fn config(&self, topic: &Topic) -> Result<StreamConfig, Refusal> {
-        let first = self
-            .jetstream
-            .meta()
-            .read(|meta| topic.groups().find_map(|group| Some(meta.stream_of_group(group)?.config.clone())));
+        let first =
+            self.jetstream.nodes.meta().read(|meta| {
+                topic.groups().find_map(|group| Some(meta.stream_of_group(group)?.config.clone()))
+            });
         Ok(StreamConfig { name: topic.stream.clone(), ..first.ok_or(Code::UnknownTopicOrPartition)? })
     }
 
     pub(crate) async fn positions(&self, groups: Vec<GroupId>) -> Positions {
-        let revisions: Vec<(GroupId, u64)> = self.jetstream.meta().read(|meta| {
+        let revisions: Vec<(GroupId, u64)> = self.jetstream.nodes.meta().read(|meta| {
             groups.iter().filter_map(|group| Some((*group, meta.stream_of_group(*group)?.revision))).collect()
         });
-        let mut fresh = levee_logs::positions(&self.jetstream, &groups).await;
+        let mut fresh = levee_replica::log::positions(&self.jetstream.host, &groups).await;
         let mut known = self.positions.0.lock();
         let positions = revisions.into_iter().filter_map(|(group, revision)| {
             known.extend(fresh.remove(&group).map(|position| (group, (revision, Arc::new(position)))));
@@ -99,7 +99,7 @@ impl Server {
     }
 
     pub(crate) fn evict_deleted_positions(&self) {
-        self.positions.0.lock().retain(|group, _| !self.jetstream.directory().is_gone(*group));
+        self.positions.0.lock().retain(|group, _| !self.jetstream.server.directory().is_gone(*group));
     }
 }
 
@@ -107,11 +107,11 @@ impl User {
     /// The log of a partition that this server leads.
     pub(crate) fn log(&self, stream: &str, partition: i32) -> Result<Log, Refusal> {
         let (jetstream, account) = (&self.server.jetstream, &self.account.name);
-        let group = match jetstream.directory().partitions(account, stream) {
+        let group = match jetstream.server.directory().partitions(account, stream) {
             Some(all) => usize::try_from(partition).ok().and_then(|index| *all.groups.get(index)?),
-            None => jetstream.directory().group(account, stream).filter(|_| partition == 0),
+            None => jetstream.server.directory().group(account, stream).filter(|_| partition == 0),
         };
-        Ok(Log::open(jetstream.host(), group.ok_or(Code::UnknownTopicOrPartition)?)
+        Ok(Log::open(&jetstream.host, group.ok_or(Code::UnknownTopicOrPartition)?)
             .ok_or(Code::NotLeaderOrFollower)?)
     }
 

@@ -66,7 +66,7 @@ impl User {
     pub(crate) async fn call<R>(&self, call: &Call<R>) -> Result<R, Refusal> {
         let client = ClientInfo { permissions: None, ..self.client.clone() };
         let user = LocalUser { client, domain_prefix: None, max_payload: usize::MAX };
-        Ok(Streams::start(self.server.jetstream.router(), user, Options::default()).call(call).await?)
+        Ok(Streams::start(self.server.jetstream.server.router(), user, Options::default()).call(call).await?)
     }
 }
 

@@ -28,7 +28,7 @@ const STREAMS: [&str; 3] = [MQTT_SESSIONS, MQTT_MESSAGES, MQTT_RETAINED];
 const MARKERS_MAX: u64 = 512;
 
 pub(crate) fn start(jetstream: &Arc<JetStream>, tasks: &tasks::Scope) {
-    jetstream.frontend_endpoints().register(Endpoint::SiteMqtt, handle);
+    jetstream.frontend_endpoints.register(Endpoint::SiteMqtt, handle);
     tasks.spawn("replace unused MQTT streams", run(Arc::downgrade(jetstream)));
 }
 
@@ -48,10 +48,10 @@ async fn run(jetstream: Weak<JetStream>) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(jetstream) = jetstream.upgrade() else { return };
-        if !jetstream.meta().group().is_some_and(|meta| meta.leadership().borrow().leading) {
+        if !jetstream.nodes.meta().group().is_some_and(|meta| meta.leadership().borrow().leading) {
             continue;
         }
-        let rules: Vec<_> = jetstream.meta().read(|meta| meta.protect_rules().cloned().collect());
+        let rules: Vec<_> = jetstream.nodes.meta().read(|meta| meta.protect_rules().cloned().collect());
         for (account, rule) in rules {
             // `levee site status` shows a site that can not be reached.
             let Ok(MqttReplaced { kept, conflict, .. }) =
@@ -87,6 +87,7 @@ async fn replace(
     let is_own = |stream: &&str| {
         let Ok(name) = StreamName::parse(stream) else { return false };
         jetstream
+            .nodes
             .meta()
             .read(|meta| meta.stream(account, &name).is_some_and(|one| one.config.mirror.is_none()))
     };
@@ -111,7 +112,7 @@ async fn replace(
         let stream = replaced.kept.remove(0);
         if mode == Mode::Delete {
             jetstream
-                .local_api()
+                .local_api
                 .request::<IgnoredAny>(account, (Endpoint::StreamDelete, &stream), &())
                 .await?;
             tracing::info!("deleted the unused stream '{stream}' to make room for a standby of site {site}");
@@ -129,14 +130,15 @@ async fn is_in_the_way(
     stream: &str,
 ) -> Result<bool, ApiError> {
     let endpoint = (Endpoint::SiteInfo, stream);
-    let other: Replication = match request_at(jetstream, (site, account), endpoint, &json!({})).await {
+    let other: Replication = match request_at(&jetstream.server, (site, account), endpoint, &json!({})).await
+    {
         Err(error) if error.err_code == ApiError::stream_not_found().err_code => return Ok(false),
         other => other?,
     };
     if other.role != Role::Origin {
         return Ok(false);
     }
-    let own: Replication = jetstream.local_api().request(account, endpoint, &()).await?;
+    let own: Replication = jetstream.local_api.request(account, endpoint, &()).await?;
     let identity = |stream: Replication| stream.lineage.map(|lineage| lineage.identity);
     Ok(identity(own) != identity(other))
 }
@@ -147,9 +149,8 @@ async fn contents(
     account: &AccountName,
     stream: &str,
 ) -> Result<Option<&'static str>, ApiError> {
-    let own: Replication = jetstream.local_api().request(account, (Endpoint::SiteInfo, stream), &()).await?;
-    let info: StreamInfo =
-        jetstream.local_api().request(account, (Endpoint::StreamInfo, stream), &()).await?;
+    let own: Replication = jetstream.local_api.request(account, (Endpoint::SiteInfo, stream), &()).await?;
+    let info: StreamInfo = jetstream.local_api.request(account, (Endpoint::StreamInfo, stream), &()).await?;
     let what = match stream {
         _ if !own.standbys.is_empty() => return Ok(Some("a standby")),
         _ if info.state.consumer_count > 0 => return Ok(Some("consumers")),
@@ -162,7 +163,7 @@ async fn contents(
     for _ in 0..=MARKERS_MAX {
         let next = GetRequest::from(MessageSelector::NextFrom(seq, ">"));
         match jetstream
-            .local_api()
+            .local_api
             .request::<MessageFound>(account, (Endpoint::MessageGet, stream), &next)
             .await
         {

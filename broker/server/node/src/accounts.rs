@@ -83,6 +83,7 @@ impl AccountUpdates {
             accounts.retain(|account| KeyKind::Account.is_key(account.as_str()));
             if let Some(jetstream) = &jetstream {
                 jetstream
+                    .nodes
                     .meta()
                     .read(|meta| accounts.extend(meta.all_streams().map(|stream| stream.account.clone())));
             }
@@ -135,7 +136,7 @@ impl AccountUpdates {
         self.active_config.store(Arc::new(ActiveConfig { config: Arc::clone(&config), since: before.since }));
         self.sessions.router().set_sharing(&config, &self.sessions.info().server_name);
         if let Some(jetstream) = &self.jetstream {
-            jetstream.change_accounts(Accounts::of(&config));
+            jetstream.host.change_accounts(Accounts::of(&config));
         }
         // After routing and JetStream, which a new account's first client may use at once, and before the frontends,
         // which check their clients against these.

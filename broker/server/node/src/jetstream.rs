@@ -8,24 +8,25 @@ use levee_cluster::{PeerEvent, Peers};
 use levee_config::account::Accounts;
 use levee_config::stream_limits::Limits;
 use levee_config::{Addresses, Config};
-use levee_jetstream::membership::{self, Leaving};
-use levee_jetstream::meta::Meta;
-use levee_jetstream::meta::bootstrap::{Bootstrap, Membership, Origin};
-use levee_jetstream::mirror::orphans;
-use levee_jetstream::quota::Quota;
+use levee_copies::mirror::orphans;
+use levee_copies::replication;
+use levee_copies::tiering::{self, directories};
 use levee_jetstream::services::StreamServices;
-use levee_jetstream::stream::usage;
-use levee_jetstream::tiering::{self, directories};
-use levee_jetstream::{
-    Identity, JetStream, balance, rebuild, reconcile, recovery, replication, resources, rpcs, scrub, upgrade,
-};
+use levee_jetstream::{JetStream, rpcs, upgrade};
+use levee_meta::Meta;
+use levee_meta::bootstrap::{Bootstrap, Membership, Origin};
+use levee_meta::quota::Quota;
+use levee_meta::{Identity, resources};
 use levee_protocol::ids::NodeId;
 use levee_raft::{Groups, GrpcTransport, JoinMode, Transport};
+use levee_replica::stream::usage;
 use levee_router::Router;
 use levee_runtime::clock::Clock;
 use levee_runtime::rng::Rng;
 use levee_runtime::tasks;
 use levee_storage::Storage;
+use levee_upkeep::membership::{self, Leaving};
+use levee_upkeep::{balance, rebuild, reconcile, recovery, scrub};
 
 use super::{StartError, advertised};
 
@@ -115,28 +116,27 @@ pub fn start(parts: Parts<'_>) -> Result<Arc<JetStream>, StartError> {
         quota,
         Limits::of(config),
     );
-    levee_logs::attach(jetstream.host());
     if let Some(tier) = tier {
         tracing::info!("tiered streams keep their older messages in {}", tier.location());
-        jetstream.attach_tier(tier);
+        jetstream.host.attach_tier(tier);
     }
     router.attach_services(StreamServices::new(Arc::clone(&jetstream)));
     rpcs::register(&jetstream, &bootstrap);
-    replication::start(jetstream.replicator());
-    tasks.spawn("copy resources", resources::copier::run(Arc::downgrade(jetstream.resources())));
-    membership::register_leave_rpc(jetstream.host(), leaving, stop);
-    membership::log_join_refusals(peers, jetstream.identity().name.clone());
-    recovery::resume_fence(jetstream.recovery(), &raft.connections);
-    jetstream.nodes().advertise_membership();
-    jetstream.scrubber().configure(config);
+    replication::start(&jetstream.replicator);
+    tasks.spawn("copy resources", resources::copier::run(Arc::downgrade(&jetstream.resources)));
+    membership::register_leave_rpc(&jetstream.host, leaving, stop);
+    membership::log_join_refusals(peers, jetstream.nodes.identity().name.clone());
+    recovery::resume_fence(&jetstream.recovery, &raft.connections);
+    jetstream.nodes.advertise_membership();
+    jetstream.scrubber.configure(config);
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
     tasks.spawn("follow peer events", follow_peers(Arc::clone(&jetstream)));
     if config.cluster.is_some() {
-        jetstream.balancer().configure(config);
-        tasks.spawn("leader placement", balance::run(Arc::clone(jetstream.balancer())));
-        tasks.spawn("discover members", membership::dial_members(Arc::clone(jetstream.host())));
+        jetstream.balancer.configure(config);
+        tasks.spawn("leader placement", balance::run(Arc::clone(&jetstream.balancer)));
+        tasks.spawn("discover members", membership::dial_members(Arc::clone(&jetstream.host)));
         let left_behind = recovery::stop_when_left_behind(
-            Arc::clone(jetstream.recovery()),
+            Arc::clone(&jetstream.recovery),
             Arc::clone(leaving),
             stop.clone(),
         );
@@ -167,17 +167,17 @@ async fn join(
     storage: Arc<Storage>,
 ) -> Result<(), StartError> {
     let port = config.cluster.as_ref().map_or(0, |cluster| cluster.listen.port);
-    let membership = bootstrap.wait_for_membership(jetstream.peers(), port, &generate_uid).await?;
+    let membership = bootstrap.wait_for_membership(jetstream.nodes.peers(), port, &generate_uid).await?;
     let Membership::Member { uid, origin } = membership else {
         unreachable!("belonging to a cluster is being a member")
     };
-    jetstream.nodes().advertise_membership();
+    jetstream.nodes.advertise_membership();
     raft.connections.set_cluster_uid(uid);
-    let groups = Groups::new(jetstream.node(), storage, raft.transport, raft.config);
-    jetstream.attach_groups(Arc::clone(&groups));
+    let groups = Groups::new(jetstream.nodes.node(), storage, raft.transport, raft.config);
+    jetstream.server.attach_groups(Arc::clone(&groups));
     // They end with this task.
     let background = tasks::Scope::default();
-    background.spawn("scrub", scrub::start(Arc::clone(jetstream.scrubber())));
+    background.spawn("scrub", scrub::start(Arc::clone(&jetstream.scrubber)));
 
     let join_mode = match origin {
         Origin::Founded { founders } => JoinMode::Bootstrap(founders),
@@ -186,43 +186,43 @@ async fn join(
     };
     if let Some(settings) = &config.jetstream {
         let checking = tiering::checker::run(
-            Arc::clone(jetstream.host()),
+            Arc::clone(&jetstream.host),
             config.levee.tier_grace_period,
             settings.data_dir(),
         );
         background.spawn("check the object store", checking);
     }
-    rebuild::meta::open(jetstream.rebuilds(), join_mode).await?;
-    tasks::spawn("meta membership", membership::run(Arc::clone(jetstream.host())));
-    tasks::spawn("limits of the streams", usage::watch(Arc::clone(jetstream.host())));
-    tasks::spawn("remove orphaned consumers", orphans::run(Arc::downgrade(jetstream.host())));
-    if let Some(tier) = jetstream.tier() {
-        let deleting = directories::delete_abandoned(Arc::downgrade(jetstream.host()), Arc::clone(tier));
+    rebuild::meta::open(&jetstream.rebuilds, join_mode).await?;
+    tasks::spawn("meta membership", membership::run(Arc::clone(&jetstream.host)));
+    tasks::spawn("limits of the streams", usage::watch(Arc::clone(&jetstream.host)));
+    tasks::spawn("remove orphaned consumers", orphans::run(Arc::downgrade(&jetstream.host)));
+    if let Some(tier) = jetstream.server.tier() {
+        let deleting = directories::delete_abandoned(Arc::downgrade(&jetstream.host), Arc::clone(tier));
         background.spawn("delete the objects of deleted streams", deleting);
     }
     tasks::spawn(
         "reconcile streams",
-        reconcile::run(Arc::clone(jetstream.host()), Arc::clone(jetstream.rebuilds())),
+        reconcile::run(Arc::clone(&jetstream.host), Arc::clone(&jetstream.rebuilds)),
     );
     let announce = async {
         loop {
             tokio::time::sleep(ANNOUNCE_INTERVAL).await;
-            jetstream.announce_all();
+            jetstream.host.announce_all();
         }
     };
     // Cancel safe: the server stops when either ends.
     tokio::select! {
-        error = rebuild::meta::follow_requests(jetstream.rebuilds()) => Err(error.into()),
+        error = rebuild::meta::follow_requests(&jetstream.rebuilds) => Err(error.into()),
         never = announce => never,
     }
 }
 
 async fn follow_peers(jetstream: Arc<JetStream>) {
-    let mut events = tokio_stream::wrappers::BroadcastStream::new(jetstream.peers().events());
+    let mut events = tokio_stream::wrappers::BroadcastStream::new(jetstream.nodes.peers().events());
     while let Some(event) = events.next().await {
         match event {
-            Ok(PeerEvent::Up(node)) => jetstream.on_peer_up(node),
-            Ok(PeerEvent::Down(node)) => jetstream.on_peer_down(node),
+            Ok(PeerEvent::Up(node)) => jetstream.host.on_peer_up(node),
+            Ok(PeerEvent::Down(node)) => jetstream.host.on_peer_down(node),
             Ok(PeerEvent::Changed(_) | PeerEvent::Refused { .. }) => {}
             // Announcements are repeated, and sends to a lost peer fail.
             Err(_) => {}

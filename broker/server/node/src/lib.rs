@@ -38,12 +38,12 @@ use levee_frontend::listener::AcceptGate;
 use levee_frontend::nats::Sessions;
 use levee_frontend::settings;
 use levee_jetstream::JetStream;
-use levee_jetstream::membership::Leaving;
 use levee_jetstream::proxy::Proxy;
 use levee_protocol::ids::NodeId;
 use levee_runtime::rng::Rng;
 use levee_runtime::tasks;
 use levee_storage::Storage;
+use levee_upkeep::membership::Leaving;
 
 use self::accounts::AccountUpdates;
 use self::certificates::Certificates;
@@ -156,7 +156,7 @@ impl Node {
         if let Some(jetstream) = &self.jetstream {
             // A group that takes too long recovers from its log at the next start.
             let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.transfer_all_leadership()).await;
-            jetstream.forwarder().drain().await;
+            jetstream.host.forwarder().drain().await;
             // Done while their clients are still reachable.
             jetstream.stop_consumers();
         }
@@ -166,7 +166,7 @@ impl Node {
         self.stop.stop();
         let streams = async {
             if let Some(jetstream) = &self.jetstream {
-                jetstream.links().close().await;
+                jetstream.server.links().close().await;
                 let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.shutdown()).await;
             }
         };

@@ -35,6 +35,6 @@ pub(super) fn start(
     tasks: &tasks::Scope,
 ) {
     if let (Some(links), Some(transport)) = (&config.levee.links, transport) {
-        tasks.spawn("site links", jetstream.links().start(transport, links));
+        tasks.spawn("site links", jetstream.server.links().start(transport, links));
     }
 }

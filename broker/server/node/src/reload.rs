@@ -54,18 +54,18 @@ impl Reload<'_> {
         if let Some(jetstream) = &node.jetstream {
             // Before the accounts, whose change compares the usage with the limits.
             if let Some(limits) = &config.jetstream {
-                jetstream.quota().change_bounds(limits.max_storage, Some(limits.max_memory_bytes()));
+                jetstream.host.quota().change_bounds(limits.max_storage, Some(limits.max_memory_bytes()));
             }
-            jetstream.change_accounts(Accounts::of(&config));
-            jetstream.change_limits(&config);
-            jetstream.nodes().set_tags(&config.server_tags);
+            jetstream.host.change_accounts(Accounts::of(&config));
+            jetstream.server.change_limits(&config);
+            jetstream.nodes.set_tags(&config.server_tags);
             if let Some(links) = &config.levee.links {
-                jetstream.links().reload(links);
+                jetstream.server.links().reload(links);
                 // Sessions cache whether a subject names a remote site.
-                jetstream.router().invalidate_routes();
+                jetstream.server.router().invalidate_routes();
             }
-            jetstream.balancer().configure(&config);
-            jetstream.scrubber().configure(&config);
+            jetstream.balancer.configure(&config);
+            jetstream.scrubber.configure(&config);
         }
         node.frontends.reload(&config);
         if let Some(cluster) = config.cluster.as_ref().filter(|_| before.cluster != config.cluster) {

@@ -15,7 +15,6 @@ use levee_frontend::nats::Sessions;
 use levee_frontend::nats_ports::NatsPorts;
 use levee_frontend::super_cluster::{ClusterGateway, GatewayParts, SuperClusterFrontend};
 use levee_frontend::{Frontend, settings};
-use levee_jetstream::membership::Leaving;
 use levee_jetstream::proxy::Proxy;
 use levee_jetstream::{JetStream, readiness};
 use levee_protocol::ids::NodeId;
@@ -27,6 +26,7 @@ use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
 use levee_storage::Storage;
 use levee_tier::Tier;
+use levee_upkeep::membership::Leaving;
 use nkeys::KeyPair;
 
 use super::accounts::{self, AccountUpdates};

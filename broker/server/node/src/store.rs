@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use levee_config::Config;
 use levee_jetstream::JetStream;
-use levee_jetstream::meta::Meta;
-use levee_jetstream::meta::bootstrap::Membership;
+use levee_meta::Meta;
+use levee_meta::bootstrap::Membership;
 use levee_protocol::ids::GroupId;
 use levee_storage::{Options, Storage, Sync, VerifiedStore};
 
@@ -66,7 +66,7 @@ pub fn unmigrated_streams(config: &Config) -> Option<String> {
 
 /// Logs an error if the server runs empty beside streams of nats-server.
 pub(super) fn report_unmigrated_streams(config: &Config, jetstream: &JetStream) {
-    if jetstream.meta().read(|meta| meta.all_streams().next().is_none())
+    if jetstream.nodes.meta().read(|meta| meta.all_streams().next().is_none())
         && let Some(message) = unmigrated_streams(config)
     {
         tracing::error!("{message}");

@@ -7,11 +7,11 @@ use levee_protocol::api::account_info::AccountTier;
 use levee_protocol::api::{AccountInfo, ApiStats, StorageType, StreamState, level};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::GroupId;
+use levee_replica::stream::remote_info;
 
 use crate::ApiCalls;
 use crate::api::consumer_tiers::{self, Counts};
 use crate::api::context::{ApiResult, Context};
-use crate::stream::remote_info;
 
 /// The parts of a stream's assignment that count toward its account's usage.
 struct Counted {
@@ -31,24 +31,24 @@ impl Counted {
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let streams: Vec<Counted> =
-        cx.jetstream.meta().read(|machine| machine.streams(cx.account).map(Counted::of).collect());
+        cx.jetstream.nodes.meta().read(|machine| machine.streams(cx.account).map(Counted::of).collect());
     let wanted = streams.iter().map(|stream| (stream.group, 0)).collect();
-    let has_tiers = cx.jetstream.accounts().tiers(cx.account).is_some();
+    let has_tiers = cx.jetstream.server.accounts().tiers(cx.account).is_some();
     // Only a replicated stream can have consumers in another tier than its own.
     let mixed: Vec<GroupId> =
         streams.iter().filter(|stream| has_tiers && stream.replicas > 1).map(|stream| stream.group).collect();
     let (mut sizes, mut consumers) = futures::join!(
-        remote_info::available_sizes(cx.jetstream, wanted),
+        remote_info::available_sizes(&cx.jetstream.host, wanted),
         consumer_tiers::counts(cx.jetstream, mixed)
     );
-    let ApiCalls { total, errors } = cx.jetstream.api_stats().totals(Some(cx.account));
+    let ApiCalls { total, errors } = cx.jetstream.api_stats.totals(Some(cx.account));
     let mut account = AccountInfo {
         limits: cx.account_limits(),
-        domain: cx.jetstream.domain().to_owned(),
+        domain: cx.jetstream.nodes.domain().to_owned(),
         api: ApiStats { level: level::API_LEVEL, total, errors, ..ApiStats::default() },
         ..AccountInfo::default()
     };
-    if let Some(tiers) = cx.jetstream.accounts().tiers(cx.account) {
+    if let Some(tiers) = cx.jetstream.server.accounts().tiers(cx.account) {
         let tier = |limits| AccountTier { limits, ..AccountTier::default() };
         account.tiers.extend(tiers.iter().map(|(replicas, limits)| (format!("R{replicas}"), tier(*limits))));
     }
@@ -87,6 +87,6 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 }
 
 fn local_state(cx: &Context<'_>, group: GroupId) -> Option<StreamState> {
-    let replica = cx.jetstream.replica(group)?;
+    let replica = cx.jetstream.host.replica(group)?;
     Some(replica.read(|machine, _| machine.state()))
 }

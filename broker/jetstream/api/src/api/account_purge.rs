@@ -20,7 +20,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if let Ok(account) = AccountName::parse(cx.request.account) {
         // First, so that no trigger creates a stream for its dead letters meanwhile.
         delete_resources(cx, &account).await?;
-        let names: Vec<StreamName> = cx.jetstream.meta().read(|machine| {
+        let names: Vec<StreamName> = cx.jetstream.nodes.meta().read(|machine| {
             machine
                 .streams(&account)
                 .filter_map(|stream| StreamName::parse(&stream.config.name).ok())
@@ -28,9 +28,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         });
         tracing::warn!("deleting the {} streams of account {account} on request", names.len());
         for name in names {
-            let now = cx.jetstream.clock().now();
+            let now = cx.jetstream.server.clock().now();
             let command = MetaCommand::DeleteStream { now, account: account.clone(), name };
-            match cx.jetstream.meta().propose(&command).await {
+            match cx.jetstream.nodes.meta().propose(&command).await {
                 // Another request may have deleted it meanwhile.
                 Ok(MetaReply::Deleted(_) | MetaReply::Rejected(_)) => {}
                 Ok(_) => return Err(ApiError::not_available()),
@@ -46,7 +46,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 async fn delete_resources(cx: &Context<'_>, account: &AccountName) -> Result<(), ApiError> {
     for _ in 0..ROUNDS_MAX {
         // A deletion takes the children along.
-        let deletions: Vec<MetaCommand> = cx.jetstream.meta().read(|machine| {
+        let deletions: Vec<MetaCommand> = cx.jetstream.nodes.meta().read(|machine| {
             let parents = machine.resources_of(account).filter(|resource| resource.path.len() <= 2);
             let changes = parents.map(|resource| ResourceChange {
                 account: account.clone(),
@@ -61,7 +61,13 @@ async fn delete_resources(cx: &Context<'_>, account: &AccountName) -> Result<(),
         }
         // A resource that has changed meanwhile is left for the next round.
         let delete = |command: MetaCommand| async move {
-            cx.jetstream.meta().propose(&command).await.map(drop).map_err(|error| removal_failed(&error))
+            cx.jetstream
+                .nodes
+                .meta()
+                .propose(&command)
+                .await
+                .map(drop)
+                .map_err(|error| removal_failed(&error))
         };
         futures::stream::iter(deletions).map(Ok).try_for_each_concurrent(CONCURRENCY, delete).await?;
     }

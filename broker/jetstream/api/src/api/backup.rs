@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 
 use levee_broker_core::meta::backups::may_back_up;
+use levee_copies::backup::cuts;
+use levee_meta::resources;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::backup::{
     Accounts, Contents, Put, PutRequest, RANGES_MAX, READER_BYTES_MAX, ReadRequest, Report, Resources,
@@ -19,8 +21,6 @@ use serde::de::DeserializeOwned;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::internal;
-use crate::backup::cuts;
-use crate::resources;
 
 /// A page of resources is closed at this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -76,21 +76,21 @@ pub(super) fn check_whole(cx: &Context<'_>) -> Result<(), ApiError> {
 
 async fn contents(cx: &Context<'_>) -> ApiResult {
     let cluster = settled_cluster(cx).await?;
-    let (streams, resources) = cx.jetstream.meta().read(|meta| {
+    let (streams, resources) = cx.jetstream.nodes.meta().read(|meta| {
         let streams = meta.streams(cx.account).filter(|stream| !stream.restoring);
         (
             streams.map(|stream| stream.config.name.clone()).collect(),
             meta.resources_to_back_up(cx.account).count(),
         )
     });
-    let is_operator = *cx.account == cx.jetstream.accounts().operator();
+    let is_operator = *cx.account == cx.jetstream.server.accounts().operator();
     let account = cx.account.to_string();
     Ok(cx.request.endpoint.success(&Contents { account, is_operator, cluster, streams, resources }))
 }
 
 async fn accounts(cx: &Context<'_>) -> ApiResult {
     let cluster = settled_cluster(cx).await?;
-    let accounts = cx.jetstream.meta().read(|meta| {
+    let accounts = cx.jetstream.nodes.meta().read(|meta| {
         let with_resources = meta.resources().filter(|one| may_back_up(&one.path)).map(|one| &one.account);
         let all: BTreeSet<_> =
             meta.all_streams().map(|stream| &stream.account).chain(with_resources).collect();
@@ -101,9 +101,9 @@ async fn accounts(cx: &Context<'_>) -> ApiResult {
 
 /// The cluster's uid, once the meta state here has all that was committed. A deposed leader would omit new streams.
 async fn settled_cluster(cx: &Context<'_>) -> Result<String, ApiError> {
-    let meta = cx.jetstream.meta().group().ok_or_else(ApiError::not_available)?;
+    let meta = cx.jetstream.nodes.meta().group().ok_or_else(ApiError::not_available)?;
     meta.read_barrier().await.map_err(|_| ApiError::not_available())?;
-    cx.jetstream.nodes().cluster_uid().ok_or_else(ApiError::not_available)
+    cx.jetstream.nodes.cluster_uid().ok_or_else(ApiError::not_available)
 }
 
 async fn read(cx: &Context<'_>) -> ApiResult {
@@ -116,7 +116,7 @@ async fn read(cx: &Context<'_>) -> ApiResult {
     if request.page == 0 {
         tracing::debug!("a backup reads stream '{}' of account {}", cx.request.stream, cx.account);
     }
-    cuts::read(cx.jetstream.transfers(), replica, request).await
+    cuts::read(&cx.jetstream.backups.transfers, replica, request).await
 }
 
 async fn in_account(cx: &Context<'_>) -> ApiResult {
@@ -140,7 +140,7 @@ async fn export(cx: &Context<'_>) -> ApiResult {
     let (account, ResourcesRequest { offset }) = (named_account(cx)?, body(cx)?);
     settled_cluster(cx).await?;
     let (mut page, mut bytes) = (Resources::default(), 0);
-    cx.jetstream.meta().read(|meta| {
+    cx.jetstream.nodes.meta().read(|meta| {
         for resource in meta.resources_to_back_up(&account) {
             if page.total >= offset && bytes < PAGE_BYTES {
                 bytes += resource.body.len();
@@ -159,7 +159,7 @@ async fn put(cx: &Context<'_>) -> ApiResult {
     if !may_back_up(&resource.path) || !resource.body.starts_with('{') {
         return Err(ApiError::bad_request());
     }
-    let current = cx.jetstream.meta().read(|meta| {
+    let current = cx.jetstream.nodes.meta().read(|meta| {
         let current = meta.resource(&account, &resource.path)?;
         Some((current.revision, meta.backed_up(current).body == resource.body))
     });
@@ -169,19 +169,19 @@ async fn put(cx: &Context<'_>) -> ApiResult {
         tracing::info!("user {user:?} restores gateway resource {path} of account {account}");
         let revision = current.map_or(0, |(revision, _)| revision);
         let change = ResourceChange { account, path: resource.path, revision, body: Some(resource.body) };
-        resources::change(cx.jetstream, change).await?;
+        resources::change(&cx.jetstream.nodes, change).await?;
     }
     Ok(cx.request.endpoint.success(&Put { is_conflict }))
 }
 
 async fn report(cx: &Context<'_>) -> ApiResult {
-    let (Report { is_complete }, now) = (body(cx)?, cx.jetstream.clock().now());
-    let change = cx.jetstream.meta().read(|meta| {
+    let (Report { is_complete }, now) = (body(cx)?, cx.jetstream.server.clock().now());
+    let change = cx.jetstream.nodes.meta().read(|meta| {
         meta.require_level("the metric for the age of a backup", FeatureLevel::V3)?;
         Ok::<_, ApiError>((is_complete || meta.last_backup().is_none()).then(|| meta.record_backup(now)))
     })?;
     if let Some(change) = change {
-        resources::change(cx.jetstream, change).await?;
+        resources::change(&cx.jetstream.nodes, change).await?;
     }
     Ok(cx.request.endpoint.success(&Done::OK))
 }
@@ -189,7 +189,7 @@ async fn report(cx: &Context<'_>) -> ApiResult {
 fn named_account(cx: &Context<'_>) -> Result<AccountName, ApiError> {
     let account = AccountName::parse(cx.request.account).ok();
     account
-        .filter(|account| cx.jetstream.accounts().may_have_streams(account))
+        .filter(|account| cx.jetstream.server.accounts().may_have_streams(account))
         .ok_or_else(ApiError::not_enabled_for_account)
 }
 

@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use levee_protocol::api::{Endpoint, RetentionPolicy};
+use levee_replica::stream::{LeaderHandle, ticker};
 
 use crate::api::context::Context;
-use crate::stream::{LeaderHandle, ticker};
 
 /// After this long a request is executed on the state as it is: a stream whose log is stuck must still be inspected, purged and
 /// moved.
@@ -16,12 +16,12 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns when the request may be executed.
 pub(super) async fn before(cx: &Context<'_>) {
-    let group = cx.jetstream.directory().group(cx.account, cx.request.stream);
-    if let Some(led) = group.and_then(|group| cx.jetstream.local_leader(group)) {
+    let group = cx.jetstream.server.directory().group(cx.account, cx.request.stream);
+    if let Some(led) = group.and_then(|group| cx.jetstream.host.local_leader(group)) {
         let caught_up = async {
             wait_for_acks(cx, &led).await;
             if counts_messages(cx.request.endpoint) {
-                ticker::remove_expired(&led.replica, cx.jetstream.clock()).await;
+                ticker::remove_expired(&led.replica, cx.jetstream.server.clock()).await;
             }
         };
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, caught_up).await;

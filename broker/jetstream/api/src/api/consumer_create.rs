@@ -4,21 +4,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_broker_core::stream::Reply;
+use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::{Adjust, ApiError, ConsumerCreateRequest, ConsumerInfo, SequenceInfo};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_raft::ProposeError;
+use levee_replica::consumer::sourcing::show_lineage;
+use levee_replica::stream::LeaderHandle;
+use levee_replica::stream::members::cluster_info;
 use levee_runtime::nuid;
 use tokio::time::Instant;
 
-use crate::advisory;
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 use crate::api::{LEADER_TIMEOUT, consumer_info, consumer_tiers, sourcing, stream_create};
-use crate::consumer::sourcing::show_lineage;
-use crate::stream::LeaderHandle;
-use crate::stream::members::cluster_info;
 
 /// Ephemeral consumers get a name of this many characters.
 const EPHEMERAL_NAME_CHARS: usize = 8;
@@ -45,7 +45,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         led.replica.read(|machine, _| machine.config().cloned()).ok_or_else(ApiError::not_available)?;
     let adjust = Adjust::from_pedantic(request.pedantic);
     let inactive_threshold = config.inactive_threshold;
-    let tier = consumer_tiers::tier_of(&cx.jetstream.accounts(), cx.account, &config, &stream);
+    let tier = consumer_tiers::tier_of(&cx.jetstream.server.accounts(), cx.account, &config, &stream);
     let limits = cx.limits(tier);
     config.apply_defaults_and_validate(&stream, &limits, adjust)?;
     stream_create::check_partial_overlap(cx, &config.filter_subjects)?;
@@ -56,7 +56,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     // Its default depends on whether there is a durable consumer of this name, which apply knows.
     config.inactive_threshold = inactive_threshold;
     if let Some(subject) = config.extensions()?.dead_letter
-        && cx.jetstream.directory().capturing(cx.account, subject.as_bytes()).is_none()
+        && cx.jetstream.server.directory().capturing(cx.account, subject.as_bytes()).is_none()
     {
         return Err(ApiError::consumer_extension_invalid(format!(
             "metadata levee.dead_letter is \"{subject}\", which no stream captures: create one for it first"
@@ -73,7 +73,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         let moves = before.is_push() && config.is_push() && before.deliver_subject != config.deliver_subject;
         moves.then(|| (before.deliver_subject.clone(), before.deliver_group.clone()))
     });
-    let router = cx.jetstream.router();
+    let router = cx.jetstream.server.router();
     let is_restarted = sourcing::is_restarted(&config);
     if moved.filter(|_| !is_restarted).is_some_and(|(subject, group)| {
         router.has_group_interest(cx.account, subject.as_bytes(), group.as_bytes())
@@ -84,7 +84,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         led.replica.read(|machine, _| consumer_tiers::default_max(cx, machine, (&name, &config), tier))?;
     config.store_metadata();
     let command = StreamCommand::CreateConsumer {
-        now: cx.jetstream.clock().now(),
+        now: cx.jetstream.server.clock().now(),
         name: name.clone(),
         config: Box::new(config),
         action: request.action,
@@ -96,7 +96,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         match decided {
             Ok(Reply::Consumer(consumer)) if consumer.created => {
                 advisory::consumer_action(
-                    cx.jetstream,
+                    &cx.jetstream.server,
                     cx.account,
                     cx.request.stream,
                     name.as_str(),
@@ -173,7 +173,7 @@ async fn first_info(cx: &Context<'_>, led: &LeaderHandle, name: &ConsumerName) -
             let Some(mut info) = driver.take_first_info() else {
                 return consumer_info::of(cx.jetstream, led, name);
             };
-            info.cluster = cluster_info(cx.jetstream, &led.replica);
+            info.cluster = cluster_info(&cx.jetstream.server, &led.replica);
             return Some(info);
         }
         // A deposed leader starts no drivers.
@@ -202,8 +202,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_concurrent_create_of_a_push_consumer_has_to_retry() {
         let jetstream = leading().await;
-        let group = jetstream.directory().group(&AccountName::global(), "S").unwrap();
-        let leader = jetstream.local_leader(group).unwrap().leader;
+        let group = jetstream.server.directory().group(&AccountName::global(), "S").unwrap();
+        let leader = jetstream.host.local_leader(group).unwrap().leader;
         let create = async |deliver_subject: &str| {
             let config = json!({ "durable_name": "C", "deliver_subject": deliver_subject });
             let body = json!({ "stream_name": "S", "config": config }).to_string();
@@ -221,13 +221,13 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_create_retried_on_the_next_leader_reports_the_initial_pending_count() {
         let (jetstream, account) = (leading().await, AccountName::global());
-        let group = jetstream.directory().group(&account, "S").unwrap();
-        let LeaderHandle { replica, leader } = jetstream.local_leader(group).unwrap();
+        let group = jetstream.server.directory().group(&account, "S").unwrap();
+        let LeaderHandle { replica, leader } = jetstream.host.local_leader(group).unwrap();
         let mut block = BlockBuilder::default();
         (0..3).for_each(|_| block.push(b"S", b"", b"x"));
-        let block = block.finish(replica.now(jetstream.clock()));
+        let block = block.finish(replica.now(jetstream.server.clock()));
         replica.group().propose(BLOCK, block.as_bytes().clone()).await.unwrap();
-        let _watcher = LocalClient::subscribe(jetstream.router(), &account, b"watcher", 1 << 20);
+        let _watcher = LocalClient::subscribe(jetstream.server.router(), &account, b"watcher", 1 << 20);
         let create = async || {
             let config = json!({ "durable_name": "C", "deliver_subject": "watcher" });
             let body = json!({ "stream_name": "S", "config": config }).to_string();
@@ -248,7 +248,7 @@ mod tests {
 
         leader.leadership_lost();
         let is_led_again = || {
-            let next = jetstream.local_leader(group).map(|led| led.leader);
+            let next = jetstream.host.local_leader(group).map(|led| led.leader);
             next.is_some_and(|next| !Arc::ptr_eq(&next, &leader) && next.has_driver("C"))
         };
         wait_until("there is another leader", is_led_again).await;

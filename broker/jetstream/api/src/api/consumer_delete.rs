@@ -7,9 +7,9 @@ use levee_protocol::api::response::Done;
 use levee_protocol::api::{ApiError, envelope};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
+use levee_replica::stream::LeaderHandle;
 
 use crate::api::context::{ApiResult, Context, removal_failed};
-use crate::stream::LeaderHandle;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
@@ -17,7 +17,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     }
     let led = cx.local_leader()?;
     let name = cx.consumer()?;
-    let now = cx.jetstream.clock().now();
+    let now = cx.jetstream.server.clock().now();
     let command = StreamCommand::DeleteConsumer { now, name: name.clone(), incarnation: None };
     match led.replica.propose(&command).await {
         Ok(Reply::ConsumerDeleted) => {

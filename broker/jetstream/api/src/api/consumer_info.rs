@@ -2,11 +2,11 @@
 
 use levee_protocol::api::{ApiError, ConsumerInfo, envelope};
 use levee_protocol::ids::ConsumerName;
+use levee_replica::stream::LeaderHandle;
+use levee_replica::stream::members::cluster_info;
 
 use crate::JetStream;
 use crate::api::context::{ApiResult, Context};
-use crate::stream::LeaderHandle;
-use crate::stream::members::cluster_info;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
@@ -30,6 +30,6 @@ pub(crate) fn of(jetstream: &JetStream, led: &LeaderHandle, name: &ConsumerName)
     let mut info = driver.info(&led.replica)?;
     // A driver briefly outlives its deleted consumer.
     led.replica.read(|machine, _| machine.consumer(name).is_some()).then_some(())?;
-    info.cluster = cluster_info(jetstream, &led.replica);
+    info.cluster = cluster_info(&jetstream.server, &led.replica);
     Some(info)
 }

@@ -7,11 +7,11 @@ use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::{ConsumerList, ConsumerNames, LIST_PAGE, NAMES_PAGE};
 use levee_protocol::api::{ApiError, ConsumerInfo, NamesRequest};
 use levee_protocol::ids::ConsumerName;
+use levee_replica::stream::LeaderHandle;
+use levee_replica::stream::members::cluster_info;
 use levee_runtime::clock;
 
 use crate::api::context::{ApiResult, Context};
-use crate::stream::LeaderHandle;
-use crate::stream::members::cluster_info;
 
 /// How long one page may spend counting its consumers' pending messages. Clients wait five seconds.
 const PENDING_SCAN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,7 +30,7 @@ pub(super) fn names(cx: &Context<'_>) -> ApiResult {
 pub(super) fn infos(cx: &Context<'_>) -> ApiResult {
     let (offset, led, names) = requested(cx)?;
     let deadline = clock::monotonic() + PENDING_SCAN_TIMEOUT;
-    let cluster = cluster_info(cx.jetstream, &led.replica);
+    let cluster = cluster_info(&cx.jetstream.server, &led.replica);
     let (mut consumers, mut missing) = (Vec::new(), Vec::new());
     for name in names.iter().skip(offset).take(LIST_PAGE) {
         let driver = led.leader.driver(name);
@@ -39,7 +39,7 @@ pub(super) fn infos(cx: &Context<'_>) -> ApiResult {
         // Falls back to the replicated state: clients advance the offset by the entries received, so omitting
         // a consumer would make them loop.
         let info = known.or_else(|| {
-            let now = cx.jetstream.clock().now();
+            let now = cx.jetstream.server.clock().now();
             led.replica
                 .read(|machine, _| machine.consumer(name).map(|ledger| ledger.info(cx.request.stream, now)))
         });
@@ -90,6 +90,6 @@ mod tests {
 
         let list: Value = serde_json::from_slice(&answer).unwrap();
         assert_eq!(list["missing"], json!(["C"]));
-        assert_eq!(list["consumers"][0]["cluster"]["leader"], json!(jetstream.identity().name));
+        assert_eq!(list["consumers"][0]["cluster"]["leader"], json!(jetstream.nodes.identity().name));
     }
 }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use levee_protocol::api::Request;
 use levee_protocol::ids::AccountName;
+use levee_replica::consumer::driver::{self, RequestKind};
+use levee_replica::stream::Leader;
+use levee_replica::stream::no_responders::reject_pull;
 use levee_router::{Inbound, InboundItem, MessageRef};
 
 use crate::JetStream;
-use crate::consumer::driver::{self, RequestKind};
-use crate::stream::Leader;
-use crate::stream::no_responders::reject_pull;
 
 pub(super) fn take(
     jetstream: &Arc<JetStream>,
@@ -29,9 +29,9 @@ pub(super) fn take(
     let (subject, reply) = (batch.subject(item), batch.reply(item));
     let pull = MessageRef { subject, reply, payload: batch.payload(item), ..MessageRef::default() };
     // A standby lacks its origin's consumers. It announces no pulls, so the request cannot come back.
-    if !(jetstream.directory().is_standby(account, request.stream)
-        && jetstream.router().pass_pull_on(account, pull))
+    if !(jetstream.server.directory().is_standby(account, request.stream)
+        && jetstream.server.router().pass_pull_on(account, pull))
     {
-        reject_pull(jetstream.router(), account, reply, subject);
+        reject_pull(jetstream.server.router(), account, reply, subject);
     }
 }

@@ -13,7 +13,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: ConsumerPauseRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let led = cx.local_leader()?;
     let name = cx.consumer()?;
-    let now = cx.jetstream.clock().now();
+    let now = cx.jetstream.server.clock().now();
     let until = request.pause_until.unwrap_or(Timestamp::ZERO);
     // The consumer uses the stream's clock, which may be ahead of the client's.
     let command =
@@ -58,8 +58,8 @@ mod tests {
         let create =
             json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "explicit" } });
         ask(&jetstream, Endpoint::ConsumerCreate, &create.to_string()).await.unwrap();
-        let group = jetstream.directory().group(&AccountName::global(), "S").unwrap();
-        let led = jetstream.local_leader(group).unwrap();
+        let group = jetstream.server.directory().group(&AccountName::global(), "S").unwrap();
+        let led = jetstream.host.local_leader(group).unwrap();
         let driver = led.leader.driver(&ConsumerName::parse("C").unwrap()).unwrap();
         driver.stop_task();
 
@@ -74,9 +74,9 @@ mod tests {
         let jetstream = leading().await;
         let create = json!({ "stream_name": "S", "config": { "durable_name": "C" } });
         ask(&jetstream, Endpoint::ConsumerCreate, &create.to_string()).await.unwrap();
-        let group = jetstream.directory().group(&AccountName::global(), "S").unwrap();
-        let led = jetstream.local_leader(group).unwrap();
-        let (now, hour) = (jetstream.clock().now(), 3600);
+        let group = jetstream.server.directory().group(&AccountName::global(), "S").unwrap();
+        let led = jetstream.host.local_leader(group).unwrap();
+        let (now, hour) = (jetstream.server.clock().now(), 3600);
         let stream_now = led.leader.clock().now_after(now.plus(Nanos::from_secs(5 * hour)));
         let until = now.plus(Nanos::from_secs(hour)).to_string();
         let pause = json!({ "pause_until": until }).to_string();

@@ -6,16 +6,16 @@ use levee_protocol::api::response::ConsumerReset;
 use levee_protocol::api::{AckPolicy, ApiError, ConsumerResetRequest};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
+use levee_replica::consumer::sourcing::show_lineage;
 
 use crate::api::consumer_info;
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
-use crate::consumer::sourcing::show_lineage;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: ConsumerResetRequest = envelope::parse_request(cx.body, Strictness::Lenient)?;
     let led = cx.local_leader()?;
     let name = cx.consumer()?;
-    let now = cx.jetstream.clock().now();
+    let now = cx.jetstream.server.clock().now();
     let command = StreamCommand::ResetConsumer { now, name: name.clone(), seq: Seq(request.seq) };
     let reset_seq = match led.replica.propose(&command).await {
         Ok(Reply::Reset { seq }) => seq,
@@ -47,7 +47,7 @@ mod tests {
         let create =
             json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "explicit" } });
         ask(&jetstream, Endpoint::ConsumerCreate, &create.to_string()).await.unwrap();
-        for leader in jetstream.replicas().all().iter().filter_map(|replica| replica.leader()) {
+        for leader in jetstream.host.replicas().all().iter().filter_map(|replica| replica.leader()) {
             leader.stop_consumers();
         }
 

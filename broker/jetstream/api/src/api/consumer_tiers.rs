@@ -44,7 +44,7 @@ pub(super) fn default_max(
     (name, config): (&ConsumerName, &ConsumerConfig),
     tier: usize,
 ) -> Result<i64, ApiError> {
-    let accounts = cx.jetstream.accounts();
+    let accounts = cx.jetstream.server.accounts();
     let max = accounts.stream_limits(cx.account, tier).map_or(0, |limits| limits.max_consumers);
     let is_counted = |config: &ConsumerConfig| !config.direct && !config.sourcing;
     let is_limited = max > 0 && is_counted(config) && machine.consumer(name).is_none();
@@ -73,13 +73,16 @@ pub(super) type Counts = BTreeMap<usize, u64>;
 pub(super) async fn counts(jetstream: &JetStream, groups: Vec<GroupId>) -> BTreeMap<GroupId, Counts> {
     let mut by_leader: BTreeMap<NodeId, Vec<GroupId>> = BTreeMap::new();
     for group in groups {
-        let leader = jetstream.directory().leader(group);
-        if let Some(leader) = leader.filter(|leader| jetstream.peers().supports(*leader, FeatureLevel::V3)) {
+        let leader = jetstream.server.directory().leader(group);
+        if let Some(leader) =
+            leader.filter(|leader| jetstream.nodes.peers().supports(*leader, FeatureLevel::V3))
+        {
             by_leader.entry(leader).or_default().push(group);
         }
     }
-    let call =
-        |(leader, groups)| jetstream.peers().call(leader, ConsumerTiersRpc, Json(groups), COUNT_TIMEOUT);
+    let call = |(leader, groups)| {
+        jetstream.nodes.peers().call(leader, ConsumerTiersRpc, Json(groups), COUNT_TIMEOUT)
+    };
     let responses = join_all(by_leader.into_iter().map(call)).await;
     responses.into_iter().filter_map(Result::ok).flat_map(|Json(counts)| counts).collect()
 }
@@ -93,16 +96,16 @@ impl Rpc for ConsumerTiersRpc {
 }
 
 pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(ConsumerTiersRpc, jetstream, answer_counts);
+    jetstream.nodes.peers().serve(ConsumerTiersRpc, jetstream, answer_counts);
 }
 
 async fn answer_counts(
     jetstream: Arc<JetStream>,
     Json(groups): Json<Vec<GroupId>>,
 ) -> Json<Vec<(GroupId, Counts)>> {
-    let accounts = jetstream.accounts();
+    let accounts = jetstream.server.accounts();
     let count = |group| {
-        let replica = jetstream.replica(group)?;
+        let replica = jetstream.host.replica(group)?;
         let assignment = replica.assignment();
         let mut counts = Counts::new();
         replica.read(|machine, _| {

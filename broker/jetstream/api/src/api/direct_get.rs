@@ -11,6 +11,7 @@ use std::sync::Arc;
 use levee_broker_core::consumer::PendingScan;
 use levee_broker_core::meta::MetaMachine;
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
+use levee_meta::permits::Permits;
 use levee_protocol::api::message::{DirectGet, DirectStatus, UpTo};
 use levee_protocol::api::{GetRequest, MessageSelector};
 use levee_protocol::command::meta::StreamAssignment;
@@ -19,6 +20,10 @@ use levee_protocol::record::Record;
 use levee_protocol::subject::{Filter, Filters, InvalidSubject};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBuilder;
+use levee_replica::stream::members::has_quorum;
+use levee_replica::stream::read_queue::{Full, Load};
+use levee_replica::stream::reads::{Lookup, LookupFailed, check_not_fenced, filters, find, replace_expired};
+use levee_replica::stream::{LeaderHandle, Replica};
 use levee_router::{Inbound, InboundItem, MessageRef, RouteBatch};
 use levee_runtime::blocking::run_blocking;
 use levee_runtime::{clock, tasks};
@@ -28,11 +33,6 @@ use crate::JetStream;
 use crate::api::get_pacing::{Pace, Pacing, Reader};
 use crate::api::tiered_get::{Collected, TierWait, WaitFailed};
 use crate::api::{no_responders, parse, read_queue, waiting_get};
-use crate::permits::Permits;
-use crate::stream::members::has_quorum;
-use crate::stream::read_queue::{Full, Load};
-use crate::stream::reads::{Lookup, LookupFailed, check_not_fenced, filters, find, replace_expired};
-use crate::stream::{LeaderHandle, Replica};
 
 /// The most subjects a multi-last request may match.
 const MULTI_LAST_MAX: usize = 1024;
@@ -48,7 +48,7 @@ const ENVELOPE_BYTES: usize = 512;
 /// Whether the stream or one of its mirrors serves direct gets.
 pub(super) fn is_readable(jetstream: &JetStream, account: &AccountName, stream: &str) -> bool {
     let Ok(name) = StreamName::parse(stream) else { return false };
-    jetstream.meta().read(|machine| {
+    jetstream.nodes.meta().read(|machine| {
         own(machine, account, &name).is_some() || mirrors(machine, account, &name).next().is_some()
     })
 }
@@ -57,16 +57,17 @@ pub(super) fn is_readable(jetstream: &JetStream, account: &AccountName, stream: 
 /// over its mirrors' even while it elects one, because it has the latest writes.
 pub(super) fn read_from(jetstream: &JetStream, account: &AccountName, stream: &str) -> Option<GroupId> {
     let name = StreamName::parse(stream).ok()?;
-    let is_led = |group: GroupId| jetstream.directory().leader(group).is_some();
-    let own = jetstream.meta().read(|machine| own(machine, account, &name));
+    let is_led = |group: GroupId| jetstream.server.directory().leader(group).is_some();
+    let own = jetstream.nodes.meta().read(|machine| own(machine, account, &name));
     let is_led_soon = || {
-        let stream = jetstream.meta().read(|machine| machine.stream(account, &name).cloned());
-        stream.is_some_and(|stream| has_quorum(jetstream, &stream))
+        let stream = jetstream.nodes.meta().read(|machine| machine.stream(account, &name).cloned());
+        stream.is_some_and(|stream| has_quorum(&jetstream.nodes, &stream))
     };
     if let Some(own) = own.filter(|own| is_led(*own) || is_led_soon()) {
         return Some(own);
     }
-    let mirrors: Vec<GroupId> = jetstream.meta().read(|machine| mirrors(machine, account, &name).collect());
+    let mirrors: Vec<GroupId> =
+        jetstream.nodes.meta().read(|machine| mirrors(machine, account, &name).collect());
     mirrors.iter().copied().find(|mirror| is_led(*mirror)).or(own).or_else(|| mirrors.first().copied())
 }
 
@@ -106,7 +107,7 @@ pub(super) fn take(
         return Load::Low;
     }
     if read_queue::may_bypass(led) {
-        if !serve(jetstream, &led.replica, &mut jetstream.router().batch(), batch, item) {
+        if !serve(jetstream, &led.replica, &mut jetstream.server.router().batch(), batch, item) {
             waiting_get::wait(jetstream, &led.replica.assignment().account, batch, item, clock::monotonic());
         }
         return Load::Low;
@@ -114,7 +115,7 @@ pub(super) fn take(
     // Copied, because the chunk that it arrived in may be much larger.
     let get = Inbound::one(MessageRef { subject, reply, payload, ..MessageRef::default() });
     read_queue::push_get(jetstream, led, get).unwrap_or_else(|Full| {
-        no_responders(jetstream.router(), &led.replica.assignment().account, reply, subject);
+        no_responders(jetstream.server.router(), &led.replica.assignment().account, reply, subject);
         Load::High
     })
 }
@@ -133,13 +134,13 @@ pub(super) fn serve(
     let to = batch.reply(item);
     let wanted = GetRequest::parse(batch.payload(item), request.rest);
     if wanted.as_ref().is_ok_and(may_take_long)
-        && let Ok(turn) = Arc::clone(&jetstream.permits().long_reads).try_acquire_owned()
+        && let Ok(turn) = Arc::clone(&jetstream.server.permits().long_reads).try_acquire_owned()
     {
         let (jetstream, replica, to) = (Arc::clone(jetstream), Arc::clone(replica), to.to_vec());
         // Responses to earlier gets are not to be overtaken.
         route.flush();
         tasks::spawn_blocking("answer a long direct get", move || {
-            answer_or_wait(&jetstream, &replica, &mut jetstream.router().batch(), wanted, &to);
+            answer_or_wait(&jetstream, &replica, &mut jetstream.server.router().batch(), wanted, &to);
             drop(turn);
         });
         true
@@ -178,7 +179,7 @@ fn answer_or_wait(
             loop {
                 match wait {
                     Wait::Tier(missed) => {
-                        let begin = || TierWait::begin(&jetstream.permits().tiered_direct_gets);
+                        let begin = || TierWait::begin(&jetstream.server.permits().tiered_direct_gets);
                         let begun = tier.take().map_or_else(begin, Ok)?;
                         tier.insert(begun).fetch(&replica, missed).await?;
                     }
@@ -189,7 +190,7 @@ fn answer_or_wait(
                     answer(
                         &jetstream,
                         &replica,
-                        &mut jetstream.router().batch(),
+                        &mut jetstream.server.router().batch(),
                         (&wanted, &mut progress),
                         &to,
                     )
@@ -205,7 +206,7 @@ fn answer_or_wait(
         if let Some(why) = failure.unwrap_or_else(|error| Some(error.to_string())) {
             let header = HeaderBuilder::status(500, &why).finish();
             let message = MessageRef { subject: &to, header: &header, ..MessageRef::default() };
-            jetstream.router().batch().send(&replica.assignment().account, &to, message);
+            jetstream.server.router().batch().send(&replica.assignment().account, &to, message);
         }
     });
     true
@@ -231,10 +232,10 @@ enum Wait {
 
 fn reader<'a>(jetstream: &'a JetStream, account: &'a AccountName, inbox: &'a [u8]) -> Reader<'a> {
     Reader {
-        router: jetstream.router(),
+        router: jetstream.server.router(),
         account,
         inbox,
-        pending_bytes_max: jetstream.limits().pending_bytes_max(),
+        pending_bytes_max: jetstream.server.limits().pending_bytes_max(),
     }
 }
 
@@ -248,8 +249,8 @@ fn answer(
 ) -> Result<(), Wait> {
     let assignment = replica.assignment();
     let (account, stream) = (&assignment.account, &assignment.config.name);
-    let now = replica.now(jetstream.clock());
-    let (permits, reader) = (jetstream.permits(), reader(jetstream, account, to));
+    let now = replica.now(jetstream.server.clock());
+    let (permits, reader) = (jetstream.server.permits(), reader(jetstream, account, to));
     let mut answer = GetResponder { permits, route, reader, stream, now };
     if let Err(error) = check_not_fenced(replica) {
         answer.header(HeaderBuilder::status(error.code, &error.description));
@@ -708,9 +709,9 @@ mod tests {
     use levee_protocol::command::{MetaCommand, StreamCommand};
     use levee_protocol::ids::NodeId;
     use levee_protocol::record::BlockBuilder;
+    use levee_replica::stream::testing::Logged;
 
     use super::*;
-    use crate::stream::testing::Logged;
 
     #[test]
     fn a_stream_that_is_being_restored_is_not_read_itself_or_for_another() {

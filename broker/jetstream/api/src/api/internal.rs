@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use levee_meta::local_api::Responder;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::ids::AccountName;
@@ -11,7 +12,6 @@ use tokio::sync::Semaphore;
 
 use crate::JetStream;
 use crate::api::{Caller, answer};
-use crate::local_api::Responder;
 
 /// Sends a request in the name of `client`, and returns the response as it is, even if that is an error.
 pub(super) fn exchange<'a>(

@@ -6,13 +6,13 @@ use levee_protocol::api::response::{Done, MessageFound};
 use levee_protocol::api::{ApiError, GetRequest, MessageDeleteRequest, StoredMessage};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
+use levee_replica::stream::reads::{LookupFailed, check_not_fenced};
 use levee_runtime::blocking::run_blocking;
 
 use crate::api::context::{ApiResult, Context, removal_failed};
 use crate::api::direct_get::look_up;
 use crate::api::read_queue;
 use crate::api::tiered_get::TierWait;
-use crate::stream::reads::{LookupFailed, check_not_fenced};
 
 /// Encoding a larger payload takes long enough to delay the other tasks of the thread.
 const INLINE_BYTES_MAX: usize = 1 << 20;
@@ -25,12 +25,12 @@ pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::not_available());
     }
     check_not_fenced(&led.replica)?;
-    let permits = &cx.jetstream.permits().long_reads;
-    let look = || look_up(permits, &led.replica, &selector, led.replica.now(cx.jetstream.clock()));
+    let permits = &cx.jetstream.server.permits().long_reads;
+    let look = || look_up(permits, &led.replica, &selector, led.replica.now(cx.jetstream.server.clock()));
     let mut found = look();
     if let Err(LookupFailed::Read(ReadFailed::Tiered(_))) = found {
         let mut wait =
-            TierWait::begin(&cx.jetstream.permits().tiered_gets).map_err(ApiError::stream_general)?;
+            TierWait::begin(&cx.jetstream.server.permits().tiered_gets).map_err(ApiError::stream_general)?;
         while let Err(LookupFailed::Read(ReadFailed::Tiered(seq))) = found {
             wait.fetch(&led.replica, seq).await.map_err(ApiError::stream_general)?;
             found = look();
@@ -66,7 +66,7 @@ pub(super) async fn delete(cx: &Context<'_>) -> ApiResult {
     }
     let request: MessageDeleteRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let led = cx.local_leader()?;
-    let (now, seq) = (cx.jetstream.clock().now(), Seq(request.seq));
+    let (now, seq) = (cx.jetstream.server.clock().now(), Seq(request.seq));
     // Clients ask for the overwrite by default, so level 1 keeps deleting without it instead of refusing.
     let erases = !request.no_erase && !led.replica.read(|machine, _| machine.level().is_v1());
     let command = if erases {

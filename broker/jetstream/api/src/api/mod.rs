@@ -62,11 +62,15 @@ use futures::future::BoxFuture;
 use levee_broker_core::meta::MetaMachine;
 use levee_cluster::CallError;
 use levee_cluster::kinds::Forward;
+use levee_meta::advisory;
+use levee_meta::leader_wait::LeaderWait;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::endpoint::{Endpoint, Request, Scope};
 use levee_protocol::api::{ApiError, endpoint, envelope, level};
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::wire::headers::HeaderBlock;
+use levee_replica::stream::read_queue::Load;
+use levee_replica::stream::{Leader, forward, no_responders};
 use levee_router::{Inbound, InboundItem, MessageRef, Router};
 use levee_runtime::{clock, tasks};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -74,14 +78,11 @@ use tokio::time::Instant;
 
 pub(crate) use self::peer_call::register_rpcs;
 pub use self::request_limiter::RequestLimiter;
+use crate::JetStream;
 use crate::api::context::{ApiResult, Context, non_retryable};
 use crate::api::peer_call::call;
 use crate::api::sourcing::IdentityCheck;
-use crate::leader_wait::LeaderWait;
-use crate::stream::read_queue::Load;
-use crate::stream::{Leader, forward, no_responders};
 pub use crate::subsystem::context;
-use crate::{JetStream, advisory};
 
 /// How long a request waits for a leader before it fails. Clients wait five seconds.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(4);
@@ -99,7 +100,7 @@ const HOPS_MAX: u8 = 2;
 /// JetStream.
 pub fn has_responder(jetstream: &Arc<JetStream>, account: &AccountName, subject: &[u8]) -> bool {
     let Some(request) = parse(jetstream, subject) else { return false };
-    let may_have_streams = jetstream.accounts().may_have_streams(account);
+    let may_have_streams = jetstream.server.accounts().may_have_streams(account);
     match request.endpoint {
         Endpoint::ConsumerNext => may_have_streams,
         Endpoint::DirectGet => {
@@ -111,7 +112,7 @@ pub fn has_responder(jetstream: &Arc<JetStream>, account: &AccountName, subject:
 
 /// Parses an API subject.
 pub(crate) fn parse<'a>(jetstream: &JetStream, subject: &'a [u8]) -> Option<Request<'a>> {
-    let domain = jetstream.domain();
+    let domain = jetstream.nodes.domain();
     Endpoint::parse(std::str::from_utf8(subject).ok()?, (!domain.is_empty()).then_some(domain))
 }
 
@@ -129,7 +130,7 @@ pub fn accept(
         let Some(request) = parse(jetstream, batch.subject(item)) else { continue };
         match request.endpoint {
             Endpoint::ConsumerNext | Endpoint::DirectGet => messages.items.push(*item),
-            _ if !jetstream.accounts().may_call(&from.account, &request) => {}
+            _ if !jetstream.server.accounts().may_call(&from.account, &request) => {}
             endpoint => {
                 has_calls = true;
                 let Some(place) = calls.try_acquire_slot() else {
@@ -143,7 +144,7 @@ pub fn accept(
                     let _place = place;
                     let item = &call.items[0];
                     let subject = call.subject(item);
-                    let client = advisory::client(&jetstream, &from);
+                    let client = advisory::client(&jetstream.nodes, &from);
                     let identity = IdentityCheck::of(&jetstream, &from.account, subject, call.header(item));
                     let refusal = refusal(&jetstream, &from.account, endpoint, call.header(item));
                     let answer = match refusal.or(identity.refusal) {
@@ -154,7 +155,13 @@ pub fn accept(
                         refusal => refusal,
                     };
                     if let Some(answer) = answer {
-                        send(jetstream.router(), &from.account, call.reply(item), &identity.header, &answer);
+                        send(
+                            jetstream.server.router(),
+                            &from.account,
+                            call.reply(item),
+                            &identity.header,
+                            &answer,
+                        );
                         audit(&jetstream, &from.account, &client, (&call, item), &answer);
                     }
                 });
@@ -162,7 +169,7 @@ pub fn accept(
         }
     }
     if dropped > 0 {
-        advisory::api_limit_reached(jetstream, dropped);
+        advisory::api_limit_reached(&jetstream.server, dropped);
     }
     let (mut passed_on, mut congested) = (BTreeSet::new(), None);
     for item in &messages.items {
@@ -175,7 +182,7 @@ pub fn accept(
     let relieved = if has_calls { calls.backpressure() } else { None };
     relieved
         .or_else(|| congested.map(read_queue::backpressure))
-        .or_else(|| jetstream.peers().wait_for_drain(passed_on))
+        .or_else(|| jetstream.nodes.peers().wait_for_drain(passed_on))
 }
 
 /// Publishes the audit advisory, except for successful message gets, which are as frequent as messages.
@@ -192,7 +199,7 @@ fn audit(
         return;
     }
     if request.endpoint != Endpoint::MessageGet || envelope::is_failure(answer) {
-        advisory::api_audit(jetstream, account, client, subject, (call.payload(item), answer));
+        advisory::api_audit(&jetstream.server, account, client, subject, (call.payload(item), answer));
     }
 }
 
@@ -213,7 +220,7 @@ fn refusal(
     if let Err(error) = required_level(header) {
         return Some(endpoint.failure(&error));
     }
-    let accounts = jetstream.accounts();
+    let accounts = jetstream.server.accounts();
     if endpoint.caller() != endpoint::Caller::Anyone || accounts.limits(account).is_some() {
         return None;
     }
@@ -245,11 +252,12 @@ async fn answer(
     let attempt = |turn| try_for_client(jetstream, caller, begun, subject, body, turn);
     let begin_wait = || leader_wait(jetstream, caller.account, subject, begun);
     Some(
-        match try_until_answered(turns, &jetstream.permits().leader_waits, begun, begin_wait, attempt).await?
+        match try_until_answered(turns, &jetstream.server.permits().leader_waits, begun, begin_wait, attempt)
+            .await?
         {
             Ok(answer) => answer,
             Err(error) => {
-                jetstream.api_stats().record(caller.account, true);
+                jetstream.api_stats.record(caller.account, true);
                 let request = parse(jetstream, subject)?;
                 let cause = unavailable::cause(jetstream, caller.account, &request).await;
                 request.endpoint.failure(&cause.unwrap_or(error))
@@ -317,12 +325,12 @@ fn leader_wait<'a>(
     subject: &[u8],
     begun: Instant,
 ) -> LeaderWait<'a> {
-    let (directory, deadline) = (jetstream.directory(), begun + LEADER_TIMEOUT);
+    let (directory, deadline) = (jetstream.server.directory(), begun + LEADER_TIMEOUT);
     let request =
         parse(jetstream, subject).filter(|request| !matches!(request.endpoint.scope(), Scope::Meta));
     match request.and_then(|request| directory.group(account, request.stream)) {
         Some(group) => directory.leader_wait(group, deadline),
-        None => jetstream.meta().leader_wait(deadline),
+        None => jetstream.nodes.meta().leader_wait(deadline),
     }
 }
 
@@ -354,7 +362,7 @@ async fn try_once(
     if is_unavailable(&answer) {
         return Some(answer);
     }
-    jetstream.api_stats().record(account, answer.is_err());
+    jetstream.api_stats.record(account, answer.is_err());
     Some(Ok(answer.unwrap_or_else(|error| endpoint.failure(&error))))
 }
 
@@ -377,12 +385,12 @@ async fn relay_to_peer(
             HandlerNode::Unknown => false,
         })
     };
-    let mut answer = pin!(call(jetstream.peers(), node, caller, subject, body, hops));
+    let mut answer = pin!(call(jetstream.nodes.peers(), node, caller, subject, body, hops));
     loop {
         if let Ok(answer) = tokio::time::timeout(LIVENESS_POLL_INTERVAL, answer.as_mut()).await {
             return answer;
         }
-        if jetstream.peers().silent_for(node) < HEARTBEAT_MISSED_AFTER {
+        if jetstream.nodes.peers().silent_for(node) < HEARTBEAT_MISSED_AFTER {
             continue;
         }
         drop(turn.take());
@@ -441,7 +449,7 @@ enum HandlerNode {
 
 fn handler_node(jetstream: &JetStream, account: &AccountName, request: &Request<'_>) -> HandlerNode {
     let at = |leader: Option<NodeId>| match leader {
-        Some(node) if node == jetstream.node() => HandlerNode::Here,
+        Some(node) if node == jetstream.nodes.node() => HandlerNode::Here,
         Some(node) => HandlerNode::At(node),
         None => HandlerNode::Unknown,
     };
@@ -449,8 +457,8 @@ fn handler_node(jetstream: &JetStream, account: &AccountName, request: &Request<
         Scope::Local => HandlerNode::Here,
         Scope::Meta => meta_handler_node(jetstream),
         Scope::Stream | Scope::Consumer | Scope::Replica => {
-            match jetstream.directory().group(account, request.stream) {
-                Some(group) => at(jetstream.directory().leader(group)),
+            match jetstream.server.directory().group(account, request.stream) {
+                Some(group) => at(jetstream.server.directory().leader(group)),
                 // The local meta state may lag behind the response to a create; the meta leader's is
                 // authoritative.
                 None => meta_handler_node(jetstream),
@@ -460,20 +468,20 @@ fn handler_node(jetstream: &JetStream, account: &AccountName, request: &Request<
 }
 
 fn meta_handler_node(jetstream: &JetStream) -> HandlerNode {
-    let Some(group) = jetstream.meta().group() else { return HandlerNode::Unknown };
+    let Some(group) = jetstream.nodes.meta().group() else { return HandlerNode::Unknown };
     let leadership = *group.leadership().borrow();
     match leadership.leader {
         // The first leader of a cluster sets the feature level before it serves requests.
-        Some(_) if leadership.leading && !jetstream.meta().read(MetaMachine::is_level_pending) => {
+        Some(_) if leadership.leading && !jetstream.nodes.meta().read(MetaMachine::is_level_pending) => {
             HandlerNode::Here
         }
-        Some(node) if node != jetstream.node() => HandlerNode::At(node),
+        Some(node) if node != jetstream.nodes.node() => HandlerNode::At(node),
         Some(_) | None => HandlerNode::Unknown,
     }
 }
 
 async fn handle(cx: &Context<'_>) -> ApiResult {
-    if cx.request.endpoint.needs_cluster() && !cx.jetstream.identity().has_cluster_name() {
+    if cx.request.endpoint.needs_cluster() && !cx.jetstream.nodes.identity().has_cluster_name() {
         return Err(ApiError::cluster_required());
     }
     backup::check_whole(cx)?;
@@ -591,23 +599,23 @@ fn stream_request(
         let to = batch.reply(item);
         let header = b"NATS/1.0 412 Required Api Level\r\n\r\n";
         let message = MessageRef { subject: to, header, ..MessageRef::default() };
-        jetstream.router().batch().send(account, to, message);
+        jetstream.server.router().batch().send(account, to, message);
         return Routed::Done;
     }
     let found = match (request.endpoint, asked) {
         // A mirror that is led here may lack what the client has just written.
         (Endpoint::DirectGet, Some(group)) => Some(group),
         (Endpoint::DirectGet, None) => direct_get::read_from(jetstream, account, request.stream),
-        _ => jetstream.directory().group(account, request.stream),
+        _ => jetstream.server.directory().group(account, request.stream),
     };
     let is_pull = request.endpoint == Endpoint::ConsumerNext;
     let Some(group) = found else {
         let reject = if is_pull { no_responders::reject_pull } else { no_responders };
-        reject(jetstream.router(), account, batch.reply(item), batch.subject(item));
+        reject(jetstream.server.router(), account, batch.reply(item), batch.subject(item));
         return Routed::Done;
     };
     let _in_transit =
-        (is_pull && is_from_client).then(|| jetstream.pulls().begin(account, group, batch.reply(item)));
+        (is_pull && is_from_client).then(|| jetstream.host.pulls().begin(account, group, batch.reply(item)));
     let take = || take_here(jetstream, account, group, &request, batch, item);
     if let Some(routed) = take() {
         return routed;
@@ -618,7 +626,7 @@ fn stream_request(
     if is_pull {
         // The next leader's announcement makes the client pull again. This node may have become leader
         // meanwhile.
-        jetstream.pulls().track(account, group, batch.reply(item));
+        jetstream.host.pulls().track(account, group, batch.reply(item));
         take();
     } else {
         waiting_get::wait(jetstream, account, batch, item, clock::monotonic());
@@ -635,7 +643,7 @@ fn take_here(
     batch: &Inbound,
     item: &InboundItem,
 ) -> Option<Routed> {
-    let led = jetstream.local_leader(group)?;
+    let led = jetstream.host.local_leader(group)?;
     if request.endpoint == Endpoint::ConsumerNext {
         consumer_next::take(jetstream, account, &led.leader, request, batch, item);
     } else if direct_get::take(jetstream, &led, batch, item) == Load::High {
@@ -652,9 +660,9 @@ fn forward_to_leader(
     batch: &Inbound,
     item: &InboundItem,
 ) -> Option<NodeId> {
-    let leader = jetstream.directory().leader(group)?;
+    let leader = jetstream.server.directory().leader(group)?;
     let frame = forward::encode(account, group, &batch.only(item));
-    jetstream.peers().forward(leader, Forward::Request, frame).is_ok().then_some(leader)
+    jetstream.nodes.peers().forward(leader, Forward::Request, frame).is_ok().then_some(leader)
 }
 
 /// Rejects a message that requires a higher API level than this server's.
@@ -676,10 +684,10 @@ mod tests {
     use levee_router::local_client::LocalClient;
     use levee_runtime::testing::wait_until;
     use levee_storage::MemoryDisk;
+    use levee_upkeep::reconcile;
 
     use super::*;
-    use crate::meta::testing::{create, leads, lonely, open_meta};
-    use crate::reconcile;
+    use crate::testing::{create, leads, lonely, open_meta};
 
     /// A meta leader with one assigned stream, and that stream's group, which is not open.
     pub(crate) async fn founded(stream: &str) -> (Arc<JetStream>, GroupId) {
@@ -695,10 +703,10 @@ mod tests {
         let (jetstream, group) = founded("S").await;
         tasks::spawn(
             "reconcile streams",
-            reconcile::run(Arc::clone(jetstream.host()), Arc::clone(jetstream.rebuilds())),
+            reconcile::run(Arc::clone(&jetstream.host), Arc::clone(&jetstream.rebuilds)),
         );
         let is_ready = || {
-            jetstream.replica(group).is_some_and(|replica| {
+            jetstream.host.replica(group).is_some_and(|replica| {
                 replica.leader().is_some() && replica.read(|machine, _| machine.config().is_some())
             })
         };
@@ -743,9 +751,9 @@ mod tests {
         let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
         let (silent, next) = (NodeId(2), NodeId(3));
         let stream = create(&jetstream, "S", silent);
-        jetstream.directory().adopt(stream.group, Some(&stream));
-        jetstream.directory().leads(stream.group, 1, silent);
-        jetstream.peers().meet_silent(silent, "n2", Bytes::new());
+        jetstream.server.directory().adopt(stream.group, Some(&stream));
+        jetstream.server.directory().leads(stream.group, 1, silent);
+        jetstream.nodes.peers().meet_silent(silent, "n2", Bytes::new());
         let (turns, begun) = (Arc::new(Semaphore::new(1)), clock::monotonic());
         let (account, client) = (AccountName::global(), ClientInfo::default());
         let caller = Caller { account: &account, client: &client };
@@ -756,7 +764,7 @@ mod tests {
             let turn = turns.acquire().await.unwrap();
             let after = begun.elapsed();
             drop(turn);
-            jetstream.directory().leads(stream.group, 2, next);
+            jetstream.server.directory().leads(stream.group, 2, next);
             after
         };
         let (refused, after) = tokio::join!(waits, others);
@@ -769,8 +777,8 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_direct_get_of_another_node_is_for_the_group_that_it_names() {
         let (jetstream, account) = (leading().await, AccountName::global());
-        let group = jetstream.directory().group(&account, "S").unwrap();
-        let mut client = LocalClient::subscribe(jetstream.router(), &account, b"client", 1 << 20);
+        let group = jetstream.server.directory().group(&account, "S").unwrap();
+        let mut client = LocalClient::subscribe(jetstream.server.router(), &account, b"client", 1 << 20);
         let subject = b"$JS.API.DIRECT.GET.S";
         let get = MessageRef { subject, reply: b"client", payload: b"{\"seq\":1}", ..MessageRef::default() };
         let get = Inbound::one(get);

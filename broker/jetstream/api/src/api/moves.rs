@@ -2,33 +2,33 @@
 //! variant cancel an unfinished move, including one caused by scaling or a new placement.
 
 use levee_broker_core::meta::MetaReply;
+use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::{ApiError, MoveRequest};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::{AccountName, NodeId, StreamName};
+use levee_replica::stream::remote_info;
 
-use crate::advisory;
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
-use crate::stream::remote_info;
 
 pub(super) async fn begin(cx: &Context<'_>) -> ApiResult {
     let request: MoveRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let (account, name) = stream(cx)?;
     let command = MetaCommand::MoveStream {
-        now: cx.jetstream.clock().now(),
+        now: cx.jetstream.server.clock().now(),
         account: account.clone(),
         name,
         from: source_node(cx, &request)?,
         tags: request.tags,
-        alive: cx.jetstream.nodes().reachable(),
+        alive: cx.jetstream.nodes.reachable(),
     };
     propose_move(cx, &account, &command).await
 }
 
 pub(super) async fn cancel(cx: &Context<'_>) -> ApiResult {
     let (account, name) = stream(cx)?;
-    let now = cx.jetstream.clock().now();
+    let now = cx.jetstream.server.clock().now();
     let command = MetaCommand::CancelMove { now, account: account.clone(), name };
     propose_move(cx, &account, &command).await
 }
@@ -39,11 +39,11 @@ fn stream(cx: &Context<'_>) -> Result<(AccountName, StreamName), ApiError> {
         "" => cx.account.clone(),
         named => AccountName::parse(named).map_err(|_| ApiError::account_not_found())?,
     };
-    if !cx.jetstream.accounts().exists(&account) {
+    if !cx.jetstream.server.accounts().exists(&account) {
         return Err(ApiError::account_not_found());
     }
     let name = cx.stream()?;
-    if cx.jetstream.directory().group(&account, name.as_str()).is_none() {
+    if cx.jetstream.server.directory().group(&account, name.as_str()).is_none() {
         return Err(ApiError::stream_not_found());
     }
     Ok((account, name))
@@ -54,22 +54,23 @@ fn source_node(cx: &Context<'_>, request: &MoveRequest) -> Result<Option<NodeId>
     if request.server.is_empty() {
         return Ok(None);
     }
-    if !["", &cx.jetstream.identity().cluster].contains(&request.cluster.as_str()) {
+    if !["", &cx.jetstream.nodes.identity().cluster].contains(&request.cluster.as_str()) {
         return Err(ApiError::server_not_member());
     }
     let named = cx
         .jetstream
+        .nodes
         .meta()
         .read(|machine| machine.nodes().find(|node| node.name == request.server).map(|node| node.id));
     named.map(Some).ok_or_else(ApiError::server_not_member)
 }
 
 async fn propose_move(cx: &Context<'_>, account: &AccountName, command: &MetaCommand) -> ApiResult {
-    match cx.jetstream.meta().propose(command).await {
+    match cx.jetstream.nodes.meta().propose(command).await {
         Ok(MetaReply::Updated { assignment, .. }) => {
-            advisory::stream_action(cx.jetstream, account, cx.request.stream, Action::Modify);
+            advisory::stream_action(&cx.jetstream.server, account, cx.request.stream, Action::Modify);
             // A retry would find this move already in progress.
-            let info = remote_info::decided(cx.jetstream, &assignment).await.map_err(|_| {
+            let info = remote_info::decided(&cx.jetstream.host, &assignment).await.map_err(|_| {
                 non_retryable("it is decided, but the stream has no leader that carries it out now")
             })?;
             Ok(cx.request.endpoint.success(&info))

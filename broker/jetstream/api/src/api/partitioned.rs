@@ -1,6 +1,7 @@
 //! Requests that name a partitioned stream. No stream has that name, so they reach the meta leader.
 
 use futures::future::{join_all, try_join_all};
+use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::endpoint::Scope;
 use levee_protocol::api::envelope::{self, Strictness};
@@ -9,19 +10,18 @@ use levee_protocol::api::site::{Replication, Role};
 use levee_protocol::api::{ApiError, Endpoint, PurgeRequest, StreamConfig, StreamInfo, StreamInfoRequest};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::Seq;
+use levee_replica::stream::remote_info;
 
-use crate::advisory;
 use crate::api::context::{ApiResult, Context, non_retryable};
 use crate::api::stream_info::LIST_TIMEOUT;
-use crate::stream::remote_info;
 
 /// The partitions of the stream in a request that would otherwise go to that stream's leader.
 pub(super) fn addressed(cx: &Context<'_>) -> Vec<StreamAssignment> {
     let is_elsewhere = matches!(cx.request.endpoint.scope(), Scope::Local | Scope::Meta);
-    if is_elsewhere || cx.jetstream.directory().group(cx.account, cx.request.stream).is_some() {
+    if is_elsewhere || cx.jetstream.server.directory().group(cx.account, cx.request.stream).is_some() {
         return Vec::new();
     }
-    cx.jetstream.meta().read(|meta| meta.partitions(cx.account, cx.request.stream).cloned().collect())
+    cx.jetstream.nodes.meta().read(|meta| meta.partitions(cx.account, cx.request.stream).cloned().collect())
 }
 
 /// Info and purge cover all partitions, unless they concern sequences, which each partition assigns by itself.
@@ -43,7 +43,7 @@ pub(super) async fn handle(cx: &Context<'_>, partitions: Vec<StreamAssignment>) 
         return Err(refusal);
     }
     let purge = |one: &StreamAssignment| {
-        cx.jetstream.local_api().request(cx.account, (endpoint, &one.config.name), &request)
+        cx.jetstream.local_api.request(cx.account, (endpoint, &one.config.name), &request)
     };
     let purges: Vec<_> = partitions.iter().map(purge).collect();
     let purged: Vec<Purged> = try_join_all(purges).await.map_err(|error| {
@@ -63,17 +63,19 @@ pub(super) async fn decided(
     action: Action,
 ) -> Result<StreamInfo, ApiError> {
     let info = info(cx, partitions).await?;
-    let waits: Vec<_> =
-        partitions.iter().map(|one| remote_info::reachable(cx.jetstream, one.group, one.revision)).collect();
+    let waits: Vec<_> = partitions
+        .iter()
+        .map(|one| remote_info::reachable(&cx.jetstream.server, one.group, one.revision))
+        .collect();
     join_all(waits).await;
-    advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, action);
+    advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, action);
     Ok(info)
 }
 
 /// The counts of all partitions together, with the sequences that one stream with these counts would have.
 async fn info(cx: &Context<'_>, partitions: &[StreamAssignment]) -> Result<StreamInfo, ApiError> {
     let wanted = partitions.iter().map(|one| (one.group, one.revision)).collect();
-    let mut infos = remote_info::from_leaders(cx.jetstream, wanted, LIST_TIMEOUT).await.into_values();
+    let mut infos = remote_info::from_leaders(&cx.jetstream.host, wanted, LIST_TIMEOUT).await.into_values();
     let first = (infos.len() == partitions.len()).then(|| infos.next()).flatten();
     let StreamInfo { config, created, state: mut all, domain, ts, .. } =
         first.ok_or_else(ApiError::not_available)?;
@@ -98,10 +100,12 @@ async fn info(cx: &Context<'_>, partitions: &[StreamAssignment]) -> Result<Strea
 
 /// A plain stream that gets partitions is renamed, which its consumers and standbys would not survive.
 pub(super) async fn check_renaming(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
-    if !(cx.stream_exists() && cx.jetstream.meta().read(|meta| meta.is_for_partitions(cx.account, config))) {
+    if !(cx.stream_exists()
+        && cx.jetstream.nodes.meta().read(|meta| meta.is_for_partitions(cx.account, config)))
+    {
         return Ok(());
     }
-    let api = cx.jetstream.local_api();
+    let api = &cx.jetstream.local_api;
     let info: StreamInfo = api.request(cx.account, (Endpoint::StreamInfo, &config.name), &()).await?;
     let site: Replication = api.request(cx.account, (Endpoint::SiteInfo, &config.name), &()).await?;
     if info.state.consumer_count == 0 && site.standbys.is_empty() && site.role == Role::Origin {

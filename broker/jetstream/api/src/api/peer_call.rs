@@ -43,7 +43,7 @@ impl Body for PackedRequest {
 }
 
 pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(ApiRpc, jetstream, answer_peer);
+    jetstream.nodes.peers().serve(ApiRpc, jetstream, answer_peer);
 }
 
 /// Sends an API request to a peer.

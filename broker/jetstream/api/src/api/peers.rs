@@ -3,30 +3,31 @@
 //! old ones are removed, so removing and evacuating a replica are the same here.
 
 use levee_broker_core::meta::MetaReply;
+use levee_meta::advisory;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::Done;
 use levee_protocol::api::{ApiError, PeerRequest, ServerPeerRequest};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{NodeRegistration, StreamAssignment};
 use levee_protocol::ids::NodeId;
+use levee_replica::stream::members::peer_id;
+use levee_upkeep::recovery;
 
 use crate::api::context::{ApiResult, Context, removal_failed};
-use crate::stream::members::peer_id;
-use crate::{advisory, recovery};
 
 pub(super) async fn stream(cx: &Context<'_>) -> ApiResult {
     let peer = requested_peer(cx)?;
     let name = cx.stream()?;
-    let assignment = cx.jetstream.meta().read(|machine| machine.stream(cx.account, &name).cloned());
+    let assignment = cx.jetstream.nodes.meta().read(|machine| machine.stream(cx.account, &name).cloned());
     let assignment = assignment.ok_or_else(ApiError::stream_not_found)?;
     let command = MetaCommand::MoveReplica {
-        now: cx.jetstream.clock().now(),
+        now: cx.jetstream.server.clock().now(),
         account: cx.account.clone(),
         name,
         from: holder(cx, &assignment, &peer).ok_or_else(ApiError::peer_not_member)?,
-        alive: cx.jetstream.nodes().reachable(),
+        alive: cx.jetstream.nodes.reachable(),
     };
-    match cx.jetstream.meta().propose(&command).await {
+    match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Updated { .. }) => Ok(cx.request.endpoint.success(&Done::OK)),
         Ok(MetaReply::Rejected(error)) => Err(error),
         Ok(_) => Err(ApiError::not_available()),
@@ -53,21 +54,21 @@ pub(super) async fn remove_server(cx: &Context<'_>) -> ApiResult {
         }
         server => server?,
     };
-    let members = cx.jetstream.meta().read(|machine| machine.nodes().count());
+    let members = cx.jetstream.nodes.meta().read(|machine| machine.nodes().count());
     if members == 1 {
         let mut error = ApiError::peer_remap_failed();
         error.description.push_str(": it is the only server of the cluster");
         return Err(error);
     }
     let command = MetaCommand::RemoveNode {
-        now: cx.jetstream.clock().now(),
+        now: cx.jetstream.server.clock().now(),
         node: server.id,
-        alive: cx.jetstream.nodes().reachable(),
+        alive: cx.jetstream.nodes.reachable(),
     };
-    match cx.jetstream.meta().propose(&command).await {
+    match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Removed) => {
             tracing::warn!("server {} ({}) is removed from the cluster on request", server.name, server.id);
-            advisory::server_removed(cx.jetstream, &server);
+            advisory::server_removed(&cx.jetstream.server, &server);
             Ok(cx.request.endpoint.success(&Done::OK))
         }
         Ok(_) => Err(ApiError::not_available()),
@@ -78,11 +79,11 @@ pub(super) async fn remove_server(cx: &Context<'_>) -> ApiResult {
 pub(super) async fn evacuate_server(cx: &Context<'_>) -> ApiResult {
     let server = requested_server(cx)?;
     let command = MetaCommand::EvacuateNode {
-        now: cx.jetstream.clock().now(),
+        now: cx.jetstream.server.clock().now(),
         node: server.id,
-        alive: cx.jetstream.nodes().reachable(),
+        alive: cx.jetstream.nodes.reachable(),
     };
-    match cx.jetstream.meta().propose(&command).await {
+    match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Evacuated) => {
             tracing::info!("evacuating server {} on request", server.name);
             Ok(cx.request.endpoint.success(&Done::OK))
@@ -93,7 +94,7 @@ pub(super) async fn evacuate_server(cx: &Context<'_>) -> ApiResult {
 
 fn was_lost(cx: &Context<'_>) -> bool {
     let request = envelope::parse_request::<ServerPeerRequest>(cx.body, Strictness::Strict);
-    request.is_ok_and(|request| recovery::was_lost(cx.jetstream, &request.peer))
+    request.is_ok_and(|request| recovery::was_lost(&cx.jetstream.server, &request.peer))
 }
 
 fn requested_peer(cx: &Context<'_>) -> Result<String, ApiError> {
@@ -111,12 +112,12 @@ fn requested_server(cx: &Context<'_>) -> Result<NodeRegistration, ApiError> {
         "" => node.name == request.peer,
         id => peer_id(node.id) == id,
     };
-    let found = cx.jetstream.meta().read(|machine| machine.nodes().find(is_meant).cloned());
+    let found = cx.jetstream.nodes.meta().read(|machine| machine.nodes().find(is_meant).cloned());
     found.ok_or_else(ApiError::server_not_member)
 }
 
 /// The stream's replica node with this name or peer id.
 fn holder(cx: &Context<'_>, assignment: &StreamAssignment, peer: &str) -> Option<NodeId> {
-    let is_meant = |node: &NodeId| peer_id(*node) == peer || cx.jetstream.nodes().name(*node) == peer;
+    let is_meant = |node: &NodeId| peer_id(*node) == peer || cx.jetstream.nodes.name(*node) == peer;
     assignment.replicas.iter().copied().find(is_meant)
 }

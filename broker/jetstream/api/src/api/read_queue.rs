@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use futures::future::{BoxFuture, join};
 use levee_raft::ReadIndex;
+use levee_replica::stream::read_queue::{Full, Load, PanicGuard, Read};
+use levee_replica::stream::{Leader, LeaderHandle, Replica};
 use levee_router::Inbound;
 use levee_runtime::{clock, tasks};
 use tokio::sync::oneshot;
@@ -16,8 +18,6 @@ use tokio::time::Instant;
 
 use crate::JetStream;
 use crate::api::{catch_up, direct_get, waiting_get};
-use crate::stream::read_queue::{Full, Load, PanicGuard, Read};
-use crate::stream::{Leader, LeaderHandle, Replica};
 
 /// Reads that are served before the responses are flushed and other tasks run.
 const READS_PER_FLUSH: usize = 64;
@@ -92,7 +92,7 @@ async fn serve(jetstream: &Arc<JetStream>, replica: &Arc<Replica>, reads: Vec<Re
     if reads.is_empty() {
         return;
     }
-    let mut route = jetstream.router().batch();
+    let mut route = jetstream.server.router().batch();
     for (read, served) in reads.into_iter().zip(1_usize..) {
         match read {
             Read::DirectGet(get) => {

@@ -3,9 +3,9 @@
 use levee_protocol::api::skip::SkipRequest;
 use levee_protocol::api::{ApiError, envelope};
 use levee_protocol::feature_level::FeatureLevel;
+use levee_upkeep::repair::skip::skip;
 
 use crate::api::context::{ApiResult, Context};
-use crate::repair::skip::skip;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: SkipRequest = if envelope::is_empty_request(cx.body) {
@@ -14,10 +14,10 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         serde_json::from_slice(cx.body).map_err(ApiError::invalid_json)?
     };
     let name = cx.stream()?;
-    let stream = cx.jetstream.meta().read(|meta| {
+    let stream = cx.jetstream.nodes.meta().read(|meta| {
         let stream = meta.stream(cx.account, &name).filter(|stream| !stream.restoring);
         let stream = stream.cloned().ok_or_else(ApiError::stream_not_found)?;
         meta.require_level("skipping lost messages", FeatureLevel::V2).map(|()| stream)
     })?;
-    Ok(cx.request.endpoint.success(&skip(cx.jetstream, &stream, &request.confirmed).await?))
+    Ok(cx.request.endpoint.success(&skip(&cx.jetstream.nodes, &stream, &request.confirmed).await?))
 }

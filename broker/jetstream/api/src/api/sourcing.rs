@@ -8,12 +8,12 @@ use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{AccountName, ConsumerName, Seq, StreamName};
 use levee_protocol::time::Nanos;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
+use levee_replica::consumer::sourcing::{PUSHED_KEY, incarnation_id, is_pushed};
+use levee_replica::stream::LeaderHandle;
 use levee_runtime::nuid;
 
 use crate::JetStream;
 use crate::api::context::Context;
-use crate::consumer::sourcing::{PUSHED_KEY, incarnation_id, is_pushed};
-use crate::stream::LeaderHandle;
 
 /// Names the incarnation of a stream, so that a source notices when its origin was created anew.
 const IDENTITY_HEADER: &str = "Nats-Stream-Identity";
@@ -76,8 +76,11 @@ pub(super) async fn restart(
     led: &LeaderHandle,
     name: &ConsumerName,
 ) -> Result<(), ApiError> {
-    let command =
-        StreamCommand::ResetConsumer { now: cx.jetstream.clock().now(), name: name.clone(), seq: Seq::NONE };
+    let command = StreamCommand::ResetConsumer {
+        now: cx.jetstream.server.clock().now(),
+        name: name.clone(),
+        seq: Seq::NONE,
+    };
     match led.replica.propose(&command).await {
         Ok(Reply::Reset { .. }) => Ok(()),
         Ok(Reply::Rejected(error)) => Err(error),
@@ -110,7 +113,7 @@ impl IdentityCheck {
             .filter(|request| request.endpoint == Endpoint::ConsumerCreate)?;
         let name = StreamName::parse(request.stream).ok()?;
         let created =
-            jetstream.meta().read(|meta| meta.stream(account, &name).map(|stream| stream.created))?;
+            jetstream.nodes.meta().read(|meta| meta.stream(account, &name).map(|stream| stream.created))?;
         let identity = incarnation_id(created);
         let is_outdated = !presented.is_empty() && presented != identity;
         let refusal =

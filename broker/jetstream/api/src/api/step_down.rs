@@ -8,12 +8,12 @@ use levee_protocol::api::response::Done;
 use levee_protocol::api::{ApiError, Placement, StepDownRequest};
 use levee_protocol::ids::NodeId;
 use levee_raft::Group;
+use levee_replica::stream::LeaderHandle;
 use levee_runtime::clock;
+use levee_upkeep::balance;
+use levee_upkeep::membership::voters;
 
 use crate::api::context::{ApiResult, Context};
-use crate::balance;
-use crate::membership::voters;
-use crate::stream::LeaderHandle;
 
 /// How long a step-down waits for its preferred server to catch up. Well within the five seconds that clients wait.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,20 +34,20 @@ pub(super) async fn consumer(cx: &Context<'_>) -> ApiResult {
     let placement = placement(cx)?;
     // Leader balancing tools also name the cluster. Consumer leaders are balanced with their streams: moved
     // one by one, each would take the others along, and the next would bring them back.
-    if !placement.preferred.is_empty() && placement.cluster == cx.jetstream.identity().cluster {
+    if !placement.preferred.is_empty() && placement.cluster == cx.jetstream.nodes.identity().cluster {
         return Ok(cx.request.endpoint.success(&Done::OK));
     }
     transfer_stream_leadership(cx, &led, placement).await
 }
 
 pub(super) async fn meta(cx: &Context<'_>) -> ApiResult {
-    let group = cx.jetstream.meta().group().ok_or_else(ApiError::not_available)?;
+    let group = cx.jetstream.nodes.meta().group().ok_or_else(ApiError::not_available)?;
     let placement = placement(cx)?;
     let to = match successor(cx, group, &placement, None).await {
         Ok(voter) => voter,
         Err(error) => {
             let learner = placed_learner(cx, group, &placement).ok_or(error)?;
-            voters::promote(cx.jetstream, group, learner).await.map_err(ApiError::raft_general)?;
+            voters::promote(&cx.jetstream.nodes, group, learner).await.map_err(ApiError::raft_general)?;
             learner
         }
     };
@@ -57,7 +57,7 @@ pub(super) async fn meta(cx: &Context<'_>) -> ApiResult {
 
 /// A learner that is caught up and matches the placement.
 fn placed_learner(cx: &Context<'_>, group: &Group, placement: &Placement) -> Option<NodeId> {
-    let (nodes, meta) = (cx.jetstream.nodes(), cx.jetstream.meta());
+    let (nodes, meta) = (&cx.jetstream.nodes, cx.jetstream.nodes.meta());
     group.status().learners.into_iter().find(|node| {
         let is_wanted = match placement.preferred.as_str() {
             "" => is_placed(cx, placement, *node),
@@ -69,8 +69,8 @@ fn placed_learner(cx: &Context<'_>, group: &Group, placement: &Placement) -> Opt
 }
 
 fn is_placed(cx: &Context<'_>, Placement { cluster, tags, .. }: &Placement, node: NodeId) -> bool {
-    (cluster.is_empty() || *cluster == cx.jetstream.identity().cluster)
-        && cx.jetstream.meta().read(|machine| machine.has_tags(node, tags))
+    (cluster.is_empty() || *cluster == cx.jetstream.nodes.identity().cluster)
+        && cx.jetstream.nodes.meta().read(|machine| machine.has_tags(node, tags))
 }
 
 /// The requested placement of the next leader.
@@ -84,12 +84,12 @@ fn placement(cx: &Context<'_>) -> Result<Placement, ApiError> {
 async fn transfer_stream_leadership(cx: &Context<'_>, led: &LeaderHandle, placement: Placement) -> ApiResult {
     let group = led.replica.group();
     let is_moving = led.replica.assignment().moving.is_some();
-    if !is_moving && group.status().voters == BTreeSet::from([cx.jetstream.node()]) {
+    if !is_moving && group.status().voters == BTreeSet::from([cx.jetstream.nodes.node()]) {
         return Ok(cx.request.endpoint.success(&Done::OK));
     }
-    let by_tags = balance::successor_by_tags(cx.jetstream, &led.replica);
+    let by_tags = balance::successor_by_tags(&cx.jetstream.nodes, &led.replica);
     let to = successor(cx, group, &placement, by_tags).await?;
-    balance::pin(cx.jetstream.balancer(), group.id(), to);
+    balance::pin(&cx.jetstream.balancer, group.id(), to);
     led.replica.transfer_leadership(to).await.map_err(ApiError::raft_general)?;
     Ok(cx.request.endpoint.success(&Done::OK))
 }
@@ -109,10 +109,10 @@ async fn successor(
         }
     }
     let status = group.status();
-    let followers = status.voters.iter().copied().filter(|node| *node != cx.jetstream.node());
+    let followers = status.voters.iter().copied().filter(|node| *node != cx.jetstream.nodes.node());
     followers
         .filter(|node| {
-            cx.jetstream.peers().is_connected(*node)
+            cx.jetstream.nodes.peers().is_connected(*node)
                 && (!preferred.is_empty() || is_placed(cx, placement, *node))
         })
         // The follower with most of the log takes over fastest.
@@ -124,10 +124,10 @@ async fn successor(
 }
 
 fn preferred_voter(cx: &Context<'_>, group: &Group, name: &str) -> Result<NodeId, ApiError> {
-    if name == cx.jetstream.identity().name {
+    if name == cx.jetstream.nodes.identity().name {
         return Err(ApiError::no_suitable_peers(format!("preferred server {name:?} is already leader")));
     }
-    let named = group.status().voters.into_iter().find(|node| cx.jetstream.nodes().name(*node) == name);
+    let named = group.status().voters.into_iter().find(|node| cx.jetstream.nodes.name(*node) == name);
     named.ok_or_else(|| ApiError::no_suitable_peers(format!("preferred server {name:?} not known")))
 }
 
@@ -135,7 +135,7 @@ fn preferred_voter(cx: &Context<'_>, group: &Group, name: &str) -> Result<NodeId
 /// would time out and leave the group without a leader meanwhile.
 async fn catches_up(cx: &Context<'_>, group: &Group, node: NodeId) -> Result<bool, ApiError> {
     let deadline = clock::monotonic() + CATCH_UP_TIMEOUT;
-    while cx.jetstream.peers().is_connected(node) && clock::monotonic() < deadline {
+    while cx.jetstream.nodes.peers().is_connected(node) && clock::monotonic() < deadline {
         if !group.leadership().borrow().leading {
             return Err(ApiError::not_available());
         }

@@ -1,6 +1,9 @@
 //! `$JS.API.STREAM.CREATE.*`: the meta group commits the stream, and its leader supplies the resulting info.
 
 use levee_broker_core::meta::{MetaReply, TooFewOnline};
+use levee_copies::tiering;
+use levee_meta::advisory;
+use levee_meta::quota::Quota;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::leader_tags::LeaderTags;
@@ -13,13 +16,12 @@ use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{NodeId, StreamName};
 use levee_protocol::{subject, topic};
+use levee_replica::stream::remote_info;
+use levee_upkeep::membership;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::partitioned;
-use crate::quota::Quota;
-use crate::stream::remote_info;
-use crate::{advisory, membership, tiering};
 
 /// The error code of [`ApiError::no_suitable_peers`].
 const NO_SUITABLE_PEERS: u16 = 10005;
@@ -65,10 +67,10 @@ pub(super) fn checked_config(
     if cx.request.endpoint != Endpoint::StreamRestore {
         LeaderTags::check(&config)?;
         check_level_3_metadata(cx, &config)?;
-        tiering::check_config(cx.jetstream, cx.account, &config)?;
+        tiering::check_config(&cx.jetstream.server, cx.account, &config)?;
     }
     super::tiers::limits(cx, &config)?.check_stream(&config)?;
-    cx.jetstream.meta().read(|machine| machine.check_wildcards(cx.account, &config))?;
+    cx.jetstream.nodes.meta().read(|machine| machine.check_wildcards(cx.account, &config))?;
     check_origins(cx, &mut config)?;
     super::site::check_config(cx, &mut config)?;
     check_replicas(cx, config.num_replicas)?;
@@ -89,7 +91,7 @@ fn check_level_3_metadata(cx: &Context<'_>, config: &StreamConfig) -> Result<(),
             republish::KEY
         )));
     }
-    cx.jetstream.meta().read(|meta| {
+    cx.jetstream.nodes.meta().read(|meta| {
         let old = StreamName::parse(&config.name).ok().and_then(|name| meta.stream(cx.account, &name));
         let is_new = |key: &str| {
             let value = config.metadata.get(key);
@@ -120,6 +122,7 @@ fn check_origins(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiE
     let find = |origin: &StreamSource| {
         let name = StreamName::parse(&origin.name).ok().filter(|_| origin.external.is_none())?;
         cx.jetstream
+            .nodes
             .meta()
             .read(|machine| machine.stream(cx.account, &name).map(|known| known.config.clone()))
     };
@@ -133,14 +136,14 @@ fn check_origins(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiE
     if config.sources.iter().filter_map(find).any(|origin| is_smaller(&origin, config.max_msg_size)) {
         return Err(ApiError::source_max_msg_size_too_small());
     }
-    let domain = cx.jetstream.domain();
+    let domain = cx.jetstream.nodes.domain();
     let mut near = config.mirror.iter().chain(&config.sources).filter(|origin| origin.is_near(domain));
     if let Some(origin) =
-        near.find(|origin| cx.jetstream.directory().partitions(cx.account, &origin.name).is_some())
+        near.find(|origin| cx.jetstream.server.directory().partitions(cx.account, &origin.name).is_some())
     {
         return Err(ApiError::stream_is_partitioned(&origin.name));
     }
-    cx.jetstream.meta().read(|machine| machine.check_cycle(cx.account, config, domain))
+    cx.jetstream.nodes.meta().read(|machine| machine.check_cycle(cx.account, config, domain))
 }
 
 /// Rejects more wildcard filters than can be compared pairwise quickly.
@@ -156,14 +159,17 @@ pub(super) fn check_wildcards<'a>(filters: impl Iterator<Item = &'a String>) -> 
 
 /// Servers below feature level 3 refuse valid filters that overlap partly, so no replica may be one of them.
 pub(super) fn check_partial_overlap(cx: &Context<'_>, filters: &[String]) -> Result<(), ApiError> {
-    let level =
-        cx.jetstream.meta().read(|meta| meta.require_level("a partial overlap of filters", FeatureLevel::V3));
+    let level = cx
+        .jetstream
+        .nodes
+        .meta()
+        .read(|meta| meta.require_level("a partial overlap of filters", FeatureLevel::V3));
     level.or_else(|error| subject::find_collision(filters).map_or(Ok(()), |_| Err(error)))
 }
 
 /// More than one replica needs other nodes, which a node without a cluster's name never has.
 pub(super) fn check_replicas(cx: &Context<'_>, replicas: i32) -> Result<(), ApiError> {
-    if replicas > 1 && !cx.jetstream.identity().has_cluster_name() {
+    if replicas > 1 && !cx.jetstream.nodes.identity().has_cluster_name() {
         return Err(ApiError::replicas_not_supported());
     }
     Ok(())
@@ -171,8 +177,8 @@ pub(super) fn check_replicas(cx: &Context<'_>, replicas: i32) -> Result<(), ApiE
 
 /// There is one cluster to place streams in.
 fn check_cluster(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
-    let in_super_cluster = cx.jetstream.router().gateway_name();
-    let own = in_super_cluster.unwrap_or_else(|| &cx.jetstream.identity().cluster);
+    let in_super_cluster = cx.jetstream.server.router().gateway_name();
+    let own = in_super_cluster.unwrap_or_else(|| &cx.jetstream.nodes.identity().cluster);
     let wanted = config.placement.as_ref().map_or("", |placement| &placement.cluster);
     if own.is_empty() || wanted.is_empty() || wanted == own {
         return Ok(());
@@ -191,8 +197,10 @@ pub(super) async fn check_reservation<'a>(
     cx: &Context<'a>,
     config: &StreamConfig,
 ) -> Result<Option<SemaphorePermit<'a>>, ApiError> {
-    let turn = lock_reservations(&cx.jetstream.permits().reservations, cx.jetstream.quota(), config).await;
-    let replicas = cx.jetstream.meta().read(|machine| {
+    let turn =
+        lock_reservations(&cx.jetstream.server.permits().reservations, cx.jetstream.host.quota(), config)
+            .await;
+    let replicas = cx.jetstream.nodes.meta().read(|machine| {
         let name = StreamName::parse(&config.name).ok()?;
         machine.stream(cx.account, &name).map(|stream| stream.replicas.clone())
     });
@@ -229,11 +237,11 @@ pub(super) fn nodes_with_capacity(cx: &Context<'_>, config: &StreamConfig, nodes
     let share =
         if config.is_partitioned() { replicas.div_ceil(nodes.len().max(config.replica_count())) } else { 1 };
     let wanted = config.reserved_local_bytes().saturating_mul(share as u64);
-    let quota = cx.jetstream.quota();
+    let quota = cx.jetstream.host.quota();
     if !is_bounded(quota, config) {
         return nodes.to_vec();
     }
-    cx.jetstream.meta().read(|machine| {
+    cx.jetstream.nodes.meta().read(|machine| {
         let has_room = |node: &NodeId| {
             let reserved = match wanted {
                 0 => 1,
@@ -252,28 +260,31 @@ pub(super) async fn propose(
     config: StreamConfig,
     restoring: bool,
 ) -> Result<MetaReply, ApiError> {
-    membership::wait_for_nodes(cx.jetstream, config.replica_count()).await;
-    let _turn = lock_reservations(&cx.jetstream.permits().reservations, cx.jetstream.quota(), &config).await;
-    let nodes = cx.jetstream.nodes().alive();
+    membership::wait_for_nodes(&cx.jetstream.nodes, config.replica_count()).await;
+    let _turn =
+        lock_reservations(&cx.jetstream.server.permits().reservations, cx.jetstream.host.quota(), &config)
+            .await;
+    let nodes = cx.jetstream.nodes.alive();
     let mut alive = nodes_with_capacity(cx, &config, &nodes);
     let is_full = alive.len() < nodes.len();
-    if is_full && !cx.jetstream.identity().has_cluster_name() {
+    if is_full && !cx.jetstream.nodes.identity().has_cluster_name() {
         return Err(config.storage.exceeded());
     }
-    let offline = nodes_with_capacity(cx, &config, &cx.jetstream.nodes().members_except(&nodes));
-    let offline = cx.jetstream.meta().read(|machine| machine.offline_for_create(&config, &alive, &offline));
+    let offline = nodes_with_capacity(cx, &config, &cx.jetstream.nodes.members_except(&nodes));
+    let offline =
+        cx.jetstream.nodes.meta().read(|machine| machine.offline_for_create(&config, &alive, &offline));
     // Proposed even if too few are online, because the stream may exist.
     alive.extend(offline.iter().flatten());
     let limits = super::tiers::meta_limits(cx, &config)?;
     let command = MetaCommand::CreateStream {
-        now: cx.jetstream.clock().now(),
+        now: cx.jetstream.server.clock().now(),
         account: cx.account.clone(),
         config: Box::new(config),
         alive,
         limits,
         restoring,
     };
-    match cx.jetstream.meta().propose(&command).await {
+    match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Rejected(error)) => {
             let mut error = name_offline_peers(error, offline.err());
             if is_full && error.err_code == NO_SUITABLE_PEERS {
@@ -297,7 +308,7 @@ pub(super) fn name_offline_peers(mut error: ApiError, cause: Option<TooFewOnline
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let assignment = match propose(cx, requested_config(cx)?, false).await? {
         MetaReply::Created(assignment) => {
-            advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Create);
+            advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, Action::Create);
             assignment
         }
         MetaReply::Exists(assignment) => assignment,
@@ -307,7 +318,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         }
         _ => return Err(ApiError::not_available()),
     };
-    let info = remote_info::decided(cx.jetstream, &assignment).await?;
+    let info = remote_info::decided(&cx.jetstream.host, &assignment).await?;
     Ok(cx.request.endpoint.success(&StreamCreated { info, did_create: true }))
 }
 

@@ -1,25 +1,25 @@
 //! `$JS.API.STREAM.DELETE.*`
 
 use levee_broker_core::meta::MetaReply;
+use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::response::Done;
 use levee_protocol::api::{ApiError, envelope};
 use levee_protocol::command::MetaCommand;
+use levee_replica::stream::remote_info;
 
-use crate::advisory;
 use crate::api::context::{ApiResult, Context, removal_failed};
-use crate::stream::remote_info;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }
     let command = MetaCommand::DeleteStream {
-        now: cx.jetstream.clock().now(),
+        now: cx.jetstream.server.clock().now(),
         account: cx.account.clone(),
         name: cx.stream()?,
     };
-    let deleted = match cx.jetstream.meta().propose(&command).await {
+    let deleted = match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Rejected(error)) => return Err(error),
         Ok(MetaReply::Deleted(assignment)) => vec![*assignment],
         Ok(MetaReply::Partitions(partitions)) => partitions,
@@ -27,9 +27,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Ok(_) => return Err(ApiError::not_available()),
     };
     futures::future::join_all(
-        deleted.into_iter().map(|stream| remote_info::await_deleted(cx.jetstream, stream.group)),
+        deleted.into_iter().map(|stream| remote_info::await_deleted(&cx.jetstream.server, stream.group)),
     )
     .await;
-    advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Delete);
+    advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, Action::Delete);
     Ok(cx.request.endpoint.success(&Done::OK))
 }

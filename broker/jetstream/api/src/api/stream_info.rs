@@ -10,12 +10,12 @@ use levee_protocol::api::{
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{NodeId, Seq, StreamName};
 use levee_protocol::subject::Filter;
+use levee_replica::stream::{members, remote_info};
 
 use crate::JetStream;
 use crate::api::context::{ApiResult, Context};
 use crate::api::direct_get;
 use crate::api::stream_info::subjects::Page;
-use crate::stream::{members, remote_info};
 
 mod subjects;
 
@@ -30,7 +30,7 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     let request: StreamInfoRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let led = cx.local_leader()?;
     let from = usize::try_from(request.offset).unwrap_or(0);
-    let permits = &cx.jetstream.permits().listings;
+    let permits = &cx.jetstream.server.permits().listings;
     // First, because the request is retried for as long as other listings hold the permits.
     let page = match Filter::parse(&request.subjects_filter) {
         Ok(filter) => subjects::page(permits, &led.replica, &filter, from, SUBJECTS_PAGE)
@@ -38,8 +38,8 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
         // A filter that no subject can match finds none, as if there was no filter.
         Err(_) => Page::default(),
     };
-    let mut info = remote_info::of(cx.jetstream, &led.replica);
-    info.cluster.get_or_insert_with(|| members::this_node_leads(cx.jetstream.identity()));
+    let mut info = remote_info::of(&cx.jetstream.server, &led.replica);
+    info.cluster.get_or_insert_with(|| members::this_node_leads(cx.jetstream.nodes.identity()));
     info.alternates = alternates(cx);
     info.config = info.config.shown();
 
@@ -68,34 +68,34 @@ pub(super) async fn without_quorum(cx: &Context<'_>) -> Option<Vec<u8>> {
         return None;
     }
     // A partitioned node can't tell which nodes are down: it may be the isolated one.
-    cx.jetstream.meta().group()?.leader_seen()?;
+    cx.jetstream.nodes.meta().group()?.leader_seen()?;
     let name = StreamName::parse(cx.request.stream).ok()?;
-    let stream = cx.jetstream.meta().read(|machine| machine.stream(cx.account, &name).cloned())?;
-    if members::has_quorum(cx.jetstream, &stream) {
+    let stream = cx.jetstream.nodes.meta().read(|machine| machine.stream(cx.account, &name).cloned())?;
+    if members::has_quorum(&cx.jetstream.nodes, &stream) {
         return None;
     }
-    let mut info = remote_info::from_replicas(cx.jetstream, &[&stream]).await.remove(&stream.group)?;
+    let mut info = remote_info::from_replicas(&cx.jetstream.host, &[&stream]).await.remove(&stream.group)?;
     info.alternates = alternates(cx);
     info.config = info.config.shown();
-    cx.jetstream.api_stats().record(cx.account, false);
+    cx.jetstream.api_stats.record(cx.account, false);
     Some(cx.request.endpoint.success(&StreamDescribed { total: 0, offset: 0, limit: 0, info }))
 }
 
 /// The stream and its mirrors, if it has any: a client may read the nearest. Reported only in a cluster.
 fn alternates(cx: &Context<'_>) -> Vec<StreamAlternate> {
-    if !cx.jetstream.identity().has_cluster_name() {
+    if !cx.jetstream.nodes.identity().has_cluster_name() {
         return Vec::new();
     }
     let Ok(origin) = StreamName::parse(cx.request.stream) else { return Vec::new() };
     let mut names = vec![cx.request.stream.to_owned()];
-    cx.jetstream.meta().read(|machine| {
+    cx.jetstream.nodes.meta().read(|machine| {
         let mirrors = direct_get::known_mirrors(machine, cx.account, &origin);
         names.extend(mirrors.map(|mirror| mirror.config.name.clone()));
     });
     if names.len() == 1 {
         return Vec::new();
     }
-    let (domain, cluster) = (cx.jetstream.domain(), &cx.jetstream.identity().cluster);
+    let (domain, cluster) = (cx.jetstream.nodes.domain(), &cx.jetstream.nodes.identity().cluster);
     let alternate = |name| StreamAlternate { name, domain: domain.to_owned(), cluster: cluster.clone() };
     names.into_iter().map(alternate).collect()
 }
@@ -103,15 +103,15 @@ fn alternates(cx: &Context<'_>) -> Vec<StreamAlternate> {
 /// Stream info from the meta state alone, for when no replica is reachable.
 #[must_use]
 pub(super) fn without_leader(jetstream: &JetStream, stream: &StreamAssignment) -> StreamInfo {
-    let cluster = jetstream.identity().has_cluster_name().then(|| {
+    let cluster = jetstream.nodes.identity().has_cluster_name().then(|| {
         let peer = |node: &NodeId| PeerInfo {
-            name: jetstream.nodes().name(*node),
-            offline: !jetstream.nodes().is_connected(*node),
+            name: jetstream.nodes.name(*node),
+            offline: !jetstream.nodes.is_connected(*node),
             peer: members::peer_id(*node),
             ..PeerInfo::default()
         };
         ClusterInfo {
-            name: jetstream.identity().cluster.clone(),
+            name: jetstream.nodes.identity().cluster.clone(),
             raft_group: format!("S-R{}-{}", stream.replicas.len(), stream.group),
             replicas: stream.replicas.iter().map(peer).collect(),
             ..ClusterInfo::default()
@@ -121,7 +121,7 @@ pub(super) fn without_leader(jetstream: &JetStream, stream: &StreamAssignment) -
         config: stream.config.clone(),
         created: stream.created,
         cluster,
-        ts: jetstream.clock().now(),
+        ts: jetstream.server.clock().now(),
         ..StreamInfo::default()
     }
 }

@@ -10,10 +10,10 @@ use levee_protocol::api::response::{LIST_PAGE, NAMES_PAGE, StreamList, StreamNam
 use levee_protocol::api::{ApiError, NamesRequest};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::subject::Filter;
+use levee_replica::stream::{members, remote_info};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::stream_info;
-use crate::stream::{members, remote_info};
 
 pub(super) fn names(cx: &Context<'_>) -> ApiResult {
     let (offset, streams) = requested(cx)?;
@@ -30,12 +30,12 @@ pub(super) fn names(cx: &Context<'_>) -> ApiResult {
 pub(super) async fn infos(cx: &Context<'_>) -> ApiResult {
     let (offset, streams) = requested(cx)?;
     let page: Vec<&StreamAssignment> = streams.iter().skip(offset).take(LIST_PAGE).collect();
-    let led = page.iter().filter(|stream| members::may_be_led(cx.jetstream, stream));
+    let led = page.iter().filter(|stream| members::may_be_led(&cx.jetstream.nodes, stream));
     let wanted = led.map(|stream| (stream.group, 0)).collect();
-    let mut found = remote_info::from_leaders(cx.jetstream, wanted, stream_info::LIST_TIMEOUT).await;
+    let mut found = remote_info::from_leaders(&cx.jetstream.host, wanted, stream_info::LIST_TIMEOUT).await;
     let unled: Vec<&StreamAssignment> =
         page.iter().copied().filter(|stream| !found.contains_key(&stream.group)).collect();
-    found.extend(remote_info::from_replicas(cx.jetstream, &unled).await);
+    found.extend(remote_info::from_replicas(&cx.jetstream.host, &unled).await);
     let mut infos = Vec::new();
     let mut missing = Vec::new();
     for stream in page {
@@ -72,10 +72,10 @@ fn requested(cx: &Context<'_>) -> Result<(usize, Vec<StreamAssignment>), ApiErro
         let mut subjects = stream.config.subjects.iter();
         subjects.any(|subject| Filter::parse(subject).is_ok_and(|subject| subject.collides(wanted)))
     };
-    let mut streams: Vec<StreamAssignment> = cx
-        .jetstream
-        .meta()
-        .read(|machine| machine.streams(cx.account).filter(|stream| has_subject(stream)).cloned().collect());
+    let mut streams: Vec<StreamAssignment> =
+        cx.jetstream.nodes.meta().read(|machine| {
+            machine.streams(cx.account).filter(|stream| has_subject(stream)).cloned().collect()
+        });
     streams.sort_by(|a, b| a.config.name.cmp(&b.config.name));
     let offset = usize::try_from(request.offset).unwrap_or(0);
     Ok((offset.min(streams.len()), streams))

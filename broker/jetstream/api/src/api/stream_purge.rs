@@ -5,10 +5,10 @@ use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::Purged;
 use levee_protocol::api::{ApiError, PurgeRequest};
 use levee_protocol::command::StreamCommand;
+use levee_replica::stream::Replica;
 use levee_runtime::blocking::run_blocking;
 
 use crate::api::context::{ApiResult, Context, non_retryable, removal_failed};
-use crate::stream::Replica;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: PurgeRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
@@ -45,7 +45,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 
 /// Proposes one purge command and returns the number of messages removed.
 async fn purge(cx: &Context<'_>, replica: &Replica, request: PurgeRequest) -> Result<u64, ApiError> {
-    let command = StreamCommand::Purge { now: cx.jetstream.clock().now(), request };
+    let command = StreamCommand::Purge { now: cx.jetstream.server.clock().now(), request };
     match replica.propose(&command).await {
         Ok(Reply::Purged(purged)) => Ok(purged),
         Ok(Reply::Rejected(error)) => Err(error),
@@ -62,7 +62,7 @@ mod tests {
     use levee_storage::kind::BLOCK;
 
     use crate::api::tests::ask;
-    use crate::meta::testing::{lead, serving};
+    use crate::testing::{lead, serving};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_long_purge_by_subject_is_many_commands_and_one_answer() {
@@ -80,7 +80,7 @@ mod tests {
                 block.push(b"s.a", b"", b"");
                 block.push(b"s.b", b"", b"");
             }
-            let block = block.finish(replica.now(jetstream.clock()));
+            let block = block.finish(replica.now(jetstream.server.clock()));
             replica.group().propose(BLOCK, block.as_bytes().clone()).await.unwrap();
         }
 

@@ -1,13 +1,13 @@
 //! `$JS.API.STREAM.RESTORE.*`: the meta group creates a hidden stream, and its leader receives the archive.
 
 use levee_broker_core::meta::MetaReply;
+use levee_copies::backup::restore;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::RestoreBegun;
 use levee_protocol::api::{Adjust, ApiError, RestoreRequest};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::stream_create::{self, checked_config};
-use crate::backup::restore;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if envelope::is_empty_request(cx.body) {
@@ -29,11 +29,11 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     else {
         return Err(ApiError::not_available());
     };
-    let Some(answer) = restore::begin(cx.jetstream, assignment.group, cx.client).await else {
+    let Some(answer) = restore::begin(&cx.jetstream.server, assignment.group, cx.client).await else {
         // A leader aborts an idle restore itself. Without a leader, the hidden stream would keep its name and
         // subjects reserved.
-        if cx.jetstream.directory().leader(assignment.group).is_none() {
-            restore::abort(cx.jetstream, assignment.group).await;
+        if cx.jetstream.server.directory().leader(assignment.group).is_none() {
+            restore::abort(&cx.jetstream.nodes, assignment.group).await;
         }
         return Err(ApiError::not_available());
     };
@@ -54,9 +54,9 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_restore_whose_stream_lost_its_only_node_releases_the_name() {
         let (jetstream, _) = founded("OTHER").await;
-        restore::register_rpcs(jetstream.backups());
+        restore::register_rpcs(&jetstream.backups);
         let (account, name) = (AccountName::global(), StreamName::parse("S").unwrap());
-        let is_held = || jetstream.meta().read(|machine| machine.stream(&account, &name).is_some());
+        let is_held = || jetstream.nodes.meta().read(|machine| machine.stream(&account, &name).is_some());
         let body = r#"{"config":{"name":"S","subjects":["s"],"num_replicas":1},"state":{}}"#;
         let again = || ask(&jetstream, Endpoint::StreamRestore, body);
 

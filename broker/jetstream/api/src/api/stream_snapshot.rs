@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use levee_copies::backup::snapshot::{self, Receiver, Snapshot};
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::SnapshotBegun;
 use levee_protocol::api::{ApiError, SnapshotRequest};
@@ -9,7 +10,6 @@ use levee_protocol::subject::Subject;
 use levee_runtime::tasks;
 
 use crate::api::context::{ApiResult, Context};
-use crate::backup::snapshot::{self, Receiver, Snapshot};
 
 pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     if envelope::is_empty_request(cx.body) {
@@ -20,12 +20,12 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     if Subject::parse(&request.deliver_subject).is_err() {
         return Err(ApiError::deliver_subject_not_valid());
     }
-    let snapshot = Snapshot::begin(cx.jetstream.backups(), &led.replica, &request)?;
+    let snapshot = Snapshot::begin(&cx.jetstream.backups, &led.replica, &request)?;
     let answer = SnapshotBegun { config: snapshot.config.clone(), state: snapshot.state.clone() };
     let to = Receiver { account: cx.account.clone(), request, client: cx.client.clone() };
     tasks::spawn(
         "send a snapshot",
-        snapshot::send(Arc::clone(cx.jetstream.backups()), led.replica, to, snapshot),
+        snapshot::send(Arc::clone(&cx.jetstream.backups), led.replica, to, snapshot),
     );
     Ok(cx.request.endpoint.success(&answer))
 }

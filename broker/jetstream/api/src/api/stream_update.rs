@@ -2,6 +2,7 @@
 
 use levee_broker_core::meta::{MetaReply, TooFewOnline};
 use levee_broker_core::stream::check_consumer_limits;
+use levee_meta::advisory;
 use levee_protocol::api::advisory::{Action, Advisory};
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::stream_config::ConsumerLimits;
@@ -9,49 +10,49 @@ use levee_protocol::api::{ApiError, ConsumerConfig, NamesRequest, ResponseError,
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{NodeId, StreamName};
+use levee_replica::stream::{members, remote_info};
 
-use crate::advisory;
 use crate::api::context::{ApiResult, Context};
 use crate::api::{self, partitioned, stream_create};
-use crate::stream::{members, remote_info};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let config = stream_create::requested_config(cx)?;
     let ended_standby = check_standby(cx, &config)?;
     if current(cx, &config, StreamAssignment::clone)
-        .is_some_and(|stream| !members::may_be_led(cx.jetstream, &stream))
+        .is_some_and(|stream| !members::may_be_led(&cx.jetstream.nodes, &stream))
     {
         // Otherwise the update would fail, and yet take effect when one of the stream's servers returns.
         return Err(ApiError::not_available());
     }
     Box::pin(partitioned::check_renaming(cx, &config)).await?;
-    let partitions = cx.jetstream.directory().partitions(cx.account, &config.name);
-    let streams = partitions
-        .map(|all| all.groups.iter().filter_map(|group| cx.jetstream.directory().name((*group)?)).collect());
+    let partitions = cx.jetstream.server.directory().partitions(cx.account, &config.name);
+    let streams = partitions.map(|all| {
+        all.groups.iter().filter_map(|group| cx.jetstream.server.directory().name((*group)?)).collect()
+    });
     for stream in streams.unwrap_or_else(|| vec![config.name.clone()]) {
         check_consumers(cx, &stream, &config).await?;
     }
     let turn =
         if reserves_more(cx, &config) { stream_create::check_reservation(cx, &config).await? } else { None };
     let leader = current(cx, &config, |current| current.group)
-        .and_then(|group| cx.jetstream.directory().ready_leader(group));
-    let mut alive = cx.jetstream.nodes().reachable();
+        .and_then(|group| cx.jetstream.server.directory().ready_leader(group));
+    let mut alive = cx.jetstream.nodes.reachable();
     let offline = offline_nodes(cx, &config, &alive);
     alive.extend(offline.iter().flatten());
     let limits = super::tiers::meta_limits(cx, &config)?;
     let command = MetaCommand::UpdateStream {
-        now: cx.jetstream.clock().now(),
+        now: cx.jetstream.server.clock().now(),
         account: cx.account.clone(),
         config: Box::new(config),
         alive,
         limits,
         leader,
     };
-    let decided = cx.jetstream.meta().propose(&command).await;
+    let decided = cx.jetstream.nodes.meta().propose(&command).await;
     drop(turn);
     let assignment = match decided {
         Ok(MetaReply::Updated { assignment, .. }) => {
-            advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Modify);
+            advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, Action::Modify);
             if let Some(site) = ended_standby {
                 report_ended_standby(cx, site, assignment.config.mirror.is_none());
             }
@@ -67,7 +68,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         }
         Ok(_) | Err(_) => return Err(ApiError::not_available()),
     };
-    let info = remote_info::decided(cx.jetstream, &assignment).await?;
+    let info = remote_info::decided(&cx.jetstream.host, &assignment).await?;
     Ok(cx.request.endpoint.success(&info))
 }
 
@@ -78,16 +79,18 @@ fn offline_nodes(
     online: &[NodeId],
 ) -> Result<Vec<NodeId>, TooFewOnline> {
     let Some(existing) = current(cx, config, StreamAssignment::clone) else { return Ok(Vec::new()) };
-    let offline =
-        stream_create::nodes_with_capacity(cx, config, &cx.jetstream.nodes().members_except(online));
-    cx.jetstream.meta().read(|machine| machine.offline_for_update((&existing, config), online, &offline))
+    let offline = stream_create::nodes_with_capacity(cx, config, &cx.jetstream.nodes.members_except(online));
+    cx.jetstream
+        .nodes
+        .meta()
+        .read(|machine| machine.offline_for_update((&existing, config), online, &offline))
 }
 
 /// The site of a standby's origin, if the update ends that role. An application's create-or-update does so by accident.
 fn check_standby(cx: &Context<'_>, config: &StreamConfig) -> Result<Option<String>, ApiError> {
     let site = current(cx, config, |current| current.config.standby_of().map(str::to_owned)).flatten();
     match site.filter(|site| site != IMPORT_SITE && config.standby_of().is_none()) {
-        Some(site) if !cx.jetstream.links().may_promote_by_update() => {
+        Some(site) if !cx.jetstream.server.links().may_promote_by_update() => {
             Err(ApiError::replication_refused(format_args!(
                 "the stream is a standby of site {site}, and `levee.links.promote_by_update` forbids an update that ends this role; update the stream in site {site}, or run `levee site promote`"
             )))
@@ -107,7 +110,7 @@ fn report_ended_standby(cx: &Context<'_>, site: String, promoted: bool) {
         "a stream update has {effect}; `levee.links.promote_by_update: false` forbids such updates"
     );
     let advisory = Advisory::StandbyUpdated { stream, site, promoted, client: Box::new(cx.client.clone()) };
-    advisory::standby_updated(cx.jetstream, cx.account, &advisory);
+    advisory::standby_updated(&cx.jetstream.server, cx.account, &advisory);
 }
 
 /// Whether the update reserves more bytes. Other updates are allowed even if the limits are exceeded.
@@ -119,7 +122,7 @@ fn reserves_more(cx: &Context<'_>, config: &StreamConfig) -> bool {
 /// Reads from the stream's current assignment, if it exists.
 fn current<T>(cx: &Context<'_>, config: &StreamConfig, of: impl FnOnce(&StreamAssignment) -> T) -> Option<T> {
     let name = StreamName::parse(&config.name).ok()?;
-    cx.jetstream.meta().read(|machine| machine.stream(cx.account, &name).map(of))
+    cx.jetstream.nodes.meta().read(|machine| machine.stream(cx.account, &name).map(of))
 }
 
 /// Checks the stream's consumers against the consumer limits of the new configuration.

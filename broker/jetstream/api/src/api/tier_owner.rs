@@ -1,11 +1,11 @@
 //! `$JS.API.LEVEE.TIER.STATUS` and `.ADOPT`.
 
+use levee_copies::tiering::control::Control;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::tiering::TierAdoptRequest;
 
 use crate::api::context::{ApiResult, Context};
-use crate::tiering::control::Control;
 
 pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
@@ -25,16 +25,16 @@ pub(super) async fn adopt(cx: &Context<'_>) -> ApiResult {
 }
 
 async fn respond(cx: &Context<'_>) -> ApiResult {
-    let members = cx.jetstream.meta().read(|meta| meta.nodes().map(|node| node.id).collect());
+    let members = cx.jetstream.nodes.meta().read(|meta| meta.nodes().map(|node| node.id).collect());
     Ok(cx.request.endpoint.success(&control(cx).status(members).await))
 }
 
 fn control<'a>(cx: &'a Context<'_>) -> Control<'a> {
     let jetstream = &cx.jetstream;
     Control {
-        ownership: jetstream.tier_ownership(),
-        nodes: jetstream.nodes(),
-        peers: jetstream.peers(),
-        node: jetstream.node(),
+        ownership: jetstream.host.tier_ownership(),
+        nodes: &jetstream.nodes,
+        peers: jetstream.nodes.peers(),
+        node: jetstream.nodes.node(),
     }
 }

@@ -12,13 +12,12 @@ use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::summary::RecordSummary;
 use levee_protocol::record::{Record, RecordRef};
+use levee_replica::stream::Replica;
+use levee_replica::stream::tier_reads::FetchFailed;
 use levee_runtime::clock;
 use levee_tier::Fetch;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
-
-use crate::stream::Replica;
-use crate::stream::tier_reads::FetchFailed;
 
 /// The time for all fetches of one get.
 const TOTAL_WAIT_MAX: Duration = Duration::from_secs(30);

@@ -6,7 +6,11 @@ use crate::api::context::Context;
 
 /// The limits for a stream of this configuration: its tier's, or else its account's.
 pub(super) fn limits(cx: &Context<'_>, config: &StreamConfig) -> Result<AccountLimits, ApiError> {
-    cx.jetstream.accounts().stream_limits(cx.account, config.replica_count()).ok_or_else(ApiError::no_limits)
+    cx.jetstream
+        .server
+        .accounts()
+        .stream_limits(cx.account, config.replica_count())
+        .ok_or_else(ApiError::no_limits)
 }
 
 /// The limits for the meta command that creates or updates a stream.
@@ -15,11 +19,11 @@ pub(super) fn limits(cx: &Context<'_>, config: &StreamConfig) -> Result<AccountL
 /// still orders concurrent requests within the tier.
 pub(super) fn meta_limits(cx: &Context<'_>, config: &StreamConfig) -> Result<AccountLimits, ApiError> {
     let mut limits = limits(cx, config)?;
-    if cx.jetstream.accounts().tiers(cx.account).is_none() {
+    if cx.jetstream.server.accounts().tiers(cx.account).is_none() {
         return Ok(limits);
     }
     let (mut own, mut others, mut changes_tier) = (Usage::default(), Usage::default(), false);
-    cx.jetstream.meta().read(|meta| {
+    cx.jetstream.nodes.meta().read(|meta| {
         for stream in meta.streams(cx.account).map(|stream| &stream.config) {
             let is_same_tier = stream.replica_count() == config.replica_count();
             match (stream.name == config.name, is_same_tier) {

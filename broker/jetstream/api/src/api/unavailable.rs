@@ -3,10 +3,10 @@
 use levee_protocol::api::ApiError;
 use levee_protocol::api::endpoint::{Endpoint, Request, Scope};
 use levee_protocol::ids::AccountName;
+use levee_replica::stream::members;
+use levee_upkeep::rebuild::offline;
 
 use crate::JetStream;
-use crate::rebuild::offline;
-use crate::stream::members;
 
 /// The error that replaces "temporarily unavailable", if there is a more exact one.
 pub(super) async fn cause(
@@ -30,15 +30,16 @@ pub(super) async fn cause(
         _ => needs_stream.then(ApiError::stream_offline),
     };
     match error.filter(|_| are_all_servers_down(jetstream, account, request.stream)) {
-        None if needs_stream => offline::error(jetstream.rebuilds(), account, request.stream).await,
+        None if needs_stream => offline::error(&jetstream.rebuilds, account, request.stream).await,
         error => error,
     }
 }
 
 fn are_all_servers_down(jetstream: &JetStream, account: &AccountName, stream: &str) -> bool {
     // Without a meta leader, this node may be the one that is cut off.
-    let has_meta_leader = jetstream.meta().group().is_some_and(|meta| meta.leader_seen().is_some());
-    let group = jetstream.directory().group(account, stream).filter(|_| has_meta_leader);
-    let stream = group.and_then(|group| jetstream.meta().read(|meta| meta.stream_of_group(group).cloned()));
-    stream.is_some_and(|stream| !members::may_be_led(jetstream, &stream))
+    let has_meta_leader = jetstream.nodes.meta().group().is_some_and(|meta| meta.leader_seen().is_some());
+    let group = jetstream.server.directory().group(account, stream).filter(|_| has_meta_leader);
+    let stream =
+        group.and_then(|group| jetstream.nodes.meta().read(|meta| meta.stream_of_group(group).cloned()));
+    stream.is_some_and(|stream| !members::may_be_led(&jetstream.nodes, &stream))
 }

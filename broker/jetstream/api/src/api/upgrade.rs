@@ -10,15 +10,15 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::not_empty_request());
     }
     // Until then this server's copy of the meta state may lack the level or members.
-    if !*cx.jetstream.meta().caught_up().borrow() {
+    if !*cx.jetstream.nodes.meta().caught_up().borrow() {
         return Err(ApiError::not_available());
     }
-    Ok(cx.request.endpoint.success(&upgrade::status(cx.jetstream).await))
+    Ok(cx.request.endpoint.success(&upgrade::status(&cx.jetstream.host).await))
 }
 
 pub(super) async fn finalize(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }
-    Ok(cx.request.endpoint.success(&upgrade::finalize(cx.jetstream).await?))
+    Ok(cx.request.endpoint.success(&upgrade::finalize(&cx.jetstream.nodes).await?))
 }

@@ -8,8 +8,10 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use levee_meta::leader_wait::LeaderWait;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::ids::{AccountName, GroupId};
+use levee_replica::stream::forward;
 use levee_router::{Inbound, InboundItem, MessageRef};
 use levee_runtime::tasks;
 use tokio::time::Instant;
@@ -18,8 +20,6 @@ use crate::JetStream;
 use crate::api::{
     Caller, LEADER_RETRY_INTERVAL, call, direct_get, leader_wait, no_responders, parse, read_queue,
 };
-use crate::leader_wait::LeaderWait;
-use crate::stream::forward;
 
 /// Retries a get, which arrived at `since`, until a leader serves it.
 pub(super) fn wait(
@@ -33,8 +33,8 @@ pub(super) fn wait(
     if reply.is_empty() {
         return;
     }
-    let Ok(place) = Arc::clone(&jetstream.permits().waiting_gets).try_acquire_owned() else {
-        return no_responders(jetstream.router(), account, reply, subject);
+    let Ok(place) = Arc::clone(&jetstream.server.permits().waiting_gets).try_acquire_owned() else {
+        return no_responders(jetstream.server.router(), account, reply, subject);
     };
     let get = Inbound::one(MessageRef { subject, reply, payload, ..MessageRef::default() });
     let (jetstream, account) = (Arc::clone(jetstream), account.clone());
@@ -42,7 +42,7 @@ pub(super) fn wait(
         let item = &get.items[0];
         let wait = leader_wait(&jetstream, &account, get.subject(item), since);
         if !retry_until_served(wait, || try_serve(&jetstream, &account, &get)).await {
-            no_responders(jetstream.router(), &account, get.reply(item), get.subject(item));
+            no_responders(jetstream.server.router(), &account, get.reply(item), get.subject(item));
         }
         drop(place);
     });
@@ -69,28 +69,37 @@ async fn try_serve(jetstream: &Arc<JetStream>, account: &AccountName, get: &Inbo
     if serve_here(jetstream, group, get).await {
         return true;
     }
-    let leader = jetstream.directory().leader(group).filter(|leader| *leader != jetstream.node());
+    let leader =
+        jetstream.server.directory().leader(group).filter(|leader| *leader != jetstream.nodes.node());
     let Some(leader) = leader else { return false };
-    let _turn = jetstream.permits().gets_in_flight.acquire().await;
+    let _turn = jetstream.server.permits().gets_in_flight.acquire().await;
     let caller = Caller { account, client: &ClientInfo::default() };
     let frame = forward::encode(account, group, get);
-    let answer = call(jetstream.peers(), leader, caller, get.subject(item), &frame, 0).await;
+    let answer = call(jetstream.nodes.peers(), leader, caller, get.subject(item), &frame, 0).await;
     answer.is_ok_and(|taken| !taken.is_empty())
 }
 
 /// Answers a get if this node leads the group and a quorum confirms that.
 async fn serve_here(jetstream: &Arc<JetStream>, group: GroupId, get: &Inbound) -> bool {
-    let Some(led) = jetstream.local_leader(group) else { return false };
+    let Some(led) = jetstream.host.local_leader(group) else { return false };
     read_queue::barrier(jetstream, &led).await
-        && direct_get::serve(jetstream, &led.replica, &mut jetstream.router().batch(), get, &get.items[0])
+        && direct_get::serve(
+            jetstream,
+            &led.replica,
+            &mut jetstream.server.router().batch(),
+            get,
+            &get.items[0],
+        )
 }
 
 /// Serves a get that waits on a peer. The response is empty if it can't be served now.
 pub(super) async fn take_from_peer(jetstream: &Arc<JetStream>, frame: Bytes) -> Bytes {
     let Ok((account, group, get)) = forward::decode(frame) else { return Bytes::new() };
     // Relayed by another node, the get may overtake the subscription to its reply subject.
-    let has_reader =
-        get.items.first().is_some_and(|item| jetstream.router().has_interest(&account, get.reply(item)));
+    let has_reader = get
+        .items
+        .first()
+        .is_some_and(|item| jetstream.server.router().has_interest(&account, get.reply(item)));
     let is_taken = has_reader && serve_here(jetstream, group, &get).await;
     if is_taken { Bytes::from_static(b"taken") } else { Bytes::new() }
 }

@@ -8,11 +8,11 @@ use levee_protocol::api::StorageType;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{Group, GroupStatus, ReplicaStatus};
+use levee_replica::stream::{LeaderHandle, members};
 use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
 use super::{CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, replica_failure, server_failure, sites, tier};
 use crate::JetStream;
-use crate::stream::{LeaderHandle, members};
 
 /// A voter counts as responsive for at least this long, so that a short pause does not show as a quorum at risk.
 const SILENCE_TOLERATED_MIN: Duration = Duration::from_secs(2);
@@ -29,9 +29,9 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
     add_server(jetstream, &mut found);
     add_space(jetstream, &mut found);
     add_replicas(jetstream, &mut found);
-    tier::add_server(jetstream, &mut found);
+    tier::add_server(&jetstream.host, &mut found);
     sites::add_server(jetstream, &mut found);
-    for replica in jetstream.replicas().all() {
+    for replica in jetstream.host.replicas().all() {
         let assignment = replica.assignment();
         let Some(leader) = replica.leader().filter(|_| !assignment.restoring) else { continue };
         let (stream, led) = (affected(&assignment), LeaderHandle { replica, leader });
@@ -39,7 +39,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
         add_followers(jetstream, config, led.replica.group(), &stream, &mut found);
         found.extend(waiting_dead_letters(&led, &stream));
         found.extend(waiting_copies(jetstream, &led, &stream));
-        tier::add_stream(jetstream, &led, &stream, &mut found);
+        tier::add_stream(&jetstream.host, &led, &stream, &mut found);
         sites::add_stream(jetstream, &led, &stream, &mut found);
     }
     found
@@ -61,7 +61,7 @@ fn impairment(
     follower: &ReplicaStatus,
 ) -> Option<&'static str> {
     let silence_max = config.failure_timeout.max(SILENCE_TOLERATED_MIN);
-    if !jetstream.nodes().is_connected(follower.node) {
+    if !jetstream.nodes.is_connected(follower.node) {
         Some("is offline")
     } else if follower.since_contact.is_none_or(|silence| silence > silence_max) {
         Some("does not respond")
@@ -76,12 +76,12 @@ fn affected(stream: &StreamAssignment) -> Affected {
 
 /// What every server finds in the meta state.
 fn add_cluster(jetstream: &JetStream, config: &Levee, found: &mut Vec<Problem>) {
-    let nodes = jetstream.nodes();
+    let nodes = &jetstream.nodes;
     let is_online = |node: NodeId| {
         node == nodes.node()
             || (nodes.is_connected(node) && nodes.peers().silent_for(node) < SERVER_SILENCE_MAX)
     };
-    let last_backup = jetstream.meta().read(|meta| {
+    let last_backup = jetstream.nodes.meta().read(|meta| {
         let offline = meta.nodes().filter(|node| !is_online(node.id));
         found.extend(offline.map(|node| inferred::server_offline(&node.name)));
         for stream in meta.all_streams().filter(|stream| !members::has_quorum(nodes, stream)) {
@@ -94,14 +94,14 @@ fn add_cluster(jetstream: &JetStream, config: &Levee, found: &mut Vec<Problem>) 
         meta.last_backup()
     });
     if let Some(last) = last_backup
-        && jetstream.clock().now().since(last).to_std() > config.backup_max_age
+        && jetstream.server.clock().now().since(last).to_std() > config.backup_max_age
     {
         let limit = format_duration(config.backup_max_age);
         let cause =
             format!("no backup of all accounts has been complete since {last}, for more than {limit}");
         found.push(kinds::BACKUP_TOO_OLD.of(Affected::default(), cause));
     }
-    match jetstream.meta().group().and_then(|group| Some((group, group.leader_seen()?))) {
+    match jetstream.nodes.meta().group().and_then(|group| Some((group, group.leader_seen()?))) {
         None => found.push(inferred::no_meta_leader()),
         Some((group, leader)) => {
             if leader == nodes.node() && is_quorum_at_risk(jetstream, config, group, &group.status()) {
@@ -114,7 +114,7 @@ fn add_cluster(jetstream: &JetStream, config: &Levee, found: &mut Vec<Problem>) 
 
 /// Whether the local replica of a group is damaged, and is not simply being rebuilt.
 fn is_corrupt(jetstream: &JetStream, group: GroupId) -> bool {
-    jetstream.rebuilds().is_blocked(group) || jetstream.scrubber().unresolved_problem(group).is_some()
+    jetstream.rebuilds.is_blocked(group) || jetstream.scrubber.unresolved_problem(group).is_some()
 }
 
 /// What `/healthz` finds in the server itself.
@@ -127,20 +127,20 @@ fn add_server(jetstream: &JetStream, found: &mut Vec<Problem>) {
     } else {
         kinds::SERVER_UNHEALTHY
     };
-    found.push(kind.of(Affected::server(&jetstream.identity().name), failure));
+    found.push(kind.of(Affected::server(&jetstream.nodes.identity().name), failure));
 }
 
 /// What `/healthz` finds in the local replicas, also while a failure of the server keeps it from looking.
 fn add_replicas(jetstream: &JetStream, found: &mut Vec<Problem>) {
-    let (node, server) = (jetstream.node(), &jetstream.identity().name);
-    let streams: Vec<CheckedStream> = jetstream.meta().read(|meta| {
+    let (node, server) = (jetstream.nodes.node(), &jetstream.nodes.identity().name);
+    let streams: Vec<CheckedStream> = jetstream.nodes.meta().read(|meta| {
         let here = meta.all_streams().filter(|stream| stream.replicas.contains(&node) && !stream.restoring);
         here.map(CheckedStream::of).collect()
     });
     for CheckedStream { group, account, name } in streams {
         let Some(failure) = replica_failure(jetstream, group) else { continue };
         let stream = Affected::stream(account.as_str(), &name);
-        if jetstream.replica(group).is_some_and(|replica| replica.group().leader_seen().is_none()) {
+        if jetstream.host.replica(group).is_some_and(|replica| replica.group().leader_seen().is_none()) {
             found.push(inferred::no_leader(stream.clone()));
         }
         if !failure.ends_with(NO_LEADER) {
@@ -158,12 +158,12 @@ fn add_followers(
     found: &mut Vec<Problem>,
 ) {
     let status = group.status();
-    for follower in status.replicas.iter().filter(|follower| follower.node != jetstream.node()) {
+    for follower in status.replicas.iter().filter(|follower| follower.node != jetstream.nodes.node()) {
         let Some(state) = impairment(jetstream, config, group, follower) else { continue };
         let is_at_risk =
             status.voters.contains(&follower.node) && is_quorum_at_risk(jetstream, config, group, &status);
         let kind = if is_at_risk { kinds::QUORUM_AT_RISK } else { kinds::STREAM_DEGRADED };
-        let server = jetstream.nodes().name(follower.node);
+        let server = jetstream.nodes.name(follower.node);
         found.push(kind.of(stream.clone().on(&server), format!("{server} {state}")));
     }
 }
@@ -185,31 +185,31 @@ fn waiting_dead_letters(led: &LeaderHandle, stream: &Affected) -> Option<Problem
 fn waiting_copies(jetstream: &JetStream, led: &LeaderHandle, stream: &Affected) -> Option<Problem> {
     let (destination, from) =
         led.replica.read(|machine, _| machine.unconfirmed_copies().clone()).pop_first()?;
-    let name = jetstream.directory().name(destination)?;
+    let name = jetstream.server.directory().name(destination)?;
     let cause = format!("stream {name} has not confirmed the republished copies from sequence {from} on");
     Some(kinds::COPIES_WAITING.of(stream.clone(), cause))
 }
 
 /// The disk and the limits of streams.
 fn add_space(jetstream: &JetStream, found: &mut Vec<Problem>) {
-    let name = &jetstream.identity().name;
+    let name = &jetstream.nodes.identity().name;
     let is_low = |free: u64, size: u64| free < size / 100 * FREE_PERCENT_MIN;
-    if jetstream.storage().disk_usage().is_ok_and(|disk| is_low(disk.free, disk.total)) {
+    if jetstream.server.storage().disk_usage().is_ok_and(|disk| is_low(disk.free, disk.total)) {
         let cause = format!("server {name} has less than {FREE_PERCENT_MIN}% of its disk free");
         found.push(kinds::DISK_FILLING.of(Affected::server(name), cause));
     }
-    let replicas = jetstream.replicas().all();
+    let replicas = jetstream.host.replicas().all();
     for (storage, option) in [(StorageType::File, "max_file"), (StorageType::Memory, "max_mem")] {
-        for account in jetstream.quota().full_accounts(storage) {
+        for account in jetstream.host.quota().full_accounts(storage) {
             let cause =
                 format!("account {account} has reached its {option}, and its streams refuse publishes");
             let affected = Affected { account: Some(account.to_string()), ..Affected::default() };
             found.push(kinds::ACCOUNT_LIMIT_REACHED.of(affected, cause));
         }
-        let Some(max) = jetstream.quota().max(storage).filter(|max| *max > 0) else { continue };
+        let Some(max) = jetstream.host.quota().max(storage).filter(|max| *max > 0) else { continue };
         let counted = replicas.iter().filter(|replica| replica.assignment().config.storage == storage);
         let used: u64 = counted.map(|replica| replica.bytes()).sum();
-        if !jetstream.quota().has_room(storage) {
+        if !jetstream.host.quota().has_room(storage) {
             let cause =
                 format!("its streams have reached {option}, and those that it leads refuse publishes");
             found.push(kinds::STORAGE_LIMIT_REACHED.of(Affected::server(name), cause));

@@ -3,27 +3,30 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use levee_copies::replication;
 use levee_protocol::api::StreamInfo;
 use levee_protocol::api::site::{InfoRequest, Lag, Unprotected};
 use levee_protocol::ids::AccountName;
+use levee_replica::stream::LeaderHandle;
 use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
-use crate::stream::LeaderHandle;
-use crate::{JetStream, replication};
+use crate::JetStream;
 
 /// A copy in another site that is further behind gets a warning.
 const LAG_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn add_server(jetstream: &JetStream, found: &mut Vec<Problem>) {
-    for link in jetstream.links().status().into_iter().filter(|link| !link.connected) {
+    for link in jetstream.server.links().status().into_iter().filter(|link| !link.connected) {
         let separator = if link.error.is_empty() { "" } else { ": " };
         let cause = format!("site {} is not reachable{separator}{}", link.site, link.error);
         found.push(kinds::LINK_DOWN.of(Affected { site: Some(link.site), ..Affected::default() }, cause));
     }
-    let accounts: BTreeSet<AccountName> =
-        jetstream.meta().read(|meta| meta.protect_rules().map(|(account, _)| account.clone()).collect());
+    let accounts: BTreeSet<AccountName> = jetstream
+        .nodes
+        .meta()
+        .read(|meta| meta.protect_rules().map(|(account, _)| account.clone()).collect());
     for account in accounts {
-        for Unprotected { site, stream, reason } in jetstream.replicator().shared.unprotected.of(&account) {
+        for Unprotected { site, stream, reason } in jetstream.replicator.shared.unprotected.of(&account) {
             let cause = format!("stream {stream} of site {site} has no standby here: {reason}");
             let (account, site, remote_stream) = (Some(account.to_string()), Some(site), Some(stream));
             let affected = Affected { account, site, remote_stream, ..Affected::default() };
@@ -60,8 +63,8 @@ pub(super) fn add_stream(
     }
 
     let mut info = StreamInfo { config: config.clone(), ..StreamInfo::default() };
-    leader.describe_origins(jetstream, &mut info);
-    let state = replication::describe(jetstream, led, &InfoRequest::default());
+    leader.describe_origins(&jetstream.server, &mut info);
+    let state = replication::describe(&jetstream.server, led, &InfoRequest::default());
     for origin in info.mirror.iter().chain(&info.sources) {
         let Some(mut problem) = inferred::broken_origin(stream, origin) else { continue };
         let remote = state.origins.iter().find(|lag| lag.stream == origin.name && !lag.error.is_empty());

@@ -1,11 +1,10 @@
 //! The problems of tiered storage.
 
+use levee_copies::tiering;
 use levee_protocol::api::skip::name_sequences;
 use levee_protocol::api::tiering::TierAccess;
+use levee_replica::stream::{LeaderHandle, StreamHost};
 use levee_reports::problemz::{Affected, Problem, kinds};
-
-use crate::stream::{LeaderHandle, StreamHost};
-use crate::tiering;
 
 /// A stream that is further behind its local retention gets a warning, even if its uploads succeed.
 const UPLOAD_LAG_BYTES_MAX: u64 = 1 << 30;
@@ -13,10 +12,10 @@ const UPLOAD_LAG_BYTES_MAX: u64 = 1 << 30;
 /// What the latest check of the object store has found.
 pub(super) fn add_server(host: &StreamHost, found: &mut Vec<Problem>) {
     let standing = host.tier_ownership().standing.borrow().clone();
-    if host.tier().is_none() || standing.attempted_at.is_none() {
+    if host.server.tier().is_none() || standing.attempted_at.is_none() {
         return;
     }
-    let (report, server) = (&standing.report, || Affected::server(&host.identity().name));
+    let (report, server) = (&standing.report, || Affected::server(&host.nodes.identity().name));
     match report.access {
         TierAccess::Shared => {
             let cause = "its cluster is not the only owner of its tiered objects, and deletes none";
@@ -38,7 +37,7 @@ pub(super) fn add_server(host: &StreamHost, found: &mut Vec<Problem>) {
         found.push(kinds::TIER_UNREACHABLE.of(server(), cause));
     }
     if !standing.differing.is_empty() {
-        let names: Vec<String> = standing.differing.iter().map(|node| host.nodes().name(*node)).collect();
+        let names: Vec<String> = standing.differing.iter().map(|node| host.nodes.name(*node)).collect();
         let cause = format!("its object store is not that of {}", names.join(", "));
         found.push(kinds::TIER_SETTINGS_DIFFER.of(server(), cause));
     }
@@ -51,9 +50,9 @@ pub(super) fn add_stream(
     stream: &Affected,
     found: &mut Vec<Problem>,
 ) {
-    let now = replica.now(host.clock());
+    let now = replica.now(host.server.clock());
     let Some(info) = replica.read(|machine, view| machine.tier_info(now, view)) else { return };
-    if host.tier().is_none() && replica.has_tiered_messages() {
+    if host.server.tier().is_none() && replica.has_tiered_messages() {
         let cause = "its leader has no levee.tiering, and cannot read its tiered messages";
         return found.push(kinds::TIER_UNREACHABLE.of(stream.clone(), cause));
     }

@@ -9,12 +9,11 @@ use levee_broker_core::meta::MetaMachine;
 use levee_cluster::Peers;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
+use levee_meta::server::Server;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
-
-use crate::server::Server;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most streams in one response.
@@ -75,17 +74,17 @@ impl Catalog {
 }
 
 pub(crate) fn register_rpcs(server: &Arc<Server>) {
-    server.peers().serve(CatalogRpc, server, answer);
+    server.nodes.peers().serve(CatalogRpc, server, answer);
 }
 
 async fn answer(server: Arc<Server>, Json(known): Json<Vec<(GroupId, Version)>>) -> Option<Json<Difference>> {
-    if !*server.meta().caught_up().borrow() {
+    if !*server.nodes.meta().caught_up().borrow() {
         return None;
     }
     let known = BTreeMap::from_iter(known);
     let is_served = |account: &AccountName| server.accounts().may_have_streams(account);
-    let difference = server.meta().read(|machine| difference(machine, &known, is_served));
-    Some(Json(Difference { domain: server.domain().to_owned(), ..difference }))
+    let difference = server.nodes.meta().read(|machine| difference(machine, &known, is_served));
+    Some(Json(Difference { domain: server.nodes.domain().to_owned(), ..difference }))
 }
 
 fn difference(
@@ -119,7 +118,7 @@ mod tests {
     use levee_storage::MemoryDisk;
 
     use super::*;
-    use crate::meta::testing::{create, lonely};
+    use crate::testing::{create, lonely};
 
     #[tokio::test]
     async fn a_node_that_lags_behind_the_proxy_reverts_no_update() {
@@ -130,8 +129,9 @@ mod tests {
             (GroupId(new.group.0 + 1), (1, true)),
         ]);
 
-        let [served, unserved] = [true, false]
-            .map(|is_served| jetstream.meta().read(|machine| difference(machine, &known, |_| is_served)));
+        let [served, unserved] = [true, false].map(|is_served| {
+            jetstream.nodes.meta().read(|machine| difference(machine, &known, |_| is_served))
+        });
 
         assert_eq!((served.changed, served.removed), (vec![new], vec![]));
         assert_eq!((unserved.changed, unserved.removed), (vec![], vec![updated.group]));

@@ -9,13 +9,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
+use levee_meta::server::Server;
 use levee_protocol::ids::{AccountName, GroupId};
+use levee_replica::stream::forward::{self, Malformed};
+use levee_replica::stream::no_responders::reject_all;
 use levee_router::{ClientInfo, ConnectionKind, Inbound};
 use serde::{Deserialize, Serialize};
-
-use crate::server::Server;
-use crate::stream::forward::{self, Malformed};
-use crate::stream::no_responders::reject_all;
 
 /// A client as audit advisories describe it. The field names are part of the protocol between nodes, and
 /// between sites.

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use futures::future::FutureExt;
 use levee_cluster::site::{Channel, ChannelReceiver, ChannelSender, Incoming, Service};
+use levee_meta::remote_request::frame::{self, Decoder, Frame, Kind, PIECE_BYTES};
+use levee_meta::resources::export;
 use levee_protocol::api::endpoint::Caller;
 use levee_protocol::api::{AckReply, ApiError, Endpoint};
 use levee_protocol::ids::AccountName;
@@ -23,8 +25,6 @@ use crate::JetStream;
 use crate::proxy::requests::decode_client;
 use crate::remote_api::outgoing::SUBSCRIPTIONS_MAX;
 use crate::remote_api::subject::Purpose;
-use crate::remote_request::frame::{self, Decoder, Frame, Kind, PIECE_BYTES};
-use crate::resources::export;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 const INBOX_TOKEN_CHARS: usize = 22;
@@ -34,7 +34,7 @@ const CLIENT_BYTES_MAX: usize = 32 << 10;
 /// Serves the API channels that other sites open.
 pub(crate) fn serve(jetstream: &Arc<JetStream>) {
     let weak = Arc::downgrade(jetstream);
-    jetstream.links().serve(Service::Api, move |incoming| {
+    jetstream.server.links().serve(Service::Api, move |incoming| {
         let jetstream = weak.upgrade();
         async move {
             if let Some(jetstream) = jetstream {
@@ -47,7 +47,7 @@ pub(crate) fn serve(jetstream: &Arc<JetStream>) {
 
 async fn serve_channel(jetstream: Arc<JetStream>, incoming: Incoming) {
     let Incoming { site, account, channel: Channel { mut sender, mut receiver, .. } } = incoming;
-    let (router, max_pending) = (jetstream.router(), jetstream.limits().pending_bytes_max());
+    let (router, max_pending) = (jetstream.server.router(), jetstream.server.limits().pending_bytes_max());
     let prefix = format!("_LINK.{}.", nuid::generate(INBOX_TOKEN_CHARS));
     let responses = LocalClient::subscribe(router, &account, format!("{prefix}r.*").as_bytes(), max_pending);
     let deliveries = LocalClient::without_subscription(router, max_pending);
@@ -140,7 +140,7 @@ impl Requests {
             }
             Kind::Request if frame.subject == export::SUBJECT => {
                 let (payload, mut out) =
-                    (export::respond(&self.jetstream, &self.account, &frame.payload).await, Vec::new());
+                    (export::respond(&self.jetstream.nodes, &self.account, &frame.payload).await, Vec::new());
                 frame::encode(
                     &mut out,
                     Kind::Message,
@@ -181,22 +181,23 @@ impl Requests {
         if let Some(purpose @ Purpose::Api(Some(endpoint))) = purpose
             && let Some(reason) = self.refusal(endpoint, subject)
         {
-            let error = ApiError::remote_request_refused(self.jetstream.links().site(), reason);
+            let error = ApiError::remote_request_refused(self.jetstream.server.links().site(), reason);
             let (header, payload) = purpose.failure(&error);
             if !reply.is_empty() {
                 let message = MessageRef { subject: reply, header: &header, payload: &payload, reply: b"" };
-                self.jetstream.router().send_one(&self.account, reply, message);
+                self.jetstream.server.router().send_one(&self.account, reply, message);
             }
             return;
         }
         // No subject with a purpose names a site, so none takes a second link.
-        let resolved =
-            purpose.is_some().then(|| self.jetstream.router().services().resolve(&self.account, subject));
+        let resolved = purpose
+            .is_some()
+            .then(|| self.jetstream.server.router().services().resolve(&self.account, subject));
         let Some(sink) =
             resolved.filter(|resolved| resolved.responders).and_then(|mut resolved| resolved.sinks.pop())
         else {
             if !reply.is_empty() {
-                no_responders(&mut self.jetstream.router().batch(), &self.account, reply, subject);
+                no_responders(&mut self.jetstream.server.router().batch(), &self.account, reply, subject);
             }
             return;
         };
@@ -223,7 +224,7 @@ impl Requests {
         // Unlike local clients, those of another site do not operate this cluster when it has no accounts configured.
         let is_allowed = match endpoint.caller() {
             Caller::Anyone => true,
-            _ if self.account == *self.jetstream.accounts().system() => true,
+            _ if self.account == *self.jetstream.server.accounts().system() => true,
             Caller::System => false,
             Caller::Owner => crate::api::parse(&self.jetstream, subject)
                 .is_some_and(|request| request.account == self.account.as_str()),

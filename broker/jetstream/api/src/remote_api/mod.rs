@@ -28,6 +28,8 @@ use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_cluster::site::Links;
+pub use levee_meta::remote_request::request;
+use levee_meta::server::Server;
 use levee_protocol::ids::AccountName;
 use levee_router::{ClientInfo, Inbound, InboundItem, Resolved, Router, Sink};
 use parking_lot::Mutex;
@@ -35,8 +37,6 @@ use parking_lot::Mutex;
 pub(crate) use self::incoming::serve;
 use crate::remote_api::outgoing::Outgoing;
 use crate::remote_api::subject::Remote;
-pub use crate::remote_request::request;
-use crate::server::Server;
 
 /// Takes the messages of this server's clients that are addressed to other sites. Requests and acks share this one sink,
 /// so a client's messages to a site keep their order.

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt};
 use levee_cluster::site::{Channel, ChannelReceiver, ChannelSender, Links, Service};
+use levee_meta::remote_request::frame::{self, Decoder, Frame, Kind};
+use levee_meta::remote_request::{CLOSED, link_error};
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
@@ -26,8 +28,6 @@ use crate::remote_api::in_flight::InFlight;
 use crate::remote_api::interest::Changes;
 use crate::remote_api::push::{Pushes, Target};
 use crate::remote_api::subject::{self, Purpose, Remote};
-use crate::remote_request::frame::{self, Decoder, Frame, Kind};
-use crate::remote_request::{CLOSED, link_error};
 
 /// Requests that await a response. Further ones are refused.
 const IN_FLIGHT_MAX: usize = 65_536;

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use levee_meta::remote_request::frame::{self, Kind};
 use levee_protocol::subject::is_valid_literal;
 use levee_router::table::Interest;
 use levee_router::{AccountTable, MessageRef};
@@ -15,7 +16,6 @@ use serde::Deserialize;
 use tokio::time::Instant;
 
 use crate::remote_api::interest::{Changes, Watch};
-use crate::remote_request::frame::{self, Kind};
 
 /// How long after a consumer's description a client may subscribe to its deliver subject.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);

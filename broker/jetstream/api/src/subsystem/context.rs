@@ -6,8 +6,8 @@ use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::{AccountLimits, ApiError, Request, ServerLimits};
 use levee_protocol::ids::{AccountName, ConsumerName, StreamName};
 use levee_raft::ProposeError;
+use levee_replica::stream::LeaderHandle;
 
-use crate::stream::LeaderHandle;
 use crate::subsystem::JetStream;
 
 /// One request, on the node that handles it.
@@ -31,14 +31,14 @@ impl Context<'_> {
     /// The account's JetStream limits.
     #[must_use]
     pub fn account_limits(&self) -> AccountLimits {
-        self.jetstream.accounts().limits(self.account).unwrap_or_default()
+        self.jetstream.server.accounts().limits(self.account).unwrap_or_default()
     }
 
     /// This node's limits for the account's streams and consumers with this replica count.
     #[must_use]
     pub fn limits(&self, replicas: usize) -> ServerLimits {
-        let own = self.jetstream.accounts().stream_limits(self.account, replicas).unwrap_or_default();
-        own.within(&self.jetstream.server_limits())
+        let own = self.jetstream.server.accounts().stream_limits(self.account, replicas).unwrap_or_default();
+        own.within(&self.jetstream.server.server_limits())
     }
 
     /// The stream name in the request. An invalid name is reported as not found.
@@ -56,10 +56,11 @@ impl Context<'_> {
     pub fn local_leader(&self) -> Result<LeaderHandle, ApiError> {
         let group = self
             .jetstream
+            .server
             .directory()
             .group(self.account, self.request.stream)
             .ok_or_else(|| self.unknown_stream())?;
-        self.jetstream.local_leader(group).ok_or_else(ApiError::not_available)
+        self.jetstream.host.local_leader(group).ok_or_else(ApiError::not_available)
     }
 
     /// The meta state may have a stream that this node has not adopted yet; the request is then retried.
@@ -72,6 +73,7 @@ impl Context<'_> {
     pub fn stream_exists(&self) -> bool {
         StreamName::parse(self.request.stream).is_ok_and(|name| {
             self.jetstream
+                .nodes
                 .meta()
                 .read(|machine| machine.stream(self.account, &name).is_some_and(|stream| !stream.restoring))
         })

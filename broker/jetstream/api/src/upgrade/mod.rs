@@ -13,15 +13,15 @@ use futures::future::join_all;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_config::LEVEE_VERSION;
+use levee_meta::nodes::Nodes;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::upgrade::{ServerBuild, UpgradeFinalized, UpgradeStatus};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
+use levee_replica::stream::StreamHost;
 
 use crate::JetStream;
-use crate::nodes::Nodes;
-use crate::stream::StreamHost;
 
 /// The smallest number of replicas that keeps a quorum while one server is down.
 const REDUNDANT_REPLICAS: usize = 3;
@@ -30,8 +30,8 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Keeps builds that are too old for the cluster's level from connecting, for as long as the server runs.
 pub async fn follow_level(jetstream: Arc<JetStream>) {
-    let mut changes = jetstream.meta().changes();
-    let (level, is_new) = jetstream.meta().read(|machine| (machine.level(), machine.is_new()));
+    let mut changes = jetstream.nodes.meta().changes();
+    let (level, is_new) = jetstream.nodes.meta().read(|machine| (machine.level(), machine.is_new()));
     if level < FeatureLevel::LATEST && !is_new {
         tracing::info!(
             "the store is at feature level {level}; once all servers run this version, `levee upgrade finalize` enables level {}",
@@ -39,7 +39,7 @@ pub async fn follow_level(jetstream: Arc<JetStream>) {
         );
     }
     loop {
-        jetstream.peers().require_level(jetstream.meta().read(|machine| machine.level()));
+        jetstream.nodes.peers().require_level(jetstream.nodes.meta().read(|machine| machine.level()));
         if changes.changed().await.is_err() {
             return;
         }
@@ -48,8 +48,8 @@ pub async fn follow_level(jetstream: Arc<JetStream>) {
 
 /// The status of the upgrade, as this server sees it.
 pub(crate) async fn status(host: &StreamHost) -> UpgradeStatus {
-    let level = host.meta().read(|machine| machine.level());
-    let servers = servers(host);
+    let level = host.nodes.meta().read(|machine| machine.level());
+    let servers = servers(&host.nodes);
     let restart_blockers = restart::blockers(host, &servers).await;
     let finalize_blockers =
         if level < FeatureLevel::LATEST { finalize_blockers(&servers) } else { Vec::new() };
@@ -93,15 +93,17 @@ impl Rpc for LevelAppliedRpc {
 }
 
 pub(crate) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(LevelAppliedRpc, jetstream, answer_level_applied);
+    jetstream.nodes.peers().serve(LevelAppliedRpc, jetstream, answer_level_applied);
     restart::register_rpcs(jetstream);
 }
 
 async fn answer_level_applied(jetstream: Arc<JetStream>, Proto(level): Proto<u32>) {
     let level = FeatureLevel(level);
-    let mut changes = jetstream.meta().changes();
+    let mut changes = jetstream.nodes.meta().changes();
     let applied = async {
-        while jetstream.meta().read(|machine| machine.level()) < level && changes.changed().await.is_ok() {}
+        while jetstream.nodes.meta().read(|machine| machine.level()) < level
+            && changes.changed().await.is_ok()
+        {}
     };
     let _ = tokio::time::timeout(APPLY_TIMEOUT, applied).await;
 }

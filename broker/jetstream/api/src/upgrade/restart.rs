@@ -7,16 +7,16 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Proto, Rpc};
+use levee_meta::nodes::Nodes;
 use levee_protocol::api::StreamInfo;
 use levee_protocol::api::upgrade::ServerBuild;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
+use levee_replica::stream::{StreamHost, remote_info};
 use prost::Message;
 
 use crate::JetStream;
 use crate::health::{self, HealthQuery};
-use crate::nodes::Nodes;
-use crate::stream::{StreamHost, remote_info};
 
 /// Short enough for the response to reach a client that waits five seconds.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -46,7 +46,7 @@ struct HealthReport {
 }
 
 pub(super) fn register_rpcs(jetstream: &Arc<JetStream>) {
-    jetstream.peers().serve(HealthRpc, jetstream, answer_health);
+    jetstream.nodes.peers().serve(HealthRpc, jetstream, answer_health);
 }
 
 async fn answer_health(jetstream: Arc<JetStream>, (): ()) -> Proto<HealthReport> {
@@ -64,8 +64,8 @@ pub(super) async fn blockers(host: &StreamHost, servers: &BTreeMap<NodeId, Serve
         return blockers;
     }
     let (reporting, first_release): (Vec<NodeId>, Vec<NodeId>) =
-        host.nodes().alive().into_iter().partition(|node| host.peers().supports(*node, FeatureLevel::V2));
-    let reports = join_all(reporting.iter().map(|node| reported_by(host, *node)));
+        host.nodes.alive().into_iter().partition(|node| host.nodes.peers().supports(*node, FeatureLevel::V2));
+    let reports = join_all(reporting.iter().map(|node| reported_by(&host.nodes, *node)));
     let (reported, observed) = join(reports, seen_by_leaders(host, &first_release)).await;
     blockers.extend(reported.into_iter().flatten().chain(observed));
     if blockers.len() > BLOCKERS_MAX {
@@ -87,7 +87,7 @@ async fn reported_by(nodes: &Nodes, node: NodeId) -> Vec<String> {
 
 /// The first release does not report its health to peers, so the leaders of the streams on `nodes` are asked instead.
 async fn seen_by_leaders(host: &StreamHost, nodes: &[NodeId]) -> Vec<String> {
-    let streams: BTreeMap<GroupId, String> = host.meta().read(|machine| {
+    let streams: BTreeMap<GroupId, String> = host.nodes.meta().read(|machine| {
         let held =
             machine.all_streams().filter(|stream| stream.replicas.iter().any(|node| nodes.contains(node)));
         let served = held.filter(|stream| !stream.restoring);

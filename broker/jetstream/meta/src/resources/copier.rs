@@ -84,11 +84,11 @@ pub async fn run(resources: Weak<Resources>) {
 
 /// The accounts that have standbys here, with the sites of the origins.
 fn followed(server: &Server) -> BTreeSet<Key> {
-    let leads = server.meta().group().is_some_and(|meta| meta.leadership().borrow().leading);
-    if !leads || !server.links().has_remotes() || !may_copy(server) {
+    let leads = server.nodes.meta().group().is_some_and(|meta| meta.leadership().borrow().leading);
+    if !leads || !server.links().has_remotes() || !may_copy(&server.nodes) {
         return BTreeSet::new();
     }
-    let mut followed: BTreeSet<Key> = server.meta().read(|meta| {
+    let mut followed: BTreeSet<Key> = server.nodes.meta().read(|meta| {
         let standbys = meta.all_streams().filter_map(|one| Some((&one.account, one.config.standby_of()?)));
         let distinct: BTreeSet<_> = standbys.collect();
         distinct.into_iter().map(|(account, site)| (account.clone(), site.to_owned())).collect()
@@ -118,7 +118,7 @@ pub async fn copy_now(
     site: &str,
     stream: &str,
 ) -> Result<(), ApiError> {
-    if !may_copy(&resources.server) {
+    if !may_copy(&resources.server.nodes) {
         return Ok(());
     }
     let report = copy_for_request(resources, account, site).await;
@@ -173,15 +173,15 @@ impl Copier {
         if let Err(unfetched) = self.fetched.update(&resources.server, account, site).await {
             self.settled = None;
             return Some(Report {
-                statuses: unverified(&resources.server, account, site),
+                statuses: unverified(&resources.server.nodes, account, site),
                 unfetched: Some(unfetched),
             });
         }
         let inputs = Inputs {
-            local: resources.server.meta().read(|meta| Version::of(meta.resources_of(account))),
+            local: resources.server.nodes.meta().read(|meta| Version::of(meta.resources_of(account))),
             remote: Version::of(self.fetched.resources.iter()),
-            streams: local_streams(&resources.server, account, site),
-            may_copy: may_copy(&resources.server),
+            streams: local_streams(&resources.server.nodes, account, site),
+            may_copy: may_copy(&resources.server.nodes),
         };
         if self.settled.take().as_ref() == Some(&inputs) {
             self.settled = Some(inputs);
@@ -226,11 +226,12 @@ impl Copier {
 impl Round<'_> {
     fn plan(&self, fetched: &Fetched) -> Plan {
         let Self { resources, account, site } = *self;
-        let cluster = resources.server.nodes().cluster_uid().unwrap_or_default();
-        let local = local_resources(&resources.server, account);
-        let here = SiteResources { site: resources.server.domain(), cluster: &cluster, resources: &local };
+        let cluster = resources.server.nodes.cluster_uid().unwrap_or_default();
+        let local = local_resources(&resources.server.nodes, account);
+        let here =
+            SiteResources { site: resources.server.nodes.domain(), cluster: &cluster, resources: &local };
         let there = SiteResources { site, cluster: &fetched.cluster, resources: &fetched.resources };
-        resource_copies::plan(account, here, there, &local_streams(&resources.server, account, site))
+        resource_copies::plan(account, here, there, &local_streams(&resources.server.nodes, account, site))
     }
 
     /// Returns why the steps of a stream were not all applied.
@@ -283,7 +284,7 @@ impl Round<'_> {
     }
 
     async fn propose(&self, change: ResourceChange) -> Result<(), ApiError> {
-        match self.resources.server.meta().propose(&MetaCommand::ChangeResource(change)).await {
+        match self.resources.server.nodes.meta().propose(&MetaCommand::ChangeResource(change)).await {
             Ok(MetaReply::ResourceChanged) => Ok(()),
             Ok(MetaReply::Rejected(error)) => Err(error),
             Ok(_) | Err(_) => Err(ApiError::not_available()),

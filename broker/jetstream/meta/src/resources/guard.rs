@@ -39,7 +39,7 @@ pub(super) async fn admit(
     let account = &change.account;
     let lock = Arc::clone(resources.changes.0.lock().entry(account.clone()).or_default());
     let admitted = lock.read_owned().await;
-    let (streams, deletes_own) = resources.server.meta().read(|meta| {
+    let (streams, deletes_own) = resources.server.nodes.meta().read(|meta| {
         let is_own = meta.resource(account, &change.path).is_some_and(|resource| !resource.is_copy());
         (meta.streams_of_change(change), is_own && change.body.is_none())
     });
@@ -60,12 +60,12 @@ pub(super) async fn check_writable(
     stream: &str,
 ) -> Result<(), ApiError> {
     let Ok(name) = StreamName::parse(stream) else { return Ok(()) };
-    let origin = resources
-        .server
-        .meta()
-        .read(|meta| meta.stream(account, &name).map(|stream| stream.config.standby_of().map(str::to_owned)));
+    let origin =
+        resources.server.nodes.meta().read(|meta| {
+            meta.stream(account, &name).map(|stream| stream.config.standby_of().map(str::to_owned))
+        });
     match origin {
-        Some(Some(site)) if may_copy(&resources.server) => {
+        Some(Some(site)) if may_copy(&resources.server.nodes) => {
             let description = format!(
                 "the stream {stream} is a standby, and its resources are copies; change them in site {site}"
             );

@@ -105,7 +105,7 @@ fn document(console: &Console, viewer: &Viewer) -> Value {
 fn default_replicas(console: &Console) -> usize {
     let monitor = &console.monitor;
     let servers = match &monitor.jetstream {
-        Some(jetstream) => jetstream.meta().read(|meta| meta.nodes().count()),
+        Some(jetstream) => jetstream.nodes.meta().read(|meta| meta.nodes().count()),
         None => monitor.peers.peers().len(),
     };
     if servers >= REPLICAS_DEFAULT { REPLICAS_DEFAULT } else { 1 }

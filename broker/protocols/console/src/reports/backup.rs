@@ -24,6 +24,6 @@ pub(crate) struct Backup {
 /// Every viewer may see it, because `/metrics` shows it.
 pub(crate) async fn get(State(console): State<Arc<Console>>, _: Scope) -> Result<Json<Backup>, Problem> {
     let jetstream = console.monitor.jetstream.as_ref().ok_or_else(no_jetstream)?;
-    let (level, last) = jetstream.meta().read(|meta| (meta.level(), meta.last_backup()));
+    let (level, last) = jetstream.nodes.meta().read(|meta| (meta.level(), meta.last_backup()));
     Ok(Json(Backup { now: console.monitor.clock.now(), recorded: level >= FeatureLevel::V3, last }))
 }

@@ -19,14 +19,14 @@ impl Extras {
     /// Those of this server's replicas that are fenced or tiered, by account and name. May block on the disk.
     pub(super) fn of_replicas(monitor: &Monitor) -> Vec<((String, String), Self)> {
         let Some(jetstream) = &monitor.jetstream else { return Vec::new() };
-        let found = jetstream.replicas().all().into_iter().filter_map(|replica| {
-            let now = replica.now(jetstream.clock());
+        let found = jetstream.host.replicas().all().into_iter().filter_map(|replica| {
+            let now = replica.now(jetstream.server.clock());
             let (site, mut tier) = replica
                 .read(|machine, view| (machine.fenced_by().map(str::to_owned), machine.tier_info(now, view)));
             if let Some(leader) = tier.as_ref().and_then(|_| replica.leader()) {
                 // Only the leader knows why its uploads fail.
                 let mut info = StreamInfo { tier, ..StreamInfo::default() };
-                leader.describe_origins(jetstream, &mut info);
+                leader.describe_origins(&jetstream.server, &mut info);
                 tier = info.tier;
             }
             let role = if site.is_some() { Role::Fenced } else { Role::Origin };

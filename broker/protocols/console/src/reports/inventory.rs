@@ -198,7 +198,7 @@ fn merge(reports: impl Iterator<Item = Stream>) -> Inventory {
 /// Completes the streams of the meta state that no replica has reported.
 fn add_unreported(monitor: &Monitor, inventory: &mut Inventory) {
     let Some(jetstream) = &monitor.jetstream else { return };
-    jetstream.meta().read(|meta| {
+    jetstream.nodes.meta().read(|meta| {
         for assignment in meta.all_streams() {
             let (account, name) = (assignment.account.to_string(), assignment.config.name.clone());
             let stream = inventory.entry((account.clone(), name.clone())).or_default();

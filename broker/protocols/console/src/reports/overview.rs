@@ -73,7 +73,7 @@ pub(crate) async fn get(
     let servers = servers(&console.monitor, reports);
     let jetstream = console.monitor.jetstream.as_ref();
     let meta_leader = jetstream
-        .and_then(|jetstream| Some(jetstream.nodes().name(jetstream.meta().group()?.leader_seen()?)));
+        .and_then(|jetstream| Some(jetstream.nodes.name(jetstream.nodes.meta().group()?.leader_seen()?)));
     let found = with_inferred(lists, &servers, &inventory);
     let mut found: Vec<_> = found.into_iter().filter_map(|problem| scope.view_of(problem)).collect();
     problemz::normalize(&mut found);
@@ -91,7 +91,7 @@ pub(crate) async fn get(
 /// The members of the cluster and the connected servers, sorted by name.
 fn servers(monitor: &Monitor, reports: Vec<ServerReport>) -> Vec<Server> {
     let members = monitor.jetstream.iter().flat_map(|jetstream| {
-        jetstream.meta().read(|meta| meta.nodes().map(|node| node.name.clone()).collect::<Vec<_>>())
+        jetstream.nodes.meta().read(|meta| meta.nodes().map(|node| node.name.clone()).collect::<Vec<_>>())
     });
     let offline = members.map(|name| Server { name, online: false, report: None });
     let connected =

@@ -49,8 +49,9 @@ impl ServerReport {
     pub(super) fn of(monitor: &Monitor) -> Self {
         let (config, totals) = (monitor.active_config.load_full(), monitor.sessions.totals());
         let replicas =
-            monitor.jetstream.as_ref().map(|jetstream| jetstream.replicas().all()).unwrap_or_default();
-        let disk = monitor.jetstream.as_ref().and_then(|jetstream| jetstream.storage().disk_usage().ok());
+            monitor.jetstream.as_ref().map(|jetstream| jetstream.host.replicas().all()).unwrap_or_default();
+        let disk =
+            monitor.jetstream.as_ref().and_then(|jetstream| jetstream.server.storage().disk_usage().ok());
         let failures = monitor.problems().into_iter().filter(|failure| failure.stream.is_none());
         let mut problems: Vec<String> = failures.map(|failure| failure.error).collect();
         if !monitor.accepts_clients() {

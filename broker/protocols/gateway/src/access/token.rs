@@ -15,7 +15,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use http::request::Parts;
 use http::{HeaderMap, Method, StatusCode, Uri, header};
 use levee_auth::{ClientDetails, LoginRecord, RecordedUsers};
-use levee_jetstream::resources;
+use levee_meta::resources;
 use levee_protocol::api::code;
 use levee_protocol::command::meta::ResourceChange;
 use levee_protocol::feature_level::FeatureLevel;
@@ -143,7 +143,7 @@ async fn open(gateway: &Arc<Gateway>, token: &str) -> Result<(AccountName, Claim
     let (account, mut sealed) = split().ok_or_else(invalid)?;
     if key_of(gateway, &account).is_none() {
         // Another server may just have created it.
-        resources::catch_up(&gateway.jetstream).await?;
+        resources::catch_up(&gateway.jetstream.nodes).await?;
     }
     let claims = key_of(gateway, &account).and_then(|key| {
         let (nonce, sealed) = sealed.split_first_chunk_mut::<NONCE_LEN>()?;
@@ -174,7 +174,8 @@ fn key_path() -> Vec<String> {
 
 fn key_of(gateway: &Gateway, account: &AccountName) -> Option<LessSafeKey> {
     let read = |body: &str| serde_json::from_str::<StoredKey>(body).ok();
-    let stored = gateway.jetstream.meta().read(|meta| read(&meta.resource(account, &key_path())?.body))?;
+    let stored =
+        gateway.jetstream.nodes.meta().read(|meta| read(&meta.resource(account, &key_path())?.body))?;
     UnboundKey::new(&CHACHA20_POLY1305, &stored.key).ok().map(LessSafeKey::new)
 }
 
@@ -187,14 +188,15 @@ async fn provide_key(gateway: &Arc<Gateway>, account: &AccountName) -> Result<Le
     // Servers of earlier releases would refuse the tokens.
     gateway
         .jetstream
+        .nodes
         .meta()
         .read(|meta| meta.require_level("a token of the event gateway", FeatureLevel::V3))?;
     let body = serde_json::to_string(&StoredKey { key: random()? }).expect("a key is plain data");
     let change = ResourceChange { account: account.clone(), path: key_path(), revision: 0, body: Some(body) };
-    match resources::change(&gateway.jetstream, change).await {
+    match resources::change(&gateway.jetstream.nodes, change).await {
         // Another request has created it.
         Err(error) if error.err_code == code::RESOURCE_CHANGED => {
-            resources::catch_up(&gateway.jetstream).await?;
+            resources::catch_up(&gateway.jetstream.nodes).await?;
         }
         created => created?,
     }

@@ -15,7 +15,7 @@ use http::{HeaderMap, HeaderValue, StatusCode, header};
 use levee_events::codec::{self, Decoded, binary};
 use levee_events::event::CONTENT_TYPE;
 use levee_events::{Event, Invalid};
-use levee_jetstream::resources;
+use levee_meta::resources;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject::is_valid_literal;
 use levee_protocol::wire::headers::HeaderBuilder;
@@ -155,10 +155,11 @@ pub(crate) async fn to_subject(
     let is_captured = || {
         gateway
             .jetstream
+            .nodes
             .meta()
             .read(|meta| meta.stream_for_subject(client.account(), subject.as_bytes()).is_some())
     };
-    if gateway.jetstream.directory().capturing(client.account(), subject.as_bytes()).is_none() {
+    if gateway.jetstream.server.directory().capturing(client.account(), subject.as_bytes()).is_none() {
         catalog::current(&gateway).await?;
         if !is_captured() {
             let standby = standby_capturing(&gateway, client.account(), &subject);
@@ -189,8 +190,9 @@ pub(crate) async fn to_subject(
 
 /// The refusal for a subject that only a standby's origin captures.
 pub(crate) fn standby_capturing(gateway: &Gateway, account: &AccountName, subject: &str) -> Option<Problem> {
-    let (stream, site) = resources::standby_capturing(&gateway.jetstream, account, subject.as_bytes())?;
-    let is_captured = gateway.jetstream.directory().capturing(account, subject.as_bytes()).is_some();
+    let (stream, site) =
+        resources::standby_capturing(&gateway.jetstream.server, account, subject.as_bytes())?;
+    let is_captured = gateway.jetstream.server.directory().capturing(account, subject.as_bytes()).is_some();
     (!is_captured).then(|| Problem::standby(&format!("the stream {stream}"), &site))
 }
 

@@ -147,8 +147,8 @@ async fn provide_stream(
     existing: Option<StreamConfig>,
 ) -> Result<(), Problem> {
     // The servers of a new cluster are connected before they are registered.
-    let registered = gateway.jetstream.meta().read(|meta| meta.nodes().count());
-    let servers = registered.max(gateway.jetstream.nodes().reachable().len());
+    let registered = gateway.jetstream.nodes.meta().read(|meta| meta.nodes().count());
+    let servers = registered.max(gateway.jetstream.nodes.reachable().len());
     let replicas = bus_streams::default_replicas(servers);
     let mut config = existing.clone().unwrap_or_else(|| bus_streams::events(name, bus, replicas));
     bus_streams::adjust(&mut config, bus, before.map(|node| &node.bus.value.rules));

@@ -80,7 +80,7 @@ pub(crate) async fn put(
     let change = Change::begin(&gateway, &client, &path, existing, &headers)?.with_author()?;
     secrets::restore(&mut spec, existing.map(|existing| &existing.document.spec))?;
     let hook = convert::<HookSpec>(&spec)?.validated()?;
-    gateway.jetstream.meta().read(|meta| meta.require_level("this dialect", hook.dialect.level()))?;
+    gateway.jetstream.nodes.meta().read(|meta| meta.require_level("this dialect", hook.dialect.level()))?;
     let node = catalog
         .find_bus(client.account(), &hook.bus)
         .ok_or_else(|| Invalid::at("bus", "there is no such bus"))?;

@@ -17,7 +17,7 @@ use http::{HeaderMap, StatusCode, header};
 use levee_auth::LoginRecord;
 use levee_events::json;
 use levee_events::resource::{SPEC_BYTES_MAX, secrets};
-use levee_jetstream::resources;
+use levee_meta::resources;
 use levee_protocol::command::meta::ResourceChange;
 use serde_json::{Map, Value};
 
@@ -45,7 +45,7 @@ impl<'a, T> Change<'a, T> {
         existing: Option<&'a Arc<Entry<T>>>,
         headers: &HeaderMap,
     ) -> Result<Self, Problem> {
-        resources::require_level(&gateway.jetstream)?;
+        resources::require_level(&gateway.jetstream.nodes)?;
         let current = existing.map(|entry| etag(entry.revision));
         let lists_current = |name| {
             let tags = headers.get(name)?.to_str().unwrap_or_default().split(',').map(str::trim);
@@ -78,7 +78,7 @@ impl<'a, T> Change<'a, T> {
 
     /// Fails if another site has the stream's resources. It precedes changes to the stream and its consumers.
     async fn check_writable(&self, stream: &str) -> Result<(), Problem> {
-        Ok(resources::check_writable(self.gateway.jetstream.resources(), self.client.account(), stream)
+        Ok(resources::check_writable(&self.gateway.jetstream.resources, self.client.account(), stream)
             .await?)
     }
 
@@ -101,7 +101,7 @@ impl<'a, T> Change<'a, T> {
         }
         self.commit(Some(serde_json::to_string(&document).expect("JSON encodes"))).await?;
 
-        let revision = self.gateway.jetstream.meta().read(|meta| {
+        let revision = self.gateway.jetstream.nodes.meta().read(|meta| {
             meta.resources()
                 .find(|one| one.account == *self.client.account() && one.path == self.path)
                 .map_or(0, |one| one.revision)
@@ -119,7 +119,7 @@ impl<'a, T> Change<'a, T> {
         let path = self.path.iter().map(|&part| part.to_owned()).collect();
         let revision = self.existing.map_or(0, |existing| existing.revision);
         let change = ResourceChange { account: self.client.account().clone(), path, revision, body };
-        resources::change(&self.gateway.jetstream, change).await?;
+        resources::change(&self.gateway.jetstream.nodes, change).await?;
         catalog::refreshed(self.gateway).await;
         Ok(())
     }

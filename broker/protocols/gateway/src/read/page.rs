@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
+use levee_copies::mirror::reader;
 use levee_events::Event;
 use levee_events::codec::{stored, structured};
 use levee_events::resource::Start;
 use levee_jetstream::JetStream;
-use levee_jetstream::mirror::reader;
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::record::Record;
@@ -154,7 +154,7 @@ impl Source {
         if request.bytes_max == 0 {
             request.bytes_max = PAGE_BYTES;
         }
-        let answer = reader::fetch(self.jetstream.host(), &self.account, &self.stream, request).await;
+        let answer = reader::fetch(&self.jetstream.host, &self.account, &self.stream, request).await;
         if let Some(problem) = answer.refusal().map(Problem::from) {
             // The leader's directory, or this server's, may be behind the meta state.
             return Err(if problem.is(StatusCode::NOT_FOUND) && self.exists() {
@@ -180,8 +180,8 @@ impl Source {
     /// Whether this server's meta state has the stream.
     pub fn exists(&self) -> bool {
         let Ok(name) = levee_protocol::ids::StreamName::parse(&self.stream) else { return false };
-        let is_served = self.jetstream.accounts().may_have_streams(&self.account);
-        is_served && self.jetstream.meta().read(|meta| meta.stream(&self.account, &name).is_some())
+        let is_served = self.jetstream.server.accounts().may_have_streams(&self.account);
+        is_served && self.jetstream.nodes.meta().read(|meta| meta.stream(&self.account, &name).is_some())
     }
 }
 

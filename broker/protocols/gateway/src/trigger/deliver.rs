@@ -430,7 +430,7 @@ impl Attempt<'_> {
         self.carried.add_to(&mut draft.header, false);
         let message = draft.finish();
         let publish = || async {
-            let directory = self.gateway.jetstream.directory();
+            let directory = self.gateway.jetstream.server.directory();
             // A trigger that came from another site has stored its events in the stream there. One of this site's own has not.
             let standby = standby_capturing(self.gateway, account, subject)
                 .filter(|_| self.route.trigger.document.copy);
@@ -495,7 +495,7 @@ impl Attempt<'_> {
         let (route, bus) = (self.route, &self.route.bus.value.rules);
         let subject = format!("{}.{}", bus.dead_letter_prefix, route.name());
         let client = route.settings.access.own_client(&route.account);
-        if self.gateway.jetstream.directory().capturing(&route.account, subject.as_bytes()).is_none() {
+        if self.gateway.jetstream.server.directory().capturing(&route.account, subject.as_bytes()).is_none() {
             consumer::provide_dead_letters(&client, &route.bus.value).await?;
         }
         let mut draft =

@@ -153,8 +153,8 @@ fn buses(catalog: &Snapshot) -> impl Iterator<Item = (&AccountName, &Arc<crate::
 
 /// The triggers of a standby or a fenced stream run in another site.
 fn leads(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> bool {
-    let group = gateway.jetstream.directory().group(account, &bus.rules.stream);
-    let led = group.and_then(|group| gateway.jetstream.local_leader(group));
+    let group = gateway.jetstream.server.directory().group(account, &bus.rules.stream);
+    let led = group.and_then(|group| gateway.jetstream.host.local_leader(group));
     led.is_some_and(|led| !led.replica.read(|machine, _| machine.is_frozen()))
 }
 

@@ -53,8 +53,9 @@ fn suspended_hooks(gateway: &Gateway) -> Vec<Problem> {
 
 /// Why the trigger's consumer delivers nothing. A pause that an operator has set is no problem.
 fn obstacle(gateway: &Gateway, route: &Route) -> Option<&'static str> {
-    let group = gateway.jetstream.directory().group(&route.account, route.stream())?;
-    let (led, name) = (gateway.jetstream.local_leader(group)?, ConsumerName::parse(&route.consumer).ok()?);
+    let group = gateway.jetstream.server.directory().group(&route.account, route.stream())?;
+    let (led, name) =
+        (gateway.jetstream.host.local_leader(group)?, ConsumerName::parse(&route.consumer).ok()?);
     led.replica.read(|machine, _| match machine.consumer(&name) {
         None => Some("its consumer was deleted; PUT the trigger to create it again"),
         Some(ledger) => (ledger.config().pause_until == Some(consumer::PAUSED_UNTIL))

@@ -62,6 +62,7 @@ pub(super) fn may_skip(gateway: &Gateway, route: &Route) -> bool {
     let Ok(name) = StreamName::parse(route.stream()) else { return false };
     let retention = gateway
         .jetstream
+        .nodes
         .meta()
         .read(|meta| meta.stream(&route.account, &name).map(|stream| stream.config.retention));
     route.trigger.value.spec.order == Order::None && retention == Some(RetentionPolicy::Limits)

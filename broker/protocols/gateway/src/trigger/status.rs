@@ -180,7 +180,7 @@ impl Rpc for StatusRpc {
 }
 
 pub(super) fn register_rpc(gateway: &Arc<Gateway>) {
-    gateway.jetstream.peers().serve(StatusRpc, gateway, report);
+    gateway.jetstream.nodes.peers().serve(StatusRpc, gateway, report);
 }
 
 async fn report(gateway: Arc<Gateway>, Json(key): Json<Key>) -> Option<Json<Report>> {
@@ -195,10 +195,11 @@ async fn report(gateway: Arc<Gateway>, Json(key): Json<Key>) -> Option<Json<Repo
 }
 
 async fn ask_leader(gateway: &Gateway, account: &AccountName, bus: &LiveBus, name: &str) -> Option<Report> {
-    let directory = gateway.jetstream.directory();
+    let directory = gateway.jetstream.server.directory();
     let leader = directory.leader(directory.group(account, &bus.rules.stream)?)?;
     let key = (account.clone(), bus.name.clone(), name.to_owned());
-    let Json(report) = gateway.jetstream.peers().call(leader, StatusRpc, Json(key), TIMEOUT).await.ok()??;
+    let Json(report) =
+        gateway.jetstream.nodes.peers().call(leader, StatusRpc, Json(key), TIMEOUT).await.ok()??;
     Some(report)
 }
 

@@ -9,10 +9,10 @@ use kafka_protocol::messages::{FetchRequest, FetchResponse};
 use levee_kafka_wire::batch::BatchWriter;
 use levee_kafka_wire::message::Message;
 use levee_kafka_wire::request::Header;
-use levee_logs::{Log, Page, Position};
 use levee_protocol::api::site::Role;
 use levee_protocol::ids::Seq;
 use levee_protocol::topic::KeyRule;
+use levee_replica::log::{Log, Page, Position};
 use levee_router::outbound::TrafficCount;
 use levee_runtime::clock;
 

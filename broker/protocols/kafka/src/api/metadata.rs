@@ -117,7 +117,7 @@ fn partition(
     live: &BTreeMap<NodeId, Broker>,
 ) -> MetadataResponsePartition {
     let (jetstream, position) = (&server.jetstream, group.and_then(|group| positions.get(&group)));
-    let stream = jetstream.meta().read(|meta| {
+    let stream = jetstream.nodes.meta().read(|meta| {
         let stream = meta.stream_of_group(group?)?;
         Some((
             stream.replicas.clone(),
@@ -125,8 +125,9 @@ fn partition(
         ))
     });
     let (replicas, is_served) = stream.unwrap_or_default();
-    let leader =
-        group.filter(|_| is_served).and_then(|group| live.get(&jetstream.directory().ready_leader(group)?));
+    let leader = group
+        .filter(|_| is_served)
+        .and_then(|group| live.get(&jetstream.server.directory().ready_leader(group)?));
     let ids = |wanted: fn(bool) -> bool| {
         replicas
             .iter()
@@ -145,7 +146,8 @@ fn partition(
 
 /// The meta leader saves a hop, and any other server would do.
 fn controller(server: &Server, live: &BTreeMap<NodeId, Broker>) -> BrokerId {
-    let mut candidates = server.jetstream.meta().leader().into_iter().chain([server.jetstream.node()]);
+    let mut candidates =
+        server.jetstream.nodes.meta().leader().into_iter().chain([server.jetstream.nodes.node()]);
     candidates.find_map(|node| live.get(&node)).map_or(NO_BROKER, |broker| broker.id)
 }
 

@@ -16,10 +16,10 @@ use kafka_protocol::messages::{
     DeleteRecordsRequest, DeleteRecordsResponse, ListOffsetsRequest, ListOffsetsResponse,
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse,
 };
-use levee_logs::{Log, Position};
 use levee_protocol::api::site::Role;
 use levee_protocol::api::{Endpoint, PurgeRequest, call};
 use levee_protocol::ids::Seq;
+use levee_replica::log::{Log, Position};
 
 use crate::error::{Code, Refusal};
 use crate::topic_config::items;

@@ -15,10 +15,10 @@ use levee_kafka_wire::batch::{Batch, RECORD_BYTES_MAX, Record};
 use levee_kafka_wire::message::{self, write_header_block};
 use levee_kafka_wire::names::write_key_token;
 use levee_kafka_wire::request::Header;
-use levee_logs::Run;
 use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::subject;
 use levee_protocol::topic::{Compaction, ProducerBatch};
+use levee_replica::log::Run;
 use levee_router::closing::CloseReason;
 use levee_router::outbound::TrafficCount;
 use levee_router::{Inbound, InboundItem, MessageRef};
@@ -118,7 +118,7 @@ impl Producer {
         *decompressed += batch.as_ref().map_or(RECORD_BYTES_MAX, Batch::record_bytes);
         let batch = batch.map_err(|error| Refusal::new(error.code(), error))?;
         let append_time = (config.topic_config("message.timestamp.type") == Some("LogAppendTime"))
-            .then(|| user.server.jetstream.clock().now().millis());
+            .then(|| user.server.jetstream.server.clock().now().millis());
         let messages = messages(user, config, &batch, append_time)?;
         let (count, bytes) = (messages.items.len() as u64, messages.chunk.len());
         let reserved = Arc::clone(&user.account.record_budget)

@@ -150,7 +150,7 @@ impl Connection<'_> {
         reserved: Option<OwnedSemaphorePermit>,
     ) -> Result<(), Closed> {
         let (user, account) = (Arc::clone(&self.user), &self.user.account.name);
-        if !user.server.jetstream.accounts().may_have_streams(account) {
+        if !user.server.jetstream.server.accounts().may_have_streams(account) {
             return Err(Closed::because(
                 CloseReason::ProtocolViolation,
                 format_args!("account {account} has no JetStream"),

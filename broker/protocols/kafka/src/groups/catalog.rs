@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use levee_kafka_groups as groups;
-use levee_logs::Position;
 use levee_protocol::api::site::Role;
 use levee_protocol::feed::Epoch;
 use levee_protocol::ids::{AccountName, Seq};
+use levee_replica::log::Position;
 use uuid::Uuid;
 
 use crate::server::Server;
@@ -25,7 +25,7 @@ pub(super) struct Catalog {
 
 impl Catalog {
     pub(super) async fn refresh(&mut self, server: &Server, account: &AccountName) {
-        self.generation = server.jetstream.directory().generation();
+        self.generation = server.jetstream.server.directory().generation();
         let topics = server.topics(account);
         self.positions = server.positions(topics.iter().flat_map(Topic::groups).collect()).await;
         self.is_complete = topics.iter().all(|topic| self.knows(topic));
@@ -43,7 +43,7 @@ impl Catalog {
 
     /// Whether topics or their epochs may have changed.
     pub(super) fn is_outdated(&self, server: &Server) -> bool {
-        !self.is_complete || self.generation != server.jetstream.directory().generation()
+        !self.is_complete || self.generation != server.jetstream.server.directory().generation()
     }
 
     fn knows(&self, topic: &Topic) -> bool {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use levee_kafka_groups::{Caller, Coordinator, Effects, Request, Response};
 use levee_kafka_wire::request::Header;
-use levee_logs::Log;
 use levee_protocol::api::{ApiError, code};
 use levee_protocol::ids::Seq;
+use levee_replica::log::Log;
 use levee_runtime::clock;
 use tokio::sync::{mpsc, oneshot};
 
@@ -48,7 +48,7 @@ async fn coordinate(
 ) -> Result<(), ApiError> {
     let (mut catalog, mut calls) = (Catalog::default(), Vec::new());
     // A jump of the wall clock must not expire sessions.
-    let (began, began_ms) = (clock::monotonic(), server.jetstream.clock().now().millis());
+    let (began, began_ms) = (clock::monotonic(), server.jetstream.server.clock().now().millis());
     let now_ms = || began_ms + began.elapsed().as_millis() as i64;
     let (mut coordinator, mut last) = load(log, now_ms).await?;
     let (mut lag_due, mut _metrics) = (began, Vec::new());

@@ -85,9 +85,9 @@ pub(crate) async fn supervise(server: Arc<Server>) {
         let jetstream = &server.jetstream;
         // This finds servers without a Kafka port, for the list of problems.
         server.brokers.live(jetstream).await;
-        if std::mem::replace(&mut generation, jetstream.directory().generation()) != generation {
+        if std::mem::replace(&mut generation, jetstream.server.directory().generation()) != generation {
             server.evict_deleted_positions();
-            accounts = jetstream.meta().read(|meta| {
+            accounts = jetstream.nodes.meta().read(|meta| {
                 meta.all_streams()
                     .filter(|stream| stream.config.name == GROUPS_STREAM)
                     .map(|stream| stream.account.clone())
@@ -185,6 +185,7 @@ async fn locate(user: &User) -> Result<Broker, String> {
     }
     let mut live = server.brokers.live(jetstream).await;
     jetstream
+        .server
         .directory()
         .ready_leader(group)
         .and_then(|leader| live.remove(&leader))

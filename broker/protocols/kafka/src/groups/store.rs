@@ -1,11 +1,11 @@
 //! The stream of an account's groups, which keeps one message per group and per committed offset.
 
 use levee_kafka_groups::{Coordinator, Write};
-use levee_logs::{Log, Page, Run};
 use levee_protocol::api::site::Role;
 use levee_protocol::api::{ApiError, DiscardPolicy, RetentionPolicy, StreamConfig, call};
 use levee_protocol::ids::{AccountName, GroupId, Seq};
 use levee_protocol::topic::GROUPS_STREAM;
+use levee_replica::log::{Log, Page, Run};
 use levee_router::{Inbound, InboundItem, MessageRef};
 
 use crate::error::Code;
@@ -36,10 +36,11 @@ pub fn groups_stream(num_replicas: i32) -> StreamConfig {
 pub(super) fn open(server: &Server, account: &AccountName) -> Option<Log> {
     let jetstream = &server.jetstream;
     let group = jetstream
+        .server
         .directory()
         .group(account, GROUPS_STREAM)
-        .filter(|_| jetstream.accounts().may_have_streams(account))?;
-    Log::open(jetstream.host(), group).filter(is_writable)
+        .filter(|_| jetstream.server.accounts().may_have_streams(account))?;
+    Log::open(&jetstream.host, group).filter(is_writable)
 }
 
 pub(super) fn is_writable(log: &Log) -> bool {
@@ -47,13 +48,13 @@ pub(super) fn is_writable(log: &Log) -> bool {
 }
 
 pub(super) fn is_leaderless(server: &Server, account: &AccountName) -> bool {
-    let directory = server.jetstream.directory();
+    let directory = server.jetstream.server.directory();
     directory.group(account, GROUPS_STREAM).is_some_and(|group| directory.ready_leader(group).is_none())
 }
 
 pub(super) async fn find_or_create(user: &User) -> Result<GroupId, String> {
     let (server, account) = (&user.server, &user.account);
-    let find = || server.jetstream.directory().group(&account.name, GROUPS_STREAM);
+    let find = || server.jetstream.server.directory().group(&account.name, GROUPS_STREAM);
     if find().is_none() {
         if let Some(site) = server.stands_by_for(&account.name) {
             return Err(format!("this site only stands by; connect to site {site}"));

@@ -4,10 +4,10 @@
 use std::time::Duration;
 
 use levee_jetstream::JetStream;
-use levee_jetstream::stream::members::{cluster_info, peer_id};
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::time::Timestamp;
 use levee_raft::{Group, GroupStatus};
+use levee_replica::stream::members::{cluster_info, peer_id};
 
 /// The meta group's name in nats-server, which tools look for.
 const META_NAME: &str = "_meta_";
@@ -73,10 +73,11 @@ pub struct QueueFacts {
 
 /// The meta group and the replicated streams. A standalone node shows none, as nats-server has none.
 pub(super) fn groups(jetstream: &JetStream) -> Vec<GroupFacts> {
-    let meta = jetstream.meta().group().filter(|_| jetstream.identity().has_cluster_name());
-    let meta = meta.map(|group| facts(jetstream, group, META_NAME, jetstream.accounts().system()));
-    let streams = jetstream.replicas().all().into_iter().filter_map(|replica| {
-        let cluster = cluster_info(jetstream, &replica).filter(|cluster| !cluster.raft_group.is_empty())?;
+    let meta = jetstream.nodes.meta().group().filter(|_| jetstream.nodes.identity().has_cluster_name());
+    let meta = meta.map(|group| facts(jetstream, group, META_NAME, jetstream.server.accounts().system()));
+    let streams = jetstream.host.replicas().all().into_iter().filter_map(|replica| {
+        let cluster =
+            cluster_info(&jetstream.server, &replica).filter(|cluster| !cluster.raft_group.is_empty())?;
         let assignment = replica.assignment();
         Some(GroupFacts {
             stream: Some(assignment.config.name.clone()),
@@ -89,7 +90,7 @@ pub(super) fn groups(jetstream: &JetStream) -> Vec<GroupFacts> {
 
 /// The publish queue of each stream that this node leads, and the unapplied entries of each group.
 pub(super) fn queues(jetstream: &JetStream) -> Vec<QueueFacts> {
-    let publishes = jetstream.replicas().all().into_iter().filter_map(|replica| {
+    let publishes = jetstream.host.replicas().all().into_iter().filter_map(|replica| {
         let (pending, in_progress) = replica.leader()?.ingest.depth();
         let assignment = replica.assignment();
         let name = format!("[ACC:{}] stream '{}' messages", assignment.account, assignment.config.name);
@@ -110,12 +111,12 @@ pub(super) fn entries_between(from: Option<u64>, to: Option<u64>) -> u64 {
 }
 
 fn facts(jetstream: &JetStream, group: &Group, name: &str, account: &AccountName) -> GroupFacts {
-    let (status, leader, own) = (group.status(), group.leader_seen(), jetstream.node());
+    let (status, leader, own) = (group.status(), group.leader_seen(), jetstream.nodes.node());
     let member = |node: &NodeId| {
         let progress = status.replicas.iter().find(|replica| replica.node == *node);
         MemberFacts {
             id: peer_id(*node),
-            name: jetstream.nodes().name(*node),
+            name: jetstream.nodes.name(*node),
             matched: progress.and_then(|replica| replica.matched),
             since_contact: progress.and_then(|replica| replica.since_contact),
         }

@@ -22,12 +22,12 @@ use levee_frontend::listener::AcceptGate;
 use levee_frontend::nats::{ConnectionView, Sessions, SubscriptionView, Totals};
 use levee_frontend::super_cluster::ClusterGateway;
 use levee_jetstream::JetStream;
-use levee_jetstream::consumer::follower;
 use levee_jetstream::health::{self, HealthProblem, HealthQuery};
-use levee_jetstream::stream::{Replica, members};
 use levee_protocol::api::{ClusterInfo, ConsumerInfo, StorageType, StreamInfo, StreamState, level};
 use levee_protocol::ids::{AccountName, ConsumerName, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_replica::consumer::follower;
+use levee_replica::stream::{Replica, members};
 use levee_reports::healthz::Problem;
 use levee_reports::jsz;
 use levee_reports::problemz::Problemz;
@@ -229,14 +229,14 @@ impl MonitoringSource for Monitor {
         let jetstream = self.jetstream.as_ref()?;
         let config = Arc::clone(&self.active_config.load().config);
         let limits = config.jetstream.as_ref()?;
-        let calls = jetstream.api_stats().totals(None);
+        let calls = jetstream.api_stats.totals(None);
         let mut facts = JetStreamFacts {
             max_memory: limits.max_memory_bytes(),
             max_storage: limits.max_storage.unwrap_or(self.max_storage),
             api_total: calls.total,
             api_errors: calls.errors,
             api_level: level::API_LEVEL,
-            api_of_accounts: jetstream.api_stats().by_account(),
+            api_of_accounts: jetstream.api_stats.by_account(),
             meta: meta_facts(jetstream),
             ..JetStreamFacts::default()
         };
@@ -244,7 +244,7 @@ impl MonitoringSource for Monitor {
             facts.offline_streams = offline_streams::find(jetstream);
         }
         let (started, mut replicas) = (clock::monotonic(), Vec::new());
-        for replica in jetstream.replicas().all() {
+        for replica in jetstream.host.replicas().all() {
             let (stream, state) = stream_sums(&replica);
             if detail != StreamDetail::Sums {
                 replicas.push(replica_facts(jetstream, &replica, state, detail, started));
@@ -336,23 +336,23 @@ fn connection_facts(view: ConnectionView, until: Timestamp) -> ConnectionFacts {
 }
 
 fn meta_facts(jetstream: &JetStream) -> Option<MetaFacts> {
-    if !jetstream.identity().has_cluster_name() {
+    if !jetstream.nodes.identity().has_cluster_name() {
         return None;
     }
-    let cluster = jetstream.identity().cluster.clone();
-    let Some(group) = jetstream.meta().group() else {
+    let cluster = jetstream.nodes.identity().cluster.clone();
+    let Some(group) = jetstream.nodes.meta().group() else {
         // It is not in the cluster yet.
         return Some(MetaFacts { cluster, ..MetaFacts::default() });
     };
     let status = group.status();
     let mut voters: Vec<String> =
-        group.stable_voters().into_iter().map(|node| jetstream.nodes().name(node)).collect();
+        group.stable_voters().into_iter().map(|node| jetstream.nodes.name(node)).collect();
     voters.sort_unstable();
     Some(MetaFacts {
         cluster,
-        leader: group.leader_seen().map(|leader| jetstream.nodes().name(leader)),
+        leader: group.leader_seen().map(|leader| jetstream.nodes.name(leader)),
         leader_id: group.leader_seen().map(members::peer_id),
-        replicas: members::others(jetstream, group),
+        replicas: members::others(&jetstream.server, group),
         size: status.voters.len() + status.learners.len(),
         voters,
         pending: entries_between(status.applied, status.committed),
@@ -388,9 +388,9 @@ fn replica_facts(
     let (assignment, leader) = (replica.assignment(), replica.leader());
     let mut info = StreamInfo { config: assignment.config.clone(), ..StreamInfo::default() };
     if let Some(leader) = &leader {
-        leader.describe_origins(jetstream, &mut info);
+        leader.describe_origins(&jetstream.server, &mut info);
     }
-    let cluster = members::cluster_or_leader(jetstream, replica);
+    let cluster = members::cluster_or_leader(&jetstream.server, replica);
     let stream = jsz::Stream {
         name: assignment.config.name.clone(),
         created: assignment.created,
@@ -415,7 +415,7 @@ fn consumers(
     started: Instant,
 ) -> Vec<jsz::Consumer> {
     let (leader, assignment) = (replica.leader(), replica.assignment());
-    let cluster = jetstream.identity().has_cluster_name().then_some(cluster);
+    let cluster = jetstream.nodes.identity().has_cluster_name().then_some(cluster);
     let names: Vec<ConsumerName> =
         replica.read(|machine, _| machine.consumers().map(|(name, _)| name.clone()).collect());
     let consumers = names.iter().filter_map(|name| {
@@ -430,10 +430,10 @@ fn consumers(
         if leader.is_some() {
             return None;
         }
-        let (stream, now) = (&assignment.config.name, jetstream.clock().now());
+        let (stream, now) = (&assignment.config.name, jetstream.server.clock().now());
         let info =
             replica.read(|machine, _| machine.consumer(name).map(|ledger| ledger.info(stream, now)))?;
-        let (permits, deadline) = (&jetstream.permits().scans, started + FOLLOWER_SCAN_TIMEOUT);
+        let (permits, deadline) = (&jetstream.server.permits().scans, started + FOLLOWER_SCAN_TIMEOUT);
         let pending = follower::num_pending(permits, &**replica, name, now, deadline);
         let info = ConsumerInfo { cluster: cluster.cloned(), num_pending: pending.unwrap_or(0), ..info };
         Some(jsz::Consumer { info, is_counted: pending.is_some() })
@@ -447,11 +447,11 @@ mod tests {
     use levee_cluster::accept;
     use levee_config::Listen;
     use levee_frontend::nats::testing::{Server, wait_until};
-    use levee_jetstream::meta::testing;
-    use levee_jetstream::stream::LeaderHandle;
-    use levee_jetstream::stream::testing::create_consumer;
+    use levee_jetstream::testing;
     use levee_protocol::api::{ConsumerConfig, StreamConfig};
     use levee_raft::LocalNetwork;
+    use levee_replica::stream::LeaderHandle;
+    use levee_replica::stream::testing::create_consumer;
     use levee_runtime::net::tcp;
     use levee_runtime::tasks;
     use levee_storage::MemoryDisk;
@@ -556,7 +556,7 @@ mod tests {
             testing::lead(&jetstream, &AccountName::global(), config).await;
         let name = ConsumerName::parse("C").unwrap();
         let command = create_consumer(
-            replica.now(jetstream.clock()),
+            replica.now(jetstream.server.clock()),
             &name,
             ConsumerConfig { durable_name: "C".into(), ..ConsumerConfig::default() },
         );

@@ -2,7 +2,7 @@
 //! state.
 
 use levee_jetstream::JetStream;
-use levee_jetstream::stream::members::holders;
+use levee_replica::stream::members::holders;
 use serde::Serialize;
 
 /// A stream whose servers are all offline.
@@ -18,8 +18,8 @@ pub struct OfflineStream {
 }
 
 pub(super) fn find(jetstream: &JetStream) -> Vec<OfflineStream> {
-    let reachable = jetstream.nodes().reachable();
-    jetstream.meta().read(|machine| {
+    let reachable = jetstream.nodes.reachable();
+    jetstream.nodes.meta().read(|machine| {
         let offline =
             machine.all_streams().filter(|stream| !holders(stream).any(|node| reachable.contains(node)));
         // A removed server has no name any more.

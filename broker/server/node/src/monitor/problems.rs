@@ -49,7 +49,7 @@ impl Monitor {
         let meta_leader = self
             .jetstream
             .as_ref()
-            .and_then(|jetstream| Some(jetstream.nodes().name(jetstream.meta().group()?.leader_seen()?)));
+            .and_then(|jetstream| Some(jetstream.nodes.name(jetstream.nodes.meta().group()?.leader_seen()?)));
         Problemz { server_name: self.name.clone(), now, meta_leader, problems }
     }
 

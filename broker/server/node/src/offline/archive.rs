@@ -12,7 +12,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use levee_jetstream::backup::ENTRY_BYTES_MAX;
+use levee_copies::backup::ENTRY_BYTES_MAX;
 use levee_protocol::api::response::SnapshotBegun;
 use levee_protocol::api::{StorageType, StreamState};
 use levee_protocol::archive::consumer::ArchivedConsumer;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use levee_broker_core::meta::MetaMachine;
-use levee_jetstream::meta;
+use levee_meta::machine;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId};
@@ -70,7 +70,7 @@ impl Catalog {
                 return Ok(());
             }
         }
-        let loaded = meta::machine::load(store.storage()).map_err(|error| Problem::new(reason(&error)))?;
+        let loaded = machine::load(store.storage()).map_err(|error| Problem::new(reason(&error)))?;
         let machine = self.meta.insert(loaded);
         let unapplied = after_checkpoint(store, GroupId::META)?;
         let log = StoredLog::open(store, GroupId::META, unapplied)?;

@@ -7,7 +7,7 @@ use std::ops::ControlFlow;
 use std::path::PathBuf;
 
 use futures::executor::block_on;
-use levee_jetstream::tiering::packer::Unpacked;
+use levee_copies::tiering::packer::Unpacked;
 use levee_protocol::api::StorageType;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::RecordRef;

@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use levee_meta::remote_request;
+use levee_meta::remote_request::REQUEST_TIMEOUT;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoint::Caller;
@@ -18,19 +20,17 @@ use serde_json::Value;
 use crate::api::context::{ApiResult, Context};
 use crate::api::internal;
 use crate::api::site::body;
-use crate::remote_request;
-use crate::remote_request::REQUEST_TIMEOUT;
 
 pub(super) fn list(cx: &Context<'_>) -> ApiResult {
     let StatusRequest { offset } = body(cx)?;
-    let known = cx.jetstream.accounts();
+    let known = cx.jetstream.server.accounts();
     let page = known.with_streams().skip(offset).take(ACCOUNTS_PAGE);
     let accounts = page.map(|(account, _)| links_of(cx, &account)).collect();
     Ok(cx.request.endpoint.success(&AccountList { total: known.with_streams().count(), accounts }))
 }
 
 fn links_of(cx: &Context<'_>, account: &AccountName) -> AccountLinks {
-    let follows: BTreeSet<String> = cx.jetstream.meta().read(|meta| {
+    let follows: BTreeSet<String> = cx.jetstream.nodes.meta().read(|meta| {
         let rules =
             meta.protect_rules().filter(|(owner, _)| owner == account).map(|(_, rule)| rule.from.as_str());
         let standbys = meta.streams(account).filter_map(|stream| stream.config.standby_of());
@@ -38,7 +38,7 @@ fn links_of(cx: &Context<'_>, account: &AccountName) -> AccountLinks {
     });
     AccountLinks {
         account: account.as_str().to_owned(),
-        linked: cx.jetstream.links().sites_of(account),
+        linked: cx.jetstream.server.links().sites_of(account),
         follows: follows.into_iter().collect(),
     }
 }
@@ -47,7 +47,7 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
     let AccountRequest { site, request, body } =
         serde_json::from_slice(cx.body).map_err(ApiError::invalid_json)?;
     let account = AccountName::parse(cx.request.account).ok();
-    let account = account.filter(|account| cx.jetstream.accounts().may_have_streams(account));
+    let account = account.filter(|account| cx.jetstream.server.accounts().may_have_streams(account));
     let account = account.ok_or_else(ApiError::not_enabled_for_account)?;
     // Without accounts, any user would get around the permissions for the enclosed request.
     if account == *cx.account {
@@ -62,8 +62,15 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
         let client = ClientInfo { acc: account.as_str().to_owned(), ..cx.client.clone() };
         return internal::exchange(cx.jetstream, (&account, &client), &subject, &body).await;
     }
-    match remote_request::request(cx.jetstream, &site, &account, &subject, Bytes::from(body), REQUEST_TIMEOUT)
-        .await
+    match remote_request::request(
+        &cx.jetstream.server,
+        &site,
+        &account,
+        &subject,
+        Bytes::from(body),
+        REQUEST_TIMEOUT,
+    )
+    .await
     {
         Ok(response) => Ok(response.into()),
         // As a response, so that this server does not retry what the other site has given up on.

@@ -47,7 +47,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         reports(cx, &request.promote, &with_details, begun),
         reports(cx, &request.rejoin, &plain, begun)
     );
-    let meta = cx.jetstream.meta().read(|meta| meta.copy_of_account(cx.account));
+    let meta = cx.jetstream.nodes.meta().read(|meta| meta.copy_of_account(cx.account));
     let mut trial = Trial { cx, request: &request, meta, begun, conflicts: Vec::new() };
     run_blocking(|| {
         standbys.iter().try_for_each(|stream| trial.promote(stream))?;
@@ -81,7 +81,7 @@ async fn report(cx: &Context<'_>, name: &str, request: &InfoRequest, begun: Inst
     if let Err(error) = StreamName::parse(name) {
         return failed(error.to_string());
     }
-    let info = cx.jetstream.local_api().request(cx.account, (Endpoint::SiteInfo, name), request);
+    let info = cx.jetstream.local_api.request(cx.account, (Endpoint::SiteInfo, name), request);
     match tokio::time::timeout_at(begun + REPORT_TIMEOUT, info).await {
         Ok(Ok(replication)) => replication,
         Ok(Err(error)) => failed(error.description),
@@ -135,7 +135,7 @@ impl Trial<'_> {
         let (name, account) =
             (StreamName::parse(&origin.name).map_err(ApiError::stream_invalid_config)?, self.cx.account);
         let current = self.meta.stream(account, &name).cloned().unwrap_or_else(|| {
-            let servers = self.cx.jetstream.meta().read(|meta| meta.nodes().count());
+            let servers = self.cx.jetstream.nodes.meta().read(|meta| meta.nodes().count());
             let replicas = match self.request.replicas {
                 ..=0 => origin.num_replicas.min(i32::try_from(servers).unwrap_or(i32::MAX)),
                 replicas => replicas.min(REPLICAS_MAX),
@@ -173,7 +173,7 @@ impl Trial<'_> {
         let config = refreshed_config(&current.config, &current.config, &request.from);
         let linked = require_link(self.cx, &request.from).map_err(|error| error.description);
         if let Err(reason) = linked.and_then(|()| self.change_role(&current, config, change)) {
-            let reason = format!("{} could not rejoin: {reason}", self.cx.jetstream.domain());
+            let reason = format!("{} could not rejoin: {reason}", self.cx.jetstream.nodes.domain());
             let conflict = Conflict::new(name, ConflictKind::Rejoin, reason);
             // An unplanned promotion does not depend on it, and the stream may not have to be set aside.
             self.conflicts.push(if request.planned { conflict } else { conflict.warning() });
@@ -207,7 +207,7 @@ impl Trial<'_> {
         mut config: StreamConfig,
         change: RoleChange,
     ) -> Result<(), String> {
-        let (account, now) = (self.cx.account, self.cx.jetstream.clock().now());
+        let (account, now) = (self.cx.account, self.cx.jetstream.server.clock().now());
         let limits = validate(self.cx, &mut config)
             .and_then(|()| self.meta.check_wildcards(account, &config))
             .and_then(|()| tiers::meta_limits(self.cx, &config))
@@ -228,7 +228,7 @@ impl Trial<'_> {
 /// What this site lacks for a configuration, although it does not refuse the promotion for that.
 fn shortfalls(cx: &Context<'_>, config: &StreamConfig) -> Vec<String> {
     let mut reasons = Vec::new();
-    if LocalRetention::of(config).is_some() && cx.jetstream.tier().is_none() {
+    if LocalRetention::of(config).is_some() && cx.jetstream.server.tier().is_none() {
         reasons.push(format!(
             "it has {}, but tiering is not configured here: all its messages stay on disk",
             tiering::KEY

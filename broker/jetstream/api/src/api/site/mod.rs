@@ -10,6 +10,7 @@ mod status;
 mod stream;
 
 use levee_broker_core::meta::MetaReply;
+use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::envelope::{self, RequestBody, Strictness};
 use levee_protocol::api::site::{InfoRequest, Replication, STANDBY_KEY, check_replication};
@@ -17,10 +18,9 @@ use levee_protocol::api::{ApiError, Endpoint, StreamConfig, stream_check};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
+use levee_replica::stream::remote_info;
 
-use crate::advisory;
 use crate::api::context::{ApiResult, Context};
-use crate::stream::remote_info;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let endpoint = cx.request.endpoint;
@@ -45,7 +45,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::SiteReclaim => stream::reclaim(cx).await,
         Endpoint::SiteLeader => stream::leader(cx),
         Endpoint::SiteImport => stream::import(cx).await,
-        _ => cx.jetstream.frontend_endpoints().handle(cx).await,
+        _ => cx.jetstream.frontend_endpoints.handle(cx).await,
     }
 }
 
@@ -60,7 +60,7 @@ pub(super) fn check_config(cx: &Context<'_>, config: &mut StreamConfig) -> Resul
         // Only the standby's leader changes this, and it ends with the role.
         config.set_origin_loss(current.origin_loss().filter(|_| config.standby_of().is_some()));
     }
-    check_replication(config, cx.jetstream.domain())?;
+    check_replication(config, cx.jetstream.nodes.domain())?;
     if config.standby_of().is_some() || config.sync_site().is_some() {
         require_level(cx)?;
     }
@@ -70,12 +70,12 @@ pub(super) fn check_config(cx: &Context<'_>, config: &mut StreamConfig) -> Resul
 }
 
 fn require_level(cx: &Context<'_>) -> Result<(), ApiError> {
-    cx.jetstream.meta().read(|meta| meta.require_level("replication between sites", FeatureLevel::V2))
+    cx.jetstream.nodes.meta().read(|meta| meta.require_level("replication between sites", FeatureLevel::V2))
 }
 
 /// Fails unless this site has a link to `site`.
 pub fn require_link(cx: &Context<'_>, site: &str) -> Result<(), ApiError> {
-    if cx.jetstream.links().is_remote(site) {
+    if cx.jetstream.server.links().is_remote(site) {
         return Ok(());
     }
     Err(ApiError::replication_refused(format_args!(
@@ -91,13 +91,13 @@ fn body<T: RequestBody>(cx: &Context<'_>) -> Result<T, ApiError> {
 /// What meta has for the stream that the request names.
 fn assignment(cx: &Context<'_>) -> Result<StreamAssignment, ApiError> {
     let name = cx.stream()?;
-    let found = cx.jetstream.meta().read(|meta| meta.stream(cx.account, &name).cloned());
+    let found = cx.jetstream.nodes.meta().read(|meta| meta.stream(cx.account, &name).cloned());
     found.filter(|assignment| !assignment.restoring).ok_or_else(ApiError::stream_not_found)
 }
 
 /// The state of that stream, from its leader.
 async fn replication(cx: &Context<'_>, request: InfoRequest) -> Result<Replication, ApiError> {
-    cx.jetstream.local_api().request(cx.account, (Endpoint::SiteInfo, cx.request.stream), &request).await
+    cx.jetstream.local_api.request(cx.account, (Endpoint::SiteInfo, cx.request.stream), &request).await
 }
 
 /// Gives the stream a configuration that is derived from another site's, and returns when it is in force.
@@ -113,27 +113,27 @@ async fn change_role(
     }
     let limits = super::tiers::meta_limits(cx, &config)?;
     let command = MetaCommand::ChangeRole {
-        now: cx.jetstream.clock().now(),
+        now: cx.jetstream.server.clock().now(),
         account: cx.account.clone(),
         config: Box::new(config),
         revision: current.revision,
         limits,
         change,
     };
-    let assignment = match cx.jetstream.meta().propose(&command).await {
+    let assignment = match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Updated { assignment, .. } | MetaReply::Created(assignment)) => assignment,
         Ok(MetaReply::Rejected(error)) => return Err(error),
         Ok(_) | Err(_) => return Err(ApiError::not_available()),
     };
-    advisory::stream_action(cx.jetstream, cx.account, cx.request.stream, Action::Modify);
-    remote_info::decided(cx.jetstream, &assignment).await.map(drop)
+    advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, Action::Modify);
+    remote_info::decided(&cx.jetstream.host, &assignment).await.map(drop)
 }
 
 /// The checks of a change of role that come before meta's.
 fn validate(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiError> {
     // This site's bound on the duplicate window must not keep a standby from taking over.
     stream_check::validate_restored(config, &stream_check::ServerLimits::default())?;
-    cx.jetstream.meta().read(|meta| meta.check_wildcards(cx.account, config))?;
+    cx.jetstream.nodes.meta().read(|meta| meta.check_wildcards(cx.account, config))?;
     config.store_metadata();
     Ok(())
 }

@@ -1,13 +1,13 @@
 //! `LEVEE.SITE.PROMOTE.*`, from the meta leader: a standby takes its origin's configuration, and with it the next epoch.
 
+use levee_meta::resources::copier;
 use levee_protocol::api::site::{InfoRequest, PromoteRequest, Promoted, Replication, Role, promoted_config};
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
+use levee_replica::stream::remote_info;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{assignment, body, change_role, replication};
-use crate::resources::copier;
-use crate::stream::remote_info;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let (request, current) = (body::<PromoteRequest>(cx)?, assignment(cx)?);
@@ -25,13 +25,13 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Role::Origin | Role::Mirror => {}
         Role::Fenced => {
             cx.jetstream
-                .local_api()
+                .local_api
                 .request::<Replication>(cx.account, (Endpoint::SiteReclaim, name), &())
                 .await?;
         }
         // An earlier request was decided, and the stream is about to follow.
         Role::Standby if current.config.standby_of().is_none() => {
-            drop(remote_info::decided(cx.jetstream, &current).await?)
+            drop(remote_info::decided(&cx.jetstream.host, &current).await?)
         }
         Role::Standby => left_zero_loss_mode = promote_standby(cx, &current, &before, &request).await?,
     }
@@ -59,7 +59,7 @@ async fn promote_standby(
         return refuse("the origin is not fenced yet, or the standby has not caught up with it".to_owned());
     }
     if request.planned {
-        copier::copy_now(cx.jetstream.resources(), cx.account, &request.from, cx.request.stream).await?;
+        copier::copy_now(&cx.jetstream.resources, cx.account, &request.from, cx.request.stream).await?;
     }
     let was_zero_loss = origin.sync_site().is_some();
     let sync_site = (was_zero_loss && request.planned).then_some(request.from.as_str());

@@ -36,21 +36,21 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 
 /// Leaves only the diverged messages in a seed, and deletes it if there are none.
 async fn release(cx: &Context<'_>, seed: Seed) -> Result<(), ApiError> {
-    let name = cx.jetstream.meta().read(|meta| Some(meta.stream_of_group(seed.group)?.config.name.clone()));
+    let name =
+        cx.jetstream.nodes.meta().read(|meta| Some(meta.stream_of_group(seed.group)?.config.name.clone()));
     let Some(name) = name else { return Ok(()) };
     let (jetstream, account) = (cx.jetstream, cx.account);
     let after = InfoRequest { after_seq: seed.through, ..InfoRequest::default() };
-    let left: Replication =
-        jetstream.local_api().request(account, (Endpoint::SiteInfo, &name), &after).await?;
+    let left: Replication = jetstream.local_api.request(account, (Endpoint::SiteInfo, &name), &after).await?;
     if left.stream != name {
         // Its log has not taken the new name yet, and refuses a purge.
         return Err(ApiError::not_available());
     }
     if left.messages_after == 0 {
-        jetstream.local_api().request::<IgnoredAny>(account, (Endpoint::StreamDelete, &name), &()).await?;
+        jetstream.local_api.request::<IgnoredAny>(account, (Endpoint::StreamDelete, &name), &()).await?;
     } else if left.messages > left.messages_after {
         let purge = PurgeRequest { seq: seed.through + 1, ..PurgeRequest::default() };
-        jetstream.local_api().request::<IgnoredAny>(account, (Endpoint::StreamPurge, &name), &purge).await?;
+        jetstream.local_api.request::<IgnoredAny>(account, (Endpoint::StreamPurge, &name), &purge).await?;
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! `LEVEE.SITE.REJOIN.*`, from the meta leader: a stream becomes a standby of its copy that another site has promoted.
 
 use levee_broker_core::feed::rejoin::{Rejoin, plan};
+use levee_meta::remote_request::request_at;
 use levee_protocol::api::response::MessageFound;
 use levee_protocol::api::site::{
     FenceRequest, InfoRequest, RejoinRequest, Rejoined, Replication, Role, diverged_config, refreshed_config,
@@ -11,7 +12,6 @@ use levee_protocol::command::meta::RoleChange;
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{assignment, body, change_role, replication, require_link, validate};
 use crate::api::tiers;
-use crate::remote_request::request_at;
 
 /// How many sequences are searched for a message that both sites still have.
 const COMPARED_MAX: usize = 16;
@@ -22,14 +22,15 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let name = cx.request.stream;
     let with_config = InfoRequest { config: true, ..InfoRequest::default() };
     let origin: Replication =
-        request_at(cx.jetstream, (&from, cx.account), (Endpoint::SiteInfo, name), &with_config).await?;
+        request_at(&cx.jetstream.server, (&from, cx.account), (Endpoint::SiteInfo, name), &with_config)
+            .await?;
     let mut local = replication(cx, InfoRequest::default()).await?;
     plan(&local, &origin, &from)?;
     if local.role != Role::Standby && !dry_run {
         // From here on its messages do not change.
         let identity = local.lineage.as_ref().map(|lineage| lineage.identity.clone()).unwrap_or_default();
         let fence = FenceRequest { site: from.clone(), identity, epoch: origin.epoch, planned: true };
-        local = cx.jetstream.local_api().request(cx.account, (Endpoint::SiteFence, name), &fence).await?;
+        local = cx.jetstream.local_api.request(cx.account, (Endpoint::SiteFence, name), &fence).await?;
     }
     let (rejoin, mut common_seq) = plan(&local, &origin, &from)?;
     let follows = local.role == Role::Standby && local.site == from;
@@ -62,7 +63,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         if dry_run {
             validate(cx, &mut config)?;
             let limits = tiers::meta_limits(cx, &config)?;
-            cx.jetstream.meta().read(|meta| {
+            cx.jetstream.nodes.meta().read(|meta| {
                 meta.check_role_change((cx.account, &limits), (&config, current.revision), &change)
             })?;
         } else {
@@ -84,8 +85,9 @@ async fn differs_by(cx: &Context<'_>, site: &str, common_seq: u64) -> Result<boo
     };
     for seq in (1..=common_seq).rev().take(COMPARED_MAX) {
         let request = GetRequest { seq, ..GetRequest::default() };
-        if let Some(ours) = time_of(cx.jetstream.local_api().request(cx.account, get, &request).await)?
-            && let Some(theirs) = time_of(request_at(cx.jetstream, (site, cx.account), get, &request).await)?
+        if let Some(ours) = time_of(cx.jetstream.local_api.request(cx.account, get, &request).await)?
+            && let Some(theirs) =
+                time_of(request_at(&cx.jetstream.server, (site, cx.account), get, &request).await)?
         {
             return Ok(ours != theirs);
         }

@@ -17,10 +17,10 @@ const STREAM_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     let StatusRequest { offset } = body(cx)?;
-    let (status, page) = cx.jetstream.meta().read(|meta| {
+    let (status, page) = cx.jetstream.nodes.meta().read(|meta| {
         let rules = meta.protect_rules().filter(|(account, _)| account == cx.account);
         let status = SiteStatus {
-            site: cx.jetstream.domain().to_owned(),
+            site: cx.jetstream.nodes.domain().to_owned(),
             servers: meta.nodes().count(),
             feature_level: Some(meta.level()),
             protects: rules.map(|(_, rule)| rule.clone()).collect(),
@@ -31,9 +31,9 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
         (status, page.map(|stream| configured(&stream.config)).collect::<Vec<_>>())
     });
     let streams = join_all(page.into_iter().map(|stream| reported(cx, stream)));
-    let (links, streams) = join(cx.jetstream.links().cluster_status(), streams).await;
+    let (links, streams) = join(cx.jetstream.server.links().cluster_status(), streams).await;
     let unprotected =
-        if offset == 0 { cx.jetstream.replicator().shared.unprotected.of(cx.account) } else { Vec::new() };
+        if offset == 0 { cx.jetstream.replicator.shared.unprotected.of(cx.account) } else { Vec::new() };
     Ok(cx.request.endpoint.success(&SiteStatus { links, streams, unprotected, ..status }))
 }
 
@@ -55,7 +55,7 @@ fn configured(config: &StreamConfig) -> Replication {
 }
 
 async fn reported(cx: &Context<'_>, configured: Replication) -> Replication {
-    let info = cx.jetstream.local_api().request(cx.account, (Endpoint::SiteInfo, &configured.stream), &());
+    let info = cx.jetstream.local_api.request(cx.account, (Endpoint::SiteInfo, &configured.stream), &());
     match tokio::time::timeout(STREAM_TIMEOUT, info).await {
         Ok(Ok(replication)) => Replication { origin_loss: configured.origin_loss, ..replication },
         Ok(Err(error)) => Replication { error: error.description, ..configured },
@@ -75,6 +75,6 @@ pub(super) async fn protect(cx: &Context<'_>) -> ApiResult {
         stream_create::check_replicas(cx, rule.replicas)?;
     }
     let command = MetaCommand::SetProtectRule { account: cx.account.clone(), rule: rule.clone() };
-    cx.jetstream.meta().propose(&command).await.map_err(|_| ApiError::not_available())?;
+    cx.jetstream.nodes.meta().propose(&command).await.map_err(|_| ApiError::not_available())?;
     Ok(cx.request.endpoint.success(&rule))
 }

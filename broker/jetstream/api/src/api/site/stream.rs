@@ -1,16 +1,16 @@
 //! The site endpoints that a stream's leader answers.
 
+use levee_copies::replication::{self, RoleTasks, fencing, import};
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, LeaderNotice};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
+use levee_replica::stream::LeaderHandle;
+use levee_replica::stream::ingest::drain;
 use levee_runtime::blocking::run_blocking;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{body, require_link};
-use crate::replication::{self, RoleTasks, fencing, import};
-use crate::stream::LeaderHandle;
-use crate::stream::ingest::drain;
 
 pub(super) fn info(cx: &Context<'_>) -> ApiResult {
     respond(cx, &cx.local_leader()?, &body(cx)?)
@@ -19,8 +19,8 @@ pub(super) fn info(cx: &Context<'_>) -> ApiResult {
 pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
     let (request, led) = (body::<FenceRequest>(cx)?, cx.local_leader()?);
     require_link(cx, &request.site)?;
-    let drained = drain::before_fence(cx.jetstream.host(), &led, &request).await?;
-    let fenced = fencing::accept(cx.jetstream, &led.replica, request).await;
+    let drained = drain::before_fence(&cx.jetstream.host, &led, &request).await?;
+    let fenced = fencing::accept(&cx.jetstream.server, &led.replica, request).await;
     drained.finish().await;
     fenced?;
     respond(cx, &led, &InfoRequest::default())
@@ -29,7 +29,7 @@ pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
 pub(super) async fn reclaim(cx: &Context<'_>) -> ApiResult {
     let led = cx.local_leader()?;
     if led.replica.read(|machine, _| machine.fenced_by().is_some()) {
-        let (now, command) = (led.replica.now(cx.jetstream.clock()), SiteCommand::Reclaim(true));
+        let (now, command) = (led.replica.now(cx.jetstream.server.clock()), SiteCommand::Reclaim(true));
         led.replica
             .propose(&StreamCommand::Site { now, command })
             .await
@@ -48,11 +48,11 @@ pub(super) async fn import(cx: &Context<'_>) -> ApiResult {
     Ok(cx
         .request
         .endpoint
-        .success(&import::take(cx.jetstream.replicator(), &cx.local_leader()?.replica, cx.body).await?))
+        .success(&import::take(&cx.jetstream.replicator, &cx.local_leader()?.replica, cx.body).await?))
 }
 
 fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoRequest) -> ApiResult {
-    let mut replication = replication::describe(cx.jetstream, led, request);
+    let mut replication = replication::describe(&cx.jetstream.server, led, request);
     // A new stream has a leader a moment before it has a configuration.
     if replication.stream.is_empty() {
         return Err(ApiError::not_available());

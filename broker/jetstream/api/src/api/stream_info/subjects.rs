@@ -9,13 +9,12 @@
 use std::collections::BTreeMap;
 
 use levee_broker_core::stream::StreamMachine;
+use levee_meta::json_size::json_bytes;
 use levee_protocol::subject::Filter;
+use levee_replica::stream::Replica;
 use levee_runtime::blocking::run_blocking;
 use levee_runtime::rng::Rng;
 use tokio::sync::Semaphore;
-
-use crate::json_size::json_bytes;
-use crate::stream::Replica;
 
 /// Subjects scanned before the stream's lock is released: about a millisecond.
 const CHUNK_SUBJECTS: usize = if cfg!(test) { 32 } else { 8 << 10 };
@@ -164,9 +163,9 @@ mod tests {
     use levee_protocol::command::StreamCommand;
     use levee_protocol::record::BlockBuilder;
     use levee_protocol::time::Timestamp;
+    use levee_replica::stream::testing::Logged;
 
     use super::*;
-    use crate::stream::testing::Logged;
 
     fn publish(stream: &mut Logged, subjects: impl Iterator<Item = String>) {
         let mut block = BlockBuilder::default();

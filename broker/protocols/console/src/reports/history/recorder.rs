@@ -77,12 +77,13 @@ impl Recorder {
         let find = || {
             let jetstream = monitor.jetstream.as_ref()?;
             let group = jetstream
+                .server
                 .directory()
                 .group(&AccountName::parse(&target.account).ok()?, target.stream.as_str())?;
             let Some(name) = &target.consumer else {
                 return Some(self.streams.lock().get(&group)?.own.points());
             };
-            let replica = jetstream.replicas().get(group)?;
+            let replica = jetstream.host.replicas().get(group)?;
             let created = replica.read(|machine, _| machine.consumer(name).map(|ledger| ledger.created()))?;
             Some(self.streams.lock().get(&group)?.consumers.get(&(name.clone(), created))?.points())
         };
@@ -141,7 +142,7 @@ impl Recorder {
         let mut streams = self.streams.lock();
         // What is not moved back has been deleted.
         let mut before = std::mem::take(&mut *streams);
-        for replica in jetstream.replicas().all() {
+        for replica in jetstream.host.replicas().all() {
             let mut old = before.remove(&replica.group_id()).unwrap_or_default();
             let mut history = StreamHistory { own: old.own, consumers: HashMap::new() };
             let (time, leader) = (monitor.clock.now(), replica.leader());

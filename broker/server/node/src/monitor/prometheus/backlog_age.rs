@@ -5,11 +5,11 @@
 
 use std::collections::HashMap;
 
-use levee_jetstream::stream::Replica;
 use levee_protocol::api::ConsumerInfo;
 use levee_protocol::ids::{ConsumerName, GroupId, Seq};
 use levee_protocol::subject::Filters;
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_replica::stream::Replica;
 use levee_runtime::clock;
 use tokio::time::Instant;
 

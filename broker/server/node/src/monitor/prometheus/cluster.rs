@@ -6,9 +6,9 @@ use levee_config::levee::Levee;
 use levee_config::{Config, LEVEE_VERSION, NATS_VERSION};
 use levee_jetstream::JetStream;
 use levee_jetstream::health::{HealthQuery, is_quorum_at_risk};
-use levee_jetstream::stream::members;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_raft::Group;
+use levee_replica::stream::members;
 use levee_reports::varz::Varz;
 use levee_storage::SpaceClass;
 
@@ -30,12 +30,11 @@ pub(super) fn write_server(monitor: &Monitor, varz: &Varz, out: &mut Exposition)
 }
 
 pub(super) fn write_meta(jetstream: &JetStream, config: &Levee, out: &mut Exposition) {
-    let (level, connected, without_quorum) = jetstream.meta().read(|machine| {
-        let connected: BTreeMap<String, bool> = machine
-            .nodes()
-            .map(|node| (node.name.clone(), jetstream.nodes().is_connected(node.id)))
-            .collect();
-        let without_quorum = machine.all_streams().filter(|stream| !members::has_quorum(jetstream, stream));
+    let (level, connected, without_quorum) = jetstream.nodes.meta().read(|machine| {
+        let connected: BTreeMap<String, bool> =
+            machine.nodes().map(|node| (node.name.clone(), jetstream.nodes.is_connected(node.id))).collect();
+        let without_quorum =
+            machine.all_streams().filter(|stream| !members::has_quorum(&jetstream.nodes, stream));
         (machine.level(), connected, without_quorum.count())
     });
     out.gauge("levee_feature_level", "The cluster's feature level", f64::from(level.0));
@@ -50,17 +49,17 @@ pub(super) fn write_meta(jetstream: &JetStream, config: &Levee, out: &mut Exposi
         without_quorum as f64,
     );
 
-    if let Some(last) = jetstream.meta().read(|machine| machine.last_backup()) {
+    if let Some(last) = jetstream.nodes.meta().read(|machine| machine.last_backup()) {
         out.gauge(
             "levee_backup_age_seconds",
             "Time since the last complete backup of all accounts or, before there was one, since the first attempt",
-            jetstream.clock().now().since(last).to_std().as_secs_f64(),
+            jetstream.server.clock().now().since(last).to_std().as_secs_f64(),
         );
     }
 
-    let group = jetstream.meta().group();
+    let group = jetstream.nodes.meta().group();
     let leader = group.and_then(Group::leader_seen);
-    let leads = leader == Some(jetstream.node());
+    let leads = leader == Some(jetstream.nodes.node());
     let is_at_risk =
         leads && group.is_some_and(|group| is_quorum_at_risk(jetstream, config, group, &group.status()));
     out.gauge(
@@ -92,14 +91,14 @@ pub(super) fn write_storage(jetstream: &JetStream, config: &Config, out: &mut Ex
             limits.max_memory_bytes() as f64,
         );
     }
-    let is_full = !jetstream.storage().has_space(SpaceClass::Messages);
+    let is_full = !jetstream.server.storage().has_space(SpaceClass::Messages);
     out.gauge(
         "levee_storage_disk_full",
         "Whether publishes are refused for lack of disk space",
         flag(is_full),
     );
     // A failing disk shows in `levee_healthy` and the log.
-    let Ok(disk) = jetstream.storage().disk_usage() else { return };
+    let Ok(disk) = jetstream.server.storage().disk_usage() else { return };
     out.gauge(
         "levee_storage_disk_free_bytes",
         "Available space on the store's file system",

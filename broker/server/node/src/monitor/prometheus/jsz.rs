@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use levee_jetstream::JetStream;
-use levee_jetstream::stream::members;
 use levee_protocol::api::{AccountLimits, ClusterInfo, StorageType, StreamInfo, StreamSourceInfo};
 use levee_raft::Group;
+use levee_replica::stream::members;
 use levee_reports::varz::Varz;
 
 use super::samples::{ConsumerSample, Samples, StreamSample};
@@ -91,8 +91,8 @@ pub(super) fn write_disabled(varz: &Varz, out: &mut Exposition) {
 }
 
 pub(super) fn write(jetstream: &JetStream, varz: &Varz, samples: &Samples, out: &mut Exposition) {
-    let meta_leader = jetstream.meta().group().and_then(Group::leader_seen);
-    let server = server_labels(varz, meta_leader == Some(jetstream.node()));
+    let meta_leader = jetstream.nodes.meta().group().and_then(Group::leader_seen);
+    let server = server_labels(varz, meta_leader == Some(jetstream.nodes.node()));
     write_server(varz, &server, Some(&samples.streams), out);
     write_accounts(jetstream, &server, &samples.streams, out);
 
@@ -101,7 +101,7 @@ pub(super) fn write(jetstream: &JetStream, varz: &Varz, samples: &Samples, out: 
     out.table(STREAMS, &streams);
     write_origins(jetstream, &streams, out);
 
-    let own_name = jetstream.identity().name.as_str();
+    let own_name = jetstream.nodes.identity().name.as_str();
     let mut consumers = Vec::new();
     for consumer in &samples.consumers {
         let description = consumer.info.config.as_ref().map_or("", |config| config.description.as_str());
@@ -148,7 +148,7 @@ fn write_server(varz: &Varz, server: &Labels, streams: Option<&[StreamSample]>, 
 }
 
 fn write_accounts(jetstream: &JetStream, server: &Labels, streams: &[StreamSample], out: &mut Exposition) {
-    let known = jetstream.accounts();
+    let known = jetstream.server.accounts();
     let empty = |(name, limits)| (name, AccountSample { limits, memory: 0, storage: 0 });
     let mut accounts: HashMap<_, _> = known.with_streams().map(empty).collect();
     for stream in streams {
@@ -172,7 +172,7 @@ fn write_origins(jetstream: &JetStream, streams: &[(Labels, &StreamSample)], out
         let has_origins = config.mirror.is_some() || !config.sources.is_empty();
         let Some(leader) = stream.leader.as_ref().filter(|_| has_origins) else { continue };
         let mut info = StreamInfo { config: config.clone(), ..StreamInfo::default() };
-        leader.describe_origins(jetstream, &mut info);
+        leader.describe_origins(&jetstream.server, &mut info);
         if let Some(mirror) = &info.mirror {
             let names = ["mirror_name", "mirror_api", "mirror_deliver"];
             mirrors.insert(origin_labels(labels, names, mirror), mirror.lag as f64);
@@ -204,7 +204,8 @@ fn account_labels(server: &Labels, account: &str) -> Labels {
 }
 
 fn stream_labels(jetstream: &JetStream, server: &Labels, stream: &StreamSample) -> Labels {
-    let ClusterInfo { leader, raft_group, .. } = members::cluster_or_leader(jetstream, &stream.replica);
+    let ClusterInfo { leader, raft_group, .. } =
+        members::cluster_or_leader(&jetstream.server, &stream.replica);
     account_labels(server, stream.assignment.account.as_str()).with(&[
         ("stream_name", stream.assignment.config.name.as_str()),
         ("stream_leader", leader.as_str()),

@@ -1,9 +1,9 @@
 //! The configured sites, and the lag of mirrors, sources and standbys for the streams that this server leads.
 
+use levee_copies::replication::describe;
 use levee_jetstream::JetStream;
-use levee_jetstream::replication::describe;
-use levee_jetstream::stream::LeaderHandle;
 use levee_protocol::api::site::{InfoRequest, Lag};
+use levee_replica::stream::LeaderHandle;
 
 use super::text::{Exposition, Gauge, Labels, flag, seconds};
 
@@ -20,7 +20,7 @@ const GAUGES: [Gauge<Lag>; 5] = [
 
 /// The recorder keeps the `levee_link_*` series of a site that a reload has removed. This family does not.
 pub(super) fn write_sites(jetstream: &JetStream, out: &mut Exposition) {
-    let links = jetstream.links().status();
+    let links = jetstream.server.links().status();
     let sites = links.iter().map(|link| (Labels::new(&[("site", link.site.as_str())]), 1.0));
     out.gauges("levee_link_configured", "1 for each site in the current configuration", sites);
 }
@@ -28,14 +28,15 @@ pub(super) fn write_sites(jetstream: &JetStream, out: &mut Exposition) {
 /// Writes `levee_mirror_*` at a copy, and `levee_standby_*` at an origin.
 pub(super) fn write(jetstream: &JetStream, out: &mut Exposition) {
     let (mut origins, mut standbys) = (Vec::new(), Vec::new());
-    for replica in jetstream.replicas().all() {
+    for replica in jetstream.host.replicas().all() {
         let Some(leader) = replica.leader() else { continue };
         let assignment = replica.assignment();
         let config = &assignment.config;
         if config.mirror.is_none() && config.sources.is_empty() && !replica.has_standbys() {
             continue;
         }
-        let replication = describe(jetstream, &LeaderHandle { replica, leader }, &InfoRequest::default());
+        let replication =
+            describe(&jetstream.server, &LeaderHandle { replica, leader }, &InfoRequest::default());
         let stream =
             Labels::new(&[("account", assignment.account.as_str()), ("stream", config.name.as_str())]);
         let labeled = |lag: Lag| {

@@ -6,12 +6,12 @@ use std::time::Duration;
 use levee_config::levee::Levee;
 use levee_jetstream::JetStream;
 use levee_jetstream::health::is_quorum_at_risk;
-use levee_jetstream::stream::{Leader, Replica};
 use levee_protocol::api::{ConsumerInfo, StreamState};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::Nanos;
 use levee_raft::GroupStatus;
+use levee_replica::stream::{Leader, Replica};
 use levee_runtime::clock;
 
 use super::backlog_age::BacklogAges;
@@ -61,7 +61,7 @@ impl Samples {
                 leader,
             }
         };
-        let streams: Vec<StreamSample> = jetstream.replicas().all().into_iter().map(sample).collect();
+        let streams: Vec<StreamSample> = jetstream.host.replicas().all().into_iter().map(sample).collect();
         let reported_streams = streams.len().min(config.metrics.max_streams);
         let chosen = choose_consumers(&streams[..reported_streams], config.metrics.max_consumers);
 

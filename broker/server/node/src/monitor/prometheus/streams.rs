@@ -107,7 +107,7 @@ fn largest_by_server(
 ) -> BTreeMap<String, u64> {
     let mut largest = BTreeMap::new();
     for (node, lag) in lags {
-        let known = largest.entry(jetstream.nodes().name(node)).or_default();
+        let known = largest.entry(jetstream.nodes.name(node)).or_default();
         *known = lag.max(*known);
     }
     largest

@@ -23,11 +23,11 @@ const STREAMS: &[Gauge<TierInfo>] = &[
 ];
 
 pub(super) fn write(jetstream: &JetStream, samples: &Samples, out: &mut Exposition) {
-    if jetstream.tier().is_none() {
+    if jetstream.server.tier().is_none() {
         return;
     }
     let info = |stream: &StreamSample| {
-        let now = stream.replica.now(jetstream.clock());
+        let now = stream.replica.now(jetstream.server.clock());
         stream.leader.as_ref().and_then(|_| stream.replica.read(|machine, view| machine.tier_info(now, view)))
     };
     let infos: Vec<Option<TierInfo>> = samples.streams.iter().map(info).collect();

@@ -1,0 +1,361 @@
+//! A link to an origin in another account, or in a domain behind a leaf link. This node acts as a client of
+//! the origin, as nats-server does, so the origin may be either server.
+//!
+//! It creates a push consumer under the source's API prefix, and checks that deliveries are contiguous. After
+//! a gap, or ten seconds without a heartbeat, it creates another at its stored position. Duplicates are
+//! harmless, because the copying stream stores only what continues that position.
+
+mod api;
+
+use std::sync::{Arc, Weak};
+
+use futures::future::BoxFuture;
+use levee_broker_core::mirror::{Attachment, FlowReply, identity_of};
+use levee_meta::nodes::Nodes;
+use levee_meta::server::Server;
+use levee_protocol::api::stream_source::short_hash;
+use levee_protocol::api::{
+    AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, Endpoint,
+    SourceConsumer, StreamSource, call, code,
+};
+use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::feed::Lineage;
+use levee_protocol::ids::{AccountName, StreamName};
+use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
+use levee_protocol::time::{Nanos, Timestamp};
+use levee_protocol::wire::headers::HeaderBuilder;
+use levee_replica::consumer::sourcing::{incarnation_id, shown_lineage};
+use levee_router::Router;
+use levee_router::local_client::{LocalClient, RequestError};
+use levee_runtime::{clock, nuid};
+use levee_streams::Error;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+use self::api::{IDENTITY_HEADER, INVALID_SUBJECT, OriginApi, Response};
+use crate::mirror::deliveries::{ATTACH_INTERVAL, PENDING_BYTES_MAX, next_response};
+use crate::mirror::link::{Link, unreachable};
+
+/// The API levels from which an origin keeps messages for its readers, and knows its identity.
+const LEVEL_SOURCING: u64 = 4;
+const LEVEL_IDENTITY: u64 = 5;
+/// Error codes of an origin that is too old for a request.
+const TOO_OLD: [u16; 2] = [code::API_LEVEL_REQUIRED, code::INVALID_JSON];
+/// nats-server's values for a reader's consumer.
+const ACK_WAIT: Nanos = Nanos::from_secs(22 * 60 * 60);
+const HEARTBEAT: Nanos = Nanos::from_secs(1);
+const INACTIVE_THRESHOLD: Nanos = Nanos::from_secs(10);
+
+/// The link to an origin that is read through the client protocol.
+pub(super) struct External {
+    server: Weak<Server>,
+    account: AccountName,
+    source: StreamSource,
+    /// Distinguishes this stream from others of the same name that read the origin, wherever they are.
+    reader_id: String,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    consumer: Option<Consumer>,
+    attached_at: Option<Instant>,
+    /// The identity under which the origin's messages are stored, and the one that the origin expects in a request.
+    alias: Option<(String, String)>,
+}
+
+/// The origin's consumer that this node receives from.
+struct Consumer {
+    name: String,
+    /// Whether it exists only for this attempt. A durable keeps the origin's messages between attempts.
+    is_ephemeral: bool,
+    api: OriginApi,
+    inbox: LocalClient,
+    /// `None` after a delivery was lost.
+    attachment: Option<Attachment>,
+}
+
+impl External {
+    pub(super) fn new(server: &Arc<Server>, stream: &StreamAssignment, source: &StreamSource) -> Self {
+        Self {
+            server: Arc::downgrade(server),
+            account: stream.account.clone(),
+            source: source.clone(),
+            reader_id: format!("{} {} {}", server.nodes.domain(), stream.account, stream.created.0),
+            state: Mutex::default(),
+        }
+    }
+
+    async fn next(&self, request: &FetchRequest) -> Option<FetchAnswer> {
+        let (reader, server) = (request.reader.as_ref()?, self.server.upgrade()?);
+        let mut state = self.state.lock().await;
+        if reader.leaves {
+            return Some(self.leave(&server, reader, &mut state).await);
+        }
+        if let Some(Consumer { name, api, inbox, attachment: slot, .. }) = &mut state.consumer
+            && let Some(mut attachment) = slot.take().filter(|known| known.continues(request.from))
+        {
+            let mut reply = |reply: FlowReply| api.reply_to_flow_control(name, &reply);
+            let answer = next_response(&server, request, inbox, &mut attachment, &mut reply).await?;
+            *slot = Some(attachment);
+            return Some(answer);
+        }
+        if let Some(before) = state.attached_at {
+            tokio::time::sleep_until(before + ATTACH_INTERVAL).await;
+        }
+        state.attached_at = Some(clock::monotonic());
+        let attached = self.attach(&server, request, reader, &mut state).await;
+        Some(attached.unwrap_or_else(|failure| FetchAnswer::refused(&self.error(reader, failure))))
+    }
+
+    /// Subscribes, then creates or resets the consumer. The first response is empty and names its start.
+    async fn attach(
+        &self,
+        server: &Server,
+        request: &FetchRequest,
+        reader: &Reader,
+        state: &mut State,
+    ) -> Result<FetchAnswer, Error> {
+        let mut api = self.api(server.router())?;
+        if let Some(former) = state.consumer.take().filter(|former| former.is_ephemeral) {
+            api.abandon(&former.name);
+        }
+        let subject = self.deliver_subject(reader);
+        let inbox =
+            LocalClient::subscribe(server.router(), &self.account, subject.as_bytes(), PENDING_BYTES_MAX);
+        let known = identity_of(&reader.identity);
+        let presented =
+            state.alias.as_ref().filter(|(of, _)| of == known).map_or(known, |(_, alias)| alias).to_owned();
+        let Response { info, identity: current } = match &self.source.consumer {
+            Some(consumer) => reset(&mut api, &self.source.name, consumer, reader).await?,
+            None => {
+                self.create(
+                    &mut api,
+                    self.config(&server.nodes, request, reader, subject),
+                    reader,
+                    &presented,
+                )
+                .await?
+            }
+        };
+        let lineage = info.config.as_ref().filter(|_| request.follows_epochs).and_then(shown_lineage);
+        // The identity in the header changes with a restore or a promotion. That of the stream's first creation does not.
+        let identity = match &lineage {
+            Some(lineage) if !current.is_empty() && current != known => {
+                incarnation_id(Timestamp(lineage.born))
+            }
+            Some(_) | None => current.clone(),
+        };
+        // The origin took the reader for one of another stream, and the consumer starts at the beginning.
+        let starts_too_early = !known.is_empty() && identity == known && current != presented;
+        state.alias = Some((identity.clone(), current));
+        let now = server.clock().now();
+        let lineage = lineage.map(|lineage| Lineage { identity: identity.clone(), ..lineage });
+        let origin = FetchAnswer { lineage, ..start_of(&info, identity, now) };
+        let mut attachment = Attachment::new(&self.source.name, &info.name, origin, now);
+        let first = if starts_too_early { unreachable() } else { attachment.take(now) };
+        let is_ephemeral =
+            info.config.is_some_and(|config| !config.is_durable()) && self.source.consumer.is_none();
+        let attachment = (!starts_too_early).then_some(attachment);
+        state.consumer = Some(Consumer { name: info.name, is_ephemeral, api, inbox, attachment });
+        Ok(first)
+    }
+
+    /// Creates the consumer, asking for less each time that the origin turns out to be too old.
+    async fn create(
+        &self,
+        api: &mut OriginApi,
+        mut config: ConsumerConfig,
+        reader: &Reader,
+        mut identity: &str,
+    ) -> Result<Response, Error> {
+        let mut level = if reader.mirrors { LEVEL_SOURCING } else { LEVEL_IDENTITY };
+        loop {
+            let mut header = HeaderBuilder::new();
+            if level >= LEVEL_SOURCING {
+                header.push_number("Nats-Required-Api-Level", level);
+            }
+            if level >= LEVEL_IDENTITY {
+                header.push(IDENTITY_HEADER, identity);
+            }
+            let stream_name = self.source.name.clone();
+            let request = ConsumerCreateRequest { stream_name, config: config.clone(), ..Default::default() };
+            // With the filter in the subject, an export can restrict what the reader gets. Without one, nats-server names
+            // only the stream, and exports are written for that.
+            let mut create = call::consumer_create_filtered(&request);
+            if config.filter_subject.is_empty() {
+                create.target = Endpoint::ConsumerCreate.target(&[&self.source.name]);
+            }
+            match api.provide(&create, &header.finish()).await {
+                Err(Error::Api(error))
+                    if error.err_code == code::STREAM_IDENTITY_MISMATCH && !identity.is_empty() =>
+                {
+                    // The origin was created anew, so all of its messages are new.
+                    (identity, config.deliver_policy) = ("", DeliverPolicy::All);
+                    (config.opt_start_seq, config.opt_start_time) = (0, None);
+                }
+                Err(Error::Api(error)) if TOO_OLD.contains(&error.err_code) && level >= LEVEL_SOURCING => {
+                    level -= 1;
+                    if level < LEVEL_SOURCING {
+                        (config.sourcing, config.name) =
+                            (false, format!("{}-{}", config.name, nuid::generate(8)));
+                    }
+                }
+                outcome => return outcome,
+            }
+        }
+    }
+
+    fn config(
+        &self,
+        nodes: &Nodes,
+        request: &FetchRequest,
+        reader: &Reader,
+        deliver_subject: String,
+    ) -> ConsumerConfig {
+        // A source goes back when its origin uses sequences again.
+        let stored = reader.stored.min(request.from.saturating_sub(1));
+        let start_seq = if stored > 0 { stored + 1 } else { request.start_seq };
+        let start_time = request.start_time.filter(|_| start_seq == 0).map(Timestamp);
+        let (filter_subject, filter_subjects) = match &request.filters[..] {
+            [one] => (one.clone(), Vec::new()),
+            others => (String::new(), others.to_vec()),
+        };
+        let kind = if reader.mirrors { "mirror" } else { "src" };
+        let metadata =
+            [("acc", self.account.as_str()), ("domain", nodes.domain()), ("stream", &reader.stream)];
+        let metadata = metadata.into_iter().filter(|(_, value)| !value.is_empty());
+        ConsumerConfig {
+            name: self.consumer_name(reader),
+            deliver_policy: match (start_seq, start_time) {
+                (1.., _) => DeliverPolicy::ByStartSequence,
+                (0, Some(_)) => DeliverPolicy::ByStartTime,
+                (0, None) => DeliverPolicy::All,
+            },
+            opt_start_seq: start_seq,
+            opt_start_time: start_time,
+            ack_policy: AckPolicy::None,
+            ack_wait: ACK_WAIT,
+            max_deliver: 1,
+            filter_subject,
+            filter_subjects,
+            flow_control: true,
+            deliver_subject,
+            idle_heartbeat: HEARTBEAT,
+            inactive_threshold: INACTIVE_THRESHOLD,
+            direct: true,
+            sourcing: true,
+            metadata: metadata
+                .map(|(key, value)| (format!("_nats.{kind}.{key}"), value.to_owned()))
+                .collect(),
+            ..ConsumerConfig::default()
+        }
+    }
+
+    /// The same for every attempt and leader, because a work queue or interest origin keeps a durable of it.
+    fn consumer_name(&self, reader: &Reader) -> String {
+        let kind = if reader.mirrors { "MIRROR" } else { "SRC" };
+        format!("JS_{kind}_{}", short_hash(&format!("{} {}", self.reader_id, reader.consumer)))
+    }
+
+    /// New for every attempt, so that no delivery of an earlier consumer arrives.
+    fn deliver_subject(&self, reader: &Reader) -> String {
+        if let Some(consumer) = &self.source.consumer {
+            return consumer.deliver_subject.clone();
+        }
+        let prefix = self.source.external.as_ref().map(|external| external.deliver.as_str());
+        let prefix = prefix.filter(|prefix| !prefix.is_empty()).unwrap_or("$JS");
+        format!("{prefix}.{}.{}", if reader.mirrors { 'M' } else { 'S' }, nuid::generate(12))
+    }
+
+    /// Deletes the consumer, so that the origin keeps no messages for this reader.
+    async fn leave(&self, server: &Server, reader: &Reader, state: &mut State) -> FetchAnswer {
+        let name = state.consumer.take().map_or_else(|| self.consumer_name(reader), |consumer| consumer.name);
+        let Ok(mut api) = self.api(server.router()) else { return FetchAnswer::default() };
+        match api.delete(&name).await {
+            Ok(()) => FetchAnswer::default(),
+            Err(Error::Api(error)) if error.err_code == code::CONSUMER_NOT_FOUND => FetchAnswer::default(),
+            Err(failure) => FetchAnswer::refused(&self.error(reader, failure)),
+        }
+    }
+
+    fn api(&self, router: &Arc<Router>) -> Result<OriginApi, Error> {
+        // The name becomes a token of the request's subject.
+        let stream = StreamName::parse(&self.source.name).map_err(|_| INVALID_SUBJECT)?;
+        Ok(OriginApi::new(router, &self.account, self.api_prefix(), stream))
+    }
+
+    fn api_prefix(&self) -> &str {
+        self.source.external.as_ref().map_or("", |external| &external.api)
+    }
+
+    /// The error that stream info shows.
+    fn error(&self, reader: &Reader, failure: Error) -> ApiError {
+        let subjects = format!("{}.CONSUMER.>", self.api_prefix());
+        let text = match (failure, self.source.site()) {
+            (Error::Api(error), _) => return error,
+            (Error::Request(RequestError::NoResponders), Some(site)) => format!(
+                "no responders on {subjects}: no leaf link, cluster gateway or import leads there, and site {site:?} is not listed \
+                 in levee.links.remotes"
+            ),
+            (Error::Request(RequestError::NoResponders), None) => {
+                format!("no responders on {subjects}: no import or leaf link leads there")
+            }
+            (Error::Timeout | Error::Request(RequestError::Closed), _) => {
+                format!("no response on {subjects}")
+            }
+            (Error::Malformed(_) | Error::Status { .. }, _) => format!("invalid response on {subjects}"),
+            (Error::Forbidden(_) | Error::Request(RequestError::Refused(_)), _) => {
+                "invalid name or API prefix of the origin".to_owned()
+            }
+        };
+        if reader.mirrors {
+            ApiError::mirror_consumer_setup_failed(text)
+        } else {
+            ApiError::source_consumer_setup_failed(text)
+        }
+    }
+}
+
+impl Link for External {
+    fn fetch(&self, request: FetchRequest) -> BoxFuture<'_, FetchAnswer> {
+        Box::pin(async move { self.next(&request).await.unwrap_or_else(unreachable) })
+    }
+
+    fn waits_in_rpc(&self) -> bool {
+        false
+    }
+}
+
+/// Resets a user-created consumer to its ack floor.
+async fn reset(
+    api: &mut OriginApi,
+    stream: &str,
+    consumer: &SourceConsumer,
+    reader: &Reader,
+) -> Result<Response, Error> {
+    let response = api.provide(&call::consumer_reset(stream, &consumer.name, 0), b"").await?;
+    if response.info.config.as_ref().is_some_and(|config| config.ack_policy == AckPolicy::FlowControl) {
+        return Ok(response);
+    }
+    Err(Error::Api(if reader.mirrors {
+        ApiError::mirror_consumer_requires_flow_control()
+    } else {
+        ApiError::source_consumer_requires_flow_control()
+    }))
+}
+
+/// Where a new or reset consumer starts.
+fn start_of(info: &ConsumerInfo, identity: String, now: Timestamp) -> FetchAnswer {
+    // A mirror skips to this sequence, so it must not include deliveries that are already on their way.
+    let through = if info.delivered.consumer_seq == 0 { info.delivered.stream_seq.0 } else { 0 };
+    FetchAnswer {
+        identity,
+        // The origin's creation time is unknown, but the identity that answers now is its latest.
+        born: now.0,
+        from: through.saturating_add(1),
+        through,
+        pending: Some(info.num_pending),
+        ..FetchAnswer::default()
+    }
+}

@@ -1,0 +1,152 @@
+//! Serves the fetch requests of mirrors and sources on the origin's leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use levee_broker_core::mirror::{readers, server};
+use levee_broker_core::stream::{ReadFailed, Reply};
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{Proto, Rpc};
+use levee_meta::server::Server;
+use levee_protocol::api::ApiError;
+use levee_protocol::command::StreamCommand;
+use levee_protocol::ids::{AccountName, Seq};
+use levee_protocol::mirror::{FetchAnswer, FetchRequest};
+use levee_replica::stream::{LeaderHandle, Replica, StreamHost};
+use levee_runtime::clock;
+
+/// The maximum time that a fetch waits for messages.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// Fetches messages from the origin's leader. The response is `None` if the peer can't handle the request.
+pub(super) struct OriginRpc;
+
+impl Rpc for OriginRpc {
+    const KIND: Call = Call::Origin;
+    type Request = Proto<FetchRequest>;
+    type Response = Option<Proto<FetchAnswer>>;
+}
+
+pub fn register_rpcs(host: &Arc<StreamHost>) {
+    host.nodes.peers().serve(OriginRpc, host, respond_to_peer);
+}
+
+async fn respond_to_peer(
+    host: Arc<StreamHost>,
+    Proto(request): Proto<FetchRequest>,
+) -> Option<Proto<FetchAnswer>> {
+    Some(Proto(respond(&host, request).await))
+}
+
+/// Responds as soon as the stream has a matching message, or when the wait time expires.
+pub(super) async fn respond(host: &StreamHost, mut request: FetchRequest) -> FetchAnswer {
+    let elsewhere = || FetchAnswer { elsewhere: true, ..FetchAnswer::default() };
+    let Ok(account) = AccountName::parse(&request.account) else { return elsewhere() };
+    if !request.consumer.is_empty() {
+        return attach(host, &account, &request).await.unwrap_or_else(elsewhere);
+    }
+    let until = clock::monotonic() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+    let mut began = None;
+    // Keeps a fetched message cached until it is read.
+    let mut _fetch;
+    loop {
+        let Some(group) = host.server.directory().group(&account, &request.stream) else {
+            return FetchAnswer::refused(&ApiError::stream_not_found());
+        };
+        let Some(LeaderHandle { replica, leader }) = host.local_leader(group) else {
+            return elsewhere();
+        };
+        if let Err(error) = track_reader(&host.server, &replica, &request).await {
+            return FetchAnswer::refused(&error);
+        }
+        if request.reader.as_ref().is_some_and(|reader| reader.leaves) {
+            return FetchAnswer::default();
+        }
+        let moved = leader.moved();
+        tokio::pin!(moved);
+        // Registered before the read, so that a change in between is not missed.
+        moved.as_mut().enable();
+        let now = replica.now(host.server.clock());
+        let mut answer = match replica.read(|machine, view| server::respond_at(machine, view, &request, now))
+        {
+            Ok(answer) => answer,
+            Err(ReadFailed::Tiered(seq)) => match replica.fetch_tiered(seq).await {
+                Ok(fetch) => {
+                    _fetch = fetch;
+                    continue;
+                }
+                Err(error) => return FetchAnswer::refused(&ApiError::stream_general(error)),
+            },
+            Err(error) => {
+                tracing::error!("stream '{}' can't be read: {error}", request.stream);
+                return FetchAnswer::refused(&ApiError::stream_general(error));
+            }
+        };
+        let (identity, from) = began.get_or_insert_with(|| (answer.identity.clone(), answer.from));
+        if *identity != answer.identity {
+            // The stream was recreated meanwhile, so the saved start sequence does not apply.
+            return answer;
+        }
+        answer.from = *from;
+        if !answer.seqs.is_empty() || clock::monotonic() >= until {
+            return answer;
+        }
+        let is_all = answer.through >= answer.last_seq;
+        // Do not scan the same range again.
+        request.from = (answer.through + 1).max(answer.from);
+        request.identity.clone_from(&answer.identity);
+        // The reader's position is already recorded.
+        request.reader = None;
+        if is_all {
+            let _ = tokio::time::timeout_at(until, moved).await;
+        } else {
+            // There is more to scan. Yield to publishers first.
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Resets a user-created consumer to its ack floor for an attaching reader. Returns `None` if this node does
+/// not lead the stream.
+async fn attach(host: &StreamHost, account: &AccountName, request: &FetchRequest) -> Option<FetchAnswer> {
+    let Some(group) = host.server.directory().group(account, &request.stream) else {
+        return Some(FetchAnswer::refused(&ApiError::stream_not_found()));
+    };
+    let LeaderHandle { replica, .. } = host.local_leader(group)?;
+    let name = match replica.read(|machine, _| server::attachable(machine, request)) {
+        Ok(name) => name,
+        Err(error) => return Some(FetchAnswer::refused(&error)),
+    };
+    let now = replica.now(host.server.clock());
+    let command = StreamCommand::ResetConsumer { now, name: name.clone(), seq: Seq::NONE };
+    let from = match replica.propose(&command).await.ok()? {
+        Reply::Reset { seq } => seq,
+        Reply::Rejected(error) => return Some(FetchAnswer::refused(&error)),
+        _ => return None,
+    };
+    let attached = replica.read(|machine, view| {
+        let lineage = request.follows_epochs.then(|| machine.lineage());
+        server::attached(machine, view, &name, from).map(|answer| FetchAnswer { lineage, ..answer })
+    });
+    Some(attached.unwrap_or_else(|error| FetchAnswer::refused(&ApiError::stream_general(error))))
+}
+
+/// Records any change in a reader's state through the stream's log.
+pub(crate) async fn track_reader(
+    server: &Server,
+    replica: &Replica,
+    request: &FetchRequest,
+) -> Result<(), ApiError> {
+    // At most four commands: delete a previous stream's consumer, create, settle and reset.
+    for _ in 0..4 {
+        let now = replica.now(server.clock());
+        let noted = replica.read(|machine, view| readers::tracking_command(machine, view, request, now));
+        let Some(command) = noted.map_err(ApiError::stream_general)? else { return Ok(()) };
+        match replica.propose(&command).await {
+            Ok(Reply::Rejected(error)) => return Err(error),
+            Ok(_) => {}
+            Err(_) => return Err(ApiError::not_available()),
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,102 @@
+//! Replication of streams between sites, over the channels of [`levee_cluster::site`]. Decision 54 has the reasons.
+//!
+//! | file | runs on | is |
+//! |---|---|---|
+//! | `origin` | the origin's leader | serves a feed |
+//! | `tunnel` | other servers of the origin's site | carries a feed to a leader that the reader can not reach |
+//! | `follower`, `store` | a standby's leader | follows the origin; proposes an update |
+//! | `origin_loss` | a standby's leader | records that the origin was deleted or created again |
+//! | `import` | a standby's leader | takes updates from a client instead |
+//! | `duties` | every leader | starts the tasks that the stream's role needs |
+//! | `fencing` | every leader | fences an old origin; checks for a promotion after a restart |
+//! | `protect` | the meta leader | creates standbys for new streams of other sites |
+//!
+//! A reader subscribes with `mirror/feed`, and `stream/ingest/standbys` records what each standby has confirmed.
+//! The rules are in `broker-core`: `feed` and `stream/site`.
+
+mod duties;
+pub mod fencing;
+mod follower;
+pub mod import;
+mod origin;
+mod origin_loss;
+mod protect;
+mod store;
+mod tunnel;
+
+use std::sync::Arc;
+
+use levee_broker_core::feed::CopyBudget;
+use levee_cluster::site::Service;
+use levee_meta::local_api::LocalApi;
+use levee_meta::server::Server;
+use levee_protocol::api::site::{InfoRequest, Replication};
+use levee_replica::stream::{LeaderHandle, StreamHost};
+use levee_runtime::{clock, tasks};
+use tokio::time::Instant;
+
+pub use self::duties::RoleTasks;
+pub use self::duties::register_duty;
+pub use self::tunnel::register_rpcs;
+use crate::mirror::Receivers;
+
+/// The code of the error that a stream does not exist.
+const STREAM_NOT_FOUND: u16 = 10059;
+
+/// This server's part in replication between sites.
+pub struct Replicator {
+    host: Arc<StreamHost>,
+    api: LocalApi,
+    pub shared: Shared,
+}
+
+impl Replicator {
+    pub fn new(host: Arc<StreamHost>, api: LocalApi) -> Arc<Self> {
+        Arc::new(Self { host, api, shared: Shared::default() })
+    }
+}
+
+/// What the replicated streams of one server share.
+pub struct Shared {
+    started: Instant,
+    copy_budget: Arc<CopyBudget>,
+    tunnels: tunnel::Tunnels,
+    imports: import::Imports,
+    pub unprotected: protect::UnprotectedStreams,
+}
+
+impl Default for Shared {
+    fn default() -> Self {
+        Self {
+            started: clock::monotonic(),
+            copy_budget: Arc::default(),
+            tunnels: tunnel::Tunnels::default(),
+            imports: import::Imports::default(),
+            unprotected: protect::UnprotectedStreams::default(),
+        }
+    }
+}
+
+/// Serves feeds from now on, and protects new streams while this server leads the meta group.
+pub fn start(replicator: &Arc<Replicator>) {
+    let weak = Arc::downgrade(replicator);
+    replicator
+        .host
+        .server
+        .links()
+        .serve(Service::Feed, move |incoming| Box::pin(origin::accept(weak.clone(), incoming)));
+    tasks::spawn("protect new streams", protect::run(Arc::downgrade(replicator)));
+}
+
+/// The replication state of a stream that this server leads.
+pub fn describe(
+    server: &Server,
+    LeaderHandle { replica, leader }: &LeaderHandle,
+    request: &InfoRequest,
+) -> Replication {
+    let (replication, standbys) = replica
+        .read(|machine, view| (machine.replication(request), leader.ingest.standbys.lags(machine, view)));
+    let mut origins = leader.duty::<Receivers>().lags();
+    origins.extend(leader.duty::<RoleTasks>().lag(server));
+    Replication { origins, standbys, seeding: replica.assignment().seed.is_some(), ..replication }
+}

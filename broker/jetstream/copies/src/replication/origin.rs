@@ -1,0 +1,299 @@
+//! The origin's end of a feed: accepts a channel from another site, and streams the stream's messages into it.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use levee_broker_core::feed::{FeedSender, Next, standby};
+use levee_broker_core::mirror::readers;
+use levee_cluster::site::{Channel, ChannelReceiver, Incoming};
+use levee_meta::server::Server;
+use levee_protocol::api::ApiError;
+use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::{RemoteStream, SiteCommand};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::{Progress, Subscribe, Update};
+use levee_protocol::ids::{AccountName, GroupId, StreamName};
+use levee_protocol::mirror::{FetchAnswer, FetchRequest};
+use levee_replica::stream::LeaderHandle;
+use prost::Message;
+use tokio::sync::{mpsc, watch};
+
+use crate::mirror::origin::track_reader;
+use crate::replication::{Replicator, fencing, tunnel};
+
+/// A reader sends its first frame with the channel.
+const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often a feed that waits for its reader checks that this server still leads.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Standbys of one stream.
+const STANDBYS_MAX: usize = 64;
+
+/// The ends of a feed that face the reader.
+pub(super) struct Ends {
+    /// The reader's latest report.
+    pub(super) progress: watch::Receiver<Progress>,
+    /// Encoded updates.
+    pub(super) updates: mpsc::Sender<Bytes>,
+}
+
+/// Why a feed ends before its reader closes it.
+enum Ended {
+    NotLeader,
+    Refused(ApiError),
+    Closed,
+}
+
+impl From<ApiError> for Ended {
+    fn from(error: ApiError) -> Self {
+        if error == ApiError::not_available() { Self::NotLeader } else { Self::Refused(error) }
+    }
+}
+
+/// Serves one channel.
+pub(super) async fn accept(replicator: Weak<Replicator>, incoming: Incoming) {
+    let Incoming { site, account, channel: Channel { mut sender, mut receiver, .. } } = incoming;
+    let Ok(Ok(Some(frame))) = tokio::time::timeout(SUBSCRIBE_TIMEOUT, receiver.recv()).await else { return };
+    let Some(replicator) = replicator.upgrade() else { return };
+    let Some(subscribe) = authenticated(frame, &site, &account) else {
+        return tracing::warn!("refused a feed to site {site}: its subscription is malformed");
+    };
+    let (report, progress) = watch::channel(Progress::default());
+    let (updates, mut outgoing) = mpsc::channel(1);
+    let send = async {
+        while let Some(update) = outgoing.recv().await
+            && sender.send(update).await.is_ok()
+        {}
+        outgoing.close();
+    };
+    let serve = route(&replicator, &account, subscribe, Ends { progress, updates });
+    // Either branch ends the feed, so nothing is resumed after it is cancelled.
+    tokio::select! {
+        _ = futures::future::join(serve, send) => {}
+        () = receive_progress(&mut receiver, &report, &site) => {}
+    }
+}
+
+/// The subscription in a frame, with the site and account that the link has authenticated.
+fn authenticated(frame: Bytes, site: &str, account: &AccountName) -> Option<Subscribe> {
+    let mut subscribe = Subscribe::decode(frame).ok()?;
+    let request = &mut subscribe.request;
+    request.account = account.as_str().to_owned();
+    let reader = request.reader.as_mut()?;
+    StreamName::parse(&reader.stream).ok()?;
+    // Streams of the same name in different sites must not share a consumer.
+    reader.consumer = readers::remote_consumer_name(site, &reader.consumer, reader.mirrors);
+    reader.site = site.to_owned();
+    Some(subscribe)
+}
+
+async fn receive_progress(receiver: &mut ChannelReceiver, report: &watch::Sender<Progress>, site: &str) {
+    while let Ok(Some(frame)) = receiver.recv().await {
+        match Progress::decode(frame) {
+            Ok(progress) => drop(report.send_replace(progress)),
+            Err(error) => return tracing::warn!("closed a feed to site {site}: {error}"),
+        }
+    }
+}
+
+/// Serves the feed here, through the leader, or tells the reader where the leader is.
+async fn route(replicator: &Replicator, account: &AccountName, subscribe: Subscribe, ends: Ends) {
+    let group = replicator.host.server.directory().group(account, &subscribe.request.stream);
+    let leader = group.and_then(|group| replicator.host.server.directory().leader(group));
+    match leader.filter(|leader| *leader != replicator.host.nodes.node()) {
+        Some(leader) if subscribe.may_tunnel => {
+            tunnel::carry(replicator.host.nodes.peers(), leader, &subscribe, ends).await
+        }
+        Some(_) | None => serve(replicator, account, subscribe, ends).await,
+    }
+}
+
+/// Serves a feed until it ends, and then tells the reader why.
+pub(super) async fn serve(replicator: &Replicator, account: &AccountName, subscribe: Subscribe, ends: Ends) {
+    let group = replicator.host.server.directory().group(account, &subscribe.request.stream);
+    let ended = match group.and_then(|group| replicator.host.local_leader(group)) {
+        Some(led) => Box::pin(stream(replicator, &led, subscribe, &ends)).await,
+        // A server that has just started may not know the stream yet.
+        None if group.is_some() || !*replicator.host.nodes.meta().caught_up().borrow() => Ended::NotLeader,
+        None => Ended::Refused(ApiError::stream_not_found()),
+    };
+    let last = match ended {
+        Ended::NotLeader => redirect(&replicator.host.server, group),
+        Ended::Refused(error) => Update::refused(&error),
+        Ended::Closed => return,
+    };
+    // The reader may be gone.
+    let _ = ends.updates.send(last.encode_to_vec().into()).await;
+}
+
+fn redirect(server: &Server, group: Option<GroupId>) -> Update {
+    let leader = group.and_then(|group| server.directory().leader(group));
+    let leader =
+        leader.filter(|leader| *leader != server.nodes.node()).map(|leader| server.nodes.name(leader));
+    let answer = FetchAnswer { elsewhere: true, ..FetchAnswer::default() };
+    Update { answer, leader: leader.unwrap_or_default(), ..Update::default() }
+}
+
+async fn stream(replicator: &Replicator, led: &LeaderHandle, subscribe: Subscribe, ends: &Ends) -> Ended {
+    let request = subscribe.request.clone();
+    let reader = request.reader.clone().unwrap_or_default();
+    let standby = RemoteStream { site: reader.site, stream: reader.stream };
+    let position = subscribe.standby.as_ref().map(|position| (position.last_seq, position.confirmed_seq));
+    let registered = match position {
+        Some(_) => register(&replicator.host.server, led, &subscribe, &standby).await,
+        None => track_reader(&replicator.host.server, &led.replica, &request).await,
+    };
+    if let Err(error) = registered {
+        return error.into();
+    }
+    if reader.leaves {
+        let _ = ends.updates.send(Update::default().encode_to_vec().into()).await;
+        return Ended::Closed;
+    }
+    let sender = match led.replica.read(|machine, _| FeedSender::new(machine, subscribe)) {
+        Ok(sender) => sender.sharing(&replicator.shared.copy_budget),
+        Err(error) => return error.into(),
+    };
+    let reports = async {
+        match position {
+            Some(position) => confirm(led, standby, position, ends.progress.clone()).await,
+            None => settle(&replicator.host.server, led, request, ends.progress.clone()).await,
+        }
+    };
+    // Each branch ends the feed, so nothing is resumed after it is cancelled.
+    tokio::select! {
+        biased;
+        ended = reports => ended,
+        ended = send_updates(&replicator.host.server, led, sender, ends) => ended,
+        () = deposed(led) => Ended::NotLeader,
+    }
+}
+
+/// Records in the stream's log that a standby follows it, or no longer does.
+async fn register(
+    server: &Server,
+    LeaderHandle { replica, .. }: &LeaderHandle,
+    subscribe: &Subscribe,
+    standby: &RemoteStream,
+) -> Result<(), ApiError> {
+    server.nodes.meta().read(|meta| meta.require_level("a standby in another site", FeatureLevel::V2))?;
+    let leaves = subscribe.request.reader.as_ref().is_some_and(|reader| reader.leaves);
+    if let Some(position) = &subscribe.standby {
+        fencing::check_history(server, replica, position, &standby.site).await?;
+    }
+    let command = replica.read(|machine, _| {
+        if machine.level() < FeatureLevel::V2 {
+            return Err(ApiError::not_available());
+        }
+        let is_known = machine.standbys().contains(standby);
+        if leaves {
+            return Ok(is_known.then(|| SiteCommand::RemoveStandby(standby.clone())));
+        }
+        subscribe.standby.iter().try_for_each(|position| standby::check_position(machine, position))?;
+        if !is_known && machine.standbys().len() >= STANDBYS_MAX {
+            return Err(ApiError::replication_refused(format_args!(
+                "the origin has {STANDBYS_MAX} standbys"
+            )));
+        }
+        Ok((!is_known).then(|| SiteCommand::AddStandby(standby.clone())))
+    })?;
+    let Some(command) = command else { return Ok(()) };
+    let command = StreamCommand::Site { now: replica.now(server.clock()), command };
+    replica.propose(&command).await.map(drop).map_err(|_| ApiError::not_available())
+}
+
+async fn send_updates(server: &Server, led: &LeaderHandle, mut sender: FeedSender, ends: &Ends) -> Ended {
+    let mut progress = ends.progress.clone();
+    // Keeps a fetched message cached until it is read.
+    let mut _fetch;
+    loop {
+        let moved = led.leader.moved();
+        tokio::pin!(moved);
+        // Before the poll, so that a commit in between is not missed.
+        moved.as_mut().enable();
+        if !is_leading(led) {
+            return Ended::NotLeader;
+        }
+        if progress.has_changed().unwrap_or(false) {
+            sender.on_progress(&progress.borrow_and_update());
+        }
+        let now = led.replica.now(server.clock());
+        match led.replica.read(|machine, view| sender.poll(machine, view, now)) {
+            Ok(Next::Send(mut update)) => {
+                if sender.accepts_compression() {
+                    update.answer.block = led.replica.compressed(&update.answer.block);
+                }
+                if ends.updates.send(update.encode_to_vec().into()).await.is_err() {
+                    return Ended::Closed;
+                }
+                if update.answer.through < update.answer.last_seq {
+                    // Publishers come before a catch-up.
+                    tokio::task::yield_now().await;
+                }
+            }
+            Ok(Next::Continue) => tokio::task::yield_now().await,
+            Ok(Next::Fetch(seq)) => match led.replica.fetch_tiered(seq).await {
+                Ok(fetch) => _fetch = fetch,
+                Err(error) => return ApiError::stream_general(error).into(),
+            },
+            // All are cancel safe.
+            Ok(Next::Wait(span)) => tokio::select! {
+                () = moved, if sender.has_credit() => {}
+                changed = progress.changed(), if !sender.has_credit() => match changed {
+                    Ok(()) => sender.on_progress(&progress.borrow()),
+                    Err(_) => return Ended::Closed,
+                },
+                () = tokio::time::sleep(span.to_std()) => {}
+            },
+            Err(error) => return error.into(),
+        }
+    }
+}
+
+/// Passes a standby's commits on to the publishes that wait for them.
+async fn confirm(
+    led: &LeaderHandle,
+    standby: RemoteStream,
+    (mut stored_seq, mut confirmed_seq): (u64, Option<u64>),
+    mut progress: watch::Receiver<Progress>,
+) -> Ended {
+    let ingest = &led.leader.ingest;
+    let feed = ingest.standbys.connect(standby);
+    loop {
+        feed.confirm(stored_seq, confirmed_seq.unwrap_or(stored_seq));
+        ingest.on_confirmed();
+        if progress.changed().await.is_err() {
+            return Ended::Closed;
+        }
+        Progress { stored_seq, confirmed_seq, .. } = *progress.borrow_and_update();
+    }
+}
+
+/// Lets a work-queue or interest origin remove what an ordinary mirror or source has committed.
+async fn settle(
+    server: &Server,
+    led: &LeaderHandle,
+    mut request: FetchRequest,
+    mut progress: watch::Receiver<Progress>,
+) -> Ended {
+    while progress.changed().await.is_ok() {
+        let Progress { stored_seq, identity, .. } = progress.borrow_and_update().clone();
+        if let Some(reader) = &mut request.reader {
+            (reader.stored, reader.identity) = (stored_seq, identity);
+        }
+        if let Err(error) = track_reader(server, &led.replica, &request).await {
+            return error.into();
+        }
+    }
+    Ended::Closed
+}
+
+fn is_leading(LeaderHandle { replica, leader }: &LeaderHandle) -> bool {
+    replica.leader().is_some_and(|current| Arc::ptr_eq(&current, leader))
+}
+
+async fn deposed(led: &LeaderHandle) {
+    while is_leading(led) {
+        tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,81 @@
+//! Records in a standby's metadata that its origin was deleted or created again.
+//!
+//! The error that tells a standby so lasts only until the origin's site is gone or the standby's leader changes, and that is
+//! when `levee site promote` needs it. Decision 80.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use levee_protocol::api::site::{OriginLoss, RefreshRequest};
+use levee_protocol::api::{ApiError, Endpoint};
+use levee_replica::stream::Replica;
+use serde::de::IgnoredAny;
+use tokio::sync::watch;
+
+use crate::replication::Replicator;
+
+const RETRY: Duration = Duration::from_secs(1);
+
+/// What the origin's site last said of the origin. Recording it does not hold up the standby.
+#[derive(Default)]
+pub(super) struct LossRecorder(watch::Sender<Option<OriginLoss>>);
+
+impl LossRecorder {
+    /// A subscription has failed. Most errors, such as an unreachable site, say nothing about the origin.
+    pub(super) fn on_failure(&self, error: Option<&ApiError>) {
+        if let Some(loss) = error.and_then(|error| OriginLoss::of_refusal(&error.description)) {
+            self.0.send_replace(Some(loss));
+        }
+    }
+
+    /// The origin has accepted the standby.
+    pub(super) fn on_subscribed(&self) {
+        self.0.send_replace(None);
+    }
+
+    /// The task that has meta record what is learned from now on.
+    pub(super) fn record(
+        &self,
+        replicator: Arc<Replicator>,
+        replica: Arc<Replica>,
+    ) -> impl Future<Output = ()> + use<> {
+        let mut learned = self.0.subscribe();
+        async move {
+            while learned.changed().await.is_ok() {
+                let mut has_warned = false;
+                let mut recorded = replica.assignment().config.origin_loss();
+                loop {
+                    let origin_loss = *learned.borrow_and_update();
+                    if origin_loss == recorded {
+                        break;
+                    }
+                    match record(&replicator, &replica, origin_loss).await {
+                        Ok(()) => recorded = origin_loss,
+                        Err(error) => {
+                            if !std::mem::replace(&mut has_warned, true) {
+                                let name = replica.assignment().config.name.clone();
+                                tracing::warn!(
+                                    "standby '{name}' can't record whether its origin exists: {error}"
+                                );
+                            }
+                            tokio::time::sleep(RETRY).await;
+                            recorded = replica.assignment().config.origin_loss();
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Returns when the stream's leader has the change.
+async fn record(
+    replicator: &Replicator,
+    replica: &Replica,
+    origin_loss: Option<OriginLoss>,
+) -> Result<(), ApiError> {
+    let assignment = replica.assignment();
+    let request = RefreshRequest { group: Some(assignment.group.0), origin_loss };
+    let endpoint = (Endpoint::SiteRefresh, assignment.config.name.as_str());
+    replicator.api.request::<IgnoredAny>(&assignment.account, endpoint, &request).await.map(drop)
+}

@@ -1,0 +1,85 @@
+//! Proposes an update to a standby's log.
+
+use std::fmt::Display;
+
+use levee_broker_core::feed::{seed, standby};
+use levee_broker_core::stream::{PublishReply, ReadFailed, Reply};
+use levee_protocol::api::ApiError;
+use levee_protocol::command::StreamCommand;
+use levee_protocol::command::site::SiteCommand;
+use levee_protocol::feed::Update;
+use levee_protocol::record::Block;
+use levee_raft::ProposeError;
+use levee_replica::stream::{Replica, StreamHost, usage};
+use levee_storage::kind::BLOCK;
+
+/// Returns when the standby has committed the update. After a failure it may have committed a part.
+pub(super) async fn store(host: &StreamHost, replica: &Replica, mut update: Update) -> Result<(), ApiError> {
+    let messages = update.answer.messages().map_err(ApiError::replication_refused)?;
+    if let Some(changes) = replica.read(|machine, _| standby::take_changes(machine, &mut update)) {
+        let (now, command) = (replica.now(host.server.clock()), SiteCommand::Follow(changes));
+        if let Reply::Rejected(error) =
+            replica.propose(&StreamCommand::Site { now, command }).await.map_err(failed)?
+        {
+            return Err(error);
+        }
+    }
+    if update.seeded.is_empty() {
+        return store_messages(host, replica, &update, messages.as_ref()).await;
+    }
+    let seed = replica.assignment().seed.and_then(|seed| host.replica(seed.group));
+    // The next subscription lists only what the seed still has.
+    let seed = seed.ok_or_else(ApiError::not_available)?;
+    let unreadable = |error: &dyn Display| {
+        ApiError::stream_general(format_args!("stream '{}': {error}", seed.assignment().config.name))
+    };
+    // Keeps a fetched message cached until it is read.
+    let mut _fetch;
+    while let last = replica.read(|machine, _| machine.last_seq().0)
+        && last < update.answer.through
+    {
+        let from = update.answer.from.max(last + 1);
+        let part =
+            seed.read(|machine, view| seed::resolve(&update, messages.as_ref(), from, (machine, view)));
+        if let Err(ReadFailed::Tiered(seq)) = part {
+            _fetch = seed.fetch_tiered(seq).await.map_err(|error| unreadable(&error))?;
+            continue;
+        }
+        let part = part.map_err(|error| unreadable(&error))?;
+        let messages = part.answer.messages().map_err(ApiError::stream_general)?;
+        store_messages(host, replica, &part, messages.as_ref()).await?;
+    }
+    Ok(())
+}
+
+async fn store_messages(
+    host: &StreamHost,
+    replica: &Replica,
+    update: &Update,
+    messages: Option<&Block>,
+) -> Result<(), ApiError> {
+    loop {
+        let now = replica.now(host.server.clock());
+        let next = replica.read(|machine, _| standby::next_block(machine, update, messages, now))?;
+        let Some(block) = next else { return Ok(()) };
+        // A block without messages may complete a cut whose removals free a full standby.
+        let admit = |_| usage::admit(host, &replica.assignment(), block.as_bytes().len());
+        let _charge = messages.map(admit).transpose()?;
+        let (_, reply) =
+            replica.group().propose(BLOCK, replica.compressed(block.as_bytes())).await.map_err(failed)?;
+        // A block whose claim is outdated changes nothing, and the next one starts from what the log has.
+        if let Some(Reply::Publish(replies)) = reply.downcast_ref::<Reply>()
+            && let Some(PublishReply::Rejected(error)) =
+                replies.iter().find(|reply| matches!(reply, PublishReply::Rejected(_)))
+        {
+            return Err(error.clone());
+        }
+    }
+}
+
+fn failed(error: ProposeError) -> ApiError {
+    match error {
+        ProposeError::NoSpace => ApiError::insufficient_resources(),
+        _ => ApiError::not_available(),
+    }
+}

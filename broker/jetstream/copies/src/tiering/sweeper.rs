@@ -1,0 +1,148 @@
+//! The leader's task that deletes a stream's objects: those that left the manifest, and orphans.
+//!
+//! An orphan is an object of an earlier epoch that is not in the manifest. No entry can commit it any more, so the verdict holds
+//! however old this replica's state is, and also if this node no longer leads. But it holds only for this cluster's log, so
+//! an object is deleted only after a grace period in which no other cluster has claimed it (decision 94).
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use levee_broker_core::stream::tier::object_path;
+use levee_protocol::command::tier::ObjectId;
+use levee_protocol::ids::Seq;
+use levee_replica::stream::Replica;
+use levee_replica::tier_ownership::Ownership;
+use levee_runtime::blocking::run_blocking;
+use levee_storage::Failpoint;
+use levee_tier::{Error, Tier};
+use tokio::time::Instant;
+
+use super::Shared;
+use super::retry::{Retry, Work};
+
+/// The second sweep of an epoch finds the uploads that the previous leader still had in flight.
+pub(super) const SECOND_SWEEP_AFTER: Duration = Duration::from_secs(120);
+pub(super) const SWEEP_INTERVAL: Duration = Duration::from_secs(6 * 3600);
+/// The objects that are deleted on the strength of one look at the ownership.
+pub(super) const DELETES_PER_STEP: usize = 256;
+/// The manifest entries that are read under one hold of the stream's lock.
+const ENTRIES_PER_STEP: usize = 4096;
+
+/// Runs until it is dropped.
+pub(super) async fn run(
+    replica: Arc<Replica>,
+    tier: Arc<Tier>,
+    ownership: Arc<Ownership>,
+    shared: Arc<Shared>,
+) {
+    let mut checks = ownership.standing.subscribe();
+    let (mut deletes, mut sweeps) = (Retry::new(Work::Delete), Retry::new(Work::Sweep));
+    // When the next sweep is due, and the interval after it.
+    let mut sweep: Option<(Instant, Duration)> = None;
+    loop {
+        if shared.is_sweep_due.swap(false, Ordering::AcqRel) {
+            sweep = Some((Instant::now(), SECOND_SWEEP_AFTER));
+        }
+        if let Some((due, interval)) = sweep
+            && due <= Instant::now()
+        {
+            let orphans = sweeps.record(&shared.failures, &replica, find_orphans(&replica, &tier).await);
+            sweep = Some(match orphans {
+                Some(orphans) => {
+                    orphans.into_iter().for_each(|id| shared.discard(id));
+                    (Instant::now() + interval, SWEEP_INTERVAL)
+                }
+                None => (sweeps.pending().unwrap_or(due), interval),
+            });
+        }
+        if deletes.pending().is_none() {
+            deletes.record(
+                &shared.failures,
+                &replica,
+                delete_garbage(&replica, &tier, &ownership, &shared).await,
+            );
+        }
+        let has_garbage = !shared.garbage.lock().is_empty();
+        let wake = deletes.pending().into_iter().chain(sweep.map(|(due, _)| due)).min();
+        tokio::select! {
+            () = tokio::time::sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
+            () = shared.has_garbage.notified() => {}
+            // Only a check ends a grace period.
+            Ok(()) = checks.changed(), if has_garbage => {}
+        }
+    }
+}
+
+/// A backup that is in progress may still read the objects that the manifest had when it began.
+async fn delete_garbage(
+    replica: &Replica,
+    tier: &Tier,
+    ownership: &Ownership,
+    shared: &Shared,
+) -> Result<(), Error> {
+    let mut garbage: Vec<(Instant, ObjectId)> = {
+        let garbage = shared.garbage.lock();
+        garbage.iter().filter(|(_, at)| ownership.may_delete(**at)).map(|(id, at)| (*at, *id)).collect()
+    };
+    garbage.sort_unstable();
+    for step in garbage.chunks(DELETES_PER_STEP) {
+        if replica.has_backups() || !step.last().is_some_and(|(found_at, _)| ownership.may_delete(*found_at))
+        {
+            break;
+        }
+        let paths: Vec<String> = replica.read(|machine, _| {
+            step.iter().map(|(_, id)| object_path(machine.tier().directory(), *id)).collect()
+        });
+        Failpoint::TierDeleting.reached();
+        tier.delete_all(paths).await?;
+        Failpoint::TierDeleted.reached();
+        let mut garbage = shared.garbage.lock();
+        for (_, id) in step {
+            garbage.remove(id);
+        }
+    }
+    Ok(())
+}
+
+/// Compares the stream's directory with its manifest. Also records the objects that the tier has lost.
+async fn find_orphans(replica: &Replica, tier: &Tier) -> Result<Vec<ObjectId>, Error> {
+    let (directory, epoch) =
+        replica.read(|machine, _| (machine.tier().directory().to_owned(), machine.tier().epoch()));
+    if epoch == 0 {
+        return Ok(Vec::new());
+    }
+    let listed = tier.list(&directory).await?;
+    Ok(run_blocking(|| {
+        let listed = listed.iter().filter_map(|listed| {
+            let id = ObjectId::parse(listed.name.strip_prefix(directory.as_str())?.strip_prefix('/')?)?;
+            (id.epoch < epoch).then_some((id, listed.bytes))
+        });
+        let mut orphans: HashMap<ObjectId, u64> = listed.collect();
+        let (mut from, mut lost) = (Some(Seq::NONE), Vec::new());
+        while let Some(seq) = from.take() {
+            replica.read(|machine, _| {
+                for object in machine.tier().objects_from(seq).take(ENTRIES_PER_STEP) {
+                    from = Some(object.last.next());
+                    let found = orphans.remove(&object.id);
+                    if object.id.epoch < epoch && found != Some(object.bytes) {
+                        lost.push(object.clone());
+                    }
+                    if object.id.epoch < epoch && found.is_none() {
+                        let missing = Error::Missing(machine.tier().path(object));
+                        replica.tier_reader.damage.record(object, object.first, Err(&missing));
+                    }
+                }
+            });
+        }
+        if let Some(first) = lost.first() {
+            tracing::error!(
+                "{} objects of stream '{}' are missing from {directory} in the object store, or have the wrong size; the first is {first:?}",
+                lost.len(),
+                replica.assignment().config.name,
+            );
+        }
+        orphans.into_keys().collect()
+    }))
+}

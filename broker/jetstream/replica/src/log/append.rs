@@ -1,0 +1,326 @@
+//! Hot path: appends. One task per log joins the waiting runs into a block, and keeps several blocks in flight. Work is per
+//! run, apart from one copy of each record.
+
+use std::sync::Arc;
+
+use futures::future::{BoxFuture, FutureExt};
+use levee_broker_core::stream::{Composition, PublishReply};
+use levee_protocol::api::ApiError;
+use levee_protocol::ids::Seq;
+use levee_protocol::record::{Block, RECORD_ROOM_BYTES};
+use levee_protocol::topic::{ProducerBatch, RUN_CLAIM, RunClaim};
+use levee_router::{Inbound, MessageRef, RouteBatch};
+use levee_runtime::rng::Rng;
+use levee_runtime::{clock, tasks};
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
+
+use crate::log::Log;
+use crate::stream::duty::Duty;
+use crate::stream::ingest::{CONFIRM_TIMEOUT, DirectWrite, republish};
+
+/// Further runs are refused. The frontend bounds their bytes.
+const WAITING_MAX: usize = 16_384;
+/// Besides the block whose commit is awaited. Runs that arrive meanwhile share the next block.
+const IN_FLIGHT_MAX: usize = 2;
+/// Committed blocks that wait for a standby in zero-loss mode.
+const UNCONFIRMED_MAX: usize = 256;
+/// A block takes no further run at this size.
+const BLOCK_BYTES: usize = 1 << 20;
+/// Room for a claim, and for the header that repeats it.
+const CLAIM_BYTES: usize = 160;
+
+/// Messages that are stored together or not at all.
+#[derive(Default)]
+pub struct Run {
+    /// At least one, on subjects that the stream captures.
+    pub messages: Inbound,
+    /// Makes a retry of the run harmless.
+    pub producer: Option<ProducerBatch>,
+    /// See [`RunClaim::follows_first`].
+    pub follows_first: bool,
+    /// Whether core subscribers get the messages once they are stored.
+    pub is_published: bool,
+}
+
+type Outcome = Result<Seq, ApiError>;
+
+/// Sends the outcome of a run when it is dropped, as it also is when leadership ends.
+struct Responder {
+    to: Option<oneshot::Sender<Outcome>>,
+    outcome: Option<Outcome>,
+    is_proposed: bool,
+}
+
+impl Responder {
+    fn respond(mut self, outcome: Outcome) {
+        self.outcome = Some(outcome);
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        let interrupted =
+            if self.is_proposed { ApiError::publish_outcome_unknown } else { ApiError::not_available };
+        if let Some(to) = self.to.take() {
+            // The client may have disconnected.
+            let _ = to.send(self.outcome.take().unwrap_or_else(|| Err(interrupted())));
+        }
+    }
+}
+
+struct Proposed {
+    runs: Vec<(Run, Responder)>,
+    block: Block,
+    composition: Option<Arc<Composition>>,
+    replies: BoxFuture<'static, Result<Vec<PublishReply>, ApiError>>,
+    write: DirectWrite,
+}
+
+struct Committed {
+    /// With the first sequence of each run.
+    stored: Vec<(Seq, Responder)>,
+    last: Seq,
+    deadline: Instant,
+    _write: DirectWrite,
+}
+
+/// One leader's queue of runs. Its task starts with the first.
+#[derive(Default)]
+pub(crate) struct Appender(Mutex<State>);
+
+#[derive(Default)]
+enum State {
+    #[default]
+    Idle,
+    Running {
+        queue: mpsc::Sender<(Run, Responder)>,
+        _task: tasks::Scope,
+    },
+    Stopped,
+}
+
+impl Duty for Appender {
+    fn stop(&self) {
+        *self.0.lock() = State::Stopped;
+    }
+}
+
+impl Log {
+    /// Queues a run at once, behind all earlier ones. Resolves to its first sequence when it is as safe as a PubAck promises.
+    /// After [`ApiError::not_available`], it is certainly not stored.
+    pub fn append(&self, run: Run) -> impl Future<Output = Outcome> + use<> {
+        assert!(!run.messages.items.is_empty(), "a run has messages");
+        let (to, outcome) = oneshot::channel();
+        let responder = Responder { to: Some(to), outcome: None, is_proposed: false };
+        match self.check_copies(&run) {
+            Ok(()) => self.enqueue(run, responder),
+            Err(error) => responder.respond(Err(error)),
+        }
+        outcome.map(|outcome| outcome.expect("a responder responds when it is dropped"))
+    }
+
+    /// A retried run makes no copies, so one that was lost with a leader would stay lost.
+    fn check_copies(&self, Run { messages, .. }: &Run) -> Result<(), ApiError> {
+        let stream = self.stream();
+        let Some(composition) = stream.config.republish.as_ref().and_then(|_| self.composition()) else {
+            return Ok(());
+        };
+        let (directory, mut rng) = (self.host.server.directory(), Rng::new());
+        // As for publishes, a stream that has always been in this site never meant its copies for a standby's origin.
+        let minds_standbys = self.replica.read(|machine, _| machine.is_replicated());
+        let destination = messages.items.iter().find_map(|item| {
+            let stored = composition.subject(messages.subject(item), &mut || rng.draw());
+            let subject = composition.republished_subject(&stored, &mut || rng.draw())?;
+            let standby =
+                || directory.standby_capturing(&stream.account, &subject).filter(|_| minds_standbys);
+            directory.capturing(&stream.account, &subject).or_else(standby)
+        });
+        destination.and_then(|group| directory.name(group)).map_or(Ok(()), |name| {
+            Err(ApiError::republish_refused(
+                name,
+                "copies of batches could be lost; give that stream a source instead",
+            ))
+        })
+    }
+
+    fn composition(&self) -> Option<Arc<Composition>> {
+        self.replica.read(|machine, _| machine.composition().cloned())
+    }
+
+    fn enqueue(&self, run: Run, responder: Responder) {
+        let mut state = self.leader.duty::<Appender>().0.lock();
+        if matches!(*state, State::Idle) {
+            let ((queue, waiting), task) = (mpsc::channel(WAITING_MAX), tasks::Scope::default());
+            task.spawn("log appends", self.clone().run(waiting));
+            *state = State::Running { queue, _task: task };
+        }
+        if let State::Running { queue, .. } = &*state {
+            match queue.try_send((run, responder)) {
+                Ok(()) => {}
+                Err(TrySendError::Full((_, responder))) => {
+                    responder.respond(Err(ApiError::too_many_requests()))
+                }
+                // The task has failed. The client's retry starts another.
+                Err(TrySendError::Closed(_)) => *state = State::Idle,
+            }
+        }
+    }
+
+    async fn run(self, waiting: mpsc::Receiver<(Run, Responder)>) {
+        let ((proposing, proposed), (committing, committed)) =
+            (mpsc::channel(IN_FLIGHT_MAX), mpsc::channel(UNCONFIRMED_MAX));
+        futures::join!(
+            self.propose(waiting, proposing),
+            self.commit(proposed, committing),
+            self.respond(committed)
+        );
+    }
+
+    async fn propose(&self, mut waiting: mpsc::Receiver<(Run, Responder)>, out: mpsc::Sender<Proposed>) {
+        let size = |Run { messages, .. }: &Run| {
+            CLAIM_BYTES + messages.chunk.len() + messages.items.len() * RECORD_ROOM_BYTES
+        };
+        let mut rng = Rng::new();
+        while let Some(first) = waiting.recv().await
+            && let Ok(slot) = out.reserve().await
+            && let Some(write) = self.leader.ingest.begin_direct().await
+        {
+            let (mut bytes, mut runs) = (size(&first.0), vec![first]);
+            while bytes < BLOCK_BYTES
+                && let Ok(next) = waiting.try_recv()
+            {
+                bytes += size(&next.0);
+                runs.push(next);
+            }
+            // A promotion may be ahead in the log, and a standby's configuration has no subject transform.
+            if let Some(error) = self.replica.read(|machine, _| machine.role_error()) {
+                runs.into_iter().for_each(|(_, responder)| responder.respond(Err(error.clone())));
+                continue;
+            }
+            let composition = self.composition();
+            let block = self.block(&runs, bytes, composition.as_deref(), &mut rng);
+            runs.iter_mut().for_each(|(_, responder)| responder.is_proposed = true);
+            let replies = write.propose(&self.host, &self.replica, &block).boxed();
+            slot.send(Proposed { runs, block, composition, replies, write });
+        }
+    }
+
+    fn block(
+        &self,
+        runs: &[(Run, Responder)],
+        bytes: usize,
+        composition: Option<&Composition>,
+        rng: &mut Rng,
+    ) -> Block {
+        let (memory, born) =
+            (self.host.server.storage().buffer_pool(), self.replica.read(|machine, _| machine.born()));
+        let (mut block, mut first_header) = (memory.builder(bytes), Vec::new());
+        for (Run { messages, producer, follows_first, .. }, _) in runs {
+            let count = u32::try_from(messages.items.len()).expect("the frontend bounds a run");
+            let claim = RunClaim { count, producer: *producer, follows_first: *follows_first };
+            block.push_flagged(RUN_CLAIM, b"", b"", &claim.encode_to_vec());
+            let mut unannounced = *producer;
+            for item in &messages.items {
+                let (subject, mut header) = (messages.subject(item), messages.header(item));
+                if let Some(batch) = unannounced.take() {
+                    first_header.clear();
+                    batch.write_header((count, born), header, &mut first_header);
+                    header = &first_header;
+                }
+                let transformed =
+                    composition.map(|composition| composition.subject(subject, &mut || rng.draw()));
+                block.push(transformed.as_deref().unwrap_or(subject), header, messages.payload(item));
+            }
+        }
+        memory.finish(block, self.replica.now(self.host.server.clock()))
+    }
+
+    async fn commit(&self, mut proposed: mpsc::Receiver<Proposed>, out: mpsc::Sender<Committed>) {
+        let (mut route, mut rng) = (self.host.server.router().batch(), Rng::new());
+        while let Some(Proposed { runs, block, composition, replies, write }) = proposed.recv().await {
+            let replies = match replies.await {
+                Ok(replies) => replies,
+                Err(error) => {
+                    runs.into_iter().for_each(|(_, responder)| responder.respond(Err(error.clone())));
+                    continue;
+                }
+            };
+            let (mut stored, mut rest) = (Vec::with_capacity(runs.len()), &replies[..]);
+            for (run, responder) in runs {
+                let own;
+                (own, rest) = rest.split_at(1 + run.messages.items.len());
+                self.publish(&run, &own[1..], &mut route);
+                match &own[0] {
+                    PublishReply::Stored { seq, .. } | PublishReply::Duplicate { seq } => {
+                        stored.push((*seq, responder))
+                    }
+                    PublishReply::Rejected(error) => responder.respond(Err(error.clone())),
+                    PublishReply::Outdated | PublishReply::Skipped => {
+                        responder.respond(Err(ApiError::not_available()))
+                    }
+                }
+            }
+            if let Some(composition) = &composition {
+                republish(
+                    &mut route,
+                    &self.stream().account,
+                    (composition, &block),
+                    &replies,
+                    &mut rng,
+                    &mut |_, _| {},
+                );
+            }
+            route.flush();
+            // This covers duplicates, whose first attempt may never have reached the standby.
+            let last = self.replica.read(|machine, _| machine.last_seq());
+            if out
+                .send(Committed {
+                    stored,
+                    last,
+                    deadline: clock::monotonic() + CONFIRM_TIMEOUT,
+                    _write: write,
+                })
+                .await
+                .is_err()
+            {
+                return;
+            }
+            if route.pressure() {
+                route.wait_for_drain().await;
+            }
+        }
+    }
+
+    /// Passes the newly stored messages of a run to core subscribers. No stream captures them again.
+    fn publish(
+        &self,
+        Run { messages, is_published, .. }: &Run,
+        replies: &[PublishReply],
+        route: &mut RouteBatch,
+    ) {
+        let stream = self.stream();
+        for (item, reply) in messages.items.iter().zip(replies) {
+            if *is_published && matches!(reply, PublishReply::Stored { .. }) {
+                let (subject, header, payload) =
+                    (messages.subject(item), messages.header(item), messages.payload(item));
+                route.send(&stream.account, subject, MessageRef { subject, header, payload, reply: b"" });
+            }
+        }
+    }
+
+    async fn respond(&self, mut committed: mpsc::Receiver<Committed>) {
+        while let Some(Committed { stored, last, deadline, _write }) = committed.recv().await {
+            let confirmed = self.leader.ingest.until_confirmed(&self.replica, last.0, deadline).await;
+            let confirmed = confirmed.map_err(|error| {
+                if error == ApiError::not_available() { ApiError::publish_outcome_unknown() } else { error }
+            });
+            stored
+                .into_iter()
+                .for_each(|(first, responder)| responder.respond(confirmed.clone().map(|()| first)));
+        }
+    }
+}

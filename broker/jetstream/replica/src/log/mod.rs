@@ -1,0 +1,72 @@
+//! Streams as logs: for protocols whose clients connect to a stream's leader, append whole batches and read by position,
+//! without a consumer (decision 103).
+//!
+//! Nothing here checks a user's permissions. The frontend does.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `append` | atomic runs of records, pipelined and in order |
+//! | `read` | reads from a sequence, and lookups by time |
+//! | `position` | where logs begin and end, also on other servers |
+//! | `compaction` | the leader's task for a compacted stream |
+
+mod append;
+mod compaction;
+mod position;
+mod read;
+
+use std::sync::Arc;
+
+use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::GroupId;
+
+pub use self::append::Run;
+pub use self::position::{Position, positions, register_rpcs};
+pub use self::read::Page;
+use crate::stream::duty::DutyRegistry;
+use crate::stream::{Leader, LeaderHandle, Replica, StreamHost};
+
+/// Adds the duties of a log's leader, before any replica opens.
+pub fn register_duties(duties: &DutyRegistry) {
+    duties.register(append::Appender::default);
+    duties.register(compaction::CompactionDuty::default);
+}
+
+/// A stream that this server leads. It stops working when that leadership ends.
+#[derive(Clone)]
+pub struct Log {
+    host: Arc<StreamHost>,
+    replica: Arc<Replica>,
+    leader: Arc<Leader>,
+}
+
+impl Log {
+    /// `None` unless this server leads the stream, and its log has its configuration and feature level 3.
+    #[must_use]
+    pub fn open(host: &Arc<StreamHost>, group: GroupId) -> Option<Self> {
+        let LeaderHandle { replica, leader } = host.local_leader(group)?;
+        let is_ready =
+            replica.read(|machine, _| machine.level() >= FeatureLevel::V3 && machine.config().is_some());
+        is_ready.then(|| Self { host: Arc::clone(host), replica, leader })
+    }
+
+    /// The stream as meta has decided it.
+    #[must_use]
+    pub fn stream(&self) -> Arc<StreamAssignment> {
+        self.replica.assignment()
+    }
+
+    /// Whether the leadership has not ended, as far as this server knows.
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        self.host
+            .local_leader(self.replica.group_id())
+            .is_some_and(|now| Arc::ptr_eq(&now.leader, &self.leader))
+    }
+
+    /// Whether a quorum confirms the leadership. If so, reads see every write that was acknowledged before the call.
+    pub async fn confirm(&self) -> bool {
+        levee_raft::ReadIndex::default().confirm(self.replica.group()).await.is_ok() && self.is_current()
+    }
+}

@@ -1,0 +1,89 @@
+//! Where a log begins and ends, and its history across sites.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use levee_broker_core::stream::StreamMachine;
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{Json, Rpc};
+use levee_protocol::api::site::Role;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::feed::Lineage;
+use levee_protocol::ids::{GroupId, NodeId, Seq};
+use serde::{Deserialize, Serialize};
+
+use crate::log::Log;
+use crate::stream::StreamHost;
+
+const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The state of a log. Field names travel between servers.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct Position {
+    /// A reader below this sequence has missed messages through retention.
+    pub start: Seq,
+    /// The last assigned sequence.
+    pub last: Seq,
+    /// Its role between sites.
+    pub role: Role,
+    /// Its identity and epochs.
+    pub lineage: Lineage,
+}
+
+impl Position {
+    /// `None` for a standby that has not reached its origin.
+    fn of(machine: &StreamMachine) -> Option<Self> {
+        let role = machine.role();
+        let lineage = if role == Role::Standby { machine.followed_lineage()? } else { machine.lineage() };
+        Some(Self { start: machine.log_start(), last: machine.last_seq(), role, lineage })
+    }
+}
+
+impl Log {
+    /// `None` for a standby that has not reached its origin.
+    #[must_use]
+    pub fn position(&self) -> Option<Position> {
+        self.replica.read(|machine, _| Position::of(machine))
+    }
+}
+
+struct PositionsRpc;
+
+impl Rpc for PositionsRpc {
+    const KIND: Call = Call::LogPositions;
+    type Request = Json<Vec<GroupId>>;
+    type Response = Json<Vec<(GroupId, Position)>>;
+}
+
+pub fn register_rpcs(host: &Arc<StreamHost>) {
+    host.nodes.peers().serve(PositionsRpc, host, |host, Json(groups)| async move {
+        Json(groups.into_iter().filter_map(|group| Some((group, local(&host, group)?))).collect())
+    });
+}
+
+/// A replica that has applied meta's latest revision also knows of every promotion.
+fn local(host: &StreamHost, group: GroupId) -> Option<Position> {
+    let replica = host.replica(group)?;
+    let revision = replica.assignment().revision;
+    replica.read(|machine, _| Position::of(machine).filter(|_| machine.revision() >= revision))
+}
+
+/// The positions of logs, from local replicas, whose ends may lag, or else from their leaders. Unreachable ones are missing.
+pub async fn positions(host: &StreamHost, groups: &[GroupId]) -> BTreeMap<GroupId, Position> {
+    let (mut found, mut remote) = (BTreeMap::new(), BTreeMap::<NodeId, Vec<GroupId>>::new());
+    for group in groups.iter().copied() {
+        if let Some(position) = local(host, group) {
+            found.insert(group, position);
+        } else if let Some(leader) = host.server.directory().leader(group) {
+            remote.entry(leader).or_default().push(group);
+        }
+    }
+    remote.retain(|node, _| host.nodes.peers().supports(*node, FeatureLevel::V3));
+    let calls = remote
+        .into_iter()
+        .map(|(node, groups)| host.nodes.peers().call(node, PositionsRpc, Json(groups), CALL_TIMEOUT));
+    found.extend(join_all(calls).await.into_iter().flatten().flat_map(|Json(positions)| positions));
+    found
+}

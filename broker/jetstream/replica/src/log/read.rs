@@ -1,0 +1,91 @@
+//! Hot path: reads of a log. Each holds the stream's lock once, and never while it waits for the object store.
+
+use std::ops::ControlFlow;
+
+use levee_broker_core::stream::topic::TimeSearch;
+use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
+use levee_protocol::api::ApiError;
+use levee_protocol::ids::Seq;
+use levee_protocol::record::RecordRef;
+use tokio::sync::futures::Notified;
+
+use crate::log::Log;
+use crate::stream::Replica;
+
+/// How far a read has come.
+#[derive(Clone, Copy, Debug)]
+pub struct Page {
+    /// Every message up to this sequence was visited, or is removed.
+    pub through: Seq,
+    /// The log's last sequence at the time.
+    pub last: Seq,
+}
+
+impl Log {
+    /// Completes when the log has changed since this call, or leadership ends.
+    pub fn changed(&self) -> Notified<'_> {
+        self.leader.moved()
+    }
+
+    /// Visits the unexpired messages from a sequence on: at least one if there is any, and then as many as fit into
+    /// `bytes_max`. `visit` runs under the stream's lock. Fails only if it has visited none.
+    pub async fn read(
+        &self,
+        from: Seq,
+        bytes_max: usize,
+        mut visit: impl FnMut(Seq, RecordRef<'_>),
+    ) -> Result<Page, ApiError> {
+        let now = self.replica.now(self.host.server.clock());
+        let page = |machine: &StreamMachine, view: &dyn MessageView| {
+            let (mut next, mut bytes) = (from, 0);
+            let scanned = machine.scan_live(from, view, &mut |seq, record| {
+                bytes += record.framed_bytes();
+                if bytes > bytes_max && next > from {
+                    return ControlFlow::Break(());
+                }
+                if !machine.is_expired(seq, &record, now) {
+                    visit(seq, record);
+                }
+                next = seq.next();
+                ControlFlow::Continue(())
+            });
+            // The next read meets the same error.
+            scanned.or_else(|error| if next > from { Ok(()) } else { Err(error) })?;
+            let last = machine.last_seq();
+            Ok(Page { through: machine.next_live(next).map_or(last, |unread| Seq(unread.0 - 1)), last })
+        };
+        with_tier(&self.replica, page).await
+    }
+
+    /// The sequence and time of the first record with at least this time in milliseconds, or without one, of a record with the
+    /// highest time.
+    pub async fn find_time(&self, at_least: Option<i64>) -> Result<Option<(Seq, i64)>, ApiError> {
+        let mut search =
+            with_tier(&self.replica, |machine, view| TimeSearch::new(machine, view, at_least)).await?;
+        loop {
+            if let ControlFlow::Break(found) =
+                with_tier(&self.replica, |machine, view| search.step(machine, view)).await?
+            {
+                return Ok(found);
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+}
+
+/// Repeats a read until the tiered messages that it needs are cached.
+pub(crate) async fn with_tier<T>(
+    replica: &Replica,
+    mut read: impl FnMut(&StreamMachine, &dyn MessageView) -> Result<T, ReadFailed>,
+) -> Result<T, ApiError> {
+    // Keeps a fetched message cached until it is read.
+    let mut _fetch;
+    loop {
+        match replica.read(&mut read) {
+            Err(ReadFailed::Tiered(seq)) => {
+                _fetch = replica.fetch_tiered(seq).await.map_err(ApiError::stream_general)?
+            }
+            result => return result.map_err(ApiError::stream_general),
+        }
+    }
+}

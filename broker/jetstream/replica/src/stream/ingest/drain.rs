@@ -1,0 +1,276 @@
+//! What a planned fence waits for, so that a switchover loses no republished copy and no delete marker (decision 79).
+//!
+//! 1. The streams that republish into this one, directly or not, stop taking messages that have copies, and flush. They still take
+//!    each other's copies, so that a cycle runs empty. That is repeated until no further copy was sent.
+//! 2. This stream stops, and flushes its own copies.
+//! 3. After the fence the others continue, and refuse the messages whose copies it would get.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{Proto, Rpc};
+use levee_meta::nodes::Nodes;
+use levee_protocol::api::site::FenceRequest;
+use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::GroupId;
+use levee_protocol::subject;
+use levee_runtime::clock::monotonic;
+use prost::Message;
+
+use crate::stream::ingest::release::Paused;
+use crate::stream::{LeaderHandle, Replica, StreamHost};
+
+/// Leaves time for the fence itself within a client's five seconds.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// A stream continues after this long even if the server that drains it is gone.
+const LEASE: Duration = Duration::from_secs(5);
+const RESUME_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// Keeps a drained stream and its upstream streams stopped.
+#[must_use]
+pub struct Drained<'a> {
+    host: &'a Arc<StreamHost>,
+    led: &'a LeaderHandle,
+    upstream: Vec<GroupId>,
+    paused: Option<Paused>,
+}
+
+/// Drains a stream that this server leads, if the request is a planned fence of it. After an error it must not be fenced.
+pub async fn before_fence<'a>(
+    host: &'a Arc<StreamHost>,
+    led: &'a LeaderHandle,
+    request: &FenceRequest,
+) -> Result<Drained<'a>, ApiError> {
+    let mut drained = Drained { host, led, upstream: Vec::new(), paused: None };
+    let is_meant =
+        led.replica.read(|machine, _| !machine.is_frozen() && machine.lineage().identity == request.identity);
+    if !(request.planned && is_meant) {
+        return Ok(drained);
+    }
+    drained.upstream = upstream_of(&host.nodes, &led.replica);
+    let late = |_| {
+        Err(ApiError::replication_refused("its republished copies or delete markers were not stored in time"))
+    };
+    if let Err(error) = tokio::time::timeout(DRAIN_TIMEOUT, drained.drain()).await.unwrap_or_else(late) {
+        drained.finish().await;
+        if error == ApiError::not_available() {
+            // The dispatcher sends the request to the next leader.
+            return Err(error);
+        }
+        return Err(ApiError::replication_refused(format_args!(
+            "the stream was not fenced: {}",
+            error.description
+        )));
+    }
+    Ok(drained)
+}
+
+impl Drained<'_> {
+    /// Lets the streams continue, whether or not the fence has succeeded.
+    pub async fn finish(mut self) {
+        let LeaderHandle { replica, leader } = self.led;
+        leader.ingest.republishing.end_drain(replica.group_id());
+        self.paused = None;
+        let refusal = replica.read(|machine, _| machine.role_error()).map(|error| error.description);
+        let request = Request { fenced: replica.group_id().0, resumes: true, refusal, ..Request::default() };
+        // A stream that misses this continues when its lease ends, and learns of the fence from its next barrier.
+        let _ = self.call_upstream(request, RESUME_TIMEOUT).await;
+    }
+
+    async fn drain(&mut self) -> Result<(), ApiError> {
+        let LeaderHandle { replica, leader } = self.led;
+        let request = Request { fenced: replica.group_id().0, ..Request::default() };
+        let mut before = Vec::new();
+        loop {
+            let blocks_copied = self.call_upstream(request.clone(), DRAIN_TIMEOUT).await?;
+            if blocks_copied == before {
+                break;
+            }
+            before = blocks_copied;
+        }
+        let config = &replica.assignment().config;
+        if config.republish.is_none() && config.subject_delete_marker_ttl.is_zero() {
+            return Ok(());
+        }
+        let (ingest, republishing) = (&leader.ingest, &leader.ingest.republishing);
+        self.paused = Some(ingest.pause_now());
+        republishing.begin_drain(replica.group_id(), monotonic() + LEASE);
+        // In this order: publishes and ticks leave markers, and markers are the last writes.
+        while !ingest.queue.lock().is_drained()
+            || republishing.has_own_writes()
+            || replica.read(|machine, _| machine.has_pending_markers())
+            || republishing.has_own_writes()
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        if ingest.queue.lock().is_closed() {
+            return Err(ApiError::not_available());
+        }
+        republishing.flush(self.host).await.map(drop)
+    }
+
+    /// Returns how many blocks with copies each upstream stream has had.
+    async fn call_upstream(&self, request: Request, timeout: Duration) -> Result<Vec<u64>, ApiError> {
+        let (host, peers) = (self.host, self.host.nodes.peers());
+        let call = async |group: &GroupId| {
+            // A stream without a leader stores nothing, and an earlier release does not take part.
+            let takes_part = |node: &_| *node == host.nodes.node() || peers.supports(*node, FeatureLevel::V3);
+            let Some(leader) = host.server.directory().leader(*group).filter(takes_part) else {
+                return Ok(0);
+            };
+            let request = Proto(Request { group: group.0, ..request.clone() });
+            let why = match peers.call(leader, DrainRpc, request, timeout).await {
+                Ok(Some(Proto(Response { blocks_copied: Some(blocks), error: None }))) => return Ok(blocks),
+                Ok(Some(Proto(Response { error: Some(why), .. }))) => why,
+                Ok(_) | Err(_) => "its leader does not answer".to_owned(),
+            };
+            let name = host.server.directory().name(*group).unwrap_or_default();
+            Err(ApiError::replication_refused(format_args!(
+                "stream '{name}', which republishes into it: {why}"
+            )))
+        };
+        let mut calls = Vec::with_capacity(self.upstream.len());
+        for group in &self.upstream {
+            calls.push(call(group));
+        }
+        join_all(calls).await.into_iter().collect()
+    }
+}
+
+/// The streams whose republished copies can reach this one. It is among them if it is part of a cycle.
+fn upstream_of(nodes: &Nodes, replica: &Replica) -> Vec<GroupId> {
+    let assignment = replica.assignment();
+    let mut republishers: BTreeMap<GroupId, (String, Vec<String>)> = nodes.meta().read(|meta| {
+        let streams = meta.streams(&assignment.account);
+        streams
+            .filter_map(|stream| {
+                Some((stream.group, (copy_filter(&stream.config)?, stream.config.subjects.clone())))
+            })
+            .collect()
+    });
+    let (mut upstream, mut reached) = (Vec::new(), assignment.config.subjects.clone());
+    while let Some(captured) = reached.pop() {
+        republishers.retain(|group, (copies, subjects)| {
+            let feeds = subject::collides(copies.as_bytes(), captured.as_bytes());
+            if feeds {
+                upstream.push(*group);
+                reached.append(subjects);
+            }
+            !feeds
+        });
+    }
+    upstream
+}
+
+/// A filter that matches all subjects on which a stream republishes.
+fn copy_filter(config: &StreamConfig) -> Option<String> {
+    let destination = &config.republish.as_ref().filter(|republish| !republish.dest.is_empty())?.dest;
+    let mut tokens = Vec::new();
+    for token in destination.split('.') {
+        let function = token.split_once("{{").map(|(_, function)| function.to_ascii_lowercase());
+        let is_position = token.strip_prefix('$').is_some_and(|number| number.parse::<usize>().is_ok());
+        if function.as_ref().is_some_and(|function| function.contains("split") || function.contains("slice"))
+        {
+            // These make several tokens of one.
+            tokens.push(">");
+            break;
+        }
+        tokens.push(if function.is_some() || is_position { "*" } else { token });
+    }
+    Some(tokens.join("."))
+}
+
+/// Drains or resumes an upstream stream on its leader. The response is `None` if the peer does not lead it.
+struct DrainRpc;
+
+impl Rpc for DrainRpc {
+    const KIND: Call = Call::DrainRepublish;
+    type Request = Proto<Request>;
+    type Response = Option<Proto<Response>>;
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Request {
+    /// The upstream stream.
+    #[prost(uint64, tag = "1")]
+    group: u64,
+    /// The stream that is being fenced.
+    #[prost(uint64, tag = "2")]
+    fenced: u64,
+    #[prost(bool, tag = "3")]
+    resumes: bool,
+    /// With `resumes`: why that stream refuses copies now, if it does.
+    #[prost(string, optional, tag = "4")]
+    refusal: Option<String>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct Response {
+    /// Optional, so that a zero is encoded: an empty response would arrive as `None`.
+    #[prost(uint64, optional, tag = "1")]
+    blocks_copied: Option<u64>,
+    #[prost(string, optional, tag = "2")]
+    error: Option<String>,
+}
+
+pub fn register_rpcs(host: &Arc<StreamHost>) {
+    host.nodes.peers().serve(DrainRpc, host, answer);
+}
+
+async fn answer(host: Arc<StreamHost>, Proto(request): Proto<Request>) -> Option<Proto<Response>> {
+    let LeaderHandle { replica, leader } = host.local_leader(GroupId(request.group))?;
+    let (fenced, republishing) = (GroupId(request.fenced), &leader.ingest.republishing);
+    let is_frozen = replica.read(|machine, _| machine.is_frozen());
+    if request.resumes || is_frozen {
+        if let Some(refusal) = request.refusal.filter(|_| !is_frozen) {
+            republishing.refuse_until_probed(
+                Arc::downgrade(&host),
+                fenced,
+                ApiError::replication_refused(refusal),
+            );
+        }
+        republishing.end_drain(fenced);
+        return Some(Proto(Response { blocks_copied: Some(0), error: None }));
+    }
+    republishing.begin_drain(fenced, monotonic() + LEASE);
+    let flushed = async {
+        leader.ingest.barrier().await.map_err(|_| ApiError::not_available())?;
+        while republishing.has_own_writes() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        republishing.flush(&host).await
+    };
+    Some(Proto(match tokio::time::timeout(DRAIN_TIMEOUT, flushed).await.ok()? {
+        Ok(blocks) => Response { blocks_copied: Some(blocks), error: None },
+        Err(error) => Response { blocks_copied: None, error: Some(error.description) },
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::api::Republish;
+
+    use super::*;
+
+    #[test]
+    fn the_filter_of_copies_covers_what_a_transform_can_produce() {
+        for (dest, expected) in [
+            ("copy.>", Some("copy.>")),
+            ("a.$1.{{partition(3,1)}}.b", Some("a.*.*.b")),
+            ("a.{{SplitFromLeft(1,2)}}.b", Some("a.>")),
+            ("", None),
+        ] {
+            let republish = Some(Republish { dest: dest.into(), ..Republish::default() });
+
+            assert_eq!(
+                copy_filter(&StreamConfig { republish, ..StreamConfig::default() }).as_deref(),
+                expected
+            );
+        }
+    }
+}

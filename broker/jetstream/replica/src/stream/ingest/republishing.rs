@@ -1,0 +1,407 @@
+//! Republishing between streams whose roles change one at a time (decision 79).
+//!
+//! A fenced stream refuses a republished copy, and a standby does not even capture it. So a source refuses a message, before it
+//! stores it, if it knows that the destination would not take the copy. It learns that from meta for a standby, from the
+//! [drain](super::drain) for a planned fence, and otherwise from the [barrier](super::barrier) behind its copies.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures::future::{BoxFuture, FutureExt, join_all};
+use levee_broker_core::stream::{Composition, PublishReply};
+use levee_meta::directory::Directory;
+use levee_protocol::api::ApiError;
+use levee_protocol::ids::{AccountName, GroupId, Seq};
+use levee_protocol::record::{Block, RecordFlags};
+use levee_protocol::wire::headers::HeaderBlock;
+use levee_router::RouteBatch;
+use levee_runtime::clock::monotonic;
+use levee_runtime::rng::Rng;
+use levee_runtime::tasks;
+use levee_storage::kind::BLOCK;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::stream::ingest::barrier::{self, Verdict};
+use crate::stream::ingest::compose::republish;
+use crate::stream::ingest::queue::Arrived;
+use crate::stream::ingest::{Ingest, Refused, replies_of};
+use crate::stream::{Replica, StreamHost};
+
+/// The errors of zero-loss mode, of a fenced stream, of a standby, and of a full account or server. Unlike a rejection by the
+/// destination's own rules, they affect a whole block, and a retry can succeed.
+const REFUSALS: [u16; 6] = [60030, 60031, 60032, 60033, 10002, 10023];
+/// A barrier reports a refusal that came this long before it. It follows its copies at once.
+const REFUSAL_MEMORY: Duration = Duration::from_secs(1);
+/// How long a barrier may take. A destination in zero-loss mode answers within three seconds.
+const VERDICT_TIMEOUT: Duration = Duration::from_millis(3500);
+/// How often a destination that refuses copies is asked whether it still does.
+pub(super) const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// An older copy is no longer held for a leader, so the state of its destination says nothing about it.
+const COPY_LIFETIME: Duration = Duration::from_secs(5);
+
+/// What one leader knows of the copies that its stream sends and receives. Locked once per block.
+#[derive(Default)]
+pub(crate) struct Republishing(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// Streams that are about to be fenced, and until when this one starts no new copies because of each.
+    drains: BTreeMap<GroupId, Instant>,
+    /// Destinations that refuse copies.
+    refusing: BTreeMap<GroupId, ApiError>,
+    /// Destinations, and when each got its last copy.
+    copied_at: BTreeMap<GroupId, Instant>,
+    /// Counts the blocks that had copies for other streams.
+    blocks_copied: u64,
+    /// The leader's own writes that are not yet republished.
+    writes: usize,
+    /// Messages up to here may lack their copies, so their retries are republished.
+    uncopied_through: Seq,
+    /// When this stream last refused a copy.
+    last_refusal: Option<(Instant, ApiError)>,
+}
+
+/// Decides whether the messages of one block may be stored.
+pub(super) struct CopyCheck<'a> {
+    directory: &'a Directory,
+    account: AccountName,
+    is_draining: bool,
+    minds_standbys: bool,
+    /// Only a stream of this account and cluster can confirm a copy.
+    needs_destination: bool,
+    refusing: BTreeMap<GroupId, ApiError>,
+}
+
+/// Who sent a message.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Sender {
+    /// Another stream, which has stored it already. A drain must let it pass.
+    Republisher,
+    /// A client or the server, which can retry.
+    Other,
+}
+
+/// A write of the leader itself, which a drain waits for.
+#[must_use]
+pub(crate) struct OwnWrite(Arc<Republishing>);
+
+impl Republishing {
+    /// `None` if nothing can be refused. A stream that is not [replicated](levee_broker_core::stream::StreamMachine::is_replicated)
+    /// has always been in this site, so its copies were never meant for a standby's origin. `needs_destination` is for the
+    /// publishes whose copies must be confirmed.
+    pub(super) fn check<'a>(
+        &self,
+        directory: &'a Directory,
+        account: &AccountName,
+        is_replicated: bool,
+        needs_destination: bool,
+    ) -> Option<CopyCheck<'a>> {
+        let mut state = self.0.lock();
+        let (is_draining, refusing) = (state.is_draining(), state.refusing.clone());
+        drop(state);
+        let minds_standbys = is_replicated && directory.has_standby_subjects(account);
+        (is_draining || !refusing.is_empty() || minds_standbys || needs_destination).then(|| CopyCheck {
+            directory,
+            account: account.clone(),
+            is_draining,
+            minds_standbys,
+            needs_destination,
+            refusing,
+        })
+    }
+
+    /// Records that a block's copies are on their way to these streams.
+    pub(super) fn note_copies(&self, destinations: &BTreeSet<GroupId>) {
+        if !destinations.is_empty() {
+            let (now, mut state) = (monotonic(), self.0.lock());
+            state.blocks_copied += 1;
+            state.copied_at.extend(destinations.iter().map(|group| (*group, now)));
+        }
+    }
+
+    pub(super) fn note_uncopied(&self, through: Seq) {
+        let mut state = self.0.lock();
+        state.uncopied_through = state.uncopied_through.max(through);
+    }
+
+    pub(super) fn uncopied_through(&self) -> Seq {
+        self.0.lock().uncopied_through
+    }
+
+    /// Records that this stream has refused a copy, for the barrier that follows it.
+    pub(super) fn note_refusal(&self, error: &ApiError) {
+        self.0.lock().last_refusal = Some((monotonic(), error.clone()));
+    }
+
+    /// Waits until a destination has answered the copies of the messages up to `through`. Fails if it has refused them, or
+    /// if their confirmation is required and has not come in time. Otherwise returns whether it has come.
+    pub(super) fn copies_stored(
+        self: &Arc<Self>,
+        host: &Arc<StreamHost>,
+        (group, is_required): (GroupId, bool),
+        through: Seq,
+    ) -> BoxFuture<'static, Result<bool, ApiError>> {
+        let verdict = verdict(host, group);
+        let (this, host) = (Arc::clone(self), Arc::downgrade(host));
+        Box::pin(async move {
+            let Err(error) = verdict.await else { return Ok(true) };
+            let is_unknown = error == ApiError::not_available();
+            if is_unknown && !is_required {
+                return Ok(false);
+            }
+            this.note_uncopied(through);
+            let name = host.upgrade().and_then(|host| host.server.directory().name(group));
+            let answer = ApiError::republish_unconfirmed(name.unwrap_or_default(), &error.description);
+            if !is_unknown {
+                this.refuse_until_probed(host, group, error);
+            }
+            Err(answer)
+        })
+    }
+
+    /// Refuses messages whose copies go to `group`, until that stream takes copies again or has no subjects.
+    pub(super) fn refuse_until_probed(
+        self: &Arc<Self>,
+        host: Weak<StreamHost>,
+        group: GroupId,
+        error: ApiError,
+    ) {
+        if self.0.lock().refusing.insert(group, error).is_some() {
+            return;
+        }
+        let this = Arc::downgrade(self);
+        tasks::spawn("probe a republish destination", async move {
+            while this.strong_count() > 0 {
+                tokio::time::sleep(PROBE_INTERVAL).await;
+                let Some(host) = host.upgrade() else { return };
+                let captures =
+                    host.server.directory().subjects(group).is_some_and(|stream| !stream.subjects.is_empty());
+                let probe = verdict(&host, group);
+                drop(host);
+                if !captures || probe.await.is_ok() {
+                    break;
+                }
+            }
+            if let Some(this) = this.upgrade() {
+                this.0.lock().refusing.remove(&group);
+            }
+        });
+    }
+
+    /// Starts no new copies until `until`, or until [`end_drain`](Self::end_drain).
+    pub(super) fn begin_drain(&self, fenced: GroupId, until: Instant) {
+        self.0.lock().drains.insert(fenced, until);
+    }
+
+    pub(super) fn end_drain(&self, fenced: GroupId) {
+        self.0.lock().drains.remove(&fenced);
+    }
+
+    pub(super) fn has_own_writes(&self) -> bool {
+        self.0.lock().writes > 0
+    }
+
+    /// Waits until the destinations have stored all copies so far. Returns how many blocks have had copies.
+    pub(super) async fn flush(&self, host: &Arc<StreamHost>) -> Result<u64, ApiError> {
+        let (blocks_copied, copied_at) = {
+            let mut state = self.0.lock();
+            state.copied_at.retain(|group, _| !host.server.directory().is_gone(*group));
+            (state.blocks_copied, state.copied_at.clone())
+        };
+        let barriers = copied_at.iter().map(|(group, at)| {
+            let is_recent = at.elapsed() < COPY_LIFETIME;
+            verdict(host, *group).map(move |verdict| match verdict {
+                Err(error) if is_recent => Err(ApiError::replication_refused(format_args!(
+                    "stream '{}' has not stored its republished copies: {}",
+                    host.server.directory().name(*group).unwrap_or_default(),
+                    error.description
+                ))),
+                Ok(()) | Err(_) => Ok(()),
+            })
+        });
+        join_all(barriers).await.into_iter().collect::<Verdict>()?;
+        let mut state = self.0.lock();
+        if state.blocks_copied == blocks_copied {
+            state.copied_at.clear();
+        }
+        Ok(blocks_copied)
+    }
+
+    fn begin_write(self: &Arc<Self>) -> OwnWrite {
+        self.0.lock().writes += 1;
+        OwnWrite(Arc::clone(self))
+    }
+}
+
+impl State {
+    fn is_draining(&mut self) -> bool {
+        self.drains.retain(|_, until| *until > monotonic());
+        !self.drains.is_empty()
+    }
+}
+
+impl Drop for OwnWrite {
+    fn drop(&mut self) {
+        self.0.0.lock().writes -= 1;
+    }
+}
+
+impl CopyCheck<'_> {
+    /// Refuses a message that would be stored under `subject`, if its copy would be lost.
+    pub(super) fn admit(
+        &self,
+        composition: &Composition,
+        subject: &[u8],
+        sender: Sender,
+        rng: &mut Rng,
+    ) -> Verdict {
+        let Some(subject) = composition.republished_subject(subject, &mut || rng.draw()) else {
+            return Ok(());
+        };
+        let refuse = |group, why: &str| {
+            Err(ApiError::republish_refused(self.directory.name(group).unwrap_or_default(), why))
+        };
+        let Some(group) = self.directory.capturing(&self.account, &subject) else {
+            let standby =
+                self.directory.standby_capturing(&self.account, &subject).filter(|_| self.minds_standbys);
+            return match standby {
+                Some(group) => refuse(group, "it is a standby"),
+                None if self.needs_destination && sender == Sender::Other => {
+                    Err(ApiError::republish_uncaptured(String::from_utf8_lossy(&subject)))
+                }
+                None => Ok(()),
+            };
+        };
+        // The copy's key, which selects its partition, is known only once the message is stored.
+        let partitions = self.directory.siblings(group);
+        let others = partitions.iter().flat_map(|partitions| partitions.groups.iter().flatten());
+        match others.chain([&group]).find_map(|group| self.refusing.get_key_value(group)) {
+            Some((group, error)) => refuse(*group, &error.description),
+            None if self.is_draining && sender == Sender::Other => {
+                refuse(group, "a switchover is in progress")
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+impl Sender {
+    pub(super) fn of(header: &[u8]) -> Self {
+        if HeaderBlock(header).get("Nats-Stream").is_some() { Self::Republisher } else { Self::Other }
+    }
+}
+
+impl Ingest {
+    /// Stores and republishes a block that the leader has built: scheduled messages, delete markers, copies of a source, or a
+    /// dead letter. The error is `None` if the outcome is unknown or leadership is ending.
+    pub async fn write_own(
+        &self,
+        replica: &Replica,
+        block: &Block,
+        route: &mut RouteBatch,
+        rng: &mut Rng,
+    ) -> Result<Vec<PublishReply>, Option<ApiError>> {
+        let (host, account) = (self.host.upgrade().ok_or(None)?, replica.assignment().account.clone());
+        let republisher = || {
+            replica.read(|machine, _| {
+                machine
+                    .composition()
+                    .filter(|all| all.republishes())
+                    .map(|all| (Arc::clone(all), machine.is_replicated()))
+            })
+        };
+        // Before the check, so that a drain either refuses this write or waits for it.
+        let _write = self.republishing.begin_write();
+        if let Some((composition, is_replicated)) = republisher()
+            && let Some(check) =
+                self.republishing.check(host.server.directory(), &account, is_replicated, false)
+        {
+            // A drain waits for pending markers, so they are never refused.
+            let is_exempt =
+                |flags: RecordFlags| flags == RecordFlags::MARKER || flags.contains(RecordFlags::CLAIM);
+            for position in (0..block.count()).filter(|position| !is_exempt(block.flags(*position))) {
+                check.admit(&composition, block.record(position).subject, Sender::Other, rng)?;
+            }
+        }
+        let outcome = replica.group().propose(BLOCK, replica.compressed(block.as_bytes())).await;
+        let replies = replies_of(outcome.map_err(Refused::from)).map_err(|refused| match refused {
+            Refused::With(error) | Refused::Unconfirmed { error, .. } => Some(error),
+            Refused::OutcomeUnknown | Refused::NotLeader => None,
+        })?;
+        if let Some((composition, is_replicated)) = republisher() {
+            let mut destinations = BTreeSet::new();
+            let mut published = |subject: &[u8], header: &[u8]| {
+                destinations.extend(destination(
+                    host.server.directory(),
+                    &account,
+                    (subject, header),
+                    is_replicated,
+                ))
+            };
+            republish(route, &account, (&composition, block), &replies, rng, &mut published);
+            route.flush();
+            self.republishing.note_copies(&destinations);
+        }
+        Ok(replies)
+    }
+
+    /// Permits a tick, which can leave delete markers to write. `None` during a drain.
+    pub(crate) fn begin_tick(&self) -> Option<OwnWrite> {
+        let write = self.republishing.begin_write();
+        let is_draining = self.republishing.0.lock().is_draining();
+        (!is_draining).then_some(write)
+    }
+
+    /// A [`barrier`](Self::barrier) that fails if the stream may have refused copies that came before it, or would now.
+    pub(super) fn barrier_for_copies(self: &Arc<Self>) -> impl Future<Output = Verdict> + use<> {
+        let (passed, asked_at, ingest) = (self.barrier(), monotonic(), Arc::downgrade(self));
+        async move {
+            let ingest =
+                passed.await.ok().and_then(|()| ingest.upgrade()).ok_or_else(ApiError::not_available)?;
+            let last_refusal = ingest.republishing.0.lock().last_refusal.clone();
+            if let Some((_, error)) = last_refusal.filter(|(at, _)| *at + REFUSAL_MEMORY >= asked_at) {
+                return Err(error);
+            }
+            let replica = ingest.replica.upgrade().ok_or_else(ApiError::not_available)?;
+            // The source's task must not wait for a busy stream.
+            replica.machine.try_read().and_then(|machine| machine.role_error()).map_or(Ok(()), Err)?;
+            ingest.check_sync_site(&replica, &replica.assignment().config)
+        }
+    }
+
+    /// Notices if a block with copies was refused because of the stream's role or a lack of space.
+    pub(super) fn note_refused_copies(&self, batches: &[Arrived], replies: &[PublishReply]) {
+        let has_copy = |Arrived { batch, .. }: &Arrived| {
+            batch.items.iter().any(|item| Sender::of(batch.header(item)) == Sender::Republisher)
+        };
+        if let Some(PublishReply::Rejected(error)) = replies.first()
+            && REFUSALS.contains(&error.err_code)
+            && batches.iter().any(has_copy)
+        {
+            self.republishing.note_refusal(error);
+        }
+    }
+}
+
+/// The stream that a copy on this subject is meant for. See [`Republishing::check`] for `is_replicated`.
+pub(super) fn destination(
+    directory: &Directory,
+    account: &AccountName,
+    (subject, header): (&[u8], &[u8]),
+    is_replicated: bool,
+) -> Option<GroupId> {
+    directory
+        .storing(account, subject, header)
+        .or_else(|| is_replicated.then(|| directory.standby_capturing(account, subject)).flatten())
+}
+
+/// Sends a barrier now, and waits for its verdict.
+pub(super) fn verdict(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Output = Verdict> + use<> {
+    let (barrier, deadline) = (barrier::request(host, group), monotonic() + VERDICT_TIMEOUT);
+    async move {
+        let barrier = barrier.ok_or_else(ApiError::not_available)?;
+        tokio::time::timeout_at(deadline, barrier).await.unwrap_or_else(|_| Err(ApiError::not_available()))
+    }
+}

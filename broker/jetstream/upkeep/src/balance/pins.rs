@@ -1,0 +1,59 @@
+//! Leaderships that came from an operator's step-down, which balancing leaves alone. The new leader keeps the pin in memory
+//! for as long as it leads: whatever ends that leadership also ends the operator's choice.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use levee_cluster::kinds::Forward;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{GroupId, NodeId};
+use levee_replica::stream::StreamHost;
+use levee_runtime::clock;
+use parking_lot::Mutex;
+use prost::Message as _;
+use tokio::time::Instant;
+
+use crate::balance::Balancer;
+
+/// How long a pin waits for the leadership that it announces.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The pinned groups of this server, with when each pin arrived.
+#[derive(Default)]
+pub(super) struct Pins(Mutex<BTreeMap<GroupId, Instant>>);
+
+impl Pins {
+    pub(super) fn contains(&self, group: GroupId) -> bool {
+        self.0.lock().contains_key(&group)
+    }
+
+    /// Drops the pins of groups that this server no longer leads.
+    pub(super) fn prune(&self, host: &StreamHost) {
+        let leads = |group| {
+            host.replica(group).is_some_and(|replica| {
+                let leadership = *replica.group().leadership().borrow();
+                leadership.leader == Some(host.nodes.node()) || leadership.quorum_lost
+            })
+        };
+        self.0.lock().retain(|group, since| since.elapsed() < HANDOVER_TIMEOUT || leads(*group));
+    }
+}
+
+/// Records an operator's step-down of `group` from this server to `to`, before the handover.
+pub fn pin(balancer: &Balancer, group: GroupId, to: NodeId) {
+    balancer.is_drained.store(true, Ordering::Relaxed);
+    if balancer.host.nodes.peers().supports(to, FeatureLevel::V2) {
+        // The handover to a server that is gone fails too.
+        let _ =
+            balancer.host.nodes.peers().forward(to, Forward::LeaderPinned, group.0.encode_to_vec().into());
+    }
+}
+
+/// Handles a peer's [`Forward::LeaderPinned`].
+pub fn on_pinned(balancer: &Balancer, _from: NodeId, frame: Bytes) {
+    if let Some(replica) = u64::decode(frame).ok().and_then(|group| balancer.host.replica(GroupId(group))) {
+        balancer.pins.0.lock().insert(replica.group_id(), clock::monotonic());
+    }
+}

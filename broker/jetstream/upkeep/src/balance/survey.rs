@@ -1,0 +1,64 @@
+//! The driver's copy of who leads what. It is built from meta and the directory, and only when they have changed, so a quiet
+//! cluster costs nothing and no quiesced group is resumed.
+
+use std::collections::BTreeMap;
+
+use levee_broker_core::balance::leaders::LedStream;
+use levee_meta::server::Server;
+use levee_protocol::api::leader_tags::LeaderTags;
+use levee_protocol::ids::{GroupId, NodeId};
+
+/// The leaders of all streams at one moment.
+#[derive(Default)]
+pub(super) struct Survey {
+    /// Of the directory, when this was taken.
+    pub(super) generation: u64,
+    /// How many streams each server leads.
+    pub(super) leaders: BTreeMap<NodeId, u64>,
+    /// The replicated streams that this server leads and that are not moving, with all their followers as candidates.
+    pub(super) led: Vec<LedStream>,
+    /// How many of those have a follower that their leader tags prefer.
+    pub(super) misplaced: usize,
+    /// A digest of each stream's replica set. Node ids are random, so their sum will do.
+    replica_sets: BTreeMap<GroupId, u64>,
+}
+
+impl Survey {
+    pub(super) fn take(server: &Server) -> Self {
+        let (own, directory) = (server.nodes.node(), server.directory());
+        let mut survey = Self { generation: directory.generation(), ..Self::default() };
+        server.nodes.meta().read(|machine| {
+            for stream in machine.all_streams() {
+                let digest = stream
+                    .replicas
+                    .iter()
+                    .fold(u64::from(stream.moving.is_some()), |sum, node| sum.wrapping_add(node.0));
+                survey.replica_sets.insert(stream.group, digest);
+                let Some(leader) = directory.leader(stream.group) else { continue };
+                *survey.leaders.entry(leader).or_default() += 1;
+                if leader != own || stream.replicas.len() < 2 || stream.moving.is_some() || stream.restoring {
+                    continue;
+                }
+                let tags = LeaderTags::of(&stream.config);
+                let rank = |node| tags.rank(machine.node(node).map_or(&[], |node| &node.tags));
+                let followers = stream.replicas.iter().filter(|node| **node != own);
+                let candidates = followers.map(|node| (*node, rank(*node))).collect();
+                let led = LedStream { group: stream.group, rank: rank(own), candidates, may_balance: false };
+                survey.misplaced += usize::from(led.candidates.iter().any(|(_, rank)| *rank < led.rank));
+                survey.led.push(led);
+            }
+        });
+        survey
+    }
+
+    /// How many streams a server leads.
+    pub(super) fn leaders_on(&self, node: NodeId) -> u64 {
+        self.leaders.get(&node).copied().unwrap_or(0)
+    }
+
+    /// Whether a stream has begun or finished a move since the `earlier` survey.
+    pub(super) fn has_moves_since(&self, earlier: &Self) -> bool {
+        let mut streams = self.replica_sets.iter();
+        streams.any(|(group, now)| earlier.replica_sets.get(group).is_some_and(|before| before != now))
+    }
+}

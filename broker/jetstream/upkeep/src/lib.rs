@@ -1,0 +1,22 @@
+//! The background work that keeps a cluster's replicas in place and intact. No message passes through this crate.
+//!
+//! | module | work |
+//! |---|---|
+//! | [`reconcile`] | opens and closes this server's replicas to match the meta state |
+//! | [`membership`] | adds servers to the cluster and removes them |
+//! | [`balance`] | spreads leaders and replicas over the servers |
+//! | [`scrub`] | finds corrupt data, and replicas that differ |
+//! | [`repair`] | reports repairs of corrupt data, and skips what no replica has |
+//! | [`rebuild`] | restores a replica that has lost state |
+//! | [`recovery`] | continues after the loss of a quorum |
+//!
+//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+pub mod balance;
+pub mod membership;
+pub mod rebuild;
+pub mod reconcile;
+pub mod recovery;
+pub mod repair;
+pub mod scrub;
