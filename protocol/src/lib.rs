@@ -8,6 +8,7 @@
 //! | [`ids`], [`time`] | names and numbers that must not be mixed up |
 //! | [`wire`] | the NATS text protocol: parser, encoder, INFO and CONNECT, header blocks |
 //! | [`subject`] | subjects, filters, matching |
+//! | [`spelling`] | the key that a mistyped one means |
 //! | [`api`] | the JetStream API: endpoints, errors, documents, publish headers, acks |
 //! | [`record`] | stored messages: the block that is log entry, wire and disk format at once |
 //! | [`command`] | what goes through a Raft log |
@@ -28,6 +29,7 @@ pub mod ids;
 pub mod mirror;
 pub mod reader;
 pub mod record;
+pub mod spelling;
 pub mod subject;
 pub mod time;
 pub mod topic;

@@ -1,23 +1,14 @@
 //! Suggests a key for a mistyped one.
 
 use levee_events::Invalid;
+use levee_protocol::spelling::closest;
 use serde::de::value::Error;
 use serde::de::{DeserializeOwned, Deserializer, Error as _, Visitor};
 
-/// The similarity, from 0 to 1, from which a key is suggested.
-const SIMILARITY_MIN: f64 = 0.6;
-
 /// The end of an error about `typed`: the most similar of the known keys, or else all of them.
 pub(super) fn advice(typed: &str, known: &[&str]) -> String {
-    let typed = typed.to_ascii_lowercase();
-    let rated = known
-        .iter()
-        .map(|key| (strsim::normalized_damerau_levenshtein(&typed, &key.to_ascii_lowercase()), key));
-    match rated
-        .filter(|(similarity, _)| *similarity >= SIMILARITY_MIN)
-        .max_by(|one, other| one.0.total_cmp(&other.0))
-    {
-        Some((_, meant)) => format!("did you mean {meant:?}?"),
+    match closest(typed, known.iter().copied()) {
+        Some(meant) => format!("did you mean {meant:?}?"),
         None => format!("expected one of {}", known.join(", ")),
     }
 }

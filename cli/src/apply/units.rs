@@ -3,6 +3,7 @@
 use levee_events::Invalid;
 use levee_events::delivery::parse_duration;
 use levee_protocol::api::duration_text::format_duration;
+use levee_protocol::api::size_text::parse_size;
 use levee_protocol::time::Nanos;
 use serde_json::Value;
 
@@ -38,34 +39,12 @@ pub(super) fn duration_text(value: &Value) -> Value {
     }
 }
 
-/// A size in bytes. The units are those of the configuration file: `1G` is 1000^3, and `1GB` and `1GiB` are 1024^3.
+/// A size in bytes.
 pub(super) fn bytes(value: &Value) -> Result<Value, Invalid> {
     let Value::String(text) = value else { return Ok(value.clone()) };
     refuse_digit_groups(text, &[',', '.'])?;
     let size = parse_size(text.trim());
     size.map(Value::from).ok_or_else(|| Invalid::new("expected a size such as 4096, 512KB, 1.5MB or 10GB"))
-}
-
-fn parse_size(text: &str) -> Option<i64> {
-    let (number, unit) =
-        text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
-    let unit = unit.trim_start().to_ascii_uppercase();
-    let scale = match unit.as_bytes() {
-        b"" | b"B" => 1,
-        [prefix, rest @ ..] => {
-            let (power, _) = (1..).zip(b"KMGTP").find(|(_, name)| *name == prefix)?;
-            match rest {
-                b"" => 1000_u128.pow(power),
-                b"B" | b"I" | b"IB" => 1024_u128.pow(power),
-                _ => return None,
-            }
-        }
-    };
-    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
-    let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
-    let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
-    // Rounded up, because 0 is no limit.
-    digits.checked_mul(scale)?.div_ceil(divisor).try_into().ok()
 }
 
 /// `1,500` is one and a half in some countries, and a thousand times as much in others.

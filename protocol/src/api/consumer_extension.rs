@@ -12,12 +12,12 @@
 use crate::api::consumer_config::{AckPolicy, ConsumerConfig};
 use crate::api::error::ApiError;
 use crate::api::stream_config::StreamConfig;
-use crate::subject;
+use crate::{spelling, subject};
 
-const PREFIX: &str = "levee.";
-const DEAD_LETTER: &str = "levee.dead_letter";
+pub(super) const PREFIX: &str = "levee.";
+pub(super) const DEAD_LETTER: &str = "levee.dead_letter";
 const KEY: &str = "levee.key";
-const NAK_DELAY_FREES_SLOT: &str = "levee.nak_delay_frees_slot";
+pub(super) const NAK_DELAY_FREES_SLOT: &str = "levee.nak_delay_frees_slot";
 
 /// The highest token position that a key may use.
 const TOKEN_MAX: usize = 255;
@@ -62,11 +62,12 @@ impl ConsumerConfig {
                     _ => return refuse(key, value, "it has to be true or false"),
                 },
                 _ => {
-                    return refuse(
-                        key,
-                        value,
-                        "there is no such option; other keys must not begin with levee.",
-                    );
+                    let known = [DEAD_LETTER, KEY, NAK_DELAY_FREES_SLOT].map(|known| &known[PREFIX.len()..]);
+                    let advice = match spelling::closest(&key[PREFIX.len()..], known) {
+                        Some(meant) => format!("did you mean {PREFIX}{meant}?"),
+                        None => format!("other keys must not begin with {PREFIX}"),
+                    };
+                    return refuse(key, value, &format!("there is no such option; {advice}"));
                 }
             }
         }
@@ -156,7 +157,7 @@ mod tests {
     #[test]
     fn invalid_options_are_rejected_with_a_hint() {
         for (key, value, hint) in [
-            ("levee.dead_leter", "dead", "no such option"),
+            ("levee.dead_leter", "dead", "no such option; did you mean levee.dead_letter?"),
             ("levee.dead_letter", "", "without wildcards"),
             ("levee.dead_letter", "dead.*", "without wildcards"),
             ("levee.key", "token:0", "token:N"),

@@ -16,6 +16,16 @@ const UNITS: [(&str, i64); 8] = [
 /// Reads a sequence of numbers with units, such as `1h30m` or `-1.5s`; a bare `0` is zero.
 #[must_use]
 pub fn parse_duration(text: &str) -> Option<Nanos> {
+    parse(text, &[])
+}
+
+/// Like [`parse_duration`], and `d` is 24 hours. It is for files and flags: the protocol has no days.
+#[must_use]
+pub fn parse_with_days(text: &str) -> Option<Nanos> {
+    parse(text, &[("d", 24 * 3600 * 1_000_000_000)])
+}
+
+fn parse(text: &str, more_units: &[(&str, i64)]) -> Option<Nanos> {
     let (negative, mut rest) = match text.as_bytes().first()? {
         b'-' => (true, &text[1..]),
         b'+' => (false, &text[1..]),
@@ -33,7 +43,7 @@ pub fn parse_duration(text: &str) -> Option<Nanos> {
         let (number, after) = rest.split_at(number_end);
         let unit_end = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
         let (unit, after) = after.split_at(unit_end);
-        let (_, scale) = UNITS.iter().find(|(name, _)| *name == unit)?;
+        let (_, scale) = UNITS.iter().chain(more_units).find(|(name, _)| *name == unit)?;
         total = total.checked_add(scaled(number, *scale)?)?;
         rest = after;
     }
@@ -115,6 +125,13 @@ mod tests {
         check("5x", None);
         check("s", None);
         check("99999999999h", None);
+    }
+
+    #[test]
+    fn only_files_and_flags_have_days() {
+        assert_eq!(parse_with_days("1d12h"), parse_duration("36h"));
+        assert_eq!(parse_with_days("1.5d"), Some(Nanos::from_secs(36 * 3600)));
+        assert_eq!(parse_duration("2d"), None);
     }
 
     #[test]

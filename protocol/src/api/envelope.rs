@@ -268,13 +268,27 @@ fn plain_fields(fields: Map<String, Value>) -> Map<String, Value> {
         name.make_ascii_lowercase();
         let value = match value {
             Value::Object(entries) if MAPS.contains(&name.as_str()) => {
-                Value::Object(entries.into_iter().filter(|(_, value)| !value.is_null()).collect())
+                let entries = entries.into_iter().filter(|(_, value)| !value.is_null());
+                let is_metadata = name == "metadata";
+                entries
+                    .map(|(key, value)| (key, if is_metadata { metadata_value(value) } else { value }))
+                    .collect()
             }
             value => plain(value),
         };
         (name, value)
     });
     plain.collect()
+}
+
+/// An integer or a boolean stands for its text. A number with a fraction does not, because `1.10` would become `1.1`.
+#[must_use]
+pub fn metadata_value(value: Value) -> Value {
+    match value {
+        Value::Number(number) if !number.is_f64() => number.to_string().into(),
+        Value::Bool(flag) => flag.to_string().into(),
+        other => other,
+    }
 }
 
 fn plain(value: Value) -> Value {
@@ -436,6 +450,16 @@ mod tests {
             assert!(refused.contains(&format!("cannot unmarshal {found} into")), "{body}: {refused}");
         }
         assert!(parse_frequent::<GetRequest>(b"[3]").is_err());
+    }
+
+    #[test]
+    fn an_integer_or_a_boolean_in_metadata_stands_for_its_text() {
+        let body = br#"{"metadata": {"a": 6, "b": true}}"#;
+
+        let config: StreamConfig = parse_request(body, Strictness::Strict).unwrap();
+
+        assert_eq!(Vec::from_iter(config.metadata.values()), ["6", "true"]);
+        assert!(parse_request::<StreamConfig>(br#"{"metadata": {"a": 1.10}}"#, Strictness::Strict).is_err());
     }
 
     #[test]

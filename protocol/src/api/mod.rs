@@ -12,13 +12,14 @@
 //! | [`envelope`] | the JSON around every answer, and how requests are read |
 //! | [`level`] | which API level a configuration needs, and the reserved metadata keys |
 //! | [`stream_config`], [`stream_check`] | a stream's configuration; its defaults and rules |
+//! | [`stream_metadata`] | the `levee.` keys of a stream, and mistyped ones |
 //! | [`stream_source`] | what a mirrored or sourced stream is called, and which messages are meant |
 //! | [`consumer_config`], [`consumer_check`] | a consumer's configuration; its defaults and rules |
 //! | [`consumer_extension`] | what Levee's consumers can do beyond NATS's, asked for in metadata |
 //! | [`stream_info`], [`consumer_info`], [`account_info`] | what info calls answer |
 //! | [`stream_request`], [`consumer_request`], [`message`] | bodies of requests |
 //! | [`response`] | bodies of answers that are made of the above |
-//! | [`duration_text`] | durations such as `1h30m` |
+//! | [`duration_text`], [`size_text`] | durations such as `1h30m`, and sizes such as `1GB` |
 //! | [`publish`] | publish headers, and the answer to a publish |
 //! | [`pull`] | the next-message request |
 //! | [`ack`] | ack payloads and ack subjects |
@@ -65,10 +66,12 @@ pub mod response;
 pub mod schedule;
 pub mod scrub;
 pub mod site;
+pub mod size_text;
 pub mod skip;
 pub mod stream_check;
 pub mod stream_config;
 pub mod stream_info;
+pub mod stream_metadata;
 pub mod stream_request;
 pub mod stream_source;
 pub mod tiering;
