@@ -113,8 +113,8 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
 
 /// `-t`. Startup warnings are errors here, as in nats-server.
 fn check(program: &str, config: &Config) -> anyhow::Result<()> {
-    // Not a mistake in the file, so the exit status stays as it is.
-    if let Some(message) = unmigrated_streams(config) {
+    // nats-server accepts such a file, so the exit status stays as it is.
+    for message in config.notes.iter().cloned().chain(unmigrated_streams(config)) {
         eprintln!("{program}: {message}");
     }
     if !config.warnings.is_empty() {

@@ -103,7 +103,7 @@ impl Accounts {
         self.known.iter().filter_map(|(name, limits)| Some((name.clone(), (*limits)?)))
     }
 
-    /// Whether this account may make the request. Unauthorized requests get no response.
+    /// Whether this account may make the request.
     #[must_use]
     pub fn may_call(&self, account: &AccountName, request: &Request<'_>) -> bool {
         let is_system = self.is_shared || *account == self.system;

@@ -1,4 +1,4 @@
-//! Durations as Go writes them: `1h2m3.5s`, `250ms`.
+//! Durations as Go writes them, `1h2m3.5s` or `250ms`, and days.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use levee_protocol::time::Nanos;
 
 /// A text that is no duration.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
-#[error("time: invalid duration {0:?}")]
+#[error("time: invalid duration {0:?}; write one such as 90s, 12h or 2d")]
 pub struct InvalidDuration(String);
 
 /// Reads a duration. Negative ones are refused: nothing here takes one.
 pub fn parse_duration(text: &str) -> Result<Duration, InvalidDuration> {
-    let span = duration_text::parse_duration(text).filter(|_| !text.starts_with('-'));
+    let span = duration_text::parse_with_days(text).filter(|_| !text.starts_with('-'));
     span.map(Nanos::to_std).ok_or_else(|| InvalidDuration(text.to_owned()))
 }
 
@@ -37,6 +37,7 @@ mod tests {
         check("1.5s", Some(1_500_000_000));
         check(".5s", Some(500_000_000));
         check("100us", Some(100_000));
+        check("2d", Some(172_800_000_000_000));
         check("", None);
         check("10", None);
         check("abc", None);

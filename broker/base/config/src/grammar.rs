@@ -8,7 +8,9 @@
 //! Deliberately stricter than nats-server where that server accepts what is surely a mistake: a closing brace
 //! that closes nothing, a key without a value at the end of a file, an include that includes itself. And more
 //! lenient where it is surely not one: `cluster{` needs no space, a variable of the including file is known
-//! in the included one.
+//! in the included one. Repeated `levee` blocks are merged.
+
+pub(crate) mod repeats;
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -100,7 +102,7 @@ impl Value {
     fn weight(&self) -> usize {
         match self {
             Self::List(list) => 1 + list.iter().map(|element| element.value.weight()).sum::<usize>(),
-            Self::Block(block) => 1 + block.entries().map(|entry| entry.value.weight()).sum::<usize>(),
+            Self::Block(block) => 1 + block.entries.iter().map(|entry| entry.value.weight()).sum::<usize>(),
             _ => 1,
         }
     }
@@ -131,6 +133,8 @@ pub struct Entry {
     pub at: Position,
     /// Its value.
     pub value: Value,
+    /// The text of a number, a boolean or a date, unless it comes from a variable.
+    literal: Option<String>,
     used: Cell<bool>,
 }
 
@@ -139,6 +143,14 @@ impl Entry {
     #[must_use]
     pub const fn is_variable(&self) -> bool {
         self.used.get()
+    }
+
+    /// A number, a boolean or a date as text. `007` and `1.10` keep their zeros.
+    pub(crate) fn literal(&self) -> Option<String> {
+        self.literal.clone().or_else(|| match self.value {
+            Value::Integer(number) => Some(number.to_string()),
+            _ => None,
+        })
     }
 
     /// A problem at this key.
@@ -150,20 +162,23 @@ impl Entry {
 /// Keys and values in source order. If a key is repeated, the last one wins.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Block {
-    entries: Vec<Option<Entry>>,
+    /// Includes the entries that a later one replaces.
+    entries: Vec<Entry>,
+    /// The place of the last entry of each key.
     index: HashMap<String, usize>,
 }
 
 impl Block {
     /// The entries in order.
     pub fn entries(&self) -> impl Iterator<Item = &Entry> {
-        self.entries.iter().flatten()
+        let is_last = move |(at, entry): &(usize, &Entry)| self.index.get(&entry.key) == Some(at);
+        self.entries.iter().enumerate().filter(is_last).map(|(_, entry)| entry)
     }
 
     /// The entry of exactly this key.
     #[must_use]
     pub fn entry(&self, key: &str) -> Option<&Entry> {
-        self.index.get(key).and_then(|&at| self.entries.get(at)).and_then(Option::as_ref)
+        self.index.get(key).and_then(|&at| self.entries.get(at))
     }
 
     /// Whether there is no entry.
@@ -173,11 +188,8 @@ impl Block {
     }
 
     fn insert(&mut self, entry: Entry) {
-        let at = self.entries.len();
-        if let Some(before) = self.index.insert(entry.key.clone(), at) {
-            self.entries[before] = None;
-        }
-        self.entries.push(Some(entry));
+        self.index.insert(entry.key.clone(), self.entries.len());
+        self.entries.push(entry);
     }
 }
 
@@ -191,7 +203,7 @@ pub fn parse_file(path: &str, source: &dyn Source) -> Result<Block, Problem> {
     let mut session = Session { source, files: vec![path.to_owned()], scopes: Vec::new(), values: 0 };
     let mut parser = Parser::new(&mut session, file, &text);
     parser.document()?;
-    Ok(parser.session.scopes.pop().unwrap_or_default())
+    Ok(repeats::merge_levee_blocks(parser.session.scopes.pop().unwrap_or_default()))
 }
 
 /// Parser state shared by all files of one configuration.
@@ -286,9 +298,14 @@ impl<'p, 's> Parser<'p, 's> {
                 return Err(self.problem(format!("expected a value for \"{key}\" but found a new line")));
             }
         }
+        let start = self.at;
         let value = self.value(inside)?;
+        let written = &self.text[start..self.at];
+        let is_literal =
+            !matches!(value, Value::Text(_) | Value::List(_) | Value::Block(_)) && !written.starts_with(b"$");
+        let literal = is_literal.then(|| String::from_utf8_lossy(written).into_owned());
         self.end_of_value(inside)?;
-        let entry = Entry { key, at, value, used: Cell::new(false) };
+        let entry = Entry { key, at, value, literal, used: Cell::new(false) };
         match self.session.scopes.last_mut() {
             Some(scope) => scope.insert(entry),
             None => return Err(self.problem("a key outside of any block")),

@@ -22,7 +22,9 @@ pub use self::rate_limits::{Rate, RateLimit};
 pub use self::scrub::Scrub;
 use super::frontends::BlockReader;
 use super::grammar::{Entry, Problem};
-use super::options::{all_or_problems, block_of, boolean, duration, each, other, storage_size, text};
+use super::options::{
+    self, all_or_problems, block_of, boolean, duration, each, is_unknown, other, storage_size, text,
+};
 use super::{Config, Source};
 
 /// Options that nats-server does not have.
@@ -97,37 +99,58 @@ impl Levee {
 pub(super) fn read(config: &mut Config, entry: &Entry, readers: &[BlockReader]) -> Result<(), Vec<Problem>> {
     let mut levee = Levee::default();
     all_or_problems(each(block_of(entry, "levee")?, |entry, key| {
-        let done = match key {
-            "backup_max_age" => backup_max_age(config, entry).map(|age| levee.backup_max_age = age),
-            "balance_leaders" => boolean(entry).map(|on| levee.balance_leaders = on),
-            "cache_size" => cache_bytes(entry).map(|bytes| levee.cache_bytes = bytes),
-            "console" => console::read(entry).map(|mode| levee.console = mode),
-            "failure_timeout" => {
-                failure_timeout(config, entry).map(|timeout| levee.failure_timeout = timeout)
+        read_key(config, &mut levee, entry, key, readers).map_err(|problems| {
+            if is_unknown(entry, key, &problems) && options::is_top_key(entry, key) {
+                return vec![
+                    entry.problem(format!("{key} belongs at the top level: move it out of the levee block")),
+                ];
             }
-            "log_format" => text(entry)
-                .and_then(|name| name.parse().map_err(|error: String| entry.problem(error)))
-                .map(|format| config.log.format = format),
-            "links" => return links::read(config, entry).map(|links| levee.links = Some(links)),
-            "scrub" => return scrub::read(config, entry).map(|scrub| levee.scrub = scrub),
-            "metrics" => return metrics::read(config, entry).map(|metrics| levee.metrics = metrics),
-            "event_gateway" => {
-                return event_gateway::read(config, entry).map(|read| levee.event_gateway = Some(read));
-            }
-            "opentelemetry" => {
-                return opentelemetry::read(config, entry).map(|read| levee.opentelemetry = Some(read));
-            }
-            "rate_limits" => return rate_limits::read(config, entry).map(|read| levee.rate_limits = read),
-            "tiering" => return tiering::read(config, entry, &mut levee),
-            _ => match readers.iter().find(|reader| reader.key.strip_prefix("levee.") == Some(key)) {
-                Some(reader) => return (reader.read)(config, entry),
-                None => other(config, entry, key, &[], &[], "levee."),
-            },
-        };
-        done.map_err(|problem| vec![problem])
+            problems
+        })
     }))?;
     config.levee = levee;
     Ok(())
+}
+
+/// Whether the block has this key.
+pub(super) fn has_key(entry: &Entry, key: &str, readers: &[BlockReader]) -> bool {
+    let read = read_key(&mut Config::default(), &mut Levee::default(), entry, key, readers);
+    !read.is_err_and(|problems| is_unknown(entry, key, &problems))
+}
+
+fn read_key(
+    config: &mut Config,
+    levee: &mut Levee,
+    entry: &Entry,
+    key: &str,
+    readers: &[BlockReader],
+) -> Result<(), Vec<Problem>> {
+    let done = match key {
+        "backup_max_age" => backup_max_age(config, entry).map(|age| levee.backup_max_age = age),
+        "balance_leaders" => boolean(entry).map(|on| levee.balance_leaders = on),
+        "cache_size" => cache_bytes(entry).map(|bytes| levee.cache_bytes = bytes),
+        "console" => console::read(entry).map(|mode| levee.console = mode),
+        "failure_timeout" => failure_timeout(config, entry).map(|timeout| levee.failure_timeout = timeout),
+        "log_format" => text(entry)
+            .and_then(|name| name.parse().map_err(|error: String| entry.problem(error)))
+            .map(|format| config.log.format = format),
+        "links" => return links::read(config, entry).map(|links| levee.links = Some(links)),
+        "scrub" => return scrub::read(config, entry).map(|scrub| levee.scrub = scrub),
+        "metrics" => return metrics::read(config, entry).map(|metrics| levee.metrics = metrics),
+        "event_gateway" => {
+            return event_gateway::read(config, entry).map(|read| levee.event_gateway = Some(read));
+        }
+        "opentelemetry" => {
+            return opentelemetry::read(config, entry).map(|read| levee.opentelemetry = Some(read));
+        }
+        "rate_limits" => return rate_limits::read(config, entry).map(|read| levee.rate_limits = read),
+        "tiering" => return tiering::read(config, entry, levee),
+        _ => match readers.iter().find(|reader| reader.key.strip_prefix("levee.") == Some(key)) {
+            Some(reader) => return (reader.read)(config, entry),
+            None => other(config, entry, key, &[], &[], "levee."),
+        },
+    };
+    done.map_err(|problem| vec![problem])
 }
 
 fn backup_max_age(config: &mut Config, entry: &Entry) -> Result<Duration, Problem> {

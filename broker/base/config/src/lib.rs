@@ -182,7 +182,7 @@ pub struct Config {
     pub file: Option<ConfigFile>,
     /// Findings that nats-server treats as errors when it only checks a file, and logs otherwise.
     pub warnings: Vec<String>,
-    /// Options in the file that have no effect, each with its reason. Logged at startup.
+    /// Options in the file that have no effect, each with its reason. Logged at startup, and printed by `-t`.
     pub notes: Vec<String>,
 }
 
@@ -522,6 +522,7 @@ impl Config {
             if block.is_empty() {
                 draft.config.warnings.push(format!("{path}: config has no values or is empty"));
             }
+            draft.config.notes.extend(grammar::repeats::notes(&block));
             let problems = options::apply(&mut draft, &block);
             if !problems.is_empty() {
                 return Err(ConfigError::File(problems));

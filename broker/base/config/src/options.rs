@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use levee_protocol::api::ServerLimits;
+use levee_protocol::api::size_text::parse_size;
 use levee_protocol::time::Nanos;
 
 use super::encryption::EncryptionDraft;
@@ -73,7 +74,27 @@ const LAME_DUCK_MIN: Duration = Duration::from_secs(30);
 
 /// Applies a file to a draft. Returns everything that is wrong with it, in order.
 pub(super) fn apply(draft: &mut Draft, block: &Block) -> Vec<Problem> {
-    each(block, |entry, key| top(draft, entry, key))
+    each(block, |entry, key| {
+        top(draft, entry, key).map_err(|problems| {
+            if is_unknown(entry, key, &problems) && levee::has_key(entry, key, &draft.readers) {
+                return vec![
+                    entry.problem(format!("{key} belongs in the levee block: write levee {{ {key} ... }}")),
+                ];
+            }
+            problems
+        })
+    })
+}
+
+/// Whether the top level has this key.
+pub(super) fn is_top_key(entry: &Entry, key: &str) -> bool {
+    !top(&mut Draft::new(Config::default()), entry, key)
+        .is_err_and(|problems| is_unknown(entry, key, &problems))
+}
+
+/// Whether `problems` only say that the entry's own key is unknown. [`each`] also tries other keys with the entry.
+pub(super) fn is_unknown(entry: &Entry, key: &str, problems: &[Problem]) -> bool {
+    entry.key.eq_ignore_ascii_case(key) && problems == [unknown(entry)]
 }
 
 pub(super) type Read<T> = Result<T, Problem>;
@@ -621,8 +642,12 @@ pub(super) fn boolean(entry: &Entry) -> Read<bool> {
 }
 
 pub(super) fn integer(entry: &Entry) -> Read<i64> {
-    match entry.value {
-        Value::Integer(value) => Ok(value),
+    match &entry.value {
+        Value::Integer(value) => Ok(*value),
+        // A size in quotes, such as "8MB".
+        Value::Text(text) if text.ends_with(['B', 'b']) => {
+            parse_size(text).ok_or_else(|| mismatch(entry, "an integer"))
+        }
         _ => Err(mismatch(entry, "an integer")),
     }
 }
@@ -740,26 +765,29 @@ pub(super) fn seconds(warnings: &mut Vec<String>, entry: &Entry) -> Read<Option<
     Ok(Some(value).filter(|value| !value.is_zero()))
 }
 
-/// Bytes as a number, or as text ending in K, M, G or T (of 1024). Negative: the default.
+/// Bytes as a number, or as text with a unit. Negative: the default.
 pub(super) fn storage_size(entry: &Entry) -> Read<Option<u64>> {
-    match &entry.value {
-        Value::Integer(bytes) => Ok(u64::try_from(*bytes).ok()),
-        Value::Text(text) if text.is_empty() => Ok(None),
-        Value::Text(text) if text.trim_start_matches(|c: char| c.is_ascii_digit()).starts_with('.') => {
-            Err(entry.problem(format!(
-                "{}: a size can not have a fraction; use a smaller unit, such as 1536MB for 1.5GB",
-                entry.key
-            )))
+    let bytes = match &entry.value {
+        Value::Integer(bytes) => Some(*bytes),
+        Value::Text(text) if text.is_empty() => return Ok(None),
+        Value::Text(text) => size_in(text.trim()),
+        _ => return Err(mismatch(entry, "a size like 10GB")),
+    };
+    let refused = || {
+        let expected = "expected a size such as 512MB or 1.5GB; sizes defined as strings must end in K, M, G, T, or KB, MB, GB, TB";
+        entry.problem(format!("{}: {expected}", entry.key))
+    };
+    Ok(u64::try_from(bytes.ok_or_else(refused)?).ok())
+}
+
+/// In nats-server `"1G"` is 1024^3 and `1G` is 1000^3, so a unit of one letter is accepted only in the form that it accepts.
+fn size_in(text: &str) -> Option<i64> {
+    match text.strip_suffix(['K', 'M', 'G', 'T']) {
+        Some(number) => {
+            number.parse::<u64>().ok().and_then(|_| parse_size(&format!("{}B", text.trim_start_matches('+'))))
         }
-        Value::Text(text) => {
-            let refused =
-                || entry.problem(format!("{}: sizes defined as strings must end in K, M, G, T", entry.key));
-            let power = text.chars().last().and_then(|last| "KMGT".find(last)).ok_or_else(refused)?;
-            let number: u64 = text[..text.len() - 1].parse().map_err(|_| refused())?;
-            let bytes = number.checked_mul(1024_u64.pow(power as u32 + 1)).ok_or_else(refused)?;
-            Ok(Some(bytes))
-        }
-        _ => Err(mismatch(entry, "a size like 10GB")),
+        None if text.ends_with(['k', 'm', 'g', 't', 'p', 'P']) => None,
+        None => parse_size(text),
     }
 }
 
@@ -782,7 +810,8 @@ fn tags(entry: &Entry) -> Read<Vec<String>> {
 
 fn metadata(entry: &Entry) -> Read<Vec<(String, String)>> {
     let Value::Block(block) = &entry.value else { return Err(mismatch(entry, "a block")) };
-    block.entries().map(|entry| Ok((entry.key.clone(), text(entry)?))).collect()
+    let value = |entry: &Entry| entry.literal().map_or_else(|| text(entry), Ok);
+    block.entries().map(|entry| Ok((entry.key.clone(), value(entry)?))).collect()
 }
 
 pub(super) fn keeps_slow_clients(entry: &Entry) -> Read<bool> {

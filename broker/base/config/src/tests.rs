@@ -374,12 +374,42 @@ fn a_missing_file_is_reported_without_a_position() {
 }
 
 #[test]
-fn an_invalid_size_is_rejected_for_its_fraction_or_its_unit() {
-    for (size, cause) in [("1.5GB", "a fraction"), ("\"1.5G\"", "a fraction"), ("\"15X\"", "must end in K")] {
-        let error = load(&format!("jetstream {{ max_mem: {size} }}"), &[]).unwrap_err();
+fn a_size_is_accepted_wherever_its_meaning_is_clear() {
+    let max_memory = |size: &str| {
+        load(&format!("jetstream {{ max_mem: {size} }}"), &[])
+            .map(|config| config.jetstream.unwrap().max_memory)
+    };
 
-        assert!(error.contains("max_mem: ") && error.contains(cause), "{size}: {error}");
+    for size in ["2GB", "'2GB'", "'2 GiB'", "'2gb'", "'2G'", "2.0GB", "'2147483648'"] {
+        assert_eq!(max_memory(size), Ok(Some(2 << 30)), "{size}");
     }
+    for size in ["'1.5G'", "'2g'", "'15X'", "1.000MB", "'99999999999T'"] {
+        assert!(max_memory(size).unwrap_err().contains("max_mem: expected a size such as"), "{size}");
+    }
+    assert_eq!(load("max_payload: '2MB'", &[]).unwrap().max_payload, 2 << 20);
+}
+
+#[test]
+fn server_metadata_takes_numbers_as_they_are_written() {
+    let config = load("N: 3\nserver_metadata { a: 007, b: 1.10, c: 4k, d: yes, e: $N }", &[]).unwrap();
+
+    assert_eq!(
+        Vec::from_iter(config.server_metadata.iter().map(|(_, value)| value.as_str())),
+        ["007", "1.10", "4k", "yes", "3"]
+    );
+}
+
+#[test]
+fn a_key_in_the_wrong_block_is_refused_with_its_place() {
+    refuses("console: off", "c.conf:1:0: console belongs in the levee block: write levee { console ... }");
+    refuses(
+        "tiering { x: 1 }",
+        "c.conf:1:0: tiering belongs in the levee block: write levee { tiering ... }",
+    );
+    refuses(
+        "levee { cluster {} }",
+        "c.conf:1:8: cluster belongs at the top level: move it out of the levee block",
+    );
 }
 
 #[test]
@@ -395,7 +425,7 @@ fn wrong_types_and_ranges_are_rejected_with_their_position() {
     refuses("max_payload: -1", "c.conf:1:0: max_payload must be at least 1");
     refuses(
         "ping_interval: \"abc\"",
-        "c.conf:1:0: error parsing ping_interval: time: invalid duration \"abc\"",
+        "c.conf:1:0: error parsing ping_interval: time: invalid duration \"abc\"; write one such as 90s, 12h or 2d",
     );
     refuses(
         "lame_duck_duration: 10s",
@@ -886,7 +916,7 @@ fn invalid_permissions_are_rejected_with_their_position() {
     );
     refuses_at(
         "{ allow_responses { expires: \"5x\" } }",
-        "c.conf:2:34: error parsing expires: time: invalid duration \"5x\"",
+        "c.conf:2:34: error parsing expires: time: invalid duration \"5x\"; write one such as 90s, 12h or 2d",
     );
     refuses_at(
         "{ allow_responses { maxx: 5 } }",
