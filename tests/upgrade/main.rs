@@ -5,6 +5,7 @@
 mod compression;
 mod gateway;
 mod load;
+mod metadata;
 mod sites;
 mod tiering;
 

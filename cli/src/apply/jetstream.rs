@@ -5,6 +5,7 @@ use anyhow::bail;
 use levee_client::Client;
 use levee_events::Invalid;
 use levee_protocol::api::backup::RESTORING_KEY;
+use levee_protocol::api::envelope::metadata_value;
 use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
 use levee_protocol::api::stream_check::DUPLICATE_WINDOW_DEFAULT;
 use levee_protocol::api::{
@@ -90,6 +91,7 @@ fn api_value(name: &str, value: &Value) -> Result<Value, Invalid> {
     let known = match name {
         _ if DURATIONS.contains(&name) => return units::nanoseconds(value),
         _ if SIZES.contains(&name) => return units::bytes(value),
+        "metadata" => return metadata(value),
         "consumer_limits" => fields::<ConsumerLimits>(),
         "mirror" | "sources" => fields::<StreamSource>(),
         "placement" => fields::<Placement>(),
@@ -112,6 +114,15 @@ fn api_value(name: &str, value: &Value) -> Result<Value, Invalid> {
             .collect(),
         other => Ok(other.clone()),
     }
+}
+
+fn metadata(value: &Value) -> Result<Value, Invalid> {
+    let Value::Object(entries) = value else { return Ok(value.clone()) };
+    let entry = |(key, value): (&String, &Value)| match metadata_value(value.clone()) {
+        text @ Value::String(_) => Ok((key.clone(), text)),
+        _ => Err(Invalid::at(key, "expected text, an integer or a boolean; write the value in quotes")),
+    };
+    entries.iter().map(entry).collect()
 }
 
 /// The plan would refuse a wrong type too, but without the line of the setting.

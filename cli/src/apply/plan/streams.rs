@@ -6,6 +6,7 @@ use anyhow::{Context as _, bail};
 use levee_broker::rules::{ConsumerPreview, check_consumer_limits, check_update};
 use levee_client::Error;
 use levee_protocol::api::leader_tags::LeaderTags;
+use levee_protocol::api::stream_metadata::check_new_keys;
 use levee_protocol::api::tiering::LocalRetention;
 use levee_protocol::api::{
     Adjust, ConsumerCreateRequest, RetentionPolicy, ServerLimits, StreamConfig, StreamConfigRequest,
@@ -67,6 +68,7 @@ impl Plan<'_> {
         }
         new.check_subject_name(name)?;
         validate_update(&mut new, &ServerLimits::default(), Adjust::from_pedantic(pedantic))?;
+        self.notes.extend(check_new_keys(&new, old.as_ref())?);
         LeaderTags::check(&new)?;
         LocalRetention::check(&new)?;
         if new.standby_of().is_none()

@@ -10,7 +10,7 @@ use levee_protocol::api::leader_tags::LeaderTags;
 use levee_protocol::api::response::StreamCreated;
 use levee_protocol::api::{
     Adjust, ApiError, Endpoint, StreamConfig, StreamConfigRequest, StreamSource, compression, republish,
-    stream_check,
+    stream_check, stream_metadata,
 };
 use levee_protocol::command::MetaCommand;
 use levee_protocol::feature_level::FeatureLevel;
@@ -65,6 +65,7 @@ pub(super) fn checked_config(
     }
     // An archive can not be corrected before it is restored.
     if cx.request.endpoint != Endpoint::StreamRestore {
+        check_new_keys(cx, &config)?;
         LeaderTags::check(&config)?;
         check_level_3_metadata(cx, &config)?;
         tiering::check_config(&cx.jetstream.server, cx.account, &config)?;
@@ -77,6 +78,18 @@ pub(super) fn checked_config(
     check_cluster(cx, &config)?;
     config.store_metadata();
     Ok(config)
+}
+
+/// Refuses a mistyped `levee.` key that the request adds, and logs other unknown ones.
+fn check_new_keys(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+    let old = cx.jetstream.nodes.meta().read(|meta| {
+        let plain = StreamName::parse(&config.name).ok().and_then(|name| meta.stream(cx.account, &name));
+        plain.or_else(|| meta.partitions(cx.account, &config.name).next()).map(|old| old.config.clone())
+    });
+    if let Some(warning) = stream_metadata::check_new_keys(config, old.as_ref())? {
+        tracing::warn!("stream '{} > {}': {warning}", cx.account, config.name);
+    }
+    Ok(())
 }
 
 /// Validates the keys that the request sets or changes. An earlier release stored them as ordinary metadata.
