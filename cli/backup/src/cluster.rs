@@ -69,7 +69,7 @@ impl Cluster {
         };
         match first {
             Err(error) if error.has_code(&[code::NOT_ENABLED_FOR_ACCOUNT]) => {
-                // An ordinary account without JetStream gets no response.
+                // An ordinary account without JetStream is refused, or gets no response from an earlier release.
                 match api.call_once(&call::backup_accounts()).await {
                     Err(error) if !error.has_code(&[code::NOT_AVAILABLE]) => Err(error),
                     Ok(_) | Err(_) => Ok(Self { api, own: None }),

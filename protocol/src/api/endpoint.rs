@@ -51,7 +51,7 @@ pub enum Body {
 pub enum Caller {
     /// Every account that has JetStream.
     Anyone,
-    /// The system account; calls from others are ignored.
+    /// The system account. Calls from others are refused by Levee's own endpoints, and ignored by the rest.
     System,
     /// The account that the call names, and the system account; calls from others are ignored.
     Owner,

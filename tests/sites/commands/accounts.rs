@@ -57,13 +57,12 @@ async fn only_the_system_account_reaches_others_and_only_for_the_site_commands()
     let status = json!({ "request": "LEVEE.SITE.STATUS" });
     assert_eq!(api_ok(&system, "LEVEE.SITE.ACCOUNT.B", &status).await?["total"], 1);
 
-    let refusal = site(&sites.east, "status --all-accounts --timeout 300ms").await?.failure()?;
+    let refusal = site(&sites.east, "status --all-accounts").await?.failure()?;
     let rule = json!({ "request": "LEVEE.SITE.PROTECT", "body": { "from": "west" } });
-    let request = ordinary.request("$JS.API.LEVEE.SITE.ACCOUNT.B", rule.to_string().into());
-    let ignored = tokio::time::timeout(std::time::Duration::from_millis(300), request).await;
+    let refused = api(&ordinary, "LEVEE.SITE.ACCOUNT.B", &rule).await?;
 
     assert!(refusal.contains("system account"), "{refusal}");
-    assert!(!matches!(ignored, Ok(Ok(_))), "{ignored:?}");
+    assert_eq!(refused["error"]["err_code"], 60003, "{refused}");
     assert_eq!(api_ok(&system, "LEVEE.SITE.ACCOUNT.B", &status).await?["protects"], json!([]));
     for (account, request) in [
         ("B", json!({ "request": "STREAM.MSG.GET.S", "body": { "seq": 1 } })),

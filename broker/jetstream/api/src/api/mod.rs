@@ -130,8 +130,12 @@ pub fn accept(
         let Some(request) = parse(jetstream, batch.subject(item)) else { continue };
         match request.endpoint {
             Endpoint::ConsumerNext | Endpoint::DirectGet => messages.items.push(*item),
-            _ if !jetstream.server.accounts().may_call(&from.account, &request) => {}
             endpoint => {
+                let may_call = jetstream.server.accounts().may_call(&from.account, &request);
+                if !may_call && ignores_wrong_account(jetstream, &from.account, endpoint, batch.subject(item))
+                {
+                    continue;
+                }
                 has_calls = true;
                 let Some(place) = calls.try_acquire_slot() else {
                     dropped += 1;
@@ -146,7 +150,10 @@ pub fn accept(
                     let subject = call.subject(item);
                     let client = advisory::client(&jetstream.nodes, &from);
                     let identity = IdentityCheck::of(&jetstream, &from.account, subject, call.header(item));
-                    let refusal = refusal(&jetstream, &from.account, endpoint, call.header(item));
+                    let refusal = match may_call {
+                        true => refusal(&jetstream, &from.account, endpoint, call.header(item)),
+                        false => Some(endpoint.failure(&ApiError::system_account_required())),
+                    };
                     let answer = match refusal.or(identity.refusal) {
                         None => {
                             let caller = Caller { account: &from.account, client: &client };
@@ -183,6 +190,18 @@ pub fn accept(
     relieved
         .or_else(|| congested.map(read_queue::backpressure))
         .or_else(|| jetstream.nodes.peers().wait_for_drain(passed_on))
+}
+
+/// nats-server ignores a request that is for the system account. Levee's own endpoints name the mistake instead, unless an
+/// import takes the request to an account that responds.
+fn ignores_wrong_account(
+    jetstream: &JetStream,
+    account: &AccountName,
+    endpoint: Endpoint,
+    subject: &[u8],
+) -> bool {
+    !endpoint.words().starts_with("LEVEE.")
+        || jetstream.server.router().account(account).imports_service(subject)
 }
 
 /// Publishes the audit advisory, except for successful message gets, which are as frequent as messages.
