@@ -7,15 +7,14 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use levee_backup::verify::Which;
 use levee_backup::{Cluster, Denials, create, prune, restore, verify};
-use levee_protocol::api::duration_text::parse_duration;
+use levee_protocol::api::duration_text::parse_with_days;
 use levee_protocol::time::Timestamp;
 use serde::Serialize;
 
 use self::store::Store;
-use crate::connection::Connection;
+use crate::connection::{Connection, connect_with};
 use crate::progress::{Progress, Unit, Visibility};
 use crate::table;
 
@@ -244,8 +243,7 @@ impl Target {
     async fn connect(&self) -> anyhow::Result<Cluster> {
         let (connection, denials) = (&self.connection, Denials::default());
         let options = denials.watch(connection.options().await?.name("levee backup"));
-        let nats =
-            Box::pin(options.connect(connection.servers()?)).await.context("connect to the cluster")?;
+        let nats = connect_with(options, connection.servers()?).await?;
         Ok(Cluster::new(levee_client::Client::new(nats, connection.api_prefix()?), denials, self.wait)
             .await?)
     }
@@ -294,8 +292,6 @@ fn conclude(store: &Store, document: &impl Serialize, text: &str, is_good: bool)
 }
 
 fn duration(text: &str) -> Result<Duration, &'static str> {
-    let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
-    let days = days.map(|days| Duration::from_secs(u64::from(days) * 24 * 3600));
-    let span = days.or_else(|| parse_duration(text).map(|span| span.to_std()));
+    let span = parse_with_days(text).map(|span| span.to_std());
     span.filter(|span| !span.is_zero()).ok_or("expected a positive duration such as 30s, 36h or 14d")
 }

@@ -2,6 +2,7 @@
 //! a flag wins over its variable, and both win over the context.
 
 mod context;
+mod diagnosis;
 pub(crate) mod raw;
 
 use std::path::{Path, PathBuf};
@@ -11,9 +12,10 @@ use anyhow::{Context as _, bail, ensure};
 use async_nats::{Client, ConnectOptions, Event, ServerAddr, ServerError};
 use futures::future::BoxFuture;
 use levee_protocol::api::call;
-use levee_protocol::api::duration_text::parse_duration;
+use levee_protocol::api::duration_text::parse_with_days;
 
 use self::context::Context;
+pub(crate) use self::diagnosis::connect_with;
 
 pub(crate) const HEADING: &str = "Connection";
 const DEFAULT_SERVER: &str = "nats://127.0.0.1:4222";
@@ -93,7 +95,9 @@ impl Connection {
     pub(crate) fn servers(&self) -> anyhow::Result<Vec<ServerAddr>> {
         let urls = given(self.server.as_ref()).or(given(Some(&self.load_context()?.url)));
         let servers = urls.as_deref().unwrap_or(DEFAULT_SERVER).split(',').map(|url| url.trim().parse());
-        servers.collect::<Result<_, _>>().context("the servers to connect to")
+        servers
+            .collect::<Result<_, _>>()
+            .context("the servers to connect to must be URLs such as nats://host:4222")
     }
 
     /// Connects to any of `servers`, with the credentials in the flags or the context.
@@ -105,11 +109,9 @@ impl Connection {
         name: &'a str,
     ) -> BoxFuture<'a, anyhow::Result<Client>> {
         Box::pin(async move {
-            let shown: Vec<String> =
-                servers.iter().map(|server| format!("{}:{}", server.host(), server.port())).collect();
             let options =
                 self.options().await?.name(name).event_callback(|event| async move { show_denial(&event) });
-            options.connect(servers).await.with_context(|| format!("connect to {}", shown.join(", ")))
+            connect_with(options, servers).await
         })
     }
 
@@ -262,8 +264,8 @@ impl Login {
 
 /// Parses the value of a flag that is a duration.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let nanos = parse_duration(text).and_then(|span| u64::try_from(span.0).ok());
-    nanos.map(Duration::from_nanos).ok_or_else(|| "expected a duration such as 90s or 5m".to_owned())
+    let nanos = parse_with_days(text).and_then(|span| u64::try_from(span.0).ok());
+    nanos.map(Duration::from_nanos).ok_or_else(|| "expected a duration such as 90s, 5m or 2d".to_owned())
 }
 
 /// A server does not respond to a request that it denies, so the command itself reports only a timeout.

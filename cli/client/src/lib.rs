@@ -13,6 +13,7 @@
 //! | `lists` | lists that take several pages |
 //! | `configs` | configurations as plain JSON, with the fields that Levee does not know |
 //! | `publish` | publishes with a header block that is sent as it is, and their PubAcks |
+//! | `remedy` | what to do about a failure to connect |
 //!
 //! It does not retry, because only the caller knows whether a request may be repeated.
 //!
@@ -23,6 +24,7 @@ mod configs;
 mod error;
 mod lists;
 mod publish;
+mod remedy;
 
 use std::time::Duration;
 
@@ -34,6 +36,7 @@ use levee_protocol::api::{Call, Target};
 
 pub use crate::error::Error;
 pub use crate::publish::{header_map, pub_ack};
+pub use crate::remedy::with_remedy;
 
 /// A connection, and the prefix of its JetStream API. Clones share the connection.
 #[derive(Clone, Debug)]

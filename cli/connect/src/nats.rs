@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use anyhow::Context as _;
+use anyhow::anyhow;
 use async_nats::{ConnectOptions, Event, ServerAddr};
 use futures::future::BoxFuture;
-use levee_client::Client;
+use levee_client::{Client, with_remedy};
 
 /// Three unanswered pings close a connection.
 const PING_INTERVAL: Duration = Duration::from_secs(3);
@@ -38,7 +38,8 @@ impl Nats {
                 }
                 std::future::ready(())
             });
-        let nats = options.connect(self.servers.clone()).await.context("connect to NATS")?;
+        let nats = options.connect(self.servers.clone()).await;
+        let nats = nats.map_err(|error| anyhow!("connect to NATS: {}", with_remedy(&error)))?;
         Ok(Client::new(nats, self.api_prefix.as_str()))
     }
 }

@@ -9,6 +9,7 @@ use levee_runtime::net::certificate::Certificate;
 use levee_runtime::net::tcp::TcpStream;
 use levee_runtime::net::tls;
 use rustls::pki_types::ServerName;
+use rustls::{CertificateError, Error};
 use tokio::time::timeout;
 
 use super::error::HandshakeError;
@@ -35,9 +36,22 @@ pub(crate) async fn connect(
         tls::split_as_client(stream, Arc::new(config), name).map_err(|error| failed(&error))?;
     let agreed =
         timeout(settings.common.timeout, reader.handshake()).await.map_err(|_| failed(&"timeout"))?;
-    let agreed = agreed.map_err(|error| failed(&error))?;
+    let agreed = agreed.map_err(|error| failed(&format_args!("{error}{}", remedy(&error))))?;
     if !settings.common.pins(agreed.certificates.first().and_then(|der| Certificate::read(der)).as_ref()) {
         return Err(failed(&"certificate not pinned"));
     }
     Ok(((reader.into(), writer.into()), (agreed.version, agreed.cipher_suite)))
+}
+
+/// The end of the message about a failed handshake, since rustls names only the symptom.
+fn remedy(error: &std::io::Error) -> &'static str {
+    match error.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
+        Some(Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature)) => {
+            "; set `ca_file` in this remote's `tls` block to the authority that issued the other server's certificate"
+        }
+        Some(Error::InvalidMessage(_)) => {
+            "; the other side does not speak TLS here: check the port, and that `tls` and `handshake_first` agree on both sides"
+        }
+        _ => "",
+    }
 }
