@@ -1,4 +1,4 @@
-//! The help texts: an example for each command, short lists of connection flags, and lines that fit a terminal.
+//! The help texts: groups of commands, an example for each command, short lists of connection flags, and lines that fit a terminal.
 
 use clap::error::ErrorKind;
 use clap::{Arg, Command, CommandFactory as _, FromArgMatches as _};
@@ -10,6 +10,15 @@ const COLUMNS_DEFAULT: usize = 80;
 const COLUMNS_MIN: usize = 60;
 /// The connection flags that `-h` lists. `--help` lists all.
 const COMMON_CONNECTION_FLAGS: [&str; 2] = ["server", "context"];
+
+/// The headings of `levee --help`, and the commands under each.
+const GROUPS: [(&str, &[&str]); 5] = [
+    ("Commands to run servers", &["dev", "serve", "check", "certs"]),
+    ("Commands for streams and their data", &["apply", "export", "redrive", "tier", "connect", "migrate"]),
+    ("Commands to operate a cluster", &["status", "server", "rebalance", "upgrade", "site", "backup"]),
+    ("Commands to diagnose and repair", &["support", "scrub", "skip", "recover", "store"]),
+    ("Commands about this program", &["version", "completions", "man-pages"]),
+];
 
 /// Each is shown in the help of the command that it runs.
 const EXAMPLES: &[&str] = &[
@@ -57,6 +66,7 @@ const EXAMPLES: &[&str] = &[
     "levee tier status",
     "levee upgrade finalize",
     "levee upgrade status --wait 5m",
+    "levee version",
 ];
 
 /// Parses the command line, or prints the help or the usage error and exits.
@@ -74,9 +84,26 @@ pub(crate) fn parse() -> Arguments {
 
 /// The definitions of all commands, with their examples.
 pub(crate) fn command() -> Command {
-    Arguments::command()
+    let command = Arguments::command();
+    // clap lists subcommands under one heading only.
+    let template = format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}Options:\n{{options}}{{after-help}}",
+        groups(&command)
+    );
+    command
+        .help_template(template)
         .after_help("Examples:\n  levee dev\n  levee serve -c nats.conf\n  levee help apply")
         .mut_subcommands(|command| complete(command, "levee"))
+}
+
+fn groups(levee: &Command) -> String {
+    let width = levee.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+    // A build may lack a command.
+    let row = |name: &&str| Some(format!("  {name:width$}  {}\n", levee.find_subcommand(name)?.get_about()?));
+    let group = |(heading, names): (&str, &[&str])| {
+        format!("{heading}:\n{}\n", names.iter().filter_map(row).collect::<String>())
+    };
+    GROUPS.map(group).concat()
 }
 
 fn complete(command: Command, parent: &str) -> Command {
@@ -146,6 +173,20 @@ mod tests {
             let words = example.split_whitespace().take_while(|word| !matches!(*word, "#" | ">"));
 
             assert_eq!(command().try_get_matches_from(words).err().map(|error| error.to_string()), None);
+        }
+    }
+
+    #[test]
+    fn the_help_lists_every_command_once() {
+        let help = command().render_help().to_string();
+
+        for listed in command().get_subcommands() {
+            assert_eq!(
+                help.matches(&format!("\n  {}  ", listed.get_name())).count(),
+                1,
+                "{}",
+                listed.get_name()
+            );
         }
     }
 

@@ -44,6 +44,7 @@ use anyhow::Context as _;
 use clap::{Parser, Subcommand};
 use futures::future::LocalBoxFuture;
 use levee_broker::config::{LEVEE_VERSION, NATS_VERSION};
+use levee_protocol::api::code;
 
 // Many threads allocate and free buffers of many sizes, and the system allocator does not return that memory (decision 25).
 #[global_allocator]
@@ -88,7 +89,7 @@ enum Command {
     /// Run connectors for Kafka, Postgres and Redis.
     #[cfg(feature = "connect")]
     Connect(Box<connect::Connect>),
-    /// Run three nodes, or two linked sites, on this machine, their logs side by side, until Ctrl-C.
+    /// Run three nodes, or two linked sites, on this machine until Ctrl-C.
     Dev(dev::Dev),
     Rebalance(Box<rebalance::Rebalance>),
     /// Copy an account from a running nats-server, follow it, and cut over.
@@ -110,6 +111,8 @@ enum Command {
     Upgrade(Box<upgrade::Upgrade>),
     Completions(manual::Completions),
     ManPages(manual::ManPages),
+    /// Print the version.
+    Version,
 }
 
 /// Runs a command on this thread and prints its error, if any.
@@ -142,6 +145,11 @@ fn describe(error: &anyhow::Error) -> String {
         if !line.ends_with(&cause) {
             line.push_str(&cause);
         }
+    }
+    if api_error::has_code(error, code::NOT_ENABLED_FOR_ACCOUNT) {
+        line.push_str(
+            "; connect as a user of the account with the streams, which is never the system account",
+        );
     }
     // Errors quote servers and their clients.
     line.lines().map(table::printable).collect::<Vec<_>>().join("\n")
@@ -179,8 +187,7 @@ fn main() -> ExitCode {
     }
     let arguments = help::parse();
     if arguments.version {
-        println!("levee {LEVEE_VERSION} (speaks NATS as nats-server {NATS_VERSION})");
-        return ExitCode::SUCCESS;
+        return print_version();
     }
     match arguments.command {
         Some(Command::Apply(apply)) => apply.run(),
@@ -207,8 +214,14 @@ fn main() -> ExitCode {
         Some(Command::Tier(tier)) => tier.run(),
         Some(Command::Upgrade(upgrade)) => upgrade.run(),
         Some(Command::Serve { flags }) => serve::run(serve::Name::Levee, &program, flags.into_iter()),
+        Some(Command::Version) => print_version(),
         None => ExitCode::SUCCESS,
     }
+}
+
+fn print_version() -> ExitCode {
+    println!("levee {LEVEE_VERSION} (speaks NATS as nats-server {NATS_VERSION})");
+    ExitCode::SUCCESS
 }
 
 #[cfg(test)]

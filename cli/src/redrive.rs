@@ -82,7 +82,7 @@ impl Redrive {
 
     async fn redrive(&self) -> anyhow::Result<()> {
         let signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
-        let connection = self.connection.without_selected_context();
+        let connection = self.connection.clone();
         let client = connection.client(CLIENT_NAME).await?;
         let stream = client.call(call::stream_info(&self.stream)).await;
         let mut run = Run {

@@ -5,7 +5,7 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::place::Dir;
 use serde_json::json;
 
-use crate::command::{levee, select_context};
+use crate::command::{create_stream, levee, select_context};
 
 #[tokio::test]
 async fn every_command_has_an_example_and_fits_a_terminal() -> Result<()> {
@@ -26,7 +26,7 @@ async fn every_command_has_an_example_and_fits_a_terminal() -> Result<()> {
             ensure!(short.contains("--server") && !short.contains("--creds"), "{short}");
         }
         let listed =
-            short.lines().skip_while(|line| *line != "Commands:").take_while(|line| !line.is_empty());
+            short.split("\n\n").filter(|section| section.starts_with("Commands")).flat_map(str::lines);
         let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
         for name in names.filter(|name| !matches!(*name, "" | "help")) {
             commands.push([&command[..], &[name.to_owned()]].concat());
@@ -38,12 +38,26 @@ async fn every_command_has_an_example_and_fits_a_terminal() -> Result<()> {
 }
 
 #[tokio::test]
-async fn upgrade_uses_the_selected_context() -> Result<()> {
+async fn the_version_is_a_command_and_a_flag() -> Result<()> {
+    let dir = Dir::new("version")?;
+
+    let (command, flag) = (levee(dir.path(), &["version"]).await?, levee(dir.path(), &["--version"]).await?);
+
+    ensure!(command.code == 0 && command.stdout.contains(env!("CARGO_PKG_VERSION")), "{command:?}");
+    ensure!(command.stdout == flag.stdout, "{flag:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn upgrade_and_redrive_use_the_selected_context() -> Result<()> {
     let cluster = Cluster::with(Setup::default()).await?;
+    create_stream(&cluster.client(0).await?, "DEAD", 1).await?;
     select_context(cluster.dir(), &json!({"url": cluster.node(0).url()}))?;
 
     let status = levee(cluster.dir(), &["upgrade", "status", "--json"]).await?.json(0)?;
+    let redrive = levee(cluster.dir(), &["redrive", "DEAD", "--dry-run"]).await?;
 
+    ensure!(redrive.stdout.starts_with("0 would be redriven"), "{redrive:?}");
     ensure!(status["servers"][0]["name"] == "n1", "{status:#}");
     Ok(())
 }

@@ -18,7 +18,11 @@ async fn redrive(arguments: &[&str], environment: &[(&str, &str)]) -> Result<Out
     for name in ["NATS_URL", "NATS_USER", "NATS_PASSWORD", "NATS_TOKEN"] {
         command.env_remove(name);
     }
-    command.args(["redrive", "DEAD"]).args(arguments).envs(environment.iter().copied()).kill_on_drop(true);
+    command
+        .args(["redrive", "DEAD", "--no-context"])
+        .args(arguments)
+        .envs(environment.iter().copied())
+        .kill_on_drop(true);
     tokio::time::timeout(PATIENCE, command.output()).await?.context("run levee redrive")
 }
 
