@@ -1,5 +1,5 @@
-//! `levee dev`: a three-node cluster or two linked sites on this machine, one process per node, with their
-//! logs side by side.
+//! `levee dev`: a three-node cluster or two linked sites on this machine, one process per node. Each node's log
+//! goes to a file in its directory, and only errors are printed.
 //!
 //! The nodes are ordinary `levee serve` processes; the broker has no development mode. In a single cluster, a
 //! node that exits is restarted a little later, so that failover and recovery can be watched. With two sites
@@ -9,10 +9,10 @@
 
 mod control;
 mod layout;
+mod log;
 mod ports;
 mod welcome;
 
-use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 use std::time::Duration;
@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use self::control::{Control, NodeStatus, Request};
 use self::layout::NodeSpec;
+use self::log::NodeLog;
 use crate::serve::END_WITH_PARENT;
 
 const DEFAULT_DIR: &str = "levee-data/dev";
@@ -53,7 +54,7 @@ pub(crate) struct Dev {
     /// 2 runs the linked sites `east` and `west`, of three nodes each, with generated certificates.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     sites: u8,
-    /// Log what the nodes do in detail.
+    /// Print the nodes' whole logs, with debug lines. Otherwise only errors are printed.
     #[arg(short = 'D', long)]
     debug: bool,
     #[command(subcommand)]
@@ -62,6 +63,7 @@ pub(crate) struct Dev {
 
 struct Member {
     spec: NodeSpec,
+    log: NodeLog,
     /// Has no id once it was waited for.
     process: Child,
     was_removed: bool,
@@ -102,8 +104,9 @@ impl Dev {
         let layout = if self.has_sites() { layout::two_sites } else { layout::one_cluster };
         let mut members = Vec::new();
         for (at, spec) in layout(&self.dir, self.port)?.into_iter().enumerate() {
+            let log = NodeLog::create(&self.dir, &spec.name, at, self.debug)?;
             let process = launcher.spawn(at, &spec)?;
-            members.push(Member { spec, process, was_removed: false, restart_at: None });
+            members.push(Member { spec, log, process, was_removed: false, restart_at: None });
         }
         let result = tokio::select! {
             result = self.watch(&launcher, &control, &mut members, &mut log_events) => result,
@@ -120,7 +123,7 @@ impl Dev {
         self.sites > 1
     }
 
-    /// Shows logs, serves requests, and restarts nodes that exited. Returns only with an error.
+    /// Copies logs, serves requests, and restarts nodes that exited. Returns only with an error.
     async fn watch(
         &self,
         launcher: &Launcher,
@@ -139,14 +142,14 @@ impl Dev {
                 event = log_events.recv() => match event {
                     Some(LogEvent::Line(at, line)) => {
                         members[at].was_removed |= line.contains(REMOVED);
-                        show(at, &members[at].spec.name, &line);
+                        members[at].log.write(&line);
                     }
                     // `levee dev kill` has dealt with that process.
                     Some(LogEvent::Closed(at, pid)) if members[at].process.id() != pid => {}
                     Some(LogEvent::Closed(at, _)) => {
                         let status = members[at].end_status().await;
                         if waiting {
-                            bail!("node {} exited unexpectedly ({status}); its last log lines are above", members[at].spec.name);
+                            bail!("node {} exited unexpectedly ({status}); its errors are above, and its log is {}", members[at].spec.name, members[at].log.path().display());
                         }
                         self.ended(&mut members[at], &status);
                     }
@@ -167,7 +170,7 @@ impl Dev {
                 done = &mut ready, if waiting => {
                     waiting = false;
                     if done.is_err() {
-                        bail!("the nodes were not ready after {} s", READY_WITHIN.as_secs());
+                        bail!("the nodes were not ready after {} s; their logs are in {}", READY_WITHIN.as_secs(), self.dir.display());
                     }
                     let welcome: fn(&Path, &[NodeStatus]) = if self.has_sites() { welcome::two_sites } else { welcome::one_cluster };
                     welcome(&self.dir, &statuses(members));
@@ -301,15 +304,6 @@ fn listen(at: usize, pid: Option<u32>, stderr: tokio::process::ChildStderr, send
     });
 }
 
-fn show(at: usize, name: &str, line: &str) {
-    const COLORS: [&str; 6] = ["36", "35", "33", "32", "34", "31"];
-    if std::io::stderr().is_terminal() {
-        eprintln!("\x1b[{}m{name} |\x1b[0m {line}", COLORS[at % COLORS.len()]);
-    } else {
-        eprintln!("{name} | {line}");
-    }
-}
-
 /// Waits until every node reports healthy, which requires a meta leader.
 async fn healthy(https: Vec<u16>) {
     for port in https {
@@ -339,7 +333,7 @@ async fn stop(members: &mut [Member], log_events: &mut mpsc::Receiver<LogEvent>)
         // Their logs end when they do.
         while let Some(event) = log_events.recv().await {
             if let LogEvent::Line(at, line) = event {
-                show(at, &members[at].spec.name, &line);
+                members[at].log.write(&line);
             }
         }
         for member in members.iter_mut() {

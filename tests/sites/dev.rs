@@ -10,7 +10,7 @@ use levee_tests::place::Dir;
 use levee_tests::program::Program;
 use levee_tests::wait::{PATIENCE, wait_until};
 use levee_tests::workload::fill;
-use levee_tests::{skip, spawn, tools};
+use levee_tests::{mqtt, skip, spawn, tools};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
@@ -83,8 +83,19 @@ async fn two_linked_sites_survive_killing_and_starting_one() -> Result<()> {
         dev.output()
             .contains(&format!("levee site protect --server {} --from east", urls(&status, "west")[0]))
     );
-    ensure!(dev.output().matches("TLS required for route connections").count() == 6);
-    ensure!(!dev.output().contains("max_connections"));
+    ensure!(!dev.output().contains("[INF]"));
+    for node in column(&status, "", |line| line.split(' ').next()) {
+        let log = std::fs::read_to_string(dev.dir.path().join(node).join("levee.log"))?;
+        ensure!(
+            log.contains("TLS required for route connections") && !log.contains("max_connections"),
+            "{log}"
+        );
+    }
+    let output = dev.output();
+    let brokers = output.lines().find_map(|line| line.strip_prefix("MQTT:")).context("no MQTT ports")?;
+    let broker = brokers.trim().split(',').next().unwrap_or_default().parse()?;
+    wait_until("MQTT is served", PATIENCE, async || mqtt::Connection::open(broker, "dev").await.map(Some))
+        .await?;
     ensure!(dev.output().contains("Console: http://127.0.0.1:"));
     let config = json!({ "name": "S", "subjects": ["s"], "num_replicas": 3 });
     wait_until("east has three servers", PATIENCE, async || {

@@ -45,7 +45,8 @@ pub(super) fn one_cluster(dir: &Path, first_port: u16) -> anyhow::Result<Vec<Nod
         std::fs::write(
             &file,
             format!(
-                "# `levee dev` overwrites this file at each start.\nlevee {{\n  {CONSOLE}\n  {}\n  {}\n}}\n",
+                "# `levee dev` overwrites this file at each start.\n{}\nlevee {{\n  {CONSOLE}\n  {}\n  {}\n}}\n",
+                mqtt(&ports),
                 gateway(&ports),
                 kafka(&ports)
             ),
@@ -101,7 +102,7 @@ impl SiteNode {
         let (near, far): (Vec<&Self>, Vec<&Self>) = all.iter().partition(|node| node.site == *site);
         let routes: Vec<String> = near.iter().map(|node| route(&node.ports)).collect();
         let urls: Vec<String> = far.iter().map(|node| format!("quic://127.0.0.1:{}", node.link)).collect();
-        let (gateway, kafka) = (gateway(&self.ports), kafka(&self.ports));
+        let (gateway, kafka, mqtt) = (gateway(&self.ports), kafka(&self.ports), mqtt(&self.ports));
         let remote = far.first().map_or("", |node| node.site);
         let (store, pid_file) = (quoted(home), quoted(&home.join("levee.pid")));
         let [route_tls, link_tls] =
@@ -113,6 +114,7 @@ listen: "127.0.0.1:{client}"
 http: "127.0.0.1:{http}"
 pid_file: {pid_file}
 jetstream {{ store_dir: {store}, domain: {site} }}
+{mqtt}
 cluster {{
   name: {site}
   listen: "127.0.0.1:{cluster}"
@@ -147,6 +149,10 @@ fn gateway(ports: &Ports) -> String {
 /// Both sites have one cluster id, so that clients can move between them.
 fn kafka(ports: &Ports) -> String {
     format!(r#"kafka {{ listen: "127.0.0.1:{}", cluster_id: dev }}"#, ports.kafka)
+}
+
+fn mqtt(ports: &Ports) -> String {
+    format!(r#"mqtt {{ listen: "127.0.0.1:{}" }}"#, ports.mqtt)
 }
 
 fn route(ports: &Ports) -> String {

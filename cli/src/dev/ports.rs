@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 /// From the default client port to 8080.
 const GATEWAY_OFFSET: u16 = 8080 - 4222;
 const KAFKA_OFFSET: u16 = 9092 - 4222;
+/// From 1883 up to the default client port.
+const MQTT_DISTANCE: u16 = 4222 - 1883;
 
 /// The TCP ports of one node.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -19,6 +21,8 @@ pub(super) struct Ports {
     /// An earlier release that is still running reports none.
     #[serde(default)]
     pub(super) kafka: u16,
+    #[serde(default)]
+    pub(super) mqtt: u16,
 }
 
 impl Ports {
@@ -44,6 +48,7 @@ impl Ports {
                     cluster: take(first.checked_add(2000 + at))?,
                     gateway: take(first.checked_add(GATEWAY_OFFSET + at))?,
                     kafka: take(first.checked_add(KAFKA_OFFSET + at))?,
+                    mqtt: take(first.checked_sub(MQTT_DISTANCE - at))?,
                 })
             })
             .collect()

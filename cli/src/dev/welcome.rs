@@ -2,15 +2,16 @@
 
 use std::path::Path;
 
-use super::DEFAULT_DIR;
 use super::control::NodeStatus;
 use super::layout::SITES;
+use super::ports::Ports;
+use super::{DEFAULT_DIR, log};
 
 const ADD_STREAM: &str = "stream add ORDERS --subjects 'orders.>' --replicas 3 --defaults";
 
 pub(super) fn one_cluster(dir: &Path, nodes: &[NodeStatus]) {
     println!("\nThree nodes are up, data in {}:\n", dir.display());
-    list(nodes);
+    list(dir, nodes);
     let port = nodes.first().map_or(4222, |node| node.ports.client);
     let server = if port == 4222 { String::new() } else { format!("-s nats://127.0.0.1:{port} ") };
     println!("\nTry: nats {server}{ADD_STREAM}");
@@ -26,7 +27,7 @@ pub(super) fn two_sites(dir: &Path, nodes: &[NodeStatus]) {
     println!(
         "\nTwo linked sites are up, data in {shown} (each node has its levee.conf and levee.pid there):\n"
     );
-    list(nodes);
+    list(dir, nodes);
     let [east, west] = SITES.map(|site| {
         let port = nodes.iter().find(|node| node.cluster == site).map_or(0, |node| node.ports.client);
         format!("nats://127.0.0.1:{port}")
@@ -53,16 +54,23 @@ Stop: Ctrl-C
     );
 }
 
-fn list(nodes: &[NodeStatus]) {
+fn list(dir: &Path, nodes: &[NodeStatus]) {
     for node in nodes {
         println!("  {node}");
     }
     if let Some(node) = nodes.first() {
         println!("\nConsole: http://127.0.0.1:{}/console", node.ports.http);
     }
+    list_ports("Kafka:", nodes, |ports| ports.kafka);
+    list_ports("MQTT:", nodes, |ports| ports.mqtt);
+    println!("Logs:    {}", dir.join("*").join(log::FILE_NAME).display());
+}
+
+/// A line for each cluster.
+fn list_ports(label: &str, nodes: &[NodeStatus], port: fn(&Ports) -> u16) {
     for cluster in nodes.chunk_by(|one, other| one.cluster == other.cluster) {
-        let brokers: Vec<String> =
-            cluster.iter().map(|node| format!("127.0.0.1:{}", node.ports.kafka)).collect();
-        println!("Kafka:   {} ({})", brokers.join(","), cluster[0].cluster);
+        let addresses: Vec<String> =
+            cluster.iter().map(|node| format!("127.0.0.1:{}", port(&node.ports))).collect();
+        println!("{label:8} {} ({})", addresses.join(","), cluster[0].cluster);
     }
 }
