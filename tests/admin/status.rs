@@ -45,7 +45,9 @@ async fn streams_that_a_dead_server_affects_are_listed_first() -> Result<()> {
     })
     .await?;
     let text = levee(&dir, &["status"]).await?.stdout;
-    ensure!(text.lines().nth(1).is_some_and(|line| line.contains("ONE")), "{text}");
+    ensure!(text.starts_with("SEVERITY") && text.contains("runbooks.md#leveeserverdown\n"), "{text}");
+    let mut streams = text.lines().skip_while(|line| !line.starts_with("ACCOUNT"));
+    ensure!(streams.nth(1).is_some_and(|line| line.contains("ONE")), "{text}");
     ensure!(text.contains("is UNHEALTHY") && text.contains("2 of 3 servers online"), "{text}");
 
     cluster.kill(cluster.other_than(dead)?)?;
@@ -56,6 +58,23 @@ async fn streams_that_a_dead_server_affects_are_listed_first() -> Result<()> {
         Ok(Some(()))
     })
     .await
+}
+
+#[tokio::test]
+async fn internal_streams_are_listed_last() -> Result<()> {
+    let cluster = Cluster::with(Setup::default()).await?;
+    let client = cluster.client(0).await?;
+    for name in ["$INTERNAL", "ORDERS"] {
+        create_stream(&client, name, 1).await?;
+    }
+
+    let status = levee(cluster.dir(), &["status", "--json", "-s", &cluster.node(0).url()]).await?.json(0)?;
+
+    ensure!(
+        status["streams"][0]["name"] == "ORDERS" && status["streams"][1]["name"] == "$INTERNAL",
+        "{status:#}"
+    );
+    Ok(())
 }
 
 #[tokio::test]

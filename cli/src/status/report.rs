@@ -1,6 +1,8 @@
 //! The text that `levee status` prints.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::path::Path;
 
 use indicatif::{HumanBytes, HumanCount};
 use levee_protocol::time::Timestamp;
@@ -13,6 +15,9 @@ use crate::table::{self, NONE, count, printable};
 /// So that the servers stay on the screen when one of them fails with thousands of streams.
 const UNHEALTHY_SHOWN_MAX: usize = 20;
 const PROBLEMS_PER_KIND_MAX: usize = 5;
+/// Where the package installs the runbooks, and the alerts link to. Without the package, they are in the source tree.
+const INSTALLED_RUNBOOKS: &str = "/usr/share/doc/levee/runbooks.md";
+const SOURCE_RUNBOOKS: &str = "deploy/docs/runbooks.md";
 
 /// The streams to list.
 #[derive(Clone, Copy)]
@@ -27,7 +32,7 @@ pub(super) fn render(summary: &Summary, listed: Streams) -> String {
         Streams::All => summary.streams.len(),
         Streams::Unhealthy => unhealthy.min(UNHEALTHY_SHOWN_MAX),
     };
-    let mut text = kafka::render(&summary.kafka, listed);
+    let mut text = problems(&summary.problem_details);
     if shown > 0 {
         let header = ["ACCOUNT", "STREAM", "LEADER", "REPLICAS", "MESSAGES", "PROBLEMS"];
         text += &table::render(header, summary.streams.iter().take(shown).map(stream_row));
@@ -38,8 +43,9 @@ pub(super) fn render(summary: &Summary, listed: Streams) -> String {
     }
     let header = ["SERVER", "STATE", "VERSION", "UPTIME", "CLIENTS", "LEADERS", "REPLICAS", "STORED"];
     text += &table::render(header, summary.servers.iter().map(server_row));
-    text += &problems(&summary.problem_details);
-    let _ = writeln!(text, "\n{}", printable(&verdict(summary, unhealthy)));
+    text.push('\n');
+    text += &kafka::render(&summary.kafka, listed);
+    let _ = writeln!(text, "{}", printable(&verdict(summary, unhealthy)));
     text
 }
 
@@ -49,11 +55,19 @@ fn problems(all: &[Problem]) -> String {
     }
     let shown: Vec<&Problem> = problemz::first_of_each_kind(all, PROBLEMS_PER_KIND_MAX).collect();
     let header = ["SEVERITY", "SINCE", "RUNBOOK", "ACCOUNT", "PROBLEM"];
-    let mut text = format!("\n{}", table::render(header, shown.iter().copied().map(problem_row)));
+    let mut text = table::render(header, shown.iter().copied().map(problem_row));
     if shown.len() < all.len() {
         let _ = writeln!(text, "... and {} more of these kinds; --json lists all", all.len() - shown.len());
     }
-    text
+    let page = match Path::new(INSTALLED_RUNBOOKS).exists() {
+        true => format!("file://{INSTALLED_RUNBOOKS}"),
+        false => SOURCE_RUNBOOKS.to_owned(),
+    };
+    text += "\nRunbooks:\n";
+    for runbook in BTreeSet::from_iter(shown.iter().map(|problem| &problem.runbook)) {
+        let _ = writeln!(text, "  {page}#{}", printable(&runbook.to_lowercase()));
+    }
+    text + "\n"
 }
 
 fn problem_row(problem: &Problem) -> [String; 5] {

@@ -23,7 +23,7 @@ pub(crate) struct Summary {
     pub(super) problem_details: Vec<Problem>,
     /// Sorted by name.
     pub(super) servers: Vec<Server>,
-    /// Those without a leader first, then the other unhealthy ones.
+    /// Those without a leader first, then the other unhealthy ones. Among equals, internal `$` streams come last.
     pub(super) streams: Vec<Stream>,
     pub(super) kafka: kafka::Report,
 }
@@ -99,7 +99,9 @@ impl Summary {
             }
         }
         let mut streams: Vec<Stream> = streams.into_values().collect();
-        streams.sort_by_key(|stream| (stream.leader.is_some(), stream.problems.is_empty()));
+        streams.sort_by_key(|stream| {
+            (stream.leader.is_some(), stream.problems.is_empty(), stream.name.starts_with('$'))
+        });
         Self {
             healthy: !details.iter().any(Problem::is_unhealthy),
             cluster: observations.iter().find_map(|seen| seen.server.varz.cluster.name.clone()),
