@@ -103,12 +103,14 @@ async def test_failures_are_retried_then_dead_lettered_and_redriven_to_their_tri
     errors = [letters["503"][f"ce-knativeerror{name}"] for name in ("dest", "code", "data")]
     assert errors == [sink.url, "503", base64.b64encode(b"sorry").decode()]
     assert "503" in (await node.status("t"))["last_error"]["error"]
+    assert "its events become dead letters" in (await node.status("t"))["failing"]
 
     sink.respond = lambda delivery: 204
     await node.levee("redrive", "DEAD_orders")
     redriven = (await sink.wait(8))[5:]
     await finished(node, "t", "other")
     assert sorted(delivery.id for delivery in redriven) == ["302", "400", "503"]
+    assert "failing" not in await node.status("t")
     assert "ce-knativeerrorcode" not in redriven[0].headers and len(sink.at("/other")) == 3
 
 

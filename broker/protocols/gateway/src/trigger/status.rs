@@ -39,6 +39,9 @@ pub(crate) struct Status {
     /// What needs attention, although it works or is a standby.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
+    /// How it fails, if an event has become a dead letter or several attempts have failed since the last successful one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    failing: Option<String>,
     /// The messages that it has not finished, whether they match or not. Absent while the stream has no leader.
     #[serde(skip_serializing_if = "Option::is_none")]
     lag: Option<u64>,
@@ -168,6 +171,8 @@ struct Report {
     last_error: Option<LastError>,
     #[serde(default)]
     suspension: Option<String>,
+    #[serde(default)]
+    failing: Option<String>,
 }
 
 /// Asks a server about a trigger. It responds with nothing if it does not run it.
@@ -191,7 +196,7 @@ async fn report(gateway: Arc<Gateway>, Json(key): Json<Key>) -> Option<Json<Repo
         (progress.in_flight.load(Ordering::Relaxed), progress.is_parked.load(Ordering::Relaxed));
     let last_error = progress.last_error.lock().clone();
     let suspension = progress.suspension.lock().clone();
-    Some(Json(Report { revision, in_flight, is_parked, last_error, suspension }))
+    Some(Json(Report { revision, in_flight, is_parked, last_error, suspension, failing: progress.failing() }))
 }
 
 async fn ask_leader(gateway: &Gateway, account: &AccountName, bus: &LiveBus, name: &str) -> Option<Report> {
@@ -227,6 +232,7 @@ pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode,
             author,
             warning,
             reason: None,
+            failing: None,
             lag: None,
             in_flight: 0,
             last_error: None,
@@ -254,6 +260,7 @@ pub(crate) async fn of(gateway: &Gateway, account: &AccountName, node: &BusNode,
         author,
         warning: warning.filter(|_| reason.is_none()),
         reason: failure.map(|failure| failure.to_string()).or(reason),
+        failing: report.as_ref().and_then(|report| report.failing.clone()),
         lag: info.map(|info| if is_idle { 0 } else { info.num_pending + info.num_ack_pending }),
         in_flight: report.as_ref().map_or(0, |report| report.in_flight),
         last_error: report.and_then(|report| report.last_error),
