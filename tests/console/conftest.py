@@ -96,7 +96,11 @@ async def context(browser):
             }
             await route.fulfill(headers=headers, body=(Path(assets) / name).read_bytes())
 
-        await context.route(lambda url: urlsplit(url).path.rsplit("/", 1)[0].endswith("/console"), serve)
+        def is_built(url):
+            directory, name = urlsplit(url).path.rsplit("/", 1)
+            return directory.endswith("/console") and (Path(assets) / name).exists()
+
+        await context.route(is_built, serve)
     yield context
     await context.close()
 

@@ -98,6 +98,10 @@ async def test_streams_are_searched_sorted_and_paged(node):
     page = await node.api.get("streams", sort="-messages", offset=1, limit=1)
     assert (page["total"], [stream["name"] for stream in page["items"]]) == (3, ["A"])
 
+    await node.api.create_stream("$INTERNAL", "internal")
+    assert await node.api.names("streams", kind="stream") == ["A", "B", "$INTERNAL"]
+    assert await node.api.names("streams", kind="stream", sort="-name") == ["B", "A", "$INTERNAL"]
+
     async def has_rate():
         await node.api.publish("topic-1")
         return (await node.api.get("stream", name="B"))["rate"]

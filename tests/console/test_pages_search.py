@@ -190,6 +190,29 @@ async def test_binary_formats_are_decoded(node, page, nats):
     await expect(region(page, "Details")).to_contain_text("more values than")
 
 
+async def test_a_small_payload_that_would_decode_to_a_huge_one_is_refused(node, page, nats):
+    await node.api.create_stream("S", "s")
+    js = (await nats(node)).jetstream(timeout=60)
+    enum = {"type": "enum", "name": "E", "symbols": ["x" * 50_000]}
+    cases = [
+        # Each map is the key of the next, and each array claims 65,535 items.
+        ("msgpack", b"\x81" * 40 + b"\xc0" * 41, "JSON would be longer"),
+        ("msgpack", b"\xdc\xff\xff" * 30_000, "levels deep"),
+        # An array of 8,000 times the same long symbol.
+        ("avro", b"\x80\x7d" + b"\x00" * 8_001, "JSON would be longer"),
+    ]
+    for kind, payload, _ in cases:
+        await js.publish("s", payload, headers={"Content-Type": f"application/{kind}"})
+
+    await page.goto(node.console + "#/messages/S")
+    for seq, (kind, _, cause) in enumerate(cases, start=1):
+        await page.get_by_role("link", name=str(seq), exact=True).click()
+        await expect(page.get_by_role("heading", name=f"Message {seq}")).to_be_visible()
+        if kind == "avro":
+            await act(page, "Set schema", {"Schema": json.dumps({"type": "array", "items": enum})})
+        await expect(region(page, "Details")).to_contain_text(cause)
+
+
 async def test_a_core_subject_is_watched_until_it_is_stopped(node, page, nats):
     client = await nats(node)
     await page.goto(node.console)

@@ -17,12 +17,18 @@ use sha2::{Digest as _, Sha256};
 
 use crate::console::Console;
 
-static ASSETS: [Asset; 5] = [
+static ASSETS: [Asset; 6] = [
     Asset::new("/console/", "text/html; charset=utf-8", include_bytes!("../dist/index.html")),
     Asset::new("/console/console.js", "text/javascript; charset=utf-8", include_bytes!("../dist/console.js")),
     Asset::new("/console/console.css", "text/css; charset=utf-8", include_bytes!("../dist/console.css")),
     Asset::new("/console/icon.svg", "image/svg+xml", include_bytes!("../dist/icon.svg")),
     Asset::new("/console/LICENSES.txt", "text/plain; charset=utf-8", include_bytes!("../dist/LICENSES.txt")),
+    // The console loads nothing from other hosts, and a browser does not follow a link to a file.
+    Asset::new(
+        "/console/runbooks.md",
+        "text/plain; charset=utf-8",
+        include_bytes!("../../../../deploy/docs/runbooks.md"),
+    ),
 ];
 
 struct Asset {

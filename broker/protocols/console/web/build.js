@@ -56,7 +56,9 @@ for (const [name, text] of Object.entries(assets)) {
   if (!process.argv.includes("--check")) {
     await writeFile(file, text);
   } else if (text !== (await readFile(file, "utf8").catch(() => null))) {
-    console.error(`broker/protocols/console/dist/${name} does not match its source: run "npm run build" and commit it`);
+    console.error(
+      `broker/protocols/console/dist/${name} does not match its source: run "npm run build" and commit it`,
+    );
     process.exitCode = 1;
   }
 }

@@ -1,5 +1,6 @@
 //! `/streams` and `/stream`.
 
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -68,10 +69,13 @@ pub(crate) async fn list(
     };
     let mut streams: Vec<_> =
         inventory.values().filter(is_wanted).map(|stream| (key(stream), stream)).collect();
-    streams.sort_by(|one, other| one.0.total_cmp(&other.0).then_with(|| one.1.name.cmp(&other.1.name)));
-    if sort.starts_with('-') {
-        streams.reverse();
-    }
+    let directed = |order: Ordering| if sort.starts_with('-') { order.reverse() } else { order };
+    streams.sort_by(|(one_key, one), (other_key, other)| {
+        // Among equals, internal streams come last in both directions.
+        directed(one_key.total_cmp(other_key))
+            .then_with(|| one.name.starts_with('$').cmp(&other.name.starts_with('$')))
+            .then_with(|| directed(one.name.cmp(&other.name)))
+    });
     let Listing { total, items } = paging.page(streams);
     let items = items.into_iter().map(|(_, stream)| stream.document()).collect();
     Ok(Json(Report { scope: scope.reach(), listing: Listing { total, items } }))

@@ -37,6 +37,8 @@ export interface Trigger extends TriggerName {
     state: string;
     author?: string;
     warning?: string;
+    /** Set until a delivery succeeds again. */
+    failing?: string;
     lag?: Int;
     in_flight: Int;
     last_error?: { time: string; seq?: Int; error: string };

@@ -44,7 +44,9 @@ export function showLimit(value: Int | undefined, { units }: Quantity): string {
 export function readLimit(label: string, text: string, { units, example }: Quantity): bigint | undefined {
   if (text.trim() === "") return undefined;
   const [, whole, fraction = "", name = ""] = /^(\d+)(?:\.(\d+))?\s*([a-z]*)$/i.exec(text.trim()) ?? [];
-  const size = units.find(([unit]) => unit.toLowerCase() === name.toLowerCase())?.[1];
+  // As in the configuration file, 1GB is 1 GiB.
+  const wanted = name.toLowerCase().replace(/^([kmgtpe])b$/, "$1ib");
+  const size = units.find(([unit]) => unit.toLowerCase() === wanted)?.[1];
   if (whole === undefined || size === undefined || (size === 1n && fraction))
     throw new Error(`${label} must be ${example}.`);
   const value = (BigInt(whole + fraction) * size) / 10n ** BigInt(fraction.length);

@@ -28,6 +28,8 @@ const TIMESTAMPS = new Map<unknown, bigint>([
   ["timestamp-nanos", 1_000_000_000n],
 ]);
 const DECIMAL_BYTES_MAX = 64;
+/** Every type keeps a copy of its namespace. */
+const NAME_CHARACTERS_MAX = 500;
 const CONTAINER_MAGIC = "4f 62 6a 01";
 /** The first bytes and the length of each framing: single-object encoding, and Confluent's. */
 const FRAMINGS = [
@@ -112,7 +114,7 @@ function compile(
         });
         return Object.fromEntries(entries);
       });
-      const space = fullName(json, namespace).replace(/\.?[^.]*$/, "");
+      const space = fullName(json, namespace).split(".").slice(0, -1).join(".");
       const fields = list(json, "fields").map((field): [string, AvroSchema] => {
         if (!isObject(field) || typeof field.name !== "string") throw new Error("A field has no name.");
         return [field.name, inner(field.type, space)];
@@ -151,7 +153,10 @@ function compile(
 function fullName({ name, namespace }: Record<string, unknown>, enclosing: string): string {
   if (typeof name !== "string") throw new Error("A record, enum or fixed type has no name.");
   const space = typeof namespace === "string" ? namespace : enclosing;
-  return name.includes(".") || !space ? name : `${space}.${name}`;
+  const full = name.includes(".") || !space ? name : `${space}.${name}`;
+  if (full.length > NAME_CHARACTERS_MAX)
+    throw new Error(`A type's name has more than ${NAME_CHARACTERS_MAX} characters.`);
+  return full;
 }
 
 function list(json: Record<string, unknown>, key: string): unknown[] {

@@ -101,7 +101,8 @@ function combine(values: Value[], field: Field | undefined): Value {
   }
   if (field ? field.shape === "repeated" : values.length > 1) return values;
   // The last occurrence counts, and those of a message are merged.
-  return values.reduce((old, next) => (isObject(old) && isObject(next) ? { ...old, ...next } : next));
+  if (values.length === 1 || !values.every(isObject)) return values.at(-1) ?? null;
+  return Object.fromEntries(values.flatMap((one) => Object.entries(one as Record<string, Value>)));
 }
 
 function unknown(reader: Reader, wireType: number, depth: number): Value {

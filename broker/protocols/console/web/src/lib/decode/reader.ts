@@ -10,6 +10,12 @@ export const DEPTH_MAX = 64;
 /** A few bytes can claim billions of empty items. */
 const VALUES_PER_BYTE_MAX = 8;
 const VALUES_MIN = 1_000;
+const VALUES_MAX = 500_000;
+/** A schema repeats its names for every value, so the JSON can be far longer than the payload. */
+const CHARACTERS_PER_BYTE_MAX = 64;
+const CHARACTERS_MIN = 64 * 1024;
+const CHARACTERS_MAX = 8 * 1024 * 1024;
+const TOO_LONG = "Its JSON would be longer than the console decodes.";
 const STRICT_UTF8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 export class Reader {
@@ -18,7 +24,10 @@ export class Reader {
   /** Readers of nested data share their parent's `budget`. */
   constructor(
     private readonly data: Bytes,
-    private readonly budget = { values: VALUES_MIN + VALUES_PER_BYTE_MAX * data.length },
+    private readonly budget = {
+      values: Math.min(VALUES_MIN + VALUES_PER_BYTE_MAX * data.length, VALUES_MAX),
+      characters: charactersMax(data),
+    },
   ) {}
 
   get isAtEnd(): boolean {
@@ -29,6 +38,13 @@ export class Reader {
   count(depth: number): void {
     if (depth > DEPTH_MAX) throw new Error(`It is nested more than ${DEPTH_MAX} levels deep.`);
     if (--this.budget.values < 0) throw new Error("It has more values than the console decodes.");
+  }
+
+  /** Counts text that is not a part of the data against the limits. */
+  countText(text: string): string {
+    this.budget.characters -= text.length;
+    if (this.budget.characters < 0) throw new Error(TOO_LONG);
+    return text;
   }
 
   nested(data: Bytes): Reader {
@@ -55,6 +71,22 @@ export class Reader {
     }
     throw new Error("It has an integer of more than ten bytes.");
   }
+}
+
+function charactersMax(data: Bytes): number {
+  return Math.min(CHARACTERS_MIN + CHARACTERS_PER_BYTE_MAX * data.length, CHARACTERS_MAX);
+}
+
+/** Throws if the JSON of a value would be too long for the data that it was decoded from. It does not build that JSON. */
+export function checkLength(decoded: Value, data: Bytes): void {
+  let left = charactersMax(data);
+  const count = (value: Value) => {
+    if (Array.isArray(value)) value.forEach(count);
+    else if (typeof value === "object" && value !== null) Object.entries(value).forEach(count);
+    else left -= (typeof value === "string" ? JSON.stringify(value) : String(value)).length;
+    if (--left < 0) throw new Error(TOO_LONG);
+  };
+  count(decoded);
 }
 
 export function zigzag(value: bigint): bigint {

@@ -15,7 +15,7 @@ import { href, useRoute } from "../../lib/router";
 import { CreateTriggerForm, DeleteTriggerDialog, EditTriggerForm } from "./TriggerForm";
 
 const POLL_MS = 5_000;
-/** A trigger counts as failing for this long after an error. */
+/** A trigger also counts as failing for this long after a single error. */
 const RECENT_MS = 60_000;
 
 const TRIGGER_COLUMNS: Column<Trigger>[] = [
@@ -188,6 +188,7 @@ function isTroubled({ status }: Trigger): boolean {
   if (!status) return false;
   return (
     status.state !== "running" ||
+    status.failing !== undefined ||
     (!!status.last_error && Date.now() - Date.parse(status.last_error.time) < RECENT_MS)
   );
 }
@@ -196,7 +197,7 @@ function TriggerStatus({ trigger }: { trigger: Trigger }) {
   switch (trigger.status?.state) {
     case "running":
       return isTroubled(trigger) ? (
-        <Badge tone="bad" title="It had an error within the last minute.">
+        <Badge tone="bad" title={trigger.status.failing ?? "It had an error within the last minute."}>
           Failing
         </Badge>
       ) : (

@@ -13,6 +13,8 @@ import { useRoute } from "../../lib/router";
 import { useDecoder } from "./decoding";
 
 const PAYLOAD_BYTES_MAX = 128 * 1024 * 1024;
+/** Decoded payloads can be far longer than the stored ones. */
+const DECODED_CHARACTERS_MAX = 128 * 1024 * 1024;
 
 /** A list has only the start of a large payload. With `stream`, the rest is loaded from there. */
 export function ExportButton({ messages, stream }: { messages: Message[]; stream?: string }) {
@@ -23,13 +25,20 @@ export function ExportButton({ messages, stream }: { messages: Message[]; stream
       throw new Error(`The payloads have ${bytes(size)}, and an export at most ${bytes(PAYLOAD_BYTES_MAX)}.`);
     const lines = [];
     let cut = 0;
+    let characters = 0;
     for (const listed of messages.toSorted((a, b) => (a.seq < b.seq ? -1 : 1))) {
       const message = listed.truncated && stream !== undefined ? await whole(stream, listed) : listed;
       const decoded = decoder?.decode(message);
       const extra =
         decoded &&
         (decoded.error === undefined ? { decoded: decoded.value } : { decode_error: decoded.error });
-      lines.push(`${toJson({ ...message, ...extra })}\n`);
+      const line = `${toJson({ ...message, ...extra })}\n`;
+      if (extra && "decoded" in extra) characters += line.length;
+      if (characters > DECODED_CHARACTERS_MAX)
+        throw new Error(
+          "The decoded payloads are too long for an export. Export fewer messages, or choose the text view.",
+        );
+      lines.push(line);
       cut += Number(message.truncated);
     }
     download(`${stream ?? "messages"}.jsonl`, ...lines.map(fromText));

@@ -9,7 +9,7 @@ import { Facts } from "../../components/Page";
 import { Notice } from "../../components/States";
 import { Clipped, Text } from "../../components/Text";
 import { download, fromBase64, hexDump, toHex, toText } from "../../lib/bytes";
-import { bytes } from "../../lib/format";
+import { bytes, count } from "../../lib/format";
 import { isJson, toJson } from "../../lib/json";
 import { replaceParams, useRoute } from "../../lib/router";
 import { declaredFormat, type Decoder, type Format, FORMATS, SchemaControls, useDecoder } from "./decoding";
@@ -22,15 +22,20 @@ type View = "event" | "json" | "text" | "hex" | Format;
 /** The start of a payload, on one line. It is decoded if the page's view or its content type is a binary format. */
 export function Preview({ message, href }: { message: Message; href?: string }) {
   const decoder = useDecoder(useRoute().params.view ?? declaredFormat(message));
-  const decoded = useMemo(() => decoder?.decode(message), [decoder, message]);
+  // A list keeps only the start of each payload. The characters are copied, because a slice would keep its whole string.
+  const decoded = useMemo(() => {
+    const result = decoder?.decode(message);
+    return result && result.error === undefined
+      ? toJson(result.value).slice(0, 300).split("").join("")
+      : undefined;
+  }, [decoder, message]);
   const { data, data_base64, size } = message;
   if (size === 0) return <span class="muted">empty</span>;
   const text =
-    decoded && decoded.error === undefined
-      ? toJson(decoded.value).slice(0, 300)
-      : data_base64 === undefined
-        ? (data ?? "").slice(0, 300).replace(/[ \t\r\n]+/g, " ")
-        : toHex(fromBase64(data_base64.slice(0, 64)));
+    decoded ??
+    (data_base64 === undefined
+      ? (data ?? "").slice(0, 300).replace(/[ \t\r\n]+/g, " ")
+      : toHex(fromBase64(data_base64.slice(0, 64))));
   return (
     <span class="preview">
       <Clipped mono value={text} href={href} />
@@ -93,10 +98,26 @@ function Decoded({ message, decoder }: { message: Message; decoder: Decoder }) {
     <>
       <SchemaControls decoder={decoder} />
       {decoded.error === undefined ? (
-        <Json label="Payload" text={toJson(decoded.value)} />
+        <DecodedJson text={toJson(decoded.value)} />
       ) : (
         <Notice tone="warn">{`The payload cannot be shown as ${FORMATS[decoder.format]}. ${decoded.error}`}</Notice>
       )}
+    </>
+  );
+}
+
+/** Indentation can multiply the length of JSON, so a long one is cut and shown as it is. */
+function DecodedJson({ text }: { text: string }) {
+  if (text.length <= TEXT_BYTES_MAX) return <Json label="Payload" text={text} />;
+  return (
+    <>
+      <Code label="Payload">
+        <Text multiline value={text.slice(0, TEXT_BYTES_MAX)} />
+      </Code>
+      <small>
+        Showing the first {count(TEXT_BYTES_MAX)} of {count(text.length)} characters. An export has all of
+        them.
+      </small>
     </>
   );
 }

@@ -11,7 +11,7 @@ import { decodeAvro, parseAvro } from "../../lib/decode/avro";
 import { decodeMessagePack } from "../../lib/decode/messagePack";
 import { decodeProtobuf } from "../../lib/decode/protobuf";
 import { parseProto } from "../../lib/decode/protoSchema";
-import type { Value } from "../../lib/decode/reader";
+import { checkLength, type Value } from "../../lib/decode/reader";
 import { bytes } from "../../lib/format";
 import { asError } from "../../lib/query";
 import { replaceParams, useRoute } from "../../lib/router";
@@ -71,7 +71,10 @@ function decoder(format: Format, key: string, schema: string, wantedType: string
     if (message.truncated || message.size > DECODED_BYTES_MAX)
       return { error: `The console decodes whole payloads of up to ${bytes(DECODED_BYTES_MAX)}.` };
     try {
-      return { value: parsed.read(payload(message)) };
+      const data = payload(message);
+      const value = parsed.read(data);
+      checkLength(value, data);
+      return { value };
     } catch (error) {
       return { error: asError(error).message };
     }

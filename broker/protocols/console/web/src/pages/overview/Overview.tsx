@@ -11,7 +11,9 @@ import { Loaded, Notice } from "../../components/States";
 import { Text, Time } from "../../components/Text";
 import { bytes, count, NONE, rate, seconds } from "../../lib/format";
 import { useQuery } from "../../lib/query";
+import { href } from "../../lib/router";
 import { type History, type Metric, record } from "./history";
+import { Runbook } from "./Runbook";
 import { Servers } from "./Servers";
 
 const PROBLEMS_SHOWN = 5;
@@ -21,7 +23,11 @@ async function load(signal: AbortSignal, previous?: { history: History }) {
   return { report, history: await record(previous?.history, report, signal) };
 }
 
-export function Overview() {
+export function Overview({ path: [page, name] }: { path: string[] }) {
+  return page === "runbooks" && name !== undefined ? <Runbook name={name} /> : <Summary />;
+}
+
+function Summary() {
   const query = useQuery<{ report: OverviewReport; history: History }>([], load);
   const cluster = query.data?.report.cluster;
   return (
@@ -79,7 +85,10 @@ function Problems({ report: { problems, problems_total, scope } }: { report: Ove
                       {" · "}
                     </>
                   )}
-                  Runbook: <Text value={runbook} />
+                  Runbook:{" "}
+                  <a href={href(["overview", "runbooks", runbook])}>
+                    <Text value={runbook} />
+                  </a>
                 </div>
               </div>
               {account && stream && <a href={streamLink(current, account, stream)}>View stream</a>}
