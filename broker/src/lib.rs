@@ -7,6 +7,14 @@ pub mod frontend;
 pub mod jetstream;
 pub mod node;
 
+pub mod config {
+    //! A server's configuration, and the checks of its keys and its object store.
+
+    pub use levee_config::*;
+    pub use levee_storage::{KeyMatch, match_key};
+    pub use levee_tier::Probe;
+}
+
 pub mod rules {
     //! The rules for changes of streams and consumers, with which `levee apply` predicts the server's refusals. They are internal.
 
@@ -17,7 +25,6 @@ pub mod rules {
 pub use levee_auth as auth;
 pub use levee_cluster as cluster;
 pub use levee_cluster::site;
-pub use levee_config as config;
 pub use levee_config::{account, jwt};
 pub use levee_node::{monitor, offline};
 pub use levee_raft::is_debug_only_target;

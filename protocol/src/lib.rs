@@ -9,8 +9,10 @@
 //! | [`wire`] | the NATS text protocol: parser, encoder, INFO and CONNECT, header blocks |
 //! | [`subject`] | subjects, filters, matching |
 //! | [`spelling`] | the key that a mistyped one means |
+//! | [`permission`] | the subjects that a user may publish and subscribe to |
 //! | [`api`] | the JetStream API: endpoints, errors, documents, publish headers, acks |
 //! | [`record`] | stored messages: the block that is log entry, wire and disk format at once |
+//! | [`encryption`] | the keys and ciphers of a store, which the configuration reads and the store uses |
 //! | [`command`] | what goes through a Raft log |
 //! | [`feature_level`] | which rules and formats a cluster uses, so that releases can be mixed |
 //! | [`mirror`] | what a stream asks another one for that it mirrors or sources, and what it gets |
@@ -23,10 +25,12 @@
 pub mod api;
 pub mod archive;
 pub mod command;
+pub mod encryption;
 pub mod feature_level;
 pub mod feed;
 pub mod ids;
 pub mod mirror;
+pub mod permission;
 pub mod reader;
 pub mod record;
 pub mod spelling;

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use levee_broker_core::permission::Permissions;
 use levee_config::account::Accounts;
 use levee_config::jwt::{self, ResponseClaims, Token, UserClaims};
 use levee_config::{AuthCallout, Config};
 use levee_protocol::ids::AccountName;
+use levee_protocol::permission::Permissions;
 use levee_protocol::subject::Filter;
 use levee_protocol::time::Timestamp;
 use levee_runtime::net::certificate::Certificate;

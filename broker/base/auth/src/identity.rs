@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use levee_broker_core::permission::Permissions;
 use levee_config::connection_limits::ConnectionLimits;
 use levee_protocol::ids::AccountName;
+use levee_protocol::permission::Permissions;
 use levee_protocol::time::Timestamp;
 
 use crate::Issued;

@@ -3,12 +3,12 @@
 
 use std::sync::Arc;
 
-use levee_broker_core::permission::{Grant, Permissions, Responses};
 use levee_config::connection_limits::ConnectionLimits;
 use levee_config::jwt::{PermissionClaims, Restrictions, SigningKey, Token, UserClaims, template};
 use levee_config::operator::AccountToken;
 use levee_config::permissions::{subject, subject_and_queue};
 use levee_protocol::ids::AccountName;
+use levee_protocol::permission::{Grant, Permissions, Responses};
 use levee_protocol::time::{Nanos, Timestamp};
 
 use crate::{ClientDetails, Expiry, Identity, Rejection};

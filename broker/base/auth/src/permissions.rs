@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use levee_broker_core::permission::{Permissions, Replies};
 use levee_protocol::api::call::SUBJECT_START;
+use levee_protocol::permission::{Permissions, Replies};
 use levee_runtime::clock;
 use parking_lot::Mutex;
 

@@ -5,11 +5,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use levee_broker_core::permission::Permissions;
 use levee_config::jwt::{Token, UserClaims};
 use levee_config::operator::{AccountToken, AccountTokens};
 use levee_config::{Authorization, Config};
 use levee_protocol::ids::AccountName;
+use levee_protocol::permission::Permissions;
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use foldhash::HashMap;
-use levee_broker_core::permission::Permissions;
 use levee_protocol::ids::AccountName;
+use levee_protocol::permission::Permissions;
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq as _;
 

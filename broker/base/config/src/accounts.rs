@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use levee_broker_core::permission::Grant;
 use levee_protocol::api::AccountLimits;
 use levee_protocol::ids::AccountName;
+use levee_protocol::permission::Grant;
 
 use super::grammar::{Block, Element, Entry, Problem, Value};
 use super::options::{self, all_or_problems, boolean, credential, each, integer, storage_size, texts};

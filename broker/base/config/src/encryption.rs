@@ -1,6 +1,6 @@
 //! `jetstream { key, prev_key, cipher }`: encryption at rest.
 
-use levee_storage::{Cipher, Encryption};
+use levee_protocol::encryption::{Cipher, Encryption};
 
 use super::grammar::{Entry, Problem};
 use super::options::{credential, text};

@@ -7,11 +7,9 @@ mod metrics;
 mod opentelemetry;
 mod rate_limits;
 mod scrub;
-mod tiering;
+pub mod tiering;
 
 use std::time::Duration;
-
-pub use levee_tier::Settings as Tiering;
 
 pub use self::console::ConsoleMode;
 pub use self::event_gateway::EventGateway;
@@ -20,6 +18,7 @@ pub use self::metrics::Metrics;
 pub use self::opentelemetry::OpenTelemetry;
 pub use self::rate_limits::{Rate, RateLimit};
 pub use self::scrub::Scrub;
+pub use self::tiering::Tiering;
 use super::frontends::BlockReader;
 use super::grammar::{Entry, Problem};
 use super::options::{
@@ -64,8 +63,9 @@ impl Default for Levee {
     fn default() -> Self {
         Self {
             balance_leaders: true,
-            failure_timeout: levee_raft::Config::default().failure_timeout,
-            cache_bytes: levee_storage::Options::default().cache_bytes(),
+            // A test in `levee-node` keeps these two equal to the defaults of Raft and of the store.
+            failure_timeout: Duration::from_millis(400),
+            cache_bytes: 184 << 20,
             links: None,
             scrub: Scrub::default(),
             metrics: Metrics::default(),

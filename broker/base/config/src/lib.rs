@@ -48,8 +48,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use levee_protocol::api::ServerLimits;
+pub use levee_protocol::encryption::{Cipher, Encryption};
 use levee_protocol::ids::AccountName;
-pub use levee_storage::{Cipher, Encryption, KeyMatch, match_key};
 
 pub use self::accounts::{Account, ConnectionTypes, Login};
 pub use self::callout::AuthCallout;

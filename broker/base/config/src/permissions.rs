@@ -1,6 +1,6 @@
 //! `permissions {}` of a user and `default_permissions {}` of those that have none of their own.
 
-use levee_broker_core::permission::{Grant, GroupFilter, Responses};
+use levee_protocol::permission::{Grant, GroupFilter, Responses};
 use levee_protocol::subject::Filter;
 use levee_protocol::time::Nanos;
 

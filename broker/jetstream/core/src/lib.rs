@@ -15,7 +15,6 @@
 //! | [`mirror`] | reading another stream, to mirror or to source it |
 //! | [`feed`] | streaming to a mirror or standby in another site |
 //! | [`resource_copies`] | copying the event gateway's resources from another site |
-//! | [`permission`] | publish and subscribe permissions |
 //! | [`rows`] | checkpoint rows: the on-disk form of the state machines |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -24,12 +23,14 @@ pub mod consumer;
 pub mod feed;
 pub mod meta;
 pub mod mirror;
-pub mod permission;
 pub mod resource_copies;
 pub mod rows;
 pub mod stream;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
+
+// A release exported it from here.
+pub use levee_protocol::permission;
 
 /// Debug assertions scan only collections of at most this many items, so that each takes constant time.
 const CHECKED_MAX: usize = 64;

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use levee_auth::users::{AuthConfig, Identity, Secret, User};
 use levee_auth::{CalloutAuth, OperatorAuth};
-use levee_broker_core::permission::Permissions;
 use levee_config::connection_limits::SessionLimits;
 use levee_config::tls::Tls;
 use levee_config::{
     Addresses, Authorization, Config, ConnectionTypes, LEVEE_VERSION, Listen, Login, NATS_VERSION,
 };
 use levee_protocol::ids::AccountName;
+use levee_protocol::permission::Permissions;
 use levee_protocol::wire::ServerInfo;
 use levee_runtime::net::tcp;
 

@@ -1,11 +1,11 @@
 //! The handle against a subscriber that plays JetStream. The suites of the frontends use it against the real one.
 
-use levee_broker_core::permission::{Grant, GroupFilter, Permissions};
 use levee_protocol::api::response::MessageFound;
 use levee_protocol::api::{
     ApiError, ConsumerConfig, ConsumerCreateRequest, Endpoint, GetRequest, PubAck, StoredMessage, call,
 };
 use levee_protocol::ids::{AccountName, Seq};
+use levee_protocol::permission::{Grant, GroupFilter, Permissions};
 use levee_protocol::subject::Filter;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use levee_broker_core::permission::Permissions;
 use levee_protocol::ids::{AccountName, GroupId};
+use levee_protocol::permission::Permissions;
 use levee_protocol::wire::Span;
 
 use crate::MessageRef;

@@ -213,6 +213,14 @@ fn advertised(config: &Config, addresses: &Addresses) -> String {
 mod tests {
     use super::*;
 
+    #[test]
+    fn the_configuration_has_the_defaults_of_raft_and_of_the_store() {
+        let levee = Config::default().levee;
+
+        assert_eq!(levee.failure_timeout, levee_raft::Config::default().failure_timeout);
+        assert_eq!(levee.cache_bytes, levee_storage::Options::default().cache_bytes());
+    }
+
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_node_in_lame_duck_mode_is_not_advertised() {
         let local = || Listen { host: "127.0.0.1".to_owned(), port: 0 };

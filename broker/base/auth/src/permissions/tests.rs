@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use levee_broker_core::permission::{Grant, Permissions, PublishGrant};
+use levee_protocol::permission::{Grant, Permissions, PublishGrant};
 use levee_protocol::subject::Filter;
 
 use super::{PermissionChecker, Verdict};

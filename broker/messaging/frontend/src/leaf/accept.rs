@@ -7,9 +7,9 @@ use levee_auth::permissions::PermissionChecker;
 use levee_auth::{
     Authenticator, ClientDetails, ConnectionType, Credentials, Identity, Rejection, TlsDetails, nkey,
 };
-use levee_broker_core::permission::Grant;
 use levee_config::Version;
 use levee_config::tls::HandshakeFirst;
+use levee_protocol::permission::Grant;
 use levee_router::closing::CloseReason;
 use levee_router::leaf::Role;
 use levee_runtime::net::certificate::Certificate;

@@ -1,6 +1,6 @@
 //! INFO and CONNECT of the leaf protocol. Unknown fields are ignored.
 
-use levee_broker_core::permission::{GroupFilter, PublishGrant, SubscribeGrant};
+use levee_protocol::permission::{GroupFilter, PublishGrant, SubscribeGrant};
 use levee_protocol::subject::Filter;
 use serde::{Deserialize, Serialize};
 

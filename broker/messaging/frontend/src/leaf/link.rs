@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use levee_auth::Identity;
 use levee_auth::permissions::{PermissionChecker, Verdict};
-use levee_broker_core::permission::SubscribeGrant;
+use levee_protocol::permission::SubscribeGrant;
 use levee_protocol::subject::is_valid_filter;
 use levee_protocol::wire::{PublishOp, Span, encode, quoted};
 use levee_router::closing::CloseReason;

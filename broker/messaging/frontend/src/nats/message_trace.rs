@@ -168,9 +168,9 @@ mod tests {
     use std::sync::Arc;
 
     use levee_auth::users::{AuthConfig, Secret, User};
-    use levee_broker_core::permission::{Grant, Permissions, PublishGrant};
     use levee_config::connection_limits::SessionLimits;
     use levee_protocol::ids::AccountName;
+    use levee_protocol::permission::{Grant, Permissions, PublishGrant};
     use levee_protocol::subject::Filter;
 
     use super::*;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use levee_auth::{Identity, Rejection};
-use levee_broker_core::permission::Permissions;
+use levee_protocol::permission::Permissions;
 use levee_protocol::subject;
 use levee_protocol::wire::{ClientOp, ConnectOptions, PublishOp, Span, encode, quoted};
 use levee_router::closing::CloseReason;

@@ -4,11 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_auth::users::{AuthConfig, Secret, User};
-use levee_broker_core::permission::{
-    Grant, GroupFilter, Permissions, PublishGrant, Responses, SubscribeGrant,
-};
 use levee_config::connection_limits::SessionLimits;
 use levee_protocol::ids::AccountName;
+use levee_protocol::permission::{Grant, GroupFilter, Permissions, PublishGrant, Responses, SubscribeGrant};
 use levee_protocol::subject::Filter;
 use levee_protocol::time::Nanos;
 use levee_router::MessageRef;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use levee_auth::{Identity, Rejection};
-use levee_broker_core::permission::Permissions;
+use levee_protocol::permission::Permissions;
 use levee_protocol::wire::parse::Limits;
 use levee_protocol::wire::quoted;
 use levee_router::Subscription;
@@ -131,9 +131,9 @@ impl Session {
 #[cfg(test)]
 mod tests {
     use levee_auth::users::{AuthConfig, User};
-    use levee_broker_core::permission::{Grant, GroupFilter};
     use levee_config::connection_limits::{ConnectionLimits, SessionLimits};
     use levee_protocol::ids::AccountName;
+    use levee_protocol::permission::{Grant, GroupFilter};
     use levee_protocol::subject::Filter;
 
     use super::*;

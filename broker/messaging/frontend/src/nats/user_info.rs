@@ -4,8 +4,8 @@ use std::sync::{Arc, Weak};
 
 use futures::future::{BoxFuture, FutureExt};
 use levee_auth::Identity;
-use levee_broker_core::permission::Grant;
 use levee_protocol::ids::AccountName;
+use levee_protocol::permission::Grant;
 use levee_protocol::time::Timestamp;
 use levee_router::{ClientInfo, Inbound, Resolved, Router, Services, Sink};
 use levee_runtime::tasks;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use levee_broker_core::permission::{Grant, GroupFilter, Permissions, SubscribeGrant};
 use levee_protocol::api::call::SUBJECT_START;
+use levee_protocol::permission::{Grant, GroupFilter, Permissions, SubscribeGrant};
 use levee_protocol::subject::{Filter, collides, has_wildcard, is_subset};
 
 use super::LOOP_PREFIX;

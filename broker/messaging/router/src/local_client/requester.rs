@@ -289,8 +289,8 @@ async fn run(mut client: LocalClient, mut pending: Pending, mut queued: mpsc::Re
 #[cfg(test)]
 mod tests {
     use futures::future::join_all;
-    use levee_broker_core::permission::{Grant, Permissions};
     use levee_protocol::ids::AccountName;
+    use levee_protocol::permission::{Grant, Permissions};
 
     use super::*;
     use crate::ClientInfo;

@@ -19,8 +19,8 @@ mod tests;
 
 use std::fmt;
 
-use levee_protocol::subject::{self, Filter, Trie};
-use levee_protocol::time::Nanos;
+use crate::subject::{self, Filter, Trie};
+use crate::time::Nanos;
 
 pub use replies::Replies;
 

@@ -128,7 +128,7 @@ const ORDER_SLACK: usize = 64;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use levee_protocol::time::Nanos;
+    use crate::time::Nanos;
     use proptest::prelude::*;
 
     const MS: Duration = Duration::from_millis(1);

@@ -4,13 +4,11 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use reqwest::Url;
+use url::Url;
 
-use crate::{InvalidSettings, Tier};
-
-/// The settings of a [`crate::Tier`]. What is unset here comes from the `AWS_*` environment variables.
+/// The settings of an object store. What is unset here comes from the `AWS_*` environment variables.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Settings {
+pub struct Tiering {
     /// The bucket or directory.
     pub location: Location,
     /// The URL of an S3-compatible server. Default: Amazon S3.
@@ -25,18 +23,12 @@ pub struct Settings {
     pub cache_bytes: u64,
 }
 
-impl Settings {
+impl Tiering {
     /// The defaults for a location.
     #[must_use]
     pub fn new(location: Location) -> Self {
         let credentials = Credentials::Environment;
         Self { location, endpoint: None, region: None, credentials, ca_file: None, cache_bytes: 256 << 20 }
-    }
-
-    /// Writes, reads, lists and deletes a small object. The error names the step that failed.
-    pub async fn probe(&self) -> Result<(), String> {
-        let tier = Tier::open(self).map_err(|error| error.to_string())?;
-        tier.probe().await.map_err(|(step, error)| format!("can not {step} an object: {error}"))
     }
 
     /// Checks a value for [`Self::endpoint`]. The error does not quote it.
@@ -45,7 +37,8 @@ impl Settings {
     }
 }
 
-pub(crate) fn parse_endpoint(text: &str) -> Result<Url, InvalidSettings> {
+/// Parses the URL of an S3-compatible server. The error does not quote it.
+pub fn parse_endpoint(text: &str) -> Result<Url, InvalidSettings> {
     let is_valid = |url: &Url| {
         matches!(url.scheme(), "http" | "https")
             && url.username().is_empty()
@@ -144,6 +137,11 @@ impl fmt::Debug for AccessKey {
         out.debug_struct("AccessKey").finish_non_exhaustive()
     }
 }
+
+/// Settings with which no request could succeed.
+#[derive(Debug, Eq, PartialEq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidSettings(pub String);
 
 #[cfg(test)]
 mod tests {
