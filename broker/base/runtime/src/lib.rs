@@ -1,4 +1,4 @@
-//! Time, randomness, tasks and metric names. Nothing else in this crate reads a clock, draws a random number
+//! Time, randomness, tasks and metrics. Nothing else in this crate reads a clock, draws a random number
 //! or spawns, so that a simulation can replace them.
 //!
 //! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
@@ -7,6 +7,7 @@
 pub mod blocking;
 pub mod clock;
 pub mod metric_names;
+pub mod metric_scope;
 pub mod net;
 pub mod nuid;
 pub mod pacer;

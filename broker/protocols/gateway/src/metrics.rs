@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use levee_node::monitor::prometheus::{Family, MetricScope};
 use levee_protocol::ids::AccountName;
+use levee_runtime::metric_scope::{Family, MetricScope};
 use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 
 const EVENTS: Family =

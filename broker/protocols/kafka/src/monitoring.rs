@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use levee_node::monitor::prometheus::{Family, MetricScope};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_reports::problemz::{Affected, Kind, Problem, kinds};
 use levee_runtime::clock;
+use levee_runtime::metric_scope::{Family, MetricScope};
 use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
 use tokio::time::Instant;

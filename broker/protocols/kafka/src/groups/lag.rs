@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use levee_kafka_groups::{CommittedOffset, GroupSummary, Topics as _, group_subject};
 use levee_kafka_wire::report::Group;
-use levee_node::monitor::prometheus::{Family, MetricScope};
 use levee_protocol::ids::AccountName;
+use levee_runtime::metric_scope::{Family, MetricScope};
 
 use super::catalog::Catalog;
 use crate::topics::offset;

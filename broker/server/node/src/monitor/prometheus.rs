@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `recorder` | counters and histograms of all crates |
 //! | `commits` | the commit latency, which the console also reads |
-//! | `scoped` | counters and gauges of the event gateway's buses and triggers |
+//! | [`metric_scope`] | counters and gauges of the protocols, which end with what they describe |
 //! | `varz`, `jsz` | `nats_*`, with the names and labels of prometheus-nats-exporter (decision 67) |
 //! | `problems` | the list of problems |
 //! | `cluster`, `streams`, `replication`, `tiering`, `leaves`, `super_cluster` | Levee's own gauges |
@@ -22,7 +22,6 @@ mod problems;
 mod recorder;
 mod replication;
 mod samples;
-mod scoped;
 mod streams;
 mod super_cluster;
 mod text;
@@ -36,12 +35,12 @@ use axum::response::{IntoResponse as _, Response};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use levee_reports::varz::Varz;
+use levee_runtime::metric_scope;
 use parking_lot::Mutex;
 
 use self::backlog_age::BacklogAges;
 pub use self::recorder::{commit_latencies, install, render as render_recorded, run_upkeep};
 use self::samples::Samples;
-pub use self::scoped::{Family, MetricScope};
 use self::text::Exposition;
 use super::Monitor;
 use super::problems::Tracker;
@@ -63,7 +62,14 @@ impl Scraper {
         let peers = &monitor.peers;
         recorder::observe(&monitor.sessions.totals(), peers.peers().len(), &peers.all_peers());
         let mut out = Exposition::after(recorder::render());
-        scoped::write(&mut out);
+        for (family @ (name, help), samples) in metric_scope::samples() {
+            out.family(
+                name,
+                help,
+                if metric_scope::is_counter(family) { "counter" } else { "gauge" },
+                samples,
+            );
+        }
         cluster::write_server(monitor, varz, &mut out);
         problems::write(&monitor.problemz().problems, &mut out);
         leaves::write(&monitor.leaves, &mut out);

@@ -10,9 +10,10 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_raft::Group;
 use levee_replica::stream::members;
 use levee_reports::varz::Varz;
+use levee_runtime::metric_scope::Labels;
 use levee_storage::SpaceClass;
 
-use super::text::{Exposition, Labels, flag};
+use super::text::{Exposition, flag};
 use crate::monitor::Monitor;
 use crate::monitor::http::MonitoringSource as _;
 

@@ -8,9 +8,10 @@ use levee_protocol::api::{AccountLimits, ClusterInfo, StorageType, StreamInfo, S
 use levee_raft::Group;
 use levee_replica::stream::members;
 use levee_reports::varz::Varz;
+use levee_runtime::metric_scope::Labels;
 
 use super::samples::{ConsumerSample, Samples, StreamSample};
-use super::text::{Exposition, Gauge, Labels, flag, seconds};
+use super::text::{Exposition, Gauge, flag, seconds};
 
 /// A consumer's description is repeated in each of its samples, so it is cut to this many characters.
 const DESCRIPTION_CHARS_MAX: usize = 128;

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use levee_frontend::leaf::LeafLinks;
+use levee_runtime::metric_scope::Labels;
 
-use super::text::{Exposition, Labels, flag};
+use super::text::{Exposition, flag};
 
 pub(super) fn write(leaves: &LeafLinks, out: &mut Exposition) {
     let totals = leaves.totals();

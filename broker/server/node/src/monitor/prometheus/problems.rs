@@ -1,8 +1,9 @@
 //! The server's list of problems, which the alerts read.
 
 use levee_reports::problemz::{self, Problem, Severity};
+use levee_runtime::metric_scope::Labels;
 
-use super::text::{Exposition, Labels};
+use super::text::Exposition;
 
 /// The problems of one kind that have series of their own. An offline server can affect thousands of streams.
 const SERIES_PER_KIND_MAX: usize = 100;

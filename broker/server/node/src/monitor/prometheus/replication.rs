@@ -4,8 +4,9 @@ use levee_copies::replication::describe;
 use levee_jetstream::JetStream;
 use levee_protocol::api::site::{InfoRequest, Lag};
 use levee_replica::stream::LeaderHandle;
+use levee_runtime::metric_scope::Labels;
 
-use super::text::{Exposition, Gauge, Labels, flag, seconds};
+use super::text::{Exposition, Gauge, flag, seconds};
 
 /// The names follow `levee_mirror_` or `levee_standby_`.
 const GAUGES: [Gauge<Lag>; 5] = [

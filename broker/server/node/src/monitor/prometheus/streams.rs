@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use levee_jetstream::JetStream;
 use levee_protocol::ids::NodeId;
+use levee_runtime::metric_scope::Labels;
 
 use super::samples::{ConsumerSample, Samples, StreamSample};
-use super::text::{Exposition, Gauge, Labels, flag, seconds};
+use super::text::{Exposition, Gauge, flag, seconds};
 
 const CONSUMERS: &[Gauge<ConsumerSample>] = &[
     ("levee_consumer_lag_messages", "Messages that are undelivered or unacknowledged", |consumer| {

@@ -1,8 +1,9 @@
 //! This server's connections to the other clusters of its super-cluster.
 
 use levee_frontend::super_cluster::{ClusterGateway, ClusterView};
+use levee_runtime::metric_scope::Labels;
 
-use super::text::{Exposition, Labels, flag};
+use super::text::{Exposition, flag};
 
 /// A series for each cluster: its name, its help, its type, and its value if the cluster has one.
 type Series = (&'static str, &'static str, &'static str, fn(&ClusterView) -> Option<f64>);

@@ -4,6 +4,7 @@ use std::fmt::Write as _;
 
 use levee_protocol::time::Nanos;
 use levee_reports::histogram::Histogram;
+use levee_runtime::metric_scope::Labels;
 
 /// Suffixes that Prometheus reserves for counters, histograms and summaries. The exporter has gauges with such names.
 const RESERVED_SUFFIXES: [&str; 3] = ["_total", "_count", "_sum"];
@@ -50,7 +51,7 @@ impl Exposition {
         // Writing to a string cannot fail.
         let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
         for (labels, value) in samples {
-            let _ = match labels.as_ref().0.as_str() {
+            let _ = match labels.as_ref().as_str() {
                 "" => writeln!(self.0, "{name} {value}"),
                 labels => writeln!(self.0, "{name}{{{labels}}} {value}"),
             };
@@ -83,44 +84,6 @@ impl Exposition {
 
 /// A family's name, its help text, and its value for one item.
 pub(super) type Gauge<T> = (&'static str, &'static str, fn(&T) -> Option<f64>);
-
-/// A label set, escaped once for all samples that share it.
-#[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
-pub(super) struct Labels(String);
-
-impl Labels {
-    pub(super) fn new(pairs: &[(&str, &str)]) -> Self {
-        Self::default().with(pairs)
-    }
-
-    /// These labels, followed by more.
-    pub(super) fn with(&self, pairs: &[(&str, &str)]) -> Self {
-        let mut text = self.0.clone();
-        for (name, value) in pairs {
-            if !text.is_empty() {
-                text.push(',');
-            }
-            text.push_str(name);
-            text.push_str("=\"");
-            for character in value.chars() {
-                match character {
-                    '\\' => text.push_str(r"\\"),
-                    '"' => text.push_str(r#"\""#),
-                    '\n' => text.push_str(r"\n"),
-                    other => text.push(other),
-                }
-            }
-            text.push('"');
-        }
-        Self(text)
-    }
-}
-
-impl AsRef<Self> for Labels {
-    fn as_ref(&self) -> &Self {
-        self
-    }
-}
 
 /// 1 or 0.
 pub(super) fn flag(is_set: bool) -> f64 {

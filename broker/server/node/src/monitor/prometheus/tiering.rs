@@ -2,9 +2,10 @@
 
 use levee_jetstream::JetStream;
 use levee_protocol::api::tiering::TierInfo;
+use levee_runtime::metric_scope::Labels;
 
 use super::samples::{Samples, StreamSample};
-use super::text::{Exposition, Gauge, Labels};
+use super::text::{Exposition, Gauge};
 
 const STREAMS: &[Gauge<TierInfo>] = &[
     (

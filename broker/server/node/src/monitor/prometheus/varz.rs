@@ -1,8 +1,9 @@
 //! `nats_varz_*`: the fields of `/varz`, named as prometheus-nats-exporter names them with `-prefix nats`.
 
 use levee_reports::varz::Varz;
+use levee_runtime::metric_scope::Labels;
 
-use super::text::{Exposition, Gauge, Labels};
+use super::text::{Exposition, Gauge};
 
 /// As in the exporter, cumulative values are gauges too.
 const NUMBERS: &[Gauge<Varz>] = &[

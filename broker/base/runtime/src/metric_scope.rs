@@ -7,8 +7,6 @@ use std::sync::{Arc, Weak};
 use metrics::{Counter, Gauge};
 use parking_lot::Mutex;
 
-use super::text::{Exposition, Labels};
-
 static SCOPES: Mutex<BTreeMap<Labels, Weak<MetricScope>>> = Mutex::new(BTreeMap::new());
 
 /// The name of a family and its help text. The name of a counter ends with `_total`, and that of a gauge does not.
@@ -60,7 +58,9 @@ impl Drop for MetricScope {
     }
 }
 
-pub(super) fn write(out: &mut Exposition) {
+/// The current values of all scopes, by family.
+#[must_use]
+pub fn samples() -> BTreeMap<Family, Vec<(Labels, f64)>> {
     // Dropping a scope takes the lock, so they must outlive it.
     let scopes: Vec<_> = SCOPES.lock().values().filter_map(Weak::upgrade).collect();
     let mut families = BTreeMap::<Family, Vec<(Labels, f64)>>::new();
@@ -71,11 +71,58 @@ pub(super) fn write(out: &mut Exposition) {
             families.entry(*family).or_default().push((labels.clone(), value));
         }
     }
-    for ((name, help), samples) in families {
-        out.family(name, help, if is_counter((name, help)) { "counter" } else { "gauge" }, samples);
+    families
+}
+
+/// Whether the family is one of counters, and not of gauges.
+#[must_use]
+pub fn is_counter((name, _): Family) -> bool {
+    name.ends_with("_total")
+}
+
+/// A label set, escaped once for all samples that share it.
+#[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Labels(String);
+
+impl Labels {
+    /// These names and values.
+    #[must_use]
+    pub fn new(pairs: &[(&str, &str)]) -> Self {
+        Self::default().with(pairs)
+    }
+
+    /// These labels, followed by more.
+    #[must_use]
+    pub fn with(&self, pairs: &[(&str, &str)]) -> Self {
+        let mut text = self.0.clone();
+        for (name, value) in pairs {
+            if !text.is_empty() {
+                text.push(',');
+            }
+            text.push_str(name);
+            text.push_str("=\"");
+            for character in value.chars() {
+                match character {
+                    '\\' => text.push_str(r"\\"),
+                    '"' => text.push_str(r#"\""#),
+                    '\n' => text.push_str(r"\n"),
+                    other => text.push(other),
+                }
+            }
+            text.push('"');
+        }
+        Self(text)
+    }
+
+    /// What stands between the braces in Prometheus' text format.
+    #[must_use]
+    pub fn as_str(&self) -> &str {
+        &self.0
     }
 }
 
-fn is_counter((name, _): Family) -> bool {
-    name.ends_with("_total")
+impl AsRef<Self> for Labels {
+    fn as_ref(&self) -> &Self {
+        self
+    }
 }
