@@ -18,12 +18,12 @@ pub mod config {
 pub mod monitor {
     //! The monitoring port and the system account.
 
-    pub use levee_node::monitor::*;
+    pub use levee_monitor::*;
 
     pub mod prometheus {
         //! `/metrics`, in Prometheus' text format.
 
-        pub use levee_node::monitor::prometheus::*;
+        pub use levee_monitor::prometheus::*;
         pub use levee_runtime::metric_scope::{Family, MetricScope};
     }
 }
@@ -39,7 +39,7 @@ pub use levee_auth as auth;
 pub use levee_cluster as cluster;
 pub use levee_cluster::site;
 pub use levee_config::{account, jwt};
-pub use levee_node::offline;
+pub use levee_offline as offline;
 pub use levee_raft::is_debug_only_target;
 pub use levee_router as router;
 pub use levee_runtime as runtime;

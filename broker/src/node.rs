@@ -1,13 +1,12 @@
 //! Starts, reloads and stops a server.
 
 use levee_config::{Addresses, Config, ConfigError, Listen};
+pub use levee_extension::{FrontendParts, Protocol};
 use levee_gateway::EventGateway;
 pub use levee_gateway::{GatewayFactory, GatewayParts, GatewayPort};
+use levee_monitor::system::ReloadRequest;
 use levee_mqtt::{Mqtt, MqttFactory};
-use levee_node::monitor::system::ReloadRequest;
-pub use levee_node::{
-    ConsoleFactory, FrontendParts, Protocol, Protocols, Reload, StartError, Stopped, unmigrated_streams,
-};
+pub use levee_node::{ConsoleFactory, Protocols, Reload, StartError, Stopped, unmigrated_streams};
 
 /// The optional parts of a node. [`Node::start_with_protocols`] takes other protocols too.
 #[derive(Clone, Copy, Debug, Default)]

@@ -24,10 +24,10 @@ const EXEMPT: &[(&str, &str)] = &[
     ("jetstream/api/src/api/mod.rs", "lists every variant of `Endpoint`"),
     ("jetstream/meta/src/resources.rs", "a released error message"),
     ("server/node/src/error.rs", "released variants of `StartError`"),
-    ("server/node/src/monitor/http.rs", "a released field of `ServerFacts`"),
-    ("server/node/src/monitor/mod.rs", "fills that field"),
-    ("server/node/src/monitor/http/connz.rs", "nats-server's `mqtt_client` field and filter"),
-    ("server/node/src/monitor/system/options.rs", "the same filter in a system request"),
+    ("server/monitor/src/http.rs", "a released field of `ServerFacts`"),
+    ("server/monitor/src/lib.rs", "fills that field"),
+    ("server/monitor/src/http/connz.rs", "nats-server's `mqtt_client` field and filter"),
+    ("server/monitor/src/system/options.rs", "the same filter in a system request"),
     ("base/reports/src/connz.rs", "the same field in the report"),
 ];
 

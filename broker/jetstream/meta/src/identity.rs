@@ -4,6 +4,9 @@ use levee_protocol::api::ServerLimits;
 use levee_protocol::command::meta::NodeRegistration;
 use levee_protocol::ids::NodeId;
 
+/// The node row of the store that holds the [`NodeId`], in big-endian order.
+pub const NODE_ID_ROW: &str = "node_id";
+
 /// Settings that are fixed for the life of the process.
 pub struct Identity {
     /// The node's id, from its store directory.

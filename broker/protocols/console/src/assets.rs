@@ -12,7 +12,7 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use http::{HeaderMap, StatusCode, header};
-use levee_node::monitor::prometheus::accepts_gzip;
+use levee_monitor::prometheus::accepts_gzip;
 use sha2::{Digest as _, Sha256};
 
 use crate::console::Console;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use levee_config::Config;
 use levee_config::levee::ConsoleMode;
 use levee_gateway::Problem;
-use levee_node::monitor::Monitor;
+use levee_monitor::Monitor;
 use levee_runtime::net::tcp;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};

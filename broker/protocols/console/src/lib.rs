@@ -26,7 +26,7 @@ mod slots;
 
 use std::sync::Arc;
 
-use levee_node::monitor::Monitor;
+use levee_monitor::Monitor;
 
 use self::console::Console;
 

@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use levee_config::Config;
 use levee_config::frontends::{BlockReader, FrontendBlock as _};
+use levee_extension::{FrontendParts, Protocol};
 use levee_frontend::Frontend;
 use levee_frontend::listener::AcceptGate;
 pub use levee_frontend::listener::Port as GatewayPort;
 use levee_frontend::nats::Sessions;
 use levee_jetstream::JetStream;
-use levee_node::{FrontendParts, Protocol};
 
 /// Builds the frontend for `levee { event_gateway {} }`.
 pub type GatewayFactory = fn(GatewayParts) -> Box<dyn Frontend>;

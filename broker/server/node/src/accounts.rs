@@ -12,12 +12,12 @@ use levee_frontend::nats::Sessions;
 use levee_jetstream::JetStream;
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
+use levee_resolver::{ActiveAccounts, Resolver, RunningResolver, Store};
 use levee_runtime::tasks;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::StartError;
 use crate::protocols::Frontends;
-use crate::resolver::{ActiveAccounts, Resolver, RunningResolver, Store};
 
 /// Opens the resolver, if there is an operator, and puts its accounts into the configuration.
 pub(super) fn open_resolver(config: &mut Config, now: Timestamp) -> Result<Option<Resolver>, StartError> {

@@ -19,11 +19,8 @@ mod error;
 pub mod jetstream;
 mod links;
 mod listeners;
-pub mod monitor;
-pub mod offline;
 mod protocols;
 mod reload;
-mod resolver;
 mod start;
 mod store;
 
@@ -39,6 +36,9 @@ use levee_frontend::nats::Sessions;
 use levee_frontend::settings;
 use levee_jetstream::JetStream;
 use levee_jetstream::proxy::Proxy;
+use levee_meta::identity::NODE_ID_ROW;
+use levee_monitor::Monitor;
+use levee_monitor::system::System;
 use levee_protocol::ids::NodeId;
 use levee_runtime::rng::Rng;
 use levee_runtime::tasks;
@@ -48,14 +48,11 @@ use levee_upkeep::membership::Leaving;
 use self::accounts::AccountUpdates;
 use self::certificates::Certificates;
 pub use self::error::StartError;
+pub use self::protocols::Protocols;
 use self::protocols::{BoundProtocols, Frontends};
-pub use self::protocols::{FrontendParts, Protocol, Protocols};
 pub use self::reload::Reload;
 pub use self::store::unmigrated_streams;
-use crate::monitor::Monitor;
-use crate::monitor::system::System;
 
-pub(crate) const NODE_ID_ROW: &str = "node_id";
 /// How long a stopping node waits, after transferring leadership, for work in flight: its groups' entries,
 /// and messages to slow clients.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -102,7 +99,7 @@ impl Node {
         self.addresses.clone()
     }
 
-    /// The ports of its protocols, each with its [scheme](Protocol::scheme).
+    /// The ports of its protocols, each with its [scheme](levee_extension::Protocol::scheme).
     #[must_use]
     pub fn protocol_addresses(&self) -> Vec<(&'static str, Listen)> {
         let urls = self.protocols.addresses.iter().filter_map(|(key, _)| self.protocols.url(key));

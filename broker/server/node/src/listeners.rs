@@ -11,10 +11,10 @@ use levee_cluster::site::Transport;
 use levee_config::tls::Tls;
 use levee_config::{ActiveConfig, Addresses, Config, Listen};
 use levee_frontend::listener::Port;
+use levee_monitor::Monitor;
 use levee_runtime::net::tcp;
 
 use super::certificates::{Certificates, TlsBlock};
-use super::monitor::Monitor;
 use super::protocols::BoundProtocols;
 use super::{StartError, cluster_port, links};
 

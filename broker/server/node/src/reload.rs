@@ -7,9 +7,9 @@ use levee_cluster::Credentials;
 use levee_config::account::Accounts;
 use levee_config::{ActiveConfig, Config, ConfigError};
 use levee_frontend::settings;
+use levee_monitor::system::ReloadRequest;
 
 use super::{Node, routes};
-use crate::monitor::system::ReloadRequest;
 
 /// A validated configuration that the running node can apply.
 pub struct Reload<'a> {

@@ -9,6 +9,7 @@ use levee_auth::keyring::{self, Keyring};
 use levee_cluster::site::Transport;
 use levee_cluster::{Credentials, Peers, PeersConfig};
 use levee_config::{ActiveConfig, Addresses, Config, LEVEE_VERSION};
+use levee_extension::FrontendParts;
 use levee_frontend::leaf::{LeafFrontend, LeafLinks};
 use levee_frontend::listener::{AcceptGate, Port};
 use levee_frontend::nats::Sessions;
@@ -17,6 +18,8 @@ use levee_frontend::super_cluster::{ClusterGateway, GatewayParts, SuperClusterFr
 use levee_frontend::{Frontend, settings};
 use levee_jetstream::proxy::Proxy;
 use levee_jetstream::{JetStream, readiness};
+use levee_monitor::system::System;
+use levee_monitor::{Monitor, http, otlp, prometheus};
 use levee_protocol::ids::NodeId;
 use levee_protocol::time::Timestamp;
 use levee_raft::GrpcTransport;
@@ -31,12 +34,10 @@ use nkeys::KeyPair;
 
 use super::accounts::{self, AccountUpdates};
 use super::listeners::{self, ClientPorts, ClusterPort, Listeners};
-use super::monitor::system::System;
-use super::monitor::{self, Monitor, http};
 use super::protocols::{BoundProtocols, Frontends};
 use super::{
-    ConsoleFactory, FrontendParts, Node, Protocols, StartError, advertised, cluster_port, jetstream, links,
-    node_id, routes, store,
+    ConsoleFactory, Node, Protocols, StartError, advertised, cluster_port, jetstream, links, node_id, routes,
+    store,
 };
 
 impl Node {
@@ -58,7 +59,7 @@ impl Node {
         console: Option<ConsoleFactory>,
     ) -> Result<Self, StartError> {
         protocols.require_configured(&config)?;
-        monitor::prometheus::install();
+        prometheus::install();
         let clock = Clock::system();
         let started = clock.now();
         let resolver = accounts::open_resolver(&mut config, started)?;
@@ -198,7 +199,7 @@ impl Base {
 
     fn export_spans(&self) -> Result<(), StartError> {
         let Some(export) = &self.config.levee.opentelemetry else { return Ok(()) };
-        monitor::otlp::start(export, &self.name, &self.tasks)
+        otlp::start(export, &self.name, &self.tasks)
             .map_err(|error| StartError::OpenTelemetry(error.to_string()))
     }
 
@@ -224,7 +225,7 @@ impl Base {
                 has_store,
             ),
         );
-        tasks.spawn("metrics", monitor::prometheus::run_upkeep());
+        tasks.spawn("metrics", prometheus::run_upkeep());
         let memory = storage.map(|storage| Arc::clone(storage.buffer_pool())).unwrap_or_default();
         let addresses_of_peers = Arc::<Peers>::clone(&peers);
         let transport =
@@ -357,7 +358,7 @@ impl Base {
             cluster_gateway,
             peers: Arc::clone(peers),
             jetstream: streams.jetstream.clone(),
-            scraper: monitor::prometheus::Scraper::default(),
+            scraper: prometheus::Scraper::default(),
         }))
     }
 
@@ -369,8 +370,9 @@ impl Base {
         listener: Option<TcpListener>,
     ) -> Arc<System> {
         let console = console.map(|build| build(Arc::clone(monitor))).unwrap_or_default();
-        let reports =
-            http::Monitoring::with_protocols(Arc::<Monitor>::clone(monitor), console, self.protocols.clone());
+        let protocols = self.protocols.clone();
+        let varz = Box::new(move |config: &Config| protocols.varz(config));
+        let reports = http::Monitoring::with_protocols(Arc::<Monitor>::clone(monitor), console, varz);
         let system = System::start(Arc::clone(monitor), Arc::clone(&reports), &self.tasks);
         if let Some(listener) = listener {
             let (stopped, keyring) =

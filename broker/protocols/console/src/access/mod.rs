@@ -14,7 +14,7 @@ use http::StatusCode;
 use http::request::Parts;
 use levee_gateway::policy::check_local;
 use levee_gateway::{Client, Problem};
-use levee_node::monitor::http_port::ConnectionSlot;
+use levee_monitor::http_port::ConnectionSlot;
 
 pub(crate) use self::attempts::Attempts;
 pub(crate) use self::policy::Policy;

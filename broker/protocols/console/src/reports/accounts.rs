@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
-use levee_node::monitor::Monitor;
+use levee_monitor::Monitor;
 use levee_protocol::api::{AccountLimits, StorageType};
 use serde::{Deserialize, Serialize};
 

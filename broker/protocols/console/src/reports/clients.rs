@@ -6,8 +6,8 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
-use levee_node::monitor::Monitor;
-use levee_node::monitor::http::{MonitoringSource as _, connection_report};
+use levee_monitor::Monitor;
+use levee_monitor::http::{MonitoringSource as _, connection_report};
 use levee_reports::connz::Connection;
 use serde::{Deserialize, Serialize};
 

@@ -6,7 +6,7 @@ use axum::Json;
 use axum::extract::State;
 use levee_frontend::super_cluster::{ClusterView, ConnectionView};
 use levee_gateway::Problem;
-use levee_node::monitor::Monitor;
+use levee_monitor::Monitor;
 use serde::{Deserialize, Serialize};
 
 use super::merged::{Part, Selection};

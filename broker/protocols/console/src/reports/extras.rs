@@ -1,6 +1,6 @@
 //! What the console shows of a stream beyond `/jsz`: its role between sites, and its tier.
 
-use levee_node::monitor::Monitor;
+use levee_monitor::Monitor;
 use levee_protocol::api::site::Role;
 use levee_protocol::api::tiering::TierInfo;
 use levee_protocol::api::{StreamConfig, StreamInfo};

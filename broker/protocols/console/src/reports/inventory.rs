@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use levee_gateway::Problem;
-use levee_node::monitor::Monitor;
-use levee_node::monitor::http::{MonitoringSource as _, ReplicaFacts, StreamDetail};
+use levee_monitor::Monitor;
+use levee_monitor::http::{MonitoringSource as _, ReplicaFacts, StreamDetail};
 use levee_protocol::api::{ClusterInfo, ConsumerInfo, StreamConfig, StreamSourceInfo, StreamState};
 use levee_protocol::ids::AccountName;
 use levee_reports::jsz;

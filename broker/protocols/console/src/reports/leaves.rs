@@ -5,8 +5,8 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
-use levee_node::monitor::Monitor;
-use levee_node::monitor::http::leaf_report;
+use levee_monitor::Monitor;
+use levee_monitor::http::leaf_report;
 use levee_reports::leafz;
 use serde::{Deserialize, Serialize};
 

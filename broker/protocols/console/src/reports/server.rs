@@ -1,8 +1,8 @@
 //! One server's row in the overview: what its `/varz`, `/healthz` and `/metrics` show.
 
 use levee_config::{Config, LEVEE_VERSION};
-use levee_node::monitor::http::MonitoringSource as _;
-use levee_node::monitor::{Monitor, prometheus};
+use levee_monitor::http::MonitoringSource as _;
+use levee_monitor::{Monitor, prometheus};
 use levee_protocol::time::Timestamp;
 use levee_reports::histogram::Histogram;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
-use levee_node::monitor::Monitor;
+use levee_monitor::Monitor;
 use serde::{Deserialize, Serialize};
 
 use super::merged::{Part, Selection};

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use levee_auth::keyring;
-use levee_node::monitor::http::{processor_seconds, resident_bytes};
+use levee_monitor::http::{processor_seconds, resident_bytes};
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 

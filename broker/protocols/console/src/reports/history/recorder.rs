@@ -6,8 +6,8 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_config::levee::ConsoleMode;
-use levee_node::monitor::http::{MonitoringSource as _, processor_seconds};
-use levee_node::monitor::{Monitor, prometheus};
+use levee_monitor::http::{MonitoringSource as _, processor_seconds};
+use levee_monitor::{Monitor, prometheus};
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_reports::histogram::Histogram;

@@ -1,10 +1,14 @@
-//! The node's monitoring data, gathered from its components on request.
+//! A node's monitoring: [`Monitor`] gathers data from its components on request, and the [monitoring port](http), [`prometheus`]
+//! and the [system account](system) report it. [`otlp`] exports spans.
+//!
+//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
+#![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod groups;
 pub mod http;
 pub mod http_port;
 pub mod offline_streams;
-pub(crate) mod otlp;
+pub mod otlp;
 mod problems;
 pub mod prometheus;
 pub mod system;
@@ -38,8 +42,8 @@ use levee_runtime::clock::{self, Clock};
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::monitor::groups::{GroupFacts, QueueFacts, entries_between};
-use crate::monitor::http::{
+use crate::groups::{GroupFacts, QueueFacts, entries_between};
+use crate::http::{
     ConnectionFacts, JetStreamFacts, LeafFacts, MetaFacts, MonitoringSource, ReplicaFacts, RouteFacts,
     ServerFacts, StreamDetail, StreamFacts, Streams, TrafficFacts,
 };

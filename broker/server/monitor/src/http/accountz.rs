@@ -7,7 +7,7 @@ use levee_protocol::ids::AccountName;
 use levee_reports::accountz::{Account, AccountStats, Accountz, Accstatz};
 
 use super::{InvalidParameter, MonitoringSource, Parameters, ServerFacts, sharing};
-use crate::monitor::traffic;
+use crate::traffic;
 
 pub(super) fn document(
     source: &dyn MonitoringSource,

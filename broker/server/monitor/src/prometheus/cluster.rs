@@ -14,8 +14,8 @@ use levee_runtime::metric_scope::Labels;
 use levee_storage::SpaceClass;
 
 use super::text::{Exposition, flag};
-use crate::monitor::Monitor;
-use crate::monitor::http::MonitoringSource as _;
+use crate::Monitor;
+use crate::http::MonitoringSource as _;
 
 pub(super) fn write_server(monitor: &Monitor, varz: &Varz, out: &mut Exposition) {
     let build = Labels::new(&[

@@ -7,6 +7,9 @@
 //!   leaf links (leaf_sync) ─▶ ┘    ▲ ▼
 //!                             other servers (replication)
 //! ```
+//!
+//! This crate is internal to Levee. A program that embeds a server uses `levee-broker`, whose paths are stable.
+#![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod convert;
 mod directory;
@@ -29,29 +32,30 @@ use levee_frontend::nats::Sessions;
 use levee_protocol::ids::AccountName;
 use levee_runtime::tasks;
 
-pub(crate) use self::convert::ActiveAccounts;
-use self::error::Error;
+pub use self::convert::ActiveAccounts;
+pub use self::error::Error;
 use self::fetcher::{Fetcher, Source};
 use self::leaf_sync::LeafSync;
 use self::lookup::LookupSource;
 use self::replication::Replication;
-pub(crate) use self::store::Store;
+pub use self::store::Store;
 
 /// The resolver of a node, before it has peers.
-pub(crate) struct Resolver {
-    pub(crate) store: Arc<Store>,
+pub struct Resolver {
+    /// The accounts that it knows.
+    pub store: Arc<Store>,
     http: Option<url::HttpSource>,
 }
 
 /// The running resolver.
-pub(crate) struct RunningResolver {
+pub struct RunningResolver {
     replication: Arc<Replication>,
     fetcher: Option<Arc<Fetcher>>,
 }
 
 impl Resolver {
     /// Loads the stored and preloaded accounts. `system` is the configured system account.
-    pub(crate) fn open(operator: &Operator, system: Option<&AccountName>) -> Result<Self, Error> {
+    pub fn open(operator: &Operator, system: Option<&AccountName>) -> Result<Self, Error> {
         let http = match &operator.resolver {
             operator::Resolver::Url(settings) => Some(url::HttpSource::new(settings)?),
             operator::Resolver::Memory | operator::Resolver::Full(_) => None,
@@ -60,7 +64,7 @@ impl Resolver {
     }
 
     /// Serves other servers and the clients of the system account. Call before `peers` starts.
-    pub(crate) fn start(
+    pub fn start(
         self,
         system: AccountName,
         peers: &Arc<Peers>,
@@ -92,7 +96,7 @@ impl Resolver {
 impl RunningResolver {
     /// Takes the updates that this server missed from the connected servers, so that it does not accept revoked users.
     /// From then on, a URL or cache resolver keeps the known and the `wanted` accounts fresh.
-    pub(crate) async fn catch_up(
+    pub async fn catch_up(
         &self,
         wanted: impl Fn() -> Vec<AccountName> + Send + 'static,
         tasks: &tasks::Scope,

@@ -13,7 +13,8 @@ pub(super) type Cause = Box<dyn StdError + Send + Sync>;
 
 /// The reason why the resolver could not start, or an account was not fetched, stored or deleted.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Error {
+#[allow(missing_docs, reason = "the message of each variant describes it")]
+pub enum Error {
     // Settings and files.
     #[error("can not create {path}: {error}")]
     CreateDirectory { path: PathBuf, error: io::Error },

@@ -18,7 +18,7 @@ use super::lane::{ADMITTED_MAX, Lane};
 use super::options::{InvalidOptions, Options};
 use super::subjects::{Endpoint, Subject, Target};
 use super::{ReloadRequest, System, encoding};
-use crate::monitor::http::{Document, Report, ReportError};
+use crate::http::{Document, Report, ReportError};
 
 /// Header and payload of a request. Options take a few hundred bytes.
 const REQUEST_BYTES_MAX: usize = 64 << 10;

@@ -4,7 +4,7 @@ use levee_config::format_duration;
 use levee_reports::raftz::{Group, Log, Peer, Raftz};
 
 use super::{MonitoringSource, Parameters};
-use crate::monitor::groups::{GroupFacts, MemberFacts};
+use crate::groups::{GroupFacts, MemberFacts};
 
 pub(super) fn document(source: &dyn MonitoringSource, parameters: &Parameters) -> Raftz {
     let system = source.server().config.system_account();

@@ -1,6 +1,6 @@
 //! The request subjects below `$SYS.REQ`.
 
-use crate::monitor::http::Report;
+use crate::http::Report;
 
 pub(super) const PREFIX: &str = "$SYS.REQ.";
 /// In place of a server id: all servers. In place of an account: all accounts, or the requester's.

@@ -104,7 +104,7 @@ impl Monitoring {
             Report::Subsz => Document::Subsz(subsz::document(source, parameters)?),
             Report::Varz => {
                 let mut varz = varz::document(source, &self.process, self.request_counts());
-                varz.frontends = self.protocols.varz(&source.server().config);
+                varz.frontends = (self.protocol_varz)(&source.server().config);
                 Document::Varz(varz.into())
             }
         })

@@ -25,7 +25,7 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(200);
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Turns tracing on. The collector need not be reachable yet.
-pub(crate) fn start(
+pub fn start(
     config: &OpenTelemetry,
     server_name: &str,
     tasks: &tasks::Scope,

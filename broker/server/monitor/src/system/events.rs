@@ -14,8 +14,8 @@ use levee_runtime::nuid;
 use serde::Serialize;
 
 use super::System;
-use crate::monitor::http::nanos;
-use crate::monitor::traffic;
+use crate::http::nanos;
+use crate::traffic;
 
 /// The interval of heartbeats doubles from the first value to the second, so that a new server is noticed soon.
 const HEARTBEAT_FIRST: Duration = Duration::from_millis(250);

@@ -78,7 +78,7 @@ pub(super) struct Offer {
 }
 
 /// The accounts of one server. Methods that change them block on the disk.
-pub(crate) struct Store {
+pub struct Store {
     pub(super) trust: Trust,
     pub(super) kind: Resolver,
     entries: RwLock<BTreeMap<AccountName, Entry>>,
@@ -120,7 +120,7 @@ impl Store {
     }
 
     /// Applies `resolver_preload`, except where a later JWT was pushed. A memory resolver drops all other accounts.
-    pub(crate) fn preload(&self, preload: &AccountTokens) -> Result<(), Error> {
+    pub fn preload(&self, preload: &AccountTokens) -> Result<(), Error> {
         let directory = self.directory.lock();
         if self.kind == Resolver::Memory {
             self.entries.write().retain(|key, _| preload.contains_key(key));
@@ -250,7 +250,7 @@ impl Store {
     }
 
     /// The accounts in the form that the node applies.
-    pub(crate) fn active(&self, system: &AccountName, now: Timestamp) -> ActiveAccounts {
+    pub fn active(&self, system: &AccountName, now: Timestamp) -> ActiveAccounts {
         let mut accounts = self.live();
         if accounts.iter().all(|account| account.token.key != *system) {
             accounts.extend(self.provisional_system.clone());
@@ -259,11 +259,12 @@ impl Store {
     }
 
     /// The number of changes so far. Its owner reports with [`Self::set_applied`] when they are in effect.
-    pub(crate) fn changes(&self) -> watch::Receiver<u64> {
+    pub fn changes(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    pub(crate) fn set_applied(&self, changes: u64) {
+    /// Reports that this many changes are in effect.
+    pub fn set_applied(&self, changes: u64) {
         self.applied.send_replace(changes);
     }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use levee_broker_core::meta::MetaMachine;
+use levee_meta::identity::NODE_ID_ROW;
 use levee_meta::machine;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
@@ -13,7 +14,6 @@ use super::log::{LogOptions, StoredLog};
 use super::report::{LogReport, Problem, ServerReport, StreamReport};
 use super::stream::stored_name;
 use super::{Error, LACKS_ROWS, Selection, after_checkpoint, reason};
-use crate::NODE_ID_ROW;
 
 /// What a store knows about its cluster.
 pub(super) struct Catalog {

@@ -62,10 +62,12 @@ pub use self::process::{processor_seconds, resident_bytes};
 pub(crate) use self::report::{Document, Report, ReportError};
 pub use self::streams::{ReplicaFacts, Streams};
 use super::http_port::ConnectionSlot;
-use crate::monitor::groups::{GroupFacts, QueueFacts};
-use crate::monitor::http_port::{HttpPort, track_request};
-use crate::monitor::offline_streams::OfflineStream;
-use crate::protocols::BoundProtocols;
+use crate::groups::{GroupFacts, QueueFacts};
+use crate::http_port::{HttpPort, track_request};
+use crate::offline_streams::OfflineStream;
+
+/// Returns the members that the protocols add to `/varz`, given the active configuration.
+pub type ProtocolVarz = Box<dyn Fn(&Config) -> serde_json::Map<String, Value> + Send + Sync>;
 
 /// The node's data for monitoring. Except for stream details, all calls are cheap enough to make every
 /// second: they hold locks only to copy counters.
@@ -380,8 +382,7 @@ pub struct Monitoring {
     requests: BTreeMap<&'static str, AtomicU64>,
     /// The routes of the web console; none if the program has no console.
     console: Router,
-    /// They add members to `/varz`.
-    protocols: BoundProtocols,
+    protocol_varz: ProtocolVarz,
 }
 
 impl Monitoring {
@@ -394,17 +395,19 @@ impl Monitoring {
     /// Like [`Self::new`], with the routes of the web console.
     #[must_use]
     pub fn with_console(source: Arc<dyn MonitoringSource>, console: Router) -> Arc<Self> {
-        Self::with_protocols(source, console, BoundProtocols::default())
+        Self::with_protocols(source, console, Box::new(|_| serde_json::Map::new()))
     }
 
-    pub(crate) fn with_protocols(
+    /// Like [`Self::with_console`], for a node that has protocols besides NATS.
+    #[must_use]
+    pub fn with_protocols(
         source: Arc<dyn MonitoringSource>,
         console: Router,
-        protocols: BoundProtocols,
+        protocol_varz: ProtocolVarz,
     ) -> Arc<Self> {
         let paths = PATHS.iter().map(|(path, _)| *path).chain(["/"]);
         let requests = paths.map(|path| (path, AtomicU64::new(0))).collect();
-        Arc::new(Self { source, process: process::Process::default(), requests, console, protocols })
+        Arc::new(Self { source, process: process::Process::default(), requests, console, protocol_varz })
     }
 
     fn count(&self, path: &str) {

@@ -54,10 +54,7 @@ impl Monitor {
     }
 
     /// Includes the problems of the frontends from now on, and looks for problems until it is dropped.
-    pub(crate) fn watch_problems(
-        self: Arc<Self>,
-        frontends: Weak<[Box<dyn Frontend>]>,
-    ) -> impl Future<Output = ()> {
+    pub fn watch_problems(self: Arc<Self>, frontends: Weak<[Box<dyn Frontend>]>) -> impl Future<Output = ()> {
         self.scraper.problems.frontends.get_or_init(|| frontends);
         async move {
             let mut interval = LOOK_INTERVAL_MIN;

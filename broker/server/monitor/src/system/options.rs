@@ -4,7 +4,7 @@
 use levee_reports::system::Server;
 use serde_json::{Map, Value};
 
-use crate::monitor::http::{Parameters, Report};
+use crate::http::{Parameters, Report};
 
 /// The type of an option.
 #[derive(Clone, Copy)]

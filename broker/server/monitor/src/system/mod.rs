@@ -37,8 +37,8 @@ use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
 use self::lane::Lane;
-use crate::monitor::Monitor;
-use crate::monitor::http::Monitoring;
+use crate::Monitor;
+use crate::http::Monitoring;
 
 /// Reloads that may wait for the program.
 const RELOADS_MAX: usize = 4;

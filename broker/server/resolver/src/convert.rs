@@ -32,13 +32,13 @@ pub(super) struct Converted {
 }
 
 /// All accounts at one time.
-pub(crate) struct ActiveAccounts {
+pub struct ActiveAccounts {
     /// For routing, limits and JetStream.
-    pub(crate) accounts: Vec<Account>,
+    pub accounts: Vec<Account>,
     /// For authentication.
-    pub(crate) tokens: AccountTokens,
+    pub tokens: AccountTokens,
     /// When the next activation expires or becomes valid.
-    pub(crate) valid_until: Option<Timestamp>,
+    pub valid_until: Option<Timestamp>,
 }
 
 impl ActiveAccounts {

@@ -12,7 +12,7 @@ use levee_reports::varz::{Gateway, GatewayRemote};
 use levee_router::super_cluster::interest::InterestView;
 
 use super::{InvalidParameter, MonitoringSource, Parameters, ServerFacts, uptime};
-use crate::monitor::traffic;
+use crate::traffic;
 
 /// `gw_name` selects a cluster. `accs` adds the accounts, `acc_name` one of them, and `subs` their subjects.
 pub(super) fn document(
