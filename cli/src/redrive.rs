@@ -1,6 +1,6 @@
 //! `levee redrive`: republishes dead letters to their original subjects, and deletes them from their stream.
 //!
-//! It is an ordinary client that follows [`levee_streams::redrive`]: it reads a dead letter, publishes the message, waits for
+//! It is an ordinary client that follows [`levee_stream_handle::redrive`]: it reads a dead letter, publishes the message, waits for
 //! the PubAck, deletes the dead letter, and only then continues. So it may be stopped at any moment and run again.
 
 mod publisher;
@@ -15,7 +15,7 @@ use levee_protocol::api::{
     GetRequest, MessageDeleteRequest, RetentionPolicy, StoredMessage, StreamInfo, call, code,
 };
 use levee_protocol::ids::StreamName;
-use levee_streams::redrive::{self, DeadLetter, Skip};
+use levee_stream_handle::redrive::{self, DeadLetter, Skip};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 

@@ -12,7 +12,7 @@ use levee_broker::router::{ClientInfo, Router};
 use levee_broker::runtime::tasks;
 use levee_protocol::api::{StreamConfig, call};
 use levee_protocol::ids::{AccountName, Seq};
-use levee_streams::{Message, Options, Read, Start, Streams};
+use levee_stream_handle::{Message, Options, Read, Start, Streams};
 
 /// Takes the router of the node that it is attached to.
 struct Probe(Arc<OnceLock<Arc<Router>>>);

@@ -15,7 +15,7 @@ use levee_protocol::api::Endpoint;
 use levee_protocol::api::call::SUBJECT_START;
 use levee_protocol::api::endpoint::Caller;
 use levee_router::local_client::RequestError;
-use levee_streams::{Error, Message};
+use levee_stream_handle::{Error, Message};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

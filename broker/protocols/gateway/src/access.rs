@@ -27,7 +27,7 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use levee_router::local_client::{LocalUser, Requester};
 use levee_router::{ClientInfo, ConnectionKind};
-use levee_streams::{Error, Message, Options, Streams};
+use levee_stream_handle::{Error, Message, Options, Streams};
 use parking_lot::RwLock;
 use serde_json::Value;
 

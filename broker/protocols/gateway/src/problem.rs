@@ -10,7 +10,7 @@ use levee_events::Invalid;
 use levee_events::codec::DecodeError;
 use levee_protocol::api::{ApiError, code};
 use levee_router::local_client::{Refusal, RequestError};
-use levee_streams::Error;
+use levee_stream_handle::Error;
 use serde::Serialize;
 use utoipa::ToSchema;
 

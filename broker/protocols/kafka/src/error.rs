@@ -57,11 +57,13 @@ impl From<Code> for Refusal {
 }
 
 /// Of a management request.
-impl From<levee_streams::Error> for Refusal {
-    fn from(error: levee_streams::Error) -> Self {
+impl From<levee_stream_handle::Error> for Refusal {
+    fn from(error: levee_stream_handle::Error) -> Self {
         let error = match error {
-            levee_streams::Error::Api(error) => error,
-            levee_streams::Error::Forbidden(_) => return Self::new(Code::TopicAuthorizationFailed, error),
+            levee_stream_handle::Error::Api(error) => error,
+            levee_stream_handle::Error::Forbidden(_) => {
+                return Self::new(Code::TopicAuthorizationFailed, error);
+            }
             _ => return Self::new(Code::RequestTimedOut, error),
         };
         let code = match error.err_code {

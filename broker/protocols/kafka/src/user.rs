@@ -7,7 +7,7 @@ use levee_kafka_wire::names::stream_of_topic;
 use levee_protocol::api::{Call, Endpoint, StreamConfig};
 use levee_router::ClientInfo;
 use levee_router::local_client::LocalUser;
-use levee_streams::{Options, Streams};
+use levee_stream_handle::{Options, Streams};
 
 use crate::error::{Code, Refusal};
 use crate::server::{Account, Server};

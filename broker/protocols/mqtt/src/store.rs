@@ -16,7 +16,7 @@ use levee_protocol::time::Timestamp;
 use levee_router::local_client::LocalUser;
 use levee_router::{ClientInfo, ConnectionKind, Router};
 use levee_runtime::clock;
-use levee_streams::{Error, Message, Options, Page, Read, Start, Streams};
+use levee_stream_handle::{Error, Message, Options, Page, Read, Start, Streams};
 use tokio::time::timeout;
 
 use crate::frontend::MqttParts;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use levee_runtime::clock;
-use levee_streams::{Message, PendingAppend};
+use levee_stream_handle::{Message, PendingAppend};
 use tokio::time::Instant;
 
 /// With this many entries, or this many bytes, the client's socket is not read.

@@ -28,7 +28,7 @@ use levee_replica::consumer::sourcing::{incarnation_id, shown_lineage};
 use levee_router::Router;
 use levee_router::local_client::{LocalClient, RequestError};
 use levee_runtime::{clock, nuid};
-use levee_streams::Error;
+use levee_stream_handle::Error;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 

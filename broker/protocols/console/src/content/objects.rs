@@ -21,7 +21,7 @@ use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_runtime::{nuid, tasks};
-use levee_streams::Message;
+use levee_stream_handle::Message;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};

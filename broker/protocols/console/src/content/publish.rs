@@ -9,7 +9,7 @@ use levee_gateway::{Client, Problem};
 use levee_protocol::subject::Subject;
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_router::local_client::RequestError;
-use levee_streams::{Appended, Error, Message};
+use levee_stream_handle::{Appended, Error, Message};
 use serde::{Deserialize, Serialize};
 
 use crate::access::User;

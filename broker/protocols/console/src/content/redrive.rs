@@ -1,6 +1,6 @@
 //! `/redrive`: publishes dead letters to their original subjects, and deletes them.
 //!
-//! It follows [`levee_streams::redrive`], as `levee redrive` does.
+//! It follows [`levee_stream_handle::redrive`], as `levee redrive` does.
 
 use axum::Json;
 use axum::body::Body;
@@ -8,8 +8,8 @@ use http::StatusCode;
 use levee_gateway::{Client, Problem};
 use levee_protocol::api::{Endpoint, MessageDeleteRequest, MessageSelector, call};
 use levee_protocol::ids::{Seq, StreamName};
-use levee_streams::Message;
-use levee_streams::redrive::{DeadLetter, message_id};
+use levee_stream_handle::Message;
+use levee_stream_handle::redrive::{DeadLetter, message_id};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

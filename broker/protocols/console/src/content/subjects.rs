@@ -4,7 +4,7 @@ use futures::{StreamExt as _, TryStreamExt as _, stream};
 use levee_gateway::{Client, Problem};
 use levee_protocol::api::{MessageSelector, StreamInfoRequest, call};
 use levee_protocol::record::Record;
-use levee_streams::{Error, Message};
+use levee_stream_handle::{Error, Message};
 use serde::Serialize;
 
 use crate::console::blocking;

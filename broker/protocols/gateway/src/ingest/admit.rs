@@ -10,7 +10,7 @@ use levee_events::codec::stored;
 use levee_events::resource::SchemaMode;
 use levee_events::{Event, Invalid};
 use levee_runtime::clock;
-use levee_streams::Draft;
+use levee_stream_handle::Draft;
 
 use super::BATCH_BYTES_MAX;
 use super::store::{self, Carried, Stored};

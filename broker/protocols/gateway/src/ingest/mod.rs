@@ -20,7 +20,7 @@ use levee_protocol::ids::AccountName;
 use levee_protocol::subject::is_valid_literal;
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_runtime::nuid;
-use levee_streams::Message;
+use levee_stream_handle::Message;
 use serde::Serialize;
 use utoipa::ToSchema;
 

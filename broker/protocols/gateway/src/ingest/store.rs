@@ -5,7 +5,7 @@ use levee_events::Event;
 use levee_events::codec::stored;
 use levee_protocol::api::code;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
-use levee_streams::{Appended, AtomicBatch, Draft, Error, Message};
+use levee_stream_handle::{Appended, AtomicBatch, Draft, Error, Message};
 use serde::Serialize;
 use utoipa::ToSchema;
 

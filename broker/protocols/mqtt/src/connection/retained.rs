@@ -11,7 +11,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
 use levee_protocol::subject;
 use levee_router::local_client::Received;
-use levee_streams::Page;
+use levee_stream_handle::Page;
 
 use super::Connection;
 use super::deliver::Origin;

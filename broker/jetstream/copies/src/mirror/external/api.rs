@@ -9,7 +9,7 @@ use levee_protocol::subject::{collides, tokens};
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_router::local_client::{LocalUser, Refusal, RequestError};
 use levee_router::{ClientInfo, MessageRef, Router};
-use levee_streams::{Error, Exchange, Options};
+use levee_stream_handle::{Error, Exchange, Options};
 
 /// Names the incarnation of the origin.
 pub(super) const IDENTITY_HEADER: &str = "Nats-Stream-Identity";
