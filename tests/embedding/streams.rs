@@ -10,9 +10,9 @@ use levee_broker::node::{FrontendParts, Node, Protocol, Protocols};
 use levee_broker::router::local_client::LocalUser;
 use levee_broker::router::{ClientInfo, Router};
 use levee_broker::runtime::tasks;
-use levee_protocol::api::{StreamConfig, call};
+use levee_protocol::api::{MessageSelector, StreamConfig, call};
 use levee_protocol::ids::{AccountName, Seq};
-use levee_stream_handle::{Message, Options, Read, Start, Streams};
+use levee_stream_handle::{Message, Options, Read, Streams};
 
 /// Takes the router of the node that it is attached to.
 struct Probe(Arc<OnceLock<Arc<Router>>>);
@@ -36,21 +36,21 @@ impl Protocol for Probe {
 }
 
 /// The sequences and payloads of all pages of two messages.
-async fn read_all(streams: &Streams, stream: &str, start: Start, filter: &str) -> Vec<(u64, String)> {
-    let (mut read, mut all) = (Read { start, filter, messages_max: 2, bytes_max: 1 << 20 }, Vec::new());
+async fn read_all(streams: &Streams, stream: &str, from: Seq, filter: &str) -> Vec<(u64, String)> {
+    let (mut read, mut all) = (Read { from, filter, messages_max: 2, bytes_max: 1 << 20 }, Vec::new());
     loop {
-        let page = streams.read(stream, read).await.unwrap();
+        let page = streams.read_direct(stream, &read.request()).await.unwrap();
         assert!(page.records.len() <= 2);
         all.extend(
             page.records.iter().map(|record| (record.seq.0, record.payload.escape_ascii().to_string())),
         );
         let Some(next) = page.next else { return all };
-        read.start = Start::Seq(next);
+        read.from = next;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_is_read_back_from_a_sequence_or_a_time_with_and_without_direct_gets() {
+async fn a_batch_is_read_back_in_pages_with_direct_gets_and_singly_without() {
     let dir = tempfile::tempdir().unwrap();
     let flags = ["-a", "127.0.0.1", "-p", "-1", "-js", "-sd", dir.path().to_str().unwrap()];
     let config = Config::load(Config::default(), &Flags::parse(flags.map(str::to_owned)).unwrap(), &Disk);
@@ -76,19 +76,17 @@ async fn a_batch_is_read_back_from_a_sequence_or_a_time_with_and_without_direct_
         assert_eq!(acks.into_iter().map(|ack| ack.unwrap().seq.0).collect::<Vec<_>>(), [1, 2, 3, 4, 5]);
         streams.store(message(6)).await.unwrap();
 
-        let tail = streams.check_tail(name).await.unwrap();
-        assert_eq!((tail.first_seq, tail.last_seq), (Seq(1), Seq(6)));
-        assert_eq!(read_all(&streams, name, Start::Seq(Seq(2)), ">").await, expected(&[2, 3, 4, 5, 6]));
+        assert_eq!(streams.last_seq(name).await.unwrap(), Seq(6));
         let odd = format!("{name}.1");
-        assert_eq!(read_all(&streams, name, Start::Seq(Seq(1)), &odd).await, expected(&[1, 3, 5]));
-        assert_eq!(read_all(&streams, name, Start::Time(tail.last_time), ">").await, expected(&[6]));
-        assert_eq!(read_all(&streams, name, Start::Seq(Seq(7)), ">").await, []);
+        let last_odd = streams.get(name, MessageSelector::Last(&odd)).await.unwrap().unwrap();
+        assert_eq!((last_odd.seq, &last_odd.payload[..]), (Seq(5), &b"m5"[..]));
+        if allow_direct {
+            assert_eq!(read_all(&streams, name, Seq(2), ">").await, expected(&[2, 3, 4, 5, 6]));
+            assert_eq!(read_all(&streams, name, Seq(1), &odd).await, expected(&[1, 3, 5]));
+            assert_eq!(read_all(&streams, name, Seq(7), ">").await, []);
+        }
     }
-    assert!(
-        streams
-            .read("MISSING", Read { start: Start::Seq(Seq(1)), filter: ">", messages_max: 1, bytes_max: 1 })
-            .await
-            .is_err()
-    );
+    let first = Read { from: Seq(1), filter: ">", messages_max: 1, bytes_max: 1 };
+    assert!(streams.read_direct("MISSING", &first.request()).await.is_err());
     node.stop().await;
 }

@@ -7,7 +7,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `append` | pipelined, ordered appends: of one message, of a batch, and of an atomic batch |
-//! | `read` | reads from a sequence or a time, single messages, and a stream's tail |
+//! | `read` | pages of direct gets, single messages, and a stream's last sequence |
 //! | [`redrive`] | the rules by which a dead letter returns to its subject, which `levee redrive` shares |
 //! | `exchange` | a request with a reply subject of its own: for several responses, or under another API prefix |
 //!
@@ -37,7 +37,7 @@ use levee_router::local_client::{LocalUser, Received, Requester};
 pub use self::append::{Appended, AtomicBatch, Draft, PendingAppend, PendingBatch};
 pub use self::error::Error;
 pub use self::exchange::Exchange;
-pub use self::read::{Page, Read, Start, Tail};
+pub use self::read::{Page, Read};
 
 /// The streams of an account, as one user may use them. Clones share one queue, whose task ends with the last of them.
 #[derive(Clone)]

@@ -7,24 +7,15 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, VERSION};
-use levee_router::local_client::{Received, RequestError};
+use levee_router::local_client::Received;
 
 use crate::{Error, Message, Streams};
-
-/// Where a read starts.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Start {
-    /// At the first message with at least this sequence.
-    Seq(Seq),
-    /// At the first message that was stored at or after this time.
-    Time(Timestamp),
-}
 
 /// Which messages to read.
 #[derive(Clone, Copy, Debug)]
 pub struct Read<'a> {
-    /// The first one.
-    pub start: Start,
+    /// Only those with at least this sequence.
+    pub from: Seq,
     /// Only those whose subject matches.
     pub filter: &'a str,
     /// The page ends after this many, and has room for at least one.
@@ -42,33 +33,10 @@ pub struct Page {
     pub next: Option<Seq>,
 }
 
-/// The ends of a stream.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Tail {
-    /// The first sequence that has a message; after `last_seq` if there is none, or 0 if there never was one.
-    pub first_seq: Seq,
-    /// The last sequence that was assigned. Its message may have been removed.
-    pub last_seq: Seq,
-    /// When that was; [`Timestamp::ZERO`] if never.
-    pub last_time: Timestamp,
-}
-
 impl Streams {
-    /// The ends of a stream.
-    pub async fn check_tail(&self, stream: &str) -> Result<Tail, Error> {
-        let state = self.call(&call::stream_info(stream)).await?.state;
-        Ok(Tail { first_seq: state.first_seq, last_seq: state.last_seq, last_time: state.last_ts })
-    }
-
-    /// Reads a page of any stream. That takes one request if the stream and the user allow direct gets, and otherwise one for
-    /// each message.
-    pub async fn read(&self, stream: &str, read: Read<'_>) -> Result<Page, Error> {
-        match self.read_direct(stream, &read.request()).await {
-            Err(Error::Forbidden(_) | Error::Request(RequestError::NoResponders)) => {
-                self.read_from_leader(stream, read).await
-            }
-            page => page,
-        }
+    /// The last sequence that a stream assigned. Its message may have been removed.
+    pub async fn last_seq(&self, stream: &str) -> Result<Seq, Error> {
+        Ok(self.call(&call::stream_info(stream)).await?.state.last_seq)
     }
 
     /// Sends a direct get. The stream needs `allow_direct`.
@@ -85,7 +53,19 @@ impl Streams {
 
     /// One message from the stream's leader, if there is one and the user may see it.
     pub async fn get(&self, stream: &str, selector: MessageSelector<'_>) -> Result<Option<Record>, Error> {
-        Ok(self.get_from_leader(stream, selector).await?.filter(|record| self.is_visible(record)))
+        let StoredMessage { subject, seq, header, payload, time } =
+            match self.call(&call::message_get(stream, &selector.into())).await {
+                Err(Error::Api(error)) if error.err_code == code::NO_MESSAGE_FOUND => return Ok(None),
+                found => found?,
+            };
+        let record = Record {
+            seq,
+            timestamp: time,
+            subject: subject.into(),
+            header: header.into(),
+            payload: payload.into(),
+        };
+        Ok(self.is_visible(&record).then_some(record))
     }
 
     async fn read_batch(&self, subject: &str, body: &[u8]) -> Result<Page, Error> {
@@ -103,41 +83,6 @@ impl Streams {
         }
     }
 
-    async fn read_from_leader(&self, stream: &str, mut read: Read<'_>) -> Result<Page, Error> {
-        let (mut page, mut bytes) = (Page::default(), 0);
-        loop {
-            let record = self.get_from_leader(stream, read.selector()).await?;
-            page.next = record.as_ref().map(|record| record.seq.next());
-            let Some(record) = record else { break };
-            read.start = Start::Seq(record.seq.next());
-            bytes += record.subject.len() + record.header.len() + record.payload.len();
-            page.records.push(record);
-            if page.records.len() >= read.messages_max as usize || bytes >= read.bytes_max as usize {
-                break;
-            }
-        }
-        Ok(self.visible(page))
-    }
-
-    async fn get_from_leader(
-        &self,
-        stream: &str,
-        selector: MessageSelector<'_>,
-    ) -> Result<Option<Record>, Error> {
-        let StoredMessage { subject, seq, header, payload, time } =
-            match self.call(&call::message_get(stream, &selector.into())).await {
-                Err(Error::Api(error)) if error.err_code == code::NO_MESSAGE_FOUND => return Ok(None),
-                found => found?,
-            };
-        Ok(Some(Record {
-            seq,
-            timestamp: time,
-            subject: subject.into(),
-            header: header.into(),
-            payload: payload.into(),
-        }))
-    }
-
     fn visible(&self, mut page: Page) -> Page {
         page.records.retain(|record| self.is_visible(record));
         page
@@ -148,19 +93,12 @@ impl Streams {
     }
 }
 
-impl<'a> Read<'a> {
+impl Read<'_> {
     /// The direct get of this page.
     #[must_use]
     pub fn request(&self) -> GetRequest {
         let (batch, max_bytes) = (self.messages_max.max(1).into(), self.bytes_max.max(1).into());
-        GetRequest { batch, max_bytes, ..self.selector().into() }
-    }
-
-    fn selector(&self) -> MessageSelector<'a> {
-        match self.start {
-            Start::Seq(seq) => MessageSelector::NextFrom(seq, self.filter),
-            Start::Time(time) => MessageSelector::NextAt(time, self.filter),
-        }
+        GetRequest { batch, max_bytes, ..MessageSelector::NextFrom(self.from, self.filter).into() }
     }
 }
 

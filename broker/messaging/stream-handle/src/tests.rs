@@ -2,7 +2,8 @@
 
 use levee_protocol::api::response::MessageFound;
 use levee_protocol::api::{
-    ApiError, ConsumerConfig, ConsumerCreateRequest, Endpoint, GetRequest, PubAck, StoredMessage, call,
+    ApiError, ConsumerConfig, ConsumerCreateRequest, Endpoint, GetRequest, MessageSelector, PubAck,
+    StoredMessage, call,
 };
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::permission::{Grant, GroupFilter, Permissions};
@@ -57,8 +58,7 @@ fn message(subject: &'static str) -> Message {
     Message { subject: subject.into(), ..Message::default() }
 }
 
-const FROM_START: Read<'static> =
-    Read { start: Start::Seq(Seq(1)), filter: ">", messages_max: 2, bytes_max: 1000 };
+const FROM_START: Read<'static> = Read { from: Seq(1), filter: ">", messages_max: 2, bytes_max: 1000 };
 
 #[tokio::test]
 async fn appends_are_pipelined_in_order_and_each_has_its_own_outcome() {
@@ -117,7 +117,8 @@ async fn a_direct_read_returns_stored_headers_and_skips_denied_subjects() {
         server.respond(&request, b"NATS/1.0 204 EOB\r\nNats-Num-Pending: 1\r\n\r\n", b"");
     };
 
-    let (page, ()) = tokio::join!(streams.read("S", Read { messages_max: 3, ..FROM_START }), serve);
+    let request = Read { messages_max: 3, ..FROM_START }.request();
+    let (page, ()) = tokio::join!(streams.read_direct("S", &request), serve);
 
     let Page { records, next } = page.unwrap();
     let records: Vec<_> = records.iter().map(|one| (one.seq.0, &one.subject[..], &one.header[..])).collect();
@@ -126,7 +127,7 @@ async fn a_direct_read_returns_stored_headers_and_skips_denied_subjects() {
 }
 
 #[tokio::test]
-async fn a_stream_without_direct_gets_is_read_from_its_leader() {
+async fn a_get_returns_a_message_or_none_if_there_is_none() {
     let (streams, mut server) = start("$JS.API.STREAM.MSG.GET.S");
     let serve = async {
         let first = server.receive().await;
@@ -137,12 +138,14 @@ async fn a_stream_without_direct_gets_is_read_from_its_leader() {
         [first, second].map(|request| GetRequest::parse(&request.payload, "").unwrap())
     };
 
-    let read = streams.read("S", Read { start: Start::Time(Timestamp(5)), ..FROM_START });
-    let (page, [first, second]) = tokio::join!(read, serve);
+    let get = async {
+        let found = streams.get("S", MessageSelector::NextAt(Timestamp(5), ">")).await;
+        [found, streams.get("S", MessageSelector::Seq(Seq(8))).await]
+    };
+    let (records, [first, second]) = tokio::join!(get, serve);
 
     assert_eq!((first.start_time, second.seq), (Some(Timestamp(5)), 8));
-    let page = page.unwrap();
-    assert_eq!((page.records.len(), page.next), (1, None));
+    assert_eq!(records.map(|record| record.unwrap().map(|record| record.seq)), [Some(Seq(7)), None]);
 }
 
 #[tokio::test]
@@ -168,6 +171,6 @@ async fn a_call_may_have_a_filter_in_its_subject() {
 async fn a_request_without_a_response_times_out() {
     let (streams, _server) = start("$JS.API.>");
 
-    assert_eq!(streams.check_tail("S").await, Err(Error::Timeout));
-    assert_eq!(streams.read("S", FROM_START).await, Err(Error::Timeout));
+    assert_eq!(streams.last_seq("S").await, Err(Error::Timeout));
+    assert_eq!(streams.read_direct("S", &FROM_START.request()).await, Err(Error::Timeout));
 }

@@ -16,7 +16,7 @@ use levee_protocol::time::Timestamp;
 use levee_router::local_client::LocalUser;
 use levee_router::{ClientInfo, ConnectionKind, Router};
 use levee_runtime::clock;
-use levee_stream_handle::{Error, Message, Options, Page, Read, Start, Streams};
+use levee_stream_handle::{Error, Message, Options, Page, Read, Streams};
 use tokio::time::timeout;
 
 use crate::frontend::MqttParts;
@@ -230,7 +230,7 @@ impl Store {
 
     /// The last sequence of a stream.
     pub(crate) async fn last_seq(&self, stream: &Stream) -> Result<u64, StoreError> {
-        Ok(self.retrying(|| self.streams.check_tail(stream.name)).await?.last_seq.0)
+        Ok(self.retrying(|| self.streams.last_seq(stream.name)).await?.0)
     }
 
     /// Stores a message, which must have an id, and returns its sequence.
@@ -247,12 +247,7 @@ impl Store {
 
     /// The first messages from a sequence on that match a filter.
     pub(crate) async fn page(&self, stream: &Stream, filter: &str, from: Seq) -> Result<Page, StoreError> {
-        let read = Read {
-            start: Start::Seq(from),
-            filter,
-            messages_max: PAGE_MESSAGES_MAX,
-            bytes_max: PAGE_BYTES_MAX,
-        };
+        let read = Read { from, filter, messages_max: PAGE_MESSAGES_MAX, bytes_max: PAGE_BYTES_MAX };
         let request = read.request();
         self.retrying(|| self.streams.read_direct(stream.name, &request)).await
     }
@@ -271,12 +266,7 @@ impl Store {
         if let Some(page) = indexed.await? {
             return Ok(page);
         }
-        let read = Read {
-            start: Start::Seq(from),
-            filter,
-            messages_max: LATEST_MESSAGES_MAX,
-            bytes_max: LATEST_BYTES_MAX,
-        };
+        let read = Read { from, filter, messages_max: LATEST_MESSAGES_MAX, bytes_max: LATEST_BYTES_MAX };
         let many = read.request();
         self.retrying(|| self.streams.read_direct(stream.name, &many)).await
     }
