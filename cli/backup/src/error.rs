@@ -1,6 +1,6 @@
 //! Why a command, or its work on one stream, fails.
 
-use levee_protocol::api::{ResponseError, code};
+use levee_protocol::api::{ApiError, ResponseError, code};
 
 /// A failure. The texts have no secrets.
 #[derive(Debug, thiserror::Error)]
@@ -58,11 +58,11 @@ impl Error {
 
     /// Whether the same request may succeed after an election or a reconnect.
     pub(crate) fn is_transient(&self) -> bool {
-        let busy =
-            [code::NOT_AVAILABLE, code::TOO_MANY_REQUESTS, code::STREAM_OFFLINE, code::RESOURCE_CHANGED];
-        matches!(self, Self::Cluster(error) if error.is_unanswered())
-            || self.has_code(&busy)
-            || self.has_code(&[code::BACKUP_CUT_ENDED, code::IMPORT_PARTS_MISSING])
+        let Self::Cluster(error) = self else { return false };
+        error.is_unanswered()
+            || error.api().is_some_and(ApiError::is_transient)
+            // After these, the step starts over.
+            || self.has_code(&[code::RESOURCE_CHANGED, code::BACKUP_CUT_ENDED, code::IMPORT_PARTS_MISSING])
     }
 
     /// Whether the other streams would fail too.

@@ -10,9 +10,6 @@ use crate::api_error;
 use crate::connection::Connection;
 
 pub(super) const CLIENT_NAME: &str = "levee migrate";
-/// The errors that the next attempt can cure. A stream that is not found was deleted during a turn.
-const UNAVAILABLE: [u16; 4] =
-    [code::NOT_AVAILABLE, code::STREAM_OFFLINE, code::CONSUMER_OFFLINE, code::STREAM_NOT_FOUND];
 
 /// A connection to the source or to the target.
 pub(super) struct Side {
@@ -36,10 +33,11 @@ impl std::fmt::Display for Transient {
 
 impl std::error::Error for Transient {}
 
+/// Whether the next attempt can succeed. That includes a stream that is not found: it was deleted during a turn.
 pub(super) fn is_transient(error: &anyhow::Error) -> bool {
     error.is::<Transient>()
         || api_error::of(error)
-            .is_some_and(|error| error.code == 429 || UNAVAILABLE.contains(&error.err_code))
+            .is_some_and(|error| error.is_transient() || error.err_code == code::STREAM_NOT_FOUND)
 }
 
 impl Side {

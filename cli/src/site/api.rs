@@ -141,7 +141,7 @@ impl Api {
     pub(super) async fn call_if_supported<R>(&self, call: Call<R>) -> Result<Option<R>> {
         match self.call(call).await {
             Err(error) if matches!(error.downcast_ref::<Error>(), Some(Error::NoResponders)) => Ok(None),
-            Err(error) if api_error::of(&error).is_some_and(is_unsupported) => Ok(None),
+            Err(error) if api_error::of(&error).is_some_and(ApiError::is_remote_endpoint_missing) => Ok(None),
             response => response.map(Some),
         }
     }
@@ -180,14 +180,28 @@ pub(super) fn is_refusal(error: &anyhow::Error) -> bool {
     api_error::of(error).is_some_and(|error| error.code < 500)
 }
 
+/// The site commands also retry other errors with status 503, because a link or a whole site may be recovering.
 fn is_transient(error: &Error) -> bool {
     let Some(error) = error.api() else { return matches!(error, Error::TimedOut { .. }) };
-    (error.code == 503 || [code::STREAM_OFFLINE, code::CONSUMER_OFFLINE].contains(&error.err_code))
-        && error.err_code != code::NOT_ENABLED_FOR_ACCOUNT
-        && !is_unsupported(error)
+    let is_permanent = error.err_code == code::NOT_ENABLED_FOR_ACCOUNT || error.is_remote_endpoint_missing();
+    error.is_transient() || (error.code == 503 && !is_permanent)
 }
 
-/// How a server reports that the other site had no responder for a request that it passed on.
-fn is_unsupported(error: &ApiError) -> bool {
-    error.err_code == code::REMOTE_REQUEST_FAILED && error.description.contains("no such endpoint")
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_overloaded_or_unreachable_site_is_retried_but_not_one_that_lacks_the_endpoint() {
+        for (error, is_retried) in [
+            (ApiError::too_many_requests(), true),
+            (ApiError::stream_offline(), true),
+            (ApiError::remote_request_failed("west", "it is unreachable"), true),
+            (ApiError::remote_endpoint_missing("west"), false),
+            (ApiError::not_enabled_for_account(), false),
+            (ApiError::stream_not_found(), false),
+        ] {
+            assert_eq!(is_transient(&Error::Api(error.clone())), is_retried, "{error}");
+        }
+    }
 }

@@ -27,7 +27,40 @@ impl ApiError {
     pub const fn is_not_found(&self) -> bool {
         self.code == 404
     }
+
+    /// Whether the request itself is in order, and the same request can succeed after an election, once the load has
+    /// dropped, or when a standby has caught up. It may have taken effect, so only an idempotent request may be repeated.
+    ///
+    /// Status 503 does not say this: NATS also uses it for a full stream, and for an account without JetStream.
+    #[must_use]
+    pub const fn is_transient(&self) -> bool {
+        self.code == 429
+            || matches!(
+                self.err_code,
+                code::NOT_AVAILABLE
+                    | code::STREAM_OFFLINE
+                    | code::CONSUMER_OFFLINE
+                    | code::PUBLISH_OUTCOME_UNKNOWN
+                    | code::SYNC_SITE_UNREACHABLE
+                    | code::SYNC_SITE_UNCONFIRMED
+            )
+    }
+
+    /// The other site had no responder for a request.
+    #[must_use]
+    pub fn remote_endpoint_missing(site: impl Display) -> Self {
+        Self::remote_request_failed(site, ENDPOINT_MISSING)
+    }
+
+    /// Whether this is [`Self::remote_endpoint_missing`], for any site.
+    #[must_use]
+    pub fn is_remote_endpoint_missing(&self) -> bool {
+        self.err_code == code::REMOTE_REQUEST_FAILED && self.description.ends_with(ENDPOINT_MISSING)
+    }
 }
+
+/// Released servers send this cause without a number of its own, so the text must not change.
+const ENDPOINT_MISSING: &str = "it has no such endpoint; it may run an older release";
 
 /// One row of the table.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -337,6 +370,30 @@ mod tests {
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
         assert_eq!(ERRORS.len(), 258);
+    }
+
+    #[test]
+    fn only_errors_that_end_by_themselves_are_transient() {
+        let is_transient = |row: &&ErrorRow| {
+            ApiError { code: row.code, err_code: row.err_code, description: String::new() }.is_transient()
+        };
+
+        let transient: Vec<u16> = ERRORS.iter().filter(is_transient).map(|row| row.err_code).collect();
+
+        assert_eq!(transient, [10008, 10118, 10119, 10167, 10210, 10211, 60002, 60027, 60030, 60031]);
+    }
+
+    #[test]
+    fn a_missing_endpoint_is_recognized_as_released_servers_report_it() {
+        let description =
+            "the request to site west failed: it has no such endpoint; it may run an older release";
+        let released = ApiError { code: 503, err_code: 60025, description: description.to_owned() };
+
+        assert_eq!(ApiError::remote_endpoint_missing("west"), released);
+        assert!(released.is_remote_endpoint_missing());
+        assert!(
+            !ApiError::remote_request_failed("west", "it closed the channel").is_remote_endpoint_missing()
+        );
     }
 
     #[test]

@@ -92,13 +92,7 @@ impl From<Error> for StoreError {
             Error::Api(error) => match error.err_code {
                 code::WRONG_LAST_SEQUENCE => Self::Conflict,
                 code::STREAM_FENCED | code::STREAM_IS_STANDBY => Self::Elsewhere(error.description),
-                code::NOT_AVAILABLE
-                | code::PUBLISH_OUTCOME_UNKNOWN
-                | code::TOO_MANY_REQUESTS
-                | code::STREAM_OFFLINE
-                | code::CONSUMER_OFFLINE
-                | code::SYNC_SITE_UNREACHABLE
-                | code::SYNC_SITE_UNCONFIRMED => Self::unavailable(error),
+                _ if error.is_transient() => Self::unavailable(error),
                 _ => Self::Refused(error),
             },
             Error::Status { code: FENCED, description } => Self::Elsewhere(description),

@@ -21,7 +21,6 @@ use crate::server::Server;
 
 /// The cause of a failure when the other site ends the channel first.
 pub const CLOSED: &str = "it closed the channel";
-const NO_ENDPOINT: &str = "it has no such endpoint; it may run an older release";
 /// Clients wait five seconds, and the other site answers within four if a stream has no leader.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_millis(4500);
 
@@ -91,7 +90,7 @@ pub async fn request_as_server(
 ) -> Result<Option<Bytes>, ApiError> {
     let message = MessageRef { subject: subject.as_bytes(), payload, ..MessageRef::default() };
     match exchange_within(timeout, links, site, account, message).await {
-        Err(error) if error == ApiError::remote_request_failed(site, NO_ENDPOINT) => Ok(None),
+        Err(error) if error.is_remote_endpoint_missing() => Ok(None),
         response => response.map(Some),
     }
 }
@@ -133,7 +132,7 @@ async fn exchange(
                 continue;
             }
             return match HeaderBlock(&frame.header).status() {
-                Some((503, _)) => Err(failed(NO_ENDPOINT)),
+                Some((503, _)) => Err(ApiError::remote_endpoint_missing(site)),
                 Some((code, text)) => {
                     Err(failed(&format!("status {code} {}", String::from_utf8_lossy(text))))
                 }
