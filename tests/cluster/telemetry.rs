@@ -6,6 +6,13 @@ use anyhow::{Context as _, Result, ensure};
 use async_nats::HeaderMap;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::{self, stream};
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use kafka_protocol::messages::{
+    ApiKey, ProduceRequest, ProduceResponse, RequestHeader, ResponseHeader, TopicName,
+};
+use kafka_protocol::protocol::{Decodable as _, Encodable as _};
+use kafka_protocol::records::{Compression, Record, RecordBatchEncoder, RecordEncodeOptions, TimestampType};
 use levee_tests::client::take_within;
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::ports::Port;
@@ -20,6 +27,8 @@ use opentelemetry_proto::tonic::collector::trace::v1::{
 use opentelemetry_proto::tonic::common::v1::any_value::Value as Attribute;
 use opentelemetry_proto::tonic::trace::v1::Span;
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 use tonic::transport::server::TcpIncoming;
 
@@ -74,9 +83,11 @@ async fn start(
     nodes: usize,
     port: &Port,
     ratio: u8,
+    levee: &str,
 ) -> Result<(Cluster, jetstream::Context, stream::Stream)> {
     let endpoint = format!("http://127.0.0.1:{}", port.number());
-    let extra = format!("levee {{ opentelemetry {{ endpoint: {endpoint:?}, sample_ratio: {ratio} }} }}");
+    let extra =
+        format!("levee {{ opentelemetry {{ endpoint: {endpoint:?}, sample_ratio: {ratio} }}\n{levee}\n}}");
     let cluster = Cluster::with(Setup { nodes, extra, ..Setup::default() }).await?;
     let context = jetstream::new(cluster.client(0).await?);
     let config = stream::Config {
@@ -93,7 +104,7 @@ async fn start(
 async fn spans_of_sampled_messages_join_the_trace_of_their_publisher() -> Result<()> {
     let (collector, port) = (Collector::default(), Port::take()?);
     let test = async {
-        let (_cluster, context, stream) = start(3, &port, 0).await?;
+        let (_cluster, context, stream) = start(3, &port, 0, "").await?;
         context.publish("s", "no context".into()).await?.await?;
         for (flags, id) in [("00", "unsampled"), ("01", "sampled"), ("01", "sampled")] {
             let mut headers = HeaderMap::new();
@@ -126,7 +137,7 @@ async fn spans_of_sampled_messages_join_the_trace_of_their_publisher() -> Result
 #[tokio::test]
 async fn a_server_starts_traces_itself_and_outlasts_a_missing_collector() -> Result<()> {
     let (collector, port) = (Collector::default(), Port::take()?);
-    let (cluster, context, stream) = start(1, &port, 1).await?;
+    let (cluster, context, stream) = start(1, &port, 1, "").await?;
     context.publish("s", "dropped".into()).await?.await?;
     cluster.node(0).logs("the failed export", PATIENCE, "Spans cannot be exported").await?;
     ensure!(cluster.node(0).metrics().await?.contains("levee_spans_dropped_total"));
@@ -143,6 +154,75 @@ async fn a_server_starts_traces_itself_and_outlasts_a_missing_collector() -> Res
             publishes.iter().find(|span| span.span_id == delivery.parent_span_id).context("no parent")?;
         assert_eq!((&publish.trace_id, &publish.parent_span_id), (&delivery.trace_id, &Vec::new()));
         ensure!(messages[0].headers.is_none(), "the message was changed");
+        Ok(())
+    };
+    collector.serve(&port, test).await
+}
+
+/// Sends an idempotent producer's first batch, of two sampled records, to the topic `S`.
+async fn produce(port: &Port) -> Result<()> {
+    const VERSION: i16 = 8;
+    let context = Bytes::from(format!("00-{TRACE:032x}-{CLIENT_SPAN:016x}-01"));
+    let records = [0, 1].map(|sequence: i32| Record {
+        transactional: false,
+        control: false,
+        delete_horizon: false,
+        partition_leader_epoch: -1,
+        producer_id: 7,
+        producer_epoch: 0,
+        timestamp_type: TimestampType::Creation,
+        offset: sequence.into(),
+        sequence,
+        timestamp: 1,
+        headers: [("traceparent".into(), Some(context.clone()))].into(),
+        key: None,
+        value: Some("x".into()),
+    });
+    let (mut batch, mut request) = (BytesMut::new(), Vec::new());
+    RecordBatchEncoder::encode(
+        &mut batch,
+        &records,
+        &RecordEncodeOptions { version: 2, compression: Compression::None },
+    )?;
+    let data = PartitionProduceData::default().with_records(Some(batch.freeze()));
+    let data = TopicProduceData::default().with_name(TopicName("S".into())).with_partition_data(vec![data]);
+    let header = RequestHeader::default().with_request_api_key(ApiKey::Produce as i16);
+    header.with_request_api_version(VERSION).encode(&mut request, 1)?;
+    ProduceRequest::default().with_acks(-1).with_topic_data(vec![data]).encode(&mut request, VERSION)?;
+
+    let mut socket = TcpStream::connect(("127.0.0.1", port.number())).await?;
+    socket.write_u32(request.len().try_into()?).await?;
+    socket.write_all(&request).await?;
+    let mut response = vec![0; socket.read_u32().await?.try_into()?];
+    socket.read_exact(&mut response).await?;
+    let mut response = Bytes::from(response);
+    ResponseHeader::decode(&mut response, 0)?;
+    let response = ProduceResponse::decode(&mut response, VERSION)?;
+    ensure!(response.responses[0].partition_responses[0].error_code == 0, "{response:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn each_kafka_record_has_spans_and_those_of_a_retry_are_duplicates() -> Result<()> {
+    let (collector, port, kafka) = (Collector::default(), Port::take()?, Port::take()?);
+    let test = async {
+        let listener = format!("kafka {{ listen: '127.0.0.1:{}' }}", kafka.number());
+        let (_cluster, _, _) = start(1, &port, 1, &listener).await?;
+
+        wait_until("the topic takes records", PATIENCE, async || produce(&kafka).await.map(Some)).await?;
+        produce(&kafka).await?;
+
+        let (publishes, commits) =
+            (collector.spans("publish S", 4).await?, collector.spans("commit S", 4).await?);
+        assert_eq!((publishes.len(), commits.len()), (4, 4));
+        let expected = [(1, false), (2, false), (1, true), (2, true)];
+        for ((publish, commit), (seq, is_duplicate)) in publishes.iter().zip(&commits).zip(expected) {
+            assert_eq!(publish.parent_span_id, CLIENT_SPAN.to_be_bytes());
+            assert_eq!(attribute(publish, "messaging.nats.sequence"), Some(Attribute::IntValue(seq)));
+            assert_eq!(attribute(publish, "messaging.nats.duplicate").is_some(), is_duplicate);
+            assert_eq!(commit.parent_span_id, publish.span_id);
+            assert_eq!(attribute(commit, "messaging.batch.message_count"), Some(Attribute::IntValue(2)));
+        }
         Ok(())
     };
     collector.serve(&port, test).await

@@ -135,6 +135,17 @@ const NOT_IN_PURE_CRATES: &[&str] = &["tokio", "rand", "rocksdb", "openraft", "t
 const NAMES: &[(&str, &[&str])] = &[
     ("rocksdb", &["storage/src/"]),
     ("openraft", &["raft/src/"]),
+    // Only `write.rs` proposes messages (decision 105). Redis has a keyword of the same name.
+    (
+        "BLOCK",
+        &[
+            "raft/src/",
+            "storage/src/",
+            "broker/jetstream/replica/src/stream/write.rs",
+            "broker/jetstream/replica/src/stream/testing.rs",
+            "cli/connect/src/redis_stream/",
+        ],
+    ),
     ("tonic", &["raft/src/transport/", "broker/messaging/cluster/src/", "broker/server/monitor/src/otlp.rs"]),
     ("quinn", &["broker/messaging/cluster/src/site/"]),
     (

@@ -169,9 +169,7 @@ impl Group {
     /// In any later term it is rejected, regardless of when this node notices the new term.
     pub fn propose_in(&self, raft_term: u64, kind: u8, payload: Bytes) -> Proposal {
         let (then, proposal) = Proposal::new();
-        if let Err((then, error)) = self.try_propose(Some(raft_term), kind, payload, then) {
-            then(Err(error));
-        }
+        self.propose_in_then(Some(raft_term), kind, payload, then);
         proposal
     }
 
@@ -179,7 +177,13 @@ impl Group {
     /// entries. `then` must not block: it runs on the apply task, or within this call if the proposal is
     /// rejected.
     pub fn propose_then(&self, kind: u8, payload: Bytes, then: ProposalCallback) {
-        if let Err((then, error)) = self.try_propose(None, kind, payload, then) {
+        self.propose_in_then(None, kind, payload, then);
+    }
+
+    /// Like [`propose_then`](Self::propose_then). With a term, the entry is valid only in that term, as with
+    /// [`propose_in`](Self::propose_in).
+    pub fn propose_in_then(&self, raft_term: Option<u64>, kind: u8, payload: Bytes, then: ProposalCallback) {
+        if let Err((then, error)) = self.try_propose(raft_term, kind, payload, then) {
             then(Err(error));
         }
     }

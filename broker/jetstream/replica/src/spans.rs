@@ -5,6 +5,7 @@ use levee_broker_core::stream::{PublishReply, Reply};
 use levee_protocol::ids::{AccountName, Seq};
 use levee_protocol::record::Block;
 use levee_protocol::time::Timestamp;
+use levee_protocol::topic::RUN_CLAIM;
 use levee_raft::ProposeError;
 use levee_runtime::clock;
 use levee_runtime::spans::{Parent, Span, Trace, Tracer, new_span_id};
@@ -28,7 +29,7 @@ pub struct TracedBlock {
     pub stream: String,
     /// The messages.
     pub block: Block,
-    /// When the leader received each batch of the block, and the batch's number of messages.
+    /// When the leader received each batch of the block, and the batch's number of records.
     pub arrivals: Vec<(Timestamp, usize)>,
     /// When the block was proposed.
     pub proposed: Timestamp,
@@ -45,9 +46,20 @@ impl TracedBlock {
             Err(error) => (&[][..], Some(error.to_string())),
         };
         let mut arrivals = self.arrivals.iter().flat_map(|(at, count)| std::iter::repeat_n(*at, *count));
+        let is_claim = |position| self.block.flags(position) == RUN_CLAIM;
+        let messages = (0..self.block.count()).filter(|position| !is_claim(*position)).count();
+        let mut claim = None;
         for position in 0..self.block.count() {
             let (record, reply) = (self.block.record(position), replies.get(position as usize));
             let start = arrivals.next().unwrap_or(self.proposed);
+            if is_claim(position) {
+                claim = reply.map(|reply| (position, reply));
+                continue;
+            }
+            let inherited = claim
+                .filter(|_| reply == Some(&PublishReply::Skipped))
+                .map(|(claimed_at, of_run)| skipped_in_run(of_run, position - claimed_at - 1));
+            let reply = inherited.as_ref().or(reply);
             let stored = match reply {
                 Some(PublishReply::Stored { seq, .. }) => Some((*seq, record.timestamp)),
                 _ => None,
@@ -83,7 +95,7 @@ impl TracedBlock {
                 attributes,
                 error,
             });
-            let mut attributes = vec![number("messaging.batch.message_count", self.block.count().into())];
+            let mut attributes = vec![number("messaging.batch.message_count", messages as u64)];
             attributes.extend(outcome.iter().map(|(index, _)| number("levee.raft.index", *index)));
             tracer.record(Span {
                 name: format!("commit {}", self.stream).into(),
@@ -97,6 +109,16 @@ impl TracedBlock {
                 error: outcome.as_ref().err().map(ToString::to_string),
             });
         }
+    }
+}
+
+/// The outcome of a message that apply has skipped at `offset` in its run. Only the run's claim has the reason.
+fn skipped_in_run(of_run: &PublishReply, offset: u32) -> PublishReply {
+    match of_run {
+        PublishReply::Stored { seq, .. } | PublishReply::Duplicate { seq } => {
+            PublishReply::Duplicate { seq: Seq(seq.0 + u64::from(offset)) }
+        }
+        PublishReply::Rejected(_) | PublishReply::Outdated | PublishReply::Skipped => of_run.clone(),
     }
 }
 

@@ -1,8 +1,7 @@
 //! Packs an archive's messages into blocks that preserve their sequences and timestamps.
 
-use bytes::Bytes;
 use levee_protocol::ids::Seq;
-use levee_protocol::record::{BlockBuilder, RecordFlags, RecordRef};
+use levee_protocol::record::{Block, BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
 
 const BLOCK_BYTES_MAX: usize = 1 << 20;
@@ -19,7 +18,7 @@ pub(super) struct BlockPacker {
 
 impl BlockPacker {
     /// Adds a message. Returns the previous block if the message does not fit into it.
-    pub(super) fn put(&mut self, seq: Seq, record: &RecordRef<'_>, now: Timestamp) -> Option<Bytes> {
+    pub(super) fn put(&mut self, seq: Seq, record: &RecordRef<'_>, now: Timestamp) -> Option<Block> {
         let gap = seq.0.saturating_sub(self.next);
         let size = record.subject.len() + record.header.len() + record.payload.len();
         let goes_in = self.block.as_ref().is_some_and(|block| {
@@ -42,28 +41,25 @@ impl BlockPacker {
     }
 
     /// Finishes the current block, if any.
-    pub(super) fn take(&mut self, now: Timestamp) -> Option<Bytes> {
-        Some(self.block.take()?.finish(now).as_bytes().clone())
+    pub(super) fn take(&mut self, now: Timestamp) -> Option<Block> {
+        Some(self.block.take()?.finish(now))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use levee_protocol::record::Block;
-
     use super::*;
 
     fn blocks(messages: &[(u64, usize)]) -> Vec<(u64, u32)> {
         let mut placing = BlockPacker::default();
-        let mut blocks = Vec::new();
+        let mut blocks: Vec<Block> = Vec::new();
         for (seq, size) in messages {
             let payload = vec![0; *size];
             let record = RecordRef { timestamp: Timestamp(5), subject: b"a", header: b"", payload: &payload };
             blocks.extend(placing.put(Seq(*seq), &record, Timestamp(9)));
         }
         blocks.extend(placing.take(Timestamp(9)));
-        let parsed = blocks.into_iter().map(|bytes| Block::parse(bytes).unwrap());
-        parsed.map(|block| (block.placed_at().unwrap().0, block.count())).collect()
+        blocks.iter().map(|block| (block.placed_at().unwrap().0, block.count())).collect()
     }
 
     #[test]

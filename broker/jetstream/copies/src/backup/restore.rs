@@ -27,7 +27,6 @@ use levee_cluster::rpc::{self, Body, Json, Malformed, Rpc};
 use levee_cluster::{CallError, Peers};
 use levee_meta::advisory::{publish_one, stream_action};
 use levee_meta::nodes::Nodes;
-use levee_meta::quota::Charge;
 use levee_meta::server::Server;
 use levee_protocol::api::advisory::{self, Action, Advisory};
 use levee_protocol::api::envelope::{failure, success};
@@ -36,14 +35,15 @@ use levee_protocol::api::{ApiError, Endpoint, StorageType, StreamState};
 use levee_protocol::archive::{BadArchive, Bounds, Entry, Name, Reader};
 use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, Seq};
-use levee_protocol::record::RecordRef;
+use levee_protocol::record::{Block, RecordRef};
 use levee_protocol::subject::has_empty_token;
 use levee_protocol::time::Timestamp;
-use levee_raft::{Proposal, ProposeError};
-use levee_replica::stream::{LeaderHandle, Replica, remote_info, usage};
+use levee_raft::ProposeError;
+use levee_replica::stream::write::{Cost, Proposed, Writer};
+use levee_replica::stream::{LeaderHandle, Replica, remote_info};
 use levee_runtime::{clock, tasks};
 use levee_storage::SpaceClass;
-use levee_storage::kind::{BLOCK, INLINE};
+use levee_storage::kind::INLINE;
 use serde::{Deserialize, Serialize};
 use tokio::task::unconstrained;
 
@@ -288,11 +288,9 @@ struct Restore {
     bytes: u64,
 }
 
-/// A block in flight, with its quota charge.
 struct InFlightBlock {
-    proposal: Proposal,
+    proposed: Proposed,
     bytes: usize,
-    _charge: Charge,
 }
 
 /// The next expected part of an archive.
@@ -383,12 +381,12 @@ impl Restore {
         reader.finish()?;
         let Expected::Nothing { state } = expected else { return Err(BadArchive::Truncated.into()) };
         if let Some(block) = self.packer.take(self.now()) {
-            self.propose_block(block).await?;
+            self.propose_block(&block).await?;
         }
         self.await_all_blocks().await?;
         let (last, last_time) = (state.last_seq, state.last_ts);
         let end = StreamCommand::RestoreEnd { now: self.now(), last, last_time };
-        self.propose_and_wait(end.encode().into_bytes(), INLINE).await
+        self.propose_and_wait(&end).await
     }
 
     async fn take(&mut self, expected: Expected, entry: Entry) -> Result<Expected, Failed> {
@@ -396,7 +394,7 @@ impl Restore {
             (Expected::State, Name::State) => {
                 let state = checked_state(&entry.payload)?;
                 let begin = StreamCommand::RestoreBegin { now: self.now(), first: state.first_seq };
-                self.propose_and_wait(begin.encode().into_bytes(), INLINE).await?;
+                self.propose_and_wait(&begin).await?;
                 Ok(Expected::Consumers { left: state.consumer_count, state }.settled())
             }
             (Expected::State, _) => Err(Failed::content("expected state.json first")),
@@ -425,7 +423,7 @@ impl Restore {
                     payload: &entry.payload,
                 };
                 if let Some(full) = self.packer.put(Seq(seq), &record, self.now()) {
-                    self.propose_block(full).await?;
+                    self.propose_block(&full).await?;
                 }
                 Ok(Expected::Messages { next: seq + 1, left: left - 1, state })
             }
@@ -443,7 +441,7 @@ impl Restore {
             .map_err(|error| Failed::Content(format!("failed to add consumer {name:?}: {error}")))?;
         let consumer = Box::new(consumer);
         let command = StreamCommand::RestoreConsumer { now: self.now(), name: parsed, consumer };
-        match self.propose_and_wait(command.encode().into_bytes(), INLINE).await {
+        match self.propose_and_wait(&command).await {
             Err(Failed::Refused(error)) => {
                 Err(Failed::Content(format!("failed to add consumer {name:?}: {}", error.description)))
             }
@@ -452,40 +450,44 @@ impl Restore {
     }
 
     /// Proposes a block after those in flight.
-    async fn propose_block(&mut self, block: Bytes) -> Result<(), Failed> {
+    async fn propose_block(&mut self, block: &Block) -> Result<(), Failed> {
         while self.in_flight.len() >= IN_FLIGHT_MAX
             || self.in_flight.iter().map(|block| block.bytes).sum::<usize>() >= IN_FLIGHT_BYTES_MAX
         {
             self.await_oldest_block().await?;
         }
-        let bytes = block.len();
-        let charge = self.admit(bytes).await?;
-        let block = self.replica.compressed(&block);
-        let mut proposal = self.replica.group().propose(BLOCK, block.clone());
-        match unconstrained(&mut proposal).now_or_never() {
+        let mut proposed = self.propose_when_it_fits(block).await?;
+        match unconstrained(proposed.outcome()).now_or_never() {
             None => {
-                self.in_flight.push_back(InFlightBlock { proposal, bytes, _charge: charge });
+                self.in_flight.push_back(InFlightBlock { proposed, bytes: block.as_bytes().len() });
                 Ok(())
             }
-            // The block was not queued, and later blocks must not overtake it.
+            // The block was charged but not queued, and later blocks must not overtake it.
             Some(Err(ProposeError::Full)) => {
                 self.await_all_blocks().await?;
-                self.propose_and_wait(block, BLOCK).await
+                loop {
+                    match self.propose(block, Cost::Free).map_err(Failed::Refused)?.outcome().await {
+                        Err(ProposeError::Full) => tokio::time::sleep(POLL_INTERVAL).await,
+                        outcome => return applied(outcome),
+                    }
+                }
             }
             Some(outcome) => applied(outcome),
         }
     }
 
-    /// Charges a block to the storage limits. If they or the disk are full, a tiered stream waits for its uploader.
-    async fn admit(&mut self, bytes: usize) -> Result<Charge, Failed> {
+    fn propose(&self, block: &Block, cost: Cost<'_>) -> Result<Proposed, ApiError> {
+        Writer::Replay.admit(&self.backups.host, &self.replica, cost)?.propose(block)
+    }
+
+    /// Proposes a block within the storage limits. If they or the disk are full, a tiered stream waits for its uploader.
+    async fn propose_when_it_fits(&mut self, block: &Block) -> Result<Proposed, Failed> {
         let mut wait = UploadWait::begin();
         loop {
             let has_space = self.storage == StorageType::Memory
                 || self.backups.host.server.storage().has_space(SpaceClass::Messages);
-            if has_space
-                && let Ok(charge) = usage::admit(&self.backups.host, &self.replica.assignment(), bytes)
-            {
-                return Ok(charge);
+            if has_space && let Ok(proposed) = self.propose(block, Cost::Bytes(block.as_bytes().len())) {
+                return Ok(proposed);
             }
             // They hold charges, and the uploader sees only what is applied.
             self.await_all_blocks().await?;
@@ -501,7 +503,7 @@ impl Restore {
     /// Waits until the oldest block in flight is applied.
     async fn await_oldest_block(&mut self) -> Result<(), Failed> {
         match self.in_flight.pop_front() {
-            Some(first) => applied(first.proposal.await),
+            Some(mut first) => applied(first.proposed.outcome().await),
             None => Ok(()),
         }
     }
@@ -514,9 +516,10 @@ impl Restore {
     }
 
     /// Proposes a command and waits for it, retrying while the group's queue is full.
-    async fn propose_and_wait(&self, command: Bytes, kind: u8) -> Result<(), Failed> {
+    async fn propose_and_wait(&self, command: &StreamCommand) -> Result<(), Failed> {
+        let command = command.encode().into_bytes();
         loop {
-            match self.replica.group().propose(kind, command.clone()).await {
+            match self.replica.group().propose(INLINE, command.clone()).await {
                 Err(ProposeError::Full) => tokio::time::sleep(POLL_INTERVAL).await,
                 outcome => return applied(outcome),
             }

@@ -15,8 +15,9 @@ use levee_protocol::ids::Seq;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest, Reader};
 use levee_protocol::record::Block;
 use levee_protocol::time::Timestamp;
-use levee_replica::stream::ingest::with_republish_timeout;
-use levee_replica::stream::{Replica, StreamHost, usage};
+use levee_replica::stream::ingest::{Ingest, with_republish_timeout};
+use levee_replica::stream::write::{Admitted, Cost, Writer};
+use levee_replica::stream::{Replica, StreamHost};
 use levee_router::RouteBatch;
 use levee_runtime::rng::Rng;
 use levee_runtime::{clock, tasks};
@@ -403,7 +404,11 @@ impl Receiver {
             };
             return match skipped {
                 Some(block) => {
-                    propose(&replica, &block, route, rng).await?.map_err(|(_, error)| NotStored(Some(error)))
+                    let ingest = ingest_of(&replica)?;
+                    let admitted = Writer::Leader(&ingest)
+                        .admit(&host, &replica, Cost::Free)
+                        .map_err(|error| NotStored(Some(error)))?;
+                    propose(admitted, &block, route, rng).await?.map_err(|(_, error)| NotStored(Some(error)))
                 }
                 None => Ok(()),
             };
@@ -428,8 +433,10 @@ impl Receiver {
             {
                 return Err(NotStored(Some(refused.error.clone())));
             }
-            let admitted = usage::admit(&host, &replica.assignment(), block.as_bytes().len());
-            let _charge = admitted.map_err(|error| NotStored(Some(error)))?;
+            let (ingest, cost) = (ingest_of(&replica)?, Cost::Bytes(block.as_bytes().len()));
+            let admitted = Writer::Leader(&ingest)
+                .admit(&host, &replica, cost)
+                .map_err(|error| NotStored(Some(error)))?;
             let now = replica.now(host.server.clock());
             let next = replica.read(|machine, view| {
                 if let Some(error) = copied.seqs.first().and_then(|seq| self.copier.check_gap(machine, *seq))
@@ -447,7 +454,7 @@ impl Receiver {
                 return Err(NotStored(Some(error)));
             }
             match next {
-                Ok(Ok(Some(block))) => match propose(&replica, &block, route, rng).await {
+                Ok(Ok(Some(block))) => match propose(admitted, &block, route, rng).await {
                     Ok(Ok(())) => backpressure.on_stored(messages_of(&block)),
                     Ok(Err((position, error))) => {
                         let record = block.record_owned(position, Seq::NONE);
@@ -517,6 +524,10 @@ fn leads(replica: &Replica) -> bool {
     replica.leader().is_some()
 }
 
+fn ingest_of(replica: &Replica) -> Result<Arc<Ingest>, NotStored> {
+    replica.leader().map(|leader| Arc::clone(&leader.ingest)).ok_or(NotStored(None))
+}
+
 /// The number of records in a block, excluding the leading claim.
 fn messages_of(block: &Block) -> usize {
     block.count() as usize - 1
@@ -525,13 +536,12 @@ fn messages_of(block: &Block) -> usize {
 /// Proposes messages. The inner error has the position of the message that the stream rejected, and the
 /// reason.
 async fn propose(
-    replica: &Replica,
+    admitted: Admitted<'_>,
     block: &Block,
     route: &mut RouteBatch,
     rng: &mut Rng,
 ) -> Result<Result<(), (u32, ApiError)>, NotStored> {
-    let ingest = replica.leader().map(|leader| Arc::clone(&leader.ingest)).ok_or(NotStored(None))?;
-    let replies = ingest.write_own(replica, block, route, rng).await.map_err(NotStored)?;
+    let replies = admitted.write(block, route, rng).await.map_err(NotStored)?;
     // Otherwise republished messages would pile up in memory, or be dropped on the way to another node.
     if let Some(full) = route.capacity() {
         with_republish_timeout(full).await;

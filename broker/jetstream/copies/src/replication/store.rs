@@ -10,8 +10,8 @@ use levee_protocol::command::site::SiteCommand;
 use levee_protocol::feed::Update;
 use levee_protocol::record::Block;
 use levee_raft::ProposeError;
-use levee_replica::stream::{Replica, StreamHost, usage};
-use levee_storage::kind::BLOCK;
+use levee_replica::stream::write::{Cost, Writer};
+use levee_replica::stream::{Replica, StreamHost};
 
 /// Returns when the standby has committed the update. After a failure it may have committed a part.
 pub(super) async fn store(host: &StreamHost, replica: &Replica, mut update: Update) -> Result<(), ApiError> {
@@ -63,10 +63,9 @@ async fn store_messages(
         let next = replica.read(|machine, _| standby::next_block(machine, update, messages, now))?;
         let Some(block) = next else { return Ok(()) };
         // A block without messages may complete a cut whose removals free a full standby.
-        let admit = |_| usage::admit(host, &replica.assignment(), block.as_bytes().len());
-        let _charge = messages.map(admit).transpose()?;
-        let (_, reply) =
-            replica.group().propose(BLOCK, replica.compressed(block.as_bytes())).await.map_err(failed)?;
+        let cost = if messages.is_some() { Cost::Bytes(block.as_bytes().len()) } else { Cost::Free };
+        let mut proposed = Writer::Replay.admit(host, replica, cost)?.propose(&block)?;
+        let (_, reply) = proposed.outcome().await.map_err(failed)?;
         // A block whose claim is outdated changes nothing, and the next one starts from what the log has.
         if let Some(Reply::Publish(replies)) = reply.downcast_ref::<Reply>()
             && let Some(PublishReply::Rejected(error)) =

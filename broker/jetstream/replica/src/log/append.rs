@@ -1,13 +1,12 @@
 //! Hot path: appends. One task per log joins the waiting runs into a block, and keeps several blocks in flight. Work is per
 //! run, apart from one copy of each record.
 
-use std::sync::Arc;
-
-use futures::future::{BoxFuture, FutureExt};
+use futures::future::FutureExt;
 use levee_broker_core::stream::{Composition, PublishReply};
 use levee_protocol::api::ApiError;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RECORD_ROOM_BYTES};
+use levee_protocol::time::Timestamp;
 use levee_protocol::topic::{ProducerBatch, RUN_CLAIM, RunClaim};
 use levee_router::{Inbound, MessageRef, RouteBatch};
 use levee_runtime::rng::Rng;
@@ -19,8 +18,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
 use crate::log::Log;
+use crate::spans;
 use crate::stream::duty::Duty;
-use crate::stream::ingest::{CONFIRM_TIMEOUT, DirectWrite, republish};
+use crate::stream::ingest::{CONFIRM_TIMEOUT, DirectWrite};
+use crate::stream::write::{Cost, Proposed, Refused, Writer};
 
 /// Further runs are refused. The frontend bounds their bytes.
 const WAITING_MAX: usize = 16_384;
@@ -53,6 +54,8 @@ struct Responder {
     to: Option<oneshot::Sender<Outcome>>,
     outcome: Option<Outcome>,
     is_proposed: bool,
+    /// When the run arrived, if tracing is on.
+    arrived: Option<Timestamp>,
 }
 
 impl Responder {
@@ -72,11 +75,10 @@ impl Drop for Responder {
     }
 }
 
-struct Proposed {
+struct InFlight {
     runs: Vec<(Run, Responder)>,
     block: Block,
-    composition: Option<Arc<Composition>>,
-    replies: BoxFuture<'static, Result<Vec<PublishReply>, ApiError>>,
+    proposed: Proposed,
     write: DirectWrite,
 }
 
@@ -115,7 +117,7 @@ impl Log {
     pub fn append(&self, run: Run) -> impl Future<Output = Outcome> + use<> {
         assert!(!run.messages.items.is_empty(), "a run has messages");
         let (to, outcome) = oneshot::channel();
-        let responder = Responder { to: Some(to), outcome: None, is_proposed: false };
+        let responder = Responder { to: Some(to), outcome: None, is_proposed: false, arrived: spans::now() };
         match self.check_copies(&run) {
             Ok(()) => self.enqueue(run, responder),
             Err(error) => responder.respond(Err(error)),
@@ -126,7 +128,8 @@ impl Log {
     /// A retried run makes no copies, so one that was lost with a leader would stay lost.
     fn check_copies(&self, Run { messages, .. }: &Run) -> Result<(), ApiError> {
         let stream = self.stream();
-        let Some(composition) = stream.config.republish.as_ref().and_then(|_| self.composition()) else {
+        let composition = |_| self.replica.read(|machine, _| machine.composition().cloned());
+        let Some(composition) = stream.config.republish.as_ref().and_then(composition) else {
             return Ok(());
         };
         let (directory, mut rng) = (self.host.server.directory(), Rng::new());
@@ -145,10 +148,6 @@ impl Log {
                 "copies of batches could be lost; give that stream a source instead",
             ))
         })
-    }
-
-    fn composition(&self) -> Option<Arc<Composition>> {
-        self.replica.read(|machine, _| machine.composition().cloned())
     }
 
     fn enqueue(&self, run: Run, responder: Responder) {
@@ -180,7 +179,7 @@ impl Log {
         );
     }
 
-    async fn propose(&self, mut waiting: mpsc::Receiver<(Run, Responder)>, out: mpsc::Sender<Proposed>) {
+    async fn propose(&self, mut waiting: mpsc::Receiver<(Run, Responder)>, out: mpsc::Sender<InFlight>) {
         let size = |Run { messages, .. }: &Run| {
             CLAIM_BYTES + messages.chunk.len() + messages.items.len() * RECORD_ROOM_BYTES
         };
@@ -196,17 +195,32 @@ impl Log {
                 bytes += size(&next.0);
                 runs.push(next);
             }
-            // A promotion may be ahead in the log, and a standby's configuration has no subject transform.
-            if let Some(error) = self.replica.read(|machine, _| machine.role_error()) {
-                runs.into_iter().for_each(|(_, responder)| responder.respond(Err(error.clone())));
-                continue;
+            match self.propose_block(&runs, bytes, &mut rng) {
+                Ok((block, proposed)) => {
+                    runs.iter_mut().for_each(|(_, responder)| responder.is_proposed = true);
+                    slot.send(InFlight { runs, block, proposed, write });
+                }
+                Err(error) => refuse(runs, &error),
             }
-            let composition = self.composition();
-            let block = self.block(&runs, bytes, composition.as_deref(), &mut rng);
-            runs.iter_mut().for_each(|(_, responder)| responder.is_proposed = true);
-            let replies = write.propose(&self.host, &self.replica, &block).boxed();
-            slot.send(Proposed { runs, block, composition, replies, write });
         }
+    }
+
+    fn propose_block(
+        &self,
+        runs: &[(Run, Responder)],
+        bytes: usize,
+        rng: &mut Rng,
+    ) -> Result<(Block, Proposed), ApiError> {
+        let writer = Writer::Runs(&self.leader.ingest);
+        let composition = self.replica.read(|machine, _| writer.composition(machine))?;
+        let block = self.block(runs, bytes, composition.as_deref(), rng);
+        let admitted = writer.admit(&self.host, &self.replica, Cost::Bytes(block.as_bytes().len()))?;
+        // Each run has a claim before its messages.
+        let arrivals = runs
+            .iter()
+            .map_while(|(run, responder)| Some((responder.arrived?, 1 + run.messages.items.len())));
+        let proposed = admitted.with_arrivals(arrivals.collect()).propose(&block)?;
+        Ok((block, proposed))
     }
 
     fn block(
@@ -239,13 +253,13 @@ impl Log {
         memory.finish(block, self.replica.now(self.host.server.clock()))
     }
 
-    async fn commit(&self, mut proposed: mpsc::Receiver<Proposed>, out: mpsc::Sender<Committed>) {
+    async fn commit(&self, mut in_flight: mpsc::Receiver<InFlight>, out: mpsc::Sender<Committed>) {
         let (mut route, mut rng) = (self.host.server.router().batch(), Rng::new());
-        while let Some(Proposed { runs, block, composition, replies, write }) = proposed.recv().await {
-            let replies = match replies.await {
+        while let Some(InFlight { runs, block, mut proposed, write }) = in_flight.recv().await {
+            let replies = match proposed.replies().await.map_err(Refused::into_error) {
                 Ok(replies) => replies,
                 Err(error) => {
-                    runs.into_iter().for_each(|(_, responder)| responder.respond(Err(error.clone())));
+                    refuse(runs, &error);
                     continue;
                 }
             };
@@ -264,16 +278,7 @@ impl Log {
                     }
                 }
             }
-            if let Some(composition) = &composition {
-                republish(
-                    &mut route,
-                    &self.stream().account,
-                    (composition, &block),
-                    &replies,
-                    &mut rng,
-                    &mut |_, _| {},
-                );
-            }
+            proposed.republish(&self.host, &self.replica, (&block, &replies), &mut route, &mut rng);
             route.flush();
             // This covers duplicates, whose first attempt may never have reached the standby.
             let last = self.replica.read(|machine, _| machine.last_seq());
@@ -323,4 +328,8 @@ impl Log {
                 .for_each(|(first, responder)| responder.respond(confirmed.clone().map(|()| first)));
         }
     }
+}
+
+fn refuse(runs: Vec<(Run, Responder)>, error: &ApiError) {
+    runs.into_iter().for_each(|(_, responder)| responder.respond(Err(error.clone())));
 }

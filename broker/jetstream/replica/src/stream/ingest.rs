@@ -23,7 +23,7 @@ pub mod drain;
 pub mod internal_publish;
 pub(crate) mod queue;
 pub(crate) mod release;
-mod republishing;
+pub(super) mod republishing;
 mod standbys;
 mod zero_loss;
 
@@ -36,33 +36,29 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, Fuse, FusedFuture, FutureExt};
 use levee_broker_core::stream::publish::fast::FastResponse;
 use levee_broker_core::stream::{Composition, PublishReply, Reply};
-use levee_meta::quota::Charge;
 use levee_protocol::api::{ApiError, PubAck, StreamConfig, fast_batch, stored_header};
 use levee_protocol::ids::{AccountName, GroupId};
 use levee_protocol::record::{Block, RECORD_ROOM_BYTES};
 use levee_protocol::time::Timestamp;
-use levee_raft::ProposeError;
 use levee_router::{Inbound, InboundItem, RouteBatch};
 use levee_runtime::clock::monotonic;
-use levee_storage::kind::BLOCK;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 
 pub(crate) use self::admission::Admission;
 pub use self::admission::{take_forwarded, take_tracked};
-pub use self::compose::republish;
 use self::copy_backlog::CopyBacklog;
-pub use self::direct::DirectWrite;
+pub(crate) use self::direct::DirectWrite;
 use self::republishing::Republishing;
 pub use self::zero_loss::CONFIRM_TIMEOUT;
 use self::zero_loss::Unconfirmed;
-use crate::spans::{self, TracedBlock};
 use crate::stream::forward::receipt::Fate;
 use crate::stream::ingest::compose::{Acks, Composed, Composer};
 use crate::stream::ingest::deferred_acks::Answer;
 use crate::stream::ingest::queue::{Arrived, Queue};
 use crate::stream::ingest::standbys::Standbys;
-use crate::stream::{Replica, StreamHost, usage};
+use crate::stream::write::{Admitted, Cost, Outcome, Refused, Writer, replies_of};
+use crate::stream::{Replica, StreamHost};
 
 /// Most read chunks in a block that is acked on the apply path. With more, writing to clients would delay the
 /// next apply.
@@ -110,9 +106,6 @@ pub struct Ingest {
 /// full.
 pub(crate) type RepublishCapacity = Fuse<BoxFuture<'static, ()>>;
 
-/// A block's outcome: its log index and the reply from apply.
-type Outcome = Result<(u64, levee_raft::Reply), Refused>;
-
 /// The publishes that a block was built from.
 enum BlockSource {
     /// Unchanged messages, one record each.
@@ -127,7 +120,7 @@ enum BlockSource {
 }
 
 impl BlockSource {
-    /// See [`TracedBlock::arrivals`]. Empty for a composed block, whose records do not correspond to its batches.
+    /// See [`crate::spans::TracedBlock::arrivals`]. Empty for a composed block, whose records do not correspond to its batches.
     fn arrivals(&self) -> Vec<(Timestamp, usize)> {
         let Self::Plain(batches) = self else { return Vec::new() };
         batches.iter().map_while(|arrived| Some((arrived.at?, arrived.batch.items.len()))).collect()
@@ -154,29 +147,6 @@ struct Answering {
     /// Created on demand: most streams of a large node are idle.
     route: Option<RouteBatch>,
     text: Vec<u8>,
-}
-
-/// Why a publish can't be answered with a PubAck of its own.
-enum Refused {
-    /// Leadership ended or the group stopped. The block may still be in the log.
-    OutcomeUnknown,
-    /// This node is no longer the leader, and the block is in no log.
-    NotLeader,
-    /// The node can't take it now: every message of the block gets this error.
-    With(ApiError),
-    /// It is stored, but not confirmed in zero-loss mode: every message gets this error.
-    Unconfirmed { error: ApiError, stored: levee_raft::Reply },
-}
-
-impl From<ProposeError> for Refused {
-    fn from(error: ProposeError) -> Self {
-        match error {
-            ProposeError::NoSpace => Self::With(ApiError::insufficient_resources()),
-            ProposeError::Full => Self::With(ApiError::too_many_requests()),
-            ProposeError::NotLeader { .. } => Self::NotLeader,
-            ProposeError::Unknown { .. } | ProposeError::Stopped => Self::OutcomeUnknown,
-        }
-    }
 }
 
 impl Ingest {
@@ -370,12 +340,10 @@ impl Ingest {
             return false;
         }
         let Some(replica) = self.replica.upgrade() else { return false };
-        let (composition, standby_error) = replica.read(|machine, _| {
-            (machine.composition().cloned(), machine.role_error().filter(|_| machine.fenced_by().is_none()))
-        });
+        let composition = replica.read(|machine, _| Writer::Publishes(self).composition(machine));
         let mut queue = self.queue.lock();
         // A sum follows from the one before, so that one has to be applied.
-        let counts = composition.as_ref().is_some_and(|composition| composition.counts);
+        let counts = matches!(&composition, Ok(Some(composition)) if composition.counts);
         // The next messages of a gapless batch depend on the outcome of those in flight.
         let waits = (counts && !queue.is_idle()) || composer.waits_for_outcome();
         if waits || !queue.may_propose() {
@@ -384,13 +352,14 @@ impl Ingest {
         let is_lone = queue.has_lone_publisher();
         let Some(batches) = self.take(&mut queue) else { return false };
         drop(queue);
-        // A promotion may be ahead of this block in the log. The block would then be stored, although a standby's
-        // configuration has neither republished nor transformed it.
-        if let Some(error) = standby_error {
-            self.note_refused_copies(&batches, &[PublishReply::Rejected(error.clone())]);
-            self.done(BlockSource::Plain(batches), Err(Refused::With(error)));
-            return true;
-        }
+        let composition = match composition {
+            Ok(composition) => composition,
+            Err(error) => {
+                self.note_refused_copies(&batches, &[PublishReply::Rejected(error.clone())]);
+                self.done(BlockSource::Plain(batches), Err(Refused::With(error)));
+                return true;
+            }
+        };
         let propose = || match composition {
             Some(composition) => self.propose_composed(&replica, &composition, composer, batches),
             None => self.propose(&replica, batches),
@@ -413,16 +382,20 @@ impl Ingest {
         taken
     }
 
-    fn admit(&self, host: &StreamHost, replica: &Replica, batches: &[Arrived]) -> Result<Charge, ApiError> {
-        let assignment = replica.assignment();
-        self.check_sync_site(replica, &assignment.config)?;
-        usage::admit_messages(host, &assignment, batches.iter().map(|arrived| &arrived.batch))
+    fn admit<'a>(
+        &'a self,
+        host: &'a StreamHost,
+        replica: &'a Replica,
+        batches: &[Arrived],
+    ) -> Result<Admitted<'a>, ApiError> {
+        let mut messages = batches.iter().map(|arrived| &arrived.batch);
+        Writer::Publishes(self).admit(host, replica, Cost::Messages(&mut messages))
     }
 
     fn propose(self: &Arc<Self>, replica: &Replica, batches: Vec<Arrived>) {
         let Some(host) = self.host.upgrade() else { return };
-        let charge = match self.admit(&host, replica, &batches) {
-            Ok(charge) => charge,
+        let admitted = match self.admit(&host, replica, &batches) {
+            Ok(admitted) => admitted,
             Err(error) => return self.done(BlockSource::Plain(batches), Err(Refused::With(error))),
         };
         let memory = host.server.storage().buffer_pool();
@@ -434,7 +407,7 @@ impl Ingest {
             }
         }
         let block = memory.finish(block, replica.now(host.server.clock()));
-        self.propose_block(replica, &block, BlockSource::Plain(batches), charge);
+        self.propose_block(admitted, &block, BlockSource::Plain(batches));
     }
 
     fn propose_composed(
@@ -445,8 +418,8 @@ impl Ingest {
         batches: Vec<Arrived>,
     ) {
         let Some(host) = self.host.upgrade() else { return };
-        let charge = match self.admit(&host, replica, &batches) {
-            Ok(charge) => charge,
+        let admitted = match self.admit(&host, replica, &batches) {
+            Ok(admitted) => admitted,
             Err(error) => return self.done(BlockSource::Plain(batches), Err(Refused::With(error))),
         };
         let now = replica.now(host.server.clock());
@@ -470,8 +443,8 @@ impl Ingest {
                 // buffered.
                 let waited = block.as_bytes().len().saturating_sub(charged);
                 // If they exceed the quota, the whole block is rejected.
-                match usage::admit(&host, &replica.assignment(), waited) {
-                    Ok(more) => self.propose_block(replica, &block, asked, (charge, more)),
+                match admitted.with_excess(waited) {
+                    Ok(admitted) => self.propose_block(admitted, &block, asked),
                     Err(error) => self.done(asked, Err(Refused::With(error))),
                 }
             }
@@ -485,33 +458,9 @@ impl Ingest {
         }
     }
 
-    /// Proposes a block, holding its quota charge until the outcome is known.
-    fn propose_block(
-        self: &Arc<Self>,
-        replica: &Replica,
-        block: &Block,
-        asked: BlockSource,
-        charge: impl Send + 'static,
-    ) {
-        let ingest = Arc::clone(self);
-        let traced = spans::now().map(|proposed| {
-            let (account, stream) = (replica.assignment().account.clone(), self.stream.name.clone());
-            Box::new(TracedBlock {
-                account,
-                stream,
-                block: block.clone(),
-                arrivals: asked.arrivals(),
-                proposed,
-            })
-        });
-        let then = Box::new(move |outcome: Result<_, ProposeError>| {
-            drop(charge);
-            if let Some(traced) = traced {
-                traced.finish(&outcome);
-            }
-            ingest.done(asked, outcome.map_err(Refused::from));
-        });
-        replica.group().propose_then(BLOCK, replica.compressed(block.as_bytes()), then);
+    fn propose_block(self: &Arc<Self>, admitted: Admitted<'_>, block: &Block, asked: BlockSource) {
+        let (ingest, admitted) = (Arc::clone(self), admitted.with_arrivals(asked.arrivals()));
+        admitted.propose_then(block, move |outcome| ingest.done(asked, outcome.map_err(Refused::from)));
     }
 
     /// Handles a block's outcome. Called in block order.
@@ -771,15 +720,6 @@ fn replies_or_fate(outcome: Outcome, count: u32) -> Result<Vec<PublishReply>, Fa
         Err(Refused::With(error) | Refused::Unconfirmed { error, .. }) => {
             Ok(vec![PublishReply::Rejected(error); count as usize])
         }
-    }
-}
-
-fn replies_of(outcome: Outcome) -> Result<Vec<PublishReply>, Refused> {
-    let (_, reply) = outcome?;
-    match reply.downcast::<Reply>().map(|reply| *reply) {
-        Ok(Reply::Publish(replies)) => Ok(replies),
-        Ok(Reply::Rejected(error)) => Err(Refused::With(error)),
-        Ok(_) | Err(_) => Err(Refused::OutcomeUnknown),
     }
 }
 

@@ -31,6 +31,7 @@ pub mod ticker;
 pub mod tier_damage;
 pub mod tier_reads;
 pub mod usage;
+pub mod write;
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};

@@ -14,7 +14,8 @@ use levee_runtime::rng::Rng;
 use levee_storage::SpaceClass;
 use tokio::sync::Notify;
 
-use crate::stream::{Replica, StreamHost, usage};
+use crate::stream::write::{Cost, Writer};
+use crate::stream::{Replica, StreamHost};
 
 /// Two ticks are at least this far apart: expiry works in batches.
 const TICK_SPACING: Duration = Duration::from_millis(100);
@@ -49,7 +50,7 @@ pub async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, clock: Clock, cha
         // so markers may be owed without a tick.
         let is_stuck = !publish_scheduled(&host, &replica, &clock, &mut route, &mut rng).await;
         while let Some(block) = owed_markers(&replica, &clock)
-            && propose(&replica, &block, &mut route, &mut rng).await == Ok(true)
+            && propose(&host, &replica, &block, Cost::Free, &mut route, &mut rng).await == Ok(true)
         {}
         if !has_more {
             if is_stuck {
@@ -135,10 +136,7 @@ async fn publish_scheduled(
                 return false;
             }
         };
-        let admitted = usage::admit(host, &replica.assignment(), block.as_bytes().len());
-        // Held until the block's outcome is known.
-        let Ok(_charge) = admitted else { return false };
-        match propose(replica, &block, route, rng).await {
+        match propose(host, replica, &block, Cost::Bytes(block.as_bytes().len()), route, rng).await {
             Ok(true) => {}
             Ok(false) => return host.server.storage().has_space(SpaceClass::Messages),
             Err(_) => return false,
@@ -153,14 +151,16 @@ fn owed_markers(replica: &Replica, clock: &Clock) -> Option<Block> {
 
 /// Proposes messages that the stream generated. True if that made progress, so more may follow.
 async fn propose(
+    host: &StreamHost,
     replica: &Replica,
     block: &Block,
+    cost: Cost<'_>,
     route: &mut RouteBatch,
     rng: &mut Rng,
 ) -> Result<bool, ApiError> {
     // This task starts a moment before the leader serves.
     let Some(ingest) = replica.leader().map(|leader| Arc::clone(&leader.ingest)) else { return Ok(false) };
-    match ingest.write_own(replica, block, route, rng).await {
+    match Writer::Leader(&ingest).admit(host, replica, cost)?.write(block, route, rng).await {
         Ok(replies) => Ok(replies.iter().any(|reply| *reply != PublishReply::Outdated)),
         // Leadership is ending.
         Err(None) => Ok(false),

@@ -661,7 +661,7 @@ impl Composer {
 }
 
 /// The sequence in the PubAck, unless the message was refused.
-pub(super) fn acked_seq(reply: &PublishReply) -> Option<Seq> {
+pub(crate) fn acked_seq(reply: &PublishReply) -> Option<Seq> {
     match reply {
         PublishReply::Stored { seq, .. } | PublishReply::Duplicate { seq } => Some(*seq),
         PublishReply::Skipped | PublishReply::Outdated | PublishReply::Rejected(_) => None,
@@ -681,7 +681,7 @@ pub(crate) enum Acks {
 }
 
 /// Republishes a block's stored messages, if configured, and reports each subject and header to `published`.
-pub fn republish(
+pub(super) fn republish(
     route: &mut RouteBatch,
     account: &AccountName,
     (composition, block): (&Composition, &Block),

@@ -20,9 +20,9 @@ use levee_runtime::clock::monotonic;
 use levee_runtime::rng::Rng;
 
 pub use crate::consumer::host::Published;
-use crate::stream::ingest::compose::acked_seq;
 use crate::stream::ingest::zero_loss::CONFIRM_TIMEOUT;
-use crate::stream::{LeaderHandle, StreamHost, forward, usage};
+use crate::stream::write::{Cost, Writer};
+use crate::stream::{LeaderHandle, StreamHost, forward};
 
 /// How long to wait for the outcome. After that it is unknown whether the message is stored.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -134,23 +134,18 @@ async fn store(host: &StreamHost, group: GroupId, batch: &Inbound) -> Result<Pub
         .map_err(refused)?;
     // Otherwise a standby that is stuck would get the message again each time its id leaves the duplicate window.
     ingest.until_confirmed(&replica, last_seq.0, deadline).await.map_err(refused)?;
-    ingest.check_sync_site(&replica, &replica.assignment().config).map_err(refused)?;
-    let admitted = usage::admit_messages(host, &replica.assignment(), [batch]);
-    let charge = admitted.map_err(refused)?;
-    let mut rng = Rng::new();
-    let composition = replica.read(|machine, _| machine.composition().cloned());
+    let (writer, mut rng) = (Writer::Internal(ingest, deadline), Rng::new());
+    let admitted =
+        writer.admit(host, &replica, Cost::Messages(&mut std::iter::once(batch))).map_err(refused)?;
+    let composition = replica.read(|machine, _| writer.composition(machine)).map_err(refused)?;
     let now = replica.now(host.server.clock());
     let block = block(composition.as_deref(), batch, &item, &mut rng).finish(now);
     if replica.read(|machine, _| would_drop(machine, block.record(0).subject)) {
         return Err(NotStored::because("no consumer waits for it, and its stream keeps nothing else"));
     }
-    let outcome = ingest.write_own(&replica, &block, &mut host.server.router().batch(), &mut rng).await;
-    drop(charge);
+    let outcome = admitted.write(&block, &mut host.server.router().batch(), &mut rng).await;
     let replies = outcome
         .map_err(|error| error.map_or_else(|| NotStored::because("the outcome is unknown"), refused))?;
-    if let Some(seq) = replies.first().and_then(acked_seq) {
-        ingest.until_confirmed(&replica, seq.0, deadline).await.map_err(refused)?;
-    }
     match replies.into_iter().next() {
         Some(PublishReply::Stored { .. }) => Ok(Published::Stored),
         Some(PublishReply::Duplicate { .. }) => Ok(Published::Duplicate),

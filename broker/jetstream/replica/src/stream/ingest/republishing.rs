@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_broker_core::stream::{Composition, PublishReply};
 use levee_meta::directory::Directory;
-use levee_protocol::api::ApiError;
+use levee_protocol::api::{ApiError, code};
 use levee_protocol::ids::{AccountName, GroupId, Seq};
 use levee_protocol::record::{Block, RecordFlags};
 use levee_protocol::wire::headers::HeaderBlock;
@@ -19,19 +19,25 @@ use levee_router::RouteBatch;
 use levee_runtime::clock::monotonic;
 use levee_runtime::rng::Rng;
 use levee_runtime::tasks;
-use levee_storage::kind::BLOCK;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::stream::ingest::Ingest;
 use crate::stream::ingest::barrier::{self, Verdict};
 use crate::stream::ingest::compose::republish;
 use crate::stream::ingest::queue::Arrived;
-use crate::stream::ingest::{Ingest, Refused, replies_of};
 use crate::stream::{Replica, StreamHost};
 
 /// The errors of zero-loss mode, of a fenced stream, of a standby, and of a full account or server. Unlike a rejection by the
 /// destination's own rules, they affect a whole block, and a retry can succeed.
-const REFUSALS: [u16; 6] = [60030, 60031, 60032, 60033, 10002, 10023];
+const REFUSALS: [u16; 6] = [
+    code::SYNC_SITE_UNREACHABLE,
+    code::SYNC_SITE_UNCONFIRMED,
+    code::STREAM_FENCED,
+    code::STREAM_IS_STANDBY,
+    code::ACCOUNT_RESOURCES_EXCEEDED,
+    code::INSUFFICIENT_RESOURCES,
+];
 /// A barrier reports a refusal that came this long before it. It follows its copies at once.
 const REFUSAL_MEMORY: Duration = Duration::from_secs(1);
 /// How long a barrier may take. A destination in zero-loss mode answers within three seconds.
@@ -294,57 +300,32 @@ impl Sender {
 }
 
 impl Ingest {
-    /// Stores and republishes a block that the leader has built: scheduled messages, delete markers, copies of a source, or a
-    /// dead letter. The error is `None` if the outcome is unknown or leadership is ending.
-    pub async fn write_own(
+    /// Registers a block that the leader itself has built. Fails if one of its copies would be lost.
+    pub(crate) fn begin_own_write(
         &self,
+        host: &StreamHost,
         replica: &Replica,
         block: &Block,
-        route: &mut RouteBatch,
-        rng: &mut Rng,
-    ) -> Result<Vec<PublishReply>, Option<ApiError>> {
-        let (host, account) = (self.host.upgrade().ok_or(None)?, replica.assignment().account.clone());
-        let republisher = || {
-            replica.read(|machine, _| {
-                machine
-                    .composition()
-                    .filter(|all| all.republishes())
-                    .map(|all| (Arc::clone(all), machine.is_replicated()))
-            })
-        };
+    ) -> Result<OwnWrite, ApiError> {
         // Before the check, so that a drain either refuses this write or waits for it.
-        let _write = self.republishing.begin_write();
-        if let Some((composition, is_replicated)) = republisher()
-            && let Some(check) =
-                self.republishing.check(host.server.directory(), &account, is_replicated, false)
+        let write = self.republishing.begin_write();
+        if let Some((composition, is_replicated)) = republisher(replica)
+            && let Some(check) = self.republishing.check(
+                host.server.directory(),
+                &replica.assignment().account,
+                is_replicated,
+                false,
+            )
         {
             // A drain waits for pending markers, so they are never refused.
             let is_exempt =
                 |flags: RecordFlags| flags == RecordFlags::MARKER || flags.contains(RecordFlags::CLAIM);
+            let mut rng = Rng::new();
             for position in (0..block.count()).filter(|position| !is_exempt(block.flags(*position))) {
-                check.admit(&composition, block.record(position).subject, Sender::Other, rng)?;
+                check.admit(&composition, block.record(position).subject, Sender::Other, &mut rng)?;
             }
         }
-        let outcome = replica.group().propose(BLOCK, replica.compressed(block.as_bytes())).await;
-        let replies = replies_of(outcome.map_err(Refused::from)).map_err(|refused| match refused {
-            Refused::With(error) | Refused::Unconfirmed { error, .. } => Some(error),
-            Refused::OutcomeUnknown | Refused::NotLeader => None,
-        })?;
-        if let Some((composition, is_replicated)) = republisher() {
-            let mut destinations = BTreeSet::new();
-            let mut published = |subject: &[u8], header: &[u8]| {
-                destinations.extend(destination(
-                    host.server.directory(),
-                    &account,
-                    (subject, header),
-                    is_replicated,
-                ))
-            };
-            republish(route, &account, (&composition, block), &replies, rng, &mut published);
-            route.flush();
-            self.republishing.note_copies(&destinations);
-        }
-        Ok(replies)
+        Ok(write)
     }
 
     /// Permits a tick, which can leave delete markers to write. `None` during a drain.
@@ -383,6 +364,38 @@ impl Ingest {
             self.republishing.note_refusal(error);
         }
     }
+}
+
+/// Republishes a block that did not pass the composer. With `own`, a later drain waits for the copies' destinations.
+pub(crate) fn republish_committed(
+    host: &StreamHost,
+    replica: &Replica,
+    (block, replies): (&Block, &[PublishReply]),
+    own: Option<&OwnWrite>,
+    route: &mut RouteBatch,
+    rng: &mut Rng,
+) {
+    let Some((composition, is_replicated)) = republisher(replica) else { return };
+    let (stream, directory, mut destinations) =
+        (replica.assignment(), host.server.directory(), BTreeSet::new());
+    let mut published = |subject: &[u8], header: &[u8]| {
+        if own.is_some() {
+            destinations.extend(destination(directory, &stream.account, (subject, header), is_replicated));
+        }
+    };
+    republish(route, &stream.account, (&composition, block), replies, rng, &mut published);
+    route.flush();
+    if let Some(OwnWrite(republishing)) = own {
+        republishing.note_copies(&destinations);
+    }
+}
+
+/// The stream's composition if it republishes, and whether the stream is replicated.
+fn republisher(replica: &Replica) -> Option<(Arc<Composition>, bool)> {
+    replica.read(|machine, _| {
+        let composition = machine.composition().filter(|all| all.republishes())?;
+        Some((Arc::clone(composition), machine.is_replicated()))
+    })
 }
 
 /// The stream that a copy on this subject is meant for. See [`Republishing::check`] for `is_replicated`.

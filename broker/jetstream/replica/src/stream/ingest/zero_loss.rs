@@ -82,7 +82,7 @@ impl Ingest {
     }
 
     /// Refuses publishes that could not be confirmed, so that they are not stored either.
-    pub(super) fn check_sync_site(&self, replica: &Replica, config: &StreamConfig) -> Result<(), ApiError> {
+    pub(crate) fn check_sync_site(&self, replica: &Replica, config: &StreamConfig) -> Result<(), ApiError> {
         match config.sync_site() {
             // A resent message may have reached the site that took over.
             None if is_set_aside(config) => Err(ApiError::publish_outcome_unknown()),
