@@ -35,7 +35,7 @@ pub fn run(binaries: &Binaries, scratch: &Path, shape: &Shape) -> anyhow::Result
     let rows = shape.sizes.iter().map(|bytes| measure(binaries, scratch, shape, *bytes));
     let rows = rows.collect::<anyhow::Result<Vec<_>>>()?;
     println!(
-        "| stream, MB | replay, MB/s | full backup, MB/s | ratio, aim 0.5 | stored, MB | restore, MB/s | ratio, aim 0.5 \
+        "| stream, MB | replay, MB/s | full backup, MB/s | ratio | stored, MB | restore, MB/s | ratio \
          | incremental of {} MB, s | stored, MB |\n|---|---|---|---|---|---|---|---|---|\n{}",
         shape.change_bytes / 1_000_000,
         rows.join("\n")

@@ -13,7 +13,7 @@
 //! | [`setup`] | streams and consumers |
 //! | [`figures`] | the measured quantities, and one run's results |
 //! | [`load`] | the load generators |
-//! | [`rows`] | the rows of the comparison, with their targets |
+//! | [`rows`] | the rows of the comparison |
 //! | [`sweeps`] | the rows of the charts |
 //! | [`sites`] | replication between two sites, for the `sites` binary |
 //! | [`gateway`] | the event gateway, for the `gateway` binary |

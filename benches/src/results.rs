@@ -1,6 +1,7 @@
 //! Runs as lines of JSON, so that measurements can be kept, merged and reported again. Measuring a row again
 //! replaces its earlier results, so the page can be updated row by row.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
@@ -119,6 +120,13 @@ impl Results {
         self.sessions.iter().filter(|(_, runs)| !runs.is_empty()).map(|(setting, _)| setting)
     }
 
+    /// The names of the rows that have runs, in the order of their measurement.
+    #[must_use]
+    pub fn rows(&self) -> Vec<&str> {
+        let mut seen = BTreeSet::new();
+        self.runs().map(|run| run.row.as_str()).filter(|row| seen.insert(*row)).collect()
+    }
+
     /// The runs of a row that did not fail.
     #[must_use]
     pub fn outcomes(&self, row: &str, side: Side) -> Vec<&Outcome> {
@@ -214,6 +222,7 @@ mod tests {
 
         assert_eq!(rates(&loaded, "a"), [Some(3.0), Some(4.0)]);
         assert_eq!(rates(&loaded, "b"), [Some(5.0)]);
+        assert_eq!(loaded.rows(), ["a", "b"]);
         let commands: Vec<&str> = loaded.settings().map(|setting| setting.command.as_str()).collect();
         assert_eq!(commands, ["two", "three"], "nothing on the page is of the first one any more");
     }

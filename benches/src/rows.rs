@@ -1,12 +1,9 @@
-//! The rows of the comparison: each workload, the guarantee of an acknowledgement on each side, and the
-//! targets.
+//! The rows of the comparison with nats-server.
 //!
 //! Latency is measured at about half the rate that the slower side could sustain on two CPUs.
 
-use crate::figures::Figure;
 use crate::load::Load;
 use crate::load::fetch::Acks;
-use crate::load::key_value::Use;
 use crate::load::request_reply::Inbox;
 use crate::load::space::Loss;
 use crate::messages::{Header, Subjects};
@@ -45,8 +42,6 @@ pub struct Row {
     pub messages: u64,
     /// Messages per second during the latency measurement.
     pub offered: u64,
-    /// The performance targets.
-    pub targets: Vec<Target>,
 }
 
 /// When a row runs.
@@ -56,23 +51,6 @@ pub enum Group {
     Ordinary,
     /// In full mode only.
     Long,
-    /// In full mode only, and shown in charts instead of tables.
-    Sweep,
-}
-
-/// A performance target. Ratios are ours divided by theirs.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Target {
-    /// The ratio is at least this.
-    AtLeast(Figure, f64),
-    /// The ratio is at most this.
-    AtMost(Figure, f64),
-    /// Our figure is at most this.
-    Limit(Figure, f64),
-    /// Our figure is at least this share of that of our own row of this name.
-    NotBelow(Figure, f64, String),
-    /// Our median latency exceeds theirs by at most this many synced writes.
-    WithinSyncs(f64),
 }
 
 /// Sizes of the long rows. With --tiny, defaults shrink to a thousandth (streams: a tenth).
@@ -171,7 +149,7 @@ impl Sizes {
 }
 
 impl Row {
-    /// A row of 128-byte messages with file storage and no targets.
+    /// A row of 128-byte messages with file storage.
     #[must_use]
     pub fn new(name: impl Into<String>, nodes: usize, load: Load) -> Self {
         Self {
@@ -184,7 +162,6 @@ impl Row {
             payload_bytes: 128,
             messages: 0,
             offered: 1,
-            targets: Vec::new(),
         }
     }
 
@@ -204,60 +181,16 @@ impl Row {
         Self { group: Group::Long, ..self }
     }
 
-    fn target(mut self, target: Target) -> Self {
-        self.targets.push(target);
-        self
-    }
-
-    /// Adds targets for the ratios of throughput and server CPU.
-    fn aims(self, rate: f64, cpu: f64) -> Self {
-        self.target(Target::AtLeast(Figure::Rate, rate)).target(Target::AtMost(Figure::CpuPerMillion, cpu))
-    }
-
     fn has_memory_variant(&self) -> bool {
         self.name.contains(" file,") && self.against == Side::Nats
     }
 
-    /// This row with memory storage, which must not be slower. Waiting publishers on one replica must match
-    /// nats-server, because neither server waits for a disk or a peer there.
     fn in_memory(&self) -> Self {
-        let target = match (self.load, self.nodes) {
-            (Load::OneAtATime { .. }, 1) => Target::AtLeast(Figure::Rate, 1.0),
-            _ => Target::NotBelow(Figure::Rate, 1.0, self.name.clone()),
-        };
         Self {
             name: self.name.replacen(" file,", " memory,", 1),
             group: Group::Long,
             storage: Storage::Memory,
-            targets: vec![target],
             ..self.clone()
-        }
-    }
-
-    /// The guarantee of an acknowledgement, ours and theirs.
-    #[must_use]
-    pub fn guarantee(&self) -> &'static str {
-        match (self.load, self.storage, self.against, self.nodes) {
-            (Load::Core { .. } | Load::RequestReply { .. }, ..) => "no acks",
-            (
-                Load::Fetch { .. }
-                | Load::Replay { .. }
-                | Load::Get { .. }
-                | Load::KeyValue { what: Use::Get, .. }
-                | Load::Push { .. }
-                | Load::Delivery { .. }
-                | Load::ManyConsumers { .. }
-                | Load::Filtered { .. },
-                ..,
-            ) => "reading",
-            (Load::Idle { .. }, ..) => "idle",
-            (Load::Ephemerals { .. }, ..) => "consumers in memory / in memory",
-            (_, Storage::Memory, _, 1) => "in memory / in memory",
-            (_, Storage::Memory, ..) => "in memory of 2 of 3 / in memory of 2 of 3",
-            (_, _, Side::NatsSynced, 1) => "synced / synced",
-            (_, _, Side::NatsSynced, _) => "synced on 2 of 3 / synced on 2 of 3",
-            (_, _, _, 1) => "synced / before sync",
-            (_, _, _, _) => "synced on 2 of 3 / before sync, on 2 of 3",
         }
     }
 }
@@ -280,7 +213,7 @@ pub fn all(sizes: &Sizes) -> Vec<Row> {
     rows.extend(consumers::rows(sizes));
     rows.push(replay(sizes));
     let empty = Row::new("idle: an empty server", 1, Load::Idle { streams: 0 }).long();
-    rows.extend([empty.target(Target::Limit(Figure::IdleMemoryMib, 35.0)), idle(sizes)]);
+    rows.extend([empty, idle(sizes)]);
     rows.extend(recovery(sizes));
     rows.extend(space(sizes));
     rows.extend(sizes.subjects().into_iter().map(|subjects| {
@@ -299,16 +232,11 @@ fn replay(sizes: &Sizes) -> Row {
     Row::new(format!("replay: {gib} GiB in one R1 stream, 1 KiB"), 1, Load::Replay { messages })
         .payload(KIB)
         .long()
-        .aims(1.5, 0.6)
-        .target(Target::Limit(Figure::FirstMessageMs, 50.0))
 }
 
 fn idle(sizes: &Sizes) -> Row {
     let streams = sizes.streams();
-    Row::new(format!("idle: {streams} R3 streams"), 3, Load::Idle { streams })
-        .long()
-        .target(Target::Limit(Figure::IdleCores, 0.05))
-        .target(Target::Limit(Figure::MemoryAboveEmptyMib, 200.0))
+    Row::new(format!("idle: {streams} R3 streams"), 3, Load::Idle { streams }).long()
 }
 
 fn recovery(sizes: &Sizes) -> [Row; 2] {
@@ -351,31 +279,20 @@ fn core() -> Vec<Row> {
         Row::new("core 1 to 1, 128 B", 1, core(1, 1)).messages(10_000_000).offered(500_000),
         Row::new("core 1 to 5, 128 B", 1, core(1, 5)).messages(2_000_000).offered(100_000),
         Row::new("core 5 to 5, 128 B", 1, core(5, 5)).messages(2_000_000).offered(100_000),
+        Row::new("core request/reply, 1 requester, 128 B", 1, ask(1)).messages(100_000).offered(5000),
+        Row::new("core request/reply, 50 requesters, 128 B", 1, ask(50)).messages(400_000).offered(20_000),
+        Row::new("core request/reply, 50 requesters, new inboxes, 1000 members, 128 B", 1, anew)
+            .messages(400_000)
+            .offered(10_000),
     ]
-    .into_iter()
-    .map(|row| row.aims(2.5, 0.35))
-    .chain(
-        [
-            Row::new("core request/reply, 1 requester, 128 B", 1, ask(1)).messages(100_000).offered(5000),
-            Row::new("core request/reply, 50 requesters, 128 B", 1, ask(50))
-                .messages(400_000)
-                .offered(20_000),
-        ]
-        .into_iter()
-        .map(|row| row.aims(1.2, 0.6)),
-    )
-    .chain([Row::new("core request/reply, 50 requesters, new inboxes, 1000 members, 128 B", 1, anew)
-        .messages(400_000)
-        .offered(10_000)])
-    .collect()
 }
 
 fn windowed(nodes: usize) -> Vec<Row> {
     let plain = Load::Publish { window: WINDOW, header: Header::None, subjects: Subjects::One };
-    let (messages, offered, aims) = if nodes == 1 {
-        ([2_000_000, 500_000, 50_000], [100_000, 50_000, 2000], [(2.5, 0.3), (1.3, 0.6), (1.1, 0.9)])
+    let (messages, offered) = if nodes == 1 {
+        ([2_000_000, 500_000, 50_000], [100_000, 50_000, 2000])
     } else {
-        ([500_000, 200_000, 25_000], [50_000, 10_000, 1000], [(4.0, 0.25), (2.5, 0.4), (1.5, 0.6)])
+        ([500_000, 200_000, 25_000], [50_000, 10_000, 1000])
     };
     let mut rows = Vec::new();
     for (at, (payload_bytes, size)) in SIZES.into_iter().enumerate() {
@@ -383,8 +300,7 @@ fn windowed(nodes: usize) -> Vec<Row> {
             Row::new(format!("R{nodes} file, window {WINDOW}, {size}"), nodes, plain)
                 .payload(payload_bytes)
                 .messages(messages[at])
-                .offered(offered[at])
-                .aims(aims[at].0, aims[at].1),
+                .offered(offered[at]),
         );
     }
     if nodes == 1 {
@@ -398,8 +314,7 @@ fn windowed(nodes: usize) -> Vec<Row> {
             rows.push(
                 Row::new(format!("R1 file, {what}, window {WINDOW}, 128 B"), 1, load)
                     .messages(1_000_000)
-                    .offered(50_000)
-                    .aims(2.0, 0.5),
+                    .offered(50_000),
             );
         }
     }
@@ -409,7 +324,7 @@ fn windowed(nodes: usize) -> Vec<Row> {
 /// The row at equal durability. nats-server syncs each message, so callers should reduce the message count.
 fn synced(row: &Row) -> Row {
     let name = format!("{}, both synced", row.name);
-    Row { name, against: Side::NatsSynced, targets: Vec::new(), ..row.clone() }
+    Row { name, against: Side::NatsSynced, ..row.clone() }
 }
 
 fn one_at_a_time(nodes: usize) -> Vec<Row> {
@@ -421,26 +336,25 @@ fn one_at_a_time(nodes: usize) -> Vec<Row> {
     if nodes == 1 {
         return vec![
             synced(&fifty).messages(40_000).offered(2000),
-            synced(&one).messages(20_000).offered(1000).aims(1.5, 0.6),
-            fifty.messages(200_000).offered(20_000).aims(1.0, 0.8),
-            one.messages(20_000).offered(1000).target(Target::WithinSyncs(1.5)),
+            synced(&one).messages(20_000).offered(1000),
+            fifty.messages(200_000).offered(20_000),
+            one.messages(20_000).offered(1000),
         ];
     }
     vec![
         synced(&fifty).messages(20_000).offered(500),
-        synced(&one).messages(4000).offered(200).target(Target::AtLeast(Figure::Rate, 2.0)),
-        fifty.messages(100_000).offered(5000).aims(1.5, 0.7),
-        one.messages(10_000).offered(300).aims(1.0, 0.7),
+        synced(&one).messages(4000).offered(200),
+        fifty.messages(100_000).offered(5000),
+        one.messages(10_000).offered(300),
     ]
 }
 
 fn steady() -> [Row; 3] {
-    [(1, 20_000, SIZES[1], 600.0), (1, 2000, SIZES[2], 600.0), (3, 1000, (256, "256 B"), 750.0)].map(
-        |(nodes, rate, (payload_bytes, size), aim_us)| {
+    [(1, 20_000, SIZES[1]), (1, 2000, SIZES[2]), (3, 1000, (256, "256 B"))].map(
+        |(nodes, rate, (payload_bytes, size))| {
             Row::new(format!("R{nodes} steady, {rate}/s, {size}"), nodes, Load::Steady)
                 .payload(payload_bytes)
                 .offered(rate)
-                .target(Target::Limit(Figure::LatencyP50Us, aim_us))
         },
     )
 }
@@ -450,10 +364,10 @@ fn many_streams(sizes: &Sizes) -> Vec<Row> {
     let few = 100.min(many);
     let load = |streams| Load::ManyStreams { streams, active: few, per_second: 20 };
     let name = |what: String| format!("{what} at 20/s, one at a time, 128 B");
-    let mut rows = vec![Row::new(name(format!("{few} R3 streams, each")), 3, load(few)).aims(1.0, 1.0)];
+    let mut rows = vec![Row::new(name(format!("{few} R3 streams, each")), 3, load(few))];
     if many > few {
         let what = format!("{many} R3 streams, {few} active, each");
-        rows.push(Row::new(name(what), 3, load(many)).long().aims(1.0, 1.0));
+        rows.push(Row::new(name(what), 3, load(many)).long());
     }
     rows
 }
@@ -461,17 +375,14 @@ fn many_streams(sizes: &Sizes) -> Vec<Row> {
 fn fetches() -> Vec<Row> {
     let mut rows = Vec::new();
     for nodes in [1, 3] {
-        for (acks, what, rate) in [
-            (Acks::None, "no acks", 1.5),
-            (Acks::Explicit, "explicit acks", 2.0),
-            (Acks::WorkQueue, "work queue", 2.0),
-        ] {
+        for (acks, what) in
+            [(Acks::None, "no acks"), (Acks::Explicit, "explicit acks"), (Acks::WorkQueue, "work queue")]
+        {
             let name = format!("R{nodes} file, fetch 500, {what}, 128 B");
             rows.push(
                 Row::new(name, nodes, Load::Fetch { batch: 500, acks })
                     .messages(500_000)
-                    .offered(if nodes == 1 { 20_000 } else { 10_000 })
-                    .aims(rate, 0.6),
+                    .offered(if nodes == 1 { 20_000 } else { 10_000 }),
             );
         }
     }
@@ -489,16 +400,11 @@ mod tests {
     }
 
     #[test]
-    fn names_are_unique_and_own_rows_that_targets_name_exist() {
+    fn names_are_unique() {
         let rows = rows();
         let names: BTreeSet<&str> = rows.iter().map(|row| row.name.as_str()).collect();
 
         assert_eq!(names.len(), rows.len());
-        for target in rows.iter().flat_map(|row| &row.targets) {
-            if let Target::NotBelow(_, _, name) = target {
-                assert!(names.contains(name.as_str()), "{name}");
-            }
-        }
     }
 
     #[test]

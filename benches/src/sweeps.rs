@@ -49,20 +49,15 @@ pub fn rows() -> Vec<Row> {
 /// The charts that have measurements, with their file names.
 #[must_use]
 pub fn charts(results: &Results) -> Vec<(&'static str, Chart)> {
-    let charts = [
-        ("throughput-by-size.svg", Sweep::Size, Figure::Rate),
-        ("latency-by-size.svg", Sweep::Size, Figure::LatencyP99Us),
-        ("throughput-by-clients.svg", Sweep::Clients, Figure::Rate),
-        ("latency-by-clients.svg", Sweep::Clients, Figure::LatencyP99Us),
-    ];
-    let charts = charts.into_iter().map(|(file, sweep, figure)| (file, chart(results, sweep, figure)));
+    let charts = [("throughput-by-size.svg", Sweep::Size), ("throughput-by-clients.svg", Sweep::Clients)];
+    let charts = charts.into_iter().map(|(file, sweep)| (file, chart(results, sweep)));
     charts.filter(|(_, chart)| chart.lines.iter().any(|line| line.points.len() > 1)).collect()
 }
 
 fn by_size(nodes: usize, (payload_bytes, size): (usize, &str)) -> Row {
     let load = Load::Publish { window: 4000, header: Header::None, subjects: Subjects::One };
     Row {
-        group: Group::Sweep,
+        group: Group::Long,
         payload_bytes,
         messages: (BYTES / payload_bytes as u64 / nodes as u64).min(500_000),
         offered: OFFERED_BY_SIZE,
@@ -73,14 +68,14 @@ fn by_size(nodes: usize, (payload_bytes, size): (usize, &str)) -> Row {
 fn by_clients(nodes: usize, clients: u64) -> Row {
     let load = Load::OneAtATime { publishers: clients };
     Row {
-        group: Group::Sweep,
+        group: Group::Long,
         messages: (5000 * clients / nodes as u64).min(50_000),
         offered: OFFERED_PER_CLIENT * clients,
         ..Row::new(format!("chart by clients: R{nodes} file, {clients} one at a time, 128 B"), nodes, load)
     }
 }
 
-fn chart(results: &Results, sweep: Sweep, figure: Figure) -> Chart {
+fn chart(results: &Results, sweep: Sweep) -> Chart {
     let (what, x_label, ticks) = match sweep {
         Sweep::Size => (
             "one publisher with a window of 4000",
@@ -93,13 +88,6 @@ fn chart(results: &Results, sweep: Sweep, figure: Figure) -> Chart {
             CLIENTS.iter().map(|clients| (*clients as f64, clients.to_string())).collect(),
         ),
     };
-    let (name, y_label) = match (figure, sweep) {
-        (Figure::Rate, _) => ("Throughput", "messages a second".to_owned()),
-        (_, Sweep::Size) => ("Latency", format!("p99, us, at {OFFERED_BY_SIZE} messages a second")),
-        (_, Sweep::Clients) => {
-            ("Latency", format!("p99, us, at {OFFERED_PER_CLIENT} messages a second each"))
-        }
-    };
     let mut lines = Vec::new();
     for nodes in [1, 3] {
         let points: Vec<_> = match sweep {
@@ -110,15 +98,21 @@ fn chart(results: &Results, sweep: Sweep, figure: Figure) -> Chart {
         };
         for (side, color) in [(Side::Levee, OURS), (Side::Nats, THEIRS)] {
             let spread = |row: &Row| {
-                let measured = Measured::of(row, results)?;
-                if side == Side::Levee { measured.ours(figure) } else { measured.theirs(figure) }
+                let measured = Measured::of(&row.name, results)?;
+                if side == Side::Levee { measured.ours(Figure::Rate) } else { measured.theirs(Figure::Rate) }
             };
             let points = points.iter().filter_map(|(x, row)| Some((*x, spread(row)?))).collect();
             let name = format!("{}, R{nodes}", side.name());
             lines.push(Line { name, color, dashed: nodes > 1, points });
         }
     }
-    Chart { title: format!("{name}: {what}"), x_label: x_label.to_owned(), y_label, ticks, lines }
+    Chart {
+        title: format!("Throughput: {what}"),
+        x_label: x_label.to_owned(),
+        y_label: "messages a second".to_owned(),
+        ticks,
+        lines,
+    }
 }
 
 #[cfg(test)]

@@ -46,17 +46,12 @@ pub fn run(binaries: &Binaries, scratch: &Path, shape: &Shape) -> anyhow::Result
 
     let rates = [&local, &tiered].map(|figures| shape.bytes as f64 / 1e6 / figures.replay.as_secs_f64());
     let seconds = [&local, &tiered].map(|figures| figures.new_replica.as_secs_f64());
-    println!("| | local | tiered | ratio | aim |\n|---|---|---|---|---|");
-    println!("| replay, MB/s | {:.0} | {:.0} | {:.2} | 0.5 |", rates[0], rates[1], rates[1] / rates[0]);
-    println!(
-        "| new replica, s | {:.2} | {:.2} | {:.1} | 10 |",
-        seconds[0],
-        seconds[1],
-        seconds[0] / seconds[1]
-    );
+    println!("| | local | tiered | ratio |\n|---|---|---|---|");
+    println!("| replay, MB/s | {:.0} | {:.0} | {:.2} |", rates[0], rates[1], rates[1] / rates[0]);
+    println!("| new replica, s | {:.2} | {:.2} | {:.1} |", seconds[0], seconds[1], seconds[0] / seconds[1]);
     let disks = [&local, &tiered].map(|figures| figures.disk_bytes as f64 / 1e6);
     println!(
-        "| stores of two replicas, MB | {:.0} | {:.0} | {:.3} | |",
+        "| stores of two replicas, MB | {:.0} | {:.0} | {:.3} |",
         disks[0],
         disks[1],
         disks[1] / disks[0]

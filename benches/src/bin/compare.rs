@@ -12,7 +12,7 @@ use levee_benches::load::{self, Effort};
 use levee_benches::options::ServerOptions;
 use levee_benches::process;
 use levee_benches::report::table::{LATENCY, OTHER, SPENDING, THROUGHPUT};
-use levee_benches::report::{number, page};
+use levee_benches::report::{Measured, number, page};
 use levee_benches::results::{Results, Run, Setting};
 use levee_benches::rows::{self, Group, Row, Sizes};
 use levee_benches::servers::{Binaries, Servers, Side};
@@ -81,18 +81,20 @@ fn main() -> anyhow::Result<()> {
     if let Some(path) = &options.save {
         results.save_to(path)?;
     }
-    if options.runs > 0 {
-        measure(&options, &rows, &mut results)?;
-    }
-    let measured = page::in_tables(&rows, &results);
+    let failures = if options.runs > 0 { measure(&options, &rows, &mut results)? } else { 0 };
+    let measured: Vec<_> = results.rows().into_iter().filter_map(|row| Measured::of(row, &results)).collect();
     for table in [THROUGHPUT, LATENCY, SPENDING, OTHER] {
         print_line(&table.text(&measured));
+    }
+    for run in results.failures() {
+        let why = run.failure.as_deref().and_then(|why| why.lines().next()).unwrap_or_default();
+        print_line(&format!("failed: {}, {}: {why}", run.row, run.side.name()));
     }
     if let Some(dir) = &options.write {
         results.write_to(&dir.join("runs.jsonl"))?;
         let path = dir.join("RESULTS.md");
         let previous = if path.exists() { std::fs::read_to_string(&path)? } else { String::new() };
-        std::fs::write(&path, page::updated(&previous, &rows, &results))
+        std::fs::write(&path, page::updated(&previous, &results))
             .with_context(|| format!("can not write {}", path.display()))?;
         std::fs::create_dir_all(dir.join("charts"))?;
         for (file, chart) in sweeps::charts(&results) {
@@ -101,7 +103,6 @@ fn main() -> anyhow::Result<()> {
                 .with_context(|| format!("can not write {}", path.display()))?;
         }
     }
-    let failures = results.failures().count();
     ensure!(failures == 0, "{failures} runs failed");
     Ok(())
 }
@@ -111,12 +112,14 @@ fn print_line(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
-fn measure(options: &Options, rows: &[Row], results: &mut Results) -> anyhow::Result<()> {
+/// Returns the number of runs that failed.
+fn measure(options: &Options, rows: &[Row], results: &mut Results) -> anyhow::Result<usize> {
     let binaries = Binaries { cipher: options.encrypt.clone(), ..options.servers.binaries()? };
     results.add_setting(options.setting(&binaries)?)?;
     let wanted: Vec<&Row> = rows.iter().filter(|row| options.wants(row)).collect();
     ensure!(!wanted.is_empty(), "no row is called that; --list names them");
     let start = Instant::now();
+    let mut failures = 0;
     for (at, row) in wanted.iter().enumerate() {
         for run in 0..options.runs {
             let mut sides = [Side::Levee, row.against];
@@ -129,6 +132,7 @@ fn measure(options: &Options, rows: &[Row], results: &mut Results) -> anyhow::Re
                 let outcome = once(&binaries, side, row, options);
                 eprintln!("  {}  {:.1} s", brief(&outcome), began.elapsed().as_secs_f64());
                 let failure = outcome.as_ref().err().map(|error| format!("{error:#}"));
+                failures += usize::from(failure.is_some());
                 results.add_run(Run {
                     row: row.name.clone(),
                     side,
@@ -139,7 +143,7 @@ fn measure(options: &Options, rows: &[Row], results: &mut Results) -> anyhow::Re
         }
     }
     eprintln!("{} rows in {:.0} s", wanted.len(), start.elapsed().as_secs_f64());
-    Ok(())
+    Ok(failures)
 }
 
 fn once(binaries: &Binaries, side: Side, row: &Row, options: &Options) -> anyhow::Result<Outcome> {

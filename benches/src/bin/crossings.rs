@@ -12,7 +12,7 @@ use levee_benches::messages::Messages;
 use levee_benches::options::ServerOptions;
 use levee_benches::process;
 use levee_benches::servers::{self, Binaries, Servers, Side, Site};
-use levee_benches::sites::table::{Aim, Table};
+use levee_benches::sites::table::Table;
 
 const SHAPE: Shape = Shape { publishers: 1, subscribers: 1, payload_bytes: 128 };
 const ACCOUNTS: &str = "no_auth_user: exporter
@@ -43,16 +43,16 @@ fn main() -> anyhow::Result<()> {
 
     let mut table = Table::default();
     for side in [Side::Levee, Side::Nats] {
-        let mut row = |name: &str, from: &Servers, subscriber: Client, aim: f64| -> anyhow::Result<()> {
+        let mut row = |name: &str, from: &Servers, subscriber: Client| -> anyhow::Result<()> {
             eprintln!("{name}: {}", side.name());
             let rate = rate(from.address(0), subscriber, messages)?;
-            table.set(format!("{name}: messages/s"), side, rate, None, Aim::Times(aim));
+            table.set(format!("{name}: messages/s"), side, rate, None);
             Ok(())
         };
         let server = start(&binaries, side, &scratch, "accounts", ACCOUNTS)?;
         let mut importer = Client::connect(server.address(0))?;
         importer.write(b"CONNECT {\"verbose\":false,\"user\":\"importer\",\"pass\":\"p\"}\r\n")?;
-        row("stream import", &server, importer, 2.0)?;
+        row("stream import", &server, importer)?;
         drop(server);
 
         // Compression would only cost nats-server CPU time on loopback.
@@ -61,14 +61,14 @@ fn main() -> anyhow::Result<()> {
         let dials = format!("leafnodes {{ remotes: [{{ url: 'nats://{address}', compression: off }}] }}");
         let hub = start(&binaries, side, &scratch, "hub", &listens)?;
         let leaf = start(&binaries, side, &scratch, "leaf", &dials)?;
-        row("leaf to hub", &leaf, Client::connect(hub.address(0))?, 2.0)?;
-        row("hub to leaf", &hub, Client::connect(leaf.address(0))?, 2.0)?;
+        row("leaf to hub", &leaf, Client::connect(hub.address(0))?)?;
+        row("hub to leaf", &hub, Client::connect(leaf.address(0))?)?;
         drop((hub, leaf));
 
         let (east, west) = start_super_cluster(&binaries, side, &scratch)?;
-        row("cluster gateway", &east, Client::connect(west.address(0))?, 3.0)?;
+        row("cluster gateway", &east, Client::connect(west.address(0))?)?;
         let rate = round_trips(east.address(0), west.address(0), requests)?;
-        table.set("cluster gateway: request round trips/s".to_owned(), side, rate, None, Aim::Times(1.0));
+        table.set("cluster gateway: request round trips/s".to_owned(), side, rate, None);
     }
     println!("{table}");
     Ok(())

@@ -11,13 +11,11 @@ use levee_benches::options::ServerOptions;
 use levee_benches::pace::Lasting;
 use levee_benches::process;
 use levee_benches::servers::{Binaries, Side};
-use levee_benches::sites::table::{Aim, Table};
+use levee_benches::sites::table::Table;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// The size of a trigger's backlog, for each of `--seconds`.
 const BACKLOG_PER_SECOND: u64 = 20_000;
-/// The number of triggers and of SSE clients that the aims are stated for.
-const FULL_SIZE: u32 = 1000;
 
 /// Measures the event gateway: ingest over HTTP, triggers and Server-Sent Events.
 #[derive(Debug, Parser)]
@@ -31,10 +29,10 @@ struct Options {
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(1..=3600))]
     seconds: u64,
     /// How many triggers the bus has in many-triggers.
-    #[arg(long, default_value_t = FULL_SIZE, value_parser = value_parser!(u32).range(2..=100_000))]
+    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(2..=100_000))]
     triggers: u32,
     /// How many SSE clients follow the stream.
-    #[arg(long, default_value_t = FULL_SIZE, value_parser = value_parser!(u32).range(1..=20_000))]
+    #[arg(long, default_value_t = 1000, value_parser = value_parser!(u32).range(1..=20_000))]
     clients: u32,
     /// Runs as the baseline's process, in front of the nats-server at this address.
     #[arg(long, hide = true)]
@@ -106,11 +104,6 @@ fn print_setting(options: &Options, binaries: &Binaries) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// An aim does not apply to a smaller run.
-fn at_full_size(size: u32, aim: Aim) -> Aim {
-    if size >= FULL_SIZE { aim } else { Aim::None }
-}
-
 struct Bench<'a> {
     options: &'a Options,
     binaries: Binaries,
@@ -123,11 +116,11 @@ impl Bench<'_> {
         let (name, lasting) = (format!("R{nodes} ingest"), self.options.lasting());
         let [levee, shipped, synced] = [Side::Levee, Side::Nats, Side::NatsSynced]
             .map(|side| self.run(&name, side, nodes, async |testbed| ingest::run(testbed, 1, lasting).await));
-        for (setting, nats, times) in [("as shipped", shipped, 1.0), ("with sync always", synced, 3.0)] {
+        for (setting, nats) in [("as shipped", shipped), ("with sync always", synced)] {
             let row = format!("{name}, nats-server {setting}: events/s");
             for (column, run) in [(Side::Levee, levee), (Side::Nats, nats)] {
                 if let Some(run) = run {
-                    self.table.set(row.clone(), column, run.events_per_second, None, Aim::Times(times));
+                    self.table.set(row.clone(), column, run.events_per_second, None);
                 }
             }
         }
@@ -137,7 +130,7 @@ impl Bench<'_> {
         let (name, lasting) = (format!("R1 ingest in batches of {BATCH_EVENTS}"), self.options.lasting());
         let measure = async |testbed: &Testbed| ingest::run(testbed, BATCH_EVENTS, lasting).await;
         if let Some(run) = self.run(&name, Side::Levee, 1, measure) {
-            self.set(format!("{name}: events/s"), run.events_per_second, Aim::AtLeast(100_000.0));
+            self.set(format!("{name}: events/s"), run.events_per_second);
         }
     }
 
@@ -152,12 +145,11 @@ impl Bench<'_> {
                 async |testbed: &Testbed| programs::ingest_with_schema(testbed, batch, lasting).await;
             let checked = self.run(&format!("{name} with a schema"), Side::Levee, 1, measure);
             let Some((plain, checked)) = plain.zip(checked) else { continue };
-            self.set(format!("{name}: events/s"), plain.events_per_second, Aim::None);
-            self.set(format!("{name} with a schema: events/s"), checked, Aim::None);
+            self.set(format!("{name}: events/s"), plain.events_per_second);
+            self.set(format!("{name} with a schema: events/s"), checked);
             self.set(
                 format!("{name} with a schema: % of the rate kept"),
                 100.0 * checked / plain.events_per_second,
-                Aim::AtLeast(50.0),
             );
         }
     }
@@ -167,7 +159,7 @@ impl Bench<'_> {
         if let Some(rate) =
             self.run(name, Side::Levee, 1, async |testbed| triggers::drain(testbed, backlog, transform).await)
         {
-            self.set(format!("{name}: events/s"), rate, Aim::AtLeast(10_000.0));
+            self.set(format!("{name}: events/s"), rate);
         }
     }
 
@@ -177,13 +169,12 @@ impl Bench<'_> {
         let rates = [("one trigger", 1), (name.as_str(), count)].map(|(name, count)| {
             let measure = async |testbed: &Testbed| triggers::ingest_beside(testbed, count, lasting).await;
             let rates = self.run(name, Side::Levee, 1, measure)?;
-            self.set(format!("{name}: ingest, events/s"), rates.ingest, Aim::None);
-            self.set(format!("{name}: delivery meanwhile, events/s"), rates.delivery, Aim::None);
+            self.set(format!("{name}: ingest, events/s"), rates.ingest);
+            self.set(format!("{name}: delivery meanwhile, events/s"), rates.delivery);
             Some(rates.ingest)
         });
         if let [Some(one), Some(many)] = rates {
-            let aim = at_full_size(count, Aim::AtLeast(50.0));
-            self.set(format!("{name}: % of the ingest rate kept"), 100.0 * many / one, aim);
+            self.set(format!("{name}: % of the ingest rate kept"), 100.0 * many / one);
         }
     }
 
@@ -192,10 +183,9 @@ impl Bench<'_> {
         let name = format!("{clients} SSE clients at {} events/s", sse::EVENTS_PER_SECOND);
         let measure = async |testbed: &Testbed| sse::run(testbed, clients, lasting).await;
         let Some(run) = self.run(&name, Side::Levee, 1, measure) else { return };
-        let at_most = |limit| at_full_size(clients, Aim::AtMost(limit));
-        self.set(format!("{name}: p50 ms"), run.p50_ms, Aim::None);
-        self.set(format!("{name}: p99 ms"), run.p99_ms, at_most(50.0));
-        self.set(format!("{name}: server kB per client"), run.kilobytes_per_client, at_most(100.0));
+        self.set(format!("{name}: p50 ms"), run.p50_ms);
+        self.set(format!("{name}: p99 ms"), run.p99_ms);
+        self.set(format!("{name}: server kB per client"), run.kilobytes_per_client);
     }
 
     /// Measures on fresh servers and shows progress. A failure is noted, and the other rows still run.
@@ -222,7 +212,7 @@ impl Bench<'_> {
         result.ok()
     }
 
-    fn set(&mut self, name: String, value: f64, aim: Aim) {
-        self.table.set(name, Side::Levee, value, None, aim);
+    fn set(&mut self, name: String, value: f64) {
+        self.table.set(name, Side::Levee, value, None);
     }
 }

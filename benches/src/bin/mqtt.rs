@@ -9,13 +9,11 @@ use levee_benches::options::ServerOptions;
 use levee_benches::pace::Lasting;
 use levee_benches::process;
 use levee_benches::servers::Side;
-use levee_benches::sites::table::{Aim, Table};
+use levee_benches::sites::table::Table;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Publishers in the QoS 1 rows, each with a subscriber.
 const PAIRS: usize = 50;
-/// The number of idle clients that the aim is stated for.
-const IDLE_CLIENTS: usize = 10_000;
 
 /// Measures MQTT: QoS 0, QoS 1 with 100 clients, and the memory of idle clients.
 #[derive(Debug, Parser)]
@@ -29,7 +27,7 @@ struct Options {
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u64).range(1..=3600))]
     seconds: u64,
     /// How many clients are idle.
-    #[arg(long, default_value_t = IDLE_CLIENTS)]
+    #[arg(long, default_value_t = 10_000)]
     clients: usize,
 }
 
@@ -53,29 +51,28 @@ fn main() -> anyhow::Result<()> {
 
     let recorded = Duration::from_secs(options.seconds);
     let (lasting, mut table) = (Lasting { warm: recorded / 4, recorded }, Table::default());
-    let mut row = |name: String, nodes, aim, measure: &dyn Fn(&Testbed) -> anyhow::Result<f64>| {
+    let mut row = |name: String, nodes, measure: &dyn Fn(&Testbed) -> anyhow::Result<f64>| {
         for side in [Side::Levee, Side::Nats] {
             eprintln!("{name}: {}", side.name());
             match Testbed::start(&binaries, side, nodes, &options.servers.scratch)
                 .and_then(|testbed| measure(&testbed))
             {
-                Ok(value) => table.set(name.clone(), side, value, None, aim),
+                Ok(value) => table.set(name.clone(), side, value, None),
                 Err(error) => println!("{name}: {} failed: {error:#}\n", side.name()),
             }
         }
     };
     let wants = |measurement| options.only.is_empty() || options.only.contains(&measurement);
     if wants(Measurement::Qos0) {
-        row("QoS 0: messages/s".to_owned(), 1, Aim::Times(2.0), &|testbed| block_on(testbed.qos0(lasting)));
+        row("QoS 0: messages/s".to_owned(), 1, &|testbed| block_on(testbed.qos0(lasting)));
     }
     for nodes in [1, 3].into_iter().filter(|_| wants(Measurement::Qos1)) {
         let name = format!("R{nodes} QoS 1, {} clients: messages/s", 2 * PAIRS);
-        row(name, nodes, Aim::Times(1.0), &|testbed| block_on(testbed.qos1(PAIRS, lasting)));
+        row(name, nodes, &|testbed| block_on(testbed.qos1(PAIRS, lasting)));
     }
     for qos in [0, 1].into_iter().filter(|_| wants(Measurement::Idle)) {
         let name = format!("{} idle clients, subscribed with QoS {qos}: MB", options.clients);
-        let aim = if options.clients == IDLE_CLIENTS { Aim::AtMost(300.0) } else { Aim::None };
-        row(name, 1, aim, &|testbed| Ok(block_on(testbed.idle(options.clients, qos))? as f64 / 1e6));
+        row(name, 1, &|testbed| Ok(block_on(testbed.idle(options.clients, qos))? as f64 / 1e6));
     }
     println!("{table}");
     Ok(())

@@ -12,7 +12,7 @@ use levee_benches::servers::{Binaries, Side};
 use levee_benches::sites::catch_up::Origin;
 use levee_benches::sites::latency::{self, Latency};
 use levee_benches::sites::line::{self, Line};
-use levee_benches::sites::table::{Aim, Table};
+use levee_benches::sites::table::Table;
 use levee_benches::sites::testbed::Testbed;
 use levee_benches::sites::{ceiling, promotion};
 
@@ -210,7 +210,7 @@ impl Bench<'_> {
         let cap = Duration::from_secs(self.options.cap_seconds);
         let Some(run) = self.run(name, side, loss, || origin.catch_up(cap)) else { return };
         let capped = (run.completed < 1.0).then(|| format!("{:.1} % in {cap:?}", run.completed * 100.0));
-        self.table.set(format!("{name}: MB/s"), side, run.megabytes_per_second, capped, Aim::Times(3.0));
+        self.table.set(format!("{name}: MB/s"), side, run.megabytes_per_second, capped);
         self.inform(format!("{name}: origin CPU s/GB"), side, run.origin_cpu_per_gigabyte);
         self.inform(format!("{name}: mirror CPU s/GB"), side, run.mirror_cpu_per_gigabyte);
         self.inform(format!("{name}: line CPU s/GB"), side, run.line_cpu_per_gigabyte);
@@ -223,7 +223,7 @@ impl Bench<'_> {
         self.inform(format!("{name}: msg/s during a catch-up"), side, rates.during);
         self.inform(format!("{name}: MB/s of that catch-up"), side, rates.catch_up_megabytes_per_second);
         let lost = 100.0 * (1.0 - rates.during / rates.alone);
-        self.table.set(format!("{name}: % of its rate lost"), side, lost, None, Aim::AtMost(20.0));
+        self.inform(format!("{name}: % of its rate lost"), side, lost);
     }
 
     fn live_lag(&mut self) {
@@ -233,12 +233,7 @@ impl Bench<'_> {
             for &side in options.sides() {
                 let measure = || latency::live_lag(testbed, side, options.rate, options.lasting());
                 if let Some(lag) = self.run(&name, side, loss, measure) {
-                    self.latency(
-                        &name,
-                        side,
-                        lag,
-                        [Aim::None, Aim::AtMost(options.round_trip_ms as f64 + 50.0)],
-                    );
+                    self.latency(&name, side, lag);
                 }
             }
         }
@@ -253,9 +248,8 @@ impl Bench<'_> {
             let name = format!("PubAck in zero-loss mode, {loss} % loss");
             let measure = || latency::zero_loss(testbed, options.lasting());
             let Some((local, synchronous)) = self.run(&name, side, loss, measure) else { continue };
-            self.latency(&format!("PubAck without a mirror, {loss} % loss"), side, local, [Aim::None; 2]);
-            let aim = |commit_ms: f64| Aim::AtMost(options.round_trip_ms as f64 + 2.0 * commit_ms);
-            self.latency(&name, side, synchronous, [aim(local.p50_ms), aim(local.p99_ms)]);
+            self.latency(&format!("PubAck without a mirror, {loss} % loss"), side, local);
+            self.latency(&name, side, synchronous);
         }
     }
 
@@ -265,12 +259,11 @@ impl Bench<'_> {
             return;
         }
         let name = format!("promotion of {} streams", options.streams);
-        let aim = if options.streams == 100 { Aim::AtMost(5.0) } else { Aim::None };
         for &side in options.sides() {
             if let Some(time) =
                 self.run(&name, side, 0.0, || promotion::run(testbed, side, options.streams.into()))
             {
-                self.table.set(format!("{name}: s"), side, time.as_secs_f64(), None, aim);
+                self.inform(format!("{name}: s"), side, time.as_secs_f64());
             }
         }
     }
@@ -297,12 +290,12 @@ impl Bench<'_> {
     }
 
     fn inform(&mut self, name: String, side: Side, value: f64) {
-        self.table.set(name, side, value, None, Aim::None);
+        self.table.set(name, side, value, None);
     }
 
-    fn latency(&mut self, name: &str, side: Side, latency: Latency, [p50, p99]: [Aim; 2]) {
+    fn latency(&mut self, name: &str, side: Side, latency: Latency) {
         let remark = latency.is_lower_bound.then(|| "or more".to_owned());
-        self.table.set(format!("{name}: p50 ms"), side, latency.p50_ms, remark.clone(), p50);
-        self.table.set(format!("{name}: p99 ms"), side, latency.p99_ms, remark, p99);
+        self.table.set(format!("{name}: p50 ms"), side, latency.p50_ms, remark.clone());
+        self.table.set(format!("{name}: p99 ms"), side, latency.p99_ms, remark);
     }
 }

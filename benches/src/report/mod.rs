@@ -1,20 +1,20 @@
-//! Reporting: medians and ranges, ratios, whether targets are met, tables, and the results page.
+//! Reporting: medians and ranges, ratios, tables, and the results page.
 
-use crate::figures::Figure;
+use crate::figures::{Figure, Outcome};
 use crate::results::Results;
-use crate::rows::{Row, Target};
 use crate::servers::Side;
 
 pub mod chart;
-mod overview;
 pub mod page;
+mod selection;
 pub mod table;
 
 /// The runs of one row.
 pub struct Measured<'a> {
-    /// The workload.
-    pub row: &'a Row,
-    results: &'a Results,
+    /// The row's name.
+    pub name: &'a str,
+    ours: Vec<&'a Outcome>,
+    theirs: Vec<&'a Outcome>,
 }
 
 /// One figure over several runs.
@@ -28,37 +28,26 @@ pub struct Spread {
     pub high: f64,
 }
 
-/// A target and its result.
-pub struct Verdict {
-    /// The figure that the target applies to.
-    pub figure: Figure,
-    /// The target.
-    pub aim: String,
-    /// The measured value.
-    pub measured: String,
-    /// Whether the target is met.
-    pub met: bool,
-}
-
 impl<'a> Measured<'a> {
-    /// The runs of a row, if both sides have any.
+    /// The runs of the row with this name, if both sides have any.
     #[must_use]
-    pub fn of(row: &'a Row, results: &'a Results) -> Option<Self> {
-        let measured = Self { row, results };
-        let has_runs = |side| !results.outcomes(&row.name, side).is_empty();
-        (has_runs(Side::Levee) && has_runs(row.against)).then_some(measured)
+    pub fn of(name: &'a str, results: &'a Results) -> Option<Self> {
+        let ours = results.outcomes(name, Side::Levee);
+        // A row runs against only one of the two.
+        let theirs = [Side::Nats, Side::NatsSynced].map(|side| results.outcomes(name, side)).concat();
+        (!ours.is_empty() && !theirs.is_empty()).then_some(Self { name, ours, theirs })
     }
 
     /// Our figure.
     #[must_use]
     pub fn ours(&self, figure: Figure) -> Option<Spread> {
-        self.figure(figure, Side::Levee)
+        spread(&self.ours, figure)
     }
 
     /// Their figure.
     #[must_use]
     pub fn theirs(&self, figure: Figure) -> Option<Spread> {
-        self.figure(figure, self.row.against)
+        spread(&self.theirs, figure)
     }
 
     /// Our median divided by theirs, if neither is zero.
@@ -68,69 +57,9 @@ impl<'a> Measured<'a> {
         let ratio = self.ours(figure)?.median / self.theirs(figure)?.median;
         (ratio.is_finite() && ratio > 0.0).then_some(ratio)
     }
-
-    /// The result of each of the row's targets.
-    #[must_use]
-    pub fn verdicts(&self) -> Vec<Verdict> {
-        self.row.targets.iter().filter_map(|target| self.verdict(target)).collect()
-    }
-
-    fn verdict(&self, target: &Target) -> Option<Verdict> {
-        // Compare the rounded value that the table shows.
-        let ratio = |figure| self.ratio(figure).map(|ratio| (ratio * 100.0).round() / 100.0);
-        let verdict = match target {
-            Target::AtLeast(figure, aim) => {
-                let ratio = ratio(*figure)?;
-                Verdict {
-                    figure: *figure,
-                    aim: format!(">= {aim}x"),
-                    measured: format!("{ratio:.2}x"),
-                    met: ratio >= *aim,
-                }
-            }
-            Target::AtMost(figure, aim) => {
-                let ratio = ratio(*figure)?;
-                Verdict {
-                    figure: *figure,
-                    aim: format!("<= {aim}x"),
-                    measured: format!("{ratio:.2}x"),
-                    met: ratio <= *aim,
-                }
-            }
-            Target::Limit(figure, aim) => {
-                let ours = self.ours(*figure)?.median;
-                Verdict {
-                    figure: *figure,
-                    aim: format!("<= {aim}"),
-                    measured: number(ours),
-                    met: ours <= *aim,
-                }
-            }
-            Target::WithinSyncs(syncs) => {
-                let aim =
-                    self.theirs(Figure::LatencyP50Us)?.median + syncs * self.ours(Figure::SyncP50Us)?.median;
-                self.verdict(&Target::Limit(Figure::LatencyP50Us, aim.round()))?
-            }
-            Target::NotBelow(figure, share, row) => {
-                let other = spread(&self.results.outcomes(row, Side::Levee), *figure)?.median;
-                let ratio = (self.ours(*figure)?.median / other * 100.0).round() / 100.0;
-                Verdict {
-                    figure: *figure,
-                    aim: format!(">= {share}x of our plain file row"),
-                    measured: format!("{ratio:.2}x"),
-                    met: ratio >= *share,
-                }
-            }
-        };
-        Some(verdict)
-    }
-
-    fn figure(&self, figure: Figure, side: Side) -> Option<Spread> {
-        spread(&self.results.outcomes(&self.row.name, side), figure)
-    }
 }
 
-fn spread(outcomes: &[&crate::figures::Outcome], figure: Figure) -> Option<Spread> {
+fn spread(outcomes: &[&Outcome], figure: Figure) -> Option<Spread> {
     let mut values: Vec<f64> = outcomes.iter().filter_map(|outcome| outcome.get(figure)).collect();
     values.sort_by(f64::total_cmp);
     let (low, high) = (*values.first()?, *values.last()?);
@@ -173,7 +102,6 @@ pub fn number(value: f64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::figures::Outcome;
 
     fn outcomes(values: &[f64]) -> Vec<Outcome> {
         let outcome = |value: &f64| {

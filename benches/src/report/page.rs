@@ -2,13 +2,9 @@
 
 use std::fmt::Write as _;
 
-use crate::report::Measured;
-use crate::report::chart::Chart;
-use crate::report::overview::OVERVIEW;
-use crate::report::table::{LATENCY, OTHER, SPENDING, THROUGHPUT};
-use crate::results::Results;
-use crate::rows::{Group, Row};
-use crate::sweeps;
+use crate::report::table::{self, LATENCY, OTHER, THROUGHPUT, Table};
+use crate::report::{Measured, selection};
+use crate::results::{Results, Setting};
 
 const TEMPLATE: &str = include_str!("page.template");
 /// The sections after this line have the results of other commands, and are edited by hand.
@@ -16,55 +12,38 @@ const KEPT_FROM: &str = "<!-- cargo compare --write keeps the rest of this file.
 
 /// The page, followed by the sections of the `previous` one that are not generated.
 #[must_use]
-pub fn updated(previous: &str, rows: &[Row], results: &Results) -> String {
-    let page = text(rows, results);
+pub fn updated(previous: &str, results: &Results) -> String {
+    let page = text(results);
     match previous.find(KEPT_FROM) {
         Some(start) => format!("{}\n\n{}", page.trim_end(), &previous[start..]),
         None => page,
     }
 }
 
-/// The page.
-#[must_use]
-pub fn text(rows: &[Row], results: &Results) -> String {
-    let measured = in_tables(rows, results);
+fn text(results: &Results) -> String {
+    let rows = |table: &Table, names: &[&str]| {
+        table.of_lines(names.iter().filter_map(|name| (table.line)(&Measured::of(name, results)?)))
+    };
+    let resources = selection::RESOURCES
+        .iter()
+        .filter_map(|(name, figure)| table::one_figure(&Measured::of(name, results)?, *figure));
     let mut page = TEMPLATE.to_owned();
     for (place, text) in [
+        ("{{core}}", rows(&THROUGHPUT, selection::CORE)),
+        ("{{publishing}}", rows(&THROUGHPUT, selection::PUBLISHING)),
+        ("{{reading}}", rows(&THROUGHPUT, selection::READING)),
+        ("{{latency}}", rows(&LATENCY, selection::LATENCY)),
+        ("{{resources}}", OTHER.of_lines(resources)),
         ("{{setting}}", setting(results)),
-        ("{{summary}}", summary(&measured)),
-        ("{{overview}}", OVERVIEW.text(&measured)),
-        ("{{throughput}}", THROUGHPUT.text(&measured)),
-        ("{{latency}}", LATENCY.text(&measured)),
-        ("{{spending}}", SPENDING.text(&measured)),
-        ("{{other}}", OTHER.text(&measured)),
-        ("{{charts}}", charts(results)),
-        ("{{missed}}", missed(&measured)),
-        ("{{failures}}", failures(results)),
     ] {
         page = page.replace(place, text.trim_end());
     }
     page
 }
 
-/// The measured rows that appear in tables.
-#[must_use]
-pub fn in_tables<'a>(rows: &'a [Row], results: &'a Results) -> Vec<Measured<'a>> {
-    let rows = rows.iter().filter(|row| row.group != Group::Sweep);
-    rows.filter_map(|row| Measured::of(row, results)).collect()
-}
-
-fn charts(results: &Results) -> String {
-    let charts = sweeps::charts(results);
-    if charts.is_empty() {
-        return "No charts were measured.".to_owned();
-    }
-    let image = |(file, chart): &(&str, Chart)| format!("![{}](charts/{file})", chart.title);
-    charts.iter().map(image).collect::<Vec<_>>().join("\n\n")
-}
-
 fn setting(results: &Results) -> String {
     let mut text = String::new();
-    let different = |of: fn(&crate::results::Setting) -> &str| {
+    let different = |of: fn(&Setting) -> &str| {
         let mut values: Vec<&str> = Vec::new();
         for setting in results.settings() {
             if !of(setting).is_empty() && !values.contains(&of(setting)) {
@@ -92,40 +71,17 @@ fn setting(results: &Results) -> String {
     text
 }
 
-fn summary(measured: &[Measured<'_>]) -> String {
-    let verdicts: Vec<bool> =
-        measured.iter().flat_map(|row| row.verdicts()).map(|verdict| verdict.met).collect();
-    let met = verdicts.iter().filter(|met| **met).count();
-    format!("{} rows were measured; {met} of their {} aims are met.", measured.len(), verdicts.len())
-}
-
-fn missed(measured: &[Measured<'_>]) -> String {
-    let mut text = String::new();
-    for row in measured {
-        for verdict in row.verdicts().iter().filter(|verdict| !verdict.met) {
-            let (figure, aim) = (verdict.figure.label(), &verdict.aim);
-            let _ = writeln!(text, "- {}: {figure} {}, aim {aim}", row.row.name, verdict.measured);
-        }
-    }
-    if text.is_empty() { "Every aim is met.".to_owned() } else { text }
-}
-
-fn failures(results: &Results) -> String {
-    let mut text = String::new();
-    for run in results.failures() {
-        let why = run.failure.as_deref().unwrap_or_default().lines().next().unwrap_or_default();
-        let _ = writeln!(text, "- {}, {}: {why}", run.row, run.side.name());
-    }
-    if text.is_empty() { text } else { format!("## Runs that failed\n\n{text}") }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::path::Path;
+
     use super::*;
+
+    const PAGE: &str = include_str!("../../RESULTS.md");
 
     #[test]
     fn the_template_has_no_figures_and_every_placeholder_is_filled() {
-        let empty = text(&[], &Results::default());
+        let empty = text(&Results::default());
 
         assert!(!empty.contains("{{"), "{empty}");
         assert!(!TEMPLATE.contains("msg/s") && !TEMPLATE.contains('%'), "figures belong to the tables");
@@ -135,12 +91,31 @@ mod tests {
     fn an_update_replaces_the_generated_part_and_keeps_the_rest() {
         let kept = format!("{KEPT_FROM}\n\n## Tiered storage\n");
 
-        let page = updated(&format!("outdated\n{kept}"), &[], &Results::default());
+        let page = updated(&format!("outdated\n{kept}"), &Results::default());
 
         assert!(
-            page.starts_with("# Measured") && page.ends_with(&kept) && !page.contains("outdated"),
+            page.starts_with("# Results") && page.ends_with(&kept) && !page.contains("outdated"),
             "{page}"
         );
-        assert_eq!(updated(&page, &[], &Results::default()), page);
+        assert_eq!(updated(&page, &Results::default()), page);
+    }
+
+    #[test]
+    fn the_page_agrees_with_the_template_and_the_recorded_runs() {
+        let mut results = Results::default();
+        results.load(&Path::new(env!("CARGO_MANIFEST_DIR")).join("runs.jsonl")).expect("readable");
+
+        assert!(updated(PAGE, &results) == PAGE, "run `cargo compare --runs 0 --write`");
+    }
+
+    #[test]
+    fn the_page_has_every_selected_row() {
+        for name in [selection::CORE, selection::PUBLISHING, selection::READING, selection::LATENCY].concat()
+        {
+            assert!(PAGE.contains(&format!("| {name} |")), "{name}");
+        }
+        for (name, figure) in selection::RESOURCES {
+            assert!(PAGE.contains(&format!("| {name} | {} |", figure.label())), "{name}: {figure:?}");
+        }
     }
 }

@@ -1,6 +1,5 @@
 //! Rows for stream features: compression, batches, counters, expiry, direct gets and key-value buckets.
 
-use crate::figures::Figure;
 use crate::load::Load;
 use crate::load::compression::Codec;
 use crate::load::expiry::Leaves;
@@ -8,7 +7,7 @@ use crate::load::get::{Get, SUBJECTS};
 use crate::load::key_value::{KEYS, Use};
 use crate::messages::{Header, Subjects};
 use crate::report::number;
-use crate::rows::{Row, Sizes, Target, WINDOW};
+use crate::rows::{Row, Sizes, WINDOW};
 
 /// Messages of an atomic batch.
 const BATCH: u64 = 100;
@@ -39,12 +38,7 @@ fn compression() -> [Row; 3] {
         Row::new(format!("R1 JSON, {what}, window {WINDOW}, 1 KiB"), 1, Load::Compression(codec))
             .messages(1_000_000)
     };
-    let plain = row("uncompressed", Codec::None);
-    let [s2, zstd] = [row("s2", Codec::S2), row("zstd against s2", Codec::Zstd)].map(|row| {
-        row.target(Target::NotBelow(Figure::Rate, 0.8, plain.name.clone()))
-            .target(Target::AtMost(Figure::DiskGrowthMib, 1.0))
-    });
-    [plain, s2, zstd]
+    [row("uncompressed", Codec::None), row("s2", Codec::S2), row("zstd against s2", Codec::Zstd)]
 }
 
 fn batches(nodes: usize) -> [Row; 3] {
