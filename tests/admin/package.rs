@@ -46,6 +46,7 @@ async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> R
         ("zcat root/usr/share/man/man1/levee-serve.1.gz", r"\-\-store_dir"),
         ("ls root/usr/share/levee/monitoring/*", "overview.json"),
         ("ls root/usr/share/doc/levee", "runbooks.md"),
+        ("cat root/usr/share/doc/levee/README.md", "(runbooks.md)"),
     ];
     for (script, text) in expected {
         let printed = shell(dir, script).await?;

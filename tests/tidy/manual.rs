@@ -51,14 +51,14 @@ fn the_errors_page_has_exactly_the_error_codes_of_levee() {
 }
 
 #[test]
-fn the_readme_lists_every_page() {
-    let readme = read("README.md");
-    let index = readme.split("\n## ").find(|section| section.starts_with("Documentation\n"));
-    let links = local_links(index.expect("the README has an index"));
+fn the_index_lists_every_page() {
+    let links = local_links(&read("deploy/docs/README.md"));
 
-    let pages = files(".md").into_iter().filter(|page| page.path.starts_with("deploy/docs/"));
-    let unlisted = pages.filter(|page| !links.iter().any(|(_, target)| *target == page.path));
-    demand_none(&unlisted.map(|page| format!("README.md: list {}", page.path)).collect::<Vec<_>>());
+    let documents = files(".md");
+    let pages = documents.iter().filter_map(|page| page.path.strip_prefix("deploy/docs/"));
+    let unlisted =
+        pages.filter(|page| *page != "README.md" && !links.iter().any(|(_, target)| target == page));
+    demand_none(&unlisted.map(|page| format!("deploy/docs/README.md: list {page}")).collect::<Vec<_>>());
 }
 
 /// The anchors that GitHub gives the headings of a page.
