@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::compiled_once::compiled_once;
 use crate::api::envelope::json_words;
 use crate::api::stream_config::{RetentionPolicy, StreamConfig, is_false, is_zero};
 use crate::time::{Nanos, Timestamp};
 
 /// The configuration of a consumer. Also the stored form: it round-trips through JSON.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, remote = "Self")]
 pub struct ConsumerConfig {
     /// Set exactly on consumers that stay when unused; equals `name`.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -117,6 +118,8 @@ pub struct ConsumerConfig {
     #[serde(skip_serializing_if = "Nanos::is_zero")]
     pub priority_timeout: Nanos,
 }
+
+compiled_once!(ConsumerConfig);
 
 impl ConsumerConfig {
     /// Whether it delivers to a subject, rather than to pull requests.

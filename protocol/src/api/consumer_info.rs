@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::compiled_once::compiled_once;
 use crate::api::consumer_config::ConsumerConfig;
 use crate::api::stream_config::{is_false, is_zero};
 use crate::api::stream_info::ClusterInfo;
@@ -10,7 +11,7 @@ use crate::time::{Nanos, Timestamp};
 
 /// The response to consumer info; part of several other responses.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, remote = "Self")]
 pub struct ConsumerInfo {
     /// Its stream.
     pub stream_name: String,
@@ -51,6 +52,8 @@ pub struct ConsumerInfo {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub priority_groups: Vec<PriorityGroupState>,
 }
+
+compiled_once!(ConsumerInfo);
 
 /// A position in a consumer and in its stream.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]

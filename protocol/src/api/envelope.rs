@@ -227,12 +227,14 @@ fn read_noting_unknown<T: DeserializeOwned>(
     document: Value,
     unknown: &mut Option<String>,
 ) -> Result<T, serde_json::Error> {
-    serde_ignored::deserialize(document, |path| {
+    // The type of a closure would depend on `T`, so request bodies would share no decoder of a field.
+    let note: &mut dyn FnMut(serde_ignored::Path<'_>) = &mut |path| {
         if unknown.is_none() {
             let path = path.to_string();
             *unknown = Some(path.rsplit('.').next().unwrap_or_default().to_owned());
         }
-    })
+    };
+    serde_ignored::deserialize(document, note)
 }
 
 /// The document of a body, without its nulls and with the names of fields in lower case: NATS ignores their

@@ -40,6 +40,7 @@ pub mod ack;
 pub mod advisory;
 pub mod backup;
 pub mod call;
+mod compiled_once;
 pub mod compression;
 pub mod consumer_check;
 pub mod consumer_config;

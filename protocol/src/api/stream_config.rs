@@ -7,13 +7,14 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::compiled_once::compiled_once;
 use crate::api::envelope::json_words;
 use crate::api::error::ApiError;
 use crate::time::{Nanos, Timestamp};
 
 /// The configuration of a stream. Also the stored form: it round-trips through JSON.
 #[derive(Clone, Debug, Default, Eq, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, remote = "Self")]
 pub struct StreamConfig {
     /// Its name, unique in the account.
     pub name: String,
@@ -111,6 +112,8 @@ pub struct StreamConfig {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: BTreeMap<String, String>,
 }
+
+compiled_once!(StreamConfig);
 
 impl StreamConfig {
     /// How many nodes are to hold the stream.

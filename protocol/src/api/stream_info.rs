@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::compiled_once::compiled_once;
 use crate::api::compression::CompressionInfo;
 use crate::api::error::ApiError;
 use crate::api::stream_config::{
@@ -15,7 +16,7 @@ use crate::time::Timestamp;
 
 /// The response to stream info; part of several other responses.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, remote = "Self")]
 pub struct StreamInfo {
     /// Its configuration, with the shown metadata.
     pub config: StreamConfig,
@@ -48,9 +49,11 @@ pub struct StreamInfo {
     pub ts: Timestamp,
 }
 
+compiled_once!(StreamInfo);
+
 /// The state of a stream's messages.
 #[derive(Clone, Debug, Eq, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(default, remote = "Self")]
 pub struct StreamState {
     /// Number of messages.
     pub messages: u64,
@@ -82,6 +85,8 @@ pub struct StreamState {
     /// Number of consumers.
     pub consumer_count: u64,
 }
+
+compiled_once!(StreamState);
 
 impl Default for StreamState {
     fn default() -> Self {
