@@ -10,6 +10,13 @@ pub const SHORT_WAIT: Duration = Duration::from_millis(1);
 
 /// Runs blocking work. On a multi-threaded runtime, this thread's other tasks move to another worker.
 pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+    let (mut work, mut result) = (Some(work), None);
+    run_erased(&mut || result = work.take().map(|work| work()));
+    result.expect("the work has run")
+}
+
+/// Not generic, so that tokio's hand-over of the worker is compiled once.
+fn run_erased(work: &mut dyn FnMut()) {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),

@@ -1,5 +1,6 @@
 //! Named tasks. A panic is logged with the task's name.
 
+use std::any::Any;
 use std::future::Future;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::{AbortHandle, JoinError, JoinHandle};
 
 /// Spawns a task that lives until it ends, or the process does. `name` is what it does, for the log.
 pub fn spawn<T: Send + 'static>(
@@ -18,6 +19,8 @@ pub fn spawn<T: Send + 'static>(
 }
 
 /// Takes a boxed future, because tokio's task code and several copies of the drop glue are compiled for each type of future.
+/// Crates share the instances of a generic function only if it is never inlined.
+#[inline(never)]
 #[allow(clippy::disallowed_methods, reason = "this is the door that the lint points to")]
 fn spawn_boxed<T: Send + 'static>(name: &'static str, task: BoxFuture<'static, T>) -> JoinHandle<Option<T>> {
     tokio::spawn(async move {
@@ -36,12 +39,31 @@ fn spawn_boxed<T: Send + 'static>(name: &'static str, task: BoxFuture<'static, T
 
 /// Runs work on the blocking thread pool. `name` describes it in the log.
 pub fn spawn_blocking(name: &'static str, work: impl FnOnce() + Send + 'static) {
-    tokio::task::spawn_blocking(move || {
+    spawn_blocking_boxed(name, Box::new(work));
+}
+
+fn spawn_blocking_boxed(name: &'static str, work: Box<dyn FnOnce() + Send>) {
+    drop(offload(move || {
         // The panic hook has logged what and where; this says which work was lost.
         if std::panic::catch_unwind(AssertUnwindSafe(work)).is_err() {
             tracing::error!("work '{name}' panicked");
         }
-    });
+    }));
+}
+
+/// Starts work on the blocking thread pool at once, and returns a future of its result. The work goes on if that is dropped.
+pub fn offload<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> impl Future<Output = Result<T, JoinError>> + Send + Unpin + 'static {
+    let done = offload_erased(Box::new(move || Box::new(work())));
+    done.map(|result| Ok(*result?.downcast().expect("the work returns this type")))
+}
+
+type Erased = Box<dyn Any + Send>;
+
+/// Not generic, so that tokio's task code is compiled once for all work.
+fn offload_erased(work: Box<dyn FnOnce() -> Erased + Send>) -> JoinHandle<Erased> {
+    tokio::task::spawn_blocking(work)
 }
 
 /// A set of tasks that are aborted when it is dropped.
@@ -57,7 +79,10 @@ impl Scope {
         name: &'static str,
         task: impl Future<Output = T> + Send + 'static,
     ) {
-        let handle = spawn(name, task).abort_handle();
+        self.hold(spawn(name, task).abort_handle());
+    }
+
+    fn hold(&self, handle: AbortHandle) {
         let mut tasks = self.tasks.lock();
         // Prunes only when the list would grow, so it is scanned once per doubling.
         if tasks.len() == tasks.capacity() {
@@ -154,6 +179,12 @@ mod tests {
     #[tokio::test]
     async fn a_panic_ends_only_its_task() {
         assert_eq!(spawn("panics", async { panic!("on purpose") }).await.unwrap(), None::<()>);
+    }
+
+    #[tokio::test]
+    async fn offloaded_work_returns_its_result_or_its_panic() {
+        assert_eq!(offload(|| 7).await.unwrap(), 7);
+        assert!(offload::<()>(|| panic!("on purpose")).await.unwrap_err().is_panic());
     }
 
     #[tokio::test]
