@@ -16,9 +16,10 @@ use levee_runtime::net::admission::{CappedListener, CappedStream, Slot};
 use levee_runtime::net::certificate::Certificate;
 use levee_runtime::net::descriptors::Descriptor;
 use levee_runtime::tasks::{self, Stop};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 
 use crate::gateway::Gateway;
 use crate::protocol::GatewayPort;
@@ -36,6 +37,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// How long a connection has to authenticate before it makes room for a new one, if all slots are taken.
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// One type with and without TLS, so that hyper's servers are compiled once.
+type Stream = Either<CappedStream, Box<TlsStream<CappedStream>>>;
 
 /// One client connection, as its requests see it.
 pub(crate) struct Connection {
@@ -136,7 +140,7 @@ impl Server {
                 let _ = stream.socket().set_nodelay(true);
                 match keyring {
                     Some(keyring) => Box::pin(server.serve_encrypted(stream, socket, remote, &keyring)).await,
-                    None => server.serve(stream, socket, remote, None).await,
+                    None => server.serve(Either::Left(stream), socket, remote, None).await,
                 }
                 drop(open);
             });
@@ -173,13 +177,16 @@ impl Server {
             return tracing::warn!("{remote} - event gateway - TLS handshake error: certificate not pinned");
         }
         drop(settings);
-        self.serve(stream, socket, remote, certificate).await;
+        self.serve(Either::Right(Box::new(stream)), socket, remote, certificate).await;
     }
 
-    async fn serve<S>(&self, stream: S, socket: Socket, remote: SocketAddr, certificate: Option<Certificate>)
-    where
-        S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
-    {
+    async fn serve(
+        &self,
+        stream: Stream,
+        socket: Socket,
+        remote: SocketAddr,
+        certificate: Option<Certificate>,
+    ) {
         let (has_requested, has_failed) = (AtomicBool::new(false), AtomicBool::new(false));
         let (abort, permit) = (Stop::new(), OnceLock::new());
         let connection =
