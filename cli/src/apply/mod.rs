@@ -156,7 +156,7 @@ fn difference(before: Option<Value>, after: Value) -> anyhow::Result<String> {
     };
     let (before, after) = (before.map(yaml).transpose()?.unwrap_or_default(), yaml(after)?);
     let (before, after): (Vec<&str>, Vec<&str>) = (before.lines().collect(), after.lines().collect());
-    // `similar::TextDiff` would compile every algorithm of that crate, in many variants: more than a megabyte.
+    // `similar::TextDiff` and its feature `text` would compile every algorithm of that crate, in many variants.
     let mut edits = Compact::new(Replace::new(Capture::new()), &before, &after);
     let Ok(()) = myers::diff_deadline_raw(&mut edits, &before, 0..before.len(), &after, 0..after.len(), None);
     let edits = similar::group_diff_ops(edits.into_inner().into_inner().into_ops(), CONTEXT_LINES);

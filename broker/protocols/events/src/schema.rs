@@ -1,7 +1,7 @@
 //! The JSON Schemas of event types, and whether one may replace another.
 
 use jsonschema::canonical::{self, Containment};
-use jsonschema::{Draft, PatternOptions, Validator};
+use jsonschema::{Draft, Validator};
 use serde_json::Value;
 
 use crate::{Event, Invalid, json};
@@ -16,9 +16,9 @@ pub struct Schema(Validator);
 impl Schema {
     /// Compiles a schema of draft 2020-12. It loads no references, and its patterns match in linear time.
     pub fn compile(schema: &Value) -> Result<Self, Invalid> {
-        let options = jsonschema::options().with_draft(Draft::Draft202012).offline();
-        options.with_pattern_options(PatternOptions::regex()).build(schema).map(Self).map_err(|error| {
-            Invalid { pointer: error.instance_path().to_string(), detail: format!("invalid schema: {error}") }
+        levee_json_schema::compile(schema).map(Self).map_err(|error| Invalid {
+            pointer: error.instance_path().to_string(),
+            detail: format!("invalid schema: {error}"),
         })
     }
 
