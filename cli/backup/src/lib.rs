@@ -26,6 +26,7 @@ pub mod restore;
 mod throttle;
 pub mod verify;
 
+use levee_runtime::tasks;
 pub use levee_tier::{Credentials, Location, Settings};
 
 pub use crate::cluster::{Cluster, Denials};
@@ -54,6 +55,6 @@ fn now() -> i64 {
 
 /// Runs work that needs much CPU beside the requests.
 async fn compute<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = tasks::offload(work).await;
     done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }

@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_storage::kind::BLOCK;
 use levee_storage::{EntryLog, LogEntry, SpaceClass, Storage};
@@ -350,28 +351,30 @@ impl Group {
     }
 
     /// Transfers leadership to another voter, and returns once that voter is known to lead.
-    pub async fn transfer(&self, to: NodeId) -> Result<(), Error> {
-        let mut leadership = self.leadership();
-        if leadership.borrow().leader == Some(to) {
-            return Ok(());
-        }
-        self.must_lead()?;
-        if !self.is_fit_to_lead(to) {
-            return Err(Error::Impaired { group: self.0.id, node: to });
-        }
-        let raft = self.0.raft().await?;
-        let deadline = tokio::time::Instant::now() + self.0.config.quorum_lost_after;
-        self.contact(&raft, to).await?;
-        raft.trigger().transfer_leader(to).await.map_err(|fatal| self.stopped(&fatal))?;
-        let seen = leadership.wait_for(|now| now.leader == Some(to));
-        match tokio::time::timeout_at(deadline, seen).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(_)) => Err(self.stopped(&Fatal::Stopped)),
-            Err(_) => {
-                self.0.abandon_leadership();
-                Err(Error::NoQuorum { group: self.0.id, attempted: "a leader transfer" })
+    pub fn transfer(&self, to: NodeId) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let mut leadership = self.leadership();
+            if leadership.borrow().leader == Some(to) {
+                return Ok(());
             }
-        }
+            self.must_lead()?;
+            if !self.is_fit_to_lead(to) {
+                return Err(Error::Impaired { group: self.0.id, node: to });
+            }
+            let raft = self.0.raft().await?;
+            let deadline = tokio::time::Instant::now() + self.0.config.quorum_lost_after;
+            self.contact(&raft, to).await?;
+            raft.trigger().transfer_leader(to).await.map_err(|fatal| self.stopped(&fatal))?;
+            let seen = leadership.wait_for(|now| now.leader == Some(to));
+            match tokio::time::timeout_at(deadline, seen).await {
+                Ok(Ok(_)) => Ok(()),
+                Ok(Err(_)) => Err(self.stopped(&Fatal::Stopped)),
+                Err(_) => {
+                    self.0.abandon_leadership();
+                    Err(Error::NoQuorum { group: self.0.id, attempted: "a leader transfer" })
+                }
+            }
+        })
     }
 
     /// Sends heartbeats until a follower responds to one, for at most half the time of a transfer. A restarted
@@ -415,51 +418,55 @@ impl Group {
     /// existing member keeps its role.
     ///
     /// The node must have the group open. The wait has no timeout; if it is cancelled, the learner stays.
-    pub async fn add_learner(&self, node: NodeId) -> Result<(), Error> {
-        let raft = self.0.raft().await?;
-        // Adding it again would write a redundant entry and wait for it.
-        if is_caught_up(&raft.metrics().borrow_watched(), node) {
-            return self.must_lead();
-        }
-        let added = raft.add_learner(node, EmptyNode::new(), true).await;
-        let added = added.map_err(|error| self.change_refused(error))?.log_id.index;
-        // openraft counts an empty log as nearly caught up with a short one. But a voter with an empty log is
-        // rejected as having lost it, and one that does not know of its membership may conclude that it was
-        // removed. So a node becomes a voter only after it has the entry that added it.
-        let knows = |metrics: &RaftMetrics<TypeConfig>| match &metrics.replication {
-            // No entry if the node was removed meanwhile.
-            Some(matched) => matched.get(&node).is_none_or(|at| at.is_some_and(|at| at.index >= added)),
-            None => metrics.state != ServerState::Leader,
-        };
-        raft.wait(None)
-            .metrics(knows, "the learner has the entry that added it")
-            .await
-            .map_err(|_| self.stopped(&Fatal::Stopped))?;
-        self.must_lead()
+    pub fn add_learner(&self, node: NodeId) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let raft = self.0.raft().await?;
+            // Adding it again would write a redundant entry and wait for it.
+            if is_caught_up(&raft.metrics().borrow_watched(), node) {
+                return self.must_lead();
+            }
+            let added = raft.add_learner(node, EmptyNode::new(), true).await;
+            let added = added.map_err(|error| self.change_refused(error))?.log_id.index;
+            // openraft counts an empty log as nearly caught up with a short one. But a voter with an empty log is
+            // rejected as having lost it, and one that does not know of its membership may conclude that it was
+            // removed. So a node becomes a voter only after it has the entry that added it.
+            let knows = |metrics: &RaftMetrics<TypeConfig>| match &metrics.replication {
+                // No entry if the node was removed meanwhile.
+                Some(matched) => matched.get(&node).is_none_or(|at| at.is_some_and(|at| at.index >= added)),
+                None => metrics.state != ServerState::Leader,
+            };
+            raft.wait(None)
+                .metrics(knows, "the learner has the entry that added it")
+                .await
+                .map_err(|_| self.stopped(&Fatal::Stopped))?;
+            self.must_lead()
+        })
     }
 
     /// Makes exactly these nodes the voters, through joint consensus. New voters are added as learners first;
     /// omitted voters leave the group. Fails unless a quorum of the new voters is alive and caught up,
     /// because the group would stall and no later change could undo that.
-    pub async fn change_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), Error> {
-        let now = self.status();
-        let new: Vec<NodeId> = voters.difference(&now.voters).copied().collect();
-        // Let the others catch up while waiting for the first, which may be down.
-        for node in new.iter().skip(1) {
-            if !now.learners.contains(node) {
-                let added = self.0.raft().await?.add_learner(*node, EmptyNode::new(), false).await;
-                added.map_err(|error| self.change_refused(error))?;
+    pub fn change_voters(&self, voters: BTreeSet<NodeId>) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            let now = self.status();
+            let new: Vec<NodeId> = voters.difference(&now.voters).copied().collect();
+            // Let the others catch up while waiting for the first, which may be down.
+            for node in new.iter().skip(1) {
+                if !now.learners.contains(node) {
+                    let added = self.0.raft().await?.add_learner(*node, EmptyNode::new(), false).await;
+                    added.map_err(|error| self.change_refused(error))?;
+                }
             }
-        }
-        // A learner that an earlier leader added may still have an empty log.
-        for node in new {
-            self.add_learner(node).await?;
-        }
-        self.wait_for_quorum_of(&voters).await?;
-        match self.0.raft().await?.change_membership(voters, false).await {
-            Ok(_) => Ok(()),
-            Err(error) => Err(self.change_refused(error)),
-        }
+            // A learner that an earlier leader added may still have an empty log.
+            for node in new {
+                self.add_learner(node).await?;
+            }
+            self.wait_for_quorum_of(&voters).await?;
+            match self.0.raft().await?.change_membership(voters, false).await {
+                Ok(_) => Ok(()),
+                Err(error) => Err(self.change_refused(error)),
+            }
+        })
     }
 
     /// Makes exactly these members the voters. Omitted voters stay as learners. The new ones must have caught up.
@@ -546,11 +553,13 @@ impl Group {
     }
 
     /// Writes a checkpoint of what is applied now. It is not synced by itself.
-    pub async fn checkpoint(&self) -> Result<(), Error> {
-        // The last checkpoint of a quiesced group covers everything.
-        let Some(raft) = self.0.instance.running() else { return Ok(()) };
-        let done = raft.with_state_machine(|machine| Box::pin(machine.checkpoint())).await;
-        Ok(done.map_err(|fatal| self.stopped(&fatal))??)
+    pub fn checkpoint(&self) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            // The last checkpoint of a quiesced group covers everything.
+            let Some(raft) = self.0.instance.running() else { return Ok(()) };
+            let done = raft.with_state_machine(|machine| Box::pin(machine.checkpoint())).await;
+            Ok(done.map_err(|fatal| self.stopped(&fatal))??)
+        })
     }
 
     /// Starts a checkpoint, and returns the purge bounds as of the last completed one.

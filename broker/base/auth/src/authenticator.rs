@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use levee_protocol::ids::AccountName;
 use levee_runtime::net::certificate::Certificate;
+use levee_runtime::tasks;
 
 use crate::cert_users::CertUserMap;
 use crate::hashing::{Hashing, HashingPermit};
@@ -202,7 +203,7 @@ impl Authenticator {
         }
         let users = Arc::clone(&self.users);
         let [user, password, token] = [given.user, given.password, given.token].map(str::to_owned);
-        let hashed = tokio::task::spawn_blocking(move || {
+        let hashed = tasks::offload(move || {
             let given =
                 Credentials { user: &user, password: &password, token: &token, ..Credentials::default() };
             let identity = users.identify(&given);

@@ -10,6 +10,7 @@ use levee_config::Disk;
 use levee_config::tls::{Files, Keys, Tls};
 use levee_protocol::time::Timestamp;
 use levee_runtime::metric_names::CERTIFICATE_EXPIRY;
+use levee_runtime::tasks;
 use parking_lot::Mutex;
 
 /// How often the files are read.
@@ -58,7 +59,7 @@ impl Keyring {
             tokio::time::sleep(interval).await;
             let installed = self.current.load_full();
             let settings = Arc::clone(&installed.settings);
-            let Ok(found) = tokio::task::spawn_blocking(move || settings.read(&Disk)).await else { continue };
+            let Ok(found) = tasks::offload(move || settings.read(&Disk)).await else { continue };
             if found.as_ref() == Ok(&installed.keys.files) {
                 judged = None;
             } else if before.as_ref() == Some(&found) && judged.as_ref() != Some(&found) {
@@ -165,7 +166,6 @@ mod tests {
     use std::path::Path;
 
     use levee_config::tls::Pair;
-    use levee_runtime::tasks;
     use levee_runtime::testing::wait_until;
 
     use super::*;

@@ -56,7 +56,7 @@ pub fn offload<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> impl Future<Output = Result<T, JoinError>> + Send + Unpin + 'static {
     let done = offload_erased(Box::new(move || Box::new(work())));
-    done.map(|result| Ok(*result?.downcast().expect("the work returns this type")))
+    done.map(|result| Ok(*result?.downcast::<T>().expect("the work returns this type")))
 }
 
 type Erased = Box<dyn Any + Send>;

@@ -24,7 +24,7 @@ use levee_raft::JoinMode;
 use levee_replica::stream::leader::{self, Leader};
 use levee_replica::stream::{Replica, StreamHost};
 use levee_runtime::clock;
-use levee_runtime::tasks::Scope;
+use levee_runtime::tasks::{self, Scope};
 use levee_storage::Storage;
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{self, Receiver, Sender};
@@ -499,7 +499,7 @@ async fn open(reconciler: &Arc<Reconciler>, assignment: StreamAssignment) -> Res
         birth => birth,
     };
     let storage = Arc::clone(reconciler.host.server.storage());
-    let replica = tokio::task::spawn_blocking(move || Replica::load(&storage, assignment))
+    let replica = tasks::offload(move || Replica::load(&storage, assignment))
         .await
         .map_err(|error| OpenFailed::Load(error.to_string()))??;
     reconciler.host.open_replica(&replica, birth).await?;

@@ -15,6 +15,7 @@ use levee_config::{Login, Route};
 use levee_raft::RaftService;
 use levee_router::peer_queue::FRAME_BYTES_MAX;
 use levee_runtime::net::tcp;
+use levee_runtime::tasks;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
 use tonic::server::NamedService as _;
 use tonic::service::Routes;
@@ -118,7 +119,7 @@ impl RequiredLogin {
         let is_user = user == self.user;
         let (hash, right, badge) =
             (self.password.clone(), Arc::clone(&self.verified), PeerCredentials::given(given.clone()));
-        let hashed = tokio::task::spawn_blocking(move || {
+        let hashed = tasks::offload(move || {
             let is_right = hash.is(&password) && is_user;
             // Hashing continues, and holds the permit, if the node disconnects. Its next attempt finds the
             // result.

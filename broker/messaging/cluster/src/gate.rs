@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::Stream;
+use futures::future::BoxFuture;
+use levee_raft::GrpcTransport;
 use levee_runtime::net::admission::{CappedListener, CappedStream};
 use levee_runtime::net::tcp::{HANDSHAKE_TIMEOUT, TcpListener};
 use levee_runtime::net::tls::FIRST_BYTE;
@@ -24,8 +26,28 @@ use tokio_stream::wrappers::ReceiverStream;
 
 pub(super) use self::stream::ClusterConnection;
 use self::stream::ClusterStream;
-use crate::Refusals;
 use crate::tls::{RouteTls, TlsError};
+use crate::{Peers, Refusals};
+
+/// Serves the links of peers and Raft's transport on the cluster port, until the returned future is dropped.
+///
+/// Nothing here is generic, so that the server, which every replicated message passes, is compiled in this optimized crate.
+pub fn serve(
+    listener: TcpListener,
+    tls: Option<Arc<RouteTls>>,
+    auth_timeout: Box<dyn Fn() -> Duration + Send>,
+    peers: &Arc<Peers>,
+    transport: &GrpcTransport,
+) -> BoxFuture<'static, ()> {
+    let server = GrpcTransport::server()
+        .add_routes(peers.services(transport.service()))
+        .serve_with_incoming(accept(listener, tls, auth_timeout));
+    Box::pin(async move {
+        if let Err(error) = server.await {
+            tracing::error!("the cluster port stopped: {error}");
+        }
+    })
+}
 
 /// Accepts connections that may be nodes, for the cluster port's server. An idle one is closed after
 /// `auth_timeout`. Ends when the returned stream is dropped.

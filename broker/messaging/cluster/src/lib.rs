@@ -86,7 +86,7 @@ pub use self::connect::{Connector, Socket};
 pub use self::connection::Connection;
 pub use self::credentials::Credentials;
 use self::credentials::PeerCredentials;
-pub use self::gate::accept;
+pub use self::gate::{accept, serve};
 use self::refusal::PeerRefusal;
 pub use self::routes::Routes;
 pub use self::service::PeerService;
@@ -447,34 +447,36 @@ impl Peers {
     }
 
     /// Calls a node's handler for `kind` and waits for the response.
-    async fn call_raw(
+    fn call_raw(
         &self,
         node: NodeId,
         kind: kinds::Call,
         payload: Bytes,
         timeout: Duration,
-    ) -> Result<Bytes, CallError> {
-        if node == self.node {
-            let handler =
-                self.call_handlers.load().get(&(kind as u8)).cloned().ok_or(CallError::NoHandler)?;
-            return tokio::time::timeout(timeout, handler(node, payload))
-                .await
-                .map_err(|_| CallError::Timeout);
-        }
-        let link = self.link(node).ok_or(CallError::Gone)?;
-        let id = self.next_call.fetch_add(1, Ordering::Relaxed);
-        let (answer, answered) = oneshot::channel();
-        self.calls.lock().insert(id, Call { node, answer });
-        let forget = UnregisterOnDrop { peers: self, id };
-        // Checked after registering the call, so that a later disconnect fails it.
-        if !self.is_connected(node) {
-            return Err(CallError::Gone);
-        }
-        link.push(peer_frames::CALL, &[&id.to_le_bytes(), &[kind as u8], &payload])
-            .map_err(|PeerGone| CallError::Gone)?;
-        let answer = tokio::time::timeout(timeout, answered).await;
-        drop(forget);
-        answer.map_err(|_| CallError::Timeout)?.map_err(|_| CallError::Lost)?
+    ) -> BoxFuture<'_, Result<Bytes, CallError>> {
+        Box::pin(async move {
+            if node == self.node {
+                let handler =
+                    self.call_handlers.load().get(&(kind as u8)).cloned().ok_or(CallError::NoHandler)?;
+                return tokio::time::timeout(timeout, handler(node, payload))
+                    .await
+                    .map_err(|_| CallError::Timeout);
+            }
+            let link = self.link(node).ok_or(CallError::Gone)?;
+            let id = self.next_call.fetch_add(1, Ordering::Relaxed);
+            let (answer, answered) = oneshot::channel();
+            self.calls.lock().insert(id, Call { node, answer });
+            let forget = UnregisterOnDrop { peers: self, id };
+            // Checked after registering the call, so that a later disconnect fails it.
+            if !self.is_connected(node) {
+                return Err(CallError::Gone);
+            }
+            link.push(peer_frames::CALL, &[&id.to_le_bytes(), &[kind as u8], &payload])
+                .map_err(|PeerGone| CallError::Gone)?;
+            let answer = tokio::time::timeout(timeout, answered).await;
+            drop(forget);
+            answer.map_err(|_| CallError::Timeout)?.map_err(|_| CallError::Lost)?
+        })
     }
 
     /// Registers the handler for forwards of a kind. It runs on the task that reads from the peer, so it must

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use futures::future::join_all;
 use levee_runtime::net::tcp;
+use levee_runtime::tasks;
 
 use crate::Peers;
 
@@ -212,7 +213,7 @@ impl Peers {
 
 /// The addresses of a route; none if its name is not known now.
 pub(super) async fn look_up(route: String) -> Vec<SocketAddr> {
-    let found = tokio::task::spawn_blocking(move || {
+    let found = tasks::offload(move || {
         let mut found: Vec<SocketAddr> = route.to_socket_addrs().into_iter().flatten().collect();
         found.sort_unstable();
         found.dedup();

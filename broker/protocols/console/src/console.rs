@@ -7,6 +7,7 @@ use levee_config::levee::ConsoleMode;
 use levee_gateway::Problem;
 use levee_monitor::Monitor;
 use levee_runtime::net::tcp;
+use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -109,5 +110,5 @@ pub(crate) fn no_response() -> Problem {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Problem> {
-    tokio::task::spawn_blocking(work).await.map_err(Problem::unavailable)
+    tasks::offload(work).await.map_err(Problem::unavailable)
 }

@@ -14,6 +14,7 @@ use levee_events::resource::{Bus, HookSpec, Trigger, TypeSpec};
 use levee_meta::Meta;
 use levee_meta::resources;
 use levee_protocol::ids::{AccountName, StreamName};
+use levee_runtime::tasks;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -287,7 +288,7 @@ fn live_bus(account: &AccountName, name: &str, rules: Bus) -> LiveBus {
 pub(crate) async fn refreshed(gateway: &Arc<Gateway>) -> Arc<Snapshot> {
     let shared = Arc::clone(gateway);
     // After a panic the last snapshot stays.
-    let _ = tokio::task::spawn_blocking(move || shared.catalog.refresh(shared.jetstream.nodes.meta())).await;
+    let _ = tasks::offload(move || shared.catalog.refresh(shared.jetstream.nodes.meta())).await;
     gateway.catalog.snapshot()
 }
 

@@ -3,6 +3,7 @@
 
 use levee_events::budget::{Budget, Exhausted};
 use levee_protocol::ids::AccountName;
+use levee_runtime::tasks;
 
 use crate::turns::{Turns, cores};
 
@@ -39,7 +40,7 @@ impl FilterThreads {
             return (evaluation, Ok(()));
         }
         let turn = self.0.take(account).await;
-        let on_thread = tokio::task::spawn_blocking(move || {
+        let on_thread = tasks::offload(move || {
             // The thread holds the turn, because it goes on if the caller is cancelled.
             let _turn = turn;
             let outcome = evaluation.resume(&Budget::for_event(evaluation.data_bytes()));

@@ -52,14 +52,8 @@ pub(super) fn serve(
     let auth_timeout = move || {
         active_config.load().config.cluster.as_ref().map_or(Duration::MAX, |cluster| cluster.auth_timeout)
     };
-    let server = GrpcTransport::server()
-        .add_routes(peers.services(transport.service()))
-        .serve_with_incoming(levee_cluster::accept(listener, tls, auth_timeout));
-    tasks.spawn("cluster port", async move {
-        if let Err(error) = server.await {
-            tracing::error!("the cluster port stopped: {error}");
-        }
-    });
+    tasks
+        .spawn("cluster port", levee_cluster::serve(listener, tls, Box::new(auth_timeout), peers, transport));
 }
 
 fn warn_of_exposure(cluster: &Cluster, address: SocketAddr) {

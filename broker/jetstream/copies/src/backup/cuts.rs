@@ -16,7 +16,6 @@ use levee_replica::stream::{ArchiveReader, Replica};
 use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::backup::Transfers;
@@ -66,7 +65,7 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
     // The cut must have everything that was acknowledged before the backup began.
     replica.group().read_barrier().await.map_err(|_| ApiError::not_available())?;
     let (stream, base) = (Arc::clone(&replica), request.base.clone());
-    let begun = spawn_blocking(move || {
+    let begun = tasks::offload(move || {
         stream.read(|machine, view| {
             // A new stream has a leader a moment before it has a configuration.
             machine.config()?;
@@ -116,7 +115,7 @@ async fn send_pages(
 async fn next_page(replica: &Arc<Replica>, cursor: &Arc<ArchiveCursor>) -> Result<(Vec<u8>, bool), ApiError> {
     let _fetch = cursor.fetch(replica).await.map_err(ApiError::backup_cut_ended)?;
     let (replica, cursor) = (Arc::clone(replica), Arc::clone(cursor));
-    let read = spawn_blocking(move || {
+    let read = tasks::offload(move || {
         let mut page = PageBuilder { block: BlockBuilder::timed(0), seqs: Vec::new() };
         loop {
             let before = page.block.len();

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use futures::future::BoxFuture;
 use levee_meta::advisory::publish_one;
 use levee_protocol::api::advisory::{self, Advisory};
 use levee_protocol::api::{ApiError, SnapshotRequest, StreamConfig, StreamState};
@@ -17,7 +18,7 @@ use levee_protocol::wire::headers::HeaderBuilder;
 use levee_replica::stream::tier_reads::FetchFailed;
 use levee_replica::stream::{ArchiveReader, Replica, StreamHost};
 use levee_router::{MessageRef, RouteBatch, Router};
-use levee_runtime::clock;
+use levee_runtime::{clock, tasks};
 use levee_tier::Fetch;
 
 use crate::backup::cursor::ArchiveCursor;
@@ -135,45 +136,52 @@ fn json(document: &impl serde::Serialize) -> Vec<u8> {
 }
 
 /// Sends the archive, ending with a success or error status.
-pub async fn send(backups: Arc<Backups>, replica: Arc<Replica>, to: Receiver, snapshot: Snapshot) {
-    let start = backups.host.server.clock().now();
-    let stream = snapshot.config.name.clone();
-    let client = Box::new(to.client.clone());
-    let state = Box::new(snapshot.state.clone());
-    let begun = Advisory::SnapshotCreate { stream: stream.clone(), state, client: client.clone() };
-    publish_one(&backups.host.server, &to.account, &begun);
-    tokio::time::sleep(HEAD_START).await;
+pub fn send(
+    backups: Arc<Backups>,
+    replica: Arc<Replica>,
+    to: Receiver,
+    snapshot: Snapshot,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let start = backups.host.server.clock().now();
+        let stream = snapshot.config.name.clone();
+        let client = Box::new(to.client.clone());
+        let state = Box::new(snapshot.state.clone());
+        let begun = Advisory::SnapshotCreate { stream: stream.clone(), state, client: client.clone() };
+        publish_one(&backups.host.server, &to.account, &begun);
+        tokio::time::sleep(HEAD_START).await;
 
-    let open = TransferRegistration::new(&backups, &to.account, replica.group_id());
-    let mut sending = Sending {
-        router: Arc::clone(backups.host.server.router()),
-        route: backups.host.server.router().batch(),
-        ack_prefix: format!("$JS.SNAPSHOT.ACK.{stream}.{}", open.id),
-        open,
-        waiting: BytesMut::new(),
-        in_flight: 0,
-        wait_budget: WaitBudget::default(),
-        index: 0,
-        to,
-    };
-    let sent = sending.archive(&backups.host, &replica, snapshot).await;
-    let header = match &sent {
-        // As in nats-server, an archive smaller than a chunk ends without a status.
-        Ok(()) if sending.index == 0 => Vec::new(),
-        Ok(()) => HeaderBuilder::status(204, "").finish(),
-        Err(SnapshotAborted::NoInterest) => HeaderBuilder::status(408, "No Interest").finish(),
-        Err(SnapshotAborted::NoFlowResponse) => HeaderBuilder::status(408, "No Flow Response").finish(),
-        Err(SnapshotAborted::Failed(why)) => HeaderBuilder::status(500, why).finish(),
-    };
-    sending.send(b"", &header, b"");
-    sending.route.flush();
-    let error = sent.err().map(|why| why.to_string()).unwrap_or_default();
-    if !error.is_empty() {
-        tracing::warn!("snapshot of stream '{stream}' was aborted: {error}");
-    }
-    let end = backups.host.server.clock().now();
-    let complete = Advisory::SnapshotComplete { stream, start, end, client, error };
-    publish_one(&backups.host.server, &sending.to.account, &complete);
+        let open = TransferRegistration::new(&backups, &to.account, replica.group_id());
+        let mut sending = Sending {
+            router: Arc::clone(backups.host.server.router()),
+            route: backups.host.server.router().batch(),
+            ack_prefix: format!("$JS.SNAPSHOT.ACK.{stream}.{}", open.id),
+            open,
+            waiting: BytesMut::new(),
+            in_flight: 0,
+            wait_budget: WaitBudget::default(),
+            index: 0,
+            to,
+        };
+        let sent = sending.archive(&backups.host, &replica, snapshot).await;
+        let header = match &sent {
+            // As in nats-server, an archive smaller than a chunk ends without a status.
+            Ok(()) if sending.index == 0 => Vec::new(),
+            Ok(()) => HeaderBuilder::status(204, "").finish(),
+            Err(SnapshotAborted::NoInterest) => HeaderBuilder::status(408, "No Interest").finish(),
+            Err(SnapshotAborted::NoFlowResponse) => HeaderBuilder::status(408, "No Flow Response").finish(),
+            Err(SnapshotAborted::Failed(why)) => HeaderBuilder::status(500, why).finish(),
+        };
+        sending.send(b"", &header, b"");
+        sending.route.flush();
+        let error = sent.err().map(|why| why.to_string()).unwrap_or_default();
+        if !error.is_empty() {
+            tracing::warn!("snapshot of stream '{stream}' was aborted: {error}");
+        }
+        let end = backups.host.server.clock().now();
+        let complete = Advisory::SnapshotComplete { stream, start, end, client, error };
+        publish_one(&backups.host.server, &sending.to.account, &complete);
+    })
 }
 
 struct Sending {
@@ -204,7 +212,7 @@ impl Sending {
             let _fetch =
                 snapshot.fetch(replica).await.map_err(|error| SnapshotAborted::Failed(error.to_string()))?;
             let (replica, reading) = (Arc::clone(replica), Arc::clone(&snapshot.cursor));
-            let read = tokio::task::spawn_blocking(move || {
+            let read = tasks::offload(move || {
                 let more = reading.slice(&replica, &mut writer);
                 (writer, more)
             });

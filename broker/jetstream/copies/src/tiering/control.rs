@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use levee_cluster::Peers;
 use levee_meta::nodes::Nodes;
 use levee_protocol::api::tiering::{TierAccess, TierServer, TierStatus};
@@ -73,31 +74,35 @@ impl Control<'_> {
     }
 
     /// Begins an epoch in which this cluster is the only owner. The other servers enter it when they hear of it.
-    pub async fn adopt(&self, is_forced: bool) -> Result<(), AdoptionRefused> {
-        if self.ownership.standing.borrow().report.access == TierAccess::NotConfigured {
-            return Err(AdoptionRefused::NotConfigured);
-        }
-        let began = Instant::now();
-        let current = self.check_until(|standing| standing.checked_at >= Some(began)).await;
-        let current = current.ok_or(AdoptionRefused::Unchecked)?;
-        if current.report.access == TierAccess::Owner {
-            return Ok(());
-        }
-        if let Some(other) = current.others.first().filter(|other| other.idle.to_std() < RUNNING_IDLE_MAX)
-            && !is_forced
-        {
-            return Err(AdoptionRefused::InUse(other.name.clone()));
-        }
-        let epoch =
-            OwnerEpoch { number: current.latest_epoch.number.saturating_add(1), nonce: Rng::new().draw() };
-        tracing::warn!(
-            "this cluster adopts its objects in the object store on request, in epoch {}",
-            epoch.number
-        );
-        *self.ownership.adoption.lock() = Some(epoch);
-        let adopted =
-            self.check_until(|standing| standing.report.epoch == epoch && standing.report.has_claim);
-        adopted.await.map(drop).ok_or(AdoptionRefused::Unconfirmed)
+    pub fn adopt(&self, is_forced: bool) -> BoxFuture<'_, Result<(), AdoptionRefused>> {
+        Box::pin(async move {
+            if self.ownership.standing.borrow().report.access == TierAccess::NotConfigured {
+                return Err(AdoptionRefused::NotConfigured);
+            }
+            let began = Instant::now();
+            let current = self.check_until(|standing| standing.checked_at >= Some(began)).await;
+            let current = current.ok_or(AdoptionRefused::Unchecked)?;
+            if current.report.access == TierAccess::Owner {
+                return Ok(());
+            }
+            if let Some(other) = current.others.first().filter(|other| other.idle.to_std() < RUNNING_IDLE_MAX)
+                && !is_forced
+            {
+                return Err(AdoptionRefused::InUse(other.name.clone()));
+            }
+            let epoch = OwnerEpoch {
+                number: current.latest_epoch.number.saturating_add(1),
+                nonce: Rng::new().draw(),
+            };
+            tracing::warn!(
+                "this cluster adopts its objects in the object store on request, in epoch {}",
+                epoch.number
+            );
+            *self.ownership.adoption.lock() = Some(epoch);
+            let adopted =
+                self.check_until(|standing| standing.report.epoch == epoch && standing.report.has_claim);
+            adopted.await.map(drop).ok_or(AdoptionRefused::Unconfirmed)
+        })
     }
 
     async fn check_until(&self, holds: impl FnMut(&Standing) -> bool) -> Option<Standing> {

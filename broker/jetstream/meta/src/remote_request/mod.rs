@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use levee_cluster::site::{LinkError, Links, Service};
 use levee_protocol::api::{ApiError, Endpoint, call, envelope};
 use levee_protocol::ids::AccountName;
@@ -95,15 +96,18 @@ pub async fn request_as_server(
     }
 }
 
-async fn exchange_within(
+fn exchange_within<'a>(
     timeout: Duration,
-    links: &Links,
-    site: &str,
-    account: &AccountName,
-    message: MessageRef<'_>,
-) -> Result<Bytes, ApiError> {
-    let timed_out = |_| Err(ApiError::remote_request_failed(site, format!("no response within {timeout:?}")));
-    tokio::time::timeout(timeout, exchange(links, site, account, message)).await.unwrap_or_else(timed_out)
+    links: &'a Links,
+    site: &'a str,
+    account: &'a AccountName,
+    message: MessageRef<'a>,
+) -> BoxFuture<'a, Result<Bytes, ApiError>> {
+    Box::pin(async move {
+        let timed_out =
+            |_| Err(ApiError::remote_request_failed(site, format!("no response within {timeout:?}")));
+        tokio::time::timeout(timeout, exchange(links, site, account, message)).await.unwrap_or_else(timed_out)
+    })
 }
 
 /// Uses a channel of its own, so the request does not queue behind those of clients.

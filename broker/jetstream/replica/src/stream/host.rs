@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
+use futures::future::BoxFuture;
 use levee_config::account::Accounts;
 use levee_meta::nodes::Nodes;
 use levee_meta::quota::Quota;
@@ -80,26 +81,28 @@ impl StreamHost {
 
     /// Opens the Raft group of a loaded replica, and adds the replica to the open ones. The caller then
     /// [watches](super::leader::watch) its leadership.
-    pub async fn open_replica(
-        &self,
-        replica: &Arc<Replica>,
+    pub fn open_replica<'a>(
+        &'a self,
+        replica: &'a Arc<Replica>,
         birth: JoinMode,
-    ) -> Result<(), levee_raft::Error> {
-        let sync = match replica.assignment().config.storage {
-            StorageType::File => levee_storage::Sync::Always,
-            StorageType::Memory => levee_storage::Sync::Never,
-        };
-        let machine = Box::new(Machine::new(Arc::clone(replica)));
-        let machine = match self.probe.get() {
-            Some(probe) => probe.machine(replica, machine),
-            None => machine,
-        };
-        replica.attach(self.server.groups().open(replica.group_id(), sync, machine, birth).await?);
-        if let Some(tier) = self.server.tier() {
-            replica.tier_reader.attach(tier);
-        }
-        self.replicas.insert(Arc::clone(replica));
-        Ok(())
+    ) -> BoxFuture<'a, Result<(), levee_raft::Error>> {
+        Box::pin(async move {
+            let sync = match replica.assignment().config.storage {
+                StorageType::File => levee_storage::Sync::Always,
+                StorageType::Memory => levee_storage::Sync::Never,
+            };
+            let machine = Box::new(Machine::new(Arc::clone(replica)));
+            let machine = match self.probe.get() {
+                Some(probe) => probe.machine(replica, machine),
+                None => machine,
+            };
+            replica.attach(self.server.groups().open(replica.group_id(), sync, machine, birth).await?);
+            if let Some(tier) = self.server.tier() {
+                replica.tier_reader.attach(tier);
+            }
+            self.replicas.insert(Arc::clone(replica));
+            Ok(())
+        })
     }
 
     /// The storage quotas.

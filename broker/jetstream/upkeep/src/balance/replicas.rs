@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use levee_broker_core::balance::replicas::{Capacity, Layout, Limit, Measurements, Move};
 use levee_broker_core::meta::MetaMachine;
 use levee_cluster::kinds::Call;
@@ -97,9 +97,11 @@ async fn answer_capacity(balancer: Arc<Balancer>, (): ()) -> Proto<Report> {
 }
 
 /// The moves that would even out the cluster now.
-pub async fn plan(server: &Server) -> Result<RebalancePlan, ApiError> {
-    let measured = measure(server).await?;
-    Ok(run_blocking(|| server.nodes.meta().read(|machine| plan_with(machine, &measured))))
+pub fn plan(server: &Server) -> BoxFuture<'_, Result<RebalancePlan, ApiError>> {
+    Box::pin(async move {
+        let measured = measure(server).await?;
+        Ok(run_blocking(|| server.nodes.meta().read(|machine| plan_with(machine, &measured))))
+    })
 }
 
 fn plan_with(machine: &MetaMachine, measured: &Measurements) -> RebalancePlan {
@@ -131,28 +133,40 @@ fn plan_with(machine: &MetaMachine, measured: &Measurements) -> RebalancePlan {
 
 /// The command that starts a move, which is checked against the cluster as it is now. `None` if the move was started before,
 /// so that a request can be repeated.
-pub async fn command(server: &Server, request: &ReplicaMove) -> Result<Option<MetaCommand>, ApiError> {
-    let account = AccountName::parse(&request.account).map_err(|_| ApiError::account_not_found())?;
-    let name = StreamName::parse(&request.stream).map_err(|_| ApiError::stream_not_found())?;
-    let measured = measure(server).await?;
-    let check = |machine: &MetaMachine| {
-        let stream = machine.stream(&account, &name).ok_or_else(ApiError::stream_not_found)?;
-        let node_named = |name: &str| {
-            let named = machine.nodes().find(|node| node.name == name);
-            named.map(|node| node.id).ok_or_else(ApiError::server_not_member)
+pub fn command<'a>(
+    server: &'a Server,
+    request: &'a ReplicaMove,
+) -> BoxFuture<'a, Result<Option<MetaCommand>, ApiError>> {
+    Box::pin(async move {
+        let account = AccountName::parse(&request.account).map_err(|_| ApiError::account_not_found())?;
+        let name = StreamName::parse(&request.stream).map_err(|_| ApiError::stream_not_found())?;
+        let measured = measure(server).await?;
+        let check = |machine: &MetaMachine| {
+            let stream = machine.stream(&account, &name).ok_or_else(ApiError::stream_not_found)?;
+            let node_named = |name: &str| {
+                let named = machine.nodes().find(|node| node.name == name);
+                named.map(|node| node.id).ok_or_else(ApiError::server_not_member)
+            };
+            let (from, to) = (node_named(&request.from)?, node_named(&request.to)?);
+            if stream.replicas.contains(&to) && !stream.replicas.contains(&from) {
+                return Ok(None);
+            }
+            let layout = Layout::new(machine, &measured);
+            layout.check(Move { group: stream.group, from, to }).map_err(ApiError::replica_move_refused)?;
+            // Meta picks the new replica's server among the live ones that hold none, and this list leaves it one.
+            let alive = stream.replicas.iter().copied().chain([to]).collect();
+            let (now, account, name) = (server.clock().now(), account.clone(), name.clone());
+            Ok(Some(MetaCommand::MoveStream {
+                now,
+                account,
+                name,
+                from: Some(from),
+                tags: Vec::new(),
+                alive,
+            }))
         };
-        let (from, to) = (node_named(&request.from)?, node_named(&request.to)?);
-        if stream.replicas.contains(&to) && !stream.replicas.contains(&from) {
-            return Ok(None);
-        }
-        let layout = Layout::new(machine, &measured);
-        layout.check(Move { group: stream.group, from, to }).map_err(ApiError::replica_move_refused)?;
-        // Meta picks the new replica's server among the live ones that hold none, and this list leaves it one.
-        let alive = stream.replicas.iter().copied().chain([to]).collect();
-        let (now, account, name) = (server.clock().now(), account.clone(), name.clone());
-        Ok(Some(MetaCommand::MoveStream { now, account, name, from: Some(from), tags: Vec::new(), alive }))
-    };
-    run_blocking(|| server.nodes.meta().read(check))
+        run_blocking(|| server.nodes.meta().read(check))
+    })
 }
 
 /// The streams that are moving.

@@ -55,7 +55,7 @@ pub(super) struct FenceRequest {
 
 pub(super) fn register_rpcs(recovery: &Arc<Recovery>) {
     recovery.host.nodes.peers().serve(FenceRpc, recovery, |recovery, Json(request)| async move {
-        let fenced = tokio::task::spawn_blocking(move || fence(&recovery, request)).await;
+        let fenced = tasks::offload(move || fence(&recovery, request)).await;
         to_response(fenced.unwrap_or_else(|error| Err(error.into())))
     });
 }

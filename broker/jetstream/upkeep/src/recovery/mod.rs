@@ -23,6 +23,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use levee_meta::server::Server;
 use levee_protocol::api::recovery::{RecoveryPlan, RecoveryStatus};
 use levee_raft::GrpcTransport;
@@ -82,14 +83,16 @@ pub struct Prepared {
 }
 
 /// Surveys the connected nodes. The error says why there is nothing to recover, or why it can't be done now.
-pub async fn prepare(server: &Server) -> Result<Prepared, Error> {
-    if server.nodes.cluster_uid().is_none() {
-        return Err(Error::NotJoined);
-    }
-    let survivors = survey::collect(server, &survey::connected(&server.nodes), PLAN_TIMEOUT).await?;
-    let plan = survivors.plan()?;
-    survey::check_builds(&server.nodes)?;
-    Ok(Prepared { plan, survivors })
+pub fn prepare(server: &Server) -> BoxFuture<'_, Result<Prepared, Error>> {
+    Box::pin(async move {
+        if server.nodes.cluster_uid().is_none() {
+            return Err(Error::NotJoined);
+        }
+        let survivors = survey::collect(server, &survey::connected(&server.nodes), PLAN_TIMEOUT).await?;
+        let plan = survivors.plan()?;
+        survey::check_builds(&server.nodes)?;
+        Ok(Prepared { plan, survivors })
+    })
 }
 
 /// Runs the recovery in the background, so that it does not depend on the operator's connection.

@@ -17,6 +17,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::{ElectionState, Group};
 use levee_replica::stream::Replica;
+use levee_runtime::tasks;
 use serde::{Deserialize, Serialize};
 
 use super::error::{Error, Response, from_response, to_response};
@@ -104,7 +105,7 @@ impl Rpc for SurveyRpc {
 
 pub(super) fn register_rpcs(recovery: &Arc<Recovery>) {
     recovery.host.nodes.peers().serve(SurveyRpc, recovery, |recovery, ()| async move {
-        let surveyed = tokio::task::spawn_blocking(move || survey(&recovery)).await;
+        let surveyed = tasks::offload(move || survey(&recovery)).await;
         to_response(surveyed.unwrap_or_else(|error| Err(error.into())))
     });
 }

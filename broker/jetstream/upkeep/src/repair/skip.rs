@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use levee_broker_core::stream::Reply;
 use levee_cluster::Peers;
 use levee_cluster::kinds::Call;
@@ -30,40 +30,44 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const SKIP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Lists the lost messages of a stream, and removes them if `confirmed` covers them all.
-pub async fn skip(
-    nodes: &Nodes,
-    stream: &StreamAssignment,
-    confirmed: &[SeqRange],
-) -> Result<SkipResponse, ApiError> {
-    let plan = plan(nodes.peers(), stream).await?;
-    let stopped = plan.stopped_at.is_some();
-    let mut response = SkipResponse { lost: ranges(&plan.lost), stopped, skipped: false };
-    if confirmed.is_empty() || response.lost.is_empty() {
-        return Ok(response);
-    }
-    let mut confirmed = confirmed.to_vec();
-    confirmed.sort_unstable();
-    let is_confirmed = |lost: &SeqRange| {
-        let at = confirmed.partition_point(|range| range.first <= lost.first);
-        confirmed[..at].last().is_some_and(|range| lost.last <= range.last)
-    };
-    if !response.lost.iter().all(is_confirmed) {
-        let lost = name_sequences(&response.lost);
-        return Err(ApiError::skip_refused(format!("more is lost than was confirmed: {lost}")));
-    }
-    let order = Order { group: stream.group.0, lost: plan.lost, before: plan.stopped_at };
-    let calls =
-        plan.nodes.iter().map(|node| nodes.peers().call(*node, SkipRpc, Proto(order.clone()), SKIP_TIMEOUT));
-    for (node, result) in plan.nodes.iter().zip(join_all(calls).await) {
-        if !matches!(result, Ok(true)) {
-            let name = nodes.name(*node);
-            return Err(ApiError::skip_refused(format!(
-                "server {name} has not confirmed the removal; check again"
-            )));
+pub fn skip<'a>(
+    nodes: &'a Nodes,
+    stream: &'a StreamAssignment,
+    confirmed: &'a [SeqRange],
+) -> BoxFuture<'a, Result<SkipResponse, ApiError>> {
+    Box::pin(async move {
+        let plan = plan(nodes.peers(), stream).await?;
+        let stopped = plan.stopped_at.is_some();
+        let mut response = SkipResponse { lost: ranges(&plan.lost), stopped, skipped: false };
+        if confirmed.is_empty() || response.lost.is_empty() {
+            return Ok(response);
         }
-    }
-    response.skipped = true;
-    Ok(response)
+        let mut confirmed = confirmed.to_vec();
+        confirmed.sort_unstable();
+        let is_confirmed = |lost: &SeqRange| {
+            let at = confirmed.partition_point(|range| range.first <= lost.first);
+            confirmed[..at].last().is_some_and(|range| lost.last <= range.last)
+        };
+        if !response.lost.iter().all(is_confirmed) {
+            let lost = name_sequences(&response.lost);
+            return Err(ApiError::skip_refused(format!("more is lost than was confirmed: {lost}")));
+        }
+        let order = Order { group: stream.group.0, lost: plan.lost, before: plan.stopped_at };
+        let calls = plan
+            .nodes
+            .iter()
+            .map(|node| nodes.peers().call(*node, SkipRpc, Proto(order.clone()), SKIP_TIMEOUT));
+        for (node, result) in plan.nodes.iter().zip(join_all(calls).await) {
+            if !matches!(result, Ok(true)) {
+                let name = nodes.name(*node);
+                return Err(ApiError::skip_refused(format!(
+                    "server {name} has not confirmed the removal; check again"
+                )));
+            }
+        }
+        response.skipped = true;
+        Ok(response)
+    })
 }
 
 /// The lost ranges, and the nodes that remove them.

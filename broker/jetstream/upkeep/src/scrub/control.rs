@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{BoxFuture, join_all};
 use levee_broker_core::meta::MetaMachine;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
@@ -70,12 +70,15 @@ fn find_stream(machine: &MetaMachine, request: &ScrubRequest) -> Result<StreamAs
 }
 
 /// Sends a command to the members of the cluster, including those that this server's meta state does not have yet.
-pub async fn send_to_all(server: &Server, command: &Command) -> ScrubStatus {
-    let nodes: BTreeSet<NodeId> = server.nodes.meta().read(|machine| {
-        let unregistered = server.nodes.reachable().into_iter().filter(|node| !machine.was_removed(*node));
-        machine.nodes().map(|node| node.id).chain(unregistered).collect()
-    });
-    send(server, nodes, command).await
+pub fn send_to_all<'a>(server: &'a Server, command: &'a Command) -> BoxFuture<'a, ScrubStatus> {
+    Box::pin(async move {
+        let nodes: BTreeSet<NodeId> = server.nodes.meta().read(|machine| {
+            let unregistered =
+                server.nodes.reachable().into_iter().filter(|node| !machine.was_removed(*node));
+            machine.nodes().map(|node| node.id).chain(unregistered).collect()
+        });
+        send(server, nodes, command).await
+    })
 }
 
 async fn send(server: &Server, nodes: impl IntoIterator<Item = NodeId>, command: &Command) -> ScrubStatus {

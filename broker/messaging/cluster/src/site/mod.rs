@@ -25,7 +25,6 @@ mod transport;
 mod wire;
 
 use std::collections::BTreeMap;
-use std::future::Future;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -126,21 +125,21 @@ impl Links {
         self: &Arc<Self>,
         transport: Transport,
         config: &levee_config::levee::Links,
-    ) -> impl Future<Output = ()> + use<> {
+    ) -> BoxFuture<'static, ()> {
         assert!(self.transport.set(transport.clone()).is_ok(), "links start once");
         status::describe_metrics();
         relay::listen(self);
         status::answer_peers(self);
         self.reload(config);
         let running = CloseOnDrop(Arc::clone(self));
-        async move {
+        Box::pin(async move {
             let links = &running.0;
             tokio::join!(
                 connect::accept(links, &transport),
                 status::maintain(links),
                 transport.follow_files()
             );
-        }
+        })
     }
 
     /// Applies the remotes of a new configuration. Channels of removed sites and accounts fail.

@@ -4,8 +4,8 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use levee_protocol::ids::AccountName;
-use levee_runtime::clock;
 use levee_runtime::net::descriptors;
+use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -134,8 +134,7 @@ impl Lease<'_> {
             Backend::Process(process) => process.exchange(request).await?,
             Backend::Thread(runner) => {
                 let (runner, request) = (Arc::clone(runner), Arc::clone(request));
-                let response =
-                    tokio::task::spawn_blocking(move || runner.lock().respond(&request, || Ok(()))).await;
+                let response = tasks::offload(move || runner.lock().respond(&request, || Ok(()))).await;
                 response.ok().and_then(Result::ok).ok_or(Lost::Program(Cause::Crash))?
             }
         };

@@ -11,6 +11,7 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use levee_events::sink::{AddressPolicy, Forbidden};
 use levee_runtime::net::tcp::{self, TcpStream};
+use levee_runtime::tasks;
 
 use crate::shares::budget::Share;
 
@@ -61,7 +62,7 @@ async fn resolve(lookups: &Share, uri: &Uri) -> io::Result<Vec<SocketAddr>> {
         let _permit = permit;
         name.to_socket_addrs().map(Iterator::collect)
     };
-    tokio::task::spawn_blocking(lookup).await?
+    tasks::offload(lookup).await?
 }
 
 async fn connect(policy: &AddressPolicy, address: SocketAddr) -> io::Result<TcpStream> {

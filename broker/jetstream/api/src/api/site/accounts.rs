@@ -14,7 +14,6 @@ use levee_protocol::api::endpoint::Caller;
 use levee_protocol::api::site::{ACCOUNTS_PAGE, AccountLinks, AccountList, AccountRequest, StatusRequest};
 use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
 use levee_protocol::ids::AccountName;
-use serde::Deserialize as _;
 use serde_json::Value;
 
 use crate::api::context::{ApiResult, Context};
@@ -82,9 +81,8 @@ pub(super) async fn request(cx: &Context<'_>) -> ApiResult {
 fn is_of_site_command(endpoint: Endpoint, body: &Value) -> bool {
     match endpoint {
         Endpoint::StreamInfo | Endpoint::ConsumerList => true,
-        Endpoint::StreamCreate => {
-            StreamConfig::deserialize(body).is_ok_and(|config| config.standby_of().is_some())
-        }
+        Endpoint::StreamCreate => serde_json::from_value::<StreamConfig>(body.clone())
+            .is_ok_and(|config| config.standby_of().is_some()),
         Endpoint::SiteImport | Endpoint::SiteLeader | Endpoint::SiteRefresh => false,
         _ => endpoint.words().starts_with("LEVEE.SITE.") && endpoint.caller() == Caller::Anyone,
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::try_join_all;
+use futures::future::{BoxFuture, try_join_all};
 use levee_cluster::Peers;
 use levee_meta::nodes::Nodes;
 use levee_protocol::api::AckPolicy;
@@ -37,19 +37,21 @@ const INBOX_BYTES_MAX: usize = 4096;
 impl Replica {
     /// Transfers leadership. The new leader continues from the delivery sequences in the log; a client
     /// reading without acks would restart if any were repeated.
-    pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), levee_raft::Error> {
-        let leader = self.leader();
-        if let Some(leader) = &leader {
-            leader.drop_served_pulls(self).await;
-        }
-        let (_paused, still) = match &leader {
-            Some(leader) => (Some(leader.ingest.pause().await), leader.pause_consumers(self).await),
-            None => (None, None),
-        };
-        self.group().transfer(to).await?;
-        // Its consumers have ended, or are about to.
-        std::mem::forget(still);
-        Ok(())
+    pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), levee_raft::Error>> {
+        Box::pin(async move {
+            let leader = self.leader();
+            if let Some(leader) = &leader {
+                leader.drop_served_pulls(self).await;
+            }
+            let (_paused, still) = match &leader {
+                Some(leader) => (Some(leader.ingest.pause().await), leader.pause_consumers(self).await),
+                None => (None, None),
+            };
+            self.group().transfer(to).await?;
+            // Its consumers have ended, or are about to.
+            std::mem::forget(still);
+            Ok(())
+        })
     }
 
     /// Makes exactly these nodes the members. If that removes this leader, publishes go on until the new members have
