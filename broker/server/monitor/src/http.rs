@@ -23,19 +23,16 @@ mod subsz;
 mod varz;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::connect_info::Connected;
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, Request, StatusCode, header};
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::{MethodRouter, get};
-use axum::serve::{IncomingStream, Listener};
 use levee_auth::keyring::Keyring;
 use levee_config::levee::ConsoleMode;
 use levee_config::{Config, Listen};
@@ -50,6 +47,7 @@ use levee_reports::problemz::Problemz;
 use levee_reports::varz::Varz;
 use levee_router::ConnectionKind;
 use levee_runtime::net::tcp::TcpListener;
+use levee_runtime::tasks;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -493,20 +491,7 @@ pub async fn serve(
     monitoring: Arc<Monitoring>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
-    match keyring {
-        Some(keyring) => serve_on(HttpPort::encrypted(listener, keyring)?, monitoring, stop).await,
-        None => serve_on(HttpPort::plain(listener)?, monitoring, stop).await,
-    }
-}
-
-async fn serve_on<L: Listener<Addr = SocketAddr>>(
-    listener: L,
-    monitoring: Arc<Monitoring>,
-    stop: impl Future<Output = ()> + Send + 'static,
-) -> std::io::Result<()>
-where
-    ConnectionSlot: for<'a> Connected<IncomingStream<'a, L>>,
-{
+    let listener = HttpPort::open(listener, keyring)?;
     let base_path = monitoring.source.server().config.http_base_path.clone();
     let router = router(monitoring, &base_path).layer(axum::middleware::from_fn(track_request));
     axum::serve(listener, router.into_make_service_with_connect_info::<ConnectionSlot>())
@@ -574,7 +559,7 @@ async fn metrics(State(monitoring): State<Arc<Monitoring>>, headers: HeaderMap) 
 
 /// Builds a response on a blocking thread.
 async fn in_background(build: impl FnOnce() -> Response + Send + 'static) -> Response {
-    let response = tokio::task::spawn_blocking(build).await;
+    let response = tasks::offload(build).await;
     response.unwrap_or_else(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response())
 }
 

@@ -20,11 +20,15 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
 
 /// Connections that wait for the server; more wait in tasks of their own.
 const READY_MAX: usize = 16;
 /// From accepting a connection to the end of its first request's headers, TLS included. As in nats-server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// One type with and without TLS, so that hyper's servers are compiled once.
+type Stream = Either<CappedStream, Box<TlsStream<CappedStream>>>;
 
 /// A port for HTTP, over TLS or not.
 pub struct HttpPort<S> {
@@ -45,6 +49,19 @@ impl HttpPort<TlsStream<CappedStream>> {
     pub fn encrypted(listener: TcpListener, keyring: Arc<Keyring>) -> io::Result<Self> {
         Self::new(listener, move |stream| {
             TlsAcceptor::from(Arc::clone(&keyring.current().monitoring)).accept(stream)
+        })
+    }
+}
+
+impl HttpPort<Stream> {
+    /// A port that uses TLS if there is a keyring.
+    pub(crate) fn open(listener: TcpListener, keyring: Option<Arc<Keyring>>) -> io::Result<Self> {
+        Self::new(listener, move |stream| {
+            let tls = keyring.as_ref().map(|keyring| Arc::clone(&keyring.current().monitoring));
+            async move {
+                let Some(tls) = tls else { return Ok(Either::Left(stream)) };
+                Ok(Either::Right(Box::new(TlsAcceptor::from(tls).accept(stream).await?)))
+            }
         })
     }
 }
@@ -104,6 +121,15 @@ impl Connected<IncomingStream<'_, HttpPort<CappedStream>>> for ConnectionSlot {
 impl Connected<IncomingStream<'_, HttpPort<TlsStream<CappedStream>>>> for ConnectionSlot {
     fn connect_info(stream: IncomingStream<'_, HttpPort<TlsStream<CappedStream>>>) -> Self {
         Self(stream.io().get_ref().0.slot().clone())
+    }
+}
+
+impl Connected<IncomingStream<'_, HttpPort<Stream>>> for ConnectionSlot {
+    fn connect_info(stream: IncomingStream<'_, HttpPort<Stream>>) -> Self {
+        Self(match stream.io() {
+            Either::Left(plain) => plain.slot().clone(),
+            Either::Right(encrypted) => encrypted.get_ref().0.slot().clone(),
+        })
     }
 }
 

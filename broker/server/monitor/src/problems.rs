@@ -10,7 +10,7 @@ use levee_frontend::Frontend;
 use levee_jetstream::health;
 use levee_protocol::time::Timestamp;
 use levee_reports::problemz::{self, Affected, Problem, Problemz, kinds};
-use levee_runtime::clock;
+use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 
 use super::Monitor;
@@ -61,7 +61,7 @@ impl Monitor {
             loop {
                 tokio::time::sleep(interval).await;
                 let (monitor, began) = (Arc::clone(&self), clock::monotonic());
-                if let Err(error) = tokio::task::spawn_blocking(move || drop(monitor.problemz())).await {
+                if let Err(error) = tasks::offload(move || drop(monitor.problemz())).await {
                     tracing::debug!("the search for problems did not finish: {error}");
                 }
                 interval =

@@ -9,6 +9,7 @@ use levee_jetstream::JetStream;
 use levee_meta::Meta;
 use levee_meta::bootstrap::Membership;
 use levee_protocol::ids::GroupId;
+use levee_runtime::tasks;
 use levee_storage::{Options, Storage, Sync, VerifiedStore};
 
 use super::{StartError, node_id};
@@ -41,9 +42,7 @@ fn dry_run(storage: &Arc<Storage>, config: &Config) -> Result<(), StartError> {
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     // Blocking tasks are not cancelled while the runtime runs, so an error is a panic.
-    tokio::task::spawn_blocking(work)
-        .await
-        .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    tasks::offload(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 fn data_dir(config: &Config) -> Option<PathBuf> {

@@ -8,6 +8,7 @@ use levee_config::jwt::{self, AccountClaims, DeletionClaims, Limits, Token};
 use levee_config::operator::{AccountToken, AccountTokens, Operator, Resolver, Trust};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
+use levee_runtime::tasks;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
@@ -274,7 +275,7 @@ impl Store {
         change: impl FnOnce(&Self) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let store = Arc::clone(self);
-        let outcome = tokio::task::spawn_blocking(move || change(&store)).await?;
+        let outcome = tasks::offload(move || change(&store)).await?;
         let (changes, mut applied) = (*self.changed.borrow(), self.applied.subscribe());
         let _ = tokio::time::timeout(APPLY_TIMEOUT, applied.wait_for(|applied| *applied >= changes)).await;
         outcome

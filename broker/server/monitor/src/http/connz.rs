@@ -1,6 +1,6 @@
 //! `/connz`: client connections.
 
-use std::cmp::Reverse;
+use std::cmp::Ordering;
 use std::collections::HashMap;
 
 use levee_config::format_duration;
@@ -105,26 +105,31 @@ fn sort(
     state: State,
     now: Timestamp,
 ) -> Result<(), InvalidParameter> {
-    match by {
-        "" | "cid" => connections.sort_by_key(|c| c.cid),
-        "start" => connections.sort_by_key(|c| (c.start, c.cid)),
-        "subs" => connections.sort_by_key(|c| Reverse(c.subscriptions)),
-        "pending" => connections.sort_by_key(|c| Reverse(c.pending_bytes)),
-        "msgs_to" => connections.sort_by_key(|c| Reverse(c.out_msgs)),
-        "msgs_from" => connections.sort_by_key(|c| Reverse(c.in_msgs)),
-        "bytes_to" => connections.sort_by_key(|c| Reverse(c.out_bytes)),
-        "bytes_from" => connections.sort_by_key(|c| Reverse(c.in_bytes)),
-        "last" => connections.sort_by_key(|c| Reverse(c.last_activity)),
-        "idle" => connections.sort_by_key(|c| c.last_activity),
-        "uptime" => connections.sort_by_key(|c| until(c, now).0.saturating_sub(c.start.0)),
-        "rtt" => connections.sort_by_key(|c| Reverse(c.rtt)),
+    // A function pointer, so that the sort is compiled once for all keys.
+    let compare: fn(&ConnectionFacts, &ConnectionFacts, Timestamp) -> Ordering = match by {
+        "" | "cid" => |a, b, _| a.cid.cmp(&b.cid),
+        "start" => |a, b, _| (a.start, a.cid).cmp(&(b.start, b.cid)),
+        "subs" => |a, b, _| b.subscriptions.cmp(&a.subscriptions),
+        "pending" => |a, b, _| b.pending_bytes.cmp(&a.pending_bytes),
+        "msgs_to" => |a, b, _| b.out_msgs.cmp(&a.out_msgs),
+        "msgs_from" => |a, b, _| b.in_msgs.cmp(&a.in_msgs),
+        "bytes_to" => |a, b, _| b.out_bytes.cmp(&a.out_bytes),
+        "bytes_from" => |a, b, _| b.in_bytes.cmp(&a.in_bytes),
+        "last" => |a, b, _| b.last_activity.cmp(&a.last_activity),
+        "idle" => |a, b, _| a.last_activity.cmp(&b.last_activity),
+        "uptime" => |a, b, now| {
+            let age = |c: &ConnectionFacts| until(c, now).0.saturating_sub(c.start.0);
+            age(a).cmp(&age(b))
+        },
+        "rtt" => |a, b, _| b.rtt.cmp(&a.rtt),
         "stop" | "reason" if state == State::Open => {
             return Err(InvalidParameter::SortOfOpenConnections(by.to_owned()));
         }
-        "stop" => connections.sort_by_key(|c| Reverse(c.stop.map(|(at, _)| at))),
-        "reason" => connections.sort_by_key(|c| c.stop.map(|(_, reason)| reason)),
+        "stop" => |a, b, _| b.stop.map(|(at, _)| at).cmp(&a.stop.map(|(at, _)| at)),
+        "reason" => |a, b, _| a.stop.map(|(_, reason)| reason).cmp(&b.stop.map(|(_, reason)| reason)),
         _ => return Err(InvalidParameter::Sort(by.to_owned())),
-    }
+    };
+    connections.sort_by(|a, b| compare(a, b, now));
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use levee_reports::encode;
 use levee_reports::events::{Client, ClosedClient, Connect, Disconnect, Event, EventBody};
 use levee_reports::system::Heartbeat;
 use levee_router::MessageRef;
-use levee_runtime::nuid;
+use levee_runtime::{nuid, tasks};
 use serde::Serialize;
 
 use super::System;
@@ -59,7 +59,7 @@ pub(super) async fn send_connection_counts(system: Arc<System>) {
 async fn in_background(system: &Arc<System>, work: impl FnOnce(&System) + Send + 'static) {
     let system = Arc::clone(system);
     // The panic hook logs a failure.
-    let _ = tokio::task::spawn_blocking(move || work(&system)).await;
+    let _ = tasks::offload(move || work(&system)).await;
 }
 
 impl System {

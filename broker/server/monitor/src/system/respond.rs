@@ -136,7 +136,7 @@ impl System {
             let _permits = (admitted, system.lane(&request).run().await);
             let responder = Arc::clone(&system);
             // The panic hook logs a failure.
-            let _ = tokio::task::spawn_blocking(move || responder.respond(&request)).await;
+            let _ = tasks::offload(move || responder.respond(&request)).await;
         });
     }
 
