@@ -253,7 +253,6 @@ pub mod remote_api {
     use std::time::Duration;
 
     use bytes::Bytes;
-    pub use levee_jetstream::remote_api::*;
     use levee_meta::remote_request;
     use levee_protocol::api::ApiError;
     use levee_protocol::ids::AccountName;

@@ -333,7 +333,7 @@ impl Fault {
             .hosts
             .iter()
             .filter(|host| host.site == Site::East)
-            .partition(|host| assignment.replicas.contains(&host.nodes.node()));
+            .partition(|host| assignment.replicas.contains(&host.node()));
         let [from, to]: [Option<&Arc<Host>>; 2] = [holders, others].map(|hosts| self.rng.choose(hosts));
         let Some((from, to)) = from.zip(to) else { return };
         let request = ReplicaMove {

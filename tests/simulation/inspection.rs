@@ -14,7 +14,7 @@ use crate::{atomic_batches, copies, counters, fast_batches, restores};
 /// Whether exactly the site's servers are its members, and all have caught up with meta.
 pub(crate) fn has_formed(world: &World, site: Site) -> Result<(), String> {
     let hosts = || world.hosts.iter().filter(|host| host.site == site);
-    let nodes: BTreeSet<_> = hosts().map(|host| host.nodes.node()).collect();
+    let nodes: BTreeSet<_> = hosts().map(|host| host.node()).collect();
     for host in hosts() {
         let process = host.process().ok_or_else(|| format!("{host} does not run"))?;
         let meta = process.jetstream.nodes.meta();
@@ -33,7 +33,7 @@ pub(crate) fn converged(world: &World, site: Site, name: &str) -> Result<Vec<Str
     let leader =
         replicas.iter().find(|stream| stream.leads()).ok_or_else(|| format!("{name} has no leader"))?;
     let (assignment, group) = (leader.replica.assignment(), leader.replica.group());
-    let nodes: BTreeSet<_> = replicas.iter().map(|stream| stream.process.host.nodes.node()).collect();
+    let nodes: BTreeSet<_> = replicas.iter().map(|stream| stream.process.host.node()).collect();
     if nodes.len() != world.plan.servers(site).min(3)
         || assignment.moving.is_some()
         || !group.consists_of(&nodes)
@@ -43,7 +43,7 @@ pub(crate) fn converged(world: &World, site: Site, name: &str) -> Result<Vec<Str
     for stream in &replicas {
         let other = stream.replica.group();
         if other.applied_next() != group.applied_next()
-            || other.leadership().borrow().leader != Some(leader.process.host.nodes.node())
+            || other.leadership().borrow().leader != Some(leader.process.host.node())
         {
             return Err(format!("{stream} does not follow its leader"));
         }

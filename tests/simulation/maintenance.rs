@@ -45,12 +45,12 @@ pub(crate) async fn balance(world: &World) -> Result<(), String> {
     let is_balanced = || {
         let processes = world.processes(Site::East);
         let led = |node| {
-            let process = processes.iter().filter(move |process| process.host.nodes.node() == node);
+            let process = processes.iter().filter(move |process| process.host.node() == node);
             process
                 .flat_map(|process| process.jetstream.host.replicas().all())
                 .filter(|replica| replica.leader().is_some())
         };
-        for node in processes.iter().map(|process| process.host.nodes.node()) {
+        for node in processes.iter().map(|process| process.host.node()) {
             let mut followers = led(node).flat_map(|replica| replica.assignment().replicas.clone());
             if let Some(idle) = followers.find(|other| led(*other).count() + 1 < led(node).count()) {
                 return Err(format!(

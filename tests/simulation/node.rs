@@ -144,7 +144,7 @@ impl Process {
 fn identity(host: &Host) -> Identity {
     let cluster = host.config.cluster.as_ref();
     Identity {
-        node: host.nodes.node(),
+        node: host.node(),
         name: host.name.to_owned(),
         server_id: host.name.to_uppercase(),
         cluster: cluster.and_then(|cluster| cluster.name.clone()).unwrap_or_default(),

@@ -77,7 +77,7 @@ impl Probe for NodeProbe {
 
     fn leader(&self, replica: &Replica) -> Option<Box<dyn ConsumerProbe>> {
         let (which, oracle) = self.oracle(replica)?;
-        let (leadership, node) = (*replica.group().leadership().borrow(), self.host.nodes.node());
+        let (leadership, node) = (*replica.group().leadership().borrow(), self.host.node());
         self.world.trace.note(format_args!(
             "{} leads term {} of {}",
             self.host,
@@ -125,7 +125,7 @@ impl CheckedMachine {
                 {
                     record.timestamp.0 ^= 1;
                 }
-                self.oracle.read_back(self.host.nodes.node(), &record);
+                self.oracle.read_back(self.host.node(), &record);
             }
             Some(Err(error)) => self.failed("reading a live message", &error),
             None => {}
@@ -144,7 +144,7 @@ impl ReplicatedMachine for CheckedMachine {
         if !self.host.is_in(Site::East) {
             return self.inner.apply(entry);
         }
-        let (node, mut applied) = (self.host.nodes.node(), entry.clone());
+        let (node, mut applied) = (self.host.node(), entry.clone());
         let command = StreamCommand::decode(entry.payload.clone()).expect("a committed entry decodes");
         if self.world.plan.injected_bug == InjectedBug::OneReplicaDiffers
             && node == NodeId(2)
@@ -168,8 +168,7 @@ impl ReplicatedMachine for CheckedMachine {
 
     fn reload(&mut self) -> Result<(), Error> {
         self.inner.reload().inspect_err(|error| self.failed("loading a snapshot", error))?;
-        self.replica
-            .read(|machine, _| self.oracle.reloaded(self.host.nodes.node(), self.incarnation, machine));
+        self.replica.read(|machine, _| self.oracle.reloaded(self.host.node(), self.incarnation, machine));
         Ok(())
     }
 

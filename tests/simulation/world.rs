@@ -145,7 +145,7 @@ impl World {
         }
         host.disk().resume();
         host.disk().fail_after(None);
-        self.trace.note(format_args!("{host} starts as node {}", host.nodes.node()));
+        self.trace.note(format_args!("{host} starts as node {}", host.node()));
         match Process::start(self, host) {
             Ok(process) => {
                 *host.running.lock() = Some(Arc::clone(&process));

@@ -260,7 +260,7 @@ mod tests {
         for (node, _) in &nodes {
             wait_until("only the leader is healthy", || {
                 let error = reported(node);
-                if testing::leads(node) { error.is_empty() } else { error.contains("is not connected") }
+                if testing::leads(&node.host) { error.is_empty() } else { error.contains("is not connected") }
             })
             .await;
         }

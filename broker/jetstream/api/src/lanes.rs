@@ -25,7 +25,7 @@ type Work = Box<dyn FnOnce() + Send>;
 
 /// The work queues. Clones share them.
 #[derive(Clone, Default)]
-pub struct Lanes(Arc<Mutex<State>>);
+pub(crate) struct Lanes(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
@@ -46,7 +46,7 @@ struct Waiting {
 impl Lanes {
     /// Queues work that retains `text_bytes` of message data. False if its lane is full.
     #[must_use]
-    pub fn push(&self, lane: Lane, text_bytes: usize, work: impl FnOnce() + Send + 'static) -> bool {
+    pub(crate) fn push(&self, lane: Lane, text_bytes: usize, work: impl FnOnce() + Send + 'static) -> bool {
         let bytes = text_bytes + WORK_BYTES;
         let needs_thread = {
             let mut state = self.0.lock();

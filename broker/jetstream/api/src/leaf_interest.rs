@@ -24,7 +24,7 @@ fn api_filters() -> BTreeSet<String> {
 }
 
 /// Announces the streams of a directory.
-pub struct LeafInterest {
+pub(crate) struct LeafInterest {
     router: Arc<Router>,
     node: NodeId,
     /// Unset without one, and on a server without JetStream until it has learned that of its cluster.
@@ -33,7 +33,12 @@ pub struct LeafInterest {
 
 impl LeafInterest {
     /// Follows the directory's changes. `domain` may be empty.
-    pub fn follow(directory: &Directory, router: &Arc<Router>, node: NodeId, domain: &str) -> Arc<Self> {
+    pub(crate) fn follow(
+        directory: &Directory,
+        router: &Arc<Router>,
+        node: NodeId,
+        domain: &str,
+    ) -> Arc<Self> {
         let domain = if domain.is_empty() { OnceLock::new() } else { OnceLock::from(domain.to_owned()) };
         let interest = Arc::new(Self { router: Arc::clone(router), node, domain });
         let observer = Arc::downgrade(&interest);
@@ -46,12 +51,12 @@ impl LeafInterest {
     }
 
     /// The cluster's JetStream domain, if it is known to have one.
-    pub fn domain(&self) -> Option<&str> {
+    pub(crate) fn domain(&self) -> Option<&str> {
         self.domain.get().map(String::as_str)
     }
 
     /// Sets the domain, unless it is empty or one is known.
-    pub fn learn_domain(&self, directory: &Directory, domain: &str) {
+    pub(crate) fn learn_domain(&self, directory: &Directory, domain: &str) {
         if !domain.is_empty() && self.domain.set(domain.to_owned()).is_ok() {
             self.router.invalidate_routes();
             self.router
@@ -63,7 +68,7 @@ impl LeafInterest {
     }
 
     /// Announces everything of an account that has got its first link.
-    pub fn announce(&self, directory: &Directory, account: &AccountName) {
+    pub(crate) fn announce(&self, directory: &Directory, account: &AccountName) {
         let api = api_filters().into_iter().flat_map(|request| self.api_subjects(&request, Reach::Leaves));
         let api = api.map(|(filter, reach)| Served { filter, is_preferred_here: true, reach });
         self.router.leaves().serve(account, ("JetStream API", 0), || api.collect());

@@ -24,7 +24,7 @@ mod peer_frames;
 pub mod proxy;
 pub mod readiness;
 mod released;
-pub mod remote_api;
+mod remote_api;
 pub mod rpcs;
 pub mod services;
 mod shutdown;

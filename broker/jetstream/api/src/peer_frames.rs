@@ -24,7 +24,7 @@ impl JetStream {
     pub(super) fn listen_to_peers(self: &Arc<Self>) {
         let on = |kind, handle: fn(&Arc<Self>, NodeId, Bytes)| {
             let jetstream: Weak<Self> = Arc::downgrade(self);
-            self.peers().on_forward(
+            self.nodes.peers().on_forward(
                 kind,
                 Arc::new(move |node, frame| {
                     if let Some(jetstream) = jetstream.upgrade() {
@@ -123,7 +123,7 @@ impl JetStream {
 
     /// Whether the stream is led here and only its state machine knows if the consumer exists.
     fn lacks_driver(&self, group: GroupId, consumer: &str) -> bool {
-        self.local_leader(group).is_some_and(|led| !led.leader.has_driver(consumer))
+        self.host.local_leader(group).is_some_and(|led| !led.leader.has_driver(consumer))
     }
 
     /// Moves work that may block on its stream off the peer link's task.
@@ -147,4 +147,55 @@ impl JetStream {
 
 fn log_malformed(nodes: &Nodes, from: NodeId, error: &dyn Display) {
     tracing::error!("from server {}: {error}", nodes.name(from));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+    use std::time::Duration;
+
+    use levee_protocol::api::StreamConfig;
+    use levee_replica::stream::testing::block_readers;
+    use levee_router::MessageRef;
+    use levee_router::local_client::LocalClient;
+    use levee_runtime::tasks;
+    use levee_runtime::testing::wait_until;
+
+    use super::*;
+    use crate::testing::{lead, serving};
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn forwarded_requests_without_a_driver_do_not_block_the_link() {
+        let jetstream = serving().await;
+        let config = StreamConfig { name: "S".into(), subjects: vec!["S".into()], ..StreamConfig::default() };
+        let replica = lead(&jetstream.host, &AccountName::global(), config).await.replica;
+        let (account, group) = (AccountName::global(), replica.group_id());
+        let mut client = LocalClient::subscribe(jetstream.server.router(), &account, b"client", 1 << 20);
+        let (tell, done) = channel();
+        let link = Arc::clone(&jetstream);
+        {
+            let _busy = block_readers(&replica);
+            tasks::spawn("link", async move {
+                let message = |subject: &'static [u8]| {
+                    Inbound::one(MessageRef { subject, reply: b"client", ..MessageRef::default() })
+                };
+                let pull = message(b"$JS.API.CONSUMER.MSG.NEXT.S.nobody");
+                link.take_requests(NodeId(2), &account, group, &pull);
+                let ack = message(b"$JS.ACK.S.nobody.1.1.1.0.0");
+                link.take_acks(NodeId(2), &account, group, &ack);
+                let flow = message(b"$JS.FC.S.nobody.1");
+                link.take_acks(NodeId(2), &account, group, &flow);
+                let _ = tell.send(());
+            });
+            assert_eq!(done.recv_timeout(Duration::from_secs(10)), Ok(()));
+            assert_eq!(client.next(), None);
+        }
+
+        let mut refused = 0;
+        let are_refused = || {
+            refused += client.by_ref().count();
+            refused == 3
+        };
+        wait_until("all are told that nobody is there", are_refused).await;
+    }
 }

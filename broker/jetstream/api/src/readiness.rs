@@ -153,16 +153,18 @@ mod tests {
     async fn streams_are_unknown_until_the_meta_leader_makes_contact() {
         let network = LocalNetwork::new(7);
         let nodes = testing::three(&network).await;
-        let (follower, disk) = nodes.iter().find(|(node, _)| !testing::leads(node)).unwrap();
-        wait_until("it has heard the leader", || missing(follower.meta(), follower.directory()) == Some(0))
-            .await;
-        follower.groups().shutdown().await;
+        let (follower, disk) = nodes.iter().find(|(node, _)| !testing::leads(&node.host)).unwrap();
+        wait_until("it has heard the leader", || {
+            missing(follower.nodes.meta(), follower.server.directory()) == Some(0)
+        })
+        .await;
+        follower.server.groups().shutdown().await;
 
-        network.isolate(follower.node());
-        let alone = testing::lonely(follower.node(), disk, &network);
-        testing::open_meta(&alone, &[1, 2, 3].map(NodeId)).await;
+        network.isolate(follower.nodes.node());
+        let alone = testing::lonely(follower.nodes.node(), disk, &network);
+        testing::open_meta(&alone.host, &[1, 2, 3].map(NodeId)).await;
         for _ in 0..50 {
-            assert_eq!(missing(alone.meta(), alone.directory()), None);
+            assert_eq!(missing(alone.nodes.meta(), alone.server.directory()), None);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -171,9 +173,9 @@ mod tests {
     async fn a_stream_is_missing_until_its_leader_says_that_it_serves_it() {
         let (here, there) = (NodeId(1), NodeId(2));
         let jetstream = testing::lonely(here, &MemoryDisk::new(), &LocalNetwork::new(7));
-        testing::open_meta(&jetstream, &[here]).await;
-        wait_until("the meta group is led", || testing::leads(&jetstream)).await;
-        let stream = testing::create(&jetstream, "S", there);
+        testing::open_meta(&jetstream.host, &[here]).await;
+        wait_until("the meta group is led", || testing::leads(&jetstream.host)).await;
+        let stream = testing::create(&jetstream.host, "S", there);
         jetstream.server.directory().adopt(stream.group, Some(&stream));
 
         jetstream.server.directory().elected(stream.group, 1, there);

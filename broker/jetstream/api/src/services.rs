@@ -224,7 +224,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_publish_fails_at_once_if_its_stream_was_deleted_after_routing() {
         let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
-        let (account, group) = (AccountName::global(), create(&jetstream, "ORDERS", NODE).group);
+        let (account, group) = (AccountName::global(), create(&jetstream.host, "ORDERS", NODE).group);
         let mut inbox = LocalClient::subscribe(jetstream.server.router(), &account, b"publisher", 1 << 20);
         let sink = jetstream.host.forwarder().resolve(group).sinks.remove(0);
         let message = MessageRef { subject: b"ORDERS", reply: b"publisher", ..MessageRef::default() };
@@ -240,7 +240,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn acks_and_pulls_get_backpressure_from_a_congested_leader() {
         let (jetstream, leader) = (lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7)), NodeId(2));
-        let stream = create(&jetstream, "ORDERS", leader);
+        let stream = create(&jetstream.host, "ORDERS", leader);
         jetstream.server.directory().adopt(stream.group, Some(&stream));
         jetstream.server.directory().leads(stream.group, 1, leader);
         jetstream.nodes.peers().meet_silent(leader, "n2", Bytes::new());
@@ -261,7 +261,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn streams_of_an_account_without_jetstream_are_unreachable() {
         let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
-        let stream = create(&jetstream, "ORDERS", NODE);
+        let stream = create(&jetstream.host, "ORDERS", NODE);
         let (account, group) = (AccountName::parse("OLD").unwrap(), GroupId(stream.group.0 + 1));
         let old = StreamAssignment { account, group, ..stream.clone() };
         let services = StreamServices::new(Arc::clone(&jetstream));
@@ -278,13 +278,13 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_next_ack_without_a_leader_gets_a_leadership_change_status() {
         let jetstream = lonely(NODE, &MemoryDisk::new(), &LocalNetwork::new(7));
-        let (account, stream) = (AccountName::global(), create(&jetstream, "ORDERS", NODE));
+        let (account, stream) = (AccountName::global(), create(&jetstream.host, "ORDERS", NODE));
         jetstream.server.directory().adopt(stream.group, Some(&stream));
         let mut inbox = LocalClient::subscribe(jetstream.server.router(), &account, b"worker", 1 << 20);
         let subject = b"$JS.ACK.ORDERS.C.1.1.1.0.0";
         let ack = MessageRef { subject, reply: b"worker", payload: b"+NXT", ..MessageRef::default() };
 
-        take_acks(&jetstream, &account, &Inbound::one(ack), Arrival::Forwarded);
+        take_acks(&jetstream.host, &account, &Inbound::one(ack), Arrival::Forwarded);
 
         assert_eq!(inbox.next(), None);
         jetstream.host.pulls().notify_leader_change(stream.group);

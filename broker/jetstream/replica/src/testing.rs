@@ -213,12 +213,12 @@ mod tests {
         let network = LocalNetwork::new(7);
         let nodes = three(&network).await;
         let (away, disk) = nodes.iter().find(|(node, _)| !leads(node)).unwrap();
-        away.groups().shutdown().await;
+        away.server.groups().shutdown().await;
 
-        let back = lonely(away.node(), disk, &network);
+        let back = lonely(away.nodes.node(), disk, &network);
         open_meta(&back, &[1, 2, 3].map(NodeId)).await;
-        tokio::time::timeout(Duration::from_secs(10), back.meta().catch_up()).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(10), back.nodes.meta().catch_up()).await.unwrap();
 
-        assert!(*back.meta().caught_up().borrow());
+        assert!(*back.nodes.meta().caught_up().borrow());
     }
 }

@@ -414,7 +414,7 @@ mod tests {
         let fresh = MembershipAdvert::default().encode();
         let waited = async || {
             let begun = clock::monotonic();
-            wait_for_nodes(&host, 3).await;
+            wait_for_nodes(&host.nodes, 3).await;
             begun.elapsed()
         };
 
@@ -439,8 +439,13 @@ mod tests {
             let remove = MetaCommand::RemoveNode { now: Timestamp(3), node, alive: vec![here] };
             testing::apply(host.nodes.meta(), 3, &remove);
             let other = lonely(node, &MemoryDisk::new(), &network);
-            let machine = Box::new(Machine::new(Arc::clone(other.meta())));
-            other.groups().open(GroupId::META, Sync::Always, machine, JoinMode::Joining).await.unwrap();
+            let machine = Box::new(Machine::new(Arc::clone(other.nodes.meta())));
+            other
+                .server
+                .groups()
+                .open(GroupId::META, Sync::Always, machine, JoinMode::Joining)
+                .await
+                .unwrap();
             others.push(other);
         }
         let members = || {
@@ -451,13 +456,13 @@ mod tests {
 
         let standing = MembershipAdvert { uid: Some("uid".to_owned()), ..MembershipAdvert::default() };
         host.nodes.peers().meet_silent(back, "n2", standing.encode());
-        decommission_removed(&host, group, "uid").await;
+        decommission_removed(&host.nodes, group, "uid").await;
         // The status follows a membership change a moment after the change returns.
         wait_until("the node that came back is a learner", || members() == expected).await;
 
         group.add_learner(gone).await.unwrap();
         wait_until("both are learners", || members().1.contains(&gone)).await;
-        decommission_removed(&host, group, "uid").await;
+        decommission_removed(&host.nodes, group, "uid").await;
         wait_until("the absent node leaves, and no other with it", || members() == expected).await;
     }
 

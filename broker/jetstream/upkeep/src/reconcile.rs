@@ -440,6 +440,7 @@ impl Body for IsRemovedRequest {
     }
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(host: &Arc<StreamHost>) {
     host.nodes.peers().serve(IsRemovedRpc, host, handle_is_removed);
 }

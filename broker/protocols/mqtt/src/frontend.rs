@@ -131,15 +131,16 @@ impl MqttParts {
         jetstream: Option<Arc<JetStream>>,
     ) -> Self {
         let own = jetstream.clone();
-        let level = Box::new(move || own.as_ref().map(|own| own.meta().read(|machine| machine.level())));
+        let level =
+            Box::new(move || own.as_ref().map(|own| own.nodes.meta().read(|machine| machine.level())));
         // A server without JetStream does not know the links of its site.
-        let links = jetstream.as_ref().map(|own| Arc::clone(own.links()));
+        let links = jetstream.as_ref().map(|own| Arc::clone(own.server.links()));
         let may_be_linked = Box::new(move || links.as_ref().is_none_or(|links| links.has_remotes()));
         // A server that is down counts, and so does one that is still joining: the streams keep their replicas for good.
         let counted = Arc::clone(&peers);
         let jetstream_servers = Box::new(move || {
             let registered =
-                jetstream.as_ref().map_or(0, |own| own.meta().read(|machine| machine.nodes().count()));
+                jetstream.as_ref().map_or(0, |own| own.nodes.meta().read(|machine| machine.nodes().count()));
             let connected = counted.peers().iter().filter(|peer| peer.jetstream).count();
             registered.max(connected + usize::from(jetstream.is_some()))
         });

@@ -557,7 +557,7 @@ mod tests {
         let jetstream = testing::serving().await;
         let config = StreamConfig { name: "S".into(), subjects: vec!["S".into()], ..StreamConfig::default() };
         let LeaderHandle { replica, leader } =
-            testing::lead(&jetstream, &AccountName::global(), config).await;
+            testing::lead(&jetstream.host, &AccountName::global(), config).await;
         let name = ConsumerName::parse("C").unwrap();
         let command = create_consumer(
             replica.now(jetstream.server.clock()),

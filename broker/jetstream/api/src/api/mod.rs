@@ -711,9 +711,9 @@ mod tests {
     /// A meta leader with one assigned stream, and that stream's group, which is not open.
     pub(crate) async fn founded(stream: &str) -> (Arc<JetStream>, GroupId) {
         let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
-        open_meta(&jetstream, &[NodeId(1)]).await;
-        let group = create(&jetstream, stream, NodeId(1)).group;
-        wait_until("the meta group is led", || leads(&jetstream)).await;
+        open_meta(&jetstream.host, &[NodeId(1)]).await;
+        let group = create(&jetstream.host, stream, NodeId(1)).group;
+        wait_until("the meta group is led", || leads(&jetstream.host)).await;
         (jetstream, group)
     }
 
@@ -769,7 +769,7 @@ mod tests {
     async fn an_unresponsive_node_blocks_no_other_requests_and_is_abandoned_for_the_next_leader() {
         let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
         let (silent, next) = (NodeId(2), NodeId(3));
-        let stream = create(&jetstream, "S", silent);
+        let stream = create(&jetstream.host, "S", silent);
         jetstream.server.directory().adopt(stream.group, Some(&stream));
         jetstream.server.directory().leads(stream.group, 1, silent);
         jetstream.nodes.peers().meet_silent(silent, "n2", Bytes::new());

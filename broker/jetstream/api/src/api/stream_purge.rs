@@ -73,7 +73,7 @@ mod tests {
             max_msgs: -1,
             ..StreamConfig::default()
         };
-        let replica = lead(&jetstream, &AccountName::global(), config).await.replica;
+        let replica = lead(&jetstream.host, &AccountName::global(), config).await.replica;
         for _ in 0..4 {
             let mut block = BlockBuilder::default();
             for _ in 0..10_000 {

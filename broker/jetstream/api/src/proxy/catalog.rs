@@ -123,7 +123,7 @@ mod tests {
     #[tokio::test]
     async fn a_node_that_lags_behind_the_proxy_reverts_no_update() {
         let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
-        let [updated, new] = ["A", "B"].map(|name| create(&jetstream, name, NodeId(1)));
+        let [updated, new] = ["A", "B"].map(|name| create(&jetstream.host, name, NodeId(1)));
         let known = BTreeMap::from([
             (updated.group, (updated.revision + 1, true)),
             (GroupId(new.group.0 + 1), (1, true)),

@@ -28,7 +28,6 @@ use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_cluster::site::Links;
-pub use levee_meta::remote_request::request;
 use levee_meta::server::Server;
 use levee_protocol::ids::AccountName;
 use levee_router::{ClientInfo, Inbound, InboundItem, Resolved, Router, Sink};

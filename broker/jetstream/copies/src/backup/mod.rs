@@ -58,10 +58,12 @@ pub const ENTRY_BYTES_MAX: usize = 144 << 20;
 /// The snapshots and restores of this node's streams.
 pub struct Backups {
     host: Arc<StreamHost>,
+    /// The snapshots and restores in progress.
     pub transfers: Transfers,
 }
 
 impl Backups {
+    /// Creates it for the streams of `host`.
     pub fn new(host: Arc<StreamHost>) -> Arc<Self> {
         Arc::new(Self { host, transfers: Transfers::default() })
     }

@@ -153,6 +153,7 @@ async fn call_node(peers: &Peers, node: NodeId, request: Request) -> Result<Resp
     peers.call(node, RestoreRpc, Json(request), CALL_TIMEOUT).await
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(backups: &Arc<Backups>) {
     backups.host.nodes.peers().serve(RestoreRpc, backups, answer);
 }
@@ -632,6 +633,8 @@ mod tests {
 
     /// A stream awaiting its archive, and the restore's inbox.
     async fn awaiting(host: &Arc<StreamHost>) -> (Arc<Replica>, Arc<Inbox>) {
+        let backups = Backups::new(Arc::clone(host));
+        crate::backup::register_duty(&backups);
         let account = AccountName::global();
         let config = StreamConfig {
             name: "S".into(),
@@ -643,13 +646,13 @@ mod tests {
         let group = assign(host, &account, config, true).await;
         let mut subject = None;
         let listens = || {
-            subject = start(host.backups(), group, advisory::ClientInfo::default());
+            subject = start(&backups, group, advisory::ClientInfo::default());
             subject.is_some()
         };
         wait_until("somebody listens", listens).await;
         let subject = subject.unwrap();
         let id = subject.rsplit('.').next().unwrap();
-        (host.replica(group).unwrap(), host.transfers().inbox(&account, id).unwrap())
+        (host.replica(group).unwrap(), backups.transfers.inbox(&account, id).unwrap())
     }
 
     fn beginning_with(state: &StreamState) -> Writer {

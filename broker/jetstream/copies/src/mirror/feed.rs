@@ -32,7 +32,7 @@ const WINDOW_BYTES_FIRST: u64 = 512 << 10;
 const REDIRECTS_MAX: usize = 3;
 
 /// Why a feed is over. Without an error, the origin is between leaders.
-pub type Failed = Option<ApiError>;
+pub(crate) type Failed = Option<ApiError>;
 
 /// A stream in another site, as one reader sees it.
 pub(crate) struct RemoteOrigin {

@@ -27,6 +27,7 @@ impl Rpc for OriginRpc {
     type Response = Option<Proto<FetchAnswer>>;
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(host: &Arc<StreamHost>) {
     host.nodes.peers().serve(OriginRpc, host, respond_to_peer);
 }

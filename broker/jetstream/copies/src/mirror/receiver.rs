@@ -571,6 +571,7 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_rejected_message_is_not_proposed_again_until_it_may_fit() {
         let (host, account) = (serving().await, AccountName::global());
+        crate::mirror::register_duty(host.duties());
         let (subjects, max_msgs) = (vec!["o".into()], -1);
         let config = StreamConfig { name: "O".into(), subjects, max_msgs, ..StreamConfig::default() };
         let origin = lead(&host, &account, config).await.replica;

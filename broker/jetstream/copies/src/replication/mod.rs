@@ -47,10 +47,12 @@ const STREAM_NOT_FOUND: u16 = 10059;
 pub struct Replicator {
     host: Arc<StreamHost>,
     api: LocalApi,
+    /// What the feeds of this node share.
     pub shared: Shared,
 }
 
 impl Replicator {
+    /// Creates it for the streams of `host`.
     pub fn new(host: Arc<StreamHost>, api: LocalApi) -> Arc<Self> {
         Arc::new(Self { host, api, shared: Shared::default() })
     }
@@ -62,6 +64,7 @@ pub struct Shared {
     copy_budget: Arc<CopyBudget>,
     tunnels: tunnel::Tunnels,
     imports: import::Imports,
+    /// The streams that should have a standby and have none.
     pub unprotected: protect::UnprotectedStreams,
 }
 

@@ -131,6 +131,7 @@ pub(super) async fn carry(peers: &Peers, leader: NodeId, subscribe: &Subscribe, 
     }
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(replicator: &Arc<Replicator>) {
     replicator.host.nodes.peers().serve(FeedTunnelRpc, replicator, answer_peer);
 }

@@ -23,24 +23,32 @@ const RUNNING_IDLE_MAX: Duration = RENEWAL_INTERVAL.saturating_mul(3);
 /// Why the cluster does not adopt its objects.
 #[derive(Debug, thiserror::Error)]
 pub enum AdoptionRefused {
+    /// The server has no object store.
     #[error("this server has no levee.tiering")]
     NotConfigured,
+    /// The last check of the object store failed.
     #[error("this server can not check the object store now; see `levee tier status`")]
     Unchecked,
+    /// Another cluster uses the objects.
     #[error(
         "server {0} is not connected to this cluster, and has used its objects in the last three minutes; stop it and wait, or \
          give --force"
     )]
     InUse(String),
+    /// The new claim was not read back in time.
     #[error("the object store has not confirmed the adoption yet; see `levee tier status`")]
     Unconfirmed,
 }
 
 /// What handles the requests.
 pub struct Control<'a> {
+    /// What this server may do in the object store.
     pub ownership: &'a Ownership,
+    /// The nodes of the cluster.
     pub nodes: &'a Nodes,
+    /// The connections to the other nodes.
     pub peers: &'a Peers,
+    /// This node.
     pub node: NodeId,
 }
 

@@ -10,6 +10,8 @@ mod events;
 mod info;
 mod overload;
 mod read_errors;
+#[cfg(any(test, feature = "testing"))]
+mod testing;
 #[cfg(test)]
 mod tests;
 

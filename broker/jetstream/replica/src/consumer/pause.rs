@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 /// Keeps consumers paused until dropped.
 #[must_use]
-pub struct PausedConsumers<'a>(pub(super) &'a watch::Sender<BTreeSet<ConsumerName>>);
+pub(crate) struct PausedConsumers<'a>(pub(super) &'a watch::Sender<BTreeSet<ConsumerName>>);
 
 impl Drop for PausedConsumers<'_> {
     fn drop(&mut self) {

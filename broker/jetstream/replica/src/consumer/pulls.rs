@@ -55,6 +55,7 @@ struct Replies {
 }
 
 impl Pulls {
+    /// Tracks no pull yet.
     pub fn new(router: Arc<Router>) -> Self {
         Self { router, streams: Mutex::default(), markings: AtomicU64::new(0) }
     }

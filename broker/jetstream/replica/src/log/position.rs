@@ -57,6 +57,7 @@ impl Rpc for PositionsRpc {
     type Response = Json<Vec<(GroupId, Position)>>;
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(host: &Arc<StreamHost>) {
     host.nodes.peers().serve(PositionsRpc, host, |host, Json(groups)| async move {
         Json(groups.into_iter().filter_map(|group| Some((group, local(&host, group)?))).collect())

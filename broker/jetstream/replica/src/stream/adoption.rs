@@ -170,6 +170,7 @@ async fn report_move_complete(server: &Server, assignment: &StreamAssignment) ->
     }
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(server: &Arc<Server>) {
     server.nodes.peers().serve(MoveCompleteRpc, server, answer_move_complete);
 }

@@ -818,7 +818,7 @@ mod tests {
                 let (subject, reply, payload) = (subject.as_bytes(), reply.as_bytes(), &b"{\"seq\":1}"[..]);
                 let message = Inbound::one(MessageRef { subject, reply, header: b"", payload });
                 let frame = forward::encode(&AccountName::global(), group, &message);
-                node.peers().forward(node.node(), kind, frame).unwrap();
+                node.nodes.peers().forward(node.nodes.node(), kind, frame).unwrap();
             }
             let _ = brought.send(());
         };

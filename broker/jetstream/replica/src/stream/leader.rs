@@ -410,13 +410,8 @@ impl Replica {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc::channel;
-
     use levee_protocol::api::StreamConfig;
-    use levee_protocol::ids::{AccountName, NodeId};
-    use levee_router::local_client::LocalClient;
-    use levee_router::{Inbound, MessageRef};
-    use levee_runtime::testing::wait_until;
+    use levee_protocol::ids::AccountName;
 
     use super::*;
     use crate::stream::LeaderHandle;
@@ -428,38 +423,5 @@ mod tests {
         let config = StreamConfig { name: "S".into(), subjects: vec!["S".into()], ..StreamConfig::default() };
         let led = lead(&host, &AccountName::global(), config).await;
         (host, led)
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-    async fn forwarded_requests_without_a_driver_do_not_block_the_link() {
-        let (host, LeaderHandle { replica, .. }) = leading().await;
-        let (account, group) = (AccountName::global(), replica.group_id());
-        let mut client = LocalClient::subscribe(host.server.router(), &account, b"client", 1 << 20);
-        let (tell, done) = channel();
-        let link = Arc::clone(&host);
-        {
-            let _busy = replica.machine.write();
-            tasks::spawn("link", async move {
-                let message = |subject: &'static [u8]| {
-                    Inbound::one(MessageRef { subject, reply: b"client", ..MessageRef::default() })
-                };
-                let pull = message(b"$JS.API.CONSUMER.MSG.NEXT.S.nobody");
-                link.take_requests(NodeId(2), &account, group, &pull);
-                let ack = message(b"$JS.ACK.S.nobody.1.1.1.0.0");
-                link.take_acks(NodeId(2), &account, group, &ack);
-                let flow = message(b"$JS.FC.S.nobody.1");
-                link.take_acks(NodeId(2), &account, group, &flow);
-                let _ = tell.send(());
-            });
-            assert_eq!(done.recv_timeout(Duration::from_secs(10)), Ok(()));
-            assert_eq!(client.next(), None);
-        }
-
-        let mut refused = 0;
-        let are_refused = || {
-            refused += client.by_ref().count();
-            refused == 3
-        };
-        wait_until("all are told that nobody is there", are_refused).await;
     }
 }

@@ -82,6 +82,7 @@ pub struct Replica {
     events: Mutex<Vec<Event>>,
     /// The cursors of archives in progress.
     archive_cursors: Mutex<Vec<Weak<dyn ArchiveReader>>>,
+    /// Reads the messages that have moved to the object store.
     pub tier_reader: TierReader,
     leader: ArcSwapOption<Leader>,
 }

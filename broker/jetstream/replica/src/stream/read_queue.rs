@@ -84,12 +84,14 @@ struct State {
 /// The reads that share one quorum round.
 #[derive(Default)]
 pub struct Batch {
+    /// In the order of their arrival.
     pub reads: Vec<Read>,
     bytes: usize,
     /// When the first of them arrived.
     pub since: Option<Instant>,
 }
 
+/// A read that waits for a quorum round.
 pub enum Read {
     /// One direct get, which the queue's task answers.
     DirectGet(Inbound),
@@ -100,6 +102,7 @@ pub enum Read {
 /// How full the queue is after a read was added.
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub enum Load {
+    /// The client may send more.
     Low,
     /// The client is to wait for [`ReadQueue::backpressure`].
     High,

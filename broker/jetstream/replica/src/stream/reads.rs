@@ -48,6 +48,7 @@ pub struct Lookup<'a> {
 }
 
 impl<'a> Lookup<'a> {
+    /// Looks among all messages that have not expired at `now`.
     pub fn new(selector: MessageSelector<'a>, now: Timestamp) -> Self {
         Self { selector, now, before: None }
     }

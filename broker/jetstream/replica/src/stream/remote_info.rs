@@ -311,6 +311,7 @@ impl Body for ReachableRequest {
     }
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(host: &Arc<StreamHost>) {
     host.nodes.peers().serve(ReachableRpc, host, answer_reachable);
     host.nodes.peers().serve(StreamInfosRpc, host, answer_stream_infos);
@@ -416,7 +417,7 @@ mod tests {
         host.nodes.peers().meet_silent(other, "n2", Bytes::new());
         let waited = async || {
             let begun = clock::monotonic();
-            await_deleted(&host, GroupId(1000)).await;
+            await_deleted(&host.server, GroupId(1000)).await;
             begun.elapsed()
         };
 

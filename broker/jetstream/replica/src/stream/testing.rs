@@ -24,6 +24,11 @@ pub fn create_consumer(now: Timestamp, name: &ConsumerName, config: ConsumerConf
     StreamCommand::CreateConsumer { now, name, config, action, default_max: 0 }
 }
 
+/// Holds the stream's lock as a long command would, until the result is dropped.
+pub fn block_readers(replica: &Replica) -> impl Sized {
+    replica.machine.write()
+}
+
 pub struct Logged {
     pub replica: Arc<Replica>,
     pub machine: Machine,

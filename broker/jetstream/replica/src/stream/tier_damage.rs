@@ -30,6 +30,7 @@ pub struct Unreadable {
     object: ObjectId,
     /// The first and last sequence. Messages between them may have been removed.
     pub range: (Seq, Seq),
+    /// Why the object cannot be read.
     pub cause: Error,
 }
 

@@ -37,6 +37,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub struct TierReader {
     tier: OnceLock<Arc<Tier>>,
     logged_at: Mutex<Option<Instant>>,
+    /// The objects that were found missing or corrupt.
     pub damage: Damage,
 }
 
@@ -57,6 +58,7 @@ pub enum FetchFailed {
 /// The objects of a stream: those of its manifest, or those that a backup has retained.
 #[derive(Clone, Copy)]
 pub struct Objects<'a> {
+    /// The stream's directory in the object store.
     pub directory: &'a str,
     /// By their last sequence.
     pub by_last: &'a BTreeMap<u64, TierObject>,
@@ -65,6 +67,7 @@ pub struct Objects<'a> {
 }
 
 impl<'a> Objects<'a> {
+    /// The objects in the stream's manifest.
     pub fn of(machine: &'a StreamMachine) -> Self {
         let manifest = machine.tier();
         Self { directory: manifest.directory(), by_last: manifest.objects(), last: manifest.last() }
@@ -111,10 +114,12 @@ impl TierReader {
         self.tier.get_or_init(|| Arc::clone(tier));
     }
 
+    /// The object store, if this server has one.
     pub fn tier(&self) -> Option<&Arc<Tier>> {
         self.tier.get()
     }
 
+    /// A view of the tiered messages, followed by the `local` ones.
     pub fn messages<'a>(
         &'a self,
         objects: Objects<'a>,

@@ -55,6 +55,7 @@ pub struct Balancer {
 }
 
 impl Balancer {
+    /// Creates it for the streams of `host`.
     pub fn new(host: Arc<StreamHost>, backups: Arc<Backups>) -> Arc<Self> {
         Arc::new(Self {
             host,
@@ -88,6 +89,7 @@ pub async fn stop(balancer: &Balancer) {
     let _ = tokio::time::timeout(STOP_TIMEOUT, finished).await;
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(balancer: &Arc<Balancer>) {
     offer::register_rpcs(balancer);
     replicas::register_rpcs(balancer);

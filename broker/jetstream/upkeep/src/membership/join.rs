@@ -18,6 +18,7 @@ impl Rpc for InviteRpc {
     type Response = bool;
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(server: &Arc<Server>, bootstrap: &Arc<Bootstrap>) {
     let joiner = Arc::new(Joiner { server: Arc::downgrade(server), bootstrap: Arc::clone(bootstrap) });
     let adopter = Arc::clone(&joiner);

@@ -225,6 +225,7 @@ struct LastContact {
     uptime: Duration,
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(server: &Arc<Server>) {
     server.nodes.peers().serve(LastContactRpc, server, |server: Arc<Server>, Json(node): Json<NodeId>| {
         let peers = server.nodes.peers();

@@ -89,8 +89,10 @@ impl Voters {
 /// Why the voters of the meta group were not changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ChangeFailed {
+    /// The change was not committed in time.
     #[error("the change timed out")]
     TimedOut,
+    /// The group refused the change, or has stopped.
     #[error(transparent)]
     Raft(#[from] levee_raft::Error),
 }

@@ -55,6 +55,7 @@ pub struct Rebuilds {
 }
 
 impl Rebuilds {
+    /// Creates it for the streams of `host`.
     pub fn new(host: Arc<StreamHost>) -> Arc<Self> {
         Arc::new(Self {
             host,

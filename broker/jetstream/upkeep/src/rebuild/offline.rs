@@ -58,6 +58,7 @@ pub async fn error(rebuilds: &Rebuilds, account: &AccountName, stream: &str) -> 
     Some(ApiError::stream_offline_because(reason))
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(rebuilds: &Arc<Rebuilds>) {
     rebuilds.host.nodes.peers().serve(OfflineReasonRpc, rebuilds, answer);
 }

@@ -18,7 +18,7 @@ use crate::rebuild::Rebuilds;
 
 /// What the reconciler does after [`prepare`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub enum Next {
+pub(crate) enum Next {
     /// It opens the replica, which is intact or has been emptied.
     Open,
     /// Nothing: the replica stays open.

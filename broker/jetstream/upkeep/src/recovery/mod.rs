@@ -50,6 +50,7 @@ pub struct Recovery {
 }
 
 impl Recovery {
+    /// Creates it for the streams of `host`.
     pub fn new(host: Arc<StreamHost>) -> Arc<Self> {
         Arc::new(Self {
             host,
@@ -70,6 +71,7 @@ impl Recovery {
     }
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(recovery: &Arc<Recovery>) {
     survey::register_rpcs(recovery);
     fence::register_rpcs(recovery);
@@ -78,6 +80,7 @@ pub fn register_rpcs(recovery: &Arc<Recovery>) {
 
 /// A recovery that is needed and possible.
 pub struct Prepared {
+    /// What the recovery will do.
     pub plan: RecoveryPlan,
     survivors: Survivors,
 }

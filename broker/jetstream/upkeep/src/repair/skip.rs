@@ -185,6 +185,7 @@ fn ranges<R: From<(Seq, Seq)>>(ranges: &[Range]) -> Vec<R> {
     ranges.iter().map(|range| R::from((Seq(range.first), Seq(range.last)))).collect()
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(host: &Arc<StreamHost>) {
     host.nodes.peers().serve(StatusRpc, host, handle_status);
     host.nodes.peers().serve(SkipRpc, host, handle_skip);

@@ -36,8 +36,16 @@ impl Rpc for ScrubRpc {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Command {
-    Start { group: Option<u64>, scope: ScrubRequest },
+    /// Begins a pass.
+    Start {
+        /// The only group to scrub, or `None` for all.
+        group: Option<u64>,
+        /// What the pass checks.
+        scope: ScrubRequest,
+    },
+    /// Ends the running pass.
     Stop,
+    /// Only reports.
     Status,
 }
 

@@ -71,6 +71,7 @@ struct Passes {
 }
 
 impl Scrubber {
+    /// Creates it for the streams of `host`.
     pub fn new(host: Arc<StreamHost>, rebuilds: Arc<Rebuilds>) -> Arc<Self> {
         Arc::new(Self {
             host,
@@ -112,6 +113,7 @@ pub fn start(scrubber: Arc<Scrubber>) -> impl Future<Output = ()> {
     }
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(scrubber: &Arc<Scrubber>) {
     control::register_rpcs(scrubber);
     digest::register_rpcs(scrubber);

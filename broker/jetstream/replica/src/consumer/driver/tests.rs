@@ -21,20 +21,6 @@ use crate::testing::{lead, serving};
 /// Time for a woken task to start running.
 const SOON: Duration = Duration::from_millis(20);
 
-impl Driver<ConsumerHost> {
-    /// Stops the driver's task from processing anything.
-    pub(crate) fn stop_task(&self) {
-        self.inbox.lock().ended = true;
-    }
-
-    /// Whether the dispatcher has the applied configuration.
-    pub(crate) fn is_up_to_date(&self, replica: &Replica) -> bool {
-        let dispatch = self.dispatch.lock();
-        replica
-            .read(|machine, _| machine.consumer(&self.name).is_some_and(|ledger| dispatch.is_current(ledger)))
-    }
-}
-
 /// A node that leads a stream with a consumer, and an unstarted driver for that consumer.
 async fn driver(deliver_subject: &str) -> (Arc<StreamHost>, Arc<Replica>, Arc<Driver<ConsumerHost>>) {
     let host = serving().await;

@@ -44,7 +44,7 @@ pub(crate) struct BatchPermit(Arc<AtomicUsize>);
 
 /// The result of offering a message to its batch.
 #[derive(Debug)]
-pub enum Offer {
+pub(crate) enum Offer {
     /// The message is buffered.
     Buffered,
     /// The batch is complete.

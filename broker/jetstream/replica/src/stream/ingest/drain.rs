@@ -218,6 +218,7 @@ struct Response {
     error: Option<String>,
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(host: &Arc<StreamHost>) {
     host.nodes.peers().serve(DrainRpc, host, answer);
 }

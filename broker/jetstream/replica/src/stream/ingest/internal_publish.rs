@@ -114,6 +114,7 @@ impl Body for Outcome {
     }
 }
 
+/// Serves this module's requests from other servers.
 pub fn register_rpcs(host: &Arc<StreamHost>) {
     host.nodes.peers().serve(PublishRpc, host, answer);
 }
