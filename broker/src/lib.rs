@@ -8,11 +8,10 @@ pub mod jetstream;
 pub mod node;
 
 pub mod config {
-    //! A server's configuration, and the checks of its keys and its object store.
+    //! A server's configuration, and the check of its encryption keys.
 
     pub use levee_config::*;
     pub use levee_storage::{KeyMatch, match_key};
-    pub use levee_tier::Probe;
 }
 
 pub mod monitor {

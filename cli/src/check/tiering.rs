@@ -1,6 +1,5 @@
 //! Whether the server can use its object store.
 
-use levee_broker::config::Probe as _;
 use levee_broker::config::levee::Tiering;
 
 use super::{Finding, Verdict};

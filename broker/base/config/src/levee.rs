@@ -7,9 +7,11 @@ mod metrics;
 mod opentelemetry;
 mod rate_limits;
 mod scrub;
-pub mod tiering;
+mod tiering;
 
 use std::time::Duration;
+
+pub use levee_tier::Settings as Tiering;
 
 pub use self::console::ConsoleMode;
 pub use self::event_gateway::EventGateway;
@@ -18,7 +20,6 @@ pub use self::metrics::Metrics;
 pub use self::opentelemetry::OpenTelemetry;
 pub use self::rate_limits::{Rate, RateLimit};
 pub use self::scrub::Scrub;
-pub use self::tiering::Tiering;
 use super::frontends::BlockReader;
 use super::grammar::{Entry, Problem};
 use super::options::{

@@ -1,10 +1,9 @@
 //! The `levee.tiering` block: the object store of tiered streams.
 
-mod settings;
-
 use std::time::Duration;
 
-pub use self::settings::{AccessKey, Credentials, InvalidSettings, Location, Tiering, parse_endpoint};
+use levee_tier::{AccessKey, Credentials, Location, Settings};
+
 use super::Levee;
 use crate::Config;
 use crate::grammar::{Entry, Problem};
@@ -52,7 +51,7 @@ pub(super) fn read(config: &mut Config, entry: &Entry, levee: &mut Levee) -> Res
 }
 
 impl Draft {
-    fn finish(self) -> Result<Tiering, &'static str> {
+    fn finish(self) -> Result<Settings, &'static str> {
         let location = self.location.ok_or("needs a url, such as \"s3://bucket/prefix\"")?;
         let credentials = match (self.access_key_id, self.secret_access_key, self.session_token) {
             (None, None, None) if self.instance_credentials => Credentials::Instance,
@@ -63,8 +62,8 @@ impl Draft {
             }
             _ => return Err("needs both access_key_id and secret_access_key"),
         };
-        let defaults = Tiering::new(location.clone());
-        let mut settings = Tiering {
+        let defaults = Settings::new(location.clone());
+        let mut settings = Settings {
             location,
             endpoint: self.endpoint,
             region: self.region,
@@ -86,7 +85,7 @@ fn location(entry: &Entry) -> Read<Location> {
 
 fn endpoint(entry: &Entry) -> Read<String> {
     let url = text(entry)?;
-    Tiering::check_endpoint(&url).map_err(|reason| entry.problem(format!("levee.tiering: {reason}")))?;
+    Settings::check_endpoint(&url).map_err(|reason| entry.problem(format!("levee.tiering: {reason}")))?;
     Ok(url)
 }
 

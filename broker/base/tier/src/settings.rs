@@ -4,11 +4,13 @@ use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use url::Url;
+use reqwest::Url;
 
-/// The settings of an object store. What is unset here comes from the `AWS_*` environment variables.
+use crate::{InvalidSettings, Tier};
+
+/// The settings of a [`crate::Tier`]. What is unset here comes from the `AWS_*` environment variables.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Tiering {
+pub struct Settings {
     /// The bucket or directory.
     pub location: Location,
     /// The URL of an S3-compatible server. Default: Amazon S3.
@@ -23,12 +25,18 @@ pub struct Tiering {
     pub cache_bytes: u64,
 }
 
-impl Tiering {
+impl Settings {
     /// The defaults for a location.
     #[must_use]
     pub fn new(location: Location) -> Self {
         let credentials = Credentials::Environment;
         Self { location, endpoint: None, region: None, credentials, ca_file: None, cache_bytes: 256 << 20 }
+    }
+
+    /// Writes, reads, lists and deletes a small object. The error names the step that failed.
+    pub async fn probe(&self) -> Result<(), String> {
+        let tier = Tier::open(self).map_err(|error| error.to_string())?;
+        tier.probe().await.map_err(|(step, error)| format!("can not {step} an object: {error}"))
     }
 
     /// Checks a value for [`Self::endpoint`]. The error does not quote it.
@@ -37,8 +45,7 @@ impl Tiering {
     }
 }
 
-/// Parses the URL of an S3-compatible server. The error does not quote it.
-pub fn parse_endpoint(text: &str) -> Result<Url, InvalidSettings> {
+pub(crate) fn parse_endpoint(text: &str) -> Result<Url, InvalidSettings> {
     let is_valid = |url: &Url| {
         matches!(url.scheme(), "http" | "https")
             && url.username().is_empty()
@@ -137,11 +144,6 @@ impl fmt::Debug for AccessKey {
         out.debug_struct("AccessKey").finish_non_exhaustive()
     }
 }
-
-/// Settings with which no request could succeed.
-#[derive(Debug, Eq, PartialEq, thiserror::Error)]
-#[error("{0}")]
-pub struct InvalidSettings(pub String);
 
 #[cfg(test)]
 mod tests {

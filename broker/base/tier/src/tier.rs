@@ -243,7 +243,7 @@ impl Tier {
         self.run(async move { shared.read(&object, object.frame_of(id)?, None).await }).await
     }
 
-    /// See [`crate::Probe`].
+    /// See [`Settings::probe`].
     pub(crate) async fn probe(&self) -> Result<(), (&'static str, Error)> {
         let directory = format!("probe-{:016x}", u64::from_le_bytes(random()));
         let name = format!("{directory}/object");

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_config::levee::tiering::parse_endpoint;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::prefix::PrefixStore;
 use object_store::{BackoffConfig, Certificate, ClientOptions, ObjectStore, RetryConfig};
 
 use super::transport::Connector;
+use crate::settings::parse_endpoint;
 use crate::{AccessKey, Credentials, InvalidSettings, Settings};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

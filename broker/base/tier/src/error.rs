@@ -34,3 +34,8 @@ impl Error {
         }
     }
 }
+
+/// Settings with which no request could succeed.
+#[derive(Debug, Eq, PartialEq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidSettings(pub(crate) String);

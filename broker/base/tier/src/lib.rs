@@ -10,7 +10,7 @@
 //! | `format.rs` | sealed frames of record blocks |
 //! | `cache.rs`, `read_ahead.rs` | frames in memory, shared fetches, and the detection of sequential readers |
 //! | `backend.rs`, `backend/` | requests to S3 or to a directory |
-//! | `probe.rs` | the check that a store can be used |
+//! | `settings.rs` | where the store is, and the credentials |
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
@@ -19,19 +19,16 @@ mod cache;
 mod error;
 mod format;
 mod metrics;
-mod probe;
 mod progress;
 mod read_ahead;
+mod settings;
 mod tier;
 mod window;
 
 pub use backend::Listed;
 pub use backend::files::Files;
 pub use cache::{Fetch, Hit};
-pub use error::Error;
+pub use error::{Error, InvalidSettings};
 pub use format::{Frame, Object, ObjectBuilder, ObjectLayout};
-pub use levee_config::levee::tiering::{
-    AccessKey, Credentials, InvalidSettings, Location, Tiering as Settings,
-};
-pub use probe::Probe;
+pub use settings::{AccessKey, Credentials, Location, Settings};
 pub use tier::Tier;
