@@ -8,7 +8,7 @@ pub mod advisory;
 pub mod bootstrap;
 pub mod checkpoint;
 pub mod directory;
-mod identity;
+pub mod identity;
 pub mod json_size;
 pub mod leader_wait;
 pub mod local_api;

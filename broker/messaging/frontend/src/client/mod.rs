@@ -182,27 +182,24 @@ impl<S> Client<S> {
 
     /// Checks the credentials against the current configuration, and applies its permissions and limits. The caller removes
     /// the subscriptions that are no longer allowed.
-    pub fn reauthenticate(&mut self) -> BoxFuture<'_, Result<(), Denial>> {
-        Box::pin(async move {
-            self.settings = self.port.settings.load_full();
-            let auth = self.port.auth.load_full();
-            let ((authenticator, connection), certificate) =
-                (auth.of(&self.handle), self.handle.certificate());
-            let given = self.credentials(*connection);
-            let identity = match self.handle.identity.load_full() {
-                Some(before) => authenticator.reauthenticate(&before, given, certificate).await,
-                None => authenticator.authenticate(given, certificate).await,
-            };
-            let identity = identity.map_err(|rejection| self.report_rejection(&rejection))?;
-            if self.publisher.account.is_some() {
-                self.admission.renew(&self.port.sessions, &identity);
-            } else {
-                let admitted = Admission::of_client(&self.port.sessions, &self.handle, &identity);
-                self.admission = admitted.map_err(|_| Denial::AccountFull)?;
-            }
-            self.join_account(identity);
-            Ok(())
-        })
+    pub async fn reauthenticate(&mut self) -> Result<(), Denial> {
+        self.settings = self.port.settings.load_full();
+        let auth = self.port.auth.load_full();
+        let ((authenticator, connection), certificate) = (auth.of(&self.handle), self.handle.certificate());
+        let given = self.credentials(*connection);
+        let identity = match self.handle.identity.load_full() {
+            Some(before) => authenticator.reauthenticate(&before, given, certificate).await,
+            None => authenticator.authenticate(given, certificate).await,
+        };
+        let identity = identity.map_err(|rejection| self.report_rejection(&rejection))?;
+        if self.publisher.account.is_some() {
+            self.admission.renew(&self.port.sessions, &identity);
+        } else {
+            let admitted = Admission::of_client(&self.port.sessions, &self.handle, &identity);
+            self.admission = admitted.map_err(|_| Denial::AccountFull)?;
+        }
+        self.join_account(identity);
+        Ok(())
     }
 
     fn credentials(&self, connection: ConnectionType) -> Credentials<'_> {
