@@ -191,7 +191,7 @@ fn create_moved(host: &Arc<StreamHost>) -> GroupId {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_that_was_created_and_moved_between_two_passes_gets_a_leader() {
     let (host, account) = (serving().await, AccountName::global());
-    levee_runtime::tasks::spawn("reconcile", run(Arc::clone(&host), Rebuilds::new(Arc::clone(&host))));
+    tasks::spawn("reconcile", run(Arc::clone(&host), Rebuilds::new(Arc::clone(&host))));
     // Once the first stream has a leader, meta has caught up. The second is reconciled after that.
     for name in ["FIRST", "SECOND"] {
         let (name, subjects) = (name.to_owned(), vec![name.to_owned()]);
