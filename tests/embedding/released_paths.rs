@@ -535,3 +535,17 @@ use levee_tier::{
     AccessKey as _, Credentials as _, Error as _, Fetch as _, Frame as _, Hit as _, InvalidSettings as _,
     Listed as _, Location as _, Object as _, ObjectBuilder as _, ObjectLayout as _, Settings as _, Tier as _,
 };
+
+/// An import does not check methods, and those of a leader's receivers cross a border between crates.
+#[expect(dead_code, reason = "it only has to compile")]
+fn control_receivers(
+    jetstream: &std::sync::Arc<levee_broker::jetstream::JetStream>,
+    led: &levee_broker::jetstream::stream::LeaderHandle,
+    info: &mut levee_protocol::api::StreamInfo,
+) {
+    let receivers = led.leader.receivers();
+    receivers.configure(jetstream, &led.replica);
+    receivers.describe(info);
+    receivers.leave();
+    receivers.stop();
+}

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use levee_protocol::api::{ApiError, SnapshotRequest};
-use levee_replica::released::HasHost;
+use levee_protocol::api::{ApiError, SnapshotRequest, StreamInfo};
+use levee_replica::released::{HasHost, ReceiverControl};
 use levee_replica::stream::Replica;
 
 use crate::backup::snapshot::Snapshot;
@@ -27,6 +27,24 @@ impl Receivers {
     /// Starts and stops readers to match the stream's configuration.
     pub fn configure(&self, jetstream: &Arc<impl HasHost>, replica: &Arc<Replica>) {
         self.reconfigure(jetstream.stream_host(), replica);
+    }
+}
+
+impl ReceiverControl for Receivers {
+    fn configure(&self, jetstream: &dyn HasHost, replica: &Arc<Replica>) {
+        self.reconfigure(jetstream.stream_host(), replica);
+    }
+
+    fn leave(&self) {
+        Self::leave(self);
+    }
+
+    fn stop(&self) {
+        Self::stop(self);
+    }
+
+    fn describe(&self, info: &mut StreamInfo) {
+        Self::describe(self, info);
     }
 }
 

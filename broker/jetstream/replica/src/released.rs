@@ -3,13 +3,46 @@
 
 use std::sync::Arc;
 
+use levee_protocol::api::StreamInfo;
+
 use crate::stream::ingest::{Ingest, PubAckStream};
-use crate::stream::{Replica, StreamHost};
+use crate::stream::{Leader, Replica, StreamHost};
 
 /// Implemented by `JetStream`.
 pub trait HasHost {
     /// The streams of the node.
     fn stream_host(&self) -> &Arc<StreamHost>;
+}
+
+impl<T: HasHost> HasHost for Arc<T> {
+    fn stream_host(&self) -> &Arc<StreamHost> {
+        T::stream_host(self)
+    }
+}
+
+/// The released methods of `mirror::Receivers`, which this crate cannot name either. They can be called on a trait object
+/// without importing the trait.
+pub trait ReceiverControl: Send + Sync {
+    /// Starts and stops readers to match the stream's configuration.
+    fn configure(&self, jetstream: &dyn HasHost, replica: &Arc<Replica>);
+
+    /// Deregisters from all origins.
+    fn leave(&self);
+
+    /// Stops all readers.
+    fn stop(&self);
+
+    /// Fills in the status of each origin.
+    fn describe(&self, info: &mut StreamInfo);
+}
+
+impl Leader {
+    /// The readers of the streams that this one mirrors or sources.
+    #[deprecated = "use `duty::<Receivers>()`"]
+    pub fn receivers(&self) -> &dyn ReceiverControl {
+        let found = self.duties.iter().find_map(|duty| duty.as_receivers());
+        found.expect("duties are registered before a replica opens")
+    }
 }
 
 impl Ingest {

@@ -188,6 +188,10 @@ impl Duty for Receivers {
     fn stop(&self) {
         Self::stop(self);
     }
+
+    fn as_receivers(&self) -> Option<&dyn levee_replica::released::ReceiverControl> {
+        Some(self)
+    }
 }
 
 /// Builds an origin's entry in the stream info.

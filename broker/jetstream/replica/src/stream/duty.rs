@@ -9,6 +9,7 @@ use levee_meta::server::Server;
 use levee_protocol::api::StreamInfo;
 use parking_lot::RwLock;
 
+use crate::released::ReceiverControl;
 use crate::stream::{Leader, Replica, StreamHost};
 
 /// One kind of work of one leader, which calls its duties in the order of their registration.
@@ -31,6 +32,11 @@ pub trait Duty: Any + Send + Sync {
 
     /// Ends its tasks, although references to the leader may remain.
     fn stop(&self) {}
+
+    /// Lets the released [`Leader::receivers`] find the duty that reads origins.
+    fn as_receivers(&self) -> Option<&dyn ReceiverControl> {
+        None
+    }
 }
 
 type Constructor = Box<dyn Fn() -> Box<dyn Duty> + Send + Sync>;

@@ -62,7 +62,7 @@ pub struct Leader {
     /// Consumers that a request is creating or updating exclusively.
     claimed: Mutex<BTreeSet<ConsumerName>>,
     /// What higher layers do while this node leads.
-    duties: Vec<Box<dyn Duty>>,
+    pub(crate) duties: Vec<Box<dyn Duty>>,
     /// Notifies this stream's readers of a stored message or the end of leadership.
     moved: Notify,
     tick_changed: Arc<Notify>,
