@@ -177,6 +177,11 @@ impl SourceFlags {
     }
 }
 
+/// The remedy of a failure to connect names the usual flags, which here are those of the target.
+fn with_source_flags(error: &anyhow::Error) -> anyhow::Error {
+    anyhow::Error::msg(crate::describe(error).replace(" --", " --from-").replace("--from-server", "--from"))
+}
+
 /// What all parts of a migration from nats-server share.
 struct Sides {
     source: Side,
@@ -217,7 +222,8 @@ impl Migrate {
             self.topics.is_empty() && self.source.from_property.is_empty(),
             "--topic and --from-property need a source like {KAFKA_SCHEME}HOST:PORT"
         );
-        let source = Side::connect("source", self.source.connection(self.target.timeout)).await?;
+        let source = Side::connect("source", self.source.connection(self.target.timeout)).await;
+        let source = source.map_err(|error| with_source_flags(&error))?;
         let target = Side::connect("target", self.target.clone()).await?;
         let sides = Sides { source, target, options: self };
         let names = plan::check(&sides, report).await?;

@@ -120,5 +120,6 @@ async fn a_client_without_the_authority_is_told_the_flag() -> Result<()> {
     let secured = Secured::start(None, "", "").await?;
     let (dir, url) = (secured.cluster.dir(), secured.cluster.node(0).url());
 
-    levee(dir, &["status", "-s", &url]).await?.refused("with --tlsca")
+    levee(dir, &["status", "-s", &url]).await?.refused("with --tlsca")?;
+    levee(dir, &["migrate", "--once", "--from", &url]).await?.refused("with --from-tlsca")
 }
