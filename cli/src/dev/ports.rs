@@ -10,6 +10,8 @@ const GATEWAY_OFFSET: u16 = 8080 - 4222;
 const KAFKA_OFFSET: u16 = 9092 - 4222;
 /// From 1883 up to the default client port.
 const MQTT_DISTANCE: u16 = 4222 - 1883;
+/// Lower ports belong to the system's services, and root could take them.
+const UNPRIVILEGED_MIN: u16 = 1024;
 
 /// The TCP ports of one node.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -48,11 +50,15 @@ impl Ports {
                     cluster: take(first.checked_add(2000 + at))?,
                     gateway: take(first.checked_add(GATEWAY_OFFSET + at))?,
                     kafka: take(first.checked_add(KAFKA_OFFSET + at))?,
-                    mqtt: take(first.checked_sub(MQTT_DISTANCE - at))?,
+                    mqtt: take(mqtt_port(first, at))?,
                 })
             })
             .collect()
     }
+}
+
+fn mqtt_port(first_client: u16, at: u16) -> Option<u16> {
+    first_client.checked_sub(MQTT_DISTANCE - at).filter(|port| *port >= UNPRIVILEGED_MIN)
 }
 
 /// UDP ports for links, chosen in the same way. With the default client port they begin at 7722.
@@ -67,6 +73,11 @@ pub(super) fn link_ports(first_client: u16, nodes: u16) -> anyhow::Result<Vec<u1
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_mqtt_port_follows_the_client_port_but_is_never_privileged() {
+        assert_eq!([4222, 3000, 2000].map(|first| mqtt_port(first, 1)), [Some(1884), None, None]);
+    }
 
     #[test]
     fn a_port_that_is_taken_is_replaced_and_none_is_chosen_twice() {
