@@ -211,10 +211,12 @@ impl Problem {
 }
 
 /// Sorts problems, and keeps one for each kind and affected thing: the one that was noticed first. Errors come first, and
-/// the problems of servers and sites before those of streams, which they often cause.
+/// the problems of servers and sites before those of streams, which they often cause. Internal `$` streams come last.
 pub fn normalize(problems: &mut Vec<Problem>) {
-    fn key(problem: &Problem) -> (Severity, bool, &str, &Affected) {
-        (problem.severity, problem.affected.account.is_some(), &problem.kind, &problem.affected)
+    fn key(problem: &Problem) -> (Severity, bool, bool, &str, &Affected) {
+        let affected = &problem.affected;
+        let is_internal = affected.stream.as_ref().is_some_and(|name| name.starts_with('$'));
+        (problem.severity, affected.account.is_some(), is_internal, &problem.kind, affected)
     }
     let age = |problem: &Problem| (problem.since.is_none(), problem.since);
     problems.sort_by(|one, other| key(one).cmp(&key(other)).then_with(|| age(one).cmp(&age(other))));
@@ -288,6 +290,16 @@ mod tests {
             first_of_each_kind(&problems, 2).map(|problem| problem.kind.as_str()).collect();
 
         assert_eq!(shown, ["stream_unavailable", "stream_unavailable", "disk_filling"]);
+    }
+
+    #[test]
+    fn the_problems_of_internal_streams_come_last() {
+        let [internal, own] =
+            ["$MQTT_sessions", "ORDERS"].map(|name| STREAM_UNAVAILABLE.of(Affected::stream("A", name), ""));
+
+        let merged = merge([report(&[internal.clone(), own.clone()])]);
+
+        assert_eq!(merged, [own, internal]);
     }
 
     #[test]
