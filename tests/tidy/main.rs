@@ -151,12 +151,7 @@ const NAMES: &[(&str, &[&str])] = &[
     ("quinn", &["broker/messaging/cluster/src/site/"]),
     (
         "tokio::net",
-        &[
-            "broker/base/runtime/src/net/",
-            "cli/connect/src/http.rs",
-            "cli/src/connection/raw.rs",
-            "cli/src/dev",
-        ],
+        &["broker/base/runtime/src/net/", "cli/connect/src/http.rs", "cli/src/connection/", "cli/src/dev"],
     ),
     // Only answers and advisories differ.
     (
