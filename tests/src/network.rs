@@ -144,7 +144,12 @@ impl Network {
         let lines = hosts.iter().map(|host| format!("{} {name}\n", host.address));
         std::fs::write(file, lines.collect::<String>())
             .with_context(|| format!("write {}", file.display()))?;
-        let mount = format!("mount --bind '{}' /etc/hosts && exec \"$@\"", file.display());
+        // The new mount namespace has copies of other tests' disks, which would stay busy for as long as the node runs.
+        let release = format!(
+            "findmnt -rno TARGET | grep -F '{}/' | xargs -r umount -l 2>/dev/null",
+            crate::place::common()?.display()
+        );
+        let mount = format!("{release}; mount --bind '{}' /etc/hosts && exec \"$@\"", file.display());
         for host in &mut hosts {
             host.within.extend(["unshare", "--mount", "sh", "-c", &mount, "sh"].map(str::to_owned));
         }
