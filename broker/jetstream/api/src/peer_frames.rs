@@ -198,4 +198,42 @@ mod tests {
         };
         wait_until("all are told that nobody is there", are_refused).await;
     }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_busy_stream_does_not_block_the_peer_link() {
+        let jetstream = serving().await;
+        let (name, subjects) = ("S".to_owned(), vec!["s".to_owned()]);
+        let config = StreamConfig { name, subjects, max_msgs: -1, ..StreamConfig::default() };
+        let replica = lead(&jetstream.host, &AccountName::global(), config).await.replica;
+        let mut client =
+            LocalClient::subscribe(jetstream.server.router(), &AccountName::global(), b"client.>", 1 << 20);
+        let (node, group) = (Arc::clone(&jetstream), replica.group_id());
+        let (brought, behind) = channel();
+        let bring = async move {
+            for (kind, subject, reply) in [
+                (Forward::Publish, "s", "client.ack"),
+                (Forward::Publish, "s", "client.batch.$FI"),
+                (Forward::Request, "$JS.API.DIRECT.GET.S", "client.get"),
+            ] {
+                let (subject, reply, payload) = (subject.as_bytes(), reply.as_bytes(), &b"{\"seq\":1}"[..]);
+                let message = Inbound::one(MessageRef { subject, reply, header: b"", payload });
+                let frame = forward::encode(&AccountName::global(), group, &message);
+                node.nodes.peers().forward(node.nodes.node(), kind, frame).unwrap();
+            }
+            let _ = brought.send(());
+        };
+
+        {
+            let _busy = block_readers(&replica);
+            tasks::spawn("reads from a node", bring);
+            assert!(behind.recv_timeout(Duration::from_secs(10)).is_ok());
+        }
+
+        let mut answers = 0;
+        wait_until("all are answered", || {
+            answers += client.by_ref().count();
+            answers == 3
+        })
+        .await;
+    }
 }

@@ -725,19 +725,15 @@ fn replies_or_fate(outcome: Outcome, count: u32) -> Result<Vec<PublishReply>, Fa
 
 #[cfg(test)]
 mod tests {
-    use std::sync::mpsc::sync_channel;
-
-    use levee_cluster::kinds::Forward;
     use levee_protocol::api::Republish;
     use levee_protocol::ids::Seq;
     use levee_router::local_client::LocalClient;
     use levee_router::{Arrival, MessageRef};
-    use levee_runtime::tasks;
     use levee_runtime::testing::wait_until;
 
     use super::*;
+    use crate::stream::LeaderHandle;
     use crate::stream::forward::receipt::Origin;
-    use crate::stream::{LeaderHandle, forward};
     use crate::testing::{Publishes, lead, serving};
 
     async fn leading(host: &Arc<StreamHost>, subject: &str, republish: Option<Republish>) -> LeaderHandle {
@@ -799,42 +795,6 @@ mod tests {
         assert!(remembers());
 
         wait_until("it is forgotten", || !remembers()).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_busy_stream_does_not_block_the_peer_link() {
-        let host = serving().await;
-        let replica = leading(&host, "s", None).await.replica;
-        let mut client =
-            LocalClient::subscribe(host.server.router(), &AccountName::global(), b"client.>", 1 << 20);
-        let (node, group) = (Arc::clone(&host), replica.group_id());
-        let (brought, behind) = sync_channel(1);
-        let bring = async move {
-            for (kind, subject, reply) in [
-                (Forward::Publish, "s", "client.ack"),
-                (Forward::Publish, "s", "client.batch.$FI"),
-                (Forward::Request, "$JS.API.DIRECT.GET.S", "client.get"),
-            ] {
-                let (subject, reply, payload) = (subject.as_bytes(), reply.as_bytes(), &b"{\"seq\":1}"[..]);
-                let message = Inbound::one(MessageRef { subject, reply, header: b"", payload });
-                let frame = forward::encode(&AccountName::global(), group, &message);
-                node.nodes.peers().forward(node.nodes.node(), kind, frame).unwrap();
-            }
-            let _ = brought.send(());
-        };
-
-        {
-            let _busy = replica.machine.write();
-            tasks::spawn("reads from a node", bring);
-            assert!(behind.recv_timeout(Duration::from_secs(10)).is_ok());
-        }
-
-        let mut answers = 0;
-        wait_until("all are answered", || {
-            answers += client.by_ref().count();
-            answers == 3
-        })
-        .await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
