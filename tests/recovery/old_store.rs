@@ -3,6 +3,7 @@
 //! store and recorded the responses.
 
 mod second;
+mod third;
 
 use std::path::Path;
 use std::process::Command;

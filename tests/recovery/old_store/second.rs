@@ -20,7 +20,7 @@ use super::{accounts_with_operator, extract, replay, store_format};
 const ARCHIVE: &[u8] = include_bytes!("second.tar.gz");
 const ANSWERS: &str = include_str!("second.json");
 const STORE_KEY: &str = "the key of the test fixture";
-const HOOK_SECRET: &str = "the secret of the hook";
+pub(super) const HOOK_SECRET: &str = "the secret of the hook";
 
 #[tokio::test]
 async fn a_store_of_the_second_release_opens_whole_and_keeps_working() -> Result<()> {
@@ -59,16 +59,23 @@ async fn a_store_of_the_second_release_is_whole_after_the_upgrade_is_finalized()
 }
 
 /// West runs on a copy of the store, and east never starts.
-struct OldStore {
-    sites: Sites,
-    gateway: Port,
-    mqtt: Port,
-    answers: Value,
+pub(super) struct OldStore {
+    pub(super) sites: Sites,
+    pub(super) gateway: Port,
+    pub(super) mqtt: Port,
+    pub(super) answers: Value,
 }
 
 impl OldStore {
     /// `None` if the server under test is not Levee.
     async fn start(test: &str) -> Result<Option<Self>> {
+        let Some(mut old) = Self::unpack(test, ARCHIVE, ANSWERS).await? else { return Ok(None) };
+        old.restart().await?;
+        Ok(Some(old))
+    }
+
+    /// Like [`Self::start`], for any store with these contents, and without starting its server.
+    pub(super) async fn unpack(test: &str, archive: &[u8], answers: &str) -> Result<Option<Self>> {
         if !Program::subject()?.is_levee() {
             skip::not_claimed(test, "a store of Levee");
             return Ok(None);
@@ -84,29 +91,27 @@ impl OldStore {
         let sites = Sites::with(plan).await?;
 
         let store = sites.west.cluster.node(0).store();
-        extract(ARCHIVE, store)?;
+        extract(archive, store)?;
         let key = format!("domain: west, key: \"{STORE_KEY}\"");
         let tier = format!("levee {{\n  tiering {{ url: \"file://{}/tier\" }}\n", store.display());
         sites.west.cluster.reword(0, &[("domain: west", &key), ("levee {\n", &tier)])?;
-        let mut old = Self { sites, gateway, mqtt, answers: serde_json::from_str(ANSWERS)? };
-        old.restart().await?;
-        Ok(Some(old))
+        Ok(Some(Self { sites, gateway, mqtt, answers: serde_json::from_str(answers)? }))
     }
 
-    async fn restart(&mut self) -> Result<()> {
+    pub(super) async fn restart(&mut self) -> Result<()> {
         self.sites.west.start()?;
         self.sites.west.cluster.answers(0).await
     }
 
-    fn operator_url(&self) -> String {
+    pub(super) fn operator_url(&self) -> String {
         format!("nats://operator:operator@{}", self.sites.west.cluster.node(0).address())
     }
 
-    async fn replay(&self, part: &str) -> Result<()> {
+    pub(super) async fn replay(&self, part: &str) -> Result<()> {
         replay(&self.sites.west.cluster, self.answers[part].as_array().context("no steps")?).await
     }
 
-    async fn continue_work(&self) -> Result<()> {
+    pub(super) async fn continue_work(&self) -> Result<()> {
         self.send_events().await?;
         self.resume_sessions().await?;
         promote(&self.sites.west).await?;
@@ -164,12 +169,12 @@ async fn promote(west: &Site) -> Result<()> {
     west.levee(&command.split(' ').collect::<Vec<_>>()).await?.success().map(drop)
 }
 
-async fn next_message(connection: &mut Connection) -> Result<Publish> {
+pub(super) async fn next_message(connection: &mut Connection) -> Result<Publish> {
     let (kind, body) =
         tokio::time::timeout(PATIENCE, connection.read()).await.context("no MQTT message")??;
     Publish::parse(kind, body)
 }
 
-fn address(port: &Port) -> SocketAddr {
+pub(super) fn address(port: &Port) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port.number()).into()
 }

@@ -1,0 +1,108 @@
+//! A store that the third release (commit d180bf75) wrote before it was killed, and a backup that it made. The store has the
+//! contents of the [second](super::second) at feature level 3. It adds compressed and partitioned streams, a Kafka producer and
+//! group, a tiered stream with a source, confirmed republishing, overlapping filters, a history of epochs, a newer hook dialect,
+//! and changes of an MQTT session. `third.py` wrote both and recorded the responses.
+
+use anyhow::{Context as _, Result, ensure};
+use levee_tests::client::http_request;
+use levee_tests::mqtt::{Connection, PUBACK, PUBLISH};
+use levee_tests::ports::Port;
+use levee_tests::upgrade;
+use levee_tests::wait::{PATIENCE, wait_until};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+
+use super::second::{HOOK_SECRET, OldStore, address, next_message};
+use super::store_format;
+
+const ARCHIVE: &[u8] = include_bytes!("third.tar.gz");
+const ANSWERS: &str = include_str!("third.json");
+const BACKUP_KEY: &str = "the key of the backup in the test fixture";
+
+#[tokio::test]
+async fn a_store_of_the_third_release_opens_whole_and_keeps_working() -> Result<()> {
+    let test = "a_store_of_the_third_release_opens_whole";
+    let Some(mut old) = OldStore::unpack(test, ARCHIVE, ANSWERS).await? else { return Ok(()) };
+    let kafka = Port::take()?;
+    let block = format!("levee {{\n  kafka {{ listen: \"{}\" }}\n", address(&kafka));
+    old.sites.west.cluster.reword(0, &[("levee {\n", &block)])?;
+    let read_everything = async |old: &OldStore| {
+        old.replay("opened").await?;
+        wait_until("the topic and its group", PATIENCE, async || {
+            replay_kafka(old, &kafka, "kafka_reads").await.map(Some)
+        })
+        .await
+    };
+
+    old.restart().await?;
+    read_everything(&old).await?;
+    // Repeat, from the checkpoints that this build wrote over the old ones.
+    old.sites.west.cluster.stop(0).await?;
+    old.restart().await?;
+    read_everything(&old).await?;
+    replay_kafka(&old, &kafka, "kafka_writes").await?;
+    old.continue_work().await?;
+    call_hook(&old).await?;
+    reach_last_filter(&old).await?;
+
+    assert_eq!(upgrade::status(&old.operator_url()).await?["level"], 3);
+    let format = store_format(&old.sites.west.cluster)?;
+    assert_eq!(format, "levee store format 4\n", "the third release must still be able to open it");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_backup_of_the_third_release_is_restored() -> Result<()> {
+    let test = "a_backup_of_the_third_release_is_restored";
+    let Some(mut old) = OldStore::unpack(test, ARCHIVE, ANSWERS).await? else { return Ok(()) };
+    let dir = old.sites.west.cluster.node(0).store().to_owned();
+    for lost in ["jetstream", "tier"] {
+        std::fs::remove_dir_all(dir.join(lost))?;
+    }
+    std::fs::create_dir(dir.join("tier"))?;
+    std::fs::write(dir.join("key"), BACKUP_KEY)?;
+    old.restart().await?;
+
+    let [backups, key] = ["backups", "key"].map(|name| dir.join(name).display().to_string());
+    old.sites.west.levee(&["backup", "restore", "--from", &backups, "--key-file", &key]).await?.success()?;
+
+    old.replay("restored").await
+}
+
+/// Sends the recorded frames to the Kafka port, and compares the responses byte for byte.
+async fn replay_kafka(old: &OldStore, port: &Port, part: &str) -> Result<()> {
+    let mut socket = TcpStream::connect(address(port)).await?;
+    for step in old.answers[part].as_array().context("no steps")? {
+        let request: Vec<u8> = serde_json::from_value(step["request"].clone())?;
+        let expected: Vec<u8> = serde_json::from_value(step["response"].clone())?;
+        socket.write_u32(request.len().try_into()?).await?;
+        socket.write_all(&request).await?;
+        let mut response = vec![0; socket.read_u32().await?.try_into()?];
+        socket.read_exact(&mut response).await?;
+        ensure!(response == expected, "to {request:?}\nexpected {expected:?}\n     got {response:?}");
+    }
+    Ok(())
+}
+
+/// The hook has kept its dialect and its secret.
+async fn call_hook(old: &OldStore) -> Result<()> {
+    for (secret, expected) in [("wrong", 401), (HOOK_SECRET, 202)] {
+        let headers = format!("X-Gitlab-Token: {secret}\r\nContent-Type: application/json\r\n");
+        let body = r#"{"object_kind": "push"}"#;
+        let (status, response) =
+            http_request(address(&old.gateway), "POST /v1/hooks/code", &headers, body).await?;
+        ensure!(status == expected, "{status} {response}");
+    }
+    Ok(())
+}
+
+/// The session has the filter that was stored as a change.
+async fn reach_last_filter(old: &OldStore) -> Result<()> {
+    const QOS_1: u8 = 0x02;
+    let mut panel = Connection::open(address(&old.mqtt), "panel").await?;
+    let mut switch = Connection::open(address(&old.mqtt), "switch").await?;
+    switch.send(PUBLISH | QOS_1, &[&[0, 12], b"light/garden", &[0, 1], b"on"]).await?;
+    switch.expect(PUBACK).await?;
+    assert_eq!(next_message(&mut panel).await?.payload, "on");
+    Ok(())
+}
