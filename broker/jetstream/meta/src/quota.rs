@@ -32,7 +32,7 @@ use crate::advisory;
 use crate::server::Server;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-/// A rejection triggers a new sample. This divisor limits the share of time spent on those.
+/// An admission can trigger a new sample. This divisor limits the share of time spent on those.
 const RESAMPLE_TIME_DIVISOR: u64 = 20;
 /// After this many rounds without writes, everything written is also applied, and sampling is skipped.
 const IDLE_AFTER_ROUNDS: u32 = 2;
@@ -46,8 +46,10 @@ pub struct Quota {
     memory: Bound,
     /// Of accounts that have bounds.
     accounts: ArcSwap<Allowances>,
-    /// Rejections trigger no new sample before this time, in clock ticks.
+    /// Admissions trigger no new sample before this time, in clock ticks.
     resample_at: AtomicU64,
+    /// Whether a stream has got its leader here since the last sample.
+    is_outdated: AtomicBool,
     /// Cluster-wide usage of these accounts' streams.
     usage: Mutex<UsageByStream>,
     /// Nodes that need a full report instead of a delta.
@@ -171,6 +173,7 @@ impl Quota {
             memory: bound("max_mem"),
             accounts: ArcSwap::default(),
             resample_at: AtomicU64::new(0),
+            is_outdated: AtomicBool::new(false),
             usage: Mutex::default(),
             needs_full_report: Mutex::default(),
         };
@@ -440,16 +443,29 @@ impl Quota {
         meta: &Meta,
         replicas: &impl LocalReplicas,
     ) -> Result<Charge, ApiError> {
+        if self.is_outdated.load(Ordering::Relaxed) {
+            self.resample(meta, replicas);
+        }
         self.admit(stream, bytes).or_else(|refused| {
-            let begun = clock::ticks();
-            if begun < self.resample_at.load(Ordering::Relaxed) {
-                return Err(refused);
-            }
-            self.sample(meta, replicas);
-            let ended = clock::ticks();
-            self.resample_at.store(ended + (ended - begun) * RESAMPLE_TIME_DIVISOR, Ordering::Relaxed);
-            self.admit(stream, bytes)
+            if self.resample(meta, replicas) { self.admit(stream, bytes) } else { Err(refused) }
         })
+    }
+
+    /// Samples usage, unless that has taken its share of time. Returns whether it did.
+    fn resample(&self, meta: &Meta, replicas: &impl LocalReplicas) -> bool {
+        let begun = clock::ticks();
+        if begun < self.resample_at.load(Ordering::Relaxed) {
+            return false;
+        }
+        self.sample(meta, replicas);
+        let ended = clock::ticks();
+        self.resample_at.store(ended + (ended - begun) * RESAMPLE_TIME_DIVISOR, Ordering::Relaxed);
+        true
+    }
+
+    /// Makes the next admission sample first. After a restart, the last sample lacks what a new leader has stored.
+    pub fn note_new_leader(&self) {
+        self.is_outdated.store(true, Ordering::Relaxed);
     }
 
     /// Whether the stream's account has a limit that the stream counts toward.
@@ -470,6 +486,7 @@ impl Quota {
 
     /// Samples usage. Returns that of the streams that this node leads.
     fn sample(&self, meta: &Meta, replicas: &impl LocalReplicas) -> UsageByStream {
+        self.is_outdated.store(false, Ordering::Relaxed);
         let landed = self.landed();
         let (mut here, mut led) = (Used::default(), UsageByStream::new());
         for ReplicaSize { assignment, local_bytes, total_bytes, led_in } in replicas.sizes() {

@@ -178,6 +178,7 @@ impl Leader {
                 tasks: tasks::Scope::default(),
             }
         });
+        host.quota().note_new_leader();
         leader.spawn_essential("stream ingest", Arc::clone(&leader.ingest).run());
         // Data of an account that lost JetStream is left untouched.
         if host.server.accounts().may_have_streams(&replica.assignment().account) {
