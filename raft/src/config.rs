@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use crate::quiesce::instance::Opening;
-
 /// Settings shared by all groups of a node. The defaults suit nodes of one site; change the times together.
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -128,7 +126,7 @@ impl Config {
     }
 
     /// Derives openraft's configuration.
-    pub(crate) fn openraft(&self, opening: Opening) -> openraft::Config {
+    pub(crate) fn openraft(&self) -> openraft::Config {
         let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
         openraft::Config {
             cluster_name: "levee".to_owned(),
@@ -148,18 +146,18 @@ impl Config {
             state_machine_channel_size: Some(256),
             // Unused statistics: each group has a ring of this size for each of six stages.
             log_stage_capacity: Some(16),
-            api_batch_capacity: 256,
+            api_batch_capacity: Some(256),
             // Followers start receiving an append while the leader's own fsync is in flight.
             broadcast_submitted_on_append: Some(true),
             enable_pre_vote: Some(true),
             // `election/mod.rs` replaces openraft's timers.
             enable_tick: false,
-            // A restarted leader must win a new election, because its leadership and its followers' knowledge
-            // of it ended with its process. Both survive when it was only quiesced.
-            enable_leader_restore: Some(opening == Opening::Resumed),
+            enable_elect: false,
+            // A restarted leader would depose its successor, because this campaign has no pre-vote.
+            enable_leader_restore: Some(false),
             // A follower's log shrinks when it is rebuilt, or when an unsynced one loses its tail.
             allow_log_reversion: Some(true),
-            backoff: "20ms 50ms 100ms ...500ms".to_owned(),
+            backoff: Some("20ms 50ms 100ms ...500ms".to_owned()),
             ..openraft::Config::default()
         }
     }

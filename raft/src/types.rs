@@ -29,7 +29,9 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = openraft::impls::Vote<LeaderId>;
-    type Payload = openraft::EntryPayload<Proposed, NodeId, EmptyNode>;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<NodeId, EmptyNode>;
+    type Payload = openraft::EntryPayload<Proposed, Membership>;
     type Entry = openraft::Entry<LeaderId, Self::Payload>;
     type AsyncRuntime = crate::runtime::Runtime;
     type Responder<T>
@@ -53,7 +55,7 @@ pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Fatal = openraft::errors::Fatal<TypeConfig>;
 pub(crate) type Raft = openraft::Raft<TypeConfig, crate::store::state_machine::MachineGuard>;
 pub(crate) type AppendRequest = openraft::raft::AppendEntriesRequest<TypeConfig>;
-pub(crate) type AppendResponse = openraft::raft::AppendEntriesResponse<TypeConfig>;
+pub(crate) type AppendResult = openraft::raft::AppendResult<TypeConfig>;
 pub(crate) type VoteRequest = openraft::raft::VoteRequest<TypeConfig>;
 pub(crate) type VoteResponse = openraft::raft::VoteResponse<TypeConfig>;
 

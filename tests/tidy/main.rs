@@ -36,7 +36,6 @@ const GENERATED: &[&str] = &["target", "levee-data", "__pycache__", "node_module
 /// The crates of the product, from the bottom up, and the crates directly below each. A manifest may name those and whatever is
 /// below them.
 const DIRECTIONS: &[(&str, &[&str])] = &[
-    ("base2histogram", &[]),
     ("levee-protocol", &[]),
     ("levee-kafka-wire", &[]),
     ("levee-broker-core", &["levee-protocol"]),

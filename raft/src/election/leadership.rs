@@ -45,17 +45,14 @@ pub(crate) fn follow(core: &Arc<GroupCore>, raft: &Raft) -> JoinHandle<()> {
     let core = Arc::downgrade(core);
     spawn("leadership", async move {
         loop {
-            let mut now = leadership(
-                &server.borrow_and_update(),
-                own.borrow_and_update().as_ref(),
-                *majority.borrow_and_update(),
-            );
+            let seen = server.borrow_and_update().clone();
+            let mut now = leadership(&seen, own.borrow_and_update().as_ref(), *majority.borrow_and_update());
             let Some(group) = core.upgrade() else { return };
             now.leading &= !group.election().has_resigned(now.raft_term);
             group.set_leadership(now);
             drop(group);
             tokio::select! {
-                changed = server.changed() => if changed.is_err() { break },
+                changed = server.wait_until(|now| !is_same_state(now, &seen)) => if changed.is_err() { break },
                 changed = own.changed() => if changed.is_err() { break },
                 changed = majority.changed() => if changed.is_err() { break },
             }
@@ -63,6 +60,15 @@ pub(crate) fn follow(core: &Arc<GroupCore>, raft: &Raft) -> JoinHandle<()> {
         let fatal = all.borrow_watched().running_state.clone().err();
         stopped(&core, fatal);
     })
+}
+
+/// Ignores the time of the leader's last contact, which changes with every append.
+fn is_same_state(one: &ServerMetrics, other: &ServerMetrics) -> bool {
+    let state = |server: &ServerMetrics| {
+        let members = [&server.membership_config, &server.committed_membership_config];
+        (server.vote, server.state, server.current_leader, members.map(|members| *members.log_id()))
+    };
+    state(one) == state(other)
 }
 
 fn stopped(core: &Weak<GroupCore>, fatal: Option<Fatal>) {

@@ -312,6 +312,10 @@ impl Groups {
             if now >= vacancy.due && core.protected_candidate(&self.suspects).is_none() && !defers() {
                 let leader = core.leadership.borrow().leader;
                 let died = leader.is_some_and(|leader| self.suspects.contains(leader));
+                if matches!(loss, LeaderLoss::NoContact(_)) {
+                    // Only now, because the lease stays released even if the leader does make contact.
+                    core.release_leader_lease();
+                }
                 // A node that reaches no quorum may be the partitioned one. Without a pre-vote it would
                 // depose a healthy leader.
                 let is_certain = died && core.instance.server(|server| self.may_win(server)).unwrap_or(false);

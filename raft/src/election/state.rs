@@ -154,6 +154,11 @@ impl Election {
         self.leader_contact_at > 0 && elapsed(self.leader_contact_at, now) <= limit
     }
 
+    /// Whether the known leader is another node that has sent nothing since this one opened the group.
+    pub(crate) fn follows_unheard_leader(&self, seen: &Leadership) -> bool {
+        self.leader_contact_at == 0 && seen.leader.is_some_and(|leader| leader != self.node)
+    }
+
     /// Whether the leader of `raft_term` is known to no longer lead.
     pub(crate) fn is_leader_lost(&self, raft_term: u64) -> bool {
         self.leader_lost_term == raft_term

@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::group::reset::stored_vote;
 use crate::group::{Group, Stopping};
 use crate::quiesce::instance::ServerMetrics;
-use crate::types::{AppendRequest, AppendResponse, Entry, LeaderId, LogId, Membership, Vote, log_id};
+use crate::types::{AppendRequest, Entry, LeaderId, LogId, Membership, Vote, log_id};
 
 /// The leader in whose name the membership is appended. No node has this id.
 const NO_NODE: NodeId = NodeId(0);
@@ -66,8 +66,8 @@ impl Group {
             entries: vec![entry],
         };
         match raft.append_entries(request).await {
-            Ok(AppendResponse::Success) => {}
-            Ok(_) => return Err(refused("this replica's log or vote changed meanwhile")),
+            Ok(Ok(_)) => {}
+            Ok(Err(_)) => return Err(refused("this replica's log or vote changed meanwhile")),
             Err(error) => return Err(Error::Stopped { group: core.id, reason: error.to_string() }),
         }
         core.clear_vote_floor_if_reached();

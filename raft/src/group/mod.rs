@@ -281,7 +281,7 @@ impl Group {
             checkpointed: next(&self.0.applied.checkpointed_next),
             purged: self.0.log.purged().map(|id| id.index),
             voters: members.voter_ids().collect(),
-            learners: members.learner_ids().collect(),
+            learners: members.non_write_voter_ids().collect(),
             replicas: replicas
                 .map(|(node, matched)| ReplicaStatus {
                     node: *node,
@@ -314,7 +314,7 @@ impl Group {
             checkpointed: last,
             purged: core.log.purged().map(|id| id.index),
             voters: known.membership_config.membership().voter_ids().collect(),
-            learners: known.membership_config.membership().learner_ids().collect(),
+            learners: known.membership_config.membership().non_write_voter_ids().collect(),
             replicas: Vec::new(),
             stopped: None,
             quiesced: true,
@@ -520,7 +520,8 @@ impl Group {
             let mut configs = [&server.membership_config, &server.committed_membership_config].into_iter();
             configs.all(|config| {
                 let members = config.membership();
-                members.get_joint_config().iter().eq([voters]) && members.learner_ids().next().is_none()
+                members.get_joint_config().iter().eq([voters])
+                    && members.non_write_voter_ids().next().is_none()
             })
         };
         self.0.instance.server(is_so).unwrap_or(false)

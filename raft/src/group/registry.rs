@@ -25,7 +25,7 @@ use crate::group::reset::{read_floor, stored_vote};
 use crate::group::{Group, GroupCore, Stopping};
 use crate::machine::ReplicatedMachine;
 use crate::quiesce;
-use crate::quiesce::instance::{Configs, Instance, Opening};
+use crate::quiesce::instance::{Instance, Opening};
 use crate::rebuild::{Rebuilds, read_loss};
 use crate::repair::Repairs;
 use crate::replication::codec;
@@ -62,7 +62,7 @@ pub struct Groups {
     pub(crate) storage: Arc<Storage>,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) config: Arc<Config>,
-    openraft: Arc<Configs>,
+    openraft: Arc<openraft::Config>,
     open: RwLock<HashMap<GroupId, Slot>>,
     pub(crate) dirty: Arc<DirtyGroups>,
     pub(crate) suspects: Arc<Suspects>,
@@ -99,7 +99,7 @@ impl Groups {
             node,
             storage,
             transport: network,
-            openraft: Arc::new(Configs::new(&config)),
+            openraft: Arc::new(config.openraft()),
             config: Arc::new(config.clone()),
             open: RwLock::default(),
             dirty: Arc::default(),

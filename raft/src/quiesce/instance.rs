@@ -19,7 +19,6 @@ use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use crate::config::Config;
 use crate::election::leadership;
 use crate::error::Error;
 use crate::group::reset::stored_vote;
@@ -28,7 +27,7 @@ use crate::replication::network::{Links, Network};
 use crate::runtime::tasks::spawn;
 use crate::store::log_store::LogStore;
 use crate::store::state_machine::{MachineGuard, StateMachine};
-use crate::types::{Raft, TypeConfig, Vote};
+use crate::types::{Raft, TypeConfig, Vote, VoteRequest};
 
 /// openraft's view of the leader and the membership.
 pub(crate) type ServerMetrics = RaftServerMetrics<TypeConfig>;
@@ -50,7 +49,7 @@ pub(crate) struct Instance {
     /// The vote with which this node last resumed as leader, and when.
     resumed: Mutex<Option<(Vote, Instant)>>,
     pub(crate) network: Arc<Network>,
-    configs: Arc<Configs>,
+    config: Arc<openraft::Config>,
     /// Notified when an instance has been opened or closed.
     phase_changed: Notify,
 }
@@ -80,19 +79,6 @@ pub(crate) enum Opening {
     Resumed,
 }
 
-/// openraft's settings for the groups of a node.
-pub(crate) struct Configs([Arc<openraft::Config>; 2]);
-
-impl Configs {
-    pub(crate) fn new(config: &Config) -> Self {
-        Self([Opening::Started, Opening::Resumed].map(|opening| Arc::new(config.openraft(opening))))
-    }
-
-    fn of(&self, opening: Opening) -> Arc<openraft::Config> {
-        Arc::clone(&self.0[usize::from(opening == Opening::Resumed)])
-    }
-}
-
 impl Phase {
     /// Takes all queued operations.
     fn take_queued(&mut self) -> Vec<QueuedOperation> {
@@ -108,14 +94,14 @@ impl Phase {
 
 impl Instance {
     /// Creates an empty slot. Operations are queued until an instance is opened.
-    pub(crate) fn new(machine: StateMachine, network: Network, configs: &Arc<Configs>) -> Self {
+    pub(crate) fn new(machine: StateMachine, network: Network, config: &Arc<openraft::Config>) -> Self {
         Self {
             state: RwLock::new(State { phase: Phase::Transitioning(Mutex::default()), known: None }),
             machine: Mutex::new(Some(Arc::new(tokio::sync::Mutex::new(machine)))),
             leadership_task: Mutex::new(None),
             resumed: Mutex::new(None),
             network: Arc::new(network),
-            configs: Arc::clone(configs),
+            config: Arc::clone(config),
             phase_changed: Notify::new(),
         }
     }
@@ -242,7 +228,7 @@ impl GroupCore {
             Arc::clone(&self.closing),
             Arc::clone(&self.truncated_committed),
         );
-        let config = instance.configs.of(opening);
+        let config = Arc::clone(&instance.config);
         let links = Links(Arc::clone(&instance.network));
         let raft = Raft::build(self.node, config, links, store, MachineGuard(machine.lock_owned().await));
         let raft = Arc::new(raft.await.map_err(|fatal| stopped(fatal.to_string()))?);
@@ -299,6 +285,9 @@ impl GroupCore {
         }
         if state == ServerState::Leader {
             *self.instance.resumed.lock() = Some((vote, Instant::now()));
+            // openraft starts a former leader as a candidate, in case it lost entries that it had sent. This one
+            // has lost none, so it is given its committed vote back.
+            let _ = raft.vote(VoteRequest::new(vote, heartbeat.prev_log_id)).await;
         } else {
             // Replay the leader's last heartbeat to restore its lease, so that other candidates are still
             // rejected.

@@ -11,11 +11,12 @@ use levee_protocol::reader::ByteReader;
 use levee_storage::kind::{BLANK, BLOCK, INLINE, MEMBERSHIP};
 use openraft::EmptyNode;
 use openraft::EntryPayload;
+use openraft::raft::AppendError;
 use openraft::vote::RaftVote as _;
 use prost::encoding::encode_varint;
 
 use crate::types::{
-    AppendRequest, AppendResponse, Entry, LeaderId, LogId, Membership, Proposed, SnapshotMeta,
+    AppendRequest, AppendResult, Entry, LeaderId, LogId, Membership, Proposed, SnapshotMeta,
     StoredMembership, Vote, VoteRequest, VoteResponse,
 };
 
@@ -180,7 +181,7 @@ pub(crate) trait Writer: BufMut + Sized {
 impl<B: BufMut> Writer for B {}
 
 /// Returns an entry's kind and payload in their stored form.
-pub(crate) fn stored_payload(payload: EntryPayload<Proposed, NodeId, EmptyNode>) -> (u8, Bytes) {
+pub(crate) fn stored_payload(payload: EntryPayload<Proposed, Membership>) -> (u8, Bytes) {
     match payload {
         EntryPayload::Blank => (BLANK, Bytes::new()),
         EntryPayload::Normal(proposed) => (proposed.kind, proposed.payload),
@@ -282,34 +283,52 @@ pub(crate) fn decode_append(
     Ok((AppendRequest { vote, prev_log_id, entries, leader_commit }, leader))
 }
 
-pub(crate) fn encode_append_response(response: &AppendResponse) -> Bytes {
+/// Encodes the result of an append, without the positions that its sender knows from the request.
+pub(crate) fn encode_append_result(result: &AppendResult) -> Bytes {
     let mut head = BytesMut::with_capacity(32);
-    match response {
-        AppendResponse::Success => head.put_u8(0),
-        AppendResponse::PartialSuccess(matching) => {
-            head.put_u8(1);
-            head.put_log_id_option(matching.as_ref());
-        }
-        AppendResponse::Conflict => head.put_u8(2),
-        AppendResponse::HigherVote(vote) => {
-            head.put_u8(3);
+    match result {
+        Ok(_) => head.put_u8(ACCEPTED),
+        Err(AppendError::Conflict { log_id: _, hint: _ }) => head.put_u8(CONFLICT),
+        Err(AppendError::HigherVote(vote)) => {
+            head.put_u8(HIGHER_VOTE);
             head.put_vote(vote);
         }
     }
     head.freeze()
 }
 
-pub(crate) fn decode_append_response(head: &[u8]) -> Result<AppendResponse, Malformed> {
+/// Decodes the result of an append whose entries follow `previous` and end at `last`.
+pub(crate) fn decode_append_result(
+    head: &[u8],
+    previous: Option<LogId>,
+    last: Option<LogId>,
+) -> Result<AppendResult, Malformed> {
     let mut reader = Reader::new(head);
-    let response = match reader.byte()? {
-        0 => AppendResponse::Success,
-        1 => AppendResponse::PartialSuccess(reader.log_id_option()?),
-        2 => AppendResponse::Conflict,
-        3 => AppendResponse::HigherVote(reader.vote()?),
+    let result = match reader.byte()? {
+        ACCEPTED => Ok(last),
+        CONFLICT => {
+            let log_id = previous.ok_or(Malformed("append response: a conflict before the first entry"))?;
+            Err(AppendError::Conflict { log_id, hint: None })
+        }
+        HIGHER_VOTE => Err(AppendError::HigherVote(reader.vote()?)),
         _ => return Err(Malformed("append response")),
     };
     reader.end()?;
-    Ok(response)
+    Ok(result)
+}
+
+/// On the wire: the first byte of an append's response.
+const ACCEPTED: u8 = 0;
+const CONFLICT: u8 = 2;
+const HIGHER_VOTE: u8 = 3;
+
+/// A candidate's reasons why the last leader's lease does not apply.
+#[derive(Clone, Copy)]
+pub(crate) struct CandidateView {
+    /// It saw the leader's process end.
+    pub(crate) suspects: bool,
+    /// The leader transfers leadership to it.
+    pub(crate) is_transfer: bool,
 }
 
 /// Encodes a vote request. `suspects` means that the candidate saw the last leader's process end.
@@ -318,17 +337,17 @@ pub(crate) fn encode_vote_request(request: &VoteRequest, suspects: bool) -> Byte
     head.put_flag(suspects);
     head.put_vote(&request.vote);
     head.put_log_id_option(request.last_log_id.as_ref());
-    head.put_flag(request.leadership_transfer);
+    head.put_flag(request.leadership_transfer_from.is_some());
     head.freeze()
 }
 
-pub(crate) fn decode_vote_request(head: &[u8]) -> Result<(VoteRequest, bool), Malformed> {
+pub(crate) fn decode_vote_request(head: &[u8]) -> Result<(VoteRequest, CandidateView), Malformed> {
     let mut reader = Reader::new(head);
     let suspects = reader.flag()?;
-    let mut request = VoteRequest::new(reader.vote()?, reader.log_id_option()?);
-    request.leadership_transfer = reader.flag()?;
+    let request = VoteRequest::new(reader.vote()?, reader.log_id_option()?);
+    let candidate = CandidateView { suspects, is_transfer: reader.flag()? };
     reader.end()?;
-    Ok((request, suspects))
+    Ok((request, candidate))
 }
 
 pub(crate) fn encode_vote_response(response: &VoteResponse) -> Bytes {

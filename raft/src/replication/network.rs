@@ -16,9 +16,7 @@ use openraft::async_runtime::WatchReceiver as _;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::{
-    SnapshotResponse, StreamAppendError, StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse,
-};
+use openraft::raft::{AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse};
 use openraft::{EmptyNode, OptionalSend, RPCTypes};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -36,7 +34,7 @@ use crate::replication::stalls::until_stalled;
 use crate::store::state_machine::{Applied, PurgeBounds, SnapshotData};
 use crate::transport::{Frame, Lane, ResponseFuture, Transport, TransportError};
 use crate::types::{
-    AppendRequest, AppendResponse, LogId, SnapshotMeta, TypeConfig, Vote, VoteRequest, VoteResponse,
+    AppendRequest, AppendResult, LogId, SnapshotMeta, TypeConfig, Vote, VoteRequest, VoteResponse,
     has_later_commit,
 };
 
@@ -220,7 +218,7 @@ impl Link {
     pub(crate) fn append(
         &self,
         request: AppendRequest,
-    ) -> impl Future<Output = Result<StreamAppendResult<TypeConfig>, RpcError>> + Send + use<> {
+    ) -> impl Future<Output = Result<AppendResult, RpcError>> + Send + use<> {
         let link = self.share();
         let previous = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(previous);
@@ -249,8 +247,7 @@ impl Link {
             let head = link
                 .await_response(answer, RPCTypes::AppendEntries, link.network.config.append_timeout)
                 .await?;
-            let response = codec::decode_append_response(&head).map_err(malformed)?;
-            let result = append_result(response, previous, last)?;
+            let result = codec::decode_append_result(&head, previous, last).map_err(malformed)?;
             link.report_lost_entries(&result);
             Ok(result)
         }
@@ -258,15 +255,17 @@ impl Link {
 
     /// Logs an error if the follower lacks an entry that it had acknowledged and has not announced that.
     /// Returns whether it did so. In any case openraft backtracks and sends the entries again.
-    fn report_lost_entries(&self, result: &StreamAppendResult<TypeConfig>) -> bool {
+    fn report_lost_entries(&self, result: &AppendResult) -> bool {
         let mut acknowledged = self.acknowledged.lock();
         match result {
             Ok(last) => {
                 *acknowledged = acknowledged.max(*last);
                 return false;
             }
-            Err(StreamAppendError::Conflict(entry)) if Some(*entry) <= *acknowledged => *acknowledged = None,
-            Err(StreamAppendError::Conflict(_) | StreamAppendError::HigherVote(_)) => return false,
+            Err(AppendError::Conflict { log_id, .. }) if Some(*log_id) <= *acknowledged => {
+                *acknowledged = None
+            }
+            Err(AppendError::Conflict { .. } | AppendError::HigherVote(_)) => return false,
         }
         drop(acknowledged);
         if self.network.is_volatile || self.network.rebuilding.lock().contains(&self.target) {
@@ -393,17 +392,6 @@ fn malformed(error: Malformed) -> RpcError {
     NetworkError::new(&error).into()
 }
 
-fn append_result(
-    response: AppendResponse,
-    previous: Option<LogId>,
-    last: Option<LogId>,
-) -> Result<StreamAppendResult<TypeConfig>, RpcError> {
-    if previous.is_none() && response.is_conflict() {
-        return Err(NetworkError::from_string("a conflict before the first entry").into());
-    }
-    Ok(response.into_stream_result(previous, last))
-}
-
 impl RaftNetworkV2<TypeConfig> for Link {
     type SnapshotData = SnapshotData;
 
@@ -411,15 +399,15 @@ impl RaftNetworkV2<TypeConfig> for Link {
         &mut self,
         request: AppendRequest,
         _option: RPCOption,
-    ) -> Result<AppendResponse, RpcError> {
-        self.append(request).await.map(AppendResponse::from)
+    ) -> Result<AppendResult, RpcError> {
+        self.append(request).await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         _option: RPCOption,
-    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RpcError>>, RpcError>>
+    ) -> BoxFuture<'s, Result<BoxStream<'s, Result<AppendResult, RpcError>>, RpcError>>
     where
         S: Stream<Item = AppendRequest> + OptionalSend + Unpin + 'static,
     {
@@ -597,7 +585,9 @@ mod tests {
         let link = Link::new(&network(LocalNetwork::new(7).transport(NodeId(1))), FOLLOWER);
         let entry = |index| LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
         let has = |index| link.report_lost_entries(&Ok(Some(entry(index))));
-        let lacks = |index| link.report_lost_entries(&Err(StreamAppendError::Conflict(entry(index))));
+        let lacks = |index| {
+            link.report_lost_entries(&Err(AppendError::Conflict { log_id: entry(index), hint: None }))
+        };
 
         assert!(!has(5) && !lacks(9), "it never had that");
         assert!(lacks(5) && !lacks(3));

@@ -12,8 +12,9 @@ use levee_protocol::ids::{GroupId, NodeId};
 use levee_storage::kind::BLOCK;
 use levee_storage::{SnapshotWriter, SpaceClass};
 use openraft::EntryPayload;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::RaftError;
-use openraft::raft::TransferLeaderRequest;
+use openraft::raft::{AppendError, TransferLeaderRequest};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -25,8 +26,7 @@ use crate::replication::messages::{Failure, Kind, SNAPSHOT_DECLINED, response_fr
 use crate::store::state_machine::{SnapshotData, write_completion};
 use crate::transport::{Frame, HandlerFuture, PeerTransition, Receiver};
 use crate::types::{
-    AppendRequest, AppendResponse, Entry, Raft, SnapshotMeta, TypeConfig, Vote, VoteResponse,
-    has_later_commit, log_id,
+    AppendRequest, Entry, Raft, SnapshotMeta, TypeConfig, Vote, VoteResponse, has_later_commit, log_id,
 };
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
@@ -221,7 +221,7 @@ fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<HandlerF
         if agrees_at_rest && leader.applied_next == LEADER_QUIESCED {
             group.purge_quiesced_log();
         }
-        let agreed = codec::encode_append_response(&AppendResponse::Success);
+        let agreed = codec::encode_append_result(&Ok(request.prev_log_id));
         return Ok(ready(response_frame(group.id, Kind::Append, agreed)));
     }
     let id = group.id;
@@ -232,7 +232,7 @@ fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<HandlerF
             group.clear_vote_floor_if_reached();
         }
         match appended {
-            Ok(response) => response_frame(id, Kind::Append, codec::encode_append_response(&response)),
+            Ok(result) => response_frame(id, Kind::Append, codec::encode_append_result(&result)),
             Err(error) => Failure::frame(id, &error),
         }
     }))
@@ -250,7 +250,7 @@ fn vote(
     head: &[u8],
     suspects: &Arc<Suspects>,
 ) -> Result<HandlerFuture, Refused> {
-    let (mut request, suspected) = codec::decode_vote_request(head)?;
+    let (mut request, view) = codec::decode_vote_request(head)?;
     check_sender(&request.vote, from)?;
     if group.awaiting_first_append.load(Ordering::Acquire) {
         return Err(Refused::AwaitingFirstAppend);
@@ -262,23 +262,24 @@ fn vote(
     let leader = group.leadership.borrow().leader;
     let candidate = request.vote.leader_id().node_id;
     group.mark_leader_lost_if_candidate(&request.vote);
-    request.leadership_transfer |= group.has_abandoned_leadership();
-    if !request.leadership_transfer {
+    let mut is_lease_void = view.is_transfer || group.has_abandoned_leadership();
+    if !is_lease_void {
         refuse_rivals(group, candidate, &suspects)?;
     }
     let group = Arc::clone(group);
     Ok(Box::pin(async move {
         // openraft rejects votes during the last leader's lease. The lease is void if this node saw the
-        // leader's process end, or if the leader itself is the candidate. The request is then treated as part
-        // of a leadership transfer. Another candidate's claim alone is not enough.
-        if let Some(leader) = leader {
-            let limit = if suspected { SUSPICION_WAIT } else { std::time::Duration::ZERO };
-            request.leadership_transfer |= leader == candidate || suspects.wait_for(leader, limit).await;
+        // leader's process end, or has not heard from the leader since it opened the group. The request is then
+        // treated as a transfer that this leader authorized. Another candidate's claim alone is not enough.
+        if let Some(leader) = leader.filter(|leader| *leader != candidate && !is_lease_void) {
+            let limit = if view.suspects { SUSPICION_WAIT } else { std::time::Duration::ZERO };
+            is_lease_void = group.follows_unheard_leader() || suspects.wait_for(leader, limit).await;
         }
         let raft = match group.raft().await {
             Ok(raft) => raft,
             Err(error) => return Failure::frame(id, &error),
         };
+        request.leadership_transfer_from = is_lease_void.then(|| raft.server_metrics().borrow_watched().vote);
         match raft.vote(request).await {
             Ok(response) => {
                 if response.vote_granted {
@@ -465,7 +466,7 @@ async fn install(raft: &Raft, leader: Vote, snapshot: Snapshot) -> Result<Vote, 
         // may not be flushed yet. The leader counts the response as an acknowledgement. The response to a
         // heartbeat is sent only after the flush.
         let heartbeat = AppendRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
-        if let AppendResponse::HigherVote(higher) = raft.append_entries(heartbeat).await? {
+        if let Err(AppendError::HigherVote(higher)) = raft.append_entries(heartbeat).await? {
             return Ok(higher);
         }
     }
