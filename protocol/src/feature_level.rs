@@ -18,10 +18,12 @@ impl FeatureLevel {
     pub const V1: Self = Self(1);
     /// The second release (store format 3).
     pub const V2: Self = Self(2);
-    /// Everything added since the second release (store format 4).
+    /// The third release (store format 4).
     pub const V3: Self = Self(3);
+    /// Everything added since the third release.
+    pub const V4: Self = Self(4);
     /// The level at which this build starts a new cluster.
-    pub const LATEST: Self = Self::V3;
+    pub const LATEST: Self = Self::V4;
 
     /// Whether this is the level that stored data leaves unrecorded, so that the first release can read it.
     #[must_use]

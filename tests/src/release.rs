@@ -21,7 +21,7 @@ impl Release {
     pub const FIRST: Self = Self { commit: "a8c9b3d", version: "0.1.0", level: 1 };
     /// Has no Kafka port, compression or backups.
     pub const SECOND: Self = Self { commit: "5e52818", version: "0.2.0-dev", level: 2 };
-    /// The latest release. It has the feature level of this build.
+    /// The latest release.
     pub const THIRD: Self = Self { commit: "d180bf75", version: "0.3.0-dev", level: 3 };
 
     /// Its server.

@@ -8,7 +8,7 @@ use crate::program::Program;
 use crate::tools::output;
 
 /// The newest feature level of this build.
-pub const LATEST_LEVEL: u64 = 3;
+pub const LATEST_LEVEL: u64 = 4;
 /// The store format at that level.
 pub const LATEST_FORMAT: u64 = 4;
 
