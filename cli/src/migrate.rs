@@ -259,7 +259,7 @@ impl Migrate {
         if self.streams.is_empty() {
             return plan::mqtt_contents(stream).is_none();
         }
-        self.streams.iter().any(|name| name == stream)
+        self.streams.iter().any(|name| levee_protocol::topic::is_or_partition_of(stream, name))
     }
 }
 

@@ -10,6 +10,7 @@ use levee_protocol::api::site::{
 use levee_protocol::api::stream_check::{ServerLimits, validate_restored};
 use levee_protocol::api::{ConsumerInfo, Placement, StreamConfig, StreamInfo, StreamSource, call, code};
 use levee_protocol::feed::Lineage;
+use levee_protocol::topic::is_or_partition_of;
 
 use super::consumers::is_copied;
 use super::pull::NAME_PREFIX;
@@ -92,9 +93,8 @@ pub(super) async fn check_promotion(
 ) -> anyhow::Result<()> {
     let mut promoted = promoted_config(&target_config(options, source), source, None);
     validate_restored(&mut promoted, &ServerLimits::default()).context("Levee refuses its configuration")?;
-    let is_sibling = |name: &str| {
-        source.partition().zip(name.rsplit_once('~')).is_some_and(|(own, (stream, _))| own.stream == stream)
-    };
+    // A target below feature level 4 names the partitions, and a later one their stream.
+    let is_sibling = |name: &str| source.partition().is_some_and(|own| is_or_partition_of(name, own.stream));
     for subject in &source.subjects {
         let names = target.stream_names(Some(subject)).await?;
         if let Some(other) = names.iter().find(|name| **name != source.name && !is_sibling(name)) {
@@ -126,7 +126,9 @@ pub(super) async fn check(sides: &Sides, report: &mut Report) -> anyhow::Result<
     let Sides { source, target, options } = sides;
     let status = target_status(target).await?;
     let on_source = source.stream_names(None).await?;
-    if let Some(unknown) = options.streams.iter().find(|name| !on_source.contains(name)) {
+    if let Some(unknown) =
+        options.streams.iter().find(|name| !on_source.iter().any(|known| is_or_partition_of(known, name)))
+    {
         bail!("the source has no stream {unknown}");
     }
     ensure!(!on_source.is_empty(), "the source has no streams in this account");

@@ -330,6 +330,7 @@ impl MetaCommand {
             Self::Recover { .. } => 40,
             Self::ChangeResource(_) => 41,
             Self::ReplaceNode { .. } => 42,
+            Self::PinTopicId { .. } => 49,
         }
     }
 }

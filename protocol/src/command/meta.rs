@@ -198,6 +198,15 @@ pub enum MetaCommand {
         /// Nodes that the leader considered alive.
         alive: Vec<NodeId>,
     },
+    /// Makes the id of a partitioned stream's topic independent of its first partition, unless it already is. Feature level 4.
+    PinTopicId {
+        /// The owning account.
+        account: AccountName,
+        /// The partitioned stream.
+        name: StreamName,
+        /// When the first partition's lineage began, in nanoseconds since the epoch.
+        born: i64,
+    },
 }
 
 /// A change of a document that a frontend keeps in the meta state.

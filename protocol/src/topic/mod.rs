@@ -4,12 +4,15 @@
 mod compaction;
 mod partitions;
 mod run;
+mod whole;
 
 pub use self::compaction::Compaction;
 pub use self::partitions::{
-    KEY_RULE_KEY, KeyRule, PARTITIONS_KEY, PARTITIONS_MAX, Partition, check, partition_name,
+    BORN_KEY, KEY_RULE_KEY, KeyRule, PARTITIONS_KEY, PARTITIONS_MAX, Partition, check,
+    check_added_partitions, check_count, check_key, is_or_partition_of, partition_name, split_partition_name,
 };
 pub use self::run::{ProducerBatch, RUN_CLAIM, RunClaim};
+pub use self::whole::whole_config;
 use crate::record::RecordRef;
 use crate::wire::headers::HeaderBlock;
 

@@ -1,12 +1,13 @@
-//! Partitioned streams. Each partition is an ordinary stream named `<stream>~<index>`. All have the same configuration
-//! otherwise, and a message's key decides which of them stores it.
+//! Partitioned streams. Each partition is a Raft group named `<stream>~<index>` with the stream's configuration, and a
+//! message's key decides which of them stores it.
 
 use std::borrow::Cow;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
-use super::{Compaction, KEY_HEADER};
+use super::{Compaction, GROUPS_STREAM, KEY_HEADER};
+use crate::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
 use crate::api::{ApiError, StreamConfig};
 use crate::subject;
 use crate::wire::headers::HeaderBlock;
@@ -15,6 +16,8 @@ use crate::wire::headers::HeaderBlock;
 pub const PARTITIONS_KEY: &str = "levee.partitions";
 /// Metadata: a [`KeyRule`].
 pub const KEY_RULE_KEY: &str = "levee.key";
+/// Metadata that the server maintains: the time that the topic's id derives from, once its first partition no longer has it.
+pub const BORN_KEY: &str = "_levee.born";
 /// The most partitions of one stream.
 pub const PARTITIONS_MAX: u32 = 1024;
 
@@ -47,6 +50,21 @@ pub fn partition_name(stream: &str, index: u32) -> String {
     format!("{stream}~{index}")
 }
 
+/// The stream and the index in a name that has the form of a partition's.
+#[must_use]
+pub fn split_partition_name(name: &str) -> Option<(&str, u32)> {
+    let (stream, digits) = name.rsplit_once('~')?;
+    let is_canonical = digits == "0" || !digits.starts_with(['0', '+']);
+    let index = digits.parse().ok().filter(|index| is_canonical && *index < PARTITIONS_MAX)?;
+    Some((stream, index))
+}
+
+/// Whether `name` is `stream`, or has the form of one of its partitions. For callers that have no configuration.
+#[must_use]
+pub fn is_or_partition_of(name: &str, stream: &str) -> bool {
+    name == stream || split_partition_name(name).is_some_and(|(whole, _)| whole == stream)
+}
+
 impl StreamConfig {
     /// The number in [`PARTITIONS_KEY`]; 1 if it is absent or invalid.
     #[must_use]
@@ -57,13 +75,53 @@ impl StreamConfig {
     /// Which partition this stream is, if it is one.
     #[must_use]
     pub fn partition(&self) -> Option<Partition<'_>> {
-        let (stream, digits) = self.name.rsplit_once('~')?;
-        let (index, count) = (digits.parse::<u32>().ok()?, self.partition_count());
-        (count > 1 && index < count && digits == index.to_string()).then_some(Partition {
-            stream,
-            index,
-            count,
-        })
+        let ((stream, index), count) = (split_partition_name(&self.name)?, self.partition_count());
+        (count > 1 && index < count).then_some(Partition { stream, index, count })
+    }
+
+    /// The name of the stream of which this is a partition, or else its own.
+    #[must_use]
+    pub fn whole_name(&self) -> &str {
+        self.partition().map_or(&self.name, |partition| partition.stream)
+    }
+
+    /// Whether `name` is its name, or that of the stream of which it is a partition.
+    #[must_use]
+    pub fn is_named(&self, name: &str) -> bool {
+        self.name == name || self.whole_name() == name
+    }
+
+    /// The configuration of one of its partitions.
+    #[must_use]
+    pub fn of_partition(&self, index: u32) -> Self {
+        let mut config = Self { name: partition_name(&self.name, index), ..self.clone() };
+        if let Some(origin) = &mut config.mirror {
+            origin.name = partition_name(&origin.name, index);
+        }
+        config
+    }
+
+    /// The reverse of [`Self::of_partition`]. A copy if this is no partition.
+    #[must_use]
+    pub fn whole(&self) -> Self {
+        let mut config = Self { name: self.whole_name().to_owned(), ..self.clone() };
+        if let Some(origin) = config.mirror.as_mut().filter(|_| self.partition().is_some()) {
+            let whole_length = split_partition_name(&origin.name).map(|(stream, _)| stream.len());
+            origin.name.truncate(whole_length.unwrap_or(origin.name.len()));
+        }
+        config
+    }
+
+    /// The value of [`BORN_KEY`], in nanoseconds since the epoch.
+    #[must_use]
+    pub fn topic_born(&self) -> Option<i64> {
+        self.metadata.get(BORN_KEY)?.parse().ok()
+    }
+
+    /// Sets or removes [`BORN_KEY`].
+    pub fn set_topic_born(&mut self, born: Option<i64>) {
+        self.metadata.remove(BORN_KEY);
+        self.metadata.extend(born.map(|born| (BORN_KEY.to_owned(), born.to_string())));
     }
 
     /// Whether this describes all partitions of a stream. A standby only carries its origin's metadata.
@@ -101,6 +159,49 @@ pub fn check(config: &StreamConfig) -> Result<(), ApiError> {
         Some((_, what)) => refuse(format!("a partitioned stream can not have {what}")),
         None => Compaction::of(config).map(drop),
     }
+}
+
+/// Refuses more partitions for a stream whose clients need all of it under one name and in one sequence.
+pub fn check_added_partitions(old: Option<&StreamConfig>, new: &StreamConfig) -> Result<(), ApiError> {
+    if new.partition_count() <= old.map_or(1, StreamConfig::partition_count) {
+        return Ok(());
+    }
+    let name = new.whole_name();
+    let is_bucket = |prefix: &str, subjects: &str| {
+        name.starts_with(prefix) && new.subjects.iter().any(|subject| subject.starts_with(subjects))
+    };
+    let what = if is_bucket("KV_", "$KV.") {
+        "a key-value bucket"
+    } else if is_bucket("OBJ_", "$O.") {
+        "an object store"
+    } else if [GROUPS_STREAM, MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS].contains(&name) {
+        "an internal stream"
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::stream_invalid_config(format_args!(
+        "{what} can not have partitions, because it is read as one sequence"
+    )))
+}
+
+/// Refuses fewer partitions than a stream has.
+pub fn check_count(count: u32, new: &StreamConfig) -> Result<(), ApiError> {
+    if new.partition_count() >= count {
+        return Ok(());
+    }
+    Err(ApiError::stream_invalid_config(format_args!(
+        "the stream has {count} partitions, and {PARTITIONS_KEY} can only grow"
+    )))
+}
+
+/// Refuses another key for a partitioned stream with messages, whose keys would then be in two partitions each.
+pub fn check_key(old: &StreamConfig, new: &StreamConfig, messages: u64) -> Result<(), ApiError> {
+    if messages == 0 || KeyRule::of(old) == KeyRule::of(new) {
+        return Ok(());
+    }
+    Err(ApiError::stream_invalid_config(format_args!(
+        "{KEY_RULE_KEY} can not change while a partitioned stream has messages, because they would be in the wrong partitions"
+    )))
 }
 
 impl KeyRule {

@@ -55,6 +55,8 @@ pub enum RowKind {
     DeferredRemoval = 35,
     /// Meta: one resource. Key: its account and path. Feature level 2.
     MetaResource = 40,
+    /// Meta: one partitioned stream. Key: its account and name. Feature level 4.
+    MetaPartitioned = 41,
     /// Stream: the epoch and totals of its manifest. One row, empty key. Feature level 2.
     Tier = 48,
     /// Stream: one object of its manifest. Key: its last sequence, big endian. Feature level 2.
@@ -67,7 +69,7 @@ pub enum RowKind {
 
 impl RowKind {
     /// Every kind, in order of their numbers.
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 24] = [
         Self::State,
         Self::Subject,
         Self::Consumer,
@@ -87,6 +89,7 @@ impl RowKind {
         Self::ParkedConsumer,
         Self::DeferredRemoval,
         Self::MetaResource,
+        Self::MetaPartitioned,
         Self::Tier,
         Self::TierObject,
         Self::Producer,
@@ -208,7 +211,7 @@ mod tests {
 
         assert_eq!(
             numbers,
-            [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32, 33, 34, 35, 40, 48, 49, 50, 51]
+            [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32, 33, 34, 35, 40, 41, 48, 49, 50, 51]
         );
         assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), numbers.len());
         for kind in RowKind::ALL {

@@ -63,7 +63,7 @@ impl Partition<'_> {
     /// The subject and the payload of a group's commit, for the stream of groups.
     #[must_use]
     pub fn commit(&self, group: &str, offset: i64, metadata: &str, now: Timestamp) -> (String, Bytes) {
-        let (topic, topic_id) = (self.topic.to_owned(), topic_id(self.topic, self.first));
+        let (topic, topic_id) = (self.topic.to_owned(), topic_id(self.topic, self.first.born));
         // The copied records form the partition's first epoch.
         let site_epoch = Epoch::default();
         let commit = CommittedOffset { topic, topic_id, partition: self.index, offset, site_epoch };

@@ -14,7 +14,7 @@ pub(crate) fn of(server: &Server) -> Report {
         jetstream.nodes.meta().read(|meta| meta.all_streams().map(|stream| stream.account.clone()).collect());
     let mut report = Report::default();
     for account in accounts.iter().filter(|account| jetstream.server.accounts().may_have_streams(account)) {
-        for Topic { name, stream, partitions } in server.topics(account) {
+        for Topic { name, stream, partitions, .. } in server.topics(account) {
             let local = partitions
                 .iter()
                 .enumerate()

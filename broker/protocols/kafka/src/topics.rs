@@ -22,6 +22,8 @@ pub(crate) struct Topic {
     /// The name of its stream, without a partition's suffix.
     pub(crate) stream: String,
     pub(crate) partitions: Vec<Option<GroupId>>,
+    /// What its id derives from, if that is no longer its first partition.
+    born: Option<i64>,
 }
 
 pub(crate) type Positions = BTreeMap<GroupId, Arc<Position>>;
@@ -43,12 +45,13 @@ impl Topic {
 
     /// The same in every site, and another for a topic that is created again.
     pub(crate) fn id(&self, positions: &Positions) -> Option<Uuid> {
-        Some(topic_id(&self.name, &positions.get(&self.groups().next()?)?.lineage))
+        let born = self.born.or_else(|| Some(positions.get(&self.groups().next()?)?.lineage.born))?;
+        Some(topic_id(&self.name, born))
     }
 }
 
-/// The id of a topic whose first partition has this lineage.
-pub(crate) fn topic_id(name: &str, Lineage { born, .. }: &Lineage) -> Uuid {
+/// The id of a topic whose first partition has a lineage that began at this time.
+pub(crate) fn topic_id(name: &str, born: i64) -> Uuid {
     let hash = digest(&SHA256, format!("{name} {born}").as_bytes());
     Uuid::from_bytes(*hash.as_ref().first_chunk().expect("a SHA-256 has 32 bytes"))
 }
@@ -60,14 +63,16 @@ impl Server {
             Some(partitions) => partitions.groups.clone(),
             None => vec![Some(directory.group(account, &stream).ok_or(Code::UnknownTopicOrPartition)?)],
         };
-        Ok(Topic { name: name.to_owned(), stream, partitions })
+        let born =
+            self.jetstream.nodes.meta().read(|meta| meta.partitioned(account, &stream)?.config.topic_born());
+        Ok(Topic { name: name.to_owned(), stream, partitions, born })
     }
 
     pub(crate) fn topics(&self, account: &AccountName) -> Vec<Topic> {
         let names: BTreeSet<String> = self.jetstream.nodes.meta().read(|meta| {
             let streams = meta
                 .streams(account)
-                .map(|one| one.partition().map_or(one.config.name.as_str(), |of| of.stream));
+                .map(|one| meta.partitioned_of(one).map_or(one.config.name.as_str(), |whole| whole.name()));
             streams.filter_map(topic_of_stream).collect()
         });
         names.iter().filter_map(|name| self.topic(account, name).ok()).collect()
@@ -75,11 +80,11 @@ impl Server {
 
     /// The configuration of a topic's stream, as an update takes it.
     pub(crate) fn config(&self, topic: &Topic) -> Result<StreamConfig, Refusal> {
-        let first =
-            self.jetstream.nodes.meta().read(|meta| {
-                topic.groups().find_map(|group| Some(meta.stream_of_group(group)?.config.clone()))
-            });
-        Ok(StreamConfig { name: topic.stream.clone(), ..first.ok_or(Code::UnknownTopicOrPartition)? })
+        let config = self.jetstream.nodes.meta().read(|meta| {
+            let first = topic.groups().find_map(|group| meta.stream_of_group(group))?;
+            Some(meta.partitioned_of(first).map_or(&first.config, |whole| &whole.config).clone())
+        });
+        Ok(config.ok_or(Code::UnknownTopicOrPartition)?)
     }
 
     pub(crate) async fn positions(&self, groups: Vec<GroupId>) -> Positions {

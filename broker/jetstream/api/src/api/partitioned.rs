@@ -1,5 +1,7 @@
 //! Requests that name a partitioned stream. No stream has that name, so they reach the meta leader.
 
+use std::collections::BTreeMap;
+
 use futures::future::{join_all, try_join_all};
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
@@ -8,8 +10,12 @@ use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::{Purged, StreamDescribed};
 use levee_protocol::api::site::{Replication, Role};
 use levee_protocol::api::{ApiError, Endpoint, PurgeRequest, StreamConfig, StreamInfo, StreamInfoRequest};
+use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::ids::Seq;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{GroupId, StreamName};
+use levee_protocol::topic::{self, KeyRule};
+use levee_replica::log;
 use levee_replica::stream::remote_info;
 
 use crate::api::context::{ApiResult, Context, non_retryable};
@@ -32,7 +38,10 @@ pub(super) async fn handle(cx: &Context<'_>, partitions: Vec<StreamAssignment>) 
         if request.deleted_details || !request.subjects_filter.is_empty() {
             return Err(refusal);
         }
-        let info = info(cx, &partitions).await?;
+        let mut infos = from_leaders(cx, &partitions).await;
+        let unled: Vec<_> = partitions.iter().filter(|one| !infos.contains_key(&one.group)).collect();
+        infos.extend(remote_info::from_replicas(&cx.jetstream.host, &unled).await);
+        let info = sum(infos, &partitions)?;
         return Ok(endpoint.success(&StreamDescribed { total: 0, offset: 0, limit: 0, info }));
     }
     if endpoint != Endpoint::StreamPurge {
@@ -56,7 +65,8 @@ pub(super) async fn handle(cx: &Context<'_>, partitions: Vec<StreamAssignment>) 
     Ok(endpoint.success(&Purged::count(purged.iter().map(|one| one.purged).sum())))
 }
 
-/// Waits until every server can reach the partitions as meta has just decided them.
+/// Waits until every server can reach the partitions as meta has just decided them. Returns the info of the
+/// stream or partition in the request.
 pub(super) async fn decided(
     cx: &Context<'_>,
     partitions: &[StreamAssignment],
@@ -69,33 +79,72 @@ pub(super) async fn decided(
         .collect();
     join_all(waits).await;
     advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, action);
+    match partitions.iter().find(|one| one.config.name == cx.request.stream) {
+        Some(named) => remote_info::decided(&cx.jetstream.host, named).await,
+        None => Ok(info),
+    }
+}
+
+/// The info of all partitions together, from their leaders, as of these assignments.
+async fn info(cx: &Context<'_>, partitions: &[StreamAssignment]) -> Result<StreamInfo, ApiError> {
+    sum(from_leaders(cx, partitions).await, partitions)
+}
+
+async fn from_leaders(cx: &Context<'_>, partitions: &[StreamAssignment]) -> BTreeMap<GroupId, StreamInfo> {
+    let wanted = partitions.iter().map(|one| (one.group, one.revision)).collect();
+    remote_info::from_leaders(&cx.jetstream.host, wanted, LIST_TIMEOUT).await
+}
+
+fn sum(
+    mut infos: BTreeMap<GroupId, StreamInfo>,
+    partitions: &[StreamAssignment],
+) -> Result<StreamInfo, ApiError> {
+    let all: Option<Vec<StreamInfo>> = partitions.iter().map(|one| infos.remove(&one.group)).collect();
+    let mut info = all.and_then(StreamInfo::of_partitions).ok_or_else(ApiError::not_available)?;
+    info.config = info.config.shown();
     Ok(info)
 }
 
-/// The counts of all partitions together, with the sequences that one stream with these counts would have.
-async fn info(cx: &Context<'_>, partitions: &[StreamAssignment]) -> Result<StreamInfo, ApiError> {
-    let wanted = partitions.iter().map(|one| (one.group, one.revision)).collect();
-    let mut infos = remote_info::from_leaders(&cx.jetstream.host, wanted, LIST_TIMEOUT).await.into_values();
-    let first = (infos.len() == partitions.len()).then(|| infos.next()).flatten();
-    let StreamInfo { config, created, state: mut all, domain, ts, .. } =
-        first.ok_or_else(ApiError::not_available)?;
-    for StreamInfo { state, .. } in infos {
-        if state.messages > 0 && (all.messages == 0 || state.first_ts < all.first_ts) {
-            all.first_ts = state.first_ts;
-        }
-        all.messages += state.messages;
-        all.bytes += state.bytes;
-        all.num_subjects += state.num_subjects;
-        all.num_deleted += state.num_deleted;
-        all.consumer_count += state.consumer_count;
-        all.last_seq.0 = all.last_seq.0.saturating_add(state.last_seq.0);
-        all.last_ts = all.last_ts.max(state.last_ts);
-    }
-    if all.last_seq > Seq::NONE {
-        all.first_seq = Seq(all.last_seq.0.saturating_sub(all.messages + all.num_deleted).saturating_add(1));
-    }
-    let config = StreamConfig { name: cx.request.stream.to_owned(), ..config.shown() };
-    Ok(StreamInfo { config, created, state: all, domain, ts, ..StreamInfo::default() })
+/// Refuses another key while the partitions have messages.
+pub(super) async fn check_key(
+    cx: &Context<'_>,
+    partitions: &[StreamAssignment],
+    config: &StreamConfig,
+) -> Result<(), ApiError> {
+    let Some(old) = partitions.iter().find(|one| KeyRule::of(&one.config) != KeyRule::of(config)) else {
+        return Ok(());
+    };
+    topic::check_key(&old.config, config, info(cx, partitions).await?.state.messages)
+}
+
+/// A topic's id derives from its first existing partition. This pins the id if creating or deleting the stream in the request
+/// would make that another one.
+pub(super) async fn keep_topic_id(cx: &Context<'_>) -> Result<(), ApiError> {
+    let (meta, name) = (cx.jetstream.nodes.meta(), cx.stream()?);
+    let first = meta.read(|meta| {
+        let whole = match cx.request.endpoint {
+            Endpoint::StreamDelete => meta.partitioned_of(meta.stream(cx.account, &name)?)?,
+            _ => meta
+                .partitioned(cx.account, name.as_str())
+                .filter(|whole| whole.missing().next() == Some(0))?,
+        };
+        let first = meta.partitions(cx.account, whole.name()).next()?;
+        let is_replaced = cx.request.endpoint != Endpoint::StreamDelete || first.config.name == name.as_str();
+        // A standby gets the id with its origin's configuration.
+        let is_derived = whole.config.topic_born().is_none() && whole.config.mirror.is_none();
+        let whole_name = StreamName::parse(whole.name()).ok()?;
+        (is_replaced && is_derived && meta.level() >= FeatureLevel::V4).then_some((
+            whole_name,
+            first.group,
+            first.created,
+        ))
+    });
+    let Some((name, group, created)) = first else { return Ok(()) };
+    // A partition may be deleted because its servers are lost. Its lineage began here, unless it was promoted or restored.
+    let position = log::positions(&cx.jetstream.host, &[group]).await.remove(&group);
+    let born = position.map_or(created.0, |position| position.lineage.born);
+    let pin = MetaCommand::PinTopicId { account: cx.account.clone(), name, born };
+    meta.propose(&pin).await.map(drop).map_err(|_| ApiError::not_available())
 }
 
 /// A plain stream that gets partitions is renamed, which its consumers and standbys would not survive.

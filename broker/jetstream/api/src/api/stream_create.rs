@@ -1,5 +1,7 @@
 //! `$JS.API.STREAM.CREATE.*`: the meta group commits the stream, and its leader supplies the resulting info.
 
+use std::collections::BTreeSet;
+
 use levee_broker_core::meta::{MetaReply, TooFewOnline};
 use levee_copies::tiering;
 use levee_meta::advisory;
@@ -82,10 +84,7 @@ pub(super) fn checked_config(
 
 /// Refuses a mistyped `levee.` key that the request adds, and logs other unknown ones.
 fn check_new_keys(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
-    let old = cx.jetstream.nodes.meta().read(|meta| {
-        let plain = StreamName::parse(&config.name).ok().and_then(|name| meta.stream(cx.account, &name));
-        plain.or_else(|| meta.partitions(cx.account, &config.name).next()).map(|old| old.config.clone())
-    });
+    let old = cx.jetstream.nodes.meta().read(|meta| meta.whole_config(cx.account, &config.name).cloned());
     if let Some(warning) = stream_metadata::check_new_keys(config, old.as_ref())? {
         tracing::warn!("stream '{} > {}': {warning}", cx.account, config.name);
     }
@@ -120,6 +119,7 @@ fn check_level_3_metadata(cx: &Context<'_>, config: &StreamConfig) -> Result<(),
         }
         if has_topic_keys || old.is_some_and(|old| old.partition().is_some() || old.config.is_compacted()) {
             topic::check(config)?;
+            topic::check_added_partitions(meta.whole_config(cx.account, config.whole_name()), config)?;
         }
         if is_new(republish::KEY) {
             republish::check(config)?;
@@ -213,12 +213,16 @@ pub(super) async fn check_reservation<'a>(
     let turn =
         lock_reservations(&cx.jetstream.server.permits().reservations, cx.jetstream.host.quota(), config)
             .await;
-    let replicas = cx.jetstream.nodes.meta().read(|machine| {
-        let name = StreamName::parse(&config.name).ok()?;
-        machine.stream(cx.account, &name).map(|stream| stream.replicas.clone())
+    let holders: BTreeSet<NodeId> = cx.jetstream.nodes.meta().read(|meta| {
+        let single = StreamName::parse(&config.name).ok().and_then(|name| meta.stream(cx.account, &name));
+        let streams = single.into_iter().chain(meta.partitions(cx.account, &config.name));
+        streams.flat_map(|stream| stream.replicas.iter().copied()).collect()
     });
-    let replicas = replicas.unwrap_or_default();
-    if nodes_with_capacity(cx, config, &replicas) == replicas {
+    // All nodes count, because partitions are spread over them.
+    let mut nodes = holders.clone();
+    nodes.extend(cx.jetstream.nodes.alive());
+    let with_capacity = nodes_with_capacity(cx, config, &Vec::from_iter(nodes));
+    if holders.iter().all(|node| with_capacity.contains(node)) {
         Ok(turn)
     } else {
         Err(config.storage.exceeded())
@@ -319,7 +323,9 @@ pub(super) fn name_offline_peers(mut error: ApiError, cause: Option<TooFewOnline
 }
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let assignment = match propose(cx, requested_config(cx)?, false).await? {
+    let config = requested_config(cx)?;
+    Box::pin(partitioned::keep_topic_id(cx)).await?;
+    let assignment = match propose(cx, config, false).await? {
         MetaReply::Created(assignment) => {
             advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, Action::Create);
             assignment

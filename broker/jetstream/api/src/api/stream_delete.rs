@@ -9,11 +9,13 @@ use levee_protocol::command::MetaCommand;
 use levee_replica::stream::remote_info;
 
 use crate::api::context::{ApiResult, Context, removal_failed};
+use crate::api::partitioned;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
         return Err(ApiError::not_empty_request());
     }
+    Box::pin(partitioned::keep_topic_id(cx)).await?;
     let command = MetaCommand::DeleteStream {
         now: cx.jetstream.server.clock().now(),
         account: cx.account.clone(),

@@ -3,32 +3,37 @@
 //! Some clients fail on a list that reports a stream as missing, so any replica may describe a leaderless
 //! stream.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::{LIST_PAGE, NAMES_PAGE, StreamList, StreamNames};
 use levee_protocol::api::{ApiError, NamesRequest};
 use levee_protocol::command::meta::StreamAssignment;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::subject::Filter;
 use levee_replica::stream::{members, remote_info};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::stream_info;
 
+/// Clients ask for the one stream of a subject to create a consumer on it, so they get the name of a partitioned stream. Without
+/// a subject its partitions are listed, because tools go on to copy or inspect each.
 pub(super) fn names(cx: &Context<'_>) -> ApiResult {
-    let (offset, streams) = requested(cx)?;
-    let page =
-        streams.iter().skip(offset).take(NAMES_PAGE).map(|stream| stream.config.name.clone()).collect();
-    Ok(cx.request.endpoint.success(&StreamNames {
-        total: streams.len(),
-        offset,
-        limit: NAMES_PAGE,
-        streams: page,
-    }))
+    let (request, streams) = requested(cx)?;
+    let is_lookup = !request.subject.is_empty()
+        && cx.jetstream.nodes.meta().read(|meta| meta.level() >= FeatureLevel::V4);
+    let names: BTreeSet<&str> = streams
+        .iter()
+        .map(|one| if is_lookup { one.config.whole_name() } else { &one.config.name })
+        .collect();
+    let (total, offset) = (names.len(), offset_in(&request, names.len()));
+    let page = names.into_iter().skip(offset).take(NAMES_PAGE).map(str::to_owned).collect();
+    Ok(cx.request.endpoint.success(&StreamNames { total, offset, limit: NAMES_PAGE, streams: page }))
 }
 
 pub(super) async fn infos(cx: &Context<'_>) -> ApiResult {
-    let (offset, streams) = requested(cx)?;
+    let (request, streams) = requested(cx)?;
+    let offset = offset_in(&request, streams.len());
     let page: Vec<&StreamAssignment> = streams.iter().skip(offset).take(LIST_PAGE).collect();
     let led = page.iter().filter(|stream| members::may_be_led(&cx.jetstream.nodes, stream));
     let wanted = led.map(|stream| (stream.group, 0)).collect();
@@ -59,8 +64,8 @@ pub(super) async fn infos(cx: &Context<'_>) -> ApiResult {
     }))
 }
 
-/// The page offset, and the account's streams that match the requested subject, sorted by name.
-fn requested(cx: &Context<'_>) -> Result<(usize, Vec<StreamAssignment>), ApiError> {
+/// The request, and the account's streams that match the requested subject, sorted by name.
+fn requested(cx: &Context<'_>) -> Result<(NamesRequest, Vec<StreamAssignment>), ApiError> {
     let request: NamesRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let wanted = Filter::parse(&request.subject);
     let has_subject = |stream: &StreamAssignment| {
@@ -77,6 +82,9 @@ fn requested(cx: &Context<'_>) -> Result<(usize, Vec<StreamAssignment>), ApiErro
             machine.streams(cx.account).filter(|stream| has_subject(stream)).cloned().collect()
         });
     streams.sort_by(|a, b| a.config.name.cmp(&b.config.name));
-    let offset = usize::try_from(request.offset).unwrap_or(0);
-    Ok((offset.min(streams.len()), streams))
+    Ok((request, streams))
+}
+
+fn offset_in(request: &NamesRequest, total: usize) -> usize {
+    usize::try_from(request.offset).unwrap_or(0).min(total)
 }

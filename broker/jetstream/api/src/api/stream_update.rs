@@ -18,22 +18,26 @@ use crate::api::{self, partitioned, stream_create};
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let config = stream_create::requested_config(cx)?;
     let ended_standby = check_standby(cx, &config)?;
-    if current(cx, &config, StreamAssignment::clone)
-        .is_some_and(|stream| !members::may_be_led(&cx.jetstream.nodes, &stream))
-    {
+    // An update through the name of a partition changes the whole stream.
+    let (whole, partitions) = cx.jetstream.nodes.meta().read(|meta| {
+        let whole =
+            meta.updated_through(cx.account, &config).map_or_else(|| config.clone(), |_| config.whole());
+        let partitions: Vec<StreamAssignment> = meta.partitions(cx.account, &whole.name).cloned().collect();
+        (whole, partitions)
+    });
+    let named = current(cx, &config, StreamAssignment::clone);
+    if named.as_ref().is_some_and(|stream| !members::may_be_led(&cx.jetstream.nodes, stream)) {
         // Otherwise the update would fail, and yet take effect when one of the stream's servers returns.
         return Err(ApiError::not_available());
     }
     Box::pin(partitioned::check_renaming(cx, &config)).await?;
-    let partitions = cx.jetstream.server.directory().partitions(cx.account, &config.name);
-    let streams = partitions.map(|all| {
-        all.groups.iter().filter_map(|group| cx.jetstream.server.directory().name((*group)?)).collect()
-    });
-    for stream in streams.unwrap_or_else(|| vec![config.name.clone()]) {
-        check_consumers(cx, &stream, &config).await?;
+    Box::pin(partitioned::check_key(cx, &partitions, &config)).await?;
+    for stream in named.iter().filter(|_| partitions.is_empty()).chain(&partitions) {
+        check_consumers(cx, &stream.config.name, &config).await?;
     }
+    Box::pin(partitioned::keep_topic_id(cx)).await?;
     let turn =
-        if reserves_more(cx, &config) { stream_create::check_reservation(cx, &config).await? } else { None };
+        if reserves_more(cx, &whole) { stream_create::check_reservation(cx, &whole).await? } else { None };
     let leader = current(cx, &config, |current| current.group)
         .and_then(|group| cx.jetstream.server.directory().ready_leader(group));
     let mut alive = cx.jetstream.nodes.reachable();
@@ -115,8 +119,15 @@ fn report_ended_standby(cx: &Context<'_>, site: String, promoted: bool) {
 
 /// Whether the update reserves more bytes. Other updates are allowed even if the limits are exceeded.
 fn reserves_more(cx: &Context<'_>, config: &StreamConfig) -> bool {
-    let reserved = current(cx, config, |current| current.config.reserved_local_bytes());
-    reserved.is_none_or(|reserved| config.reserved_local_bytes() > reserved)
+    cx.jetstream.nodes.meta().read(|meta| {
+        let adds_partitions = |old: &StreamConfig| {
+            config.is_partitioned()
+                && meta.partitions(cx.account, &old.name).count() < config.partition_count() as usize
+        };
+        meta.whole_config(cx.account, &config.name).is_none_or(|old| {
+            config.reserved_local_bytes() > old.reserved_local_bytes() || adds_partitions(old)
+        })
+    })
 }
 
 /// Reads from the stream's current assignment, if it exists.

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | [`state`](self) | the replicated state and its checkpoint rows |
 //! | `streams` | create, update, delete; subject overlap |
-//! | `partitions` | the same for all partitions of a stream |
+//! | `partitions` | the same for a partitioned stream, and its record |
 //! | `nodes` | node registration |
 //! | `sites` | promotion and rejoin; sites whose new streams get standbys |
 //! | `resources` | the documents of the event gateway |
@@ -45,6 +45,7 @@ use levee_protocol::ids::NodeId;
 use levee_protocol::time::{Nanos, Timestamp};
 
 pub use offline::TooFewOnline;
+pub use partitions::PartitionedStream;
 pub use replacement::Fate;
 pub use resources::Resource;
 pub use state::{MetaMachine, Touched};
@@ -139,9 +140,7 @@ impl MetaMachine {
                 match self.is_for_partitions(account, config) {
                     true if *restoring => Err(ApiError::stream_is_partitioned(&config.name)),
                     true => self.create_partitions(account, config, (alive, limits)),
-                    false => self
-                        .check_partition(account, config)
-                        .and_then(|()| self.create_stream(now, account, config, (alive, limits), *restoring)),
+                    false => self.create_single(now, account, config, (alive, limits), *restoring),
                 }
             }
             MetaCommand::UpdateStream { now, account, config, alive, limits, leader } => {
@@ -149,14 +148,14 @@ impl MetaMachine {
                 if self.is_for_partitions(account, config) {
                     self.update_partitions(now, account, config, (alive, limits))
                 } else {
-                    self.check_partition(account, config)
-                        .and_then(|()| self.update_stream(now, account, config, (alive, *leader, limits)))
+                    self.update_single(now, account, config, (alive, *leader, limits))
                 }
             }
             MetaCommand::DeleteStream { now, account, name } => {
                 self.advance_clock(*now);
                 self.delete_stream(account, name).or_else(|_| self.delete_partitions(account, name))
             }
+            MetaCommand::PinTopicId { account, name, born } => self.pin_topic_id(account, name, *born),
             MetaCommand::EndRestore { now, group, complete } => {
                 self.advance_clock(*now);
                 self.end_restore(*group, *complete)
@@ -174,6 +173,7 @@ impl MetaMachine {
             }
         };
         self.number_nodes();
+        self.refresh_partitioned();
         answer.unwrap_or_else(MetaReply::Rejected)
     }
 

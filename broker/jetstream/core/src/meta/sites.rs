@@ -33,6 +33,10 @@ impl MetaMachine {
         for (name, stream) in self.streams_of(account) {
             copy.put_stream(stream.clone(), name);
         }
+        for stream in self.all_partitioned().filter(|stream| stream.account == *account) {
+            copy.partitioned.insert(stream.clone());
+        }
+        copy.refresh_partitioned();
         copy
     }
 
@@ -46,6 +50,7 @@ impl MetaMachine {
         let stream =
             StreamAssignment::founded(account.clone(), self.allocate_group(), config, self.clock, Vec::new());
         self.put_stream(stream.clone(), name);
+        self.refresh_partitioned();
         stream
     }
 

@@ -11,6 +11,7 @@ use levee_protocol::subject::Trie;
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use super::partitions::Records;
 use super::placement::Load;
 use super::resources::Resources;
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
@@ -33,6 +34,7 @@ pub struct MetaMachine {
     /// Including those of removed nodes.
     pub(super) node_numbers: BTreeMap<NodeId, u32>,
     pub(super) resources: Resources,
+    pub(super) partitioned: Records,
     streams: BTreeMap<AccountName, BTreeMap<StreamName, StreamAssignment>>,
     /// The stream that captures each subject. Derived from `streams`.
     pub(super) captures: BTreeMap<AccountName, Trie<StreamName>>,
@@ -92,6 +94,7 @@ impl MetaMachine {
             protect_rules: Vec::new(),
             node_numbers: BTreeMap::new(),
             resources: Resources::default(),
+            partitioned: Records::default(),
             streams: BTreeMap::new(),
             captures: BTreeMap::new(),
             groups: BTreeMap::new(),
@@ -236,6 +239,7 @@ impl MetaMachine {
     pub(super) fn take_stream(&mut self, key: &StreamKey) -> Option<StreamAssignment> {
         let assignment = self.streams.get_mut(&key.0)?.remove(&key.1)?;
         self.groups.remove(&assignment.group);
+        self.partitioned.touch(&assignment);
         self.under_replicated.remove(&assignment.group);
         if let Some(origin) = mirrored(&assignment) {
             let origin = (key.0.clone(), origin);
@@ -284,6 +288,7 @@ impl MetaMachine {
     /// The rows that changed since this was last called.
     pub fn dirty_rows(&mut self) -> Vec<StateRow> {
         let mut rows = self.resources.dirty_rows();
+        rows.extend(self.partitioned.dirty_rows());
         let streams = std::mem::take(&mut self.dirty_streams);
         let nodes = std::mem::take(&mut self.dirty_nodes);
         if std::mem::take(&mut self.dirty_counters) || !streams.is_empty() || !nodes.is_empty() {
@@ -313,6 +318,7 @@ impl MetaMachine {
         }
         rows.extend(self.nodes.values().map(node_row));
         rows.extend(self.resources.all_rows());
+        rows.extend(self.partitioned.all_rows(self.level));
         rows
     }
 
@@ -344,6 +350,7 @@ impl MetaMachine {
                     machine.nodes.insert(node.id, node);
                 }
                 RowKind::MetaResource => machine.resources.load(from_value(row.kind, &value)?),
+                RowKind::MetaPartitioned => machine.partitioned.insert(from_value(row.kind, &value)?),
                 RowKind::State
                 | RowKind::Subject
                 | RowKind::Consumer
@@ -366,6 +373,8 @@ impl MetaMachine {
                 }
             }
         }
+        machine.refresh_partitioned();
+        machine.partitioned.mark_clean();
         let lacking = machine.all_streams().filter(|stream| machine.lacks_replicas(stream));
         machine.under_replicated = lacking.map(|stream| stream.group).collect();
         let highest = machine.groups.last_key_value().map_or(GroupId(0), |(group, _)| *group);
@@ -377,6 +386,7 @@ impl MetaMachine {
 
     fn index(&mut self, key: &StreamKey, assignment: &StreamAssignment) {
         self.groups.insert(assignment.group, key.clone());
+        self.partitioned.touch(assignment);
         if let Some(origin) = mirrored(assignment) {
             self.mirrors.entry((key.0.clone(), origin)).or_default().insert(key.1.clone());
         }

@@ -228,7 +228,7 @@ impl MetaMachine {
     }
 
     /// Bytes that the streams of this storage type reserve on a node with `max_bytes`, excluding the named
-    /// stream.
+    /// stream and its partitions.
     #[must_use]
     pub fn reserved_on(
         &self,
@@ -237,7 +237,7 @@ impl MetaMachine {
         (account, name): (&AccountName, &str),
     ) -> u64 {
         let others = self.all_streams().filter(|stream| {
-            let is_same = stream.account == *account && stream.config.name == name;
+            let is_same = stream.account == *account && stream.config.is_named(name);
             !is_same && stream.config.storage == storage && stream.replicas.contains(&node)
         });
         others.map(|stream| stream.config.reserved_local_bytes()).fold(0, u64::saturating_add)

@@ -369,7 +369,11 @@ impl Loading {
                 let name = name.ok_or_else(|| Undecodable("consumer row has an invalid name".into()))?;
                 machine.consumers.insert(name, Ledger::decode(value)?);
             }
-            RowKind::Meta | RowKind::MetaStream | RowKind::MetaNode | RowKind::MetaResource => {
+            RowKind::Meta
+            | RowKind::MetaStream
+            | RowKind::MetaNode
+            | RowKind::MetaResource
+            | RowKind::MetaPartitioned => {
                 return Err(Undecodable(format!("{kind:?} row in a stream's state")));
             }
         }

@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 
 use levee_protocol::api::publish::{Rollup, Ttl};
 use levee_protocol::api::{ApiError, PublishIntent, RetentionPolicy};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordFlags, RecordRef};
 use levee_protocol::subject::Filter;
@@ -157,7 +158,7 @@ impl StreamMachine {
         let id = intent.msg_id.filter(|_| window_open).map(MsgId::of);
         let mut admitted = Admitted { msg_id: intent.msg_id, id, ttl: intent.ttl, ..Admitted::sized(bytes) };
         if !record.header.is_empty() {
-            if let Err(error) = check_features(settings, offered) {
+            if let Err(error) = check_features(settings, self.level, offered) {
                 return refuse(error);
             }
             // For replicated streams and atomic batches, nats-server checks for duplicates before
@@ -485,7 +486,11 @@ fn totals(header: &[u8]) -> impl Iterator<Item = u8> {
 }
 
 /// Checks headers that need a feature to be enabled on the stream.
-fn check_features(settings: &Settings, offered: &Offered<'_, '_>) -> Result<(), ApiError> {
+fn check_features(
+    settings: &Settings,
+    level: FeatureLevel,
+    offered: &Offered<'_, '_>,
+) -> Result<(), ApiError> {
     let Offered { record, intent, flags, .. } = offered;
     if let Some(rare) = &intent.rare {
         if rare.batch_id.is_some() && !settings.config.allow_atomic {
@@ -498,7 +503,10 @@ fn check_features(settings: &Settings, offered: &Offered<'_, '_>) -> Result<(), 
             counter::check(record, intent, rare, flags.contains(RecordFlags::COUNTED))?;
         }
     }
-    if intent.expected_stream.is_some_and(|stream| stream != settings.config.name) {
+    let is_this = |name: &str| {
+        name == settings.config.name || (level >= FeatureLevel::V4 && settings.config.is_named(name))
+    };
+    if intent.expected_stream.is_some_and(|name| !is_this(name)) {
         return Err(ApiError::stream_not_match());
     }
     match intent.ttl {
