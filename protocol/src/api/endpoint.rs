@@ -253,7 +253,11 @@ impl Endpoint {
     /// `$JS.<domain>.API.` is understood besides `$JS.API.` when the server has that domain.
     #[must_use]
     pub fn parse<'a>(subject: &'a str, domain: Option<&str>) -> Option<Request<'a>> {
-        let call = strip_prefix(subject, domain)?;
+        Self::parse_call(strip_prefix(subject, domain)?)
+    }
+
+    /// Parses what follows the API's prefix in a subject.
+    pub(crate) fn parse_call(call: &str) -> Option<Request<'_>> {
         for endpoint in Self::ALL {
             let row = endpoint.row();
             if let Some(rest) = call.strip_prefix(row.words) {

@@ -3,6 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | this one | [`Grant`], the configured form, and [`Permissions`], which evaluates it |
+//! | `partitions` | rules on a stream also hold for its partitions |
 //! | [`replies`] | reply subjects that a client may publish to because it received a request |
 //!
 //! Authorization happens at three points. A publish is checked once per subject, because the result cannot
@@ -13,12 +14,14 @@
 //! The results match nats-server with one exception: a subscription that could receive more than is allowed
 //! (`foo.>` where `foo.*` is allowed) is rejected here, but accepted by nats-server.
 
+mod partitions;
 mod replies;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 
+use self::partitions::{holds_for_either, widened};
 use crate::subject::{self, Filter, Trie};
 use crate::time::Nanos;
 
@@ -138,8 +141,10 @@ impl Permissions {
     /// Whether a message may be published on `subject`, which is taken literally.
     #[must_use]
     pub fn may_publish(&self, subject: &[u8]) -> bool {
-        self.publish_allow.as_ref().is_none_or(|allow| allow.has_match(subject))
-            && !self.publish_deny.has_match(subject)
+        let matches = |rules: &Trie<()>| {
+            !rules.is_empty() && holds_for_either(subject, |subject| rules.has_match(subject))
+        };
+        self.publish_allow.as_ref().is_none_or(matches) && !matches(&self.publish_deny)
     }
 
     /// Whether a subscription to `filter` is allowed in queue group `queue` (empty for a plain subscription).
@@ -149,7 +154,7 @@ impl Permissions {
     /// [`Self::needs_delivery_check`].
     #[must_use]
     pub fn may_subscribe(&self, filter: &[u8], queue: &[u8]) -> bool {
-        let allowed = self.subscribe_allow.as_ref().is_none_or(|allow| {
+        let allows = |allow: &Trie<GroupFilter>, filter: &[u8]| {
             let (mut plain, mut grouped, mut named) = (false, false, false);
             allow.for_each_match(filter, |entry| {
                 // The trie treats the filter as a subject, so `*` matches `>` like any other token.
@@ -161,26 +166,29 @@ impl Permissions {
                 named |= entry.matches_queue(queue);
             });
             if grouped && !queue.is_empty() { named } else { plain }
-        });
+        };
+        let allowed = self
+            .subscribe_allow
+            .as_ref()
+            .is_none_or(|allow| holds_for_either(filter, |filter| allows(allow, filter)));
         allowed && !self.denies_delivery(filter, queue)
     }
 
     /// Whether an allowed subscription could receive denied subjects, so that each delivery must be checked.
     #[must_use]
     pub fn needs_delivery_check(&self, filter: &[u8], queue: &[u8]) -> bool {
+        let collides = |filter: &[u8]| self.subscribe_deny.has_collision(filter, |_| true);
         (!queue.is_empty() || subject::has_wildcard(filter))
-            && self.subscribe_deny.has_collision(filter, |_| true)
+            && (collides(filter) || widened(filter).is_some_and(|filter| collides(filter.as_bytes())))
     }
 
     /// Whether a message on `subject` is withheld from a subscription in `queue` (empty for a plain
     /// subscription).
     #[must_use]
     pub fn denies_delivery(&self, subject: &[u8], queue: &[u8]) -> bool {
-        let mut denied = false;
-        self.subscribe_deny.for_each_match(subject, |entry| {
-            denied |= entry.queue.is_none() || entry.matches_queue(queue);
-        });
-        denied
+        let applies = |entry: &GroupFilter| entry.queue.is_none() || entry.matches_queue(queue);
+        !self.subscribe_deny.is_empty()
+            && holds_for_either(subject, |subject| self.subscribe_deny.find_match(subject, applies).is_some())
     }
 }
 

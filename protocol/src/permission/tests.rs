@@ -39,6 +39,55 @@ fn an_empty_grant_allows_everything() {
 }
 
 #[test]
+fn a_rule_on_a_stream_holds_for_its_partitions() {
+    let long = format!("$JS.API.DIRECT.GET.@.{}", "x".repeat(300));
+    for form in [
+        "$JS.API.STREAM.DELETE.@",
+        "$JS.west.API.CONSUMER.MSG.NEXT.@.c",
+        "from.other.CONSUMER.CREATE.@.c~1.pay.x~2",
+        "$JS.API.ACCOUNT.STREAM.MOVE.A~1.@",
+        "$JS.API.LEVEE.BACKUP.ACCOUNT.A.LEVEE.BACKUP.READ.@",
+        "$JS.ACK.@.c.1.2.3.4.5",
+        "$JS.FC.@.c.x",
+        "$JS.SNAPSHOT.ACK.@.x",
+        "$JS.EVENT.ADVISORY.CONSUMER.MAX_DELIVERIES.@.c",
+        "$JS.EVENT.METRIC.CONSUMER.ACK.@.c",
+        &long,
+    ] {
+        let rule = form.replace('@', "PAY");
+        let names =
+            [("PAY~0", true), ("PAY~1023", true), ("PAY~01", false), ("PAY~x", false), ("PAYS~0", false)];
+        for (name, is_covered) in names {
+            let subject = form.replace('@', name);
+            let verdicts = [
+                publishing(&[&rule], &[]).may_publish(subject.as_bytes()),
+                !publishing(&[], &[&rule]).may_publish(subject.as_bytes()),
+                subscribing(&[&rule], &[]).may_subscribe(subject.as_bytes(), b""),
+                subscribing(&[], &[&rule]).denies_delivery(subject.as_bytes(), b""),
+            ];
+
+            assert_eq!(verdicts, [is_covered; 4], "{subject}");
+        }
+    }
+}
+
+#[test]
+fn a_rule_on_one_partition_or_on_an_ordinary_subject_covers_nothing_else() {
+    let some = publishing(&["$JS.API.STREAM.INFO.S", "$JS.ACK.T~1.>", "pay.x"], &["$JS.API.STREAM.INFO.S~1"]);
+    let subjects = ["$JS.API.STREAM.INFO.S~1", "$JS.ACK.T~0.c", "$JS.ACK.T.c", "pay.x~0"];
+
+    assert_eq!(subjects.map(|subject| some.may_publish(subject.as_bytes())), [false; 4]);
+    assert!(some.may_publish(b"$JS.API.STREAM.INFO.S~0") && some.may_publish(b"$JS.ACK.T~1.c"));
+}
+
+#[test]
+fn a_wildcard_subscription_to_a_partition_of_a_denied_stream_is_filtered() {
+    let some = subscribing(&[], &["$JS.EVENT.ADVISORY.STREAM.*.PAY"]);
+
+    assert!(some.needs_delivery_check(b"*.*.*.*.*.PAY~0", b""));
+}
+
+#[test]
 fn deny_takes_precedence_over_allow() {
     let some = publishing(&["foo.*", "bar.>"], &["foo.no", "bar.*.no"]);
 

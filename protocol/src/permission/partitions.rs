@@ -1,0 +1,57 @@
+//! Finds the partition that a subject names, so that a rule on a stream also holds for its partitions (decision 109).
+//!
+//! It goes by the form of the name, because the stream may be in another account, cluster or site.
+//!
+//! Hot path: every ack has a new subject. One without a `~` costs one search, and one of usual length no allocation.
+
+use std::ops::Range;
+
+use crate::api::Endpoint;
+use crate::topic::split_partition_name;
+
+/// The subjects that name a stream, apart from requests: their start, and how many tokens precede the name.
+const NAMING: [(&str, usize); 4] = [("$JS.ACK.", 2), ("$JS.FC.", 2), ("$JS.SNAPSHOT.", 3), ("$JS.EVENT.", 5)];
+/// An import may give the API any prefix. This many tokens are searched for its end.
+const PREFIX_TOKENS_MAX: usize = 16;
+const INLINE_BYTES_MAX: usize = 256;
+
+/// Whether `holds` is true of the subject or, if that names a partition, of the same subject for the partition's stream.
+pub(super) fn holds_for_either(subject: &[u8], holds: impl Fn(&[u8]) -> bool) -> bool {
+    if holds(subject) {
+        return true;
+    }
+    let Some(suffix) = partition_suffix(subject) else { return false };
+    let (before, after) = (&subject[..suffix.start], &subject[suffix.end..]);
+    let mut inline = [0; INLINE_BYTES_MAX];
+    let Some(whole) = inline.get_mut(..before.len() + after.len()) else {
+        return holds(&[before, after].concat());
+    };
+    whole[..before.len()].copy_from_slice(before);
+    whole[before.len()..].copy_from_slice(after);
+    holds(whole)
+}
+
+/// The filter with a wildcard in the place of every partition, since wildcards can hide which token names one. `None` if it
+/// has no such token.
+pub(super) fn widened(filter: &[u8]) -> Option<String> {
+    let filter = str::from_utf8(filter).ok().filter(|filter| filter.contains('~'))?;
+    let tokens = filter.split('.').map(|token| split_partition_name(token).map_or(token, |_| "*"));
+    Some(tokens.collect::<Vec<_>>().join(".")).filter(|widened| widened != filter)
+}
+
+/// Where the `~3` of `S~3` is.
+fn partition_suffix(subject: &[u8]) -> Option<Range<usize>> {
+    memchr::memchr(b'~', subject)?;
+    let text = subject.utf8_chunks().next()?.valid();
+    let suffix_of = |name: &str| {
+        let (stream, _) = split_partition_name(name).filter(|(stream, _)| !stream.is_empty())?;
+        let start = name.as_ptr().addr() - text.as_ptr().addr();
+        Some(start + stream.len()..start + name.len())
+    };
+    let known = NAMING.iter().find(|(start, _)| text.starts_with(start));
+    known.and_then(|(_, before)| suffix_of(text.split('.').nth(*before)?)).or_else(|| {
+        let calls = text.match_indices('.').take(PREFIX_TOKENS_MAX).map(|(dot, _)| &text[dot + 1..]);
+        let request = calls.filter_map(Endpoint::parse_call).find(|request| !request.stream.is_empty())?;
+        suffix_of(request.stream)
+    })
+}
