@@ -2,6 +2,7 @@
 //! problems.
 
 mod list;
+mod partitions;
 mod sites;
 mod tier;
 

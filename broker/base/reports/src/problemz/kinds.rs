@@ -8,6 +8,8 @@ pub const NO_META_LEADER: Kind = error("no_meta_leader", "LeveeNoMetaLeader");
 pub const STREAM_UNAVAILABLE: Kind = error("stream_unavailable", "LeveeStreamsUnavailable");
 pub const QUORUM_AT_RISK: Kind = warning("quorum_at_risk", "LeveeQuorumAtRisk");
 pub const STREAM_DEGRADED: Kind = warning("stream_degraded", "LeveeStreamsDegraded");
+pub const PARTITION_MISSING: Kind = error("partition_missing", "LeveePartitionMissing");
+pub const PARTITIONS_DIFFER: Kind = warning("partitions_differ", "LeveePartitionsDiffer");
 pub const CERTIFICATE_EXPIRING: Kind = warning("certificate_expiring", "LeveeCertificateExpiring");
 pub const CERTIFICATE_EXPIRED: Kind = error("certificate_expired", "LeveeCertificateExpired");
 

@@ -11,7 +11,10 @@ use levee_raft::{Group, GroupStatus, ReplicaStatus};
 use levee_replica::stream::{LeaderHandle, members};
 use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
-use super::{CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, replica_failure, server_failure, sites, tier};
+use super::{
+    CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, partitions, replica_failure, server_failure, sites,
+    tier,
+};
 use crate::JetStream;
 
 /// A voter counts as responsive for at least this long, so that a short pause does not show as a quorum at risk.
@@ -91,6 +94,7 @@ fn add_cluster(jetstream: &JetStream, config: &Levee, found: &mut Vec<Problem>) 
                 inferred::all_replicas_offline(affected(stream))
             });
         }
+        partitions::add(meta, found);
         meta.last_backup()
     });
     if let Some(last) = last_backup
