@@ -94,12 +94,15 @@ pub fn validate_create(
     if config.sealed {
         return refuse("stream configuration for create can not be sealed");
     }
+    if config.mirror_direct && config.mirror.is_none() {
+        return refuse("stream has no mirror but does have mirror direct");
+    }
     Ok(())
 }
 
 /// Fills in defaults and checks the configuration of a stream that is made of an archive. It may be sealed.
 pub fn validate_restored(config: &mut StreamConfig, limits: &ServerLimits) -> Result<(), ApiError> {
-    check(config, limits, Adjust::Silently)
+    validate_update(config, limits, Adjust::Silently)
 }
 
 /// Fills in defaults and checks the new configuration of an existing stream. The settings that sealing
@@ -109,6 +112,10 @@ pub fn validate_update(
     limits: &ServerLimits,
     adjust: Adjust,
 ) -> Result<(), ApiError> {
+    // A client that promotes a mirror sends back what the server has set. It means nothing now, and a create would refuse it.
+    if config.mirror.is_none() && adjust == Adjust::Silently {
+        config.mirror_direct = false;
+    }
     check(config, limits, adjust)
 }
 
@@ -274,9 +281,6 @@ fn check_permissions(config: &mut StreamConfig, adjust: Adjust) -> Result<(), Ap
         if config.max_msgs_per_subject <= 0 {
             return refuse("discard new per subject requires max msgs per subject > 0");
         }
-    }
-    if config.mirror_direct && config.mirror.is_none() {
-        return refuse("stream has no mirror but does have mirror direct");
     }
     if config.placement == Some(Placement::default()) {
         config.placement = None;

@@ -245,3 +245,12 @@ fn transforms_of_an_origin_may_be_many_and_not_overlap() {
     sources.push("w.7.x".to_owned());
     assert_eq!(check(&sources), Err(ApiError::source_filters_overlap()));
 }
+
+#[test]
+fn a_promoted_mirror_has_a_configuration_that_can_be_created() {
+    let mut config = StreamConfig { name: "COPY".to_owned(), mirror_direct: true, ..StreamConfig::default() };
+
+    validate_update(&mut config, &ServerLimits::default(), Adjust::Silently).unwrap();
+
+    assert_eq!(validate_create(&mut config, &ServerLimits::default(), Adjust::Silently), Ok(()));
+}
