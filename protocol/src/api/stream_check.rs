@@ -245,6 +245,9 @@ fn check_times(config: &mut StreamConfig, limits: &ServerLimits, adjust: Adjust)
 }
 
 fn check_permissions(config: &mut StreamConfig, adjust: Adjust) -> Result<(), ApiError> {
+    if config.deny_purge && config.allow_rollup_hdrs {
+        return refuse("roll-ups require the purge permission");
+    }
     let marker = config.subject_delete_marker_ttl;
     if !marker.is_zero() {
         if marker.0 < 0 {
@@ -259,20 +262,12 @@ fn check_permissions(config: &mut StreamConfig, adjust: Adjust) -> Result<(), Ap
         }
         if !config.allow_rollup_hdrs {
             adjust.permit("subject delete marker cannot be set if roll-ups are disabled")?;
-            config.allow_rollup_hdrs = true;
+            (config.allow_rollup_hdrs, config.deny_purge) = (true, false);
         }
-        // Where nothing is adjusted, the contradiction to roll-ups is refused below.
-        config.deny_purge &= adjust == Adjust::Refuse;
     }
     if config.allow_msg_schedules && !config.allow_rollup_hdrs {
         adjust.permit("message scheduling cannot be set if roll-ups are disabled")?;
-        config.allow_rollup_hdrs = true;
-    }
-    if config.allow_msg_schedules {
-        config.deny_purge &= adjust == Adjust::Refuse;
-    }
-    if config.deny_purge && config.allow_rollup_hdrs {
-        return refuse("roll-ups require the purge permission");
+        (config.allow_rollup_hdrs, config.deny_purge) = (true, false);
     }
     if config.discard_new_per_subject {
         if config.discard != DiscardPolicy::New {
