@@ -74,7 +74,7 @@ pub(super) fn checked_config(
     }
     super::tiers::limits(cx, &config)?.check_stream(&config)?;
     cx.jetstream.nodes.meta().read(|machine| machine.check_wildcards(cx.account, &config))?;
-    check_origins(cx, &mut config)?;
+    check_origins(cx, &mut config, adjust)?;
     super::site::check_config(cx, &mut config)?;
     check_replicas(cx, config.num_replicas)?;
     check_cluster(cx, &config)?;
@@ -131,7 +131,7 @@ fn check_level_3_metadata(cx: &Context<'_>, config: &StreamConfig) -> Result<(),
 
 /// Validates against the existing streams that this one mirrors or sources: a mirror serves direct gets if
 /// its origin allows them, and there must be no cycle.
-fn check_origins(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiError> {
+fn check_origins(cx: &Context<'_>, config: &mut StreamConfig, adjust: Adjust) -> Result<(), ApiError> {
     let find = |origin: &StreamSource| {
         let name = StreamName::parse(&origin.name).ok().filter(|_| origin.external.is_none())?;
         cx.jetstream
@@ -143,6 +143,9 @@ fn check_origins(cx: &Context<'_>, config: &mut StreamConfig) -> Result<(), ApiE
     if let Some(origin) = config.mirror.as_ref().and_then(find) {
         if is_smaller(&origin, config.max_msg_size) {
             return Err(ApiError::mirror_max_msg_size_too_small());
+        }
+        if adjust == Adjust::Refuse && config.mirror_direct != origin.allow_direct {
+            return Err(ApiError::pedantic("origin stream has direct get set, mirror has it disabled"));
         }
         config.mirror_direct = origin.allow_direct;
     }
