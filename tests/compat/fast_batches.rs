@@ -71,6 +71,9 @@ const STEPS: &[Step] = &[
     ("bad4.3.ok.3.1", "fb.a", &[], "3"),
     ("bad4.3.ok.4.2", "fb.a", &[("Nats-Expected-Last-Sequence", "999")], "4"),
     ("bad5.5.fail.1.0", "fb.a", &[("Nats-Rollup", "all")], "1"),
+    ("level.5.ok.1.0", "fb.a", &[("Nats-Required-Api-Level", "4")], "1"),
+    ("level.5.ok.2.1", "fb.a", &[("Nats-Required-Api-Level", "99")], "refused"),
+    ("level.5.ok.3.2", "fb.a", &[], "unknown"),
     // Duplicates.
     ("dup1.5.fail.1.2", "fb.a", &[("Nats-Msg-Id", "x")], "1"),
     ("dup2.5.fail.1.2", "fb.a", &[("Nats-Msg-Id", "x")], "1"),

@@ -16,6 +16,9 @@ pub const API_LEVEL: u32 = 5;
 /// The version of NATS whose behavior this server has; clients gate features on it.
 pub const NATS_VERSION: &str = "2.15.1";
 
+/// The header by which an API request or a message of a batch asks for a level.
+pub const REQUIRED_HEADER: &str = "Nats-Required-Api-Level";
+
 /// Stored: the level that the configuration needs.
 pub const REQUIRED_LEVEL_KEY: &str = "_nats.req.level";
 /// Shown: the version of the responding server.

@@ -132,7 +132,7 @@ impl<'a> PublishIntent<'a> {
     /// Reads a header block, empty or whole. Of several headers with one name the first counts; an empty
     /// value is no value.
     ///
-    /// Refused at once are a required API level that this server does not have, and values that are not text.
+    /// Values that are not text are refused at once.
     pub fn parse(header: &'a [u8]) -> Result<Self, ApiError> {
         let mut intent = Self::default();
         let mut rest = header;
@@ -178,7 +178,7 @@ impl<'a> PublishIntent<'a> {
 }
 
 /// The header block of a publish as a stream stores it: without a status. Copies only what it changes. A
-/// level that the publisher requires of the API stays and decides nothing, as in NATS: it is for API calls.
+/// level that the publisher requires of the API stays and decides nothing, as in NATS: it is for API calls and batches.
 #[must_use]
 pub fn stored_header(block: &[u8]) -> Cow<'_, [u8]> {
     headers::without_status(block)

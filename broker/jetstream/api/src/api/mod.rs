@@ -686,7 +686,7 @@ fn forward_to_leader(
 
 /// Rejects a message that requires a higher API level than this server's.
 fn required_level(header: &[u8]) -> Result<(), ApiError> {
-    HeaderBlock(header).get_str("Nats-Required-Api-Level").map_or(Ok(()), level::check_required)
+    HeaderBlock(header).get_str(level::REQUIRED_HEADER).map_or(Ok(()), level::check_required)
 }
 
 fn no_responders(router: &Arc<Router>, account: &AccountName, to: &[u8], subject: &[u8]) {

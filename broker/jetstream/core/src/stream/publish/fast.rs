@@ -358,6 +358,11 @@ impl<P> FastBatches<P> {
         self.open.clear();
     }
 
+    /// Drops one batch, whose publisher gets an error instead of further responses.
+    pub fn abort(&mut self, id: &str) {
+        self.open.remove(id);
+    }
+
     /// Whether chained messages are in flight. If so, only one block may be in flight at a time.
     #[must_use]
     pub fn is_chained(&self) -> bool {

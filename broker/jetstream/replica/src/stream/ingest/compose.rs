@@ -14,11 +14,11 @@ use levee_meta::advisory;
 use levee_meta::server::Server;
 use levee_protocol::api::advisory::Abandoned;
 use levee_protocol::api::fast_batch::FastReply;
-use levee_protocol::api::{ApiError, PubAck, PublishIntent, fast_batch, stored_header};
+use levee_protocol::api::{ApiError, PubAck, PublishIntent, fast_batch, level, stored_header};
 use levee_protocol::ids::{AccountName, GroupId, Seq};
 use levee_protocol::record::{Block, BlockBuilder, Record, RecordFlags, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_protocol::wire::headers::HeaderBuilder;
+use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 use levee_router::{Inbound, InboundItem, MessageRef, RouteBatch};
 use levee_runtime::clock;
 use levee_runtime::rng::Rng;
@@ -49,11 +49,13 @@ pub(crate) struct ComposerMessage {
     item: InboundItem,
     /// The last message of a batch whose commit was a message of its own.
     pub(crate) commits: bool,
+    /// Whether it belongs to a batch and requires an API level, which is not stored.
+    has_level: bool,
 }
 
 impl ComposerMessage {
     pub(crate) fn new(account: AccountName, chunk: Bytes, item: InboundItem) -> Self {
-        Self { account, chunk, item, commits: false }
+        Self { account, chunk, item, commits: false, has_level: false }
     }
 
     /// The size counted against the memory limit for open batches.
@@ -74,15 +76,26 @@ impl ComposerMessage {
         self.item.payload.of(&self.chunk)
     }
 
+    /// Checks the API level that a message of a batch requires.
+    fn check_level(&mut self) -> Result<(), ApiError> {
+        let required = HeaderBlock(self.header()).get_str(level::REQUIRED_HEADER);
+        let checked = required.filter(|required| !required.is_empty()).map(level::check_required);
+        self.has_level = checked.is_some();
+        checked.unwrap_or(Ok(()))
+    }
+
     /// The header block as the stream gets it.
     fn composed_header(&self) -> Cow<'_, [u8]> {
         let header = stored_header(self.header());
-        if !self.commits {
+        if !self.commits && !self.has_level {
             return header;
         }
-        let mut committed = HeaderBuilder::from_block(&header);
-        committed.push("Nats-Batch-Commit", "1");
-        Cow::Owned(committed.finish())
+        let mut edited = HeaderBuilder::from_block(&header);
+        edited.remove(level::REQUIRED_HEADER);
+        if self.commits {
+            edited.push("Nats-Batch-Commit", "1");
+        }
+        Cow::Owned(edited.finish())
     }
 
     /// The message as it would arrive, with this reply subject.
@@ -271,7 +284,7 @@ impl Composer {
     fn one(
         &mut self,
         stream: &PubAckStream,
-        piece: ComposerMessage,
+        mut piece: ComposerMessage,
         draft: &mut Draft<'_>,
         askers: &mut Vec<PendingAck>,
         at_once: &mut ImmediateResults,
@@ -304,6 +317,7 @@ impl Composer {
             return;
         };
         let id = rare.batch_id.unwrap_or_default();
+        let admitted = admitted.and_then(|()| piece.check_level());
         let record = RecordRef {
             timestamp: Timestamp::ZERO,
             subject: piece.subject(),
@@ -352,7 +366,7 @@ impl Composer {
     fn one_fast(
         &mut self,
         stream: &PubAckStream,
-        piece: ComposerMessage,
+        mut piece: ComposerMessage,
         reply: Bytes,
         draft: &mut Draft<'_>,
         askers: &mut Vec<PendingAck>,
@@ -365,6 +379,7 @@ impl Composer {
         let (id, ticket) = match self
             .check_copy(&piece, draft)
             .and_then(|()| self.checked_fast(&piece, &reply, &header, draft))
+            .and_then(|fast| piece.check_level().inspect_err(|_| self.fast.abort(fast.id)).map(|()| fast))
         {
             Ok(fast) if draft.is_full_for(fast.id) => {
                 at_once.left.push_back((account, piece.inbound(&reply)));
