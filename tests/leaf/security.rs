@@ -168,6 +168,25 @@ async fn a_nats_leaf_learns_its_permissions_from_a_levee_hub() -> Result<()> {
 }
 
 #[tokio::test]
+async fn deny_lists_name_the_accounts_of_both_ends_by_their_hashes() -> Result<()> {
+    let hub = Side::start("hub", Levee(1), Options::extra(ACCOUNTS)).await?;
+    let denied = r#"["x.{{account-hash()}}", "x.{{account-hash-leaf-remote()}}"]"#;
+    let keys = format!("deny_imports: {denied}\ndeny_exports: {denied}");
+    let leaf = Side::start("edge", Levee(1), Options::remote(&hub.urls("nats://app:pw@"), &keys)).await?;
+    for (from, to) in [(&hub, &leaf), (&leaf, &hub)] {
+        let mut all = to.client().subscribe("x.*").await?;
+        spread(&[&hub, &leaf]).await?;
+        // The hashes of `$G` and `A`.
+        for subject in ["x.szMpdrwD", "x.NUmM6cRx", "x.open"] {
+            from.client().publish(subject, "".into()).await?;
+        }
+        let first = next(&mut all).await?;
+        ensure!(first.subject.as_str() == "x.open", "{first:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_leaf_is_held_to_the_rate_limit_of_its_user() -> Result<()> {
     let limit = "levee { rate_limits: [{ user: link, messages_per_second: 20, burst: 1 }] }";
     let hub = Side::start("hub", Levee(1), Options::extra(&format!("{ACCOUNTS}{limit}"))).await?;

@@ -196,9 +196,13 @@ fn account(config: &mut Config, entry: &Entry) -> Result<Account, Vec<Problem>> 
             account.users = users(config, entry)?;
             Ok(())
         }
-        "exports" => sharing::parse::exports(config, entry).map(|all| account.sharing.exports = all),
-        "imports" => sharing::parse::imports(config, entry).map(|all| account.sharing.imports = all),
-        "mappings" | "maps" => sharing::parse::mappings(entry).map(|all| account.sharing.mappings = all),
+        "exports" => sharing::parse::exports(config, account.name.as_str(), entry)
+            .map(|all| account.sharing.exports = all),
+        "imports" => sharing::parse::imports(config, account.name.as_str(), entry)
+            .map(|all| account.sharing.imports = all),
+        "mappings" | "maps" => {
+            sharing::parse::mappings(account.name.as_str(), entry).map(|all| account.sharing.mappings = all)
+        }
         "default_permissions" => {
             default_permissions = Some(permissions::read(config, entry)?);
             Ok(())

@@ -15,6 +15,7 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod account;
+pub mod account_hash;
 mod accounts;
 mod callout;
 pub mod connection_limits;

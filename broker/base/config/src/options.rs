@@ -139,7 +139,9 @@ fn top(draft: &mut Draft, entry: &Entry, key: &str) -> Result<(), Vec<Problem>> 
         "gateway" => return super::super_cluster::read(&mut draft.config, entry),
         "leafnodes" | "leaf" => return leafnodes::read(&mut draft.config, entry),
         "mappings" | "maps" => {
-            return super::sharing::parse::mappings(entry).map(|mappings| draft.config.mappings = mappings);
+            let account = levee_protocol::ids::AccountName::global();
+            return super::sharing::parse::mappings(account.as_str(), entry)
+                .map(|mappings| draft.config.mappings = mappings);
         }
         "default_js_domain" => return leafnodes::read_default_domains(&mut draft.config, entry),
         "levee" => return levee::read(&mut draft.config, entry, &draft.readers),

@@ -1066,3 +1066,23 @@ fn an_incomplete_or_contradictory_gateway_is_refused() {
         assert!(error.contains(cause), "{text}: {error}");
     }
 }
+
+#[test]
+fn account_hashes_are_replaced_and_unknown_functions_are_refused() {
+    let text = r#"accounts {
+      A { exports: [{ stream: "s.{{account-hash()}}.*" }], mappings { "m.*": "{{account-hash()}}.{{wildcard(1)}}" } }
+      B { imports: [{ stream: { account: A, subject: "s.{{account-hash-import()}}.*" }, to: "{{account-hash()}}.$1" }] }
+    }
+    leafnodes { remotes: [{ url: "nats://127.0.0.1", deny_exports: "d.{{account-hash-leaf-remote()}}" }] }"#;
+    let config = load(text, &[]).unwrap();
+
+    let (a, b) = (&config.accounts[0].sharing, &config.accounts[1].sharing);
+    assert_eq!(a.exports[0].subject.as_str(), "s.NUmM6cRx.*");
+    assert_eq!(a.mappings[0].destinations().next().unwrap().subject, "NUmM6cRx.{{wildcard(1)}}");
+    assert_eq!(b.imports[0].subjects.to_local(b"s.NUmM6cRx.x"), b"b2oh2L6w.x");
+    for (at, _) in text.match_indices("{{account") {
+        let mistyped = format!("{}{{{{acount{}", &text[..at], &text[at + "{{account".len()..]);
+        let error = load(&mistyped, &[]).map(drop).unwrap_err();
+        assert!(error.contains("function"), "{error}");
+    }
+}

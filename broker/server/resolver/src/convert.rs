@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use levee_config::Account;
+use levee_config::account_hash::AccountHashes;
 use levee_config::jwt::{
     self, ActivationClaims, ExportClaim, ImportClaim, MappingClaim, StreamLimits, Token,
 };
@@ -76,7 +77,9 @@ fn activates(
     let (claims, imported) = (&activation.claims, import.subjects.exported().as_bytes());
     let is_revoked_by = |export: &ExportClaim| {
         export.kind == claims.kind
-            && subject::is_subset(imported, export.subject.as_bytes())
+            && AccountHashes::of(exporter.key.as_str())
+                .expand(&export.subject)
+                .is_ok_and(|exported| subject::is_subset(imported, exported.as_bytes()))
             && export.revocations.covers(activation)
     };
     exporter.token.has_key(&activation.issuer)
@@ -113,15 +116,15 @@ impl Converted {
         };
         let sharing = &mut account.sharing;
         sharing.exports.extend(
-            claims.exports.iter().filter_map(|claim| keep(key, "export", &claim.subject, export(claim))),
+            claims.exports.iter().filter_map(|claim| keep(key, "export", &claim.subject, export(key, claim))),
         );
         let mappings = claims.mappings.iter();
-        sharing
-            .mappings
-            .extend(mappings.filter_map(|(source, to)| keep(key, "mapping", source, mapping(source, to))));
+        sharing.mappings.extend(
+            mappings.filter_map(|(source, to)| keep(key, "mapping", source, mapping(key, source, to))),
+        );
         let mut activations = Vec::new();
         for claim in &claims.imports {
-            let Some(import) = keep(key, "import", &claim.subject, import(claim)) else { continue };
+            let Some(import) = keep(key, "import", &claim.subject, import(key, claim)) else { continue };
             sharing.imports.push(import);
             let activation =
                 (!claim.token.is_empty()).then(|| Token::decode(&claim.token).map_err(Fault::from));
@@ -163,8 +166,9 @@ fn kind(name: &str) -> Result<Kind, Fault> {
     Ok(kind.ok_or("its type must be stream or service")?)
 }
 
-fn export(claim: &ExportClaim) -> Result<Export, Fault> {
-    let mut export = Export::public(kind(&claim.kind)?, Filter::parse(&claim.subject)?);
+fn export(account: &AccountName, claim: &ExportClaim) -> Result<Export, Fault> {
+    let subject = AccountHashes::of(account.as_str()).expand(&claim.subject)?;
+    let mut export = Export::public(kind(&claim.kind)?, Filter::parse(&subject)?);
     if claim.account_token_position > 0 {
         export.access = Access::AccountToken(claim.account_token_position);
     } else if claim.token_req {
@@ -187,15 +191,18 @@ fn export(claim: &ExportClaim) -> Result<Export, Fault> {
     Ok(export)
 }
 
-fn import(claim: &ImportClaim) -> Result<Import, Fault> {
+fn import(importer: &AccountName, claim: &ImportClaim) -> Result<Import, Fault> {
     let kind = kind(&claim.kind)?;
+    let hashes = AccountHashes { exporter: Some(&claim.account), ..AccountHashes::of(importer.as_str()) };
+    let (subject, to) = (|| hashes.expand(&claim.subject), || hashes.expand(&claim.to));
+    let local = hashes.expand_destination(&claim.local_subject)?;
     let subjects = match kind {
-        Kind::Stream if claim.local_subject.is_empty() => Renaming::prefixed(&claim.subject, &claim.to),
-        Kind::Stream => Renaming::new(&claim.subject, &claim.local_subject),
-        Kind::Service if claim.local_subject.is_empty() && !claim.to.is_empty() => {
-            Renaming::service(&claim.to, &claim.subject)
+        Kind::Stream if local.is_empty() => Renaming::prefixed(&subject()?, &to()?),
+        Kind::Stream => Renaming::new(&subject()?, &local),
+        Kind::Service if local.is_empty() && !claim.to.is_empty() => {
+            Renaming::service(&to()?, &hashes.expand_destination(&claim.subject)?)
         }
-        Kind::Service => Renaming::service(&claim.subject, &claim.local_subject),
+        Kind::Service => Renaming::service(&subject()?, &local),
     };
     if !jwt::KeyKind::Account.is_key(&claim.account) {
         return Err("its account is not a public key".into());
@@ -203,11 +210,11 @@ fn import(claim: &ImportClaim) -> Result<Import, Fault> {
     Ok(Import { share: claim.share, ..Import::new(kind, AccountName::parse(&claim.account)?, subjects?) })
 }
 
-fn mapping(source: &str, claims: &[MappingClaim]) -> Result<Mapping, Fault> {
+fn mapping(account: &AccountName, source: &str, claims: &[MappingClaim]) -> Result<Mapping, Fault> {
     let destination = |claim: &MappingClaim| Destination {
         subject: claim.subject.clone(),
         weight: if claim.weight == 0 { 100 } else { claim.weight },
         cluster: Some(claim.cluster.clone()).filter(|cluster| !cluster.is_empty()),
     };
-    Ok(Mapping::new(source, claims.iter().map(destination).collect())?)
+    Ok(Mapping::of_account(account.as_str(), source, claims.iter().map(destination).collect())?)
 }

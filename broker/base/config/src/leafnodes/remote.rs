@@ -7,6 +7,7 @@ use levee_protocol::subject::Filter;
 use nkeys::{KeyPair, KeyPairType};
 
 use super::{LeafUrl, NOT_COMPRESSED, account, blocks, is_off};
+use crate::account_hash::AccountHashes;
 use crate::grammar::{Block, Entry, Problem, Value};
 use crate::options::{
     Read, all_or_problems, boolean, credential, duration, duration_or, each, optional, other, text, texts,
@@ -33,9 +34,9 @@ pub struct LeafRemote {
     pub tls: Option<RemoteTls>,
     /// Whether this server acts as the hub although it dials. Default: no.
     pub is_hub: bool,
-    /// Subjects that are not taken from the hub. Default: none.
+    /// Subjects that are not taken from the hub, with [functions](AccountHashes). Default: none.
     pub deny_imports: Vec<Filter>,
-    /// Subjects that are not sent to the hub. Default: none.
+    /// Subjects that are not sent to the hub, with functions. Default: none.
     pub deny_exports: Vec<Filter>,
     /// Whether the interest of this server's other links is kept from the hub. Default: no.
     pub is_isolated: bool,
@@ -125,10 +126,10 @@ fn read(config: &mut Config, block: &Block) -> Result<Option<LeafRemote>, Vec<Pr
         let done = match key {
             "tls" => return tls::remote::read(config, entry).map(|tls| remote.tls = Some(tls)),
             "deny_imports" | "deny_import" => {
-                return permissions::subjects(entry).map(|deny| remote.deny_imports = deny);
+                return deny_list(entry).map(|deny| remote.deny_imports = deny);
             }
             "deny_exports" | "deny_export" => {
-                return permissions::subjects(entry).map(|deny| remote.deny_exports = deny);
+                return deny_list(entry).map(|deny| remote.deny_exports = deny);
             }
             "url" | "urls" => urls(entry).map(|urls| remote.urls.extend(urls)),
             "no_randomize" | "dont_randomize" => boolean(entry).map(|keeps| remote.keeps_order = keeps),
@@ -150,6 +151,18 @@ fn read(config: &mut Config, block: &Block) -> Result<Option<LeafRemote>, Vec<Pr
         done.map_err(|problem| vec![problem])
     }))?;
     Ok((!is_disabled).then_some(remote))
+}
+
+/// The functions are only checked here, because the hub's account is known once a link is open.
+fn deny_list(entry: &Entry) -> Result<Vec<Filter>, Vec<Problem>> {
+    let denied = permissions::subjects(entry)?;
+    let hashes = AccountHashes { leaf_remote: Some("hub"), ..AccountHashes::of("leaf") };
+    for filter in &denied {
+        hashes
+            .expand(filter.as_str())
+            .map_err(|error| vec![entry.problem(format!("{}: {error}", entry.key))])?;
+    }
+    Ok(denied)
 }
 
 fn urls(entry: &Entry) -> Read<Vec<LeafUrl>> {

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use levee_protocol::subject::{Filter, InvalidSubject, InvalidTransform, Transform};
 
+use crate::account_hash::{AccountHashes, InvalidFunction};
+
 /// Rewrites the subjects that clients of an account publish on.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Mapping {
@@ -31,6 +33,9 @@ pub enum InvalidMapping {
     /// A destination does not fit the source.
     #[error(transparent)]
     Transform(#[from] InvalidTransform),
+    /// A subject has a function that is not allowed there.
+    #[error(transparent)]
+    Function(#[from] InvalidFunction),
     /// A destination is listed twice for one cluster.
     #[error("duplicate entry for {0:?}")]
     Duplicate(String),
@@ -40,6 +45,19 @@ pub enum InvalidMapping {
 }
 
 impl Mapping {
+    /// A mapping as an account has written it, with account-hash functions.
+    pub fn of_account(
+        account: &str,
+        source: &str,
+        mut destinations: Vec<Destination>,
+    ) -> Result<Self, InvalidMapping> {
+        let hashes = AccountHashes::of(account);
+        for destination in &mut destinations {
+            destination.subject = hashes.expand_destination(&destination.subject)?;
+        }
+        Self::new(&hashes.expand(source)?, destinations)
+    }
+
     /// Checks the destinations against the source.
     pub fn new(source: &str, destinations: Vec<Destination>) -> Result<Self, InvalidMapping> {
         let mut mapping = Self { source: Filter::parse(source)?, destinations: Vec::new() };

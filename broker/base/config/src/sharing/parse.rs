@@ -9,6 +9,7 @@ use super::{
     Access, Destination, Export, Import, ImportFault, Kind, Latency, Mapping, Renaming, ResponseType,
     Sampling, resolve,
 };
+use crate::account_hash::{AccountHashes, InvalidFunction};
 use crate::grammar::{Block, Element, Entry, Problem, Value};
 use crate::options::{
     self, Read, all_or_problems, block_of, boolean, each, integer, mismatch, optional, text, texts,
@@ -18,17 +19,25 @@ use crate::{Config, ConfigError, parse_duration};
 const TRACE_NO_EFFECT: &[(&str, &str)] = &[("allow_trace", "a message trace ends at the account's border")];
 
 /// An account's `exports`.
-pub(crate) fn exports(config: &mut Config, entry: &Entry) -> Result<Vec<Export>, Vec<Problem>> {
-    list_of_blocks(entry, |element, block| export(config, element, block))
+pub(crate) fn exports(
+    config: &mut Config,
+    account: &str,
+    entry: &Entry,
+) -> Result<Vec<Export>, Vec<Problem>> {
+    list_of_blocks(entry, |element, block| export(config, account, element, block))
 }
 
 /// An account's `imports`.
-pub(crate) fn imports(config: &mut Config, entry: &Entry) -> Result<Vec<Import>, Vec<Problem>> {
-    list_of_blocks(entry, |element, block| import(config, element, block))
+pub(crate) fn imports(
+    config: &mut Config,
+    account: &str,
+    entry: &Entry,
+) -> Result<Vec<Import>, Vec<Problem>> {
+    list_of_blocks(entry, |element, block| import(config, account, element, block))
 }
 
 /// The `mappings` of an account or of the top level.
-pub(crate) fn mappings(entry: &Entry) -> Result<Vec<Mapping>, Vec<Problem>> {
+pub(crate) fn mappings(account: &str, entry: &Entry) -> Result<Vec<Mapping>, Vec<Problem>> {
     let mut mappings = Vec::new();
     all_or_problems(each(block_of(entry, "mappings")?, |entry, _| {
         let destinations = match &entry.value {
@@ -40,7 +49,7 @@ pub(crate) fn mappings(entry: &Entry) -> Result<Vec<Mapping>, Vec<Problem>> {
                 destination(block, |message| element.problem(message))
             })?,
         };
-        let mapping = Mapping::new(&entry.key, destinations).map_err(|error| {
+        let mapping = Mapping::of_account(account, &entry.key, destinations).map_err(|error| {
             vec![entry.problem(format!("Error adding mapping for {:?}: {error}", entry.key))]
         })?;
         mappings.push(mapping);
@@ -106,9 +115,17 @@ fn kind_of<'a>(element: &Element, block: &'a Block) -> Read<(Kind, &'a Entry)> {
     }
 }
 
-fn export(config: &mut Config, element: &Element, block: &Block) -> Result<Export, Vec<Problem>> {
+fn export(
+    config: &mut Config,
+    account: &str,
+    element: &Element,
+    block: &Block,
+) -> Result<Export, Vec<Problem>> {
     let (kind, named) = kind_of(element, block).map_err(|problem| vec![problem])?;
     let subject = text(named)
+        .and_then(|subject| {
+            AccountHashes::of(account).expand(&subject).map_err(|error| named.problem(error.to_string()))
+        })
         .and_then(|subject| Filter::parse(&subject).map_err(|error| named.problem(error.to_string())))
         .map_err(|problem| vec![problem])?;
     let mut export = Export::public(kind, subject);
@@ -200,7 +217,12 @@ fn percentage(entry: &Entry) -> Option<u8> {
     percent.filter(|percent| *percent <= 100)
 }
 
-fn import(config: &mut Config, element: &Element, block: &Block) -> Result<Import, Vec<Problem>> {
+fn import(
+    config: &mut Config,
+    importer: &str,
+    element: &Element,
+    block: &Block,
+) -> Result<Import, Vec<Problem>> {
     let (kind, named) = kind_of(element, block).map_err(|problem| vec![problem])?;
     let (mut account, mut subject) = (String::new(), String::new());
     let (mut to, mut prefix, mut share) = (String::new(), String::new(), false);
@@ -229,6 +251,11 @@ fn import(config: &mut Config, element: &Element, block: &Block) -> Result<Impor
     }
     let account =
         AccountName::parse(&account).map_err(|error| refuse(format!("account {account:?}: {error}")))?;
+    let hashes = AccountHashes { exporter: Some(account.as_str()), ..AccountHashes::of(importer) };
+    let invalid = |error: InvalidFunction| refuse(error.to_string());
+    let (subject, prefix) =
+        (hashes.expand(&subject).map_err(invalid)?, hashes.expand(&prefix).map_err(invalid)?);
+    let to = hashes.expand_destination(&to).map_err(invalid)?;
     let subjects = match kind {
         Kind::Service => Renaming::service(&subject, &to),
         Kind::Stream if prefix.is_empty() => Renaming::new(&subject, &to),

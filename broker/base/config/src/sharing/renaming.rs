@@ -44,6 +44,7 @@ impl Renaming {
         }
         // There is no wildcard to refer to, so nats-server takes `local` as it is.
         if filter.is_literal() {
+            local.split('.').try_for_each(|token| reference(token).map(drop))?;
             return Ok(Self { exported: filter, local: Filter::parse(local)?, wildcards: Vec::new() });
         }
         let mismatch =

@@ -295,7 +295,8 @@ impl Applicant {
         let Connect { name, cluster, remote_account, .. } = &self.connect;
         let Grant { publish, subscribe: mut outbound, responses } =
             identity.permissions.as_ref().map(|own| own.grant().clone()).unwrap_or_default();
-        let unwanted = documents::parse_filters(self.connect.deny_pub.as_deref());
+        let accounts = (remote_account.as_str(), identity.account.as_str());
+        let unwanted = documents::deny_list(self.connect.deny_pub.iter().flatten(), accounts);
         outbound
             .deny
             .extend(unwanted.map_err(|cause| Ending::silent(CloseReason::ParseError, cause.to_string()))?);

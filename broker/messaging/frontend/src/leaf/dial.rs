@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, BytesMut};
 use levee_auth::Identity;
+use levee_config::account_hash::AccountHashes;
 use levee_config::tls::HandshakeFirst;
 use levee_config::{LeafRemote, LeafUrl};
 use levee_protocol::subject::Filter;
@@ -167,7 +168,10 @@ impl Dialer {
 
     fn connect(&self, url: &LeafUrl, hello: &Info) -> Result<Connect, HandshakeError> {
         let (remote, server) = (&self.remote, self.links.sessions.info());
-        let denied: Vec<String> = remote.deny_imports.iter().map(ToString::to_string).collect();
+        // An older hub knows no functions. Only the hub can replace the one for its own account.
+        let hashes = AccountHashes::of(remote.account.as_str());
+        let expand = |filter: &Filter| hashes.expand(filter.as_str()).unwrap_or_else(|_| filter.to_string());
+        let denied: Vec<String> = remote.deny_imports.iter().map(expand).collect();
         Ok(Connect {
             version: server.version,
             server_id: server.server_id,
@@ -185,9 +189,10 @@ impl Dialer {
     }
 
     fn terms(&self, hello: Info, welcome: Info) -> Result<Terms, HandshakeError> {
+        let accounts = (self.remote.account.as_str(), welcome.remote_account.as_str());
         let narrowed = |lists: &Option<SubjectLists>, denied: &[Filter]| {
             let mut grant = lists.as_ref().map(SubjectLists::grant).transpose()?.unwrap_or_default();
-            grant.deny.extend(documents::without_queues(denied));
+            grant.deny.extend(documents::deny_list(denied.iter().map(Filter::as_str), accounts)?);
             Ok::<_, HandshakeError>(grant)
         };
         Ok(Terms {
@@ -196,7 +201,7 @@ impl Dialer {
             counterpart: Counterpart {
                 name: hello.server_name,
                 cluster: hello.cluster,
-                account: welcome.remote_account,
+                account: welcome.remote_account.clone(),
             },
             domain: hello.domain,
             role: if self.remote.is_hub { Role::Hub } else { Role::Leaf },

@@ -1,5 +1,6 @@
 //! INFO and CONNECT of the leaf protocol. Unknown fields are ignored.
 
+use levee_config::account_hash::AccountHashes;
 use levee_protocol::permission::{GroupFilter, PublishGrant, SubscribeGrant};
 use levee_protocol::subject::Filter;
 use serde::{Deserialize, Serialize};
@@ -122,7 +123,7 @@ impl SubjectLists {
 }
 
 /// Parses entries of the form `subject` or `subject queue`.
-pub(super) fn parse_filters(texts: Option<&[String]>) -> Result<Vec<GroupFilter>, HandshakeError> {
+fn parse_filters(texts: Option<&[String]>) -> Result<Vec<GroupFilter>, HandshakeError> {
     let parse = |text: &String| {
         let (filter, queue) =
             text.split_once(' ').map_or((&**text, None), |(filter, queue)| (filter, Some(queue)));
@@ -134,8 +135,22 @@ pub(super) fn parse_filters(texts: Option<&[String]>) -> Result<Vec<GroupFilter>
     texts.unwrap_or_default().iter().map(parse).collect()
 }
 
+/// Parses a deny list of the dialing side, whose account is `own`. The accepting side's account is `remote`.
+pub(super) fn deny_list(
+    entries: impl IntoIterator<Item = impl AsRef<str>>,
+    (own, remote): (&str, &str),
+) -> Result<Vec<GroupFilter>, HandshakeError> {
+    let hashes = AccountHashes { leaf_remote: Some(remote), ..AccountHashes::of(own) };
+    let expand = |entry: &str| match entry.split_once(' ') {
+        Some((subject, queue)) => hashes.expand(subject).map(|subject| format!("{subject} {queue}")),
+        None => hashes.expand(entry),
+    };
+    let expanded: Result<Vec<_>, _> = entries.into_iter().map(|entry| expand(entry.as_ref())).collect();
+    parse_filters(Some(expanded?.as_slice()))
+}
+
 /// Entries that apply to all subscribers.
-pub(super) fn without_queues(filters: &[Filter]) -> Vec<GroupFilter> {
+fn without_queues(filters: &[Filter]) -> Vec<GroupFilter> {
     filters.iter().map(|filter| GroupFilter { filter: filter.clone(), queue: None }).collect()
 }
 

@@ -46,6 +46,8 @@ pub(crate) enum HandshakeError {
     Remote(String),
     #[error("the permission {0:?} is not a valid subject")]
     Permission(String),
+    #[error("a deny list can not be applied: {0}")]
+    Function(#[from] levee_config::account_hash::InvalidFunction),
     #[error("TLS is configured for this remote, but the hub does not offer it")]
     TlsNotOffered,
     /// The remote's certificate files can't be used.
