@@ -79,6 +79,22 @@ async fn a_client_without_tls_or_a_certificate_is_rejected() -> Result<()> {
 }
 
 #[tokio::test]
+async fn an_optional_certificate_may_be_missing_and_must_be_trusted() -> Result<()> {
+    let mut secured = Secured::start(None, "verify: optional", "").await?;
+    let foreign = secured.certify("foreign", CertificateParams::default())?;
+    secured.renew()?;
+    secured.cluster.stop(0).await?;
+    secured.cluster.start(0)?;
+    let trusted = secured.certify("trusted", CertificateParams::default())?;
+
+    wait_until("a client needs no certificate", PATIENCE, async || Ok(secured.client(None).await.ok()))
+        .await?;
+    secured.client(Some(&trusted)).await?;
+    ensure!(secured.client(Some(&foreign)).await.is_err(), "another authority has signed it");
+    Ok(())
+}
+
+#[tokio::test]
 async fn tls_first_and_info_first_clients_both_connect() -> Result<()> {
     let secured = Secured::start(None, "handshake_first: \"2s\"", "allow_non_tls: true").await?;
     let node = secured.cluster.node(0);

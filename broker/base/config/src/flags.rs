@@ -49,6 +49,7 @@ pub struct Flags {
     no_advertise: Option<bool>,
     tls: Option<bool>,
     tls_verify: Option<bool>,
+    tls_verify_if_given: bool,
     tls_cert: Option<String>,
     tls_key: Option<String>,
     tls_ca_cert: Option<String>,
@@ -182,7 +183,11 @@ impl Flags {
             "cluster_advertise" => self.cluster_advertise = Some(value.text()?),
             "no_advertise" => self.no_advertise = Some(value.switch()?),
             "tls" => self.tls = Some(value.switch()?),
-            "tlsverify" => self.tls_verify = Some(value.switch()?),
+            "tlsverify" => {
+                self.tls_verify_if_given =
+                    value.inline.take_if(|word| word.eq_ignore_ascii_case("optional")).is_some();
+                self.tls_verify = Some(value.switch()? && !self.tls_verify_if_given);
+            }
             "tlscert" => self.tls_cert = Some(value.text()?),
             "tlskey" => self.tls_key = Some(value.text()?),
             "tlscacert" => self.tls_ca_cert = Some(value.text()?),
@@ -314,6 +319,7 @@ fn tls(draft: &mut Draft, flags: &Flags) -> Result<(), ConfigError> {
         pairs: vec![pair],
         ca_file: flags.tls_ca_cert.clone().and_then(unless_empty),
         verify: flags.tls_verify.unwrap_or(false),
+        verify_if_given: flags.tls_verify_if_given,
         is_at_least_1_3: false,
         cipher_suites: None,
         curves: None,

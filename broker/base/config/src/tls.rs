@@ -33,6 +33,8 @@ pub struct Tls {
     pub ca_file: Option<String>,
     /// Whether clients need a certificate. Default: no.
     pub verify: bool,
+    /// `verify: optional`: whether a client is asked for a certificate, and may have none. Default: no.
+    pub verify_if_given: bool,
     /// Whether the certificate identifies the user. Default: no.
     pub verify_and_map: bool,
     /// How long a client may take for its handshake. Default: 2 s.
@@ -77,6 +79,7 @@ impl Default for Tls {
             pairs: Vec::new(),
             ca_file: None,
             verify: false,
+            verify_if_given: false,
             verify_and_map: false,
             timeout: Duration::from_secs(2),
             handshake_first: HandshakeFirst::No,
@@ -184,7 +187,13 @@ fn read_with(
             "key_file" => file(entry).map(|file| key_file = Some(file)),
             "certs" | "certificates" => pairs(entry).map(|pairs| tls.pairs = pairs),
             "ca_file" => file(entry).map(|file| tls.ca_file = Some(file)),
-            "verify" => boolean(entry).map(|verify| tls.verify |= verify),
+            "verify" => match &entry.value {
+                Value::Text(word) if word.eq_ignore_ascii_case("optional") => {
+                    tls.verify_if_given = true;
+                    Ok(())
+                }
+                _ => boolean(entry).map(|verify| tls.verify |= verify),
+            },
             "verify_and_map" => boolean(entry).map(|map| {
                 tls.verify |= map;
                 tls.verify_and_map = map;
@@ -209,6 +218,11 @@ fn read_with(
         done.map_err(|problem| vec![problem])
     }))?;
     let refuse = |message: String| Err(vec![entry.problem(message)]);
+    if tls.verify && tls.verify_if_given {
+        return refuse(
+            "cannot combine 'verify: optional' with options requiring client certificates".to_owned(),
+        );
+    }
     if !insecure.is_empty() && !allows_insecure {
         return refuse(format!(
             "insecure cipher suites configured without 'allow_insecure_cipher_suites' option set: {}",

@@ -18,12 +18,15 @@ pub struct Authorities {
     roots: Arc<RootCertStore>,
     clients: Arc<dyn ClientCertVerifier>,
     provider: Arc<CryptoProvider>,
+    /// Whether a client without a certificate is refused.
+    is_required: bool,
 }
 
 impl Authorities {
     pub(super) fn new(
         listed: Vec<CertificateDer<'static>>,
         provider: &Arc<CryptoProvider>,
+        is_required: bool,
     ) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         for authority in &listed {
@@ -32,7 +35,7 @@ impl Authorities {
         let roots = Arc::new(roots);
         let clients = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(provider));
         let clients = clients.build().map_err(|error| error.to_string())?;
-        Ok(Self { listed, roots, clients, provider: Arc::clone(provider) })
+        Ok(Self { listed, roots, clients, provider: Arc::clone(provider), is_required })
     }
 
     /// Verifies the chain of a server that was dialed. The caller checks the name.
@@ -64,6 +67,10 @@ impl Authorities {
 }
 
 impl ClientCertVerifier for Authorities {
+    fn client_auth_mandatory(&self) -> bool {
+        self.is_required
+    }
+
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.clients.root_hint_subjects()
     }

@@ -93,7 +93,8 @@ impl Tls {
             config.send_tls13_tickets = 0;
             Ok::<_, String>(Arc::new(config))
         };
-        let authorities = self.verify.then(|| self.authorities(files, &provider)).transpose()?;
+        let asks = self.verify || self.verify_if_given;
+        let authorities = asks.then(|| self.authorities(files, &provider)).transpose()?;
         let clients = match &authorities {
             Some(authorities) => config(Arc::<Authorities>::clone(authorities))?,
             None => config(WebPkiClientVerifier::no_client_auth())?,
@@ -155,7 +156,7 @@ impl Tls {
                 "`verify` needs `ca_file`: name the authority that signs client certificates".to_owned()
             );
         };
-        let authorities = Authorities::new(certificates("ca_file", path, pem)?, provider);
+        let authorities = Authorities::new(certificates("ca_file", path, pem)?, provider, self.verify);
         authorities.map(Arc::new).map_err(|error| format!("ca_file {path} can not be used: {error}"))
     }
 }

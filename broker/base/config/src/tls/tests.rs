@@ -52,6 +52,7 @@ fn a_block_with_every_option_is_read() {
         pairs: vec![pair("cert.pem", "key.pem")],
         ca_file: Some("ca.pem".to_owned()),
         verify: true,
+        verify_if_given: false,
         verify_and_map: true,
         timeout: Duration::from_millis(500),
         handshake_first: HandshakeFirst::Within(Duration::from_millis(50)),
