@@ -210,3 +210,25 @@ async fn monitoring_shows_links_as_nats_server_does() -> Result<()> {
     ensure!(node.monitoring("/accountz?acc=$G").await?["account_detail"]["leafnode_connections"] == 1);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_health_check_can_require_the_links_to_the_hubs() -> Result<()> {
+    let (mut hub, leaf) = linked(Levee(1), Levee(1)).await?;
+    let node = leaf.cluster.node(0);
+    ensure!(node.monitoring("/healthz?leaf-remotes-connected=true").await?["status"] == "ok");
+
+    hub.cluster.kill(0)?;
+
+    for query in ["leaf-remotes-connected=true", "leaf-remotes-connected&js-enabled-only=true"] {
+        wait_until("the check fails", PATIENCE, async || {
+            let health = node.monitoring(&format!("/healthz?{query}")).await?;
+            Ok(health["error"]
+                .as_str()
+                .is_some_and(|error| error.ends_with("is not connected"))
+                .then_some(()))
+        })
+        .await?;
+    }
+    ensure!(node.monitoring("/healthz").await?["status"] == "ok");
+    Ok(())
+}

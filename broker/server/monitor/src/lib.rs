@@ -156,6 +156,7 @@ impl MonitoringSource for Monitor {
     fn leaves(&self, with_subjects: bool) -> LeafFacts {
         LeafFacts {
             links: self.leaves.views(with_subjects),
+            remotes: self.leaves.remotes(),
             totals: self.leaves.totals(),
             listen: self.addresses.leafnodes.clone(),
             certificate_not_after: self.leaves.certificate_not_after(),

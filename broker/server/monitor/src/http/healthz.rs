@@ -6,6 +6,9 @@ use levee_reports::healthz::{Healthz, Problem};
 
 use super::{InvalidParameter, MonitoringSource, Parameters};
 
+/// The parameter that also checks the link to each remote of `leafnodes {}`.
+pub(super) const LEAVES_CONNECTED: &str = "leaf-remotes-connected";
+
 pub(super) fn document(
     source: &dyn MonitoringSource,
     parameters: &Parameters,
@@ -20,7 +23,7 @@ pub(super) fn document(
         stream: named("stream"),
         consumer: named("consumer"),
     };
-    let details = flag("details")?;
+    let (details, needs_leaves) = (flag("details")?, flag(LEAVES_CONNECTED)?);
     let incomplete = match &query {
         HealthQuery { account: None, stream: Some(_), .. } => Some(("account", "stream")),
         HealthQuery { stream: None, consumer: Some(_), .. } => Some(("stream", "consumer")),
@@ -37,13 +40,24 @@ pub(super) fn document(
         let problem = HealthProblem::new("CONNECTION", error);
         return Ok((StatusCode::INTERNAL_SERVER_ERROR, failure("error", vec![problem], details)));
     }
-    let problems = source.health(&query);
+    let mut problems = if needs_leaves { disconnected_leaves(source) } else { Vec::new() };
+    problems.extend(source.health(&query));
     let status = match problems.first() {
         None => return Ok((StatusCode::OK, Healthz { status: "ok".to_owned(), ..Healthz::default() })),
         Some(problem) if problem.is_missing => StatusCode::NOT_FOUND,
         Some(_) => StatusCode::SERVICE_UNAVAILABLE,
     };
     Ok((status, failure("unavailable", problems, details)))
+}
+
+fn disconnected_leaves(source: &dyn MonitoringSource) -> Vec<HealthProblem> {
+    let down = source.leaves(false).remotes.into_iter().filter(|remote| remote.failure.is_some());
+    down.map(|remote| {
+        let (account, hub) = (remote.account, remote.hub);
+        let error = format!("leafnode remote for account \"{account}\" (urls=[{hub:?}]) is not connected");
+        HealthProblem::new("CONNECTION", error)
+    })
+    .collect()
 }
 
 /// All problems, or the first.

@@ -1,7 +1,7 @@
 //! `/leafz`, and the leaf links in other reports.
 
 use levee_config::{LeafNodes, Listen, format_duration};
-use levee_frontend::leaf::{LeafTotals, LeafView};
+use levee_frontend::leaf::{LeafTotals, LeafView, RemoteView};
 use levee_protocol::ids::AccountName;
 use levee_protocol::time::Timestamp;
 use levee_reports::leafz::{Leafz, Link};
@@ -14,6 +14,8 @@ use super::{InvalidParameter, MonitoringSource, Parameters, ServerFacts};
 pub struct LeafFacts {
     /// The open links, oldest first.
     pub links: Vec<LeafView>,
+    /// The configured remotes.
+    pub remotes: Vec<RemoteView>,
     /// Counters since the start.
     pub totals: LeafTotals,
     /// The bound address of the leaf port.

@@ -4,6 +4,8 @@ use std::collections::HashMap;
 
 use serde::Deserialize;
 
+use super::healthz::LEAVES_CONNECTED;
+
 /// Query parameters. Those with an empty value are ignored.
 #[derive(Default, Deserialize)]
 #[serde(from = "HashMap<String, String>")]
@@ -45,6 +47,12 @@ impl Parameters {
 
 impl From<HashMap<String, String>> for Parameters {
     fn from(mut parameters: HashMap<String, String>) -> Self {
+        // A probe that names this check without a value must not pass unchecked.
+        if let Some(value) = parameters.get_mut(LEAVES_CONNECTED)
+            && value.is_empty()
+        {
+            value.push_str("true");
+        }
         parameters.retain(|_, value| !value.is_empty());
         Self(parameters)
     }

@@ -52,6 +52,7 @@ fn table(report: Report) -> &'static [(&'static str, &'static str, Kind)] {
             ("js-enabled-only", "js-enabled-only", Flag),
             ("js-server-only", "js-server-only", Flag),
             ("js-meta-only", "js-meta-only", Flag),
+            ("leaf-remotes-connected", "leaf-remotes-connected", Flag),
             ("account", "account", Text),
             ("stream", "stream", Text),
             ("consumer", "consumer", Text),
