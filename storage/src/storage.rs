@@ -358,6 +358,12 @@ impl Storage {
         self.space.check(self.engine.as_ref(), room).is_ok()
     }
 
+    /// The free disk space above the reserve.
+    #[must_use]
+    pub fn headroom_bytes(&self) -> u64 {
+        self.space.headroom(self.engine.as_ref())
+    }
+
     /// Used and free disk space.
     pub fn disk_usage(&self) -> Result<DiskUsage, Error> {
         self.engine.disk_usage()

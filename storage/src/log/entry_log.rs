@@ -221,6 +221,7 @@ impl EntryLog {
         }
         let from = log.first_index();
         log.purged = Some(id);
+        log.sizes.purge_before(id.index + 1);
         if log.last.is_none_or(|last| last.index <= id.index) {
             log.last = Some(id);
             log.truncate_tail_after(None);
@@ -293,6 +294,13 @@ impl EntryLog {
             let is_later = (id.raft_term, id.node) > (committed.raft_term, committed.node);
             is_later || (id.index == committed.index && id != committed)
         })
+    }
+
+    /// The approximate size of the entries in `from..to_exclusive`, with their blocks.
+    #[must_use]
+    pub fn bytes(&self, from: u64, to_exclusive: u64) -> u64 {
+        let log = self.group.log.read();
+        log.sizes.between(from.max(log.first_index()), to_exclusive.min(log.next_index()))
     }
 
     /// The bytes that the tail holds in memory.

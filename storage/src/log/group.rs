@@ -18,6 +18,11 @@ use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::engine::{Engine, Scan};
 use crate::error::Error;
 use crate::log::entry_row::{EntryRow, LoggedBlocks, kind};
+use crate::log::sizes::Sizes;
+
+/// The bytes of checkpointed blocks that are verified when a log is opened. A log that was kept for an absent
+/// member may have gigabytes of them, which are verified when they are read, like all other messages.
+const VERIFIED_BYTES_MAX: u64 = 64 << 20;
 
 /// Identifies an entry: two logs that agree on it agree on everything before it.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
@@ -131,6 +136,7 @@ pub(crate) struct LogState {
     /// The newest entries, contiguous up to `last`. Includes every entry that is not written yet.
     pub(crate) tail: VecDeque<LogEntry>,
     pub(crate) tail_bytes: usize,
+    pub(crate) sizes: Sizes,
     /// Every entry up to this index is written. `epoch` counts truncations and identifies the log this refers
     /// to.
     pub(crate) written: Option<u64>,
@@ -209,6 +215,7 @@ impl Group {
         let may_lose = |index| self.sync() == Sync::Never && index >= checkpointed;
         let mut last = log.purged;
         let mut lost_from = None;
+        let mut sizes = Sizes::default();
         while let Some((key, value)) = rows.next()? {
             let index = keys::trailing_number(key).unwrap_or(u64::MAX);
             let expected = last.map_or(0, |last| last.index + 1);
@@ -224,7 +231,10 @@ impl Group {
                     "its term is below the entry before it",
                 ));
             }
-            if row.kind == kind::BLOCK {
+            if index < checkpointed && sizes.between(first, index) > VERIFIED_BYTES_MAX {
+                // The reader expects consecutive blocks.
+                blocks = LoggedBlocks::new(engine, space, u64::MAX, Scan::Bulk);
+            } else if row.kind == kind::BLOCK {
                 match blocks.next(&row, |_| ()) {
                     Ok(()) => {}
                     Err(Error::Corruption { .. }) if may_lose(index) => {
@@ -237,6 +247,7 @@ impl Group {
                     },
                 }
             }
+            sizes.push(index, row.size.into());
             last = Some(row.id);
         }
         let lost = match lost_from {
@@ -256,6 +267,7 @@ impl Group {
             return Err(Error::LogGap { group: self.id, index: last.map_or(0, |last| last.index + 1) });
         }
         log.last = last;
+        log.sizes = sizes;
         log.written = last.map(|last| last.index);
         log.recovered = true;
         Ok(Recovered { lost_suffix: lost, corrupt_blocks })
@@ -345,6 +357,7 @@ impl LogState {
             "the tail ends with the log's last entry"
         );
         self.last = Some(entry.id);
+        self.sizes.push(entry.id.index, entry.payload.len() as u64);
         self.tail_bytes += entry.memory_bytes();
         self.tail.push_back(entry);
     }

@@ -3,3 +3,4 @@
 pub(crate) mod entry_log;
 pub(crate) mod entry_row;
 pub(crate) mod group;
+mod sizes;

@@ -172,6 +172,11 @@ impl SpaceGate {
         self.imports.lock().expected -= bytes;
     }
 
+    /// The free space above the reserve; none if it cannot be measured.
+    pub(crate) fn headroom(&self, engine: &dyn Engine) -> u64 {
+        engine.disk_free().unwrap_or(0).saturating_sub(self.reserve)
+    }
+
     /// The free space that the check before an append requires.
     fn reserve_for(&self, room: SpaceClass) -> u64 {
         match room {
