@@ -43,7 +43,7 @@ pub struct Config {
     /// Capacity of a group's queue of proposals and messages. When it is full, proposals are rejected and
     /// peers wait. Default 4096.
     pub group_queue: usize,
-    /// How long applied state stays in memory only. Default 1 s.
+    /// How long applied state stays in memory only, and the interval between purges. Default 1 s.
     pub checkpoint_after: Duration,
     /// Applied bytes that trigger an immediate checkpoint. Applying waits if the previous one is still being
     /// written. Default 16 MiB.
@@ -57,17 +57,16 @@ pub struct Config {
     /// Changed rows that trigger an immediate checkpoint, unless one is being written. The rows of a
     /// checkpoint are a single write, and appends queue behind it. Default 8192.
     pub checkpoint_rows: usize,
-    /// Applied entries retained in the log before the last checkpoint, for slightly lagging followers.
-    /// Default 1024.
+    /// Entries before its last checkpoint that a log keeps although no member needs them. Default 1024.
     pub keep_entries: u64,
-    /// Bytes of applied entries retained for such followers. The smaller of this and `keep_entries` applies.
-    /// Default 32 MiB.
+    /// Bytes of such entries that all logs of the node keep together. Default 32 MiB.
     pub keep_bytes: u64,
-    /// Bytes of applied entries that a leader retains for a live follower that lacks them. A follower that
-    /// lags further gets a snapshot once the retained log has grown fourfold since the lag was detected. The
-    /// log after the snapshot is then retained until the follower has caught up. Default 256 MiB.
+    /// Bytes of entries that all logs together keep for members that lack them. A log counts only as far as
+    /// it exceeds the size of its snapshot. Default 1 GiB.
     pub keep_lagging_bytes: u64,
-    /// A purge waits until it can remove this many entries, or the log holds twice `keep_bytes`. Default 512.
+    /// How long the log is kept for a member that is unreachable or makes no progress. Default 30 minutes.
+    pub keep_lagging_for: Duration,
+    /// A purge waits until it can remove this many entries, or the logs exceed `keep_bytes`. Default 512.
     pub purge_batch: u64,
     /// Maximum snapshot chunks in flight. Default 4.
     pub snapshot_chunks_in_flight: usize,
@@ -99,7 +98,8 @@ impl Default for Config {
             checkpoint_rows: 8192,
             keep_entries: 1024,
             keep_bytes: 32 << 20,
-            keep_lagging_bytes: 256 << 20,
+            keep_lagging_bytes: 1 << 30,
+            keep_lagging_for: Duration::from_secs(30 * 60),
             purge_batch: 512,
             snapshot_chunks_in_flight: 4,
             snapshot_timeout: Duration::from_secs(120),

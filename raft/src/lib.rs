@@ -12,6 +12,7 @@ mod quiesce;
 mod rebuild;
 mod repair;
 mod replication;
+mod retention;
 mod runtime;
 mod store;
 pub mod transport;

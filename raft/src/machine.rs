@@ -56,7 +56,7 @@ pub trait ReplicatedMachine: Send + 'static {
         None
     }
 
-    /// Approximate size of a snapshot. The larger it is, the more log is retained for lagging followers.
+    /// Approximate size of a snapshot. So much log is kept for a lagging member without counting against the budget.
     fn bytes(&self) -> u64 {
         0
     }

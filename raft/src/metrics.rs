@@ -1,6 +1,6 @@
 //! Raft metrics, recorded per proposal or per event and never per message. The broker describes them.
 
-use metrics::{counter, histogram};
+use metrics::{counter, gauge, histogram};
 use tokio::time::Instant;
 
 /// A proposal of this node was committed and applied.
@@ -21,4 +21,9 @@ pub(crate) fn election() {
 /// A quiesced replica resumes.
 pub(crate) fn resumed() {
     counter!("levee_raft_resumes_total").increment(1);
+}
+
+/// The bytes of log that this node keeps for members that lack them.
+pub(crate) fn log_held(bytes: u64) {
+    gauge!("levee_raft_catch_up_log_bytes").set(bytes as f64);
 }

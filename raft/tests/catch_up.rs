@@ -1,5 +1,5 @@
 //! Catch-up of new members: all of them concurrently, a few snapshots at a time, and promotion to voter only
-//! once their log contains their membership.
+//! once their log contains their membership. Catch-up of lagging members from the log that is kept for them.
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod support;
@@ -16,7 +16,7 @@ use levee_raft::{Config, Group, JoinMode, LocalNetwork, LocalTransport, Transpor
 use levee_storage::MemoryDisk;
 use levee_storage::kind::INLINE;
 use parking_lot::Mutex;
-use support::{Cluster, Node, ids, payload, put, quick, until};
+use support::{Cluster, Node, ids, payload, put, put_somewhere, quick, until};
 
 const GROUP: GroupId = GroupId(20);
 
@@ -108,7 +108,7 @@ impl Transport for Watched {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_gets_snapshots_of_a_few_groups_at_a_time_and_of_all_in_the_end() {
-    let config = Config { keep_entries: 10, purge_batch: 20, ..quick() };
+    let config = purging();
     let network = LocalNetwork::new(7);
     let watched = Arc::new(Watched {
         way: network.transport(NodeId(1)),
@@ -141,4 +141,75 @@ async fn a_node_gets_snapshots_of_a_few_groups_at_a_time_and_of_all_in_the_end()
 
     let most = watched.most.load(Ordering::SeqCst);
     assert!((2..=4).contains(&most), "of {most} groups at a time");
+}
+
+/// Logs that are purged as soon as the members allow it.
+fn purging() -> Config {
+    Config { keep_entries: 10, purge_batch: 20, ..quick() }
+}
+
+async fn put_many(group: &Group, count: usize) {
+    for put in join_all((0..count).map(|number| put(group, format!("{number:0100}")))).await {
+        put.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_catches_up_from_the_log_of_a_leader_that_was_a_follower_and_has_restarted() {
+    let mut cluster = Cluster::new(3, purging());
+    cluster.found(GROUP).await;
+    let first = cluster.leader(GROUP).await;
+    let (absent, second) = (first % 3 + 1, (first + 1) % 3 + 1);
+    let purged_beyond = |cluster: &Cluster, index| {
+        cluster.nodes.values().all(|node| node.group(GROUP).status().purged > Some(index)).then_some(())
+    };
+    put_many(&cluster.nodes[&first].group(GROUP), 100).await;
+    cluster.converged(GROUP, 100).await;
+    until("a purge", || purged_beyond(&cluster, 60)).await;
+    let reloads = Arc::clone(&cluster.nodes[&absent].reloads[&GROUP]);
+    let loaded = reloads.load(Ordering::SeqCst);
+
+    cluster.network.isolate(NodeId(absent));
+    for round in 0..6 {
+        if round == 3 {
+            let disk = cluster.kill(second);
+            cluster.start(second, disk);
+            cluster.nodes.get_mut(&second).unwrap().open(GROUP, JoinMode::Existing).await;
+        }
+        let mut last = 0;
+        for _ in 0..50 {
+            last = put_somewhere(&cluster, GROUP, "missed").await;
+        }
+        let follower = cluster.nodes[&second].group(GROUP);
+        until("a checkpoint", || (follower.status().checkpointed >= Some(last)).then_some(())).await;
+    }
+    let leader = cluster.leader(GROUP).await;
+    cluster.nodes[&leader].group(GROUP).transfer(NodeId(second)).await.unwrap();
+    cluster.network.heal();
+
+    cluster.converged(GROUP, 400).await;
+    assert_eq!(reloads.load(Ordering::SeqCst), loaded, "it needed no snapshot");
+    until("all to purge what they kept", || purged_beyond(&cluster, 360)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_but_responsive_follower_does_not_make_the_log_grow_forever() {
+    let config = Config { append_entries: 1, appends_in_flight: 1, keep_lagging_bytes: 1000, ..purging() };
+    let mut cluster = Cluster::new(2, config);
+    let leader = found_alone(cluster.nodes.get_mut(&1).unwrap(), GROUP).await;
+    cluster.nodes.get_mut(&2).unwrap().open(GROUP, JoinMode::Joining).await;
+    leader.add_learner(NodeId(2)).await.unwrap();
+
+    // The follower receives fifty entries a second, while twenty times as many are written.
+    cluster.network.set_delay(Duration::from_millis(10), Duration::from_millis(10));
+    until("the log to be purged", || {
+        for _ in 0..10 {
+            drop(leader.propose(INLINE, payload("x".repeat(100))));
+        }
+        leader.status().purged.filter(|purged| *purged >= 2000)
+    })
+    .await;
+
+    cluster.network.set_delay(Duration::ZERO, Duration::ZERO);
+    cluster.converged(GROUP, 1900).await;
 }

@@ -307,7 +307,7 @@ async fn messages_that_only_the_leader_has_space_for_are_rejected_and_block_noth
 async fn a_follower_catches_up_behind_its_snapshot_while_much_is_written() {
     let config = levee_raft::Config {
         keep_entries: 10,
-        keep_lagging_bytes: 1000,
+        keep_lagging_for: Duration::from_secs(2),
         purge_batch: 20,
         append_timeout: Duration::from_secs(1),
         ..quick()
@@ -333,8 +333,7 @@ async fn a_follower_catches_up_behind_its_snapshot_while_much_is_written() {
     let reloads = Arc::clone(&cluster.nodes[&behind].reloads[&GROUP]);
     let before = reloads.load(Ordering::SeqCst);
 
-    // A snapshot takes half a second, during which thirty times as much is written as the log retains for
-    // lagging followers.
+    // A snapshot takes half a second, during which the log would otherwise be purged several times.
     cluster.network.set_delay(Duration::from_millis(80), Duration::from_millis(80));
     cluster.network.heal();
     for _ in 0..500 {
@@ -961,7 +960,7 @@ async fn a_diverged_memory_replica_is_reset_and_rejoins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_memory_replica_that_purged_the_diverged_entries_is_reset() {
-    let config = levee_raft::Config { keep_entries: 1, purge_batch: 1, ..quick() };
+    let config = levee_raft::Config { keep_entries: 1, keep_lagging_bytes: 0, purge_batch: 1, ..quick() };
     let mut cluster = majority_loses_power(config).await;
     let leader = until("one of the two leads", || (1..=2).find(|number| leads(&cluster, *number))).await;
     until("the log is purged beyond what they have", || {

@@ -15,6 +15,7 @@ mod kubernetes;
 mod leader_transfer;
 mod leadership;
 mod linearizability;
+mod log_retention;
 mod lost_quorum;
 mod lost_store;
 mod message_trace;

@@ -402,6 +402,7 @@ fn raft(rng: &mut Rng, snapshots: bool) -> Config {
         keep_entries: if snapshots { rng.pick(&[1, 8, 64]) } else { 1 << 40 },
         keep_bytes: 1 << 40,
         keep_lagging_bytes: if snapshots { rng.pick(&[1 << 10, 32 << 10]) } else { 1 << 40 },
+        keep_lagging_for: millis(if snapshots { rng.pick(&[100, 1000, 1_800_000]) } else { 1 << 40 }),
         purge_batch: if snapshots { rng.pick(&[4, 16, 64]) } else { 1 << 40 },
         snapshot_chunks_in_flight: rng.pick(&[1, 4]),
         snapshot_timeout: Duration::from_secs(5),

@@ -233,7 +233,9 @@ impl Groups {
         for group in stopped.into_iter().filter_map(|id| self.group(id)) {
             group.0.mark_leader_lost(from);
         }
-        heartbeat_frame(self.election_triggers.impairments.report(&self.storage))
+        let mut response = heartbeat_frame(self.election_triggers.impairments.report(&self.storage));
+        response.payloads.extend(frame.payloads.first().map(|question| self.report_positions(question)));
+        response
     }
 
     /// Sends group heartbeats after a node has returned, so that it learns which groups this node leads.
@@ -366,7 +368,7 @@ fn voters(server: &ServerMetrics) -> BTreeSet<NodeId> {
 }
 
 impl GroupCore {
-    fn other_members(&self) -> Vec<NodeId> {
+    pub(crate) fn other_members(&self) -> Vec<NodeId> {
         let others = |server: &ServerMetrics| {
             server
                 .membership_config

@@ -40,7 +40,7 @@ use crate::group::read_index::ReadIndex;
 use crate::quiesce::instance::{Instance, ServerMetrics};
 use crate::replication::receive::Transfer;
 use crate::runtime::tasks::poll_once;
-use crate::store::state_machine::{Applied, PurgeBounds};
+use crate::store::state_machine::Applied;
 use crate::transport::ENTRY_BYTES_MAX;
 use crate::types::{Fatal, LeaderId, Membership, Proposed, Raft, TypeConfig, is_quorum_of};
 
@@ -563,9 +563,9 @@ impl Group {
         })
     }
 
-    /// Starts a checkpoint, and returns the purge bounds as of the last completed one.
-    pub(crate) async fn start_checkpoint(&self) -> Result<Option<PurgeBounds>, Error> {
-        let Some(raft) = self.0.instance.running() else { return Ok(None) };
+    /// Starts a checkpoint, and does not wait until it is written.
+    pub(crate) async fn start_checkpoint(&self) -> Result<(), Error> {
+        let Some(raft) = self.0.instance.running() else { return Ok(()) };
         let begun = raft.with_state_machine(|machine| Box::pin(ready(machine.start_checkpoint()))).await;
         Ok(begun.map_err(|fatal| self.stopped(&fatal))??)
     }

@@ -30,6 +30,8 @@ use crate::rebuild::{Rebuilds, read_loss};
 use crate::repair::Repairs;
 use crate::replication::codec;
 use crate::replication::network::{Network, SnapshotPermits};
+use crate::replication::window::CatchUpWindows;
+use crate::retention;
 use crate::runtime::tasks::{run_blocking, spawn, worker_waker};
 use crate::store::checkpoints::{self, DirtyGroups};
 use crate::store::state_machine::{self, Applied, Parts, StateMachine};
@@ -72,6 +74,7 @@ pub struct Groups {
     pub(crate) rebuilds: Rebuilds,
     pub(crate) repairs: Arc<Repairs>,
     snapshot_permits: Arc<SnapshotPermits>,
+    catch_up_windows: Arc<CatchUpWindows>,
     /// Notified when a group has been opened.
     opened: Notify,
     pub(crate) this: Weak<Self>,
@@ -110,6 +113,7 @@ impl Groups {
             rebuilds: Rebuilds::default(),
             repairs: Arc::default(),
             snapshot_permits: Arc::default(),
+            catch_up_windows: Arc::default(),
             opened: Notify::new(),
             this: Weak::clone(this),
             transfers: Mutex::new(0),
@@ -117,6 +121,7 @@ impl Groups {
         let receiver: Weak<dyn Receiver> = groups.this.clone();
         groups.transport.start(receiver);
         spawn("checkpoints", checkpoints::run(groups.this.clone()));
+        spawn("log retention", retention::run(groups.this.clone()));
         spawn("elections", election::run(groups.this.clone()));
         spawn("resting", quiesce::run(groups.this.clone()));
         groups.start_repairs();
@@ -210,6 +215,7 @@ impl Groups {
             is_volatile: volatile,
             rebuilding: Mutex::default(),
             sent_from: AtomicU64::new(0),
+            catch_up_windows: Arc::clone(&self.catch_up_windows),
             snapshot_permits: Arc::clone(&self.snapshot_permits),
         };
         let core = Arc::new(GroupCore {

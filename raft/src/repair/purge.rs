@@ -1,10 +1,8 @@
 //! Purges the log past a corrupt block that no peer has any more.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use levee_storage::{Batch, Durability};
-use openraft::async_runtime::WatchReceiver as _;
 
 use crate::group::Group;
 use crate::group::registry::Groups;
@@ -25,18 +23,12 @@ impl Groups {
 }
 
 async fn purge(group: &Group, index: u64) -> Option<()> {
-    let raft = group.0.raft().await.ok()?;
     group.checkpoint().await.ok()?;
     let is_purged = || group.0.log.purged().is_some_and(|purged| purged.index >= index);
     if is_purged() {
         return Some(());
     }
-    // openraft only purges entries that it knows to be in a snapshot.
-    let mut known = raft.data_metrics();
-    raft.trigger().snapshot().await.ok()?;
-    known.wait_until(|data| data.snapshot.as_ref().is_some_and(|id| id.index >= index)).await.ok()?;
-    raft.trigger().purge_log(index).await.ok()?;
-    group.0.instance.network.sent_from.fetch_max(index + 1, Ordering::Relaxed);
+    group.request_purge(index).await?;
     while !is_purged() {
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -6,3 +6,4 @@ pub(crate) mod messages;
 pub(crate) mod network;
 pub(crate) mod receive;
 mod stalls;
+pub(crate) mod window;

@@ -31,7 +31,8 @@ use crate::replication::codec::{self, LEADER_QUIESCED, LeaderView, Malformed, Wr
 use crate::replication::commits::CommitPiggyback;
 use crate::replication::messages::{Failure, Kind, SNAPSHOT_DECLINED};
 use crate::replication::stalls::until_stalled;
-use crate::store::state_machine::{Applied, PurgeBounds, SnapshotData};
+use crate::replication::window::CatchUpWindows;
+use crate::store::state_machine::{Applied, SnapshotData};
 use crate::transport::{Frame, Lane, ResponseFuture, Transport, TransportError};
 use crate::types::{
     AppendRequest, AppendResult, LogId, SnapshotMeta, TypeConfig, Vote, VoteRequest, VoteResponse,
@@ -52,8 +53,8 @@ pub(crate) struct Network {
     pub(crate) applied: Arc<Applied>,
     /// openraft's view of the membership; `None` until the first instance runs.
     pub(crate) members: RwLock<Option<Members>>,
-    /// Followers that are far behind, or were sent a snapshot, and have not caught up since.
-    pub(crate) catching_up: Mutex<BTreeMap<NodeId, CatchUp>>,
+    /// The last index of the snapshot that each follower is being sent. The log after it is kept.
+    pub(crate) catching_up: Mutex<BTreeMap<NodeId, u64>>,
     /// Whether a power failure may lose a follower's log tail.
     pub(crate) is_volatile: bool,
     /// Members that have announced a rebuild, and so lack entries that they acknowledged.
@@ -61,6 +62,7 @@ pub(crate) struct Network {
     /// Entries before this index are about to be purged and are no longer sent. Otherwise openraft would
     /// retain them for as long as a follower that needs them responds.
     pub(crate) sent_from: AtomicU64,
+    pub(crate) catch_up_windows: Arc<CatchUpWindows>,
     pub(crate) snapshot_permits: Arc<SnapshotPermits>,
 }
 
@@ -81,15 +83,6 @@ impl SnapshotPermits {
     }
 }
 
-/// The catch-up state of a follower that is far behind or receives a snapshot.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct CatchUp {
-    /// Last index of the snapshot; 0 if none is sent.
-    snapshot: u64,
-    /// Bytes of log retained when the snapshot had arrived, or when the follower was found to be far behind.
-    kept: Option<u64>,
-}
-
 type Members = openraft::alias::WatchReceiverOf<TypeConfig, ServerMetrics>;
 
 impl Network {
@@ -98,42 +91,6 @@ impl Network {
         *self.members.write() = Some(members);
         // The new instance starts from the log as it is now.
         self.sent_from.store(0, Ordering::Relaxed);
-    }
-
-    /// The last index that is not needed by followers that are far behind or were sent a snapshot. Later
-    /// entries must be retained. Otherwise a follower would need the next snapshot as soon as one has
-    /// arrived, for as long as the write load lasts.
-    ///
-    /// `followers` maps the live followers to their matched index. One that has reached `floors.forced` needs
-    /// no special treatment. One that keeps falling behind is not waited for, which bounds the log. Nor is
-    /// one that needs `purged` entries, until its snapshot begins.
-    pub(crate) fn catch_up_purge_limit(
-        &self,
-        floors: PurgeBounds,
-        purged: u64,
-        followers: &BTreeMap<NodeId, u64>,
-    ) -> u64 {
-        let (near, kept_now) = (floors.forced, floors.unpurged_bytes);
-        let mut filling = self.catching_up.lock();
-        for (node, _) in followers.iter().filter(|(_, position)| (purged..near).contains(*position)) {
-            filling.entry(*node).or_insert(CatchUp { snapshot: 0, kept: Some(kept_now) });
-        }
-        let mut filled_to = u64::MAX;
-        filling.retain(|node, CatchUp { snapshot, kept }| {
-            let Some(position) = followers.get(node).copied() else { return false };
-            if position >= *snapshot {
-                if position >= near {
-                    return false;
-                }
-                let kept_max = KEPT_GROWTH_MAX.saturating_mul(*kept.get_or_insert(kept_now));
-                if kept_now > kept_max.max(floors.snapshot_bytes / SNAPSHOT_TO_LOG_RATIO) {
-                    return true;
-                }
-            }
-            filled_to = filled_to.min(position.max(*snapshot));
-            true
-        });
-        filled_to
     }
 
     /// Whether the target is a voter. `None` until this group runs.
@@ -291,6 +248,18 @@ impl Link {
         self.await_response(answer, RPCTypes::InstallSnapshot, limit).await.is_ok()
     }
 
+    /// Waits briefly for an unreachable node, because openraft backs off only before it reads entries. The wait
+    /// must end, because openraft purges nothing that an open stream may send.
+    async fn returns_soon(&self) -> bool {
+        for _ in 0..RETURN_POLLS {
+            if self.network.peers.is_alive(self.target) {
+                return true;
+            }
+            tokio::time::sleep(RETURN_POLL_INTERVAL).await;
+        }
+        self.network.peers.is_alive(self.target)
+    }
+
     async fn request_vote(&self, kind: Kind, request: VoteRequest) -> Result<VoteResponse, RpcError> {
         let head = codec::encode_vote_request(&request, self.network.suspects.any());
         let answer = self.call(Lane::Log, kind, head, Vec::new());
@@ -370,13 +339,6 @@ async fn read_blocking<T: Send + 'static>(
 const CONCURRENT_SNAPSHOTS_MAX: usize = 2;
 /// Snapshots up to this size do not queue behind larger ones, which may take hours.
 const SMALL_SNAPSHOT_BYTES: u64 = 64 << 20;
-/// A follower counts as not catching up once the retained log has grown by this factor since it was found to
-/// be far behind, or since its snapshot arrived. So a follower that stays behind after a snapshot gets the
-/// next one after three times as long as that one took.
-const KEPT_GROWTH_MAX: u64 = 4;
-/// A follower also gets no snapshot until the retained log reaches the snapshot size divided by this, so more
-/// log is retained for a large stream.
-const SNAPSHOT_TO_LOG_RATIO: u64 = 4;
 /// Interval between probes of an unreachable node that needs a snapshot.
 const UNREACHABLE_RETRY: Duration = Duration::from_millis(500);
 /// Interval between snapshot offers to a node that lacked the disk space.
@@ -387,6 +349,10 @@ const REJECTED_RETRY: Duration = Duration::from_millis(50);
 /// Each offer reads the snapshot again to measure its size. The backoff is at least this multiple of the time
 /// that took.
 const READ_TIME_BACKOFF_FACTOR: u32 = 20;
+
+/// How often, and at which interval, one attempt to replicate checks whether an unreachable node is back.
+const RETURN_POLLS: u32 = 4;
+const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 fn malformed(error: Malformed) -> RpcError {
     NetworkError::new(&error).into()
@@ -414,10 +380,31 @@ impl RaftNetworkV2<TypeConfig> for Link {
         let link = self.share();
         let in_flight = self.network.config.appends_in_flight.max(1);
         let input = CommitPiggyback::new(until_stalled(input), self.network.config.commit_delay);
+        let (network, target) = (Arc::clone(&self.network), self.target);
+        let admitted = input.then(move |request| {
+            let network = Arc::clone(&network);
+            async move {
+                let checkpointed_next = network.applied.checkpointed_next.load(Ordering::Relaxed);
+                let permit = network.catch_up_windows.admit(target, &request, checkpointed_next).await;
+                (request, permit)
+            }
+        });
+        let sent = admitted.map(move |(request, permit)| {
+            let response = Self::append(&link, request);
+            async move {
+                let _permit = permit;
+                response.await
+            }
+        });
         // `buffered` polls the requests in order and yields the results in order.
-        let results: BoxStream<'s, _> =
-            Box::pin(input.map(move |request| Self::append(&link, request)).buffered(in_flight));
-        Box::pin(futures::future::ready(Ok(results)))
+        let results: BoxStream<'s, _> = Box::pin(sent.buffered(in_flight));
+        Box::pin(async move {
+            // Each attempt reads megabytes of the log that is kept for the follower, and it may be away for long.
+            if !self.is_reachable().await && !self.returns_soon().await {
+                return Err(Unreachable::from_string("the server is unreachable").into());
+            }
+            Ok(results)
+        })
     }
 
     async fn vote(&mut self, request: VoteRequest, _option: RPCOption) -> Result<VoteResponse, RpcError> {
@@ -436,7 +423,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let end = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-        self.network.catching_up.lock().insert(self.target, CatchUp { snapshot: end, kept: None });
+        self.network.catching_up.lock().insert(self.target, end);
         let sending: Pin<Box<dyn Future<Output = _> + Send + '_>> = Box::pin(async {
             let turn = self.snapshot_permit.take();
             if !self.is_reachable().await {
@@ -548,36 +535,9 @@ mod tests {
             is_volatile: false,
             rebuilding: Mutex::default(),
             sent_from: AtomicU64::new(0),
+            catch_up_windows: Arc::default(),
             snapshot_permits: Arc::default(),
         })
-    }
-
-    #[test]
-    fn the_log_is_retained_for_a_lagging_follower_until_it_has_grown_fourfold() {
-        let network = network(LocalNetwork::new(7).transport(NodeId(1)));
-        let filled_to = |position, forced, unpurged_bytes| {
-            let floors = PurgeBounds {
-                checkpointed: forced,
-                ordinary: forced,
-                forced,
-                unpurged_bytes,
-                snapshot_bytes: 1604,
-            };
-            network.catch_up_purge_limit(floors, 10, &BTreeMap::from([(FOLLOWER, position)]))
-        };
-
-        assert_eq!(filled_to(50, 40, 100), u64::MAX, "it is not far behind");
-        assert_eq!(filled_to(50, 60, 100), 50);
-        assert_eq!(filled_to(70, 300, 400), 70);
-        assert_eq!(filled_to(80, 400, 401), 80, "a quarter of what a snapshot takes");
-        assert_eq!(filled_to(90, 500, 402), u64::MAX, "it does not catch up");
-
-        // It then gets a snapshot, and needs the entries after that.
-        network.catching_up.lock().insert(FOLLOWER, CatchUp { snapshot: 600, kept: None });
-        assert_eq!(filled_to(90, 800, 200), 600);
-        assert_eq!(filled_to(600, 900, 300), 600);
-        assert_eq!(filled_to(700, 1000, 1200), 700);
-        assert_eq!(filled_to(800, 2000, 1201), u64::MAX);
     }
 
     #[tokio::test]

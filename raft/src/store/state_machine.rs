@@ -8,7 +8,6 @@
 //! Applying continues while a checkpoint is written: its rows are already captured, and later changes go into
 //! the next one. At most one is in flight, and nothing counts as checkpointed until it is written.
 
-use std::collections::VecDeque;
 use std::future::Future;
 use std::io;
 use std::ops::{Deref, DerefMut};
@@ -55,8 +54,10 @@ pub(crate) struct Applied {
     pub(crate) next: AtomicU64,
     /// Next index after the last checkpoint.
     pub(crate) checkpointed_next: AtomicU64,
-    /// The index up to which the machine wants the log purged without delay; 0 if it does not.
-    pub(crate) purge_wanted: AtomicU64,
+    /// The machine wants the entries before this index purged without delay.
+    pub(crate) unwanted_before: AtomicU64,
+    /// The approximate size of a snapshot.
+    pub(crate) snapshot_bytes: AtomicU64,
     /// The last leadership of this node whose first entry was applied here.
     pub(crate) own: watch::Sender<Option<LeaderId>>,
     /// Set while an openraft instance runs. While one is opening, openraft reads only the stored state.
@@ -68,26 +69,12 @@ impl Applied {
         Self {
             next: AtomicU64::new(0),
             checkpointed_next: AtomicU64::new(0),
-            purge_wanted: AtomicU64::new(0),
+            unwanted_before: AtomicU64::new(0),
+            snapshot_bytes: AtomicU64::new(0),
             own: watch::Sender::new(None),
             running: AtomicBool::new(false),
         }
     }
-}
-
-/// The purge bounds as of the last checkpoint.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PurgeBounds {
-    /// Last index that the checkpoint covers.
-    pub(crate) checkpointed: u64,
-    /// Last index that may be purged if every follower has it.
-    pub(crate) ordinary: u64,
-    /// Last index that is purged even if a follower still needs it.
-    pub(crate) forced: u64,
-    /// Bytes of entries that are applied and not purged, as far as known.
-    pub(crate) unpurged_bytes: u64,
-    /// Approximate size of the snapshot for a follower that needs purged entries.
-    pub(crate) snapshot_bytes: u64,
 }
 
 /// One group's machine, with its applied position and checkpoint state.
@@ -108,11 +95,8 @@ pub(crate) struct StateMachine {
     checkpoint_bytes: u64,
     /// Applied bytes after which applying waits for the in-flight checkpoint.
     lag_bytes: u64,
-    /// Bytes applied since the group was opened. The next fields hold its value at earlier checkpoints.
-    bytes: u64,
-    bytes_taken: u64,
-    bytes_purged: u64,
-    marks: VecDeque<Mark>,
+    /// Bytes applied since the last checkpoint began.
+    unwritten_bytes: u64,
     notified_purged: Option<u64>,
     config: Arc<Config>,
     shared: Arc<Applied>,
@@ -141,14 +125,7 @@ impl DerefMut for MachineGuard {
 /// A checkpoint that is being written.
 struct InFlightCheckpoint {
     covers: SnapshotMeta,
-    bytes: u64,
     written: oneshot::Receiver<Result<(), levee_storage::Error>>,
-}
-
-#[derive(Clone, Copy)]
-struct Mark {
-    index: u64,
-    bytes: u64,
 }
 
 /// The inputs for opening a state machine.
@@ -171,6 +148,7 @@ impl StateMachine {
         let next = meta.last_log_id.as_ref().map_or(0, |id| id.index + 1);
         parts.shared.next.store(next, Ordering::Relaxed);
         parts.shared.checkpointed_next.store(next, Ordering::Relaxed);
+        parts.shared.snapshot_bytes.store(parts.machine.bytes(), Ordering::Relaxed);
         let config = &parts.config;
         let (checkpoint_bytes, lag_bytes) = match parts.log.sync() {
             Sync::Always => (config.checkpoint_bytes, config.checkpoint_bytes),
@@ -188,10 +166,7 @@ impl StateMachine {
             in_flight: None,
             checkpoint_bytes,
             lag_bytes,
-            bytes: 0,
-            bytes_taken: 0,
-            bytes_purged: 0,
-            marks: VecDeque::new(),
+            unwritten_bytes: 0,
             notified_purged: None,
             config: parts.config,
             shared: parts.shared,
@@ -210,18 +185,17 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Starts a checkpoint unless one is in flight. Returns the purge bounds as of the last written
-    /// checkpoint, or `None` before the first. The group is marked dirty again when the new one is written.
-    pub(crate) fn start_checkpoint(&mut self) -> Result<Option<PurgeBounds>, levee_storage::Error> {
+    /// Starts a checkpoint unless one is in flight. The group is marked dirty again when it is written.
+    pub(crate) fn start_checkpoint(&mut self) -> Result<(), levee_storage::Error> {
         self.take_written()?;
         self.begin_checkpoint()?;
         let wanted = self.machine.get_mut().purge_wanted();
-        self.shared.purge_wanted.store(wanted.unwrap_or(0), Ordering::Relaxed);
+        self.shared.unwanted_before.store(wanted.map_or(0, |index| index + 1), Ordering::Relaxed);
         if wanted.is_some() {
             self.notified_purged = None;
         }
         self.notify_purged();
-        Ok(self.purge_bounds())
+        Ok(())
     }
 
     fn begin_checkpoint(&mut self) -> Result<(), levee_storage::Error> {
@@ -230,7 +204,7 @@ impl StateMachine {
         }
         self.dirty.clean(self.group);
         if self.machine.get_mut().purge_wanted().is_some() {
-            // The next round purges or notifies the machine again, even if the group is idle.
+            // The next round notifies the machine again, even if the group is idle.
             self.dirty.mark(self.group);
         }
         if self.applied == self.checkpointed.last_log_id {
@@ -244,7 +218,7 @@ impl StateMachine {
         let (dirty, group, gone) = (Arc::clone(&self.dirty), self.group, Arc::clone(&self.drop_signal));
         let done = move |result| {
             let _ = sender.send(result);
-            // The log may be purged now.
+            // The next round completes the checkpoint, which allows a purge.
             dirty.mark(group);
             drop(gone);
         };
@@ -254,8 +228,8 @@ impl StateMachine {
         } else {
             write()
         }
-        self.in_flight = Some(InFlightCheckpoint { covers, bytes: self.bytes, written });
-        self.bytes_taken = self.bytes;
+        self.in_flight = Some(InFlightCheckpoint { covers, written });
+        self.unwritten_bytes = 0;
         Ok(())
     }
 
@@ -276,7 +250,7 @@ impl StateMachine {
     }
 
     fn written(&mut self, result: Result<(), levee_storage::Error>) -> Result<(), levee_storage::Error> {
-        let Some(InFlightCheckpoint { covers, bytes, .. }) = self.in_flight.take() else { return Ok(()) };
+        let Some(InFlightCheckpoint { covers, .. }) = self.in_flight.take() else { return Ok(()) };
         result?;
         if let Some(last) = &covers.last_log_id {
             debug_assert!(
@@ -287,7 +261,7 @@ impl StateMachine {
                 self.applied.is_some_and(|applied| last.index <= applied.index),
                 "a checkpoint covers only applied entries"
             );
-            self.marks.push_back(Mark { index: last.index, bytes });
+            self.shared.snapshot_bytes.store(self.machine.get_mut().bytes(), Ordering::Relaxed);
             self.shared.checkpointed_next.store(last.index + 1, Ordering::Relaxed);
         }
         self.checkpointed = covers;
@@ -304,10 +278,6 @@ impl StateMachine {
             return;
         }
         self.notified_purged = Some(purged);
-        while let Some(mark) = self.marks.front().filter(|mark| mark.index <= purged) {
-            self.bytes_purged = mark.bytes;
-            self.marks.pop_front();
-        }
         self.machine.get_mut().purged(purged);
     }
 
@@ -326,24 +296,6 @@ impl StateMachine {
             tracing::warn!(group = %self.group, "failed to purge the log of a quiesced group: {error}");
         }
         self.notify_purged();
-    }
-
-    fn purge_bounds(&self) -> Option<PurgeBounds> {
-        let checkpointed = self.checkpointed.last_log_id.as_ref()?.index;
-        let by_entries = checkpointed.saturating_sub(self.config.keep_entries);
-        Some(PurgeBounds {
-            checkpointed,
-            ordinary: by_entries.max(self.index_behind(self.config.keep_bytes)),
-            forced: self.index_behind(self.config.keep_lagging_bytes),
-            unpurged_bytes: self.bytes - self.bytes_purged,
-            snapshot_bytes: self.machine.lock().bytes(),
-        })
-    }
-
-    /// The index of the last checkpoint that is at least `bytes` of entries old.
-    fn index_behind(&self, bytes: u64) -> u64 {
-        let upto = self.bytes.saturating_sub(bytes);
-        self.marks.iter().take_while(|mark| mark.bytes <= upto).last().map_or(0, |mark| mark.index)
     }
 
     fn apply_one(&mut self, (entry, responder): EntryResponder<TypeConfig>) -> Result<(), io::Error> {
@@ -365,7 +317,7 @@ impl StateMachine {
                 Box::new(())
             }
             EntryPayload::Normal(proposed) => {
-                self.bytes += proposed.payload.len() as u64 + 64;
+                self.unwritten_bytes += proposed.payload.len() as u64 + 64;
                 let stored = stored_log_id(&id);
                 let entry = CommittedEntry {
                     index: id.index,
@@ -400,7 +352,7 @@ impl StateMachine {
     /// Starts a checkpoint if enough has changed since the last one. Beyond `lag_bytes` it first waits for
     /// the in-flight checkpoint, which bounds the state that exists only in memory.
     async fn checkpoint_if_much_changed(&mut self) -> Result<(), io::Error> {
-        let bytes = self.bytes - self.bytes_taken;
+        let bytes = self.unwritten_bytes;
         let begun = if bytes >= self.lag_bytes {
             match self.wait_until_written().await {
                 Ok(()) => self.begin_checkpoint(),
@@ -435,7 +387,7 @@ impl RaftStateMachine<TypeConfig> for MachineGuard {
         }
         self.machine.get_mut().flushed();
         self.checkpoint_if_much_changed().await?;
-        // Also right after a checkpoint, because the next round decides on the purge that it allows.
+        // Also right after a checkpoint, which only the next round completes.
         self.dirty.mark(self.group);
         Ok(())
     }
@@ -480,9 +432,7 @@ impl RaftStateMachine<TypeConfig> for MachineGuard {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.checkpointed = meta.clone();
-        self.bytes_taken = self.bytes;
-        self.bytes_purged = self.bytes;
-        self.marks.clear();
+        self.unwritten_bytes = 0;
         self.shared.next.store(index + 1, Ordering::Release);
         self.shared.checkpointed_next.store(index + 1, Ordering::Relaxed);
         self.machine.get_mut().flushed();
@@ -621,13 +571,15 @@ mod tests {
 
         apply_to(&mut machine, 9).await;
 
-        assert_eq!(machine.start_checkpoint().unwrap().map(|floors| floors.checkpointed), None);
+        machine.start_checkpoint().unwrap();
+        assert_eq!(machine.shared.checkpointed_next.load(Ordering::Relaxed), 0);
         assert_eq!(stored(&storage), None);
 
         disk.resume();
         storage.step();
 
-        assert_eq!(machine.start_checkpoint().unwrap().map(|floors| floors.checkpointed), Some(3));
+        machine.start_checkpoint().unwrap();
+        assert_eq!(machine.shared.checkpointed_next.load(Ordering::Relaxed), 4);
         assert_eq!(stored(&storage), Some(9), "the next one was begun with all that was applied meanwhile");
     }
 

@@ -37,6 +37,11 @@ pub struct Levee {
     pub failure_timeout: Duration,
     /// The bytes of the store's caches and memtables. Lower it on a small device. Default: 184 MiB.
     pub cache_bytes: usize,
+    /// The bytes of removed messages and other entries that this server's logs keep for replicas that are behind. Beyond it,
+    /// those replicas get snapshots. Default: 1 GiB.
+    pub catch_up_log_bytes: u64,
+    /// How long the logs are kept for a replica that is away. Set it above the time of a reboot. Default: 30 minutes.
+    pub catch_up_log_age: Duration,
     /// Links to other sites. Default: none.
     pub links: Option<Links>,
     /// The background verification of stored data.
@@ -64,9 +69,11 @@ impl Default for Levee {
     fn default() -> Self {
         Self {
             balance_leaders: true,
-            // A test in `levee-node` keeps these two equal to the defaults of Raft and of the store.
+            // A test in `levee-node` keeps these equal to the defaults of Raft and of the store.
             failure_timeout: Duration::from_millis(400),
             cache_bytes: 184 << 20,
+            catch_up_log_bytes: 1 << 30,
+            catch_up_log_age: Duration::from_secs(30 * 60),
             links: None,
             scrub: Scrub::default(),
             metrics: Metrics::default(),
@@ -127,9 +134,11 @@ fn read_key(
     readers: &[BlockReader],
 ) -> Result<(), Vec<Problem>> {
     let done = match key {
-        "backup_max_age" => backup_max_age(config, entry).map(|age| levee.backup_max_age = age),
+        "backup_max_age" => max_age(config, entry, key).map(|age| levee.backup_max_age = age),
         "balance_leaders" => boolean(entry).map(|on| levee.balance_leaders = on),
         "cache_size" => cache_bytes(entry).map(|bytes| levee.cache_bytes = bytes),
+        "catch_up_log_age" => max_age(config, entry, key).map(|age| levee.catch_up_log_age = age),
+        "catch_up_log_size" => catch_up_log_bytes(entry).map(|bytes| levee.catch_up_log_bytes = bytes),
         "console" => console::read(entry).map(|mode| levee.console = mode),
         "failure_timeout" => failure_timeout(config, entry).map(|timeout| levee.failure_timeout = timeout),
         "log_format" => text(entry)
@@ -154,10 +163,10 @@ fn read_key(
     done.map_err(|problem| vec![problem])
 }
 
-fn backup_max_age(config: &mut Config, entry: &Entry) -> Result<Duration, Problem> {
-    let age = duration(&mut config.warnings, entry, "backup_max_age")?;
+fn max_age(config: &mut Config, entry: &Entry, key: &str) -> Result<Duration, Problem> {
+    let age = duration(&mut config.warnings, entry, key)?;
     if age < Duration::from_secs(1) {
-        return Err(entry.problem("levee.backup_max_age must be at least 1s".to_owned()));
+        return Err(entry.problem(format!("levee.{key} must be at least 1s")));
     }
     Ok(age)
 }
@@ -166,6 +175,12 @@ fn cache_bytes(entry: &Entry) -> Result<usize, Problem> {
     let bytes = storage_size(entry)?.filter(|bytes| (16 << 20..=1 << 40).contains(bytes));
     let bytes = bytes.and_then(|bytes| usize::try_from(bytes).ok());
     bytes.ok_or_else(|| entry.problem("levee.cache_size must be between 16MB and 1TB"))
+}
+
+/// Below the minimum, followers that lag only slightly would get snapshots.
+fn catch_up_log_bytes(entry: &Entry) -> Result<u64, Problem> {
+    let bytes = storage_size(entry)?.filter(|bytes| *bytes >= 16 << 20);
+    bytes.ok_or_else(|| entry.problem("levee.catch_up_log_size must be at least 16MB"))
 }
 
 /// Below the minimum, a timeout would span fewer than four rounds of the election loop.

@@ -101,6 +101,9 @@ impl Config {
             [levee, &new.levee].map(|levee| format_duration(levee.failure_timeout));
         require_same_text("levee.failure_timeout", old_timeout, new_timeout)?;
         require_same_text("levee.cache_size", levee.cache_bytes, new.levee.cache_bytes)?;
+        require_same_text("levee.catch_up_log_size", levee.catch_up_log_bytes, new.levee.catch_up_log_bytes)?;
+        let [old_age, new_age] = [levee, &new.levee].map(|levee| format_duration(levee.catch_up_log_age));
+        require_same_text("levee.catch_up_log_age", old_age, new_age)?;
         require_equal("levee.opentelemetry", &levee.opentelemetry, &new.levee.opentelemetry)?;
         require_equal("levee.tiering", &levee.tiering, &new.levee.tiering)?;
         require_equal("levee.tiering.grace_period", &levee.tier_grace_period, &new.levee.tier_grace_period)?;

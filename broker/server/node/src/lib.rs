@@ -215,6 +215,8 @@ mod tests {
         let levee = Config::default().levee;
 
         assert_eq!(levee.failure_timeout, levee_raft::Config::default().failure_timeout);
+        assert_eq!(levee.catch_up_log_bytes, levee_raft::Config::default().keep_lagging_bytes);
+        assert_eq!(levee.catch_up_log_age, levee_raft::Config::default().keep_lagging_for);
         assert_eq!(levee.cache_bytes, levee_storage::Options::default().cache_bytes());
     }
 

@@ -283,7 +283,11 @@ impl Base {
         let raft = jetstream::RaftParts {
             connections: Arc::clone(transport),
             transport: Arc::<GrpcTransport>::clone(transport),
-            config: levee_raft::Config::with_failure_timeout(config.levee.failure_timeout),
+            config: levee_raft::Config {
+                keep_lagging_bytes: config.levee.catch_up_log_bytes,
+                keep_lagging_for: config.levee.catch_up_log_age,
+                ..levee_raft::Config::with_failure_timeout(config.levee.failure_timeout)
+            },
         };
         let jetstream = jetstream::start(jetstream::Parts {
             config,

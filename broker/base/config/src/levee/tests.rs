@@ -181,6 +181,18 @@ fn telemetry_options_are_validated() {
 }
 
 #[test]
+fn the_limits_of_the_catch_up_log_have_minimums_and_need_a_restart() {
+    let with = |option: &str| load(&format!("levee {{ catch_up_log_{option} }}"));
+    let (sized, aged) = (with("size: 64MB").unwrap(), with("age: 2h").unwrap());
+
+    assert_eq!((sized.levee.catch_up_log_bytes, aged.levee.catch_up_log_age.as_secs()), (64 << 20, 7200));
+    let default = load("levee {}").unwrap();
+    assert!(default.may_become(&sized).is_err() && default.may_become(&aged).is_err());
+    check_refused(with("size: 1MB"), "levee.catch_up_log_size must be at least 16MB");
+    check_refused(with("age: \"500ms\""), "levee.catch_up_log_age must be at least 1s");
+}
+
+#[test]
 fn the_cache_size_is_bounded_and_needs_a_restart() {
     let with = |size: &str| load(&format!("levee {{ cache_size: {size} }}"));
 

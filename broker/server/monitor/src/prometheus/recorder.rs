@@ -77,6 +77,7 @@ const FAMILIES: &[(&str, Kind, &str)] = &[
     (LEADER_TRANSFERS, Kind::OptionalCounter, "Leaderships that this server transferred by itself"),
     ("levee_raft_proposals_failed_total", Kind::Counter, "Proposals that Raft rejected, or whose outcome is unknown"),
     ("levee_raft_elections_total", Kind::Counter, "Elections and leadership transfers that this server's replicas saw"),
+    ("levee_raft_catch_up_log_bytes", Kind::Gauge, "Log that this server keeps for replicas that are behind or away"),
     ("levee_raft_resumes_total", Kind::Counter, "Times that a quiesced replica resumed"),
 
     (REBUILDS_RUNNING, Kind::Gauge, "Replicas that have lost data and are being rebuilt"),
