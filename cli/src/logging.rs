@@ -12,6 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use anyhow::Context as _;
 use levee_broker::config::{Log, LogFormat};
 use levee_broker::is_debug_only_target;
+use levee_broker::runtime::names;
 use serde_json::{Map, Value, json};
 use time::format_description::well_known::Rfc3339;
 use time::macros::format_description;
@@ -229,7 +230,7 @@ impl Visit for Text {
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         match field.name() {
             "message" => self.message = format!("{value:?}"),
-            name => self.fields.push((name, format!("{value:?}"))),
+            name => names::name_field(name, format!("{value:?}"), &mut self.fields),
         }
     }
 }

@@ -230,9 +230,9 @@ impl Link {
         }
         tracing::error!(
             group = %self.network.group,
-            "node {} lacks what it had acknowledged: it was started from an older copy of its store directory, or its \
-             disk lost what was synced; remove the node and start it with an empty directory",
-            self.target
+            peer = %self.target,
+            "a server lacks what it had acknowledged: it was started from an older copy of its store directory, or its \
+             disk lost what was synced; remove the server and start it with an empty directory"
         );
         true
     }

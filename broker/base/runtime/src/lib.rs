@@ -8,6 +8,7 @@ pub mod blocking;
 pub mod clock;
 pub mod metric_names;
 pub mod metric_scope;
+pub mod names;
 pub mod net;
 pub mod nuid;
 pub mod pacer;

@@ -76,7 +76,7 @@ impl Lanes {
         while let Some((lane, work)) = self.next(done) {
             // A panic must not stop the work queued behind it.
             if catch_unwind(AssertUnwindSafe(work)).is_err() {
-                tracing::error!("request from server {} for group {} panicked", lane.0, lane.1);
+                tracing::error!(peer = %lane.0, group = %lane.1, "a request from a server panicked");
             }
             done = Some(lane);
         }

@@ -16,6 +16,7 @@ use foldhash::fast::RandomState;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::subject::{Trie, has_wildcard};
+use levee_runtime::names;
 use parking_lot::RwLock;
 use tokio::time::Instant;
 
@@ -147,6 +148,7 @@ impl Directory {
 
     /// Applies a stream's meta assignment; `None` for a deleted stream.
     pub fn adopt(&self, group: GroupId, assignment: Option<&StreamAssignment>) {
+        names::set_stream(group, assignment.map(|stream| (&stream.account, stream.config.name.as_str())));
         let mut streams = self.streams.write();
         let account = streams.account(group).or_else(|| Some(assignment?.account.clone()));
         let was_known = streams.remove(group);

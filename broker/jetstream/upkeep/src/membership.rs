@@ -27,7 +27,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::NodeId;
 use levee_raft::{Group, GroupStatus};
 use levee_replica::stream::StreamHost;
-use levee_runtime::tasks;
+use levee_runtime::{names, tasks};
 
 use crate::membership::join::InviteRpc;
 use crate::membership::replacement::Replacements;
@@ -221,20 +221,26 @@ async fn decommission_removed(nodes: &Nodes, group: &Group, uid: &str) {
         let change = async {
             if has_something { group.add_learner(node).await } else { group.remove_member(node).await }
         };
+        // With its id, because its replacement may have the same name.
+        let name = names::server(node);
         match tokio::time::timeout(JOIN_TIMEOUT, change).await {
             Ok(Ok(())) if !has_something => {
-                tracing::info!("server {node} was removed and has left the meta group")
+                tracing::info!("server {name} ({node}) was removed and has left the meta group")
             }
             Ok(Ok(())) => {
-                tracing::info!("server {node} was removed and is transferring its remaining replicas")
+                tracing::info!(
+                    "server {name} ({node}) was removed and is transferring its remaining replicas"
+                )
             }
             Ok(Err(error)) => {
                 tracing::warn!(
-                    "server {node} was removed; can't change the meta group's membership yet: {error}"
+                    "server {name} ({node}) was removed; can't change the meta group's membership yet: {error}"
                 )
             }
             Err(_) => {
-                tracing::warn!("server {node} was removed; the meta group's membership change timed out")
+                tracing::warn!(
+                    "server {name} ({node}) was removed; the meta group's membership change timed out"
+                )
             }
         }
         // The membership has changed, so `voters` and `learners` are stale.

@@ -3,6 +3,7 @@
 
 use levee_protocol::ids::NodeId;
 use levee_raft::RaftService;
+use levee_runtime::names;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
@@ -18,6 +19,7 @@ const TLS_REQUIRED: &str = "the cluster port requires TLS and was dialed without
 impl Peers {
     /// The server names that the meta group has registered. They protect the id and the name of a member that is down.
     pub fn set_member_names(&self, members: Vec<(NodeId, String)>) {
+        members.iter().for_each(|(node, name)| names::set_server(*node, name));
         self.state.lock().member_names = members.into_iter().collect();
     }
 

@@ -75,7 +75,7 @@ pub use levee_router::peer_queue::{Link, PeerGone};
 use levee_router::{Router, peer_frames};
 use levee_runtime::clock::Clock;
 use levee_runtime::rng::Rng;
-use levee_runtime::{clock, tasks};
+use levee_runtime::{clock, names, tasks};
 use parking_lot::Mutex;
 use prost::Message;
 use proto::{Identity, KnownNode};
@@ -292,6 +292,7 @@ impl Peers {
     /// Starts without peers. [`Self::start`] begins to dial, and [`Self::services`] accepts links.
     #[must_use]
     pub fn new(router: Arc<Router>, config: PeersConfig) -> Arc<Self> {
+        names::set_server(config.node, &config.server_name);
         let instance = Rng::new().draw();
         let cluster_name_made_up = config.cluster_name.is_none();
         let own = Identity {
@@ -651,6 +652,7 @@ impl Peers {
     fn register_peer(&self, other: Identity, seen_at: Option<SocketAddr>) -> Arc<Link> {
         self.agree_on_cluster_name(&other);
         let node = NodeId(other.node);
+        names::set_server(node, &other.server_name);
         let address = reachable(&other.cluster_address, seen_at);
         let mut state = self.state.lock();
         let peer = state.peers.entry(node).or_insert_with(|| Peer {

@@ -20,7 +20,7 @@ use levee_router::stall_budget::StallBudget;
 use levee_router::table::{AccountTable, Interest};
 use levee_router::yield_budget::YieldBudget;
 use levee_runtime::rng::Rng;
-use levee_runtime::tasks;
+use levee_runtime::{names, tasks};
 use prost::Message;
 use tonic::Streaming;
 
@@ -36,13 +36,14 @@ pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames
         let frame = match tokio::time::timeout(IDLE_TIMEOUT, frames.message()).await {
             Ok(Ok(Some(Frame { body: Some(frame::Body::Records(records)) }))) => records,
             Ok(Ok(Some(_))) => {
-                tracing::error!("server {node}: a second hello on a link, closing it");
+                tracing::error!("server {}: a second hello on a link, closing it", names::server(node));
                 break;
             }
             Ok(Ok(None) | Err(_)) => break,
             Err(_) => {
                 tracing::warn!(
-                    "server {node}: unresponsive for {} s, closing the link",
+                    "server {}: unresponsive for {} s, closing the link",
+                    names::server(node),
                     IDLE_TIMEOUT.as_secs()
                 );
                 break;
@@ -56,7 +57,7 @@ pub(super) async fn receive(receiver: &mut Receiver, connection: u64, mut frames
             break;
         }
         if let Err(malformed) = receiver.process_frame(frame).await {
-            tracing::error!("server {node} sent {malformed}, closing the link");
+            tracing::error!("server {} sent {malformed}, closing the link", names::server(node));
             break;
         }
         budget.wait_for_drain(&mut receiver.stage).await;

@@ -52,7 +52,7 @@ pub async fn gossip_connected(peers: Arc<Peers>, sessions: Arc<Sessions>) {
     let receiver = Arc::clone(&sessions);
     let receive = move |from: NodeId, frame: Bytes| match serde_json::from_slice(&frame) {
         Ok(connected) => receiver.quota().take_report(from, connected),
-        Err(error) => tracing::error!("invalid connection counts from server {from}: {error}"),
+        Err(error) => tracing::error!(peer = %from, "invalid connection counts from a server: {error}"),
     };
     peers.on_forward(Forward::Connected, Arc::new(receive));
     let mut events = peers.events();

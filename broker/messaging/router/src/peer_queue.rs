@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::ids::NodeId;
-use levee_runtime::clock;
+use levee_runtime::{clock, names};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -236,7 +236,10 @@ impl Link {
             return Pressure::Gone;
         }
         if self.pending() > 2 * PENDING_MOVING_MAX {
-            tracing::warn!("server {}: too far behind on subscription updates, reconnecting", self.node);
+            tracing::warn!(
+                "server {}: too far behind on subscription updates, reconnecting",
+                names::server(self.node)
+            );
             self.cut(&mut state);
             return Pressure::Gone;
         }
@@ -329,7 +332,7 @@ impl Link {
         if !std::mem::replace(&mut state.has_dropped, true) {
             tracing::warn!(
                 "server {}: too far behind, dropping messages to it until its queue drains",
-                self.node
+                names::server(self.node)
             );
         }
     }
@@ -338,7 +341,10 @@ impl Link {
     #[cold]
     fn refuse(&self, bytes: usize) {
         self.dropped.fetch_add(1, Ordering::Relaxed);
-        tracing::warn!("server {}: dropped {bytes} bytes that exceed the maximum frame size", self.node);
+        tracing::warn!(
+            "server {}: dropped {bytes} bytes that exceed the maximum frame size",
+            names::server(self.node)
+        );
     }
 
     fn enqueue(&self, state: &mut State, staged: &mut Vec<u8>) {

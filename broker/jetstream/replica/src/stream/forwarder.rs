@@ -119,7 +119,7 @@ impl Forwarder {
             Arc::new(move |node, frame| match (receipt::decode(&frame), weak.upgrade()) {
                 (Ok((group, fate, tokens)), Some(forwarder)) => forwarder.settle(group, fate, tokens),
                 (Ok(_), None) => {}
-                (Err(error), _) => tracing::error!("from server {node}: {error}"),
+                (Err(error), _) => tracing::error!(peer = %node, "from a server: {error}"),
             }),
         );
         self.register_stopping_rpc();

@@ -32,7 +32,7 @@ pub(super) async fn run(links: Arc<LeafLinks>) {
     let received = Arc::clone(&reports);
     let receive = move |from: NodeId, frame: Bytes| match serde_json::from_slice(&frame) {
         Ok(report) => drop(received.lock().insert(from, report)),
-        Err(error) => tracing::error!("invalid leaf report from server {from}: {error}"),
+        Err(error) => tracing::error!(peer = %from, "invalid leaf report from a server: {error}"),
     };
     links.peers.on_forward(Forward::LeafReport, Arc::new(receive));
     let mut websocket_urls = Vec::new();

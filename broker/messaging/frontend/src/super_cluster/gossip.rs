@@ -98,7 +98,7 @@ pub(super) async fn run(gateway: Arc<ClusterGateway>) {
             }
         }
         (Ok(_), None) => {}
-        (Err(error), _) => tracing::error!("invalid gateway report from server {from}: {error}"),
+        (Err(error), _) => tracing::error!(peer = %from, "invalid gateway report from a server: {error}"),
     };
     gateway.peers.on_forward(Forward::GatewayReport, Arc::new(on_report));
     let weak = Arc::downgrade(&gateway);

@@ -41,7 +41,7 @@ pub(super) fn register(system: &Arc<System>) {
         let Some(system) = receiver.upgrade() else { return };
         match Relayed::decode(frame).ok().and_then(|relayed| system.request_of(relayed)) {
             Some(request) => system.submit_or_refuse(request),
-            None => tracing::error!("invalid system request from server {from}"),
+            None => tracing::error!(peer = %from, "invalid system request from a server"),
         }
     };
     system.monitor.peers.on_forward(Forward::SystemRequest, Arc::new(receive));

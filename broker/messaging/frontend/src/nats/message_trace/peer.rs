@@ -53,7 +53,7 @@ impl Sessions {
         let sessions = Arc::downgrade(self);
         let receive = move |from: NodeId, frame: Bytes| match (Notice::decode(frame), sessions.upgrade()) {
             (Ok(notice), Some(sessions)) => sessions.report_notice(&notice),
-            (Err(error), _) => tracing::error!("invalid trace notice from server {from}: {error}"),
+            (Err(error), _) => tracing::error!(peer = %from, "invalid trace notice from a server: {error}"),
             (_, None) => {}
         };
         peers.on_forward(Forward::TraceNotice, Arc::new(receive));
