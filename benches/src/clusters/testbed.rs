@@ -188,15 +188,12 @@ impl<'a> Testbed<'a> {
         process::accepted_connections(|port| self.ports.iter().any(|ports| ports.cluster == port))
     }
 
-    /// Fails if a server logged an error or a panic, apart from the notice with which a removed server exits.
+    /// Fails if a server logged an error or a panic.
     pub(super) fn check_logs(&self) -> anyhow::Result<()> {
         for node in 0..self.servers.nodes() {
             let log = std::fs::read_to_string(self.servers.log(node))?;
             let errors = log.lines().filter(|line| line.contains("[ERR]") || line.contains("panicked"));
-            let errors: Vec<&str> = errors
-                .filter(|line| !line.contains("was removed from the cluster and stops"))
-                .take(10)
-                .collect();
+            let errors: Vec<&str> = errors.take(10).collect();
             ensure!(errors.is_empty(), "n{node} logged {errors:#?}");
         }
         Ok(())

@@ -150,6 +150,10 @@ pub(crate) async fn run(groups: Weak<Groups>) {
                 node.step_down_impaired(&mut step_downs);
             }
         }
+        // The end of a process is logged when its connection closes.
+        for peer in turned.unresponsive.iter().filter(|peer| !node.suspects.contains(**peer)) {
+            tracing::info!(%peer, "server does not respond");
+        }
         for peer in turned.recovered {
             tracing::info!(%peer, "server is reachable again");
             node.on_peer_up(peer);
@@ -226,7 +230,7 @@ impl Groups {
             Err(malformed) => return Failure::frame(NO_GROUP, &malformed),
         };
         if let Some(last_heard) = self.peers.record_heartbeat(from, incarnation) {
-            tracing::info!(peer = %from, "server restarted");
+            tracing::debug!(peer = %from, "server restarted");
             self.for_each(|group| group.0.on_restart(from, last_heard));
             self.on_peer_up(from);
         }

@@ -673,7 +673,7 @@ impl GroupCore {
         let lost = self.is_quorum_lost(self.election().quorum_lost_since());
         let now = tokio::time::Instant::now();
         if self.election.lock().on_quorum_checked(lost, now) {
-            tracing::warn!(group = %self.id, "quorum lost; not serving until it returns");
+            tracing::debug!(group = %self.id, "quorum lost; not serving until it returns");
         }
         if lost {
             self.send_heartbeat();

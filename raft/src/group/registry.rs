@@ -349,7 +349,7 @@ impl Groups {
     /// cannot reach the node is not enough.
     pub(crate) fn peer_down(&self, node: NodeId) {
         // It may have shut down cleanly. The broker knows, and warns if it has not.
-        tracing::info!(peer = %node, "server is down; electing new leaders for the groups that it led");
+        tracing::debug!(peer = %node, "server is down; electing new leaders for the groups that it led");
         self.suspects.add(node);
     }
 

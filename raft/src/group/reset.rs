@@ -141,7 +141,7 @@ impl GroupCore {
             return;
         }
         mark_log_created(&self.log, self.id);
-        tracing::info!(group = %self.id, "replica has caught up with the leader and votes normally");
+        tracing::debug!(group = %self.id, "replica has caught up with the leader and votes normally");
     }
 }
 

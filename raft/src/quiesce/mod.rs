@@ -151,7 +151,7 @@ impl GroupCore {
                     Err(_) if !core.peers.is_alive(target) => return,
                     Err(unanswered) => unanswered.to_string(),
                 };
-                tracing::info!(group = %core.id, follower = %target, "heartbeat to a follower failed; resuming the quiesced leader: {why}");
+                tracing::debug!(group = %core.id, follower = %target, "heartbeat to a follower failed; resuming the quiesced leader: {why}");
                 core.with_instance(
                     |raft| drop(crate::runtime::tasks::poll_once(raft.trigger().heartbeat())),
                     drop,

@@ -317,7 +317,7 @@ impl Dialer {
                 DialError::Rejected(_) if !self.peer.wanted.swap(false, Ordering::Relaxed) => return,
                 DialError::Rejected(status) => {
                     wait = BACKOFF_REFUSED;
-                    if !complained {
+                    if !complained && status.code() != Code::NotFound {
                         complained = true;
                         tracing::warn!(peer = %self.node, "the peer refuses Raft connections of this node: {}", status.message());
                     }
@@ -325,7 +325,7 @@ impl Dialer {
                 DialError::Failed(reason) => {
                     if !complained {
                         complained = true;
-                        tracing::info!(peer = %self.node, "no Raft connection yet: {reason}");
+                        tracing::debug!(peer = %self.node, "no Raft connection yet: {reason}");
                     }
                 }
             }
@@ -371,7 +371,12 @@ impl Dialer {
             Err(_) => return Err(DialError::Failed(format!("{address}: no answer to the handshake"))),
         };
         match Status::from_header_map(response.headers()) {
-            Some(status) if matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated) => {
+            Some(status)
+                if matches!(
+                    status.code(),
+                    Code::PermissionDenied | Code::Unauthenticated | Code::NotFound
+                ) =>
+            {
                 Err(DialError::Rejected(status))
             }
             Some(status) if status.code() != Code::Ok => {
@@ -552,6 +557,10 @@ impl RaftService {
         }
         let left_behind = self.0.left_behind(Self::sender(request.metadata()).unwrap_or(self.0.node));
         let hello = self.check(request.metadata()).map_err(|reason| {
+            // Peers dial a replaced node at its old address until it has left their groups.
+            if matches!(reason, HelloError::OtherNode { .. }) {
+                return Status::not_found(reason.to_string());
+            }
             let address = |remote: SocketAddr| SocketAddr::new(remote.ip().to_canonical(), remote.port());
             let remote =
                 request.remote_addr().map_or_else(|| "?".to_owned(), |remote| address(remote).to_string());

@@ -47,7 +47,7 @@ pub async fn wait(jetstream: &JetStream) {
             && jetstream.nodes.join_refusal().is_none();
         if is_outside && !is_logged && began.elapsed() >= PROGRESS_TIMEOUT {
             is_logged = true;
-            tracing::warn!(
+            tracing::info!(
                 "not accepting clients until this server has joined the JetStream cluster, or for a minute"
             );
         }

@@ -320,7 +320,7 @@ pub fn register_leave_rpc(host: &Arc<StreamHost>, leaving: &Arc<Leaving>, stop: 
         let (answer, goes) =
             weak.upgrade().map_or((false, false), |host| leaving.handle_request(&host, &request));
         if goes {
-            tracing::error!(
+            tracing::info!(
                 "this server was removed from the cluster and stops; to take part again it has to be started with an empty store_dir"
             );
             stop.stop();

@@ -30,4 +30,9 @@ impl Peers {
             peer.expects_disconnect = true;
         }
     }
+
+    /// Whether a peer is disconnected because of an orderly stop.
+    pub fn has_stopped(&self, node: NodeId) -> bool {
+        self.state.lock().peers.get(&node).is_some_and(|peer| peer.has_stopped)
+    }
 }

@@ -263,6 +263,8 @@ struct Peer {
     is_up: bool,
     /// It or this node is stopping in order, so the end of the connection is no fault.
     expects_disconnect: bool,
+    /// Its last connection ended that way, and it has not connected again.
+    has_stopped: bool,
     is_configured: bool,
     subscriptions: usize,
     /// The credentials that it accepted.
@@ -662,6 +664,7 @@ impl Peers {
             incoming: 0,
             is_up: false,
             expects_disconnect: false,
+            has_stopped: false,
             is_configured: false,
             subscriptions: 0,
             credentials: None,
@@ -710,6 +713,7 @@ impl Peers {
         }
         peer.is_up = is_up;
         let is_expected = std::mem::take(&mut peer.expects_disconnect);
+        peer.has_stopped = is_expected && !is_up;
         let name = peer.identity.server_name.clone();
         // Sent under the lock to keep events in order; receivers wake later.
         let event = if is_up { PeerEvent::Up(node) } else { PeerEvent::Down(node) };

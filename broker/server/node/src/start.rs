@@ -29,6 +29,7 @@ use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
 use levee_storage::Storage;
 use levee_tier::Tier;
+use levee_upkeep::failover_log;
 use levee_upkeep::membership::Leaving;
 use nkeys::KeyPair;
 
@@ -101,6 +102,10 @@ impl Node {
         }
         let frontends = base.start_frontends(&monitor, clients);
         base.tasks.spawn("problems", Arc::clone(&monitor).watch_problems(frontends.downgrade()));
+        if let Some(jetstream) = streams.jetstream.as_ref().filter(|_| base.config.cluster.is_some()) {
+            let log = failover_log::run(Arc::clone(&jetstream.server), base.stop.clone());
+            base.tasks.spawn("failover log", log);
+        }
         if let Some(updates) = &account_updates {
             updates.attach(frontends.clone());
         }

@@ -67,7 +67,7 @@ pub(super) async fn remove_server(cx: &Context<'_>) -> ApiResult {
     };
     match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Removed) => {
-            tracing::warn!("server {} ({}) is removed from the cluster on request", server.name, server.id);
+            tracing::info!("server {} ({}) is removed from the cluster on request", server.name, server.id);
             advisory::server_removed(&cx.jetstream.server, &server);
             Ok(cx.request.endpoint.success(&Done::OK))
         }

@@ -74,12 +74,18 @@ pub fn may_be_led(nodes: &Nodes, stream: &StreamAssignment) -> bool {
 /// Whether a quorum of the stream's nodes is connected.
 #[must_use]
 pub fn has_quorum(nodes: &Nodes, stream: &StreamAssignment) -> bool {
-    let voters = match &stream.moving {
-        Some(moving) if !moving.held_by.is_empty() => &moving.held_by,
-        _ => &stream.replicas,
-    };
+    let voters = voters(stream);
     let here = voters.iter().filter(|node| nodes.is_connected(**node)).count();
     2 * here > voters.len()
+}
+
+/// The nodes that form the stream's quorum, as far as the meta state knows.
+#[must_use]
+pub fn voters(stream: &StreamAssignment) -> &[NodeId] {
+    match &stream.moving {
+        Some(moving) if !moving.held_by.is_empty() => &moving.held_by,
+        _ => &stream.replicas,
+    }
 }
 
 /// The nodes that have its messages, or will.

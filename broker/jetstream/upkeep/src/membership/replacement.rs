@@ -150,7 +150,7 @@ async fn replace(
             return Ok(false);
         }
     }
-    tracing::warn!(
+    tracing::info!(
         "server {} has lost its store directory: node {} is removed, and node {} takes over its replicas",
         holder.name,
         holder.id,
