@@ -416,6 +416,19 @@ tests:
         eval_time: 20m
         exp_samples: []
 
+  - name: a clock is wrong for longer than a time service takes to set it
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="clock_wrong", server="n1"}', values: 1x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="LeveeClockWrong", job="levee", instance="n1"}', value: 1}
+
   - name: an offline member alerts if it is no scrape target any more
     interval: 1m
     input_series:

@@ -113,6 +113,14 @@ groups:
           summary: "One commit in 100 on {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeslowcommits
 
+      - alert: LeveeClockWrong
+        expr: max by (job, instance) (levee_problem{kind="clock_wrong"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The clock of {{ $labels.instance }} differs from those of other servers by more than a minute."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclockwrong
+
       - alert: LeveeCertificateExpiring
         expr: |
           levee_certificate_expiry_timestamp_seconds - time()

@@ -20,7 +20,8 @@ from servers import ACCOUNTS, Node, cluster_gateway
 from sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
-JOBS = {"cluster": 3} | dict.fromkeys(["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh"], 1)
+JOBS = {"cluster": 3, "clocks": 3}
+JOBS |= dict.fromkeys(["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh"], 1)
 
 
 @pytest.fixture(scope="module")
@@ -97,6 +98,7 @@ async def test_problems_are_shown_alike_and_end(scraped, tmp_path, page, sink):
     """The scenarios run together, because each mostly waits for timeouts and scrapes."""
     async with asyncio.TaskGroup() as scenarios:
         scenarios.create_task(servers_that_fail_or_differ(scraped, tmp_path, page))
+        scenarios.create_task(a_wrong_clock(scraped, tmp_path))
         scenarios.create_task(certificates_backups_limits_and_corruption(scraped, tmp_path))
         scenarios.create_task(an_object_store_that_fails_loses_objects_or_is_shared(scraped, tmp_path))
         scenarios.create_task(a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path))
@@ -150,6 +152,25 @@ async def servers_that_fail_or_differ(scraped, tmp_path, page):
         lambda: succeeds(first, "STREAM.UPDATE.S", {"name": "S", "subjects": ["s"], "num_replicas": 2})
     )
     await watcher.sees_end("stream_degraded", "tier_settings_differ", "kafka_failing")
+
+
+async def a_wrong_clock(scraped, tmp_path):
+    watcher, *nodes = scraped("clocks")
+    library, wrong = tmp_path / "clock_ahead.so", nodes[2]
+    build = ["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("clock_ahead.c")]
+    await asyncio.to_thread(subprocess.run, build, check=True)
+    wrong.launcher = ["env", f"LD_PRELOAD={library}"]
+    await run(*nodes)
+
+    await watcher.sees(clock_wrong="s ahead of those of most servers")
+    printed, _ = await watcher.status("--json")
+    uptimes = {server["name"]: server["uptime"] for server in json.loads(printed)["servers"]}
+    assert uptimes[wrong.name] != "0s"
+
+    wrong.kill(signal.SIGTERM)
+    wrong.launcher = []
+    await run(wrong)
+    await watcher.sees_end("clock_wrong")
 
 
 async def succeeds(node, endpoint, body):

@@ -134,6 +134,20 @@ impl Clock {
         }
     }
 
+    /// The time of an earlier reading. If the clock has been corrected since, so is the result.
+    #[must_use]
+    pub fn time_of(&self, reading: Reading) -> Timestamp {
+        let now = ClockOffset::of(self.now(), uptime());
+        let is_corrected = now.contradicts(ClockOffset::of(reading.time, reading.uptime));
+        if is_corrected { now.time(reading.uptime) } else { reading.time }
+    }
+
+    /// The current time, for [`Self::time_of`].
+    #[must_use]
+    pub fn reading(&self) -> Reading {
+        Reading { time: self.now(), uptime: uptime() }
+    }
+
     fn steady(shown: Timestamp, seen: Timestamp, others: Arc<TimeReferences>) -> Self {
         Self {
             source: Source::System(Arc::new(Mutex::new(SlewedClock {
@@ -154,6 +168,13 @@ impl Clock {
             Source::Scripted(read) => read(),
         }
     }
+}
+
+/// A moment that can be dated again after the clock was corrected.
+#[derive(Clone, Copy, Debug)]
+pub struct Reading {
+    time: Timestamp,
+    uptime: u64,
 }
 
 /// The last reported time and the uptime at which it was read.
@@ -369,6 +390,17 @@ mod tests {
         clock.set_peer_time(Some(others(-7200)));
         clock.set_peer_time(None);
         assert_eq!(ahead(&clock), 0, "they don't agree any more");
+    }
+
+    #[test]
+    fn an_earlier_reading_is_corrected_with_the_clock() {
+        let clock = Clock::system();
+        let reading = clock.reading();
+        assert_eq!(clock.time_of(reading), reading.time);
+
+        clock.set_peer_time(Some(ClockOffset::of(wall().plus(Nanos::from_secs(-600)), uptime())));
+
+        assert_eq!(rounded(clock.time_of(reading).since(reading.time)), -600);
     }
 
     #[test]

@@ -18,6 +18,17 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_runtime::clock::{self, Clock, ClockOffset, PEER_TIME_TTL};
 use parking_lot::Mutex;
 
+use crate::Peers;
+
+impl Peers {
+    /// What is wrong with this machine's clock, as the end of a sentence about it, once that has persisted.
+    pub fn clock_fault(&self) -> Option<String> {
+        let reports = self.clocks.reports.lock();
+        // Without peers, nothing would show that the clock was corrected.
+        reports.logged.fault().filter(|_| !reports.clocks.is_empty())
+    }
+}
+
 /// The times that other nodes report.
 #[derive(Default)]
 pub(super) struct Clocks {
@@ -129,20 +140,29 @@ impl Verdict {
         std::mem::discriminant(&self) == std::mem::discriminant(&other)
     }
 
-    fn log(self) {
+    /// What is wrong with the clock, as the end of a sentence about it.
+    fn fault(self) -> Option<String> {
         let differ = |ahead: Nanos| {
-            let secs = Duration::from_nanos(ahead.0.unsigned_abs()).as_secs();
-            format!("{secs} s {}", if ahead > Nanos::ZERO { "ahead of" } else { "behind" })
+            let secs = Duration::from_nanos(ahead.0.unsigned_abs()).as_secs_f64();
+            format!("{secs:.0} s {}", if ahead > Nanos::ZERO { "ahead of" } else { "behind" })
         };
         match self {
-            Self::Right => tracing::info!("this server's clock and those of the others agree again"),
-            Self::Wrong(ahead) => tracing::error!(
-                "this server's clock is {} those of most servers; correct it and check the machine's time service (NTP)",
-                differ(ahead)
+            Self::Right => None,
+            Self::Wrong(ahead) => Some(format!("is {} those of most servers", differ(ahead))),
+            Self::Doubtful(ahead) => {
+                Some(format!("is {} that of another server, and either may be wrong", differ(ahead)))
+            }
+        }
+    }
+
+    fn log(self) {
+        match (self, self.fault()) {
+            (_, None) => tracing::info!("this server's clock and those of the others agree again"),
+            (Self::Wrong(_), Some(fault)) => tracing::error!(
+                "this server's clock {fault}; correct it and check the machine's time service (NTP)"
             ),
-            Self::Doubtful(ahead) => tracing::warn!(
-                "this server's clock is {} that of another server, and either may be wrong; correct the wrong one, because streams expire messages by their leader's clock",
-                differ(ahead)
+            (_, Some(fault)) => tracing::warn!(
+                "this server's clock {fault}; correct the wrong one, because streams expire messages by their leader's clock"
             ),
         }
     }

@@ -72,7 +72,7 @@ pub struct Monitor {
     /// Whether clients are accepted.
     pub accept_gate: AcceptGate,
     /// When it started.
-    pub started: Timestamp,
+    pub started: clock::Reading,
     /// Its clock.
     pub clock: Clock,
     /// Client connections.
@@ -118,7 +118,7 @@ impl MonitoringSource for Monitor {
             cluster: self.addresses.cluster.clone(),
             connect_urls: info.connect_urls,
             websocket_urls: info.ws_connect_urls,
-            start: self.started,
+            start: self.clock.time_of(self.started),
             now: self.clock.now(),
         }
     }
@@ -484,7 +484,7 @@ mod tests {
             websocket_keyring: None,
             max_storage: 0,
             accept_gate: AcceptGate::default(),
-            started: Timestamp(1),
+            started: Clock::system().reading(),
             clock: Clock::system(),
             sessions: Arc::clone(&server.sessions),
             leaves: LeafLinks::new(

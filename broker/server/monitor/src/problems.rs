@@ -86,6 +86,9 @@ impl Monitor {
         if let Some(jetstream) = &self.jetstream {
             found.append(&mut health::list(jetstream, &active.config.levee));
         }
+        if let Some(fault) = self.peers.clock_fault() {
+            found.push(kinds::CLOCK_WRONG.of(server(), format!("its clock {fault}")));
+        }
         for (file, not_after) in keyring::expiries() {
             let (kind, verb) = match not_after.since(now).to_std() {
                 left if left.is_zero() => (kinds::CERTIFICATE_EXPIRED, "expired"),

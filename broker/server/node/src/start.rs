@@ -21,10 +21,9 @@ use levee_jetstream::{JetStream, readiness};
 use levee_monitor::system::System;
 use levee_monitor::{Monitor, http, otlp, prometheus};
 use levee_protocol::ids::NodeId;
-use levee_protocol::time::Timestamp;
 use levee_raft::GrpcTransport;
 use levee_router::{Router, peer_frames};
-use levee_runtime::clock::Clock;
+use levee_runtime::clock::{Clock, Reading};
 use levee_runtime::net::tcp::TcpListener;
 use levee_runtime::tasks;
 use levee_storage::Storage;
@@ -62,14 +61,14 @@ impl Node {
         protocols.require_configured(&config)?;
         prometheus::install();
         let clock = Clock::system();
-        let started = clock.now();
-        let resolver = accounts::open_resolver(&mut config, started)?;
+        let (started, since) = (clock.reading(), clock.now());
+        let resolver = accounts::open_resolver(&mut config, since)?;
         let config = Arc::new(config);
         let verified = store::verify(&config).await?;
-        let active_config = Arc::new(ArcSwap::from_pointee(ActiveConfig { config, since: started }));
+        let active_config = Arc::new(ArcSwap::from_pointee(ActiveConfig { config, since }));
         let listeners = Listeners::open(&active_config)?;
         let server_key = KeyPair::new_server();
-        let base = Base::new(active_config, clock, server_key.public_key(), &listeners, protocols);
+        let base = Base::new(active_config, clock, started, server_key.public_key(), &listeners, protocols);
         base.export_spans()?;
         let tier = base.config.levee.tiering.as_ref().map(Tier::open).transpose()?.map(Arc::new);
         // Last, because it writes: a start that is refused above leaves the store unchanged.
@@ -140,7 +139,7 @@ struct Base {
     config: Arc<Config>,
     active_config: Arc<ArcSwap<ActiveConfig>>,
     clock: Clock,
-    started: Timestamp,
+    started: Reading,
     server_id: String,
     name: String,
     max_storage: u64,
@@ -172,15 +171,15 @@ impl Base {
     fn new(
         active_config: Arc<ArcSwap<ActiveConfig>>,
         clock: Clock,
+        started: Reading,
         server_id: String,
         listeners: &Listeners,
         protocols: Protocols,
     ) -> Self {
-        let active = active_config.load_full();
-        let config = Arc::clone(&active.config);
+        let config = Arc::clone(&active_config.load().config);
         let protocols = BoundProtocols { protocols, addresses: listeners.protocol_addresses(&config) };
         Self {
-            started: active.since,
+            started,
             name: config.server_name.clone().unwrap_or_else(|| server_id.clone()),
             max_storage: config.jetstream.as_ref().map_or(0, levee_config::JetStream::max_storage_bytes),
             addresses: listeners.addresses(&config, &protocols),

@@ -10,6 +10,7 @@ pub const QUORUM_AT_RISK: Kind = warning("quorum_at_risk", "LeveeQuorumAtRisk");
 pub const STREAM_DEGRADED: Kind = warning("stream_degraded", "LeveeStreamsDegraded");
 pub const PARTITION_MISSING: Kind = error("partition_missing", "LeveePartitionMissing");
 pub const PARTITIONS_DIFFER: Kind = warning("partitions_differ", "LeveePartitionsDiffer");
+pub const CLOCK_WRONG: Kind = warning("clock_wrong", "LeveeClockWrong");
 pub const CERTIFICATE_EXPIRING: Kind = warning("certificate_expiring", "LeveeCertificateExpiring");
 pub const CERTIFICATE_EXPIRED: Kind = error("certificate_expired", "LeveeCertificateExpired");
 

@@ -63,7 +63,7 @@ impl ServerReport {
             version: LEVEE_VERSION.to_owned(),
             zone: zone(&config.config),
             tags: config.config.server_tags.clone(),
-            start: monitor.started,
+            start: monitor.clock.time_of(monitor.started),
             now: monitor.clock.now(),
             connections: totals.connections,
             leaders: replicas.iter().filter(|replica| replica.leader().is_some()).count(),

@@ -69,7 +69,7 @@ impl Recorder {
 
     pub(in crate::reports) fn of_server(&self, monitor: &Monitor) -> ServerHistory {
         let points = self.server.lock().iter().cloned().collect();
-        ServerHistory { name: monitor.name.clone(), start: monitor.started, points }
+        ServerHistory { name: monitor.name.clone(), start: monitor.clock.time_of(monitor.started), points }
     }
 
     /// Empty if this server has no replica of the stream, or has not led the consumer.

@@ -1,0 +1,14 @@
+// With LD_PRELOAD, sets a process's wall clock ten minutes ahead.
+
+#define _GNU_SOURCE
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+int clock_gettime(clockid_t clock, struct timespec *time) {
+    int failed = syscall(SYS_clock_gettime, clock, time);
+    if (!failed && clock == CLOCK_REALTIME) {
+        time->tv_sec += 10 * 60;
+    }
+    return failed;
+}
