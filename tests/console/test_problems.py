@@ -147,11 +147,13 @@ async def servers_that_fail_or_differ(scraped, tmp_path, page):
     await first.api.jetstream("STREAM.DELETE.ALONE")
     third.kill()
     await until(lambda: succeeds(first, "SERVER.REMOVE", {"peer": "cluster3"}))
-    await watcher.sees(stream_degraded="stream S: has 2 of 3 replicas")
+    await watcher.sees(
+        stream_degraded="stream S: has 2 of 3 replicas", quorum_at_risk="stream S: needs all of its voters"
+    )
     await until(
         lambda: succeeds(first, "STREAM.UPDATE.S", {"name": "S", "subjects": ["s"], "num_replicas": 2})
     )
-    await watcher.sees_end("stream_degraded", "tier_settings_differ", "kafka_failing")
+    await watcher.sees_end("stream_degraded", "quorum_at_risk", "tier_settings_differ", "kafka_failing")
 
 
 async def a_wrong_clock(scraped, tmp_path):

@@ -48,13 +48,16 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
     found
 }
 
-/// Whether a group that this server leads has a voter that is down or behind, and none to spare.
+/// Whether a group that this server leads has a voter that is missing, down or behind, and none to spare.
 #[must_use]
 pub fn is_quorum_at_risk(jetstream: &JetStream, config: &Levee, group: &Group, status: &GroupStatus) -> bool {
     let voting = status.replicas.iter().filter(|follower| status.voters.contains(&follower.node));
     let impaired = voting.filter(|follower| impairment(jetstream, config, group, follower).is_some()).count();
     let voters = status.voters.len();
-    impaired > 0 && voters - impaired <= voters / 2 + 1
+    // A stream with one or two replicas has none to spare by its owner's choice.
+    let replica = jetstream.host.replica(group.id());
+    let lacks_voters = replica.is_some_and(|replica| voters < replica.assignment().config.replica_count());
+    (impaired > 0 || lacks_voters) && voters - impaired <= voters / 2 + 1
 }
 
 fn impairment(
@@ -162,13 +165,20 @@ fn add_followers(
     found: &mut Vec<Problem>,
 ) {
     let status = group.status();
+    let is_at_risk = is_quorum_at_risk(jetstream, config, group, &status);
+    let mut has_impaired_voter = false;
     for follower in status.replicas.iter().filter(|follower| follower.node != jetstream.nodes.node()) {
         let Some(state) = impairment(jetstream, config, group, follower) else { continue };
-        let is_at_risk =
-            status.voters.contains(&follower.node) && is_quorum_at_risk(jetstream, config, group, &status);
-        let kind = if is_at_risk { kinds::QUORUM_AT_RISK } else { kinds::STREAM_DEGRADED };
+        let votes = status.voters.contains(&follower.node);
+        has_impaired_voter |= votes;
+        let kind = if is_at_risk && votes { kinds::QUORUM_AT_RISK } else { kinds::STREAM_DEGRADED };
         let server = jetstream.nodes.name(follower.node);
         found.push(kind.of(stream.clone().on(&server), format!("{server} {state}")));
+    }
+    if is_at_risk && !has_impaired_voter {
+        let voters: Vec<String> = status.voters.iter().map(|node| jetstream.nodes.name(*node)).collect();
+        let cause = format!("needs all of its voters: {}", voters.join(", "));
+        found.push(kinds::QUORUM_AT_RISK.of(stream.clone(), cause));
     }
 }
 
