@@ -7,6 +7,7 @@ pub use levee_gateway::{GatewayFactory, GatewayParts, GatewayPort};
 use levee_monitor::system::ReloadRequest;
 use levee_mqtt::{Mqtt, MqttFactory};
 pub use levee_node::{ConsoleFactory, Protocols, Reload, StartError, Stopped, unmigrated_streams};
+use levee_runtime::tasks::Stop;
 
 /// The optional parts of a node. [`Node::start_with_protocols`] takes other protocols too.
 #[derive(Clone, Copy, Debug, Default)]
@@ -65,6 +66,16 @@ impl Node {
         console: Option<ConsoleFactory>,
     ) -> Result<Self, StartError> {
         levee_node::Node::start(config, protocols, console).await.map(Self)
+    }
+
+    /// Like [`Self::start_with_protocols`], but stops in order and returns `None` if `cancel` is set before clients are accepted.
+    pub async fn start_unless(
+        config: Config,
+        protocols: Protocols,
+        console: Option<ConsoleFactory>,
+        cancel: Stop,
+    ) -> Result<Option<Self>, StartError> {
+        Ok(levee_node::Node::start_unless(config, protocols, console, cancel).await?.map(Self))
     }
 
     /// The addresses that the node listens on.

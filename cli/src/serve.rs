@@ -10,6 +10,7 @@ use levee_broker::config::{
     Addresses, Config, ConfigError, Disk, Flags, LEVEE_VERSION, Listen, NATS_VERSION, Signal, SignalTarget,
 };
 use levee_broker::node::{Node, Stopped, unmigrated_streams};
+use levee_broker::runtime::tasks::Stop;
 use rustix::process::{Pid, kill_process};
 use serde_json::json;
 use tokio::signal::unix::{self, SignalKind, signal};
@@ -99,16 +100,26 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
         .thread_keep_alive(BLOCKING_THREAD_IDLE)
         .build()?;
     let done = runtime.block_on(run_node(config, program, files, &logging, &read));
-    // Threads blocked on the disk would delay the exit; everything important was stopped cleanly.
-    runtime.shutdown_background();
     drop(pid_file);
-    if let Err(error) = done {
-        tracing::error!(target: FATAL, "{error:#}");
-        // The error is already logged.
-        std::process::exit(1);
+    match &done {
+        Ok(()) => tracing::info!("Server Exiting.."),
+        Err(error) => tracing::error!(target: FATAL, "{error:#}"),
     }
-    tracing::info!("Server Exiting..");
-    Ok(())
+    exit_at_once(i32::from(done.is_err()))
+}
+
+/// Ends the process while its other threads run. The node has saved what matters, and a thread that is blocked on the disk must
+/// not delay the exit.
+///
+/// The runtime is not shut down, because a task that returns from a blocking section afterwards panics at its next timer. Exit
+/// handlers do not run either, because they destroy the storage engine's static objects while a thread may still use them.
+#[allow(unsafe_code, reason = "the standard library has no exit without handlers")]
+fn exit_at_once(status: i32) -> ! {
+    // SAFETY: this is the function's signature in POSIX, and it has no precondition.
+    unsafe extern "C" {
+        safe fn _exit(status: std::ffi::c_int) -> !;
+    }
+    _exit(status)
 }
 
 /// `-t`. Startup warnings are errors here, as in nats-server.
@@ -162,14 +173,22 @@ async fn run_node(
     let ports_file_dir = config.ports_file_dir.clone();
     let lame_duck_duration = config.lame_duck_duration;
     let starting = systemd::Starting::watch();
-    let node = tokio::select! {
-        started = Node::start_with_protocols(config, protocols::all(), Some(levee_console::routes)) => started?,
-        _ = interrupt.recv() => return Ok(()),
-        _ = terminate.recv() => return Ok(()),
-        // There are no clients to move yet.
-        _ = lame_duck.recv() => return Ok(()),
+    let cancel = Stop::new();
+    let start = Node::start_unless(config, protocols::all(), Some(levee_console::routes), cancel.clone());
+    tokio::pin!(start);
+    let started = loop {
+        // Cancel safe: receiving a signal is, and the start is pinned outside the loop.
+        tokio::select! {
+            started = &mut start => break started?,
+            _ = interrupt.recv() => trapped("interrupt"),
+            _ = terminate.recv() => trapped("terminated"),
+            // There are no clients to move yet.
+            _ = lame_duck.recv() => trapped("user defined signal 2"),
+        }
+        cancel.stop();
     };
     drop(starting);
+    let Some(node) = started else { return Ok(()) };
     let ports_file = ports_file_dir.map(|dir| TemporaryFile::ports(&dir, program, &node)).transpose();
     let ports_file = match ports_file {
         Ok(file) => file,

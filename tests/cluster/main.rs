@@ -8,6 +8,7 @@ mod balancing;
 mod certs;
 mod consumer_failover;
 mod failover;
+mod failover_log;
 mod first_start;
 mod health;
 mod joining;

@@ -136,6 +136,15 @@ impl Stop {
         // The sender lives as long as self: waiting can't fail.
         let _ = self.signal.subscribe().wait_for(|is_stopped| *is_stopped).await;
     }
+
+    /// Runs `work`, but drops it and returns `None` once the signal is set.
+    pub async fn unless_stopped<T>(&self, work: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            () = self.stopped() => None,
+            done = work => Some(done),
+        }
+    }
 }
 
 impl Default for Stop {

@@ -50,21 +50,39 @@ impl Node {
         protocols: Protocols,
         console: Option<ConsoleFactory>,
     ) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_parts(config, protocols, console))
+        Box::pin(async move {
+            let started = Self::start_unless(config, protocols, console, tasks::Stop::new()).await?;
+            Ok(started.expect("nothing else holds the signal"))
+        })
+    }
+
+    /// Like [`Self::start`], but returns `None` if `cancel` is set before clients are accepted. Dropping the future instead would
+    /// leave the groups running, and to the peers it would look like a crash.
+    pub fn start_unless(
+        config: Config,
+        protocols: Protocols,
+        console: Option<ConsoleFactory>,
+        cancel: tasks::Stop,
+    ) -> BoxFuture<'static, Result<Option<Self>, StartError>> {
+        Box::pin(Self::start_parts(config, protocols, console, cancel))
     }
 
     async fn start_parts(
         mut config: Config,
         protocols: Protocols,
         console: Option<ConsoleFactory>,
-    ) -> Result<Self, StartError> {
+        cancel: tasks::Stop,
+    ) -> Result<Option<Self>, StartError> {
         protocols.require_configured(&config)?;
         prometheus::install();
         let clock = Clock::system();
         let (started, since) = (clock.reading(), clock.now());
         let resolver = accounts::open_resolver(&mut config, since)?;
         let config = Arc::new(config);
-        let verified = store::verify(&config).await?;
+        // Both steps of the store can take minutes, and survive a crash at any point.
+        let Some(verified) = cancel.unless_stopped(store::verify(&config)).await.transpose()? else {
+            return Ok(None);
+        };
         let active_config = Arc::new(ArcSwap::from_pointee(ActiveConfig { config, since }));
         let listeners = Listeners::open(&active_config)?;
         let server_key = KeyPair::new_server();
@@ -72,7 +90,9 @@ impl Node {
         base.export_spans()?;
         let tier = base.config.levee.tiering.as_ref().map(Tier::open).transpose()?.map(Arc::new);
         // Last, because it writes: a start that is refused above leaves the store unchanged.
-        let storage = store::open(verified).await?;
+        let Some(storage) = cancel.unless_stopped(store::open(verified)).await.transpose()? else {
+            return Ok(None);
+        };
 
         let Listeners { clients, cluster, monitoring, sites, certificates } = listeners;
         let route_tls = cluster.as_ref().and_then(|port| port.tls.clone());
@@ -95,24 +115,22 @@ impl Node {
         let system = base.start_monitoring(&monitor, console, monitoring);
         listeners::announce(&base.config, &monitor, &base.protocols);
 
-        base.wait_for_streams(&streams).await;
-        if let Some(updates) = &account_updates {
-            updates.catch_up(&base.tasks).await;
-        }
-        let frontends = base.start_frontends(&monitor, clients);
-        base.tasks.spawn("problems", Arc::clone(&monitor).watch_problems(frontends.downgrade()));
-        if let Some(jetstream) = streams.jetstream.as_ref().filter(|_| base.config.cluster.is_some()) {
-            let log = failover_log::run(Arc::clone(&jetstream.server), base.stop.clone());
-            base.tasks.spawn("failover log", log);
-        }
-        if let Some(updates) = &account_updates {
-            updates.attach(frontends.clone());
-        }
-        tracing::info!("Server is ready");
+        let ready = async {
+            base.wait_for_streams(&streams).await;
+            if let Some(updates) = &account_updates {
+                updates.catch_up(&base.tasks).await;
+            }
+        };
+        let is_ready = cancel.unless_stopped(ready).await.is_some();
+        let frontends = if is_ready {
+            base.accept_clients(&monitor, clients, account_updates.as_deref())
+        } else {
+            Frontends::start(Vec::new(), &base.tasks)
+        };
 
         let Base { addresses, protocols, accept_gate, stop, leaving, active_config, tasks, .. } = base;
         let (Core { sessions, peers, .. }, Streams { jetstream, proxy }) = (core, streams);
-        Ok(Self {
+        let node = Self {
             addresses,
             protocols,
             sessions,
@@ -129,7 +147,11 @@ impl Node {
             frontends,
             account_updates,
             tasks,
-        })
+        };
+        if !is_ready {
+            node.stop().await;
+        }
+        Ok(is_ready.then_some(node))
     }
 }
 
@@ -405,6 +427,25 @@ impl Base {
             () = self.stop.stopped() => {}
         }
         store::report_unmigrated_streams(&self.config, jetstream);
+    }
+
+    fn accept_clients(
+        &self,
+        monitor: &Arc<Monitor>,
+        ports: ClientPorts,
+        account_updates: Option<&AccountUpdates>,
+    ) -> Frontends {
+        let frontends = self.start_frontends(monitor, ports);
+        self.tasks.spawn("problems", Arc::clone(monitor).watch_problems(frontends.downgrade()));
+        if let Some(jetstream) = monitor.jetstream.as_ref().filter(|_| self.config.cluster.is_some()) {
+            self.tasks
+                .spawn("failover log", failover_log::run(Arc::clone(&jetstream.server), self.stop.clone()));
+        }
+        if let Some(updates) = account_updates {
+            updates.attach(frontends.clone());
+        }
+        tracing::info!("Server is ready");
+        frontends
     }
 
     fn start_frontends(&self, monitor: &Monitor, ports: ClientPorts) -> Frontends {
