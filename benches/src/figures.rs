@@ -114,6 +114,14 @@ pub enum Figure {
     LateP50Ms,
     /// The longest such delay, milliseconds.
     LateMaxMs,
+    /// Payload that was acknowledged while a server was down, MiB.
+    MissedMib,
+    /// What a restarted server writes to files until two seconds after it is current, MiB.
+    ReturnWrittenMib,
+    /// From the start of a server until its replica is current, seconds.
+    CurrentSeconds,
+    /// Publishes that were refused or timed out.
+    PublishErrors,
 }
 
 impl Figure {
@@ -157,6 +165,10 @@ impl Figure {
         Self::FailoverSeconds,
         Self::LateP50Ms,
         Self::LateMaxMs,
+        Self::MissedMib,
+        Self::ReturnWrittenMib,
+        Self::CurrentSeconds,
+        Self::PublishErrors,
     ];
 
     /// The label in tables.
@@ -213,6 +225,10 @@ impl Figure {
             Self::FailoverSeconds => "SIGKILL of the leader, stream and consumers answer again, s",
             Self::LateP50Ms => "unacked messages delivered again, late by, p50, ms",
             Self::LateMaxMs => "unacked messages delivered again, late by, at most, ms",
+            Self::MissedMib => "missed by a server, MiB",
+            Self::ReturnWrittenMib => "written by the returning server, MiB",
+            Self::CurrentSeconds => "from its start until it is current, s",
+            Self::PublishErrors => "failed publishes",
         }
     }
 }

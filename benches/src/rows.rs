@@ -65,6 +65,9 @@ pub struct Sizes {
     /// GiB of payload in the stream of the node that is killed. Default: 10.
     #[arg(long, value_name = "GIB")]
     pub recovery_gib: Option<f64>,
+    /// GiB of payload in the stream whose servers are restarted in turn. Default: 2.
+    #[arg(long, value_name = "GIB")]
+    pub restart_gib: Option<f64>,
     /// Keys that are overwritten, ten times each. Default: 1000000.
     #[arg(long, value_name = "KEYS")]
     pub space_keys: Option<u64>,
@@ -215,6 +218,7 @@ pub fn all(sizes: &Sizes) -> Vec<Row> {
     let empty = Row::new("idle: an empty server", 1, Load::Idle { streams: 0 }).long();
     rows.extend([empty, idle(sizes)]);
     rows.extend(recovery(sizes));
+    rows.push(rolling_restart(sizes));
     rows.extend(space(sizes));
     rows.extend(sizes.subjects().into_iter().map(|subjects| {
         Row::new(
@@ -250,6 +254,12 @@ fn recovery(sizes: &Sizes) -> [Row; 2] {
             .payload(KIB)
             .long(),
     ]
+}
+
+fn rolling_restart(sizes: &Sizes) -> Row {
+    let (gib, stored) = sizes.messages(sizes.restart_gib, 2.0, KIB);
+    let name = format!("rolling restart: {gib} GiB in one R3 stream, 1000/s, 1 KiB");
+    Row::new(name, 3, Load::RollingRestart { stored }).payload(KIB).offered(1000).long()
 }
 
 fn space(sizes: &Sizes) -> Vec<Row> {

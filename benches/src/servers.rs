@@ -201,6 +201,16 @@ impl Servers {
         Ok(start)
     }
 
+    /// Stops one server gracefully and starts it again after a while. Returns the time of that start.
+    pub fn restart_one(&mut self, node: usize, away: Duration) -> anyhow::Result<Instant> {
+        self.signal(node, rustix::process::Signal::TERM)?;
+        self.processes[node].wait()?;
+        std::thread::sleep(away);
+        let start = Instant::now();
+        self.processes[node] = self.launch(node)?;
+        Ok(start)
+    }
+
     /// Kills one server permanently. Its resource use, and the totals, cannot be read afterwards.
     pub fn kill(&mut self, node: usize) -> anyhow::Result<Instant> {
         let start = Instant::now();
@@ -276,6 +286,11 @@ impl Servers {
         self.pids().map(process::written_bytes).sum()
     }
 
+    /// Bytes that one process has written to files.
+    pub(crate) fn written_bytes_of(&self, node: usize) -> anyhow::Result<u64> {
+        process::written_bytes(self.processes[node].id())
+    }
+
     /// Waits at most `within` for the servers to stop writing. Returns the bytes that they have written.
     pub fn wait_until_quiet(&self, within: Duration) -> anyhow::Result<u64> {
         let (deadline, mut quiet) = (Instant::now() + within, 0);
@@ -315,15 +330,19 @@ impl Servers {
     /// Starts the servers that have no process.
     fn spawn(&mut self) -> anyhow::Result<()> {
         for node in self.processes.len()..self.nodes() {
-            let log = std::fs::File::options().create(true).append(true).open(self.log(node))?;
-            let mut command = Command::new(&self.binary);
-            if self.side == Side::Levee {
-                command.arg("serve");
-            }
-            command.arg("-c").arg(self.config(node)).stdout(Stdio::null()).stderr(log).stdin(Stdio::null());
-            self.processes.push(command.spawn().with_context(|| format!("can not start {command:?}"))?);
+            self.processes.push(self.launch(node)?);
         }
         Ok(())
+    }
+
+    fn launch(&self, node: usize) -> anyhow::Result<Child> {
+        let log = std::fs::File::options().create(true).append(true).open(self.log(node))?;
+        let mut command = Command::new(&self.binary);
+        if self.side == Side::Levee {
+            command.arg("serve");
+        }
+        command.arg("-c").arg(self.config(node)).stdout(Stdio::null()).stderr(log).stdin(Stdio::null());
+        command.spawn().with_context(|| format!("can not start {command:?}"))
     }
 
     fn signal(&self, node: usize, signal: rustix::process::Signal) -> anyhow::Result<()> {

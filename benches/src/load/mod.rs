@@ -37,6 +37,7 @@ pub mod recovery;
 pub mod replay;
 pub mod request_reply;
 pub mod resting;
+pub mod rolling_restart;
 pub mod space;
 pub mod subjects;
 
@@ -104,6 +105,11 @@ pub enum Load {
         streams: u64,
         /// Messages per stream.
         messages_each: u64,
+    },
+    /// Each server is stopped and started in turn, at the row's offered rate of publishes.
+    RollingRestart {
+        /// Messages in the stream beforehand.
+        stored: u64,
     },
     /// Disk use of a stream whose messages are removed.
     Space {
@@ -297,6 +303,10 @@ pub fn run(row: &Row, servers: &mut Servers, effort: &Effort) -> anyhow::Result<
         Load::Replay { messages } => replay::run(servers, messages, payload_bytes)?,
         Load::Recovery { streams, messages_each } => {
             recovery::run(servers, recovery::Shape { streams, messages_each, payload_bytes })?
+        }
+        Load::RollingRestart { stored } => {
+            let (offered, away) = (row.offered, effort.latency.recorded * 3);
+            rolling_restart::run(servers, rolling_restart::Shape { stored, payload_bytes, offered, away })?
         }
         Load::Space { loss, messages } => space::run(servers, loss, messages, payload_bytes, effort)?,
         Load::ManySubjects { subjects } => subjects::run(servers, subjects, payload_bytes, effort)?,
