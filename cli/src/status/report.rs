@@ -35,7 +35,10 @@ pub(super) fn render(summary: &Summary, listed: Streams) -> String {
     let mut text = problems(&summary.problem_details);
     if shown > 0 {
         let header = ["ACCOUNT", "STREAM", "LEADER", "REPLICAS", "MESSAGES", "PROBLEMS"];
-        text += &table::render(header, summary.streams.iter().take(shown).map(stream_row));
+        text += &table::render(
+            header,
+            summary.streams.iter().take(shown).flat_map(|stream| stream_rows(stream, listed)),
+        );
         if shown < unhealthy {
             let _ = writeln!(text, "... and {} more; --streams lists all", unhealthy - shown);
         }
@@ -102,11 +105,28 @@ fn verdict(summary: &Summary, unhealthy: usize) -> String {
     format!("{subject} is {}: {}.", if summary.healthy { "healthy" } else { "UNHEALTHY" }, facts.join(", "))
 }
 
-fn stream_row(stream: &Stream) -> [String; 6] {
+/// The row of a stream, and below it those of its partitions.
+fn stream_rows(stream: &Stream, listed: Streams) -> Vec<[String; 6]> {
+    let partitions: Vec<&Stream> = match listed {
+        Streams::All => stream.partitions.iter().collect(),
+        Streams::Unhealthy => stream
+            .partitions
+            .iter()
+            .filter(|one| !one.problems.is_empty())
+            .take(PROBLEMS_PER_KIND_MAX)
+            .collect(),
+    };
+    let below = partitions.into_iter().map(|one| stream_row(one, format!("  {}", one.name)));
+    [stream_row(stream, stream.name.clone())].into_iter().chain(below).collect()
+}
+
+fn stream_row(stream: &Stream, name: String) -> [String; 6] {
+    let leaders = stream.partitions.iter().chain([stream]).filter_map(|one| one.leader.as_deref());
+    let leaders = Vec::from_iter(BTreeSet::from_iter(leaders));
     [
         stream.account.clone(),
-        stream.name.clone(),
-        stream.leader.as_deref().unwrap_or(NONE).to_owned(),
+        name,
+        if leaders.is_empty() { NONE.to_owned() } else { leaders.join(",") },
         Vec::from_iter(stream.replicas.iter().map(String::as_str)).join(","),
         stream.messages.map_or_else(|| NONE.to_owned(), |messages| HumanCount(messages).to_string()),
         stream.problems.join("; "),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use levee_kafka_wire::report as kafka;
+use levee_protocol::topic::split_partition_name;
 use levee_reports::jsz::{self, OfflineStream};
 use levee_reports::problemz::{self, Affected, Problem, inferred, kinds};
 use serde::Serialize;
@@ -47,11 +48,18 @@ pub(super) struct Server {
 pub(super) struct Stream {
     pub(super) account: String,
     pub(super) name: String,
+    /// Of a partitioned stream: that of its first partition, if all have one.
     pub(super) leader: Option<String>,
     pub(super) replicas: BTreeSet<String>,
-    /// `None` if no replica responded.
+    /// `None` if no replica responded, of the stream or of one of its partitions.
     pub(super) messages: Option<u64>,
     pub(super) problems: Vec<String>,
+    /// By index.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) partitions: Vec<Self>,
+    /// Whether a replica has shown that it is no partition, whatever its name.
+    #[serde(skip)]
+    is_plain: bool,
 }
 
 /// Streams by account and name.
@@ -98,7 +106,7 @@ impl Summary {
                 problems.push(problem.text());
             }
         }
-        let mut streams: Vec<Stream> = streams.into_values().collect();
+        let mut streams: Vec<Stream> = with_partitions_inside(streams);
         streams.sort_by_key(|stream| {
             (stream.leader.is_some(), stream.problems.is_empty(), stream.name.starts_with('$'))
         });
@@ -152,6 +160,20 @@ fn streams(observations: &[Observation<'_>]) -> Streams {
     streams
 }
 
+/// Moves each partition into the entry of its stream.
+fn with_partitions_inside(mut streams: Streams) -> Vec<Stream> {
+    let place_of = |one: &Stream| {
+        let (whole, index) = split_partition_name(&one.name).filter(|_| !one.is_plain)?;
+        Some((index, whole.to_owned(), (one.account.clone(), one.name.clone())))
+    };
+    let places: BTreeSet<_> = streams.values().filter_map(place_of).collect();
+    for (_, whole, key) in places {
+        let partition = streams.remove(&key);
+        entry(&mut streams, &key.0, &whole).partitions.extend(partition);
+    }
+    streams.into_values().map(Stream::with_totals).collect()
+}
+
 fn entry<'a>(streams: &'a mut Streams, account: &str, name: &str) -> &'a mut Stream {
     let key = (account.to_owned(), name.to_owned());
     streams.entry(key).or_insert_with(|| Stream {
@@ -165,6 +187,7 @@ impl Stream {
     fn add_replica(&mut self, server: &str, replica: &jsz::Stream) {
         let (cluster, messages) = (replica.cluster.as_ref(), replica.state.messages);
         let followers = cluster.map(|cluster| cluster.replicas.as_slice()).unwrap_or_default();
+        self.is_plain |= replica.config.as_ref().is_some_and(|config| config.partition().is_none());
         self.replicas.insert(server.to_owned());
         self.replicas.extend(followers.iter().map(|follower| follower.name.clone()));
         if cluster.is_none_or(|cluster| cluster.leader != server) {
@@ -172,6 +195,18 @@ impl Stream {
             return;
         }
         (self.leader, self.messages) = (Some(server.to_owned()), Some(messages));
+    }
+
+    fn with_totals(mut self) -> Self {
+        let Some(first) = self.partitions.first() else { return self };
+        let all = &self.partitions;
+        self.leader = first.leader.clone().filter(|_| all.iter().all(|one| one.leader.is_some()));
+        self.replicas.extend(all.iter().flat_map(|one| one.replicas.iter().cloned()));
+        self.messages = all.iter().map(|one| one.messages).sum();
+        let unhealthy = all.iter().filter(|one| !one.problems.is_empty()).count();
+        self.problems
+            .extend((unhealthy > 0).then(|| format!("problems in {unhealthy} of {} partitions", all.len())));
+        self
     }
 
     /// Its problem if no server has reported itself as its leader.
