@@ -1,6 +1,7 @@
 //! Lists that take several pages.
 
-use levee_protocol::api::{Call, ConsumerInfo, NamesRequest, StreamInfo, call};
+use levee_protocol::api::{Call, ConsumerInfo, NamesRequest, StreamConfig, StreamInfo, call};
+use levee_protocol::topic::partition_name;
 
 use crate::{Client, Error};
 
@@ -28,6 +29,16 @@ impl Client {
             |list| Ok(Page { total: list.total, items: list.streams, missing: list.missing }),
         )
         .await
+    }
+
+    /// The existing partitions of the stream that has this configuration, by index. None if it is a plain stream.
+    pub async fn partitions(&self, config: &StreamConfig) -> Result<Vec<StreamInfo>, Error> {
+        let mut partitions = Vec::new();
+        for index in (0..config.partition_count()).filter(|_| config.partition_count() > 1) {
+            partitions
+                .extend(self.find(call::stream_info(&partition_name(config.whole_name(), index))).await?);
+        }
+        Ok(partitions)
     }
 
     /// All consumers of a stream, sorted by name. Fails if one of them has no leader.

@@ -11,7 +11,7 @@ use levee_events::resource::Bus;
 use levee_gateway::bus_streams;
 use levee_protocol::api::site::StatusRequest;
 use levee_protocol::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
-use levee_protocol::api::{StreamConfig, call};
+use levee_protocol::api::{ApiError, StreamConfig, call};
 use levee_protocol::subject;
 use serde_json::{Map, Value, json};
 
@@ -90,24 +90,55 @@ async fn members(client: &Client, path: &str) -> anyhow::Result<Map<String, Valu
     Ok(gateway::get(client, path).await?.and_then(|list| list.as_object().cloned()).unwrap_or_default())
 }
 
+/// A partitioned stream is one entry. A partition has another only for the consumers that were created on it alone.
 async fn streams(client: &Client) -> anyhow::Result<BTreeMap<String, Stream>> {
-    let mut streams = BTreeMap::new();
+    let mut streams = BTreeMap::<String, Stream>::new();
     for config in client.stream_configs().await.context("list the streams")? {
-        let stream = config["name"].as_str().unwrap_or_default().to_owned();
-        // MQTT's consumers are the sessions of its clients.
-        let listed =
-            if stream == MQTT_MESSAGES { Ok(Vec::new()) } else { client.consumer_configs(&stream).await };
-        let mut consumers = Map::new();
-        for config in &listed.with_context(|| format!("list the consumers of stream {stream}"))? {
-            let name = config["durable_name"].as_str().filter(|name| !name.starts_with("trigger:"));
-            // A mirror or a source makes its own consumer.
-            let Some(name) = name.filter(|_| config["sourcing"] != true) else { continue };
-            let consumer = Target::Consumer { stream: stream.clone(), name: name.to_owned() };
-            consumers.insert(name.to_owned(), jetstream::shown(&consumer, config));
+        let name = config["name"].as_str().unwrap_or_default().to_owned();
+        let mut consumers = consumers(client, &name).await?;
+        let Some(whole) = whole_of(&config) else {
+            streams.insert(name, Stream { config, consumers, is_of_bus: false });
+            continue;
+        };
+        if !streams.contains_key(&whole) {
+            let config = client.stream_config(&whole).await.with_context(|| format!("stream {whole}"))?;
+            let config = config.with_context(|| format!("stream {whole} was deleted meanwhile"))?;
+            let consumers = self::consumers(client, &whole).await?;
+            streams.insert(whole.clone(), Stream { config, consumers, is_of_bus: false });
         }
-        streams.insert(stream, Stream { config, consumers, is_of_bus: false });
+        consumers.retain(|consumer, _| !streams[&whole].consumers.contains_key(consumer));
+        if !consumers.is_empty() {
+            streams.insert(name, Stream { config: json!({}), consumers, is_of_bus: false });
+        }
     }
     Ok(streams)
+}
+
+/// The stream of which this is a partition. Each partition of a standby follows its own origin, and stays an entry.
+fn whole_of(config: &Value) -> Option<String> {
+    let named: StreamConfig =
+        convert(&json!({"name": config["name"], "metadata": config.get("metadata")?})).ok()?;
+    named.partition().filter(|_| config["mirror"].is_null()).map(|own| own.stream.to_owned())
+}
+
+/// The settings of the consumers that users made.
+async fn consumers(client: &Client, stream: &str) -> anyhow::Result<Map<String, Value>> {
+    // MQTT's consumers are the sessions of its clients.
+    let listed = if stream == MQTT_MESSAGES { Ok(Vec::new()) } else { client.consumer_configs(stream).await };
+    let listed = match listed {
+        // Below feature level 4, only partitions have consumers.
+        Err(error) if error.has_code(ApiError::stream_is_partitioned(stream).err_code) => Vec::new(),
+        listed => listed.with_context(|| format!("list the consumers of stream {stream}"))?,
+    };
+    let mut consumers = Map::new();
+    for config in &listed {
+        let name = config["durable_name"].as_str().filter(|name| !name.starts_with("trigger:"));
+        // A mirror or a source makes its own consumer.
+        let Some(name) = name.filter(|_| config["sourcing"] != true) else { continue };
+        let consumer = Target::Consumer { stream: stream.to_owned(), name: name.to_owned() };
+        consumers.insert(name.to_owned(), jetstream::shown(&consumer, config));
+    }
+    Ok(consumers)
 }
 
 /// The buses with their children. Removes the streams that applying a bus would create just as they are.

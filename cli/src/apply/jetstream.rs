@@ -13,6 +13,7 @@ use levee_protocol::api::{
     StreamSource, Strictness, SubjectTransform, consumer_check, parse_request, validate_update,
 };
 use levee_protocol::ids::{ConsumerName, StreamName};
+use levee_protocol::topic::BORN_KEY;
 use serde_json::{Map, Value, json};
 
 use super::spelling::{advice, fields};
@@ -234,7 +235,7 @@ pub(super) fn shown(target: &Target, config: &Value) -> Value {
     for (key, value) in config.as_object().into_iter().flatten() {
         let mut value = value.clone();
         if let Some(metadata) = value.as_object_mut().filter(|_| key == "metadata") {
-            metadata.retain(|name, _| !name.starts_with("_nats."));
+            metadata.retain(|name, _| !name.starts_with("_nats.") && name != BORN_KEY);
         }
         if let Some(threshold) = value.get_mut("inactive_threshold").filter(|_| key == "consumer_limits") {
             *threshold = units::duration_text(threshold);

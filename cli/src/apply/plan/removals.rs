@@ -1,4 +1,4 @@
-//! Counts the stored messages that lower limits would remove from a stream. It reads no more than one message.
+//! Counts the stored messages that lower limits would remove from a stream. It reads no more than one message of each partition.
 
 use indicatif::HumanCount;
 use levee_client::{Client, Error};
@@ -13,19 +13,31 @@ use crate::table::count;
 const DELETED_MAX: u64 = 100_000;
 
 /// A number of messages.
+#[derive(Clone, Copy)]
 enum Removed {
     Exactly(u64),
     About(u64),
     UpTo(u64),
 }
 
-/// A line for each setting that removes messages from the stream `found`. One message may count in several.
-pub(super) async fn describe(
+impl Removed {
+    fn plus(self, other: Self) -> Self {
+        let number = |(Self::Exactly(number) | Self::About(number) | Self::UpTo(number)): Self| number;
+        let sum = number(self) + number(other);
+        match (self, other) {
+            (Self::Exactly(_), Self::Exactly(_)) => Self::Exactly(sum),
+            (Self::UpTo(_), _) | (_, Self::UpTo(_)) => Self::UpTo(sum),
+            _ => Self::About(sum),
+        }
+    }
+}
+
+/// What each setting removes from a plain stream or from one partition.
+async fn counts(
     client: &Client,
     found: &StreamInfo,
     (old, new): (&StreamConfig, &StreamConfig),
-    verb: &str,
-) -> Vec<String> {
+) -> Vec<(&'static str, Result<Removed, Error>)> {
     let (state, mut counts) = (&found.state, Vec::new());
     let lowered =
         |old: i64, new: i64| (state.messages > 0 && new > 0 && (old <= 0 || new < old)).then_some(new as u64);
@@ -40,12 +52,35 @@ pub(super) async fn describe(
         counts.push(("max_bytes", Ok(Removed::About(removed))));
     }
     if let Some(max) = lowered(old.max_msgs_per_subject, new.max_msgs_per_subject) {
-        counts.push(("max_msgs_per_subject", beyond_per_subject(client, &new.name, max).await));
+        counts.push(("max_msgs_per_subject", beyond_per_subject(client, &found.config.name, max).await));
     }
     if old.retention == RetentionPolicy::Limits && new.retention == RetentionPolicy::Interest {
         counts.push(("interest retention", Ok(Removed::UpTo(state.messages))));
     }
-    let of_all = format!("of {} in stream {}", count(state.messages, "message"), new.name);
+    counts
+}
+
+/// A line for each setting that removes messages from a stream. `found` is the stream, or else its partitions, for each of which
+/// the limits hold. One message may count in several lines.
+pub(super) async fn describe(
+    client: &Client,
+    found: &[StreamInfo],
+    (old, new): (&StreamConfig, &StreamConfig),
+    verb: &str,
+) -> Vec<String> {
+    let mut sums: Vec<(&str, Result<Removed, Error>)> = Vec::new();
+    for part in found {
+        for (setting, removed) in counts(client, part, (old, new)).await {
+            match (sums.iter_mut().find(|(known, _)| *known == setting), removed) {
+                (None, removed) => sums.push((setting, removed)),
+                (Some((_, Ok(sum))), Ok(removed)) => *sum = sum.plus(removed),
+                (Some((_, sum)), Err(error)) => *sum = Err(error),
+                (Some((_, Err(_))), Ok(_)) => {}
+            }
+        }
+    }
+    let messages = found.iter().map(|part| part.state.messages).sum();
+    let of_all = format!("of {} in stream {}", count(messages, "message"), new.whole_name());
     let line = |(setting, removed): (&str, Result<Removed, Error>)| {
         let (precision, removed) = match removed {
             Ok(Removed::Exactly(removed)) => ("", removed),
@@ -55,7 +90,7 @@ pub(super) async fn describe(
         };
         (removed > 0).then(|| format!("{setting} {verb} {precision}{} {of_all}", HumanCount(removed)))
     };
-    counts.into_iter().filter_map(line).collect()
+    sums.into_iter().filter_map(line).collect()
 }
 
 async fn older_than(client: &Client, found: &StreamInfo, max_age: Nanos) -> Result<Removed, Error> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use levee_broker::rules::{ConsumerPreview, check_consumer_limits, check_update};
 use levee_client::Error;
 use levee_protocol::api::leader_tags::LeaderTags;
@@ -13,6 +13,7 @@ use levee_protocol::api::{
     StreamInfo, Strictness, call, parse_request, validate_update,
 };
 use levee_protocol::ids::ConsumerName;
+use levee_protocol::topic;
 use serde_json::{Value, json};
 
 use super::survey::or_warn;
@@ -48,10 +49,40 @@ impl Plan<'_> {
     pub(super) async fn config_of(&mut self, name: &str) -> Result<Option<StreamConfig>, Error> {
         if !self.streams.contains_key(name) {
             let found = self.client.find(call::stream_info(name)).await?;
-            self.streams
-                .insert(name.to_owned(), found.map(|info| Stream::new(info.config.clone(), Some(info))));
+            let config = self.planned_partition(name).or_else(|| Some(found.as_ref()?.config.clone()));
+            self.streams.insert(name.to_owned(), config.map(|config| Stream::new(config, found)));
         }
         Ok(self.streams[name].as_ref().map(|stream| stream.config.clone()))
+    }
+
+    /// The configuration of a partition whose stream the plan has come to, and may be about to create or grow.
+    fn planned_partition(&self, name: &str) -> Option<StreamConfig> {
+        let (whole, index) = topic::split_partition_name(name)?;
+        let config = self.streams.get(whole)?.as_ref()?.config.of_partition(index);
+        config.partition().is_some().then_some(config)
+    }
+
+    /// Checks a change of partitions or of their key. Returns the stream's existing partitions, all of which an update changes.
+    async fn check_partitions(
+        &self,
+        old: &StreamConfig,
+        new: &StreamConfig,
+    ) -> anyhow::Result<Vec<StreamInfo>> {
+        let partitions = self.client.partitions(old).await?;
+        if !partitions.is_empty() {
+            topic::check_count(old.partition_count(), new)?;
+            topic::check_key(old, new, partitions.iter().map(|one| one.state.messages).sum())?;
+        } else if self.options.dry_run
+            && new.is_partitioned()
+            && new.partition_count() != old.partition_count()
+        {
+            let found = self.streams.get(&old.name).and_then(|stream| stream.as_ref()?.found.as_ref());
+            ensure!(
+                found.is_none_or(|found| found.state.consumer_count == 0),
+                "partitioning renames the stream, so it must have no consumers"
+            );
+        }
+        Ok(partitions)
     }
 
     /// Plans a create or an update, and returns the configuration that the server would store.
@@ -71,12 +102,13 @@ impl Plan<'_> {
         self.notes.extend(check_new_keys(&new, old.as_ref())?);
         LeaderTags::check(&new)?;
         LocalRetention::check(&new)?;
-        if new.standby_of().is_none()
-            && old.as_ref().is_none_or(|old| levee_protocol::topic::check(old).is_ok())
-        {
-            levee_protocol::topic::check(&new)?;
+        if new.standby_of().is_none() && old.as_ref().is_none_or(|old| topic::check(old).is_ok()) {
+            topic::check(&new)?;
+            topic::check_added_partitions(old.as_ref(), &new)?;
         }
+        let mut partitions = Vec::new();
         if let Some(old) = &old {
+            partitions = self.check_partitions(old, &new).await?;
             LocalRetention::check_update(old, &new)?;
             check_update(old, &mut new)?;
             self.notes.extend(dropped_features(&old.metadata, &new.metadata));
@@ -91,6 +123,7 @@ impl Plan<'_> {
         check_consumer_limits(&new, stream.consumers.configs())?;
         if let Some(found) = &stream.found {
             let verb = if self.options.dry_run { "would remove" } else { "removes" };
+            let found = if partitions.is_empty() { std::slice::from_ref(found) } else { &partitions };
             self.notes.extend(removals::describe(self.client, found, (&stream.config, &new), verb).await);
         }
         stream.config = new.clone();

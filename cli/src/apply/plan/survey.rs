@@ -38,11 +38,6 @@ fn stream_names(config: &StreamConfig) -> BTreeSet<String> {
     (0..config.partition_count()).map(|index| partition_name(&config.name, index)).collect()
 }
 
-/// A stream's name without the suffix of a partition.
-fn whole_name(config: &StreamConfig) -> &str {
-    config.partition().map_or(&config.name, |partition| partition.stream)
-}
-
 impl Survey {
     pub(super) async fn take(client: &Client) -> Self {
         let (status, account, listed) = tokio::join!(
@@ -63,6 +58,11 @@ impl Survey {
 
     /// Takes note of a new or changed stream.
     pub(super) fn record(&mut self, config: &StreamConfig) {
+        if config.is_partitioned() {
+            // A plain stream becomes the first partition.
+            self.record_one(&StreamConfig { subjects: Vec::new(), ..config.clone() });
+            self.streams.iter_mut().for_each(|streams| drop(streams.configs.remove(&config.name)));
+        }
         for name in stream_names(config) {
             self.record_one(&StreamConfig { name, ..config.clone() });
         }
@@ -111,7 +111,7 @@ impl Survey {
             let mut other = String::new();
             let is_other = |owner: &String| {
                 other.clone_from(owner);
-                configs.get(owner).is_none_or(|owner| whole_name(owner) != whole_name(new))
+                configs.get(owner).is_none_or(|owner| owner.whole_name() != new.whole_name())
             };
             if captures.has_collision(subject.as_bytes(), is_other) {
                 bail!("its subject {subject:?} overlaps with stream {other}");
@@ -126,13 +126,14 @@ impl Survey {
                     && (!has_tiers || other.replica_count() == replicas)
             })
         };
-        if old.is_none() && limits.max_streams > 0 {
+        let grows = old.is_none_or(|old| old.partition_count() < new.partition_count());
+        if grows && limits.max_streams > 0 {
             limits.check_count(others().count() + names.len() - 1)?;
         }
         let reserved =
             |config: &StreamConfig| config.max_bytes.max(0).saturating_mul(config.num_replicas.max(1).into());
         if limits.max_storage.max(limits.max_memory) >= 0
-            && old.is_none_or(|old| reserved(old) < reserved(new))
+            && (grows || old.is_some_and(|old| reserved(old) < reserved(new)))
         {
             let others = others().filter(|other| other.storage == new.storage).map(reserved);
             limits.check_reserved(
