@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use levee_client::{Client, Error};
 use levee_protocol::api::{
     GetRequest, MessageDeleteRequest, RetentionPolicy, StoredMessage, StreamInfo, call, code,
@@ -55,7 +55,7 @@ struct Run<'a> {
     options: &'a Redrive,
     client: Client,
     publisher: Publisher,
-    /// The stream of dead letters when the run began.
+    /// The stream of dead letters, or its current partition, when the run began.
     stream: StreamInfo,
     /// The retention of the streams that dead letters came from. `None` if a stream no longer exists.
     origins: BTreeMap<StreamName, Option<RetentionPolicy>>,
@@ -81,13 +81,26 @@ impl Redrive {
     }
 
     async fn redrive(&self) -> anyhow::Result<()> {
-        let signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
+        let mut signals = [signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?];
         let connection = self.connection.clone();
         let client = connection.client(CLIENT_NAME).await?;
         let stream = client.call(call::stream_info(&self.stream)).await;
+        let stream = stream.with_context(|| format!("stream {}", self.stream))?;
+        let mut parts = match stream.config.is_partitioned() {
+            true => client.partitions(&stream.config).await.context("get the infos of its partitions")?,
+            false => Vec::new(),
+        };
+        ensure!(
+            parts.is_empty() || (self.first <= 1 && self.last.is_none()),
+            "each partition has its own sequences; with --first or --last, name one, such as {}~0",
+            self.stream
+        );
+        if parts.is_empty() {
+            parts.push(stream.clone());
+        }
         let mut run = Run {
             options: self,
-            stream: stream.with_context(|| format!("stream {}", self.stream))?,
+            stream,
             publisher: Publisher::new(client.clone(), connection),
             client,
             origins: BTreeMap::new(),
@@ -96,7 +109,14 @@ impl Redrive {
             skipped: 0,
             last_handled: None,
         };
-        let result = run.redrive_all(signals).await;
+        let mut result = Ok(());
+        for part in parts {
+            (run.stream, run.last_handled) = (part, None);
+            result = run.redrive_all(&mut signals).await;
+            if result.is_err() {
+                break;
+            }
+        }
         println!("{}", run.summary());
         if run.skipped > 0 {
             println!(
@@ -104,15 +124,17 @@ impl Redrive {
                 self.stream
             );
         }
+        let name = &run.stream.config.name;
+        let place = if *name == self.stream { String::new() } else { format!(" of {name}") };
         result.with_context(|| match run.last_handled {
-            Some(seq) => format!("stopped after sequence {seq}; run the command again to continue"),
-            None => "stopped at the first dead letter; run the command again to continue".to_owned(),
+            Some(seq) => format!("stopped after sequence {seq}{place}; run the command again to continue"),
+            None => format!("stopped at the first dead letter{place}; run the command again to continue"),
         })
     }
 }
 
 impl Run<'_> {
-    async fn redrive_all(&mut self, [mut interrupt, mut terminate]: [Signal; 2]) -> anyhow::Result<()> {
+    async fn redrive_all(&mut self, [interrupt, terminate]: &mut [Signal; 2]) -> anyhow::Result<()> {
         let newest = self.stream.state.last_seq.0;
         let last = self.options.last.map_or(newest, |last| last.min(newest));
         let (mut next, mut progress_shown) = (self.options.first.max(1), Instant::now());
@@ -139,7 +161,7 @@ impl Run<'_> {
     /// The first selected message at or after a sequence.
     async fn read_from(&self, seq: u64) -> anyhow::Result<Option<StoredMessage>> {
         let request = GetRequest { seq, next_by_subj: self.options.filter.clone(), ..GetRequest::default() };
-        match self.client.call(call::message_get(&self.options.stream, &request)).await {
+        match self.client.call(call::message_get(&self.stream.config.name, &request)).await {
             Err(error) if error.has_code(code::NO_MESSAGE_FOUND) => Ok(None),
             message => message.map(Some).with_context(|| format!("read from sequence {seq}")),
         }
@@ -165,7 +187,7 @@ impl Run<'_> {
             return Ok(Outcome::Published);
         }
 
-        let id = redrive::message_id(&self.options.stream, self.stream.created, seq);
+        let id = redrive::message_id(&self.stream.config.name, self.stream.created, seq);
         let header = letter.header(&id, origin.as_ref().map(|(stream, _)| stream));
         let outcome = match self.publisher.publish(letter.subject(), header, payload.into()).await {
             Ok(outcome) => outcome,
@@ -176,7 +198,9 @@ impl Run<'_> {
         };
         if matches!(outcome, Outcome::Published | Outcome::Duplicate) && !self.options.keep {
             let request = MessageDeleteRequest { seq: seq.0, ..MessageDeleteRequest::default() };
-            if let Err(error) = self.client.call(call::message_delete(&self.options.stream, &request)).await {
+            if let Err(error) =
+                self.client.call(call::message_delete(&self.stream.config.name, &request)).await
+            {
                 // The summary counts every message that was published.
                 self.count(&outcome);
                 return Err(error).context("its message was published, but it could not be deleted");

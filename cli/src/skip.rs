@@ -1,12 +1,15 @@
 //! `levee skip`: removes the messages of a stream of which no replica has a good copy.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
 use levee_client::Client;
-use levee_protocol::api::call;
 use levee_protocol::api::skip::{SkipRequest, SkipResponse};
+use levee_protocol::api::{call, code};
 use levee_protocol::ids::StreamName;
+use levee_protocol::topic::is_or_partition_of;
+use serde_json::json;
 
 use crate::api_error::explain_unavailable;
 use crate::connection::Connection;
@@ -40,30 +43,52 @@ impl Skip {
     async fn skip(&self) -> anyhow::Result<()> {
         StreamName::parse(&self.stream).with_context(|| format!("stream name {:?}", self.stream))?;
         let client = self.connection.client("levee skip").await?;
-        let mut response = self.request(&client, &SkipRequest::default()).await?;
+        let mut responses = BTreeMap::new();
+        for stream in self.streams(&client).await {
+            let response = self.skip_in(&client, &stream).await?;
+            responses.insert(stream, response);
+        }
+        match responses.get(&self.stream) {
+            _ if !self.json => {}
+            Some(response) => println!("{}", serde_json::to_string_pretty(response)?),
+            None => println!("{}", serde_json::to_string_pretty(&json!({ "partitions": responses }))?),
+        }
+        Ok(())
+    }
+
+    /// The stream, or its partitions. They are found by their names, because a stream that has stopped has no info.
+    async fn streams(&self, client: &Client) -> Vec<String> {
+        let itself = vec![self.stream.clone()];
+        let probe = client.call(call::skip_lost(&self.stream, &SkipRequest::default())).await;
+        if !probe.is_err_and(|error| error.has_code(code::STREAM_NOT_FOUND)) {
+            return itself;
+        }
+        let mut names = client.stream_names(None).await.unwrap_or_default();
+        names.retain(|name| is_or_partition_of(name, &self.stream));
+        if names.is_empty() { itself } else { names }
+    }
+
+    async fn skip_in(&self, client: &Client, stream: &str) -> anyhow::Result<SkipResponse> {
+        let mut response = Self::request(client, stream, &SkipRequest::default()).await?;
         if !self.json {
-            print!("{}", self.describe(&response));
+            print!("{}", Self::describe(stream, &response));
         }
         if !self.dry_run && !response.lost.is_empty() {
             if self.json && !self.yes {
-                eprint!("{}", self.describe(&response));
+                eprint!("{}", Self::describe(stream, &response));
             }
             confirm("Remove these messages permanently?", self.yes)?;
-            response = self.request(&client, &SkipRequest { confirmed: response.lost }).await?;
+            response = Self::request(client, stream, &SkipRequest { confirmed: response.lost }).await?;
             match (self.json, response.skipped) {
                 (true, _) => {}
                 (false, true) => println!("Removed. Consumers continue with the next message."),
                 (false, false) => println!("No message is lost any more."),
             }
         }
-        if self.json {
-            println!("{}", serde_json::to_string_pretty(&response)?);
-        }
-        Ok(())
+        Ok(response)
     }
 
-    fn describe(&self, response: &SkipResponse) -> String {
-        let stream = &self.stream;
+    fn describe(stream: &str, response: &SkipResponse) -> String {
         if response.lost.is_empty() {
             return format!("No message of stream {stream} is known to be lost.\n");
         }
@@ -78,8 +103,8 @@ impl Skip {
         lines.join("\n") + "\n"
     }
 
-    async fn request(&self, client: &Client, request: &SkipRequest) -> anyhow::Result<SkipResponse> {
-        client.call(call::skip_lost(&self.stream, request)).await.map_err(|error| {
+    async fn request(client: &Client, stream: &str, request: &SkipRequest) -> anyhow::Result<SkipResponse> {
+        client.call(call::skip_lost(stream, request)).await.map_err(|error| {
             explain_unavailable(
                 error,
                 "the stream or the cluster has no leader; start the servers that are down",

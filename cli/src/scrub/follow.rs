@@ -99,7 +99,10 @@ fn narrowed(mut server: ServerScrub) -> ServerScrub {
     if let Some(scope) =
         server.requested.as_ref().map(|pass| &pass.scope).filter(|scope| !scope.stream.is_empty())
     {
-        server.problems.retain(|problem| problem.stream == scope.stream && problem.account == scope.account);
+        server.problems.retain(|problem| {
+            levee_protocol::topic::is_or_partition_of(&problem.stream, &scope.stream)
+                && problem.account == scope.account
+        });
     }
     server
 }

@@ -8,6 +8,7 @@ use levee_meta::machine;
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId};
+use levee_protocol::topic::is_or_partition_of;
 use levee_storage::ReadOnlyStore;
 
 use super::log::{LogOptions, StoredLog};
@@ -97,11 +98,15 @@ impl Catalog {
         all.retain(|one| {
             selection.accounts.is_empty() || selection.accounts.iter().any(|name| one.is_in(name))
         });
-        if let Some(absent) = selection.streams.iter().find(|name| !all.iter().any(|one| one.name == **name))
+        if let Some(absent) =
+            selection.streams.iter().find(|name| !all.iter().any(|one| is_or_partition_of(&one.name, name)))
         {
             return Err(Error::NotFound(format!("stream {absent:?}")));
         }
-        all.retain(|one| selection.streams.is_empty() || selection.streams.contains(&one.name));
+        all.retain(|one| {
+            selection.streams.is_empty()
+                || selection.streams.iter().any(|name| is_or_partition_of(&one.name, name))
+        });
         Ok(all)
     }
 

@@ -38,7 +38,7 @@ impl Rpc for ScrubRpc {
 pub enum Command {
     /// Begins a pass.
     Start {
-        /// The only group to scrub, or `None` for all.
+        /// The only group to scrub, or `None` for all. If the scope names a partitioned stream, any of its groups.
         group: Option<u64>,
         /// What the pass checks.
         scope: ScrubRequest,
@@ -57,24 +57,26 @@ pub async fn start(server: &Server, request: &ScrubRequest) -> Result<ScrubStatu
         }
         return Ok(send_to_all(server, &Command::Start { group: None, scope: request.clone() }).await);
     }
-    let stream = server.nodes.meta().read(|machine| find_stream(machine, request))?;
-    let scope =
-        ScrubRequest { account: stream.account.to_string(), stream: stream.config.name, tier: request.tier };
-    Ok(send(server, stream.replicas, &Command::Start { group: Some(stream.group.0), scope }).await)
+    let streams = server.nodes.meta().read(|machine| find_streams(machine, request));
+    let first = streams.first().ok_or_else(ApiError::stream_not_found)?;
+    if streams.iter().any(|stream| stream.account != first.account) {
+        return Err(ApiError::scrub_refused("several accounts have a stream of that name; name the account"));
+    }
+    let holders: BTreeSet<NodeId> =
+        streams.iter().flat_map(|stream| stream.replicas.iter().copied()).collect();
+    let scope = ScrubRequest { account: first.account.to_string(), ..request.clone() };
+    Ok(send(server, holders, &Command::Start { group: Some(first.group.0), scope }).await)
 }
 
-fn find_stream(machine: &MetaMachine, request: &ScrubRequest) -> Result<StreamAssignment, ApiError> {
-    let mut named = machine.all_streams().filter(|stream| {
-        stream.config.name == request.stream
-            && (request.account.is_empty() || stream.account.as_str() == request.account)
-    });
-    match (named.next(), named.next()) {
-        (Some(stream), None) => Ok(stream.clone()),
-        (Some(_), Some(_)) => {
-            Err(ApiError::scrub_refused("several accounts have a stream of that name; name the account"))
-        }
-        (None, _) => Err(ApiError::stream_not_found()),
-    }
+/// The streams with the requested name, or their partitions.
+fn find_streams(machine: &MetaMachine, request: &ScrubRequest) -> Vec<StreamAssignment> {
+    machine.all_streams().filter(|stream| is_in_scope(stream, request)).cloned().collect()
+}
+
+/// Whether a request names this stream, or the stream of which it is a partition.
+pub(super) fn is_in_scope(stream: &StreamAssignment, scope: &ScrubRequest) -> bool {
+    stream.config.is_named(&scope.stream)
+        && (scope.account.is_empty() || stream.account.as_str() == scope.account)
 }
 
 /// Sends a command to the members of the cluster, including those that this server's meta state does not have yet.
@@ -90,6 +92,8 @@ pub fn send_to_all<'a>(server: &'a Server, command: &'a Command) -> BoxFuture<'a
 }
 
 async fn send(server: &Server, nodes: impl IntoIterator<Item = NodeId>, command: &Command) -> ScrubStatus {
+    let is_for_partitions = matches!(command, Command::Start { group: Some(group), scope }
+        if server.directory().siblings(GroupId(*group)).is_some_and(|all| all.stream == scope.stream));
     let call = |node| async move {
         let failed = |error: &str| ServerScrub {
             name: server.nodes.name(node),
@@ -103,6 +107,9 @@ async fn send(server: &Server, nodes: impl IntoIterator<Item = NodeId>, command:
             && !server.nodes.peers().supports(node, FeatureLevel::V3)
         {
             return failed("it runs an earlier release, which does not verify the object store");
+        }
+        if is_for_partitions && !server.nodes.peers().supports(node, FeatureLevel::V4) {
+            return failed("it runs an earlier release, which verifies one partition at a time");
         }
         let response = server.nodes.peers().call(node, ScrubRpc, Json(command.clone()), CALL_TIMEOUT).await;
         response.map_or_else(|_| failed("it does not respond"), |Json(status)| status)
@@ -137,7 +144,8 @@ fn start_here(scrubber: &Scrubber, only: Option<GroupId>, scope: ScrubRequest) -
     let now = scrubber.host.server.clock().now();
     let mut passes = scrubber.passes.lock();
     if let Some(running) = passes.requested.as_ref().filter(|pass| pass.is_running()) {
-        let is_same = running.only == only && running.report().scope.tier == scope.tier;
+        let known = running.report().scope;
+        let is_same = running.only == only && known.stream == scope.stream && known.tier == scope.tier;
         return if is_same { Ok(()) } else { Err("it is running another requested pass") };
     }
     if let Some(scheduled) = &passes.scheduled {

@@ -13,7 +13,7 @@ use metrics::counter;
 use tokio::time::Instant;
 
 use super::progress::{Part, Progress};
-use super::{STEP_BYTES, compare, objects, reporter};
+use super::{STEP_BYTES, compare, control, objects, reporter};
 use crate::scrub::Scrubber;
 
 /// How often the position is saved. Each save is an fsync.
@@ -34,7 +34,7 @@ pub(super) async fn run(scrubber: &Scrubber, progress: &Progress, resume_at: Opt
     let _ =
         tokio::time::timeout(REPAIR_TIMEOUT, scrubber.host.nodes.meta().caught_up().wait_for(|is| *is)).await;
     scrubber.problems.forget_resolved();
-    let plan = plan(&scrubber.host, progress.only, resume_at.unwrap_or(GroupId::META));
+    let plan = plan(&scrubber.host, progress, resume_at.unwrap_or(GroupId::META));
     let total: u64 = plan.iter().map(|planned| planned.verify_bytes + planned.compare_bytes).sum();
     progress.update(|report| report.work_total = total);
     if progress.only.is_none()
@@ -55,11 +55,12 @@ pub(super) async fn run(scrubber: &Scrubber, progress: &Progress, resume_at: Opt
 }
 
 /// The meta group and the streams that are assigned to this server, in the order of their groups.
-fn plan(host: &StreamHost, only: Option<GroupId>, from: GroupId) -> Vec<Planned> {
+fn plan(host: &StreamHost, progress: &Progress, from: GroupId) -> Vec<Planned> {
+    let (only, scope) = (progress.only, progress.report().scope);
     let is_selected = |group: GroupId| group >= from && only.is_none_or(|only| only == group);
     let mut plan: Vec<Planned> = host.nodes.meta().read(|machine| {
         let held = machine.all_streams().filter(|stream| {
-            is_selected(stream.group)
+            (is_selected(stream.group) || (only.is_some() && control::is_in_scope(stream, &scope)))
                 && (stream.replicas.contains(&host.nodes.node()) || host.replica(stream.group).is_some())
         });
         let planned = |stream: &StreamAssignment| {

@@ -7,7 +7,7 @@ use levee_runtime::tasks::Stop;
 use parking_lot::Mutex;
 
 pub(super) struct Progress {
-    /// The only group to verify, or `None` for all data.
+    /// The group of the stream in its scope, or of one of that stream's partitions. `None` for all data.
     pub(super) only: Option<GroupId>,
     report: Mutex<ScrubPass>,
     ended: Stop,
