@@ -86,6 +86,22 @@ groups:
           summary: "At least {{ $value }} streams of cluster {{ $labels.job }} have a replica that is missing or behind."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamsdegraded
 
+      - alert: LeveePartitionMissing
+        expr: max by (job, account, stream) (levee_problem{kind="partition_missing"})
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Stream {{ $labels.stream }} lacks a partition for some of its keys."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepartitionmissing
+
+      - alert: LeveePartitionsDiffer
+        expr: max by (job, account, stream) (levee_problem{kind="partitions_differ"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "The partitions of stream {{ $labels.stream }} have different configurations."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepartitionsdiffer
+
       - alert: LeveeReplicaLagging
         expr: |
           max by (job, server) (levee_replica_lag_max_entries and on (job, instance, server) levee_member_connected == 1) > 1000

@@ -241,6 +241,18 @@ async def certificates_backups_limits_and_corruption(scraped, tmp_path):
     await watcher.sees(storage_limit_reached="reached max_mem", restore_unfinished="from backup b1")
     await node.api.jetstream("STREAM.DELETE.PART")
 
+    split = {"levee.partitions": "2"}
+    await node.api.create_stream("P", "p", metadata=split)
+    await node.api.jetstream("STREAM.DELETE.P~1")
+    await watcher.sees(partition_missing="publishes with their keys fail: P~1")
+    # As a restore of one partition does, from a backup with another limit.
+    partition = {"name": "P~1", "max_msgs": 5, "metadata": split}
+    standby = {"mirror": origin | {"name": "P~1"}, "metadata": split | metadata}
+    await node.api.jetstream("STREAM.CREATE.P~1", partition | standby)
+    await node.api.jetstream("STREAM.UPDATE.P~1", partition | {"subjects": ["p"]})
+    await watcher.sees(partitions_differ="the stream's configuration: P~1")
+    await node.api.jetstream("STREAM.DELETE.P")
+
     node.kill(signal.SIGTERM)
     certificate(tmp_path, "late", 0)
     for values in node.store.rglob("*.values"):
