@@ -7,13 +7,16 @@ use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::http_request;
 use levee_tests::mqtt::{Connection, PUBACK, PUBLISH};
 use levee_tests::ports::Port;
+use levee_tests::program::Program;
 use levee_tests::upgrade;
 use levee_tests::wait::{PATIENCE, wait_until};
+use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use tokio::process::Command;
 
 use super::second::{HOOK_SECRET, OldStore, address, next_message};
-use super::store_format;
+use super::{connect, store_format};
 
 const ARCHIVE: &[u8] = include_bytes!("third.tar.gz");
 const ANSWERS: &str = include_str!("third.json");
@@ -23,23 +26,14 @@ const BACKUP_KEY: &str = "the key of the backup in the test fixture";
 async fn a_store_of_the_third_release_opens_whole_and_keeps_working() -> Result<()> {
     let test = "a_store_of_the_third_release_opens_whole";
     let Some(mut old) = OldStore::unpack(test, ARCHIVE, ANSWERS).await? else { return Ok(()) };
-    let kafka = Port::take()?;
-    let block = format!("levee {{\n  kafka {{ listen: \"{}\" }}\n", address(&kafka));
-    old.sites.west.cluster.reword(0, &[("levee {\n", &block)])?;
-    let read_everything = async |old: &OldStore| {
-        old.replay("opened").await?;
-        wait_until("the topic and its group", PATIENCE, async || {
-            replay_kafka(old, &kafka, "kafka_reads").await.map(Some)
-        })
-        .await
-    };
+    let kafka = add_kafka_port(&mut old)?;
 
     old.restart().await?;
-    read_everything(&old).await?;
+    read_everything(&old, &kafka).await?;
     // Repeat, from the checkpoints that this build wrote over the old ones.
     old.sites.west.cluster.stop(0).await?;
     old.restart().await?;
-    read_everything(&old).await?;
+    read_everything(&old, &kafka).await?;
     replay_kafka(&old, &kafka, "kafka_writes").await?;
     old.continue_work().await?;
     call_hook(&old).await?;
@@ -49,6 +43,35 @@ async fn a_store_of_the_third_release_opens_whole_and_keeps_working() -> Result<
     let format = store_format(&old.sites.west.cluster)?;
     assert_eq!(format, "levee store format 4\n", "the third release must still be able to open it");
     Ok(())
+}
+
+#[tokio::test]
+async fn partitions_of_the_third_release_become_one_stream_when_the_upgrade_is_finalized() -> Result<()> {
+    let test = "partitions_of_the_third_release_become_one_stream";
+    let Some(mut old) = OldStore::unpack(test, ARCHIVE, ANSWERS).await? else { return Ok(()) };
+    let kafka = add_kafka_port(&mut old)?;
+    old.restart().await?;
+    // At its feature level, an update changes one partition.
+    set_max_msgs(&old, "sales~0", 1000).await?;
+
+    upgrade::run(&old.operator_url(), &["finalize"]).await?;
+    old.sites.west.kill()?;
+    old.restart().await?;
+
+    assert_eq!(max_msgs(&old).await?, [-1, 1000, -1], "nothing is shortened");
+    wait_until("the difference is reported", PATIENCE, async || {
+        let mut status = Command::new(Program::subject()?.path());
+        let printed =
+            status.args(["status", "--json", "--server", &old.operator_url()]).output().await?.stdout;
+        Ok(String::from_utf8(printed)?.contains("partitions_differ").then_some(()))
+    })
+    .await?;
+    set_max_msgs(&old, "sales", 2000).await?;
+    set_max_msgs(&old, "sales~1", -1).await?;
+    assert_eq!(max_msgs(&old).await?, [-1; 3]);
+    read_everything(&old, &kafka).await?;
+    replay_kafka(&old, &kafka, "kafka_writes").await?;
+    old.continue_work().await
 }
 
 #[tokio::test]
@@ -67,6 +90,48 @@ async fn a_backup_of_the_third_release_is_restored() -> Result<()> {
     old.sites.west.levee(&["backup", "restore", "--from", &backups, "--key-file", &key]).await?.success()?;
 
     old.replay("restored").await
+}
+
+fn add_kafka_port(old: &mut OldStore) -> Result<Port> {
+    let kafka = Port::take()?;
+    let block = format!("levee {{\n  kafka {{ listen: \"{}\" }}\n", address(&kafka));
+    old.sites.west.cluster.reword(0, &[("levee {\n", &block)])?;
+    Ok(kafka)
+}
+
+async fn read_everything(old: &OldStore, kafka: &Port) -> Result<()> {
+    old.replay("opened").await?;
+    wait_until("the topic and its group", PATIENCE, async || {
+        replay_kafka(old, kafka, "kafka_reads").await.map(Some)
+    })
+    .await
+}
+
+/// Repeats a request of the account SHOP until it succeeds.
+async fn request(old: &OldStore, endpoint: &str, body: &str) -> Result<Value> {
+    wait_until(endpoint, PATIENCE, async || {
+        let mut shop = connect(&old.sites.west.cluster, "shop").await?;
+        let response = shop.request_json(&format!("$JS.API.{endpoint}"), body).await?;
+        ensure!(response["error"].is_null(), "{response}");
+        Ok(Some(response))
+    })
+    .await
+}
+
+async fn set_max_msgs(old: &OldStore, stream: &str, max_msgs: i64) -> Result<()> {
+    let mut config = request(old, &format!("STREAM.INFO.{stream}"), "").await?["config"].take();
+    config["max_msgs"] = max_msgs.into();
+    request(old, &format!("STREAM.UPDATE.{stream}"), &config.to_string()).await.map(drop)
+}
+
+/// The limits of the topic and of its partitions.
+async fn max_msgs(old: &OldStore) -> Result<Vec<i64>> {
+    let mut limits = Vec::new();
+    for stream in ["sales", "sales~0", "sales~1"] {
+        limits
+            .extend(request(old, &format!("STREAM.INFO.{stream}"), "").await?["config"]["max_msgs"].as_i64());
+    }
+    Ok(limits)
 }
 
 /// Sends the recorded frames to the Kafka port, and compares the responses byte for byte.
