@@ -195,6 +195,12 @@ impl Model {
                 }
                 Ok(Expected::Anything)
             }
+            StreamCommand::CopyConsumer { name, config, .. } => {
+                let filters = config.filters().filter_map(|filter| Filter::parse(filter).ok());
+                let wanting = || Wanting { incarnation: index, filters: filters.collect() };
+                self.wanted.entry(name.clone()).or_insert_with(wanting);
+                Ok(Expected::Anything)
+            }
             StreamCommand::DeleteConsumer { name, .. } => {
                 if !self.wanted.contains_key(name) {
                     return Ok(Expected::Refused);
@@ -219,6 +225,7 @@ impl Model {
                 Ok(Expected::Anything)
             }
             StreamCommand::PauseConsumer { .. }
+            | StreamCommand::AdvanceConsumer { .. }
             | StreamCommand::RaiseLevel { .. }
             | StreamCommand::UnconfirmedCopies { .. }
             | StreamCommand::Tier { .. } => Ok(Expected::Anything),

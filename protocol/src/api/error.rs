@@ -360,6 +360,8 @@ api_errors! {
     60110 400 stream_is_partitioned(stream) "stream {stream} is partitioned; name one of its partitions, such as {stream}~0";
     60111 409 producer_out_of_order(sequence) "sequence number {sequence} does not follow the producer's last batch" => PRODUCER_OUT_OF_ORDER;
     60112 409 producer_epoch_stale(epoch) "the producer has a later epoch than {epoch}" => PRODUCER_EPOCH_STALE;
+    60118 400 needs_one_sequence(what, stream) "{what} needs one sequence, but each partition of stream {stream} has its own; name a partition, such as {stream}~0";
+    60119 400 consumer_spans_partitions(consumer, stream) "consumer {consumer} spans all partitions; change or delete it through stream {stream}";
 }
 
 #[cfg(test)]
@@ -369,7 +371,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 259);
+        assert_eq!(ERRORS.len(), 261);
     }
 
     #[test]

@@ -16,6 +16,7 @@
 //! | [`stream_source`] | what a mirrored or sourced stream is called, and which messages are meant |
 //! | [`consumer_config`], [`consumer_check`] | a consumer's configuration; its defaults and rules |
 //! | [`consumer_extension`] | what Levee's consumers can do beyond NATS's, asked for in metadata |
+//! | [`consumer_span`] | consumers that span the partitions of a stream |
 //! | [`stream_info`], [`consumer_info`], [`account_info`] | what info calls answer |
 //! | [`stream_request`], [`consumer_request`], [`message`] | bodies of requests |
 //! | [`response`] | bodies of answers that are made of the above |
@@ -48,6 +49,7 @@ pub mod consumer_conflict;
 pub mod consumer_extension;
 pub mod consumer_info;
 pub mod consumer_request;
+pub mod consumer_span;
 mod decimal;
 pub mod duration_text;
 pub mod endpoint;
@@ -88,6 +90,7 @@ pub use consumer_info::{ConsumerInfo, PriorityGroupState, SequenceInfo};
 pub use consumer_request::{
     ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest, UnpinRequest,
 };
+pub use consumer_span::SpanState;
 pub use endpoint::{Endpoint, Request, Scope};
 pub use envelope::{Strictness, parse_request};
 pub use error::{ApiError, code};

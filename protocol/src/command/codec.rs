@@ -12,7 +12,7 @@ use prost::Message;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::api::{ConsumerCreateAction, PurgeRequest};
+use crate::api::{ConsumerCreateAction, PurgeRequest, SpanState};
 use crate::command::meta::MetaCommand;
 use crate::command::progress::{
     ConsumerProgress, DeadMessage, DeathCause, DeliveredRun, Progress, SettledRun, Settlement,
@@ -50,6 +50,8 @@ mod number {
     pub(super) const TIER: u8 = 75;
     pub(super) const UNCONFIRMED_COPIES: u8 = 80;
     pub(super) const COMPACT: u8 = 81;
+    pub(super) const COPY_CONSUMER: u8 = 90;
+    pub(super) const ADVANCE_CONSUMER: u8 = 91;
 }
 
 /// An encoded command, and how the log should keep it.
@@ -149,6 +151,19 @@ impl StreamCommand {
                 framed(number::SITE, &SiteBody { now: now.0, command: Some(command.clone()) })
             }
             Self::Tier { now, command } => framed(number::TIER, &TierBody::new(now.0, command)),
+            Self::CopyConsumer { now, name, config } => framed(
+                number::COPY_CONSUMER,
+                &CopyConsumerBody { now: now.0, name: name.as_str().to_owned(), config: json(config) },
+            ),
+            Self::AdvanceConsumer { now, name, incarnation, state } => framed(
+                number::ADVANCE_CONSUMER,
+                &AdvanceConsumerBody {
+                    now: now.0,
+                    name: name.as_str().to_owned(),
+                    incarnation: *incarnation,
+                    state: state.as_str().to_owned(),
+                },
+            ),
             Self::Compact { now, runs } => {
                 framed(number::COMPACT, &CompactBody { now: now.0, runs: runs.clone() })
             }
@@ -264,6 +279,17 @@ impl StreamCommand {
             number::TIER => {
                 let body: TierBody = message(body)?;
                 Ok(Self::Tier { now: Timestamp(body.now), command: body.into_command()? })
+            }
+            number::COPY_CONSUMER => {
+                let CopyConsumerBody { now, name, config } = message(body)?;
+                let (name, config) = (consumer_name(&name)?, Box::new(from_json(&config)?));
+                Ok(Self::CopyConsumer { now: Timestamp(now), name, config })
+            }
+            number::ADVANCE_CONSUMER => {
+                let AdvanceConsumerBody { now, name, incarnation, state } = message(body)?;
+                let unknown = || Undecodable(format!("unknown state of a consumer: {state}"));
+                let (name, state) = (consumer_name(&name)?, SpanState::parse(&state).ok_or_else(unknown)?);
+                Ok(Self::AdvanceConsumer { now: Timestamp(now), name, incarnation, state })
             }
             number::COMPACT => {
                 let CompactBody { now, runs } = message(body)?;
@@ -538,6 +564,28 @@ struct CreateConsumerBody {
     action: u32,
     #[prost(sint64, tag = "5")]
     default_max: i64,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct CopyConsumerBody {
+    #[prost(sfixed64, tag = "1")]
+    now: i64,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(bytes = "vec", tag = "3")]
+    config: Vec<u8>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct AdvanceConsumerBody {
+    #[prost(sfixed64, tag = "1")]
+    now: i64,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(uint64, tag = "3")]
+    incarnation: u64,
+    #[prost(string, tag = "4")]
+    state: String,
 }
 
 #[derive(Clone, PartialEq, Message)]

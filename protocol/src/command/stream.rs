@@ -1,7 +1,7 @@
 //! Commands of a stream's group. All but `RaiseLevel` carry the leader's time; apply clamps it to be
 //! non-decreasing.
 
-use crate::api::{ConsumerConfig, ConsumerCreateAction, PurgeRequest, StreamConfig};
+use crate::api::{ConsumerConfig, ConsumerCreateAction, PurgeRequest, SpanState, StreamConfig};
 use crate::archive::consumer::ArchivedConsumer;
 use crate::command::progress::Progress;
 use crate::command::site::SiteCommand;
@@ -166,6 +166,27 @@ pub enum StreamCommand {
         /// The messages.
         runs: Runs,
     },
+    /// Create or update a part of a spanning consumer, from a configuration that another partition has validated. Feature
+    /// level 4.
+    CopyConsumer {
+        /// The leader's time.
+        now: Timestamp,
+        /// The consumer.
+        name: ConsumerName,
+        /// The other partition's configuration, with the state that a new part gets.
+        config: Box<ConsumerConfig>,
+    },
+    /// Advance the state of a spanning consumer's definition. Feature level 4.
+    AdvanceConsumer {
+        /// The leader's time.
+        now: Timestamp,
+        /// The consumer.
+        name: ConsumerName,
+        /// Only if it is still the one with this incarnation.
+        incarnation: u64,
+        /// Ignored if the consumer is there or beyond already.
+        state: SpanState,
+    },
 }
 
 impl StreamCommand {
@@ -191,6 +212,8 @@ impl StreamCommand {
             | Self::Site { now, .. }
             | Self::Tier { now, .. }
             | Self::Compact { now, .. }
+            | Self::CopyConsumer { now, .. }
+            | Self::AdvanceConsumer { now, .. }
             | Self::UnconfirmedCopies { now, .. }
             | Self::ResetConsumer { now, .. } => *now,
         }

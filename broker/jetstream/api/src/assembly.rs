@@ -27,6 +27,7 @@ use levee_upkeep::recovery::Recovery;
 use levee_upkeep::scrub::Scrubber;
 
 use crate::JetStream;
+use crate::api::spanning;
 use crate::api_stats::ApiStats;
 use crate::lanes::Lanes;
 use crate::subsystem::endpoints::FrontendEndpoints;
@@ -79,6 +80,7 @@ impl JetStream {
         replication::register_duty(&jetstream.replicator);
         tiering::register_duty(jetstream.host.duties());
         log::register_duties(jetstream.host.duties());
+        spanning::register_duty(&jetstream);
         jetstream.listen_to_peers();
         jetstream
     }

@@ -98,6 +98,12 @@ impl LeafInterest {
         // The subject names no cluster, and a consumer ignores a response to flow control that it has not requested.
         filters.push((format!("$JS.FC.{name}.>"), Reach::EveryCluster));
         filters.extend(self.api_subjects(&format!("{}.{name}.*", Endpoint::ConsumerNext.words()), reach));
+        // Any server takes a pull for a whole partitioned stream, so each partition announces it.
+        if let Some(whole) = directory.siblings(group) {
+            filters.extend(
+                self.api_subjects(&format!("{}.{}.*", Endpoint::ConsumerNext.words(), whole.stream), reach),
+            );
+        }
         if stream.allows_direct {
             filters
                 .extend(self.api_subjects(&format!("{}.{name}", Endpoint::DirectGet.words()), Reach::Leaves));

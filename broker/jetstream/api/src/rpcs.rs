@@ -26,6 +26,7 @@ pub fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     replacement::register_rpcs(&jetstream.server);
     api::register_rpcs(jetstream);
     api::consumer_tiers::register_rpcs(jetstream);
+    api::spanning::register_rpcs(jetstream);
     jetstream
         .nodes
         .peers()

@@ -138,6 +138,8 @@ pub enum Call {
     LogPositions = 170,
     /// The address at which the peer serves clients that connect to a stream's leader. Feature level 3.
     LogAddress = 171,
+    /// About the parts of spanning consumers in a partition that the peer leads. Feature level 4.
+    ConsumerParts = 180,
     /// Answered at once, to measure the round trip. Feature level 2.
     Echo = 90,
 }

@@ -296,6 +296,10 @@ fn bytes_of_stream_commands_are_pinned() {
         &StreamCommand::Compact { now, runs: [(3, 7)].into_iter().collect() },
         "5109080706050403020112040a020304",
     );
+    pinned(
+        &StreamCommand::AdvanceConsumer { now, name: name(), incarnation: 7, state: SpanState::Active },
+        "5b09080706050403020112016318072206616374697665",
+    );
     pinned(&StreamCommand::Purge { now, request }, "110908070605040302011203612e3e18ac022001");
     pinned(
         &StreamCommand::DeleteConsumer { now, name: name(), incarnation: None },

@@ -7,7 +7,9 @@ use levee_broker_core::stream::Reply;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::envelope::{self, Strictness};
-use levee_protocol::api::{Adjust, ApiError, ConsumerCreateRequest, ConsumerInfo, SequenceInfo};
+use levee_protocol::api::{
+    Adjust, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, SequenceInfo,
+};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
 use levee_raft::ProposeError;
@@ -34,60 +36,41 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let led = cx.local_leader()?;
     let given = request.bind(&cx.request)?;
     let given = sourcing::adapt(&led, &mut request.config, given)?;
-    let name = given.clone().unwrap_or_else(|| {
-        ConsumerName::parse(&nuid::generate(EPHEMERAL_NAME_CHARS)).expect("letters and digits")
-    });
-    let mut config = request.config;
-    stream_create::check_replicas(cx, config.num_replicas)?;
-    stream_create::check_wildcards(config.filter_subjects.iter())?;
-    // Apply validates too; here it can be pedantic, and a rejection costs no log entry.
-    let stream =
-        led.replica.read(|machine, _| machine.config().cloned()).ok_or_else(ApiError::not_available)?;
-    let adjust = Adjust::from_pedantic(request.pedantic);
-    let inactive_threshold = config.inactive_threshold;
-    let tier = consumer_tiers::tier_of(&cx.jetstream.server.accounts(), cx.account, &config, &stream);
-    let limits = cx.limits(tier);
-    config.apply_defaults_and_validate(&stream, &limits, adjust)?;
-    stream_create::check_partial_overlap(cx, &config.filter_subjects)?;
-    led.replica.read(|machine, _| {
-        let existing = machine.consumer(&name).map(|ledger| ledger.config());
-        config.inherit_max_ack_pending(existing, &stream, &limits, adjust)
-    })?;
-    // Its default depends on whether there is a durable consumer of this name, which apply knows.
-    config.inactive_threshold = inactive_threshold;
-    if let Some(subject) = config.extensions()?.dead_letter
-        && cx.jetstream.server.directory().capturing(cx.account, subject.as_bytes()).is_none()
-    {
-        return Err(ApiError::consumer_extension_invalid(format!(
-            "metadata levee.dead_letter is \"{subject}\", which no stream captures: create one for it first"
-        )));
-    }
+    // Only a request that names the whole stream makes a consumer span its partitions.
+    request.config.set_span(None);
+    let name = given.clone().unwrap_or_else(generate_name);
+    let info = create(cx, &led, request, (&name, given.as_ref())).await?;
+    Ok(cx.request.endpoint.success(&info))
+}
+
+/// The name of a consumer whose request has none.
+pub(super) fn generate_name() -> ConsumerName {
+    ConsumerName::parse(&nuid::generate(EPHEMERAL_NAME_CHARS)).expect("letters and digits")
+}
+
+/// Creates or updates a consumer. `given` is its name, unless that was generated.
+pub(super) async fn create(
+    cx: &Context<'_>,
+    led: &LeaderHandle,
+    request: ConsumerCreateRequest,
+    (name, given): (&ConsumerName, Option<&ConsumerName>),
+) -> Result<ConsumerInfo, ApiError> {
+    let action = request.action;
+    let (mut config, tier) = validated(cx, led, name, request)?;
     // Of two concurrent creates of one consumer, the second must see the first's deliver subject. A generated
     // name can't conflict.
-    let claim = match &given {
+    let claim = match given {
         Some(given) if config.is_push() => Some(led.leader.claim(given).ok_or_else(ApiError::not_available)?),
         _ => None,
     };
-    let moved = led.replica.read(|machine, _| {
-        let before = machine.consumer(&name)?.config();
-        let moves = before.is_push() && config.is_push() && before.deliver_subject != config.deliver_subject;
-        moves.then(|| (before.deliver_subject.clone(), before.deliver_group.clone()))
-    });
-    let router = cx.jetstream.server.router();
+    let default_max = admitted(cx, led, (name, &config), tier)?;
     let is_restarted = sourcing::is_restarted(&config);
-    if moved.filter(|_| !is_restarted).is_some_and(|(subject, group)| {
-        router.has_group_interest(cx.account, subject.as_bytes(), group.as_bytes())
-    }) {
-        return Err(ApiError::consumer_name_in_use());
-    }
-    let default_max =
-        led.replica.read(|machine, _| consumer_tiers::default_max(cx, machine, (&name, &config), tier))?;
     config.store_metadata();
     let command = StreamCommand::CreateConsumer {
         now: cx.jetstream.server.clock().now(),
         name: name.clone(),
         config: Box::new(config),
-        action: request.action,
+        action,
         default_max,
     };
     let decided = led.replica.propose(&command).await;
@@ -102,21 +85,21 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
                     name.as_str(),
                     Action::Create,
                 );
-                first_info(cx, &led, &name).await
+                first_info(cx, led, name).await
             }
             Ok(Reply::Consumer(_)) if is_restarted => {
-                sourcing::restart(cx, &led, &name).await?;
-                consumer_info::of(cx.jetstream, &led, &name)
+                sourcing::restart(cx, led, name).await?;
+                consumer_info::of(cx.jetstream, led, name)
             }
             Ok(Reply::Consumer(_)) => {
-                let info = consumer_info::of(cx.jetstream, &led, &name);
+                let info = consumer_info::of(cx.jetstream, led, name);
                 info.map(|info| {
-                    if is_from_earlier_attempt(&led, &name, &info) { before_deliveries(info) } else { info }
+                    if is_from_earlier_attempt(led, name, &info) { before_deliveries(info) } else { info }
                 })
             }
             Ok(Reply::Rejected(error)) => return Err(error),
             Ok(_) => return Err(ApiError::not_available()),
-            Err(error) => return Err(not_created(given.as_ref(), &error)),
+            Err(error) => return Err(not_created(given, &error)),
         };
     let mut info = info.ok_or_else(|| match given {
         Some(_) => ApiError::not_available(),
@@ -126,7 +109,63 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if let Some(config) = info.config.as_mut().filter(|config| config.sourcing) {
         led.replica.read(|machine, _| show_lineage(config, machine));
     }
-    Ok(cx.request.endpoint.success(&info))
+    Ok(info)
+}
+
+/// The requested configuration with its defaults, and the tier whose limits apply to it.
+pub(super) fn validated(
+    cx: &Context<'_>,
+    led: &LeaderHandle,
+    name: &ConsumerName,
+    request: ConsumerCreateRequest,
+) -> Result<(ConsumerConfig, usize), ApiError> {
+    let mut config = request.config;
+    stream_create::check_replicas(cx, config.num_replicas)?;
+    stream_create::check_wildcards(config.filter_subjects.iter())?;
+    // Apply validates too; here it can be pedantic, and a rejection costs no log entry.
+    let stream =
+        led.replica.read(|machine, _| machine.config().cloned()).ok_or_else(ApiError::not_available)?;
+    let adjust = Adjust::from_pedantic(request.pedantic);
+    let inactive_threshold = config.inactive_threshold;
+    let tier = consumer_tiers::tier_of(&cx.jetstream.server.accounts(), cx.account, &config, &stream);
+    let limits = cx.limits(tier);
+    config.apply_defaults_and_validate(&stream, &limits, adjust)?;
+    stream_create::check_partial_overlap(cx, &config.filter_subjects)?;
+    led.replica.read(|machine, _| {
+        let existing = machine.consumer(name).map(|ledger| ledger.config());
+        config.inherit_max_ack_pending(existing, &stream, &limits, adjust)
+    })?;
+    // Its default depends on whether there is a durable consumer of this name, which apply knows.
+    config.inactive_threshold = inactive_threshold;
+    if let Some(subject) = config.extensions()?.dead_letter
+        && cx.jetstream.server.directory().capturing(cx.account, subject.as_bytes()).is_none()
+    {
+        return Err(ApiError::consumer_extension_invalid(format!(
+            "metadata levee.dead_letter is \"{subject}\", which no stream captures: create one for it first"
+        )));
+    }
+    Ok((config, tier))
+}
+
+/// Checks what the log does not know: the subscribers, and the account's limit. Returns `default_max` for the command.
+pub(super) fn admitted(
+    cx: &Context<'_>,
+    led: &LeaderHandle,
+    (name, config): (&ConsumerName, &ConsumerConfig),
+    tier: usize,
+) -> Result<i64, ApiError> {
+    let moved = led.replica.read(|machine, _| {
+        let before = machine.consumer(name)?.config();
+        let moves = before.is_push() && config.is_push() && before.deliver_subject != config.deliver_subject;
+        moves.then(|| (before.deliver_subject.clone(), before.deliver_group.clone()))
+    });
+    let router = cx.jetstream.server.router();
+    if moved.filter(|_| !sourcing::is_restarted(config)).is_some_and(|(subject, group)| {
+        router.has_group_interest(cx.account, subject.as_bytes(), group.as_bytes())
+    }) {
+        return Err(ApiError::consumer_name_in_use());
+    }
+    led.replica.read(|machine, _| consumer_tiers::default_max(cx, machine, (name, config), tier))
 }
 
 /// The error for a failed create. Without an explicit name, one that may have committed is not retried: the
@@ -149,7 +188,7 @@ fn is_from_earlier_attempt(led: &LeaderHandle, name: &ConsumerName, info: &Consu
 
 /// A consumer's info as it was before its first delivery: watchers rely on `num_pending` covering all
 /// messages to come, and take zero for an empty bucket.
-fn before_deliveries(info: ConsumerInfo) -> ConsumerInfo {
+pub(super) fn before_deliveries(info: ConsumerInfo) -> ConsumerInfo {
     if info.delivered.consumer_seq == 0 {
         return info;
     }

@@ -10,6 +10,7 @@ use levee_protocol::ids::ConsumerName;
 use levee_replica::stream::LeaderHandle;
 
 use crate::api::context::{ApiResult, Context, removal_failed};
+use crate::api::spanning;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if !envelope::is_empty_request(cx.body) {
@@ -17,6 +18,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     }
     let led = cx.local_leader()?;
     let name = cx.consumer()?;
+    spanning::refuse_part(&led, &name)?;
     let now = cx.jetstream.server.clock().now();
     let command = StreamCommand::DeleteConsumer { now, name: name.clone(), incarnation: None };
     match led.replica.propose(&command).await {
@@ -32,7 +34,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
 
 /// Returns when the deleted consumer takes no more requests. The proposal resolves when its entry is applied, and the
 /// driver ends after that batch of entries.
-async fn driver_ended(led: &LeaderHandle, name: &ConsumerName) {
+pub(super) async fn driver_ended(led: &LeaderHandle, name: &ConsumerName) {
     loop {
         let moved = led.leader.moved();
         let is_recreated = || led.replica.read(|machine, _| machine.consumer(name).is_some());

@@ -5,14 +5,27 @@ use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::ConsumerPaused;
 use levee_protocol::api::{ApiError, ConsumerPauseRequest};
 use levee_protocol::command::StreamCommand;
+use levee_protocol::ids::ConsumerName;
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_replica::stream::LeaderHandle;
 
 use crate::api::context::{ApiResult, Context};
+use crate::api::spanning;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: ConsumerPauseRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let led = cx.local_leader()?;
     let name = cx.consumer()?;
+    spanning::refuse_part(&led, &name)?;
+    pause(cx, &led, &name, &request).await
+}
+
+pub(super) async fn pause(
+    cx: &Context<'_>,
+    led: &LeaderHandle,
+    name: &ConsumerName,
+    request: &ConsumerPauseRequest,
+) -> ApiResult {
     let now = cx.jetstream.server.clock().now();
     let until = request.pause_until.unwrap_or(Timestamp::ZERO);
     // The consumer uses the stream's clock, which may be ahead of the client's.
@@ -20,7 +33,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         StreamCommand::PauseConsumer { now, name: name.clone(), until: led.leader.clock().at(until) };
     let decided = led.replica.propose(&command).await;
     // The driver must observe the pause before the response reports it.
-    if let Some(driver) = led.leader.driver(&name) {
+    if let Some(driver) = led.leader.driver(name) {
         driver.apply_config(&led.replica);
     }
     match decided {

@@ -36,6 +36,7 @@ mod scrub;
 mod site;
 mod skip;
 mod sourcing;
+pub(crate) mod spanning;
 mod step_down;
 mod stream_create;
 mod stream_delete;
@@ -104,7 +105,9 @@ pub fn has_responder(jetstream: &Arc<JetStream>, account: &AccountName, subject:
     match request.endpoint {
         Endpoint::ConsumerNext => may_have_streams,
         Endpoint::DirectGet => {
-            may_have_streams && direct_get::is_readable(jetstream, account, request.stream)
+            may_have_streams
+                && (direct_get::is_readable(jetstream, account, request.stream)
+                    || jetstream.server.directory().partitions(account, request.stream).is_some())
         }
         _ => true,
     }
@@ -480,7 +483,10 @@ fn handler_node(jetstream: &JetStream, account: &AccountName, request: &Request<
                 Some(group) => at(jetstream.server.directory().leader(group)),
                 // The local meta state may lag behind the response to a create; the meta leader's is
                 // authoritative.
-                None => meta_handler_node(jetstream),
+                None => match spanning::handler_node(jetstream, account, request) {
+                    Some(node) => at(Some(node)),
+                    None => meta_handler_node(jetstream),
+                },
             }
         }
     }
@@ -504,6 +510,9 @@ async fn handle(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::cluster_required());
     }
     backup::check_whole(cx)?;
+    if let Some(stream) = spanning::addressed(cx.jetstream, cx.account, &cx.request) {
+        return Box::pin(spanning::handle(cx, &stream)).await;
+    }
     let partitions = partitioned::addressed(cx);
     if !partitions.is_empty() {
         return Box::pin(partitioned::handle(cx, partitions)).await;
@@ -629,6 +638,9 @@ fn stream_request(
     };
     let is_pull = request.endpoint == Endpoint::ConsumerNext;
     let Some(group) = found else {
+        if !is_pull && spanning::refuse_direct_get(jetstream, account, request.stream, batch.reply(item)) {
+            return Routed::Done;
+        }
         let reject = if is_pull { no_responders::reject_pull } else { no_responders };
         reject(jetstream.server.router(), account, batch.reply(item), batch.subject(item));
         return Routed::Done;

@@ -41,7 +41,8 @@ pub(super) async fn handle(cx: &Context<'_>, partitions: Vec<StreamAssignment>) 
         let mut infos = from_leaders(cx, &partitions).await;
         let unled: Vec<_> = partitions.iter().filter(|one| !infos.contains_key(&one.group)).collect();
         infos.extend(remote_info::from_replicas(&cx.jetstream.host, &unled).await);
-        let info = sum(infos, &partitions)?;
+        let mut info = sum(infos, &partitions)?;
+        super::spanning::count_once(cx, &mut info).await;
         return Ok(endpoint.success(&StreamDescribed { total: 0, offset: 0, limit: 0, info }));
     }
     if endpoint != Endpoint::StreamPurge {

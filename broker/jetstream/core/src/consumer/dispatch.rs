@@ -635,6 +635,7 @@ impl Dispatch {
             || old.deliver_subject != config.deliver_subject
             || old.deliver_group != config.deliver_group
             || old.rate_limit_bps != config.rate_limit_bps
+            || old.span().is_some() != config.span().is_some()
         {
             let reply_prefix = format!("$JS.FC.{}.{}.", self.stream_name, self.name);
             self.push = Some(Push::new(config, &reply_prefix, now));

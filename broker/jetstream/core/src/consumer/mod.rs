@@ -22,6 +22,7 @@
 //! | `archived` | ack state in an archive |
 //! | `carried` | a consumer as it travels to another site |
 //! | [`update`] | create or update: what may change, and the rules between consumers of one stream |
+//! | `span` | the parts of a consumer that spans partitions |
 //! | [`dispatch`] | the leader's half: the next delivery, or when to wake |
 //! | [`backlog`] | undelivered messages: the exact count, and the read-ahead buffer |
 //! | [`pending_scan`] | incremental counting of pending messages when that needs a long scan |
@@ -57,6 +58,7 @@ mod recent_deliveries;
 mod removed_subjects;
 pub mod settle;
 mod slots;
+pub(crate) mod span;
 mod start;
 pub mod update;
 mod waiting;

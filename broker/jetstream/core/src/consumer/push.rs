@@ -32,6 +32,9 @@ pub(crate) struct Push {
     pub(crate) bound: bool,
     /// Whether the subscribers have capacity for more messages.
     pub(crate) has_capacity: bool,
+    /// Whether deliveries and heartbeats report consumer sequences. Clients take a difference between the two for a lost
+    /// message, so the parts of a spanning consumer, which count separately, report 0 in both.
+    pub(crate) is_numbered: bool,
     heartbeat: Nanos,
     heartbeat_at: Timestamp,
     flow: Option<Flow>,
@@ -44,6 +47,7 @@ impl Push {
             subject: Bytes::copy_from_slice(config.deliver_subject.as_bytes()),
             bound: false,
             has_capacity: true,
+            is_numbered: config.span().is_none() || config.idle_heartbeat.is_zero(),
             heartbeat: config.idle_heartbeat,
             heartbeat_at: now.plus(config.idle_heartbeat),
             flow: config.flow_control.then(|| Flow::new(reply_prefix, now)),
@@ -110,6 +114,7 @@ impl Push {
         }
         self.heartbeat_at = now.plus(self.heartbeat);
         let stalled = self.flow.as_ref().and_then(|flow| flow.request.as_ref()).map(|asked| &asked.reply[..]);
+        let last = if self.is_numbered { last } else { Position::default() };
         Some(Notice::heartbeat(self.subject.clone(), last, stalled))
     }
 

@@ -284,7 +284,7 @@ pub(super) fn no_acks() -> ConsumerConfig {
 
 /// `to subject attempt.stream.consumer pending payload`, like the ack subject.
 fn message(delivery: &Delivery) -> String {
-    let Delivery { to, record, attempt, consumer_seq, pending } = delivery;
+    let Delivery { to, record, attempt, consumer_seq, pending, .. } = delivery;
     let text = |bytes: &Bytes| String::from_utf8(bytes.to_vec()).unwrap();
     let header = text(&record.header).replace("\r\n", "|");
     let (to, subject, payload) = (text(to), text(&record.subject), text(&record.payload));

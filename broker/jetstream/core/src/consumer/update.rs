@@ -14,6 +14,7 @@ use levee_protocol::subject::{Filter, Trie, find_collision};
 use levee_protocol::time::Timestamp;
 
 use crate::consumer::ledger::{Ledger, parse_filters};
+use crate::consumer::span;
 use crate::consumer::start::initial_ack_state;
 use crate::stream::retention::only_copies;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
@@ -55,15 +56,25 @@ pub fn create_or_update(
     stream: &StreamMachine,
     view: &dyn MessageView,
 ) -> Result<Creation, ReadFailed> {
-    let existing = consumers.get(request.name);
     let Some(stream_config) = stream.config() else {
         return Ok(Creation::Rejected(ApiError::stream_not_found()));
     };
-    let config = match check(request, consumers, stream_config, stream.level()) {
+    let checked = check(request, consumers, stream_config, stream.level());
+    creation(request, checked, stream, view)
+}
+
+/// What follows from the configuration to store.
+pub(crate) fn creation(
+    request: CreateRequest<'_>,
+    checked: Result<ConsumerConfig, ApiError>,
+    stream: &StreamMachine,
+    view: &dyn MessageView,
+) -> Result<Creation, ReadFailed> {
+    let config = match checked {
         Ok(config) => config,
         Err(error) => return Ok(Creation::Rejected(error)),
     };
-    if let Some(existing) = existing {
+    if let Some(existing) = stream.consumer(request.name) {
         let unchanged = existing.config == config;
         return Ok(if unchanged { Creation::Unchanged } else { Creation::Updated(Box::new(config)) });
     }
@@ -115,6 +126,9 @@ pub(crate) fn check(
         }
     }
     config.store_metadata();
+    if let Some(part) = existing.and_then(|part| Some((part, span::state_of(part, stream_config, level)?))) {
+        config = span::requested(config, part, stream_config)?;
+    }
     match (existing, request.action) {
         (Some(existing), ConsumerCreateAction::Create) if existing.config != config => {
             return Err(ApiError::consumer_already_exists());
@@ -133,7 +147,7 @@ pub(crate) fn check(
 }
 
 /// Rejects changes to immutable fields, in the order and with the texts of NATS.
-fn check_changes(old: &ConsumerConfig, new: &ConsumerConfig) -> Result<(), ApiError> {
+pub(super) fn check_changes(old: &ConsumerConfig, new: &ConsumerConfig) -> Result<(), ApiError> {
     let fixed =
         |field: &str| Err(ApiError::consumer_create_failed(format_args!("{field} can not be updated")));
     if old.deliver_policy != new.deliver_policy {
@@ -178,7 +192,7 @@ fn check_changes(old: &ConsumerConfig, new: &ConsumerConfig) -> Result<(), ApiEr
 }
 
 /// Rejects extension changes that would break the rules under which in-flight messages were delivered.
-fn check_extensions(existing: &Ledger, new: &ConsumerConfig) -> Result<(), ApiError> {
+pub(super) fn check_extensions(existing: &Ledger, new: &ConsumerConfig) -> Result<(), ApiError> {
     let (old, new) = (existing.config.extensions().unwrap_or_default(), new.extensions()?);
     if old.key != new.key {
         let why = "metadata levee.key can not be updated: create another consumer";
@@ -212,7 +226,7 @@ fn check_consumer_limit(
 }
 
 /// Every message of a work queue has exactly one consumer, besides those of mirrors and sources.
-fn check_work_queue(
+pub(super) fn check_work_queue(
     name: &ConsumerName,
     config: &ConsumerConfig,
     consumers: &BTreeMap<ConsumerName, Ledger>,

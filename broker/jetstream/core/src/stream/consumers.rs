@@ -1,6 +1,6 @@
 //! Consumer lifecycle: consumers are created, updated and deleted by commands in their stream's log.
 
-use levee_protocol::api::{ApiError, ConsumerConfig, DeliverPolicy};
+use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, DeliverPolicy, SpanState};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;
 
@@ -10,21 +10,76 @@ use super::reads::Reads;
 use super::state::Settings;
 use super::view::{MessageView, ReadFailed};
 use super::{StreamMachine, retention};
-use crate::consumer::{CreateRequest, Creation, Ledger, create_or_update};
+use crate::consumer::{CreateRequest, Creation, Ledger, create_or_update, span, update};
 
 impl StreamMachine {
+    /// The state of a consumer, if it is a part of one that spans partitions.
+    #[must_use]
+    pub fn span(&self, name: &ConsumerName) -> Option<SpanState> {
+        span::state_of(self.consumers.get(name)?, self.config()?, self.level)
+    }
+
+    /// Whether a create request would change anything now, or why it would be rejected.
+    pub fn would_change_consumer(&self, request: CreateRequest<'_>) -> Result<bool, ApiError> {
+        let stream = self.config().ok_or_else(ApiError::not_available)?;
+        let config = update::check(request, &self.consumers, stream, self.level)?;
+        Ok(self.consumers.get(request.name).is_none_or(|existing| *existing.config() != config))
+    }
+
     pub(super) fn create_consumer(
         &mut self,
         settings: &Settings,
         request: CreateRequest<'_>,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
-        let name = request.name.clone();
+        let creation = create_or_update(request, &self.consumers, self, view)?;
+        self.store_consumer(settings, request.name.clone(), creation, view)
+    }
+
+    pub(super) fn copy_consumer(
+        &mut self,
+        settings: &Settings,
+        (name, config): (&ConsumerName, &ConsumerConfig),
+        log_index: u64,
+        view: &dyn MessageView,
+    ) -> Result<Outcome, ReadFailed> {
+        let action = ConsumerCreateAction::CreateOrUpdate;
+        let request = CreateRequest { name, config, action, default_max: 0, log_index, now: self.clock };
+        let checked = span::copied((name, config), &self.consumers, &settings.config, self.level);
+        let creation = update::creation(request, checked, self, view)?;
+        self.store_consumer(settings, name.clone(), creation, view)
+    }
+
+    pub(super) fn advance_consumer(
+        &mut self,
+        name: &ConsumerName,
+        incarnation: u64,
+        state: SpanState,
+    ) -> Outcome {
+        let is_meant =
+            |ledger: &&mut Ledger| ledger.incarnation() == incarnation && ledger.config().span().is_some();
+        let Some(ledger) = self.consumers.get_mut(name).filter(is_meant) else {
+            return Outcome::reply(Reply::Rejected(ApiError::consumer_not_found()));
+        };
+        ledger.advance_span(state);
+        self.dirty_consumers.insert(name.clone());
+        let mut outcome = Outcome::reply(Reply::None);
+        outcome.events.push(Event::ConsumerUpdated { name: name.clone() });
+        outcome
+    }
+
+    fn store_consumer(
+        &mut self,
+        settings: &Settings,
+        name: ConsumerName,
+        creation: Creation,
+        view: &dyn MessageView,
+    ) -> Result<Outcome, ReadFailed> {
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
         let mut created = false;
         let mut changed = true;
-        match create_or_update(request, &self.consumers, self, view)? {
+        match creation {
             Creation::Rejected(error) => return Ok(Outcome::reply(Reply::Rejected(error))),
             Creation::Unchanged => changed = false,
             Creation::Created(ledger) => {

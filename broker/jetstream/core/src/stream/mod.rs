@@ -206,6 +206,8 @@ impl StreamMachine {
             StreamCommand::Purge { .. }
             | StreamCommand::DeleteMessage { .. }
             | StreamCommand::EraseMessage { .. }
+            | StreamCommand::CopyConsumer { .. }
+            | StreamCommand::AdvanceConsumer { .. }
                 if settings.is_frozen =>
             {
                 Ok(Outcome::reply(Reply::Rejected(self.frozen_error())))
@@ -236,6 +238,12 @@ impl StreamMachine {
                 let (action, default_max) = (*action, *default_max);
                 let request = CreateRequest { name, config, action, default_max, log_index, now: self.clock };
                 self.create_consumer(&settings, request, view)
+            }
+            StreamCommand::CopyConsumer { name, config, .. } => {
+                self.copy_consumer(&settings, (name, config), log_index, view)
+            }
+            StreamCommand::AdvanceConsumer { name, incarnation, state, .. } => {
+                Ok(self.advance_consumer(name, *incarnation, *state))
             }
             StreamCommand::DeleteConsumer { name, incarnation, .. } => {
                 self.delete_consumer(&settings, (name, *incarnation), view)

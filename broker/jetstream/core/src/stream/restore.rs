@@ -72,6 +72,8 @@ impl StreamMachine {
             | StreamCommand::SkipLost { .. }
             | StreamCommand::Tick { .. }
             | StreamCommand::CreateConsumer { .. }
+            | StreamCommand::CopyConsumer { .. }
+            | StreamCommand::AdvanceConsumer { .. }
             | StreamCommand::DeleteConsumer { .. }
             | StreamCommand::Progress(_)
             | StreamCommand::PauseConsumer { .. }

@@ -545,6 +545,9 @@ impl<H: Host> Driver<H> {
     /// Proposes deleting this incarnation of the consumer. The result arrives as a stream event; the
     /// dispatcher retries if none does.
     fn delete_inactive(&self, replica: &H::Replica) {
+        if replica.read(|machine, _| machine.span(&self.name).is_some()) {
+            return self.cx.host.on_inactive_part(&self.name);
+        }
         let incarnation = Some(lock(&self.dispatch).incarnation());
         let command =
             StreamCommand::DeleteConsumer { now: self.cx.clock.now(), name: self.name.clone(), incarnation };
@@ -717,7 +720,7 @@ impl<H: Host> Driver<H> {
             consumer: self.name.as_str(),
             attempt: delivery.attempt,
             stream_seq: record.seq,
-            consumer_seq: delivery.consumer_seq,
+            consumer_seq: if delivery.is_numbered { delivery.consumer_seq } else { 0 },
             timestamp: record.timestamp,
             pending: delivery.pending,
         }

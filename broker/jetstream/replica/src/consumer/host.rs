@@ -52,6 +52,9 @@ pub trait Host: Send + Sync + 'static {
     /// Reports that a consumer was deleted, alone or with its stream.
     fn on_deleted(&self, consumer: &ConsumerName);
 
+    /// Reports, about once a second, that a part of a spanning consumer is inactive. Its other parts may be in use.
+    fn on_inactive_part(&self, consumer: &ConsumerName);
+
     /// Reports that the acks with these reply subjects are applied, and are about to be confirmed.
     fn on_acks_applied(&self, _replies: &[Bytes]) {}
 

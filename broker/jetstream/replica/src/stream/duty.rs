@@ -7,6 +7,7 @@ use std::sync::Arc;
 use levee_broker_core::stream::Event;
 use levee_meta::server::Server;
 use levee_protocol::api::StreamInfo;
+use levee_protocol::ids::ConsumerName;
 use parking_lot::RwLock;
 
 use crate::released::ReceiverControl;
@@ -23,6 +24,9 @@ pub trait Duty: Any + Send + Sync {
 
     /// Handles the events of one batch of applied entries. It must not block.
     fn on_events(&self, _events: &[Event]) {}
+
+    /// A part of a spanning consumer is inactive. It must not block.
+    fn on_inactive_part(&self, _consumer: &ConsumerName) {}
 
     /// Adds its status to the stream's info.
     fn describe(&self, _server: &Server, _info: &mut StreamInfo) {}

@@ -95,6 +95,8 @@ pub struct Ingest {
     is_waiting: AtomicBool,
     /// Set once the stream's log is known to have a configuration.
     is_configured: AtomicBool,
+    /// Set while a new partition waits for its consumers.
+    is_held: AtomicBool,
     /// Commit progress of the stream's standbys in other sites.
     pub standbys: Standbys,
     /// Notified when a standby has committed more.
@@ -172,6 +174,7 @@ impl Ingest {
             deferred: AtomicUsize::new(0),
             is_waiting: AtomicBool::new(false),
             is_configured: AtomicBool::new(replica.read(|machine, _| machine.config().is_some())),
+            is_held: AtomicBool::new(false),
             standbys: Standbys::default(),
             confirmed: Notify::new(),
             republishing: Arc::default(),

@@ -8,6 +8,7 @@
 //! |---|---|---|---|---|---|
 //! | refused before the log by | a standby | a standby or fence | a standby or fence | | |
 //! | refused while zero-loss mode has no standby | yes | yes | yes | | |
+//! | refused while a new partition waits for its consumers | yes | yes | yes | | |
 //! | valid only in the leader's term | | yes | | | |
 //! | a drain refuses or awaits its copies | in the composer | it has none in streams | yes | yes | |
 //! | republished | by the composer | yes | yes | yes | |
@@ -88,6 +89,9 @@ impl<'a> Writer<'a> {
         let stream = replica.assignment();
         match self {
             Self::Publishes(ingest) | Self::Runs(ingest) | Self::Internal(ingest, _) => {
+                if ingest.is_held() {
+                    return Err(ApiError::not_available());
+                }
                 ingest.check_sync_site(replica, &stream.config)?;
             }
             Self::Leader(_) | Self::Replay => {}

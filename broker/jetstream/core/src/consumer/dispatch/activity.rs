@@ -41,6 +41,14 @@ impl Dispatch {
         requests.chain(self.held.iter().map(|held| &held.delivery.to)).chain(queued)
     }
 
+    /// Whether the consumer has been unused for its threshold, as of the last check of its clients.
+    #[must_use]
+    pub fn is_inactive(&self, now: Timestamp) -> bool {
+        let threshold = self.config.inactive_threshold;
+        let has_client = !self.waiting.is_empty() || self.push.as_ref().is_some_and(|push| push.bound);
+        !has_client && !threshold.is_zero() && self.used_until().plus(threshold) <= now
+    }
+
     pub(super) fn check_activity(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
         self.bind(interest, now);
         let in_use = match &self.push {

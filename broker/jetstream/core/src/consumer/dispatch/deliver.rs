@@ -299,7 +299,8 @@ impl Dispatch {
             }
         }
         let Recipient { to, size, follows } = to;
-        let delivery = Delivery { to, record, attempt: attempt.into(), consumer_seq, pending };
+        let is_numbered = self.push.as_ref().is_none_or(|push| push.is_numbered);
+        let delivery = Delivery { to, record, attempt: attempt.into(), consumer_seq, is_numbered, pending };
         if self.keyed.is_some() {
             let follows = follows.into_iter().collect();
             self.held_bytes += size;

@@ -33,6 +33,8 @@ pub struct Delivery {
     pub attempt: u64,
     /// The consumer sequence of the delivery.
     pub consumer_seq: u64,
+    /// Whether the ack subject has the consumer sequence, and not 0.
+    pub is_numbered: bool,
     /// Matching messages not delivered yet, after this one.
     pub pending: u64,
 }

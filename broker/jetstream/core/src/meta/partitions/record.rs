@@ -31,11 +31,21 @@ pub struct PartitionedStream {
     /// The partitions whose configuration or role is not the stream's.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub differing: Vec<u32>,
+    /// The highest group that it began with. Later partitions were added to a stream that may have had consumers.
+    #[serde(default)]
+    pub last_original: Option<GroupId>,
 }
 
 impl PartitionedStream {
-    fn new(account: AccountName, created: Timestamp) -> Self {
-        Self { account, config: StreamConfig::default(), created, groups: Vec::new(), differing: Vec::new() }
+    fn new(account: AccountName, created: Timestamp, last_original: Option<GroupId>) -> Self {
+        Self {
+            account,
+            config: StreamConfig::default(),
+            created,
+            groups: Vec::new(),
+            differing: Vec::new(),
+            last_original,
+        }
     }
 
     /// The name without a partition's suffix.
@@ -190,7 +200,8 @@ impl MetaMachine {
             own.set_topic_born(config.topic_born());
             own != config
         };
-        let mut stream = old.unwrap_or_else(|| PartitionedStream::new(account.clone(), created));
+        let last = partitions.values().map(|one| one.group).max();
+        let mut stream = old.unwrap_or_else(|| PartitionedStream::new(account.clone(), created, last));
         stream.groups =
             (0..config.partition_count()).map(|index| Some(partitions.get(&index)?.group)).collect();
         stream.differing =

@@ -10,6 +10,12 @@ use crate::consumer::Context;
 use crate::consumer::host::Host;
 
 impl<H: Host> Driver<H> {
+    /// Whether the consumer has been unused for its `inactive_threshold`.
+    pub fn is_inactive(&self) -> bool {
+        let dispatch = lock(&self.dispatch);
+        self.inbox.lock().requests.is_empty() && dispatch.is_inactive(self.cx.clock.now())
+    }
+
     /// The reply subjects of the requests that are not served yet.
     pub(in crate::consumer) fn waiting_inboxes(&self) -> Vec<Bytes> {
         // A turn moves requests from the inbox to the dispatcher under this lock.

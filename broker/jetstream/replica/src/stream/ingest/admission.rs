@@ -77,7 +77,7 @@ impl Ingest {
         (node, ticket): (NodeId, Ticket),
         arrival: Arrival,
     ) -> Admission {
-        if !self.is_configured() {
+        if !self.is_configured() || self.is_held() {
             return Admission::Returned;
         }
         let batch = self.without_refused_batches(account, batch);
@@ -95,6 +95,21 @@ impl Ingest {
         }
         queue.push(account, batch, arrival, Origin::Tracked { node, token: ticket.token });
         Admission::Queued
+    }
+
+    /// Takes no message until [`Self::open`]. Forwarders keep theirs and retry, as they do without a leader.
+    pub fn hold(&self) {
+        self.is_held.store(true, Ordering::Release);
+    }
+
+    /// Ends a [`Self::hold`].
+    pub fn open(&self) {
+        self.is_held.store(false, Ordering::Release);
+    }
+
+    /// Whether a [`Self::hold`] is in effect.
+    pub fn is_held(&self) -> bool {
+        self.is_held.load(Ordering::Acquire)
     }
 
     /// The first leader of a new stream serves before it has adopted the configuration. A publish would then fail

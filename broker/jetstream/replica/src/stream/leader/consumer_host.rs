@@ -113,6 +113,12 @@ impl Host for ConsumerHost {
         }
     }
 
+    fn on_inactive_part(&self, consumer: &ConsumerName) {
+        if let Some(leader) = self.leader.upgrade() {
+            leader.duties.iter().for_each(|duty| duty.on_inactive_part(consumer));
+        }
+    }
+
     fn request_rebuild(&self) {
         if let Some(leader) = self.leader.upgrade() {
             leader.rebuild();

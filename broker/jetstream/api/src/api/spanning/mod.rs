@@ -1,0 +1,268 @@
+//! Consumers that span the partitions of a stream (decision 111). Feature level 4.
+//!
+//! Each partition has an ordinary consumer, its *part*, and the first partition's part is the definition. A request changes only
+//! the definition. The leaders then make the other parts match it, so a crash at any point leaves work that the next leader
+//! finds in the logs.
+//!
+//! | file | contents |
+//! |---|---|
+//! | this one | routes requests, and handles those that change a consumer |
+//! | `info` | info, list and names, with the sums of the parts |
+//! | `parts` | the RPC to a partition's leader, and its handler |
+//! | `duty` | the task of each partition's leader, and the hold on the publishes of a new partition |
+//! | `coordinator` | the first partition's side: completes creations and deletions, and expires consumers |
+//! | `copying` | the other partitions' side: copies the definitions |
+
+mod coordinator;
+mod copying;
+mod duty;
+mod info;
+mod parts;
+
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use levee_broker_core::stream::Reply;
+use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::response::{ConsumerReset, Done};
+use levee_protocol::api::{
+    ApiError, ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest,
+    Endpoint, Request, RetentionPolicy, SpanState, StreamConfig,
+};
+use levee_protocol::command::StreamCommand;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{AccountName, ConsumerName, NodeId, Seq};
+use levee_replica::stream::LeaderHandle;
+use levee_router::MessageRef;
+
+pub(crate) use self::duty::register_duty;
+pub(super) use self::info::count_once;
+pub(crate) use self::parts::register_rpcs;
+use self::parts::{CALLS_MAX, Operation, Partitioned, Verdict};
+use crate::JetStream;
+use crate::api::context::{ApiResult, Context, non_retryable, removal_failed};
+use crate::api::{consumer_create, consumer_pause};
+
+/// The stream, if a request is about the consumers of a partitioned one.
+pub(super) fn addressed(
+    jetstream: &JetStream,
+    account: &AccountName,
+    request: &Request<'_>,
+) -> Option<Partitioned> {
+    let is_served = changes_definition(request.endpoint)
+        || matches!(
+            request.endpoint,
+            Endpoint::ConsumerInfo
+                | Endpoint::ConsumerNames
+                | Endpoint::ConsumerList
+                | Endpoint::ConsumerReset
+        );
+    if !is_served || jetstream.server.directory().group(account, request.stream).is_some() {
+        return None;
+    }
+    Partitioned::find(jetstream, account, request.stream)
+}
+
+fn changes_definition(endpoint: Endpoint) -> bool {
+    matches!(
+        endpoint,
+        Endpoint::ConsumerCreate
+            | Endpoint::ConsumerDurableCreate
+            | Endpoint::ConsumerDelete
+            | Endpoint::ConsumerPause
+    )
+}
+
+/// The node for such a request. Any node can read the parts, and so answer a create that changes nothing.
+pub(super) fn handler_node(
+    jetstream: &JetStream,
+    account: &AccountName,
+    request: &Request<'_>,
+) -> Option<NodeId> {
+    let first =
+        addressed(jetstream, account, request)?.first().filter(|_| changes_definition(request.endpoint));
+    Some(
+        first
+            .and_then(|first| jetstream.server.directory().leader(first))
+            .unwrap_or_else(|| jetstream.nodes.node()),
+    )
+}
+
+pub(super) async fn handle(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
+    match cx.request.endpoint {
+        Endpoint::ConsumerInfo => info::one(cx, stream).await,
+        Endpoint::ConsumerNames => info::names(cx, stream).await,
+        Endpoint::ConsumerList => info::list(cx, stream).await,
+        Endpoint::ConsumerDelete => delete(cx, stream).await,
+        Endpoint::ConsumerPause => pause(cx, stream).await,
+        Endpoint::ConsumerReset => reset(cx, stream).await,
+        _ => create(cx, stream).await,
+    }
+}
+
+/// Every partition checks the request first, because it may have consumers of its own that conflict with it.
+async fn create(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
+    let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let given = request.bind(&cx.request)?;
+    request.config.check_spanning(&stream.config)?;
+    request.config = request.config.for_part(SpanState::Creating, None);
+    let name = given.clone().unwrap_or_else(consumer_create::generate_name);
+    let check = Operation::Check(name.clone(), Box::new(request.clone()));
+    let (mut first, mut others) = (None, Vec::new());
+    for (index, verdict) in stream.call_all::<Verdict>(cx.jetstream, &check).await {
+        let verdict = match verdict {
+            Err(error) if error == ApiError::not_available() => None,
+            verdict => Some(verdict?),
+        };
+        if index == 0 { first = verdict } else { others.push(verdict) }
+    }
+    let is_same = |verdict: &Option<Verdict>| matches!(verdict, Some(Verdict::Same(_)));
+    // Workers repeat their create when they start, and a partition without a leader must not keep them from the others.
+    let is_done = match first {
+        Some(Verdict::Same(SpanState::Active)) => {
+            others.iter().all(|other| other.is_none() || is_same(other))
+        }
+        Some(_) => false,
+        None => !others.is_empty() && others.iter().all(is_same),
+    };
+    if is_done {
+        return Ok(cx.request.endpoint.success(&info::of(cx, stream, &name).await?));
+    }
+    if first.is_none_or(|first| first == Verdict::Deleting) || others.contains(&None) {
+        return Err(ApiError::not_available());
+    }
+    if first == Some(Verdict::Local) {
+        request.action = ConsumerCreateAction::CreateOrUpdate;
+    }
+    let led = definitions(cx, stream)?;
+    let created = consumer_create::create(cx, &led, request, (&name, given.as_ref())).await;
+    let copied = duty::propagate(&led, &name).await;
+    created?;
+    let info = match copied {
+        Ok(()) => info::of(cx, stream, &name).await,
+        Err(error) => Err(error),
+    };
+    let info = info.map_err(|error| match given {
+        Some(_) => error,
+        None => {
+            non_retryable(&format!("consumer '{name}' was created, but not every partition has confirmed it"))
+        }
+    })?;
+    let is_new = first == Some(Verdict::Absent) && others.iter().all(|other| *other == Some(Verdict::Absent));
+    Ok(cx.request.endpoint.success(&if is_new { consumer_create::before_deliveries(info) } else { info }))
+}
+
+/// The consumer is gone once its definition says so. A partition without a leader deletes its part later.
+async fn delete(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
+    if !envelope::is_empty_request(cx.body) {
+        return Err(ApiError::not_empty_request());
+    }
+    let (led, name) = (definitions(cx, stream)?, cx.consumer()?);
+    let (now, incarnation) = (cx.jetstream.server.clock().now(), incarnation(&led, &name)?);
+    let command =
+        StreamCommand::AdvanceConsumer { now, name: name.clone(), incarnation, state: SpanState::Deleting };
+    let decided = led.replica.propose(&command).await;
+    let _ = duty::propagate(&led, &name).await;
+    match decided {
+        Ok(Reply::Rejected(error)) => Err(error),
+        Ok(_) => Ok(cx.request.endpoint.success(&Done::OK)),
+        Err(error) => Err(removal_failed(&error)),
+    }
+}
+
+async fn pause(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
+    let request: ConsumerPauseRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let (led, name) = (definitions(cx, stream)?, cx.consumer()?);
+    incarnation(&led, &name)?;
+    let response = consumer_pause::pause(cx, &led, &name, &request).await;
+    let copied = duty::propagate(&led, &name).await;
+    response.and_then(|response| copied.map(|()| response))
+}
+
+/// Each part goes back to its own ack floor.
+async fn reset(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
+    let request: ConsumerResetRequest = envelope::parse_request(cx.body, Strictness::Lenient)?;
+    if request.seq > 0 {
+        return Err(ApiError::needs_one_sequence("a reset to a sequence", cx.request.stream));
+    }
+    let name = cx.consumer()?;
+    info::of(cx, stream, &name).await?;
+    let operation = Operation::Reset(name.clone());
+    // Not retried: a second reset would redeliver what was delivered since.
+    let calls: Vec<_> =
+        stream.groups().map(|group| parts::call_once::<()>(cx.jetstream, group, &operation)).collect();
+    let resets: Vec<_> = futures::stream::iter(calls).buffer_unordered(CALLS_MAX).collect().await;
+    let incomplete = || non_retryable("the consumer may have been reset in some partitions");
+    if resets.iter().any(Result::is_err) {
+        return Err(incomplete());
+    }
+    let info = info::of(cx, stream, &name).await.map_err(|_| incomplete())?;
+    let reset_seq: Seq = info.ack_floor.stream_seq.next();
+    Ok(cx.request.endpoint.success(&ConsumerReset { info, reset_seq }))
+}
+
+/// The first partition, if this node leads it.
+fn definitions(cx: &Context<'_>, stream: &Partitioned) -> Result<LeaderHandle, ApiError> {
+    let missing = || non_retryable("the stream's first partition, which defines its consumers, is missing");
+    cx.jetstream.host.local_leader(stream.first().ok_or_else(missing)?).ok_or_else(ApiError::not_available)
+}
+
+/// The incarnation of a definition that is not being deleted.
+fn incarnation(led: &LeaderHandle, name: &ConsumerName) -> Result<u64, ApiError> {
+    led.replica.read(|machine, _| {
+        let exists = machine.span(name).is_some_and(|state| state != SpanState::Deleting);
+        let ledger = machine.consumer(name).filter(|_| exists);
+        ledger.map(|ledger| ledger.incarnation()).ok_or_else(ApiError::consumer_not_found)
+    })
+}
+
+/// Refuses a request that names one partition, and would make a part differ from the others.
+pub(super) fn refuse_part(led: &LeaderHandle, name: &ConsumerName) -> Result<(), ApiError> {
+    let is_part = led.replica.read(|machine, _| machine.span(name).is_some());
+    let assignment = led.replica.assignment();
+    match assignment.partition().filter(|_| is_part) {
+        Some(partition) => Err(ApiError::consumer_spans_partitions(name, partition.stream)),
+        None => Ok(()),
+    }
+}
+
+/// Answers a direct get with the reason, if it names a partitioned stream.
+pub(super) fn refuse_direct_get(
+    jetstream: &Arc<JetStream>,
+    account: &AccountName,
+    stream: &str,
+    to: &[u8],
+) -> bool {
+    let is_partitioned = jetstream.server.directory().partitions(account, stream).is_some();
+    if is_partitioned && !to.is_empty() {
+        let header =
+            format!("NATS/1.0 408 {}\r\n\r\n", ApiError::needs_one_sequence("a get", stream).description);
+        let status = MessageRef { subject: to, header: header.as_bytes(), ..MessageRef::default() };
+        jetstream.server.router().send_one(account, to, status);
+    }
+    is_partitioned
+}
+
+/// Refuses to add partitions that would drop the messages of a consumer that was created on single partitions.
+pub(super) async fn check_growth(cx: &Context<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+    let grows = |stream: &Partitioned| config.partition_count() > stream.config.partition_count();
+    let whole = config.whole_name();
+    let stream = Partitioned::find(cx.jetstream, cx.account, whole);
+    let Some(stream) = stream.filter(|stream| config.retention == RetentionPolicy::Interest && grows(stream))
+    else {
+        return Ok(());
+    };
+    for (index, names) in stream.call_all::<parts::Names>(cx.jetstream, &Operation::Names).await {
+        if let Some(name) = names?.local.first() {
+            return Err(ApiError::stream_invalid_config(format_args!(
+                "new partitions would drop the messages for consumer {name} of {whole}~{index}; create it on {whole} first, which keeps its positions"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Whether the cluster has spanning consumers.
+fn is_supported(level: FeatureLevel) -> bool {
+    level >= FeatureLevel::V4
+}
