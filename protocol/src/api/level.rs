@@ -75,10 +75,11 @@ impl StreamConfig {
         store(&mut self.metadata, level);
     }
 
-    /// A copy with the response-only metadata keys. List responses use the stored form.
+    /// A copy with the response-only metadata keys, and the sources as they were configured. List responses use the stored form.
     #[must_use]
     pub fn shown(&self) -> Self {
         let mut shown = self.clone();
+        shown.fold_sources();
         show(&mut shown.metadata);
         shown
     }

@@ -4,6 +4,7 @@
 mod compaction;
 mod partitions;
 mod run;
+mod sources;
 mod whole;
 
 pub use self::compaction::Compaction;

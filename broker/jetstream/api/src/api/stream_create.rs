@@ -132,6 +132,7 @@ fn check_level_3_metadata(cx: &Context<'_>, config: &StreamConfig) -> Result<(),
 /// Validates against the existing streams that this one mirrors or sources: a mirror serves direct gets if
 /// its origin allows them, and there must be no cycle.
 fn check_origins(cx: &Context<'_>, config: &mut StreamConfig, adjust: Adjust) -> Result<(), ApiError> {
+    cx.jetstream.nodes.meta().read(|machine| machine.expand_sources(cx.account, config));
     let find = |origin: &StreamSource| {
         let name = StreamName::parse(&origin.name).ok().filter(|_| origin.external.is_none())?;
         cx.jetstream
@@ -157,7 +158,10 @@ fn check_origins(cx: &Context<'_>, config: &mut StreamConfig, adjust: Adjust) ->
     if let Some(origin) =
         near.find(|origin| cx.jetstream.server.directory().partitions(cx.account, &origin.name).is_some())
     {
-        return Err(ApiError::stream_is_partitioned(&origin.name));
+        return Err(match (origin.opt_start_seq, &config.mirror) {
+            (1.., None) => ApiError::needs_one_sequence("a start sequence", &origin.name),
+            _ => ApiError::stream_is_partitioned(&origin.name),
+        });
     }
     cx.jetstream.nodes.meta().read(|machine| machine.check_cycle(cx.account, config, domain))
 }

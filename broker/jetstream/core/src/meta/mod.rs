@@ -174,6 +174,12 @@ impl MetaMachine {
         };
         self.number_nodes();
         self.refresh_partitioned();
+        if let MetaCommand::CreateStream { account, .. }
+        | MetaCommand::UpdateStream { account, .. }
+        | MetaCommand::ChangeRole { account, .. } = command
+        {
+            self.follow_partitioned_sources(account);
+        }
         answer.unwrap_or_else(MetaReply::Rejected)
     }
 
