@@ -13,7 +13,7 @@ use levee_events::json::convert;
 use levee_events::resource::{Bus, HookSpec, Trigger, TypeSpec};
 use levee_meta::Meta;
 use levee_meta::resources;
-use levee_protocol::ids::{AccountName, StreamName};
+use levee_protocol::ids::AccountName;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -139,8 +139,9 @@ impl Snapshot {
 }
 
 fn standby_of(meta: &Meta, account: &AccountName, node: &BusNode) -> Option<String> {
-    let stream = StreamName::parse(&node.bus.value.rules.stream).ok()?;
-    meta.read(|meta| meta.stream(account, &stream)?.config.standby_of().map(str::to_owned))
+    meta.read(|meta| {
+        meta.whole_config(account, &node.bus.value.rules.stream)?.standby_of().map(str::to_owned)
+    })
 }
 
 #[derive(Clone)]

@@ -2,6 +2,7 @@
 //! series of a bus end when it is deleted, and those of a trigger also when it moves to another server.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use levee_protocol::ids::AccountName;
 use levee_runtime::metric_scope::{Family, MetricScope};
@@ -88,8 +89,8 @@ pub(crate) struct TriggerMetrics {
     pub(crate) dropped: Counter,
     pub(crate) retried: Counter,
     pub(crate) dead_lettered: Counter,
-    pub(crate) in_flight: Gauge,
-    pub(crate) lag: Gauge,
+    pub(crate) in_flight: Summand,
+    pub(crate) lag: Summand,
     /// Events whose subject the author may not read.
     pub(crate) withheld: Counter,
     pub(crate) suspended: Gauge,
@@ -105,11 +106,33 @@ impl TriggerMetrics {
             dropped: events("dropped"),
             retried: events("retried"),
             dead_lettered: events("dead_lettered"),
-            in_flight: scope.gauge(IN_FLIGHT),
-            lag: scope.gauge(LAG),
+            in_flight: Summand::of(scope.gauge(IN_FLIGHT)),
+            lag: Summand::of(scope.gauge(LAG)),
             withheld: events("withheld"),
             suspended: scope.gauge(SUSPENDED),
             _scope: scope,
         }
+    }
+}
+
+/// One dispatcher's share of a gauge. A server may dispatch a trigger for several partitions.
+pub(crate) struct Summand {
+    gauge: Gauge,
+    own: AtomicU64,
+}
+
+impl Summand {
+    fn of(gauge: Gauge) -> Self {
+        Self { gauge, own: AtomicU64::new(0) }
+    }
+
+    pub(crate) fn set(&self, value: u64) {
+        self.gauge.increment(value as f64 - self.own.swap(value, Ordering::Relaxed) as f64);
+    }
+}
+
+impl Drop for Summand {
+    fn drop(&mut self) {
+        self.set(0);
     }
 }

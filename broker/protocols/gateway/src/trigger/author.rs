@@ -104,7 +104,7 @@ pub(super) async fn watch_author(
                 && let Ok(info) =
                     consumer::info(&access.own_client(account), route.stream(), &route.consumer).await
             {
-                progress.metrics.lag.set((info.num_pending + info.num_ack_pending) as f64);
+                progress.metrics.lag.set(info.num_pending + info.num_ack_pending);
             }
             tokio::time::sleep(wait).await;
         };

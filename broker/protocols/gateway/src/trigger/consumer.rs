@@ -65,7 +65,16 @@ pub(crate) async fn provide(
                 metadata: is_keyed.then(|| (KEY.0.to_owned(), KEY.1.to_owned())).into_iter().collect(),
                 ..ConsumerConfig::default()
             };
-            if trigger.start != Start::All {
+            if gateway.jetstream.server.directory().partitions(client.account(), stream).is_some() {
+                // The API refuses a start that needs one sequence.
+                (config.deliver_policy, config.opt_start_seq, config.opt_start_time) = match trigger.start {
+                    Start::All => (DeliverPolicy::All, 0, None),
+                    Start::New => (DeliverPolicy::New, 0, None),
+                    Start::Last => (DeliverPolicy::Last, 0, None),
+                    Start::Sequence(seq) => (DeliverPolicy::ByStartSequence, seq, None),
+                    Start::Time(time) => (DeliverPolicy::ByStartTime, 0, Some(time)),
+                };
+            } else if trigger.start != Start::All {
                 let source = Source {
                     jetstream: Arc::clone(&gateway.jetstream),
                     account: client.account().clone(),

@@ -288,7 +288,7 @@ impl Attempt<'_> {
             }
             (Next::Pause, _) => {
                 let client = route.settings.access.own_client(&route.account);
-                match consumer::pause(&client, route.stream(), &route.consumer).await {
+                match consumer::pause(&client, &route.bus.value.rules.stream, &route.consumer).await {
                     Ok(()) => return Verdict::Paused,
                     Err(problem) => self.keep(&failure, &problem.into()),
                 }

@@ -31,7 +31,7 @@ impl Derivation {
             Self::Reply => " reply",
             Self::DeadLetter => " dead",
         };
-        format!("{} {} {}{suffix}", route.consumer, cause.seq, cause.time.0)
+        format!("{} {} {}{suffix}", route.consumer, position(route, cause), cause.time.0)
     }
 
     /// The id on a bus; `None` if the event is its own cause, which that bus has.
@@ -56,7 +56,7 @@ impl Derivation {
         // The transform of this bus may have made another event of a forwarded one.
         let is_intact = own.rules.spec.transform.is_none() && cause.event.get(HOPS).is_some();
         let Some(origin) = stored.strip_prefix(FORWARDED).filter(|_| is_intact) else {
-            let id = format!("{FORWARDED}{} {} {} {stored}", own.name, cause.seq, cause.time.0);
+            let id = format!("{FORWARDED}{} {} {} {stored}", own.name, position(route, cause), cause.time.0);
             return Some(id.trim_end().to_owned());
         };
         let mut parts = origin.splitn(4, ' ');
@@ -72,6 +72,11 @@ impl Derivation {
             signature::webhook_id_of(&self.id(route, cause))
         }
     }
+}
+
+/// The sequence of a message, after its partition if it has one.
+fn position(route: &Route, cause: &Delivery) -> String {
+    route.partition.map_or_else(|| cause.seq.to_string(), |index| format!("{index}:{}", cause.seq))
 }
 
 /// Whether two events differ in nothing but their hops.

@@ -181,7 +181,7 @@ impl Dispatcher {
     fn receive(&mut self, message: Received) -> bool {
         let Some(ack) = AckReply::parse(&message.reply) else { return false };
         let (seq, deliveries, time) = (ack.stream_seq.0, ack.attempt, ack.timestamp);
-        self.progress.metrics.lag.set((ack.pending + self.held.len() as u64) as f64);
+        self.progress.metrics.lag.set(ack.pending + self.held.len() as u64);
         if let Some(reply) = self.held.get_mut(&seq) {
             // A redelivery of an event that is still being worked on.
             *reply = message.reply;
@@ -300,7 +300,7 @@ impl Dispatcher {
             let client = route.settings.access.own_client(&route.account);
             let info = consumer::info(&client, route.stream(), &route.consumer).await?;
             self.attempts.take_over(&self.gateway, &self.progress, &info);
-            self.progress.metrics.lag.set((info.num_pending + info.num_ack_pending) as f64);
+            self.progress.metrics.lag.set(info.num_pending + info.num_ack_pending);
             let (mut next, may_skip) = (next_seq(&info), scanner::may_skip(&self.gateway, &route));
             if info.num_ack_pending > 0 || (!may_skip && info.num_pending > 0) {
                 return Ok(());
@@ -314,7 +314,7 @@ impl Dispatcher {
                     return Ok(());
                 }
             }
-            self.progress.metrics.lag.set(0.0);
+            self.progress.metrics.lag.set(0);
             self.progress.is_parked.store(true, Ordering::Relaxed);
             // Cancel safe: the scanner drops a wait that is abandoned. A changed trigger starts over with its new filter.
             scanned = tokio::select! {

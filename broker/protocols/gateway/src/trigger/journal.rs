@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
 
 use http::StatusCode;
-use levee_protocol::api::{ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, call};
+use levee_protocol::api::consumer_span::PART_PREFIX;
+use levee_protocol::api::{ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, call};
 use levee_protocol::time::{Nanos, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -63,7 +64,7 @@ struct Document {
 impl Journal {
     /// Continues from what the last dispatcher wrote.
     pub(super) fn load(&self, info: &ConsumerInfo) -> Result<(), serde_json::Error> {
-        let Some(text) = info.config.as_ref().and_then(|config| config.metadata.get(KEY)) else {
+        let Some(text) = info.config.as_ref().and_then(|config| config.metadata.get(&key(config))) else {
             return Ok(());
         };
         let document: Document = serde_json::from_str(text)?;
@@ -158,12 +159,18 @@ impl Journal {
     }
 }
 
+/// The dispatchers of a partitioned stream each write to their own part of the consumer.
+fn key(config: &ConsumerConfig) -> String {
+    if config.span().is_some() { format!("{PART_PREFIX}{KEY}") } else { KEY.to_owned() }
+}
+
 async fn write(route: &Route, document: Document) -> Result<(), Problem> {
     let (client, stream) = (route.settings.access.own_client(&route.account), route.stream());
     let mut config = consumer::config_of(consumer::info(&client, stream, &route.consumer).await?)?;
+    let key = key(&config);
     if document != Document::default() {
-        config.metadata.insert(KEY.to_owned(), json!(document).to_string());
-    } else if config.metadata.remove(KEY).is_none() {
+        config.metadata.insert(key, json!(document).to_string());
+    } else if config.metadata.remove(&key).is_none() {
         return Ok(());
     }
     // Only an update, so that the consumer of a deleted trigger is not created again.

@@ -1,5 +1,6 @@
 //! Triggers. Each is a durable consumer, and a dispatcher on the server that leads its stream. The consumer holds all state
-//! that must survive a leader change: the position, the attempt counts and the backoff.
+//! that must survive a leader change: the position, the attempt counts and the backoff. On a partitioned stream the
+//! consumer spans the partitions, and each has its own dispatcher.
 //!
 //! | file | contents |
 //! |---|---|
@@ -39,7 +40,8 @@ use std::time::Duration;
 
 use levee_events::resource::Trigger;
 use levee_events::sink::Sink;
-use levee_protocol::ids::AccountName;
+use levee_protocol::ids::{AccountName, GroupId};
+use levee_protocol::topic::partition_name;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -60,10 +62,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The account, the bus and the name of a trigger.
 type Key = (AccountName, String, String);
 
+/// The partitions of a bus's stream that this server leads. `None` stands for a plain stream.
+type Led = Vec<Option<u32>>;
+
 /// The triggers that run on this server.
 #[derive(Default)]
 pub(crate) struct Triggers {
-    running: Mutex<HashMap<Key, Running>>,
+    running: Mutex<HashMap<(Key, Option<u32>), Running>>,
     scanners: Scanners,
     pools: Pools,
 }
@@ -80,6 +85,10 @@ struct Route {
     bus: Arc<Entry<LiveBus>>,
     trigger: Arc<Entry<Trigger>>,
     consumer: String,
+    /// The partition that the dispatcher reads, if the stream has any.
+    partition: Option<u32>,
+    /// The name of that partition, or of the stream.
+    stream: String,
     settings: Arc<Settings>,
     /// For the sink and the dead-letter sink, if they are URLs. Each has its own connections.
     webhook: Option<Webhook>,
@@ -91,12 +100,12 @@ struct Route {
 impl Route {
     fn new(
         gateway: &Gateway,
-        key: &Key,
+        (key, partition): (&Key, Option<u32>),
         bus: &Arc<Entry<LiveBus>>,
         trigger: &Arc<Entry<Trigger>>,
         settings: &Arc<Settings>,
     ) -> Arc<Self> {
-        let rules = &trigger.value;
+        let (rules, stream) = (&trigger.value, &bus.value.rules.stream);
         let webhook = |sink: &Sink, auth| match sink {
             Sink::Url(url) => Some(Webhook::new(gateway, &key.0, url, auth, &settings.sinks)),
             Sink::Bus(_) | Sink::Subject(_) => None,
@@ -104,6 +113,8 @@ impl Route {
         Arc::new(Self {
             account: key.0.clone(),
             consumer: consumer::name(&bus.value, &key.2),
+            partition,
+            stream: partition.map_or_else(|| stream.clone(), |index| partition_name(stream, index)),
             webhook: webhook(&rules.sink, rules.spec.auth.as_ref()),
             dead_letter_webhook: rules.dead_letter_sink.as_ref().and_then(|sink| webhook(sink, None)),
             transformed: gateway.shares.transformed.of_trigger(&key.0),
@@ -119,17 +130,17 @@ impl Route {
     }
 
     fn stream(&self) -> &str {
-        &self.bus.value.rules.stream
+        &self.stream
     }
 }
 
 /// Runs the dispatchers of the streams that this server leads. Runs until dropped.
 pub(crate) async fn supervise(gateway: Arc<Gateway>) {
     status::register_rpc(&gateway);
-    let mut seen: Option<(Arc<Snapshot>, Arc<Settings>, Vec<bool>)> = None;
+    let mut seen: Option<(Arc<Snapshot>, Arc<Settings>, Vec<Led>)> = None;
     while !gateway.closing.is_stopped() {
         let (catalog, settings) = (gateway.catalog.snapshot(), gateway.settings());
-        let leads: Vec<bool> =
+        let leads: Vec<Led> =
             buses(&catalog).map(|(account, node)| leads(&gateway, account, &node.bus.value)).collect();
         let is_unchanged = seen.as_ref().is_some_and(|seen| {
             Arc::ptr_eq(&seen.0, &catalog) && Arc::ptr_eq(&seen.1, &settings) && seen.2 == leads
@@ -151,22 +162,42 @@ fn buses(catalog: &Snapshot) -> impl Iterator<Item = (&AccountName, &Arc<crate::
     all.filter(|(_, node)| !node.triggers.is_empty())
 }
 
+/// The group of a bus's stream, or those of its partitions.
+fn groups(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> Vec<(Option<u32>, GroupId)> {
+    let (directory, stream) = (gateway.jetstream.server.directory(), &bus.rules.stream);
+    match directory.partitions(account, stream) {
+        Some(all) => {
+            (0..).zip(&all.groups).filter_map(|(index, group)| Some((Some(index), (*group)?))).collect()
+        }
+        None => directory.group(account, stream).map(|group| (None, group)).into_iter().collect(),
+    }
+}
+
 /// The triggers of a standby or a fenced stream run in another site.
-fn leads(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> bool {
-    let group = gateway.jetstream.server.directory().group(account, &bus.rules.stream);
-    let led = group.and_then(|group| gateway.jetstream.host.local_leader(group));
-    led.is_some_and(|led| !led.replica.read(|machine, _| machine.is_frozen()))
+fn leads(gateway: &Gateway, account: &AccountName, bus: &LiveBus) -> Led {
+    let is_led = |group: GroupId| {
+        let led = gateway.jetstream.host.local_leader(group);
+        led.is_some_and(|led| !led.replica.read(|machine, _| machine.is_frozen()))
+    };
+    groups(gateway, account, bus)
+        .into_iter()
+        .filter(|(_, group)| is_led(*group))
+        .map(|(index, _)| index)
+        .collect()
 }
 
 /// A dispatcher that is dropped leaves its deliveries unacknowledged, and the next one repeats them.
-fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings>, leads: &[bool]) {
+fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings>, leads: &[Led]) {
     let mut running = gateway.triggers.running.lock();
     let mut before = std::mem::take(&mut *running);
-    for ((account, node), _) in buses(catalog).zip(leads).filter(|(_, leads)| **leads) {
+    let led =
+        buses(catalog).zip(leads).flat_map(|(bus, led)| led.iter().map(move |partition| (bus, *partition)));
+    for ((account, node), partition) in led {
         for (name, trigger) in &node.triggers {
             let key = (account.clone(), node.bus.value.name.clone(), name.clone());
-            let route = || Route::new(gateway, &key, &node.bus, trigger, settings);
-            let dispatcher = before.remove(&key).unwrap_or_else(|| start(gateway, &key, route()));
+            let route = || Route::new(gateway, (&key, partition), &node.bus, trigger, settings);
+            let dispatcher =
+                before.remove(&(key.clone(), partition)).unwrap_or_else(|| start(gateway, &key, route()));
             let known = Arc::clone(&dispatcher.route.borrow());
             if known.trigger.revision != trigger.revision {
                 dispatcher.progress.end_failures();
@@ -177,7 +208,7 @@ fn reconcile(gateway: &Arc<Gateway>, catalog: &Snapshot, settings: &Arc<Settings
             {
                 dispatcher.route.send_replace(route());
             }
-            running.insert(key, dispatcher);
+            running.insert((key, partition), dispatcher);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The problems of the triggers that run on this server and of hooks, for the server's list.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use levee_protocol::ids::ConsumerName;
@@ -18,6 +19,8 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
         let running = gateway.triggers.running.lock();
         running.values().map(|one| (Arc::clone(&one.route.borrow()), Arc::clone(&one.progress))).collect()
     };
+    // A trigger has one problem, however many of its partitions report it.
+    let mut reported = BTreeSet::new();
     let problems = running.iter().filter_map(|(route, progress)| {
         let (kind, cause) = match progress.suspension() {
             Some(reason) => (SUSPENDED, format!("is suspended: {reason}")),
@@ -29,7 +32,7 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
             trigger: Some(route.name().to_owned()),
             ..Affected::default()
         };
-        Some(kind.of(affected, cause))
+        reported.insert((route.account.clone(), route.consumer.clone())).then(|| kind.of(affected, cause))
     });
     problems.chain(suspended_hooks(gateway)).collect()
 }

@@ -1,12 +1,14 @@
 //! The state of a trigger. Its dispatcher knows it, so other servers ask the stream's leader.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures::future::join_all;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
-use levee_protocol::ids::AccountName;
+use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::time::Timestamp;
 use levee_runtime::clock;
 use parking_lot::Mutex;
@@ -14,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::author::{self, Approvals};
-use super::{CHECK_INTERVAL, Key, consumer};
+use super::{CHECK_INTERVAL, Key, Running, consumer};
 use crate::access::author::{UNKNOWN_RIGHTS, suspension};
 use crate::catalog::{BusNode, LiveBus};
 use crate::gateway::Gateway;
@@ -100,7 +102,7 @@ impl Progress {
 
     pub(super) fn set_in_flight(&self, count: usize) {
         self.in_flight.store(count as u64, Ordering::Relaxed);
-        self.metrics.in_flight.set(count as f64);
+        self.metrics.in_flight.set(count as u64);
     }
 
     /// Records why the trigger is suspended, if it is, and logs a change.
@@ -190,22 +192,53 @@ pub(super) fn register_rpc(gateway: &Arc<Gateway>) {
 
 async fn report(gateway: Arc<Gateway>, Json(key): Json<Key>) -> Option<Json<Report>> {
     let running = gateway.triggers.running.lock();
-    let dispatcher = running.get(&key)?;
-    let (progress, revision) = (&dispatcher.progress, dispatcher.route.borrow().trigger.revision);
-    let (in_flight, is_parked) =
-        (progress.in_flight.load(Ordering::Relaxed), progress.is_parked.load(Ordering::Relaxed));
-    let last_error = progress.last_error.lock().clone();
-    let suspension = progress.suspension.lock().clone();
-    Some(Json(Report { revision, in_flight, is_parked, last_error, suspension, failing: progress.failing() }))
+    let dispatchers = running.iter().filter(|((of, _), _)| *of == key);
+    dispatchers.map(|(_, dispatcher)| Report::of(dispatcher)).reduce(Report::merge).map(Json)
 }
 
+impl Report {
+    fn of(Running { route, progress, .. }: &Running) -> Self {
+        let revision = route.borrow().trigger.revision;
+        let last_error = progress.last_error.lock().clone();
+        let (in_flight, is_parked) =
+            (progress.in_flight.load(Ordering::Relaxed), progress.is_parked.load(Ordering::Relaxed));
+        Self {
+            revision,
+            in_flight,
+            is_parked,
+            last_error,
+            suspension: progress.suspension(),
+            failing: progress.failing(),
+        }
+    }
+
+    /// The report of the dispatchers of two partitions.
+    fn merge(self, other: Self) -> Self {
+        let errors = self.last_error.into_iter().chain(other.last_error);
+        Self {
+            revision: self.revision.min(other.revision),
+            in_flight: self.in_flight + other.in_flight,
+            is_parked: self.is_parked && other.is_parked,
+            last_error: errors.max_by(|one, other| one.time.cmp(&other.time)),
+            suspension: self.suspension.or(other.suspension),
+            failing: self.failing.or(other.failing),
+        }
+    }
+}
+
+/// `None` unless the leader of each partition runs the trigger.
 async fn ask_leader(gateway: &Gateway, account: &AccountName, bus: &LiveBus, name: &str) -> Option<Report> {
     let directory = gateway.jetstream.server.directory();
-    let leader = directory.leader(directory.group(account, &bus.rules.stream)?)?;
-    let key = (account.clone(), bus.name.clone(), name.to_owned());
-    let Json(report) =
-        gateway.jetstream.nodes.peers().call(leader, StatusRpc, Json(key), TIMEOUT).await.ok()??;
-    Some(report)
+    let leaders: Option<BTreeSet<NodeId>> =
+        super::groups(gateway, account, bus).into_iter().map(|(_, group)| directory.leader(group)).collect();
+    let mut calls = Vec::new();
+    for leader in leaders? {
+        let key = (account.clone(), bus.name.clone(), name.to_owned());
+        calls.push(gateway.jetstream.nodes.peers().call(leader, StatusRpc, Json(key), TIMEOUT));
+    }
+    let reports: Option<Vec<Report>> =
+        join_all(calls).await.into_iter().map(|response| Some(response.ok()??.0)).collect();
+    reports?.into_iter().reduce(Report::merge)
 }
 
 /// Waits, for a limited time, until no dispatcher uses an earlier revision of a trigger.
