@@ -144,8 +144,6 @@ impl Config {
             api_channel_size: Some(self.group_queue as u64),
             notification_channel_size: Some(self.group_queue as u64),
             state_machine_channel_size: Some(256),
-            // Unused statistics: each group has a ring of this size for each of six stages.
-            log_stage_capacity: Some(16),
             api_batch_capacity: Some(256),
             // Followers start receiving an append while the leader's own fsync is in flight.
             broadcast_submitted_on_append: Some(true),

@@ -27,13 +27,6 @@ impl GroupCore {
         self.peers.has_failed(node) || suspects.contains(node)
     }
 
-    /// Whether the leader is known only from the stored vote. openraft gives such a leader a full lease, which would
-    /// keep a restarted voter out of elections. No read here relies on a lease.
-    pub(crate) fn follows_unheard_leader(&self) -> bool {
-        let seen = *self.leadership.borrow();
-        self.election().follows_unheard_leader(&seen)
-    }
-
     /// Whether this voter refuses a pre-vote because its leader is in contact. openraft's lease is not enough: once released
     /// it stays released for the term, so two voters' mistakes, hours apart, would replace a healthy leader.
     ///
@@ -50,7 +43,7 @@ impl GroupCore {
             tokio::time::sleep(left).await;
         }
         let Some((leader, raft_term)) = other_leader() else { return false };
-        if self.has_lost(leader, raft_term, suspects) || self.follows_unheard_leader() {
+        if self.has_lost(leader, raft_term, suspects) || !self.election().has_heard_leader() {
             self.release_leader_lease();
             return false;
         }

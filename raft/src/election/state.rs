@@ -151,12 +151,13 @@ impl Election {
     /// alive.
     pub(crate) fn has_leader_contact(&self, now: u64, config: &Config) -> bool {
         let limit = config.group_heartbeat * HEARTBEATS_MISSED;
-        self.leader_contact_at > 0 && elapsed(self.leader_contact_at, now) <= limit
+        self.has_heard_leader() && elapsed(self.leader_contact_at, now) <= limit
     }
 
-    /// Whether the known leader is another node that has sent nothing since this one opened the group.
-    pub(crate) fn follows_unheard_leader(&self, seen: &Leadership) -> bool {
-        self.leader_contact_at == 0 && seen.leader.is_some_and(|leader| leader != self.node)
+    /// Whether any leader has sent a request since this node opened the group. Until then the leader is known only from
+    /// the stored vote, and the lease that openraft gives it does not count: no read here relies on a lease.
+    pub(crate) fn has_heard_leader(&self) -> bool {
+        self.leader_contact_at > 0
     }
 
     /// Whether the leader of `raft_term` is known to no longer lead.
@@ -183,7 +184,7 @@ impl Election {
         };
         if is_leader_down || self.is_leader_lost(seen.raft_term) {
             Some(LeaderLoss::Known(leader))
-        } else if self.leader_contact_at == 0 {
+        } else if !self.has_heard_leader() {
             Some(LeaderLoss::NoContact(leader))
         } else {
             (!self.has_leader_contact(now, config)).then_some(LeaderLoss::Known(leader))

@@ -425,25 +425,15 @@ impl Group {
             if is_caught_up(&raft.metrics().borrow_watched(), node) {
                 return self.must_lead();
             }
+            // Waits for the entry that added it, too: a voter with an empty log is rejected as having lost it, and
+            // one that does not know of its membership may conclude that it was removed.
             let added = raft.add_learner(node, EmptyNode::new(), true).await;
-            let added = added.map_err(|error| self.change_refused(error))?.log_id.index;
-            // openraft counts an empty log as nearly caught up with a short one. But a voter with an empty log is
-            // rejected as having lost it, and one that does not know of its membership may conclude that it was
-            // removed. So a node becomes a voter only after it has the entry that added it.
-            let knows = |metrics: &RaftMetrics<TypeConfig>| match &metrics.replication {
-                // No entry if the node was removed meanwhile.
-                Some(matched) => matched.get(&node).is_none_or(|at| at.is_some_and(|at| at.index >= added)),
-                None => metrics.state != ServerState::Leader,
-            };
-            raft.wait(None)
-                .metrics(knows, "the learner has the entry that added it")
-                .await
-                .map_err(|_| self.stopped(&Fatal::Stopped))?;
+            added.map_err(|error| self.change_refused(error))?;
             self.must_lead()
         })
     }
 
-    /// Makes exactly these nodes the voters, through joint consensus. New voters are added as learners first;
+    /// Makes exactly these nodes the voters, through joint consensus if needed. New voters are added as learners first;
     /// omitted voters leave the group. Fails unless a quorum of the new voters is alive and caught up,
     /// because the group would stall and no later change could undo that.
     pub fn change_voters(&self, voters: BTreeSet<NodeId>) -> BoxFuture<'_, Result<(), Error>> {

@@ -276,28 +276,30 @@ impl GroupCore {
     async fn restore_state(&self, raft: &Raft) {
         let look = |known: &ServerMetrics| {
             let is_alone = self.is_quorum_unresponsive(known.membership_config.membership());
-            (known.vote, known.state, is_alone, self.last_heartbeat(known))
+            (known.vote, known.state == ServerState::Leader, is_alone, self.last_heartbeat(known))
         };
-        let Some((vote, state, is_alone, heartbeat)) = self.instance.server(look) else { return };
+        let Some((vote, leads, is_alone, heartbeat)) = self.instance.server(look) else { return };
         if !vote.is_committed() {
             // It was closed during an election, which continues.
             return;
         }
-        if state == ServerState::Leader {
+        let last = heartbeat.prev_log_id;
+        if leads {
             *self.instance.resumed.lock() = Some((vote, Instant::now()));
-            // openraft starts a former leader as a candidate, in case it lost entries that it had sent. This one
-            // has lost none, so it is given its committed vote back.
-            let _ = raft.vote(VoteRequest::new(vote, heartbeat.prev_log_id)).await;
+            // openraft takes a former leader's commitment from its vote, in case it lost entries that it had sent.
+            // This one has lost none. With its vote back, it leads again and appends a blank entry.
+            let _ = raft.vote(VoteRequest::new(vote, last)).await;
         } else {
-            // Replay the leader's last heartbeat to restore its lease, so that other candidates are still
-            // rejected.
+            // Replay the leader's last heartbeat, because openraft accepts a leadership transfer only after an append.
             let _ = raft.append_entries(heartbeat).await;
         }
         let mut metrics = raft.metrics();
         let seen = metrics.wait_until(|now| {
-            // openraft accepts no proposals until a quorum has responded to the leader.
-            let is_heard = state != ServerState::Leader || now.last_quorum_acked.is_some() || is_alone;
-            now.vote > vote || ((now.vote, now.state) == (vote, state) && is_heard)
+            // openraft accepts no proposals until a quorum has responded, and no change of members until the blank
+            // entry is committed.
+            let is_ready = is_alone || (now.last_quorum_acked.is_some() && now.local_committed > last);
+            now.vote > vote
+                || (now.vote == vote && (!leads || (now.state == ServerState::Leader && is_ready)))
         });
         if tokio::time::timeout(RESUME_TIMEOUT, seen).await.is_err() {
             tracing::info!(group = %self.id, "resumed group did not reach its previous state in time");
@@ -325,8 +327,11 @@ impl GroupCore {
         }
         let _ = raft.shutdown().await;
         // The final metrics include any change that was in progress.
-        let known = raft.server_metrics().borrow_watched().clone();
+        let mut known = raft.server_metrics().borrow_watched().clone();
         drop(raft);
+        // Their state is `Shutdown`. A quiesced replica only tells a leader from the others.
+        let leads = known.current_leader == Some(self.node);
+        known.state = if leads { ServerState::Leader } else { ServerState::Follower };
         self.applied.running.store(false, Ordering::Release);
         let is_as_written = self.matches_store(&known);
         let machine = instance.machine.lock().clone();

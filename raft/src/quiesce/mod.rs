@@ -26,6 +26,10 @@ use crate::types::{AppendRequest, log_id};
 /// Idle checks per `rest_after` interval.
 const IDLE_CHECKS: u32 = 4;
 
+/// A debug assertion of openraft forbids what a resumed leader does: to lead a second time in one term. This workspace
+/// builds its dependencies without debug assertions, but the debug build of a program that embeds Levee may not.
+const MAY_LEADERS_QUIESCE: bool = !cfg!(debug_assertions) || option_env!("LEVEE_WORKSPACE").is_some();
+
 /// Quiesces idle groups until the node's groups are dropped.
 pub(crate) async fn run(groups: Weak<Groups>) {
     // Each log's last entry, and since when it has been the last.
@@ -87,7 +91,8 @@ impl GroupCore {
         let is_led = match server.state {
             ServerState::Leader => {
                 let mut replicas = metrics.replication.iter().flatten();
-                seen.leading
+                MAY_LEADERS_QUIESCE
+                    && seen.leading
                     && replicas.all(|(_, matched)| matched.as_ref().is_some_and(|id| id.index == last.index))
             }
             ServerState::Follower | ServerState::Learner => {

@@ -5,5 +5,4 @@ pub(crate) mod commits;
 pub(crate) mod messages;
 pub(crate) mod network;
 pub(crate) mod receive;
-mod stalls;
 pub(crate) mod window;

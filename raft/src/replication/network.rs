@@ -30,13 +30,11 @@ use crate::quiesce::instance::ServerMetrics;
 use crate::replication::codec::{self, LEADER_QUIESCED, LeaderView, Malformed, Writer as _};
 use crate::replication::commits::CommitPiggyback;
 use crate::replication::messages::{Failure, Kind, SNAPSHOT_DECLINED};
-use crate::replication::stalls::until_stalled;
 use crate::replication::window::CatchUpWindows;
 use crate::store::state_machine::{Applied, SnapshotData};
 use crate::transport::{Frame, Lane, ResponseFuture, Transport, TransportError};
 use crate::types::{
     AppendRequest, AppendResult, LogId, SnapshotMeta, TypeConfig, Vote, VoteRequest, VoteResponse,
-    has_later_commit,
 };
 
 type RpcError = RPCError<TypeConfig>;
@@ -182,9 +180,6 @@ impl Link {
         let sent_from = self.network.sent_from.load(Ordering::Relaxed);
         let called = if request.entries.first().is_some_and(|entry| entry.log_id.index < sent_from) {
             Err("the log is purged; the follower needs a snapshot")
-        } else if has_later_commit(&request) {
-            // Followers of the first release do not check this.
-            Err("the request is of an earlier leadership")
         } else {
             self.network.is_voter(self.target).ok_or("the group is starting").map(|as_voter| {
                 let applied = &self.network.applied;
@@ -379,7 +374,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
     {
         let link = self.share();
         let in_flight = self.network.config.appends_in_flight.max(1);
-        let input = CommitPiggyback::new(until_stalled(input), self.network.config.commit_delay);
+        let input = CommitPiggyback::new(input, self.network.config.commit_delay);
         let (network, target) = (Arc::clone(&self.network), self.target);
         let admitted = input.then(move |request| {
             let network = Arc::clone(&network);
@@ -589,20 +584,5 @@ mod tests {
 
         assert!(refused[0] < Duration::from_secs(1), "{refused:?}");
         assert!(refused[9] - refused[8] >= NO_SPACE_RETRY, "{refused:?}");
-    }
-
-    #[tokio::test]
-    async fn a_commit_position_of_a_later_leadership_is_not_sent_with_an_old_vote() {
-        let link = Link::new(&network(Arc::new(Refusing)), FOLLOWER);
-        let request = AppendRequest {
-            vote: Vote::new_committed(1, NodeId(1)),
-            prev_log_id: None,
-            leader_commit: Some(LogId::new(LeaderId { term: 3, node_id: NodeId(1) }, 9)),
-            entries: Vec::new(),
-        };
-
-        let error = link.append(request).await.unwrap_err();
-
-        assert!(error.to_string().contains("earlier leadership"), "{error}");
     }
 }

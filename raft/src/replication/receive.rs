@@ -12,14 +12,13 @@ use levee_protocol::ids::{GroupId, NodeId};
 use levee_storage::kind::BLOCK;
 use levee_storage::{SnapshotWriter, SpaceClass};
 use openraft::EntryPayload;
-use openraft::async_runtime::WatchReceiver as _;
-use openraft::errors::RaftError;
-use openraft::raft::{AppendError, TransferLeaderRequest};
+use openraft::raft::TransferLeaderRequest;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::election::suspects::Suspects;
 use crate::group::registry::{Groups, SUSPICION_WAIT};
+use crate::group::reset::stored_vote;
 use crate::group::{Group, GroupCore, Stopping};
 use crate::replication::codec::{self, LEADER_QUIESCED, Malformed, Reader, Writer as _};
 use crate::replication::messages::{Failure, Kind, SNAPSHOT_DECLINED, response_frame};
@@ -262,24 +261,28 @@ fn vote(
     let leader = group.leadership.borrow().leader;
     let candidate = request.vote.leader_id().node_id;
     group.mark_leader_lost_if_candidate(&request.vote);
-    let mut is_lease_void = view.is_transfer || group.has_abandoned_leadership();
-    if !is_lease_void {
+    let is_transfer = view.is_transfer || group.has_abandoned_leadership();
+    if !is_transfer {
         refuse_rivals(group, candidate, &suspects)?;
     }
     let group = Arc::clone(group);
     Ok(Box::pin(async move {
-        // openraft rejects votes during the last leader's lease. The lease is void if this node saw the
-        // leader's process end, or has not heard from the leader since it opened the group. The request is then
-        // treated as a transfer that this leader authorized. Another candidate's claim alone is not enough.
-        if let Some(leader) = leader.filter(|leader| *leader != candidate && !is_lease_void) {
+        // openraft rejects other candidates during the last leader's lease. The lease is void if this node saw the
+        // leader's process end, or has not heard from it at all. The request is then treated as part of a transfer
+        // by that leader. Another candidate's claim alone is not enough.
+        let mut is_lease_void =
+            is_transfer || (leader != Some(group.node) && !group.election().has_heard_leader());
+        if let Some(leader) = leader.filter(|leader| !is_lease_void && *leader != candidate) {
             let limit = if view.suspects { SUSPICION_WAIT } else { std::time::Duration::ZERO };
-            is_lease_void = group.follows_unheard_leader() || suspects.wait_for(leader, limit).await;
+            is_lease_void = suspects.wait_for(leader, limit).await;
         }
         let raft = match group.raft().await {
             Ok(raft) => raft,
             Err(error) => return Failure::frame(id, &error),
         };
-        request.leadership_transfer_from = is_lease_void.then(|| raft.server_metrics().borrow_watched().vote);
+        if is_lease_void {
+            request.leadership_transfer_from = stored_vote(id, &group.log).ok().flatten();
+        }
         match raft.vote(request).await {
             Ok(response) => {
                 if response.vote_granted {
@@ -450,27 +453,13 @@ fn snapshot_end(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<Han
     let snapshot =
         Snapshot { meta: transfer.meta, snapshot: SnapshotData::Incoming(Box::new(transfer.writer)) };
     Ok(respond_resumed(group, move |raft| async move {
-        match install(&raft, transfer.vote, snapshot).await {
-            Ok(vote) => response_frame(id, Kind::SnapshotEnd, Bytes::from(codec::encode_vote(&vote))),
+        match raft.install_full_snapshot(transfer.vote, snapshot).await {
+            Ok(response) => {
+                response_frame(id, Kind::SnapshotEnd, Bytes::from(codec::encode_vote(&response.vote)))
+            }
             Err(error) => Failure::frame(id, &error),
         }
     }))
-}
-
-/// Installs a snapshot and returns this replica's vote once everything that the snapshot covers is durable
-/// here.
-async fn install(raft: &Raft, leader: Vote, snapshot: Snapshot) -> Result<Vote, RaftError<TypeConfig>> {
-    let vote = raft.install_full_snapshot(leader, snapshot).await?.vote;
-    if vote == leader {
-        // openraft skips a snapshot of entries that are committed here and responds at once, although they
-        // may not be flushed yet. The leader counts the response as an acknowledgement. The response to a
-        // heartbeat is sent only after the flush.
-        let heartbeat = AppendRequest { vote, prev_log_id: None, leader_commit: None, entries: Vec::new() };
-        if let Err(AppendError::HigherVote(higher)) = raft.append_entries(heartbeat).await? {
-            return Ok(higher);
-        }
-    }
-    Ok(vote)
 }
 
 fn transfer_position(head: &[u8]) -> Result<(u64, u64), Malformed> {
@@ -659,12 +648,13 @@ mod tests {
         let raft = groups.group(GROUP).unwrap().0.raft().await.unwrap();
         let meta = SnapshotMeta { last_log_id: last, ..SnapshotMeta::default() };
         let vote = Vote::new_committed(LEADER.term, LEADER.node_id);
-        let mut installed =
-            Box::pin(install(&raft, vote, Snapshot { meta, snapshot: SnapshotData::PositionOnly }));
+        let mut installed = Box::pin(
+            raft.install_full_snapshot(vote, Snapshot { meta, snapshot: SnapshotData::PositionOnly }),
+        );
 
         assert!(tokio::time::timeout(idle, &mut installed).await.is_err());
         disk.resume();
         groups.storage.step();
-        assert_eq!(installed.await.unwrap(), vote);
+        assert_eq!(installed.await.unwrap().vote, vote);
     }
 }

@@ -67,9 +67,6 @@ impl<T: OptionalSend> MpscSender<Channels, T> for Sender<T> {
                 return Ok(());
             }
         }
-        // On this error openraft joins its core task, and every later call panics if that join is cancelled. So a call
-        // that `poll_once` drops must not get that far.
-        tokio::task::yield_now().await;
         Err(SendError(message))
     }
 

@@ -307,8 +307,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 .is_none_or(|stored| stored.leader_id().term <= vote.leader_id().term),
             "the stored term never decreases"
         );
+        let encoded = codec::encode_vote(vote);
+        // A resumed leader saves the vote that it has.
+        if self.log.vote().is_some_and(|stored| stored[..] == encoded[..]) {
+            return Ok(());
+        }
         let (done, saved) = write_completion();
-        self.log.save_vote(codec::encode_vote(vote), done);
+        self.log.save_vote(encoded, done);
         saved.await.map_err(io::Error::other)
     }
 
