@@ -82,22 +82,11 @@ async fn three_servers_of_the_second_release_are_upgraded_rolled_back_and_finali
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_servers_of_the_third_release_are_upgraded_and_can_always_be_rolled_back() -> Result<()> {
-    let (mut cluster, load) = upgrade_and_roll_back(Release::THIRD).await?;
-
-    replace(&mut cluster, 1, &Program::subject()?).await?;
-    upgrade::run(&cluster.node(0).url(), &["finalize"]).await?;
-    ensure!(level(&cluster, 0).await? == Release::THIRD.level, "there is no level to raise");
-    for index in 0..3 {
-        replace(&mut cluster, index, &Release::THIRD.program()?).await?;
-    }
-    exercise(&cluster, &load, "returned").await?;
-
-    load.finish_and_verify(&cluster).await
+async fn three_servers_of_the_third_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
+    upgrade_roll_back_and_finalize(Release::THIRD).await
 }
 
-/// Upgrades three servers of the release under load, and rolls the second one back.
-async fn upgrade_and_roll_back(release: Release) -> Result<(Cluster, Load)> {
+async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
     let (old, new) = (release.program()?, Program::subject()?);
     let mut cluster =
         Cluster::with(Setup { nodes: 3, program: Some(old.clone()), ..Setup::default() }).await?;
@@ -114,12 +103,6 @@ async fn upgrade_and_roll_back(release: Release) -> Result<(Cluster, Load)> {
 
     replace(&mut cluster, 1, &old).await?;
     exercise(&cluster, &load, "rolled-back").await?;
-    Ok((cluster, load))
-}
-
-async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
-    let (old, new) = (release.program()?, Program::subject()?);
-    let (mut cluster, load) = upgrade_and_roll_back(release).await?;
     // The old server knows nothing of the new level, and must not be taken at its word.
     for index in 0..3 {
         finalize_is_refused(&cluster, index, &format!("server n2 still runs version {}", release.version))
@@ -186,7 +169,7 @@ async fn a_new_replica_installs_a_snapshot_of_the_other_release() -> Result<()> 
 
 #[tokio::test]
 async fn no_release_with_a_lower_level_can_join_a_new_cluster() -> Result<()> {
-    for release in [Release::FIRST, Release::SECOND] {
+    for release in [Release::FIRST, Release::SECOND, Release::THIRD] {
         let mut cluster = Cluster::with(Setup { nodes: 3, started: 2, ..Setup::default() }).await?;
         upgrade::wait_until_restart_is_safe(&cluster.node(0).url()).await?;
 
@@ -195,16 +178,5 @@ async fn no_release_with_a_lower_level_can_join_a_new_cluster() -> Result<()> {
         let refusal = format!("the cluster is at level {LATEST_LEVEL}; upgrade that server");
         cluster.node(2).logs("the refusal", PATIENCE, &refusal).await?;
     }
-    Ok(())
-}
-
-#[tokio::test]
-async fn the_third_release_can_join_a_new_cluster() -> Result<()> {
-    let mut cluster = Cluster::with(Setup { nodes: 3, started: 2, ..Setup::default() }).await?;
-
-    cluster.start_as(2, &Release::THIRD.program()?)?;
-
-    cluster.ready().await?;
-    ensure!(level(&cluster, 2).await? == LATEST_LEVEL);
     Ok(())
 }

@@ -51,9 +51,6 @@ async fn upgrade_both_sites(release: Release, first: Side) -> Result<()> {
                 }
                 load.switch_over_and_back(&mut sites, [&new, &old]).await.context(stage)?;
             }
-            if release.level == LATEST_LEVEL {
-                continue;
-            }
             // The manual finalizes last, but the sites must also work at different levels.
             let printed = upgrade::run(&side.of(&mut sites).url()?, &["finalize"]).await?;
             ensure!(

@@ -44,6 +44,7 @@ pub fn require_store_format(storage: &Storage, level: FeatureLevel) -> Result<()
     match level {
         FeatureLevel::V1 => Ok(()),
         FeatureLevel::V2 => storage.require_format(3),
-        _ => storage.require_format(4),
+        FeatureLevel::V3 => storage.require_format(4),
+        _ => storage.require_format(5),
     }
 }
