@@ -752,6 +752,28 @@ async fn a_leader_that_restarts_unnoticed_loses_its_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_followers_do_not_wait_for_the_lease_of_a_leader_that_they_have_not_heard() {
+    // The lease outlasts the test.
+    let config = levee_raft::Config { group_heartbeat: Duration::from_secs(3600), ..quick() };
+    let mut cluster = Cluster::new(3, config);
+    cluster.found(GROUP).await;
+    let leader = cluster.leader(GROUP).await;
+    put(&cluster.nodes[&leader].group(GROUP), "before").await.unwrap();
+    cluster.converged(GROUP, 1).await;
+
+    let disks = [1, 2, 3].map(|number| (number, cluster.kill(number)));
+    for (number, disk) in disks {
+        cluster.start(number, disk);
+    }
+    // The leader's node responds, but does not open the group.
+    for number in (1..=3).filter(|number| *number != leader) {
+        cluster.nodes.get_mut(&number).unwrap().open(GROUP, JoinMode::Existing).await;
+    }
+
+    assert_ne!(cluster.leader(GROUP).await, leader);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_nodes_crash_at_once_and_lose_nothing_acknowledged() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;

@@ -69,6 +69,17 @@ async fn an_idle_group_quiesces_everywhere_and_resumes_under_the_same_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quiesced_leader_changes_its_members_at_the_first_attempt() {
+    let (cluster, leader) = resting_cluster(drowsy()).await;
+    let group = cluster.nodes[&leader].group(GROUP);
+    let follower = (1..=3).find(|number| *number != leader).unwrap();
+
+    group.remove_member(NodeId(follower)).await.unwrap();
+
+    assert!(group.has_left(NodeId(follower)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_groups_quiesce_despite_late_vote_requests() {
     let mut cluster = Cluster::new(3, drowsy());
     let groups: Vec<_> = (100..400).map(GroupId).collect();

@@ -390,3 +390,29 @@ pub(crate) fn decode_meta(bytes: &[u8]) -> Result<SnapshotMeta, Malformed> {
 
 /// Persisted: first byte of the applied row.
 const META_VERSION: u8 = 1;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn append_results_and_vote_requests_have_the_bytes_of_the_releases() {
+        let id = |index| LogId::new(LeaderId { term: 5, node_id: NodeId(1) }, index);
+        let results: [(AppendResult, &[u8]); 3] = [
+            (Ok(Some(id(9))), &[0]),
+            (Err(AppendError::Conflict { log_id: id(7), hint: None }), &[2]),
+            (Err(AppendError::HigherVote(Vote::new(6, NodeId(2)))), &[3, 6, 0, 0, 0, 0, 0, 0, 0, 2, 0]),
+        ];
+        for (result, bytes) in results {
+            assert_eq!(encode_append_result(&result), bytes);
+            assert_eq!(decode_append_result(bytes, Some(id(7)), Some(id(9))), Ok(result));
+        }
+        assert!(decode_append_result(&[2], None, None).is_err(), "nothing precedes the first entry");
+
+        let mut request = VoteRequest::new(Vote::new(6, NodeId(2)), None);
+        request.leadership_transfer_from = Some(Vote::new_committed(5, NodeId(1)));
+        let bytes = encode_vote_request(&request, false);
+        assert_eq!(bytes, &[0, 6, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 1][..]);
+        assert!(decode_vote_request(&bytes).unwrap().1.is_transfer);
+    }
+}
