@@ -507,6 +507,20 @@ async fn a_change_of_members_that_stopped_halfway_is_seen_and_finished() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_change_of_one_voter_needs_a_quorum_of_the_old_ones() {
+    let mut cluster = Cluster::new(2, quick());
+    cluster.found(GROUP).await;
+    let leader = cluster.leader(GROUP).await;
+    let group = cluster.nodes[&leader].group(GROUP);
+    cluster.kill(3 - leader);
+
+    let change = tokio::time::timeout(Duration::from_millis(300), group.change_voters(ids([leader]))).await;
+
+    assert!(!matches!(change, Ok(Ok(()))), "{change:?}");
+    assert_eq!(group.stable_voters(), ids([1, 2]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_learner_that_is_not_wanted_any_more_leaves() {
     let mut cluster = Cluster::new(2, quick());
     let founder = found_alone(&mut cluster).await;
