@@ -44,7 +44,7 @@ pub use read_only::{BlockCheck, DamagedFile, LogBounds, ReadOnlyStore};
 pub use repair::{
     Confirmed, Finding, Item, Offer, Relocation, RepairState, VerifyPosition, VerifyStep, Wanted,
 };
-pub use snapshot::{SnapshotReader, SnapshotWriter};
+pub use snapshot::{ExportStep, ImportTally, SnapshotReader, SnapshotSize, SnapshotWriter};
 pub use storage::{RowVisitor, Storage};
 pub use verified::VerifiedStore;
 pub use version::{FORMAT_INITIAL, FORMAT_NEWEST};

@@ -9,7 +9,6 @@ use std::thread::JoinHandle;
 
 use bytes::Bytes;
 use levee_protocol::ids::GroupId;
-use levee_protocol::reader::ByteReader;
 use levee_protocol::record::Block;
 use levee_protocol::record::summary::BlockSummary;
 use parking_lot::Mutex;
@@ -23,7 +22,7 @@ use crate::blocks::row_cache::RowBudget;
 use crate::checksummed::strip_checksum;
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::engine::memory::{MemEngine, MemoryDisk};
-use crate::engine::{DiskUsage, Durability, Engine, Scan, View, WriteSet};
+use crate::engine::{DiskUsage, Durability, Engine, Scan, View};
 use crate::error::Error;
 use crate::format::DirectoryLock;
 use crate::gc::reclaim::{DeadRange, ExportGuard, Reclaimer};
@@ -32,9 +31,9 @@ use crate::log::group::{Group, GroupEntry, Sync};
 use crate::metrics;
 use crate::options::{Options, RESERVE_BYTES_MIN};
 use crate::repair::findings::Findings;
-use crate::snapshot::{self, SnapshotReader, SnapshotWriter};
+use crate::snapshot::{SnapshotReader, SnapshotSize, SnapshotWriter, partial};
 use crate::verified::VerifiedStore;
-use crate::version::{self, FORMAT_NEWEST};
+use crate::version::{self, FORMAT_LINKED_BLOCKS, FORMAT_NEWEST};
 use crate::write::batch::Batch;
 use crate::write::flusher::{Checkpoint, Flusher};
 use crate::write::job::{Done, Job, Work};
@@ -106,7 +105,8 @@ impl Storage {
         inline: Option<MemoryDisk>,
     ) -> Result<Arc<Self>, Error> {
         let format = version::establish(engine.as_ref(), lock.as_ref().map(DirectoryLock::dir))?;
-        discard_imports(engine.as_ref())?;
+        engine.use_format(format);
+        partial::recover(engine.as_ref())?;
         let reserve_bytes = options.reserve_bytes.max(RESERVE_BYTES_MIN);
         let queue = Arc::new(Queue::new(options.queue_bytes, options.quick_write));
         let written_bytes = Arc::new(AtomicU64::new(0));
@@ -186,6 +186,7 @@ impl Storage {
             version::write_file(lock.dir(), version)?;
         }
         self.run(None, version::row(version), 0)?;
+        self.engine.use_format(version);
         *format = version;
         Ok(())
     }
@@ -394,7 +395,18 @@ impl Storage {
     /// that does not fit in addition to the current data, running imports and the reserve. Also fails while
     /// another import of the group is running.
     pub fn import(self: &Arc<Self>, group: GroupId, bytes: u64) -> Result<SnapshotWriter, Error> {
-        SnapshotWriter::start(self, self.group(group)?, bytes)
+        SnapshotWriter::start(self, self.group(group)?, bytes, None)
+    }
+
+    /// Like `import`, but [by difference](SnapshotWriter::is_by_difference) if the store's format allows that. Then only
+    /// what the group seems to lack must fit.
+    pub fn import_difference(
+        self: &Arc<Self>,
+        group: GroupId,
+        size: &SnapshotSize,
+    ) -> Result<SnapshotWriter, Error> {
+        let difference = (self.format() >= FORMAT_LINKED_BLOCKS).then_some(size);
+        SnapshotWriter::start(self, self.group(group)?, size.total(), difference)
     }
 
     /// Writes one batch of the jobs that a paused in-memory disk holds back. Returns false if there were
@@ -620,42 +632,6 @@ pub(crate) fn read_state_row(
         Error::corruption(space.group, Table::State, format!("row {kind}"), "its checksum does not match")
     })?;
     Ok(Some(row.slice_ref(value)))
-}
-
-/// Removes the remains of imports that a crash interrupted.
-fn discard_imports(engine: &dyn Engine) -> Result<(), Error> {
-    let all = KeyRange::all();
-    let mut set = WriteSet::default();
-    let mut spaces = Vec::new();
-    {
-        let mut cursor = engine.scan(Table::HardState, &all, Scan::Forward);
-        while let Some((key, value)) = cursor.next()? {
-            if key.get(8) != Some(&(HardItem::Importing as u8)) {
-                continue;
-            }
-            let group = GroupId(keys::leading_number(key).unwrap_or(0));
-            let generation =
-                strip_checksum(value).and_then(|value| ByteReader::new(value).u32_le()).ok_or_else(|| {
-                    Error::corruption(
-                        group,
-                        Table::HardState,
-                        "the import marker",
-                        "its checksum does not match",
-                    )
-                })?;
-            tracing::info!(group = group.0, "discarding a snapshot import that was interrupted");
-            let space = Keyspace { group, generation };
-            snapshot::discard(&mut set, space);
-            spaces.push(space);
-        }
-    }
-    // Drop the files now, before the markers are deleted: the next import may need the space, and it reuses
-    // the same keyspace, after which no file may be dropped there.
-    for space in spaces {
-        engine
-            .drop_files(Table::Blocks, &space.range(), &mut |set| engine.write(set, Durability::Ordered))?;
-    }
-    if set.is_empty() { Ok(()) } else { engine.write(set, Durability::Ordered) }
 }
 
 #[cfg(test)]

@@ -158,6 +158,7 @@ fn write_copy(dir: &Path, target: &Path, options: &Options, key: &StoreKey) -> R
     check_store(dir, &plain, options)?;
     fs::create_dir(target).map_err(failed)?;
     let copy = key.wrap_engine(Arc::new(RocksEngine::open(target, options, &memory)?), &memory);
+    copy.use_format(version::check_row(&plain)?.unwrap_or(0));
     // From now on, small blocks go straight to the value log.
     copy.move_small_blocks(&mut |set| copy.write(set, Durability::Ordered))?;
     copy_rows(&plain, &*copy).map_err(|error| cannot(dir, &error.to_string()))?;

@@ -84,6 +84,10 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.inner.with_snapshot(&mut |inner| read(&Encrypted { inner, codec: Arc::clone(&self.codec) }));
     }
 
+    fn use_format(&self, version: u32) {
+        self.codec.use_format(version);
+    }
+
     fn sorted_state(&self, space: Keyspace) -> Result<Box<dyn Cursor + '_>, Error> {
         Ok(Box::new(SortedCursor::read(&mut *self.scan(Table::State, &space.range(), Scan::Bulk))?))
     }

@@ -12,7 +12,8 @@
 //! restored image could reset, and no key encrypts more than one write.
 //!
 //! Every frame is authenticated alone, so that one message can be read from a large block. Its associated data has
-//! the value's location and length, so a value cannot be moved or shortened.
+//! the value's location and length, so a value cannot be moved or shortened. From store format 5 on, the cipher has the
+//! flag [`LINKABLE`], and the location of a block leaves out the generation, so that a snapshot can keep the block.
 //!
 //! Hot path: one `getrandom` and one key derivation per write; one copy per value.
 
@@ -23,7 +24,7 @@ use ring::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, Tag, U
 use ring::{hkdf, hmac};
 
 use super::{Cipher, random};
-use crate::engine::keys::Table;
+use crate::engine::keys::{Keyspace, Table};
 use crate::error::Error;
 
 pub(super) const DATA_KEY_BYTES: usize = 32;
@@ -32,6 +33,8 @@ pub(super) const HEADER_BYTES: usize = KEY_NAME_BYTES + 4;
 /// The cipher and the salt, which select the key of a write.
 const KEY_NAME_BYTES: usize = 1 + SALT_BYTES;
 const SALT_BYTES: usize = 16;
+/// A flag beside the cipher: the blocks of this write are bound to their group and log index only.
+const LINKABLE: u8 = 0x80;
 const FRAME_BYTES: usize = 4096;
 const TAG_BYTES: usize = 16;
 const STORED_FRAME_BYTES: usize = FRAME_BYTES + TAG_BYTES;
@@ -61,7 +64,8 @@ impl DataKey {
 
     /// A corrupt cipher byte selects another key, which then fails to authenticate the value.
     fn of_write(&self, name: &[u8; KEY_NAME_BYTES]) -> LessSafeKey {
-        let algorithm = if name[0] == Cipher::Aes as u8 { &AES_256_GCM } else { &CHACHA20_POLY1305 };
+        let algorithm =
+            if name[0] & !LINKABLE == Cipher::Aes as u8 { &AES_256_GCM } else { &CHACHA20_POLY1305 };
         let info: [&[u8]; 2] = [b"levee values", name];
         LessSafeKey::new(UnboundKey::from(self.root.expand(&info, algorithm).expect("a key is short")))
     }
@@ -82,13 +86,20 @@ pub(super) struct Binding<'a> {
 }
 
 impl Binding<'_> {
-    fn write_to(self, associated: &mut Vec<u8>, len: usize) {
+    fn write_to(self, associated: &mut Vec<u8>, len: usize, is_linkable: bool) {
         associated.clear();
         associated.reserve(17 + self.key.len() + self.clear.len());
         associated.push(self.table as u8);
         associated.extend_from_slice(&(len as u64).to_le_bytes());
         associated.extend_from_slice(&(self.key.len() as u64).to_le_bytes());
+        let key_at = associated.len();
         associated.extend_from_slice(self.key);
+        if is_linkable
+            && self.table == Table::Blocks
+            && let Some(generation) = associated[key_at..].get_mut(Keyspace::GENERATION_RANGE)
+        {
+            generation.fill(0);
+        }
         associated.extend_from_slice(self.clear);
     }
 }
@@ -103,7 +114,16 @@ pub(super) struct Encryptor {
 
 impl Encryptor {
     pub(super) fn new(data_key: &DataKey, cipher: Cipher) -> Result<Self, Error> {
-        let mut key_name = [cipher as u8; KEY_NAME_BYTES];
+        Self::with_first_byte(data_key, cipher as u8)
+    }
+
+    /// Like `new`, but its blocks can be read in any generation of their group.
+    pub(super) fn linkable(data_key: &DataKey, cipher: Cipher) -> Result<Self, Error> {
+        Self::with_first_byte(data_key, cipher as u8 | LINKABLE)
+    }
+
+    fn with_first_byte(data_key: &DataKey, first: u8) -> Result<Self, Error> {
+        let mut key_name = [first; KEY_NAME_BYTES];
         key_name[1..].copy_from_slice(&random::<SALT_BYTES>()?);
         Ok(Self { key: data_key.of_write(&key_name), key_name, next_number: 0, associated: Vec::new() })
     }
@@ -112,7 +132,7 @@ impl Encryptor {
     pub(super) fn encrypt(&mut self, binding: Binding<'_>, value: &[u8], out: &mut BytesMut) {
         let number = self.next_number;
         self.next_number = number.checked_add(1).expect("a write with 2^32 values does not fit in memory");
-        binding.write_to(&mut self.associated, value.len());
+        binding.write_to(&mut self.associated, value.len(), self.key_name[0] & LINKABLE != 0);
         out.extend_from_slice(&self.key_name);
         out.extend_from_slice(&number.to_le_bytes());
         for (position, frame) in value.chunks(FRAME_BYTES).enumerate() {
@@ -136,21 +156,27 @@ pub(crate) struct Frames {
     number: u32,
     associated: Vec<u8>,
     len: usize,
+    is_linkable: bool,
 }
 
 impl Frames {
     /// `start` is the stored value, or at least its header. Returns `None` if no value has a size of `stored`.
     pub(super) fn new(data_key: &DataKey, binding: Binding<'_>, start: &[u8], stored: usize) -> Option<Self> {
-        let (key_name, rest) = start.split_first_chunk()?;
+        let (key_name, rest) = start.split_first_chunk::<KEY_NAME_BYTES>()?;
         let number = u32::from_le_bytes(*rest.first_chunk()?);
         let frames = stored.checked_sub(HEADER_BYTES)?;
         let len = frames.checked_sub(frames.div_ceil(STORED_FRAME_BYTES) * TAG_BYTES)?;
         if len == 0 || stored_len(len) != stored {
             return None;
         }
-        let mut associated = Vec::new();
-        binding.write_to(&mut associated, len);
-        Some(Self { key: data_key.of_write(key_name), number, associated, len })
+        let (mut associated, is_linkable) = (Vec::new(), key_name[0] & LINKABLE != 0);
+        binding.write_to(&mut associated, len, is_linkable);
+        Some(Self { key: data_key.of_write(key_name), number, associated, len, is_linkable })
+    }
+
+    /// Whether this block can also be decrypted under the key that it has in another generation.
+    pub(crate) const fn is_linkable(&self) -> bool {
+        self.is_linkable
     }
 
     /// The length of the decrypted value.

@@ -11,6 +11,7 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use levee_protocol::reader::ByteReader;
@@ -23,6 +24,7 @@ use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::engine::{Operation, WriteSet};
 use crate::error::Error;
 use crate::log::entry_row::ID_END;
+use crate::version::FORMAT_LINKED_BLOCKS;
 
 /// The part of a key of `state` that stays in the clear: its keyspace and kind, by which rows are deleted.
 pub(super) const STATE_PREFIX_BYTES: usize = Keyspace::PREFIX_BYTES + 1;
@@ -40,6 +42,8 @@ pub(super) const fn is_encrypted(table: Table) -> bool {
 pub(super) struct RowCodec {
     data_key: DataKey,
     cipher: Cipher,
+    /// Whether the store's format allows blocks that are not bound to their generation.
+    writes_linkable: AtomicBool,
     /// Holds the values of a write. The next write reuses its memory, which saves a page fault per 4 KiB.
     buffer: Mutex<BytesMut>,
     memory: Arc<BufferPool>,
@@ -54,7 +58,11 @@ pub(super) struct Decrypted {
 
 impl RowCodec {
     pub(super) fn new(data_key: DataKey, cipher: Cipher, memory: Arc<BufferPool>) -> Self {
-        Self { data_key, cipher, buffer: Mutex::default(), memory }
+        Self { data_key, cipher, writes_linkable: AtomicBool::new(false), buffer: Mutex::default(), memory }
+    }
+
+    pub(super) fn use_format(&self, version: u32) {
+        self.writes_linkable.store(version >= FORMAT_LINKED_BLOCKS, Ordering::Release);
     }
 
     pub(super) fn stored_key<'a>(&self, table: Table, key: &'a [u8]) -> Cow<'a, [u8]> {
@@ -77,7 +85,11 @@ impl RowCodec {
         if bytes == 0 {
             return Ok(());
         }
-        let mut encryptor = Encryptor::new(&self.data_key, self.cipher)?;
+        let mut encryptor = if self.writes_linkable.load(Ordering::Acquire) {
+            Encryptor::linkable(&self.data_key, self.cipher)?
+        } else {
+            Encryptor::new(&self.data_key, self.cipher)?
+        };
         let (mut retained, mut own) = (self.buffer.lock(), BytesMut::new());
         let out = if bytes > RETAINED_BYTES_MAX { &mut own } else { &mut *retained };
         out.reserve(bytes);
@@ -105,8 +117,11 @@ impl RowCodec {
                 }
                 Operation::Delete { table, key } => self.hash_key(*table, key, out),
                 Operation::DeleteRange { table, range } => debug_assert!(!is_hashed(*table, &range.from)),
-                // Moves come from the engine below, and refer to stored values.
-                Operation::Put { .. } | Operation::Move { .. } | Operation::MoveInline { .. } => {}
+                // Moves and links refer to stored values.
+                Operation::Put { .. }
+                | Operation::Move { .. }
+                | Operation::MoveInline { .. }
+                | Operation::Link { .. } => {}
             }
         }
         Ok(())

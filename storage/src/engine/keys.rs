@@ -97,11 +97,13 @@ pub(crate) struct Keyspace {
 impl Keyspace {
     /// The length of the prefix that all keys of a keyspace share.
     pub(crate) const PREFIX_BYTES: usize = 12;
+    /// Where a key has its generation.
+    pub(crate) const GENERATION_RANGE: std::ops::Range<usize> = 8..Self::PREFIX_BYTES;
 
     pub(crate) fn prefix(self) -> [u8; Self::PREFIX_BYTES] {
         let mut prefix = [0; Self::PREFIX_BYTES];
         prefix[..8].copy_from_slice(&self.group.0.to_be_bytes());
-        prefix[8..].copy_from_slice(&self.generation.to_be_bytes());
+        prefix[Self::GENERATION_RANGE].copy_from_slice(&self.generation.to_be_bytes());
         prefix
     }
 
@@ -151,6 +153,7 @@ pub(crate) enum HardItem {
     Committed = 2,
     Purged = 3,
     Generation = 4,
+    /// An unfinished import; see `snapshot/partial.rs`.
     Importing = 5,
     /// The group may have lost rows.
     Lost = 6,

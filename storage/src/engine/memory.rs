@@ -220,7 +220,7 @@ impl Tables {
                     Arc::make_mut(self.rows(*table)).remove(&key[..]);
                 }
                 // This engine has no value log.
-                Operation::Move { .. } | Operation::MoveInline { .. } => {}
+                Operation::Move { .. } | Operation::MoveInline { .. } | Operation::Link { .. } => {}
                 Operation::DeleteRange { table, range } => {
                     let rows = Arc::make_mut(self.rows(*table));
                     let gone: Vec<_> = rows

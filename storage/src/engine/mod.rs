@@ -58,6 +58,9 @@ pub(crate) trait Engine: View + 'static {
         Ok(())
     }
 
+    /// Reports the store's format version, when it is opened and once a raised version is durable.
+    fn use_format(&self, _version: u32) {}
+
     /// Calls `read` with a view that does not change during the call.
     fn with_snapshot(&self, read: &mut dyn FnMut(&dyn View));
 
@@ -179,6 +182,17 @@ impl Value {
         }
     }
 
+    /// Where the value is, if the same block in another generation may [point there too](Operation::Link).
+    pub(crate) fn linkable_place(&self) -> Option<ValuePointer> {
+        let (segment, place) = match self {
+            Self::InSegment(segment, place) => (segment, place),
+            Self::Encrypted(segment, place, frames) if frames.is_linkable() => (segment, place),
+            Self::Whole(_) | Self::Encrypted(..) => return None,
+        };
+        // A deleted file stays readable only until the process ends.
+        (!segment.is_retired() && !segment.is_deleted()).then_some(*place)
+    }
+
     /// Reads a part of the value. Returns `None` if the range is out of bounds, or fails authentication.
     pub(crate) fn part(&self, from: usize, len: usize) -> Result<Option<Bytes>, Error> {
         match self {
@@ -288,6 +302,13 @@ pub(crate) enum Operation {
         value: Bytes,
         to: ValuePointer,
     },
+    /// Points an unused key of `blocks` to the value at `place`, if `source` still points there. So a value without a
+    /// pointer never gets one again. The same restriction applies as to `Move`.
+    Link {
+        key: Vec<u8>,
+        source: Vec<u8>,
+        place: ValuePointer,
+    },
 }
 
 /// How a value survives a machine crash.
@@ -321,6 +342,11 @@ impl WriteSet {
         let key = key.into();
         self.bytes += key.len() + value.len() + 16;
         self.operations.push(Operation::Put { table, key, value, keep });
+    }
+
+    pub(crate) fn link(&mut self, key: Vec<u8>, source: Vec<u8>, place: ValuePointer) {
+        self.bytes += key.len() + size_of::<ValuePointer>() + 16;
+        self.operations.push(Operation::Link { key, source, place });
     }
 
     pub(crate) fn delete(&mut self, table: Table, key: impl Into<Bytes>) {

@@ -5,4 +5,4 @@ pub(crate) mod erasure;
 pub(crate) mod reclaim;
 pub(crate) mod relocated;
 mod value_upkeep;
-mod wipe_requests;
+pub(crate) mod wipe_requests;

@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::log::entry_row::{EntryRow, LoggedBlocks, has_valid_checksum, kind};
 use crate::log::group::{Group, LogEntry, LogId, Sync};
 use crate::metrics;
+use crate::snapshot::partial;
 use crate::storage::Storage;
 use crate::write::job::{Done, Job, Work};
 use crate::write::space::SpaceClass;
@@ -43,6 +44,7 @@ impl EntryLog {
             );
             storage.push(Some(Arc::clone(&group)), Work::DropLostSuffix(lost));
         }
+        partial::discard_if_outdated(storage, &group);
         Ok(Self { storage: Arc::clone(storage), group })
     }
 
@@ -84,7 +86,11 @@ impl EntryLog {
         let work = Work::Append { entries, epoch: log.epoch, committed, mark };
         // Still under the lock, so that a group's appends are queued in the order of its tail.
         self.storage.queue().push(self.job(work, bytes, Some(done)));
+        let has_partial_import = log.partial_import.is_some();
         drop(log);
+        if has_partial_import {
+            partial::discard_if_outdated(&self.storage, &self.group);
+        }
         self.storage.kick();
     }
 

@@ -3,7 +3,7 @@
 //! Hot path: one lock per append and per read, no copy of payloads.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use crate::engine::{Engine, Scan};
 use crate::error::Error;
 use crate::log::entry_row::{EntryRow, LoggedBlocks, kind};
 use crate::log::sizes::Sizes;
+use crate::snapshot::partial::Partial;
 
 /// The bytes of checkpointed blocks that are verified when a log is opened. A log that was kept for an absent
 /// member may have gigabytes of them, which are verified when they are read, like all other messages.
@@ -115,6 +116,8 @@ pub(crate) struct Group {
     removed: AtomicBool,
     /// Whether an import is filling a new generation.
     importing: AtomicBool,
+    /// The least space that the next import needs, after one that took more than its estimate and did not fit.
+    pub(crate) import_bytes_min: AtomicU64,
     /// Whether a secure delete was applied since the group was opened. No checkpoint may have recorded it yet.
     pub(crate) has_erased: AtomicBool,
     pub(crate) log: RwLock<LogState>,
@@ -141,6 +144,8 @@ pub(crate) struct LogState {
     /// to.
     pub(crate) written: Option<u64>,
     pub(crate) epoch: u64,
+    /// The interrupted import that the next one continues. It is discarded when the log grows.
+    pub(crate) partial_import: Option<Partial>,
 }
 
 impl Group {
@@ -175,7 +180,11 @@ impl Group {
                 .ok_or_else(|| Error::corruption(id, Table::HardState, "generation", "it does not decode"))?,
             None => 0,
         };
+        let partial_import = item(HardItem::Importing)?.and_then(|value| Partial::decode(&value));
+        let newest_generation =
+            partial_import.map_or(generation, |partial| partial.generation.max(generation));
         let log = LogState {
+            partial_import,
             purged: log_id(HardItem::Purged)?,
             committed: log_id(HardItem::Committed)?,
             vote: item(HardItem::Vote)?.map(|vote| vote.to_vec()),
@@ -184,10 +193,11 @@ impl Group {
         Ok(Self {
             id,
             generation: AtomicU32::new(generation),
-            newest_generation: AtomicU32::new(generation),
+            newest_generation: AtomicU32::new(newest_generation),
             unsynced: AtomicBool::new(false),
             removed: AtomicBool::new(false),
             importing: AtomicBool::new(false),
+            import_bytes_min: AtomicU64::new(0),
             has_erased: AtomicBool::new(false),
             log: RwLock::new(log),
             messages: Mutex::new(Weak::new()),

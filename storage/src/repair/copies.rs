@@ -45,7 +45,7 @@ pub enum Offer {
 }
 
 impl Wanted {
-    pub(super) fn of_row(row: &BlockRow) -> Self {
+    pub(crate) fn of_row(row: &BlockRow) -> Self {
         let sequences = Some((Seq(row.first_seq), Seq(row.last_seq())));
         Self { item: Item::Block(row.log_index), sequences, size: row.size, checksum: row.checksum }
     }

@@ -57,7 +57,7 @@ pub(crate) struct Usage {
     live: u64,
 }
 
-/// The live ranges of one segment.
+/// The live ranges of one segment, which are ascending and disjoint once they are complete.
 pub(crate) struct SegmentMap {
     bytes: u64,
     live: Vec<Range<u64>>,
@@ -96,7 +96,18 @@ impl LiveRanges {
     }
 
     /// The segments whose ranges are complete.
-    pub(crate) fn finish(self) -> BTreeMap<u64, SegmentMap> {
+    pub(crate) fn finish(mut self) -> BTreeMap<u64, SegmentMap> {
+        for SegmentMap { live, .. } in self.segments.values_mut() {
+            live.sort_unstable_by_key(|range| range.start);
+            // A value with two pointers must count once, or new garbage could leave the usage unchanged.
+            live.dedup_by(|next, range| {
+                let overlaps = next.start < range.end;
+                if overlaps {
+                    range.end = range.end.max(next.end);
+                }
+                overlaps
+            });
+        }
         self.segments
     }
 }
@@ -108,7 +119,6 @@ impl SegmentMap {
 
     /// The garbage in ascending order, split so that no range crosses a window.
     fn garbage(mut self) -> Vec<Range<u64>> {
-        self.live.sort_unstable_by_key(|range| range.start);
         self.live.push(self.bytes..self.bytes);
         let mut garbage = Vec::new();
         // The header comes first.
@@ -207,6 +217,20 @@ mod tests {
 
             prop_assert!(std::fs::read(file.path()).unwrap() == expected);
         }
+    }
+
+    #[test]
+    fn a_value_with_two_pointers_counts_once() {
+        let usage = |offsets: &[u64]| {
+            let mut live = LiveRanges::new(&BTreeMap::from([(1, 300)]));
+            offsets
+                .iter()
+                .for_each(|offset| live.add(ValuePointer { segment: 1, offset: *offset, len: 100 }));
+            live.finish()[&1].usage()
+        };
+
+        assert_eq!(usage(&[100, 200, 200]), usage(&[100, 200]));
+        assert_ne!(usage(&[200, 200]), usage(&[100, 200]));
     }
 
     #[test]

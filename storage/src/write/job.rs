@@ -61,7 +61,8 @@ pub(crate) enum Work {
     },
     /// Writes the raw rows of an import, or discards them.
     Raw(WriteSet),
-    /// Writes the changes of cleaning: updated value pointers, a repeated range tombstone, or wipe requests.
+    /// Writes changes that depend on all earlier ones: value pointers that cleaning updates or an import links, a repeated
+    /// range tombstone, or wipe requests.
     Moves(WriteSet),
     /// Replaces corrupt values with good copies.
     Rewrite(Replacements),

@@ -16,7 +16,7 @@
 //! before it deletes their old files. If that fills the disk, it stalls all writes until there is space. So
 //! until they have moved to the value log, messages are also refused while such a compaction would not fit.
 //!
-//! A snapshot import is written next to the data that it replaces, so it starts only if all of it fits.
+//! A snapshot import is written next to the data that it replaces, so it starts only if all that it will write fits.
 //!
 //! A refusal changes nothing, and the next call checks again, so publishing resumes once space is freed.
 
@@ -32,7 +32,7 @@ use crate::error::Error;
 /// The maximum age of a free space sample. A `statvfs` costs about a microsecond, and every append checks.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 /// Imports up to this size are admitted like small entries, because they may carry removals that free space.
-const SMALL_IMPORT_BYTES: u64 = 4 << 20;
+pub(crate) const SMALL_IMPORT_BYTES: u64 = 4 << 20;
 /// The minimum interval between warnings about imports that do not fit.
 const IMPORT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 

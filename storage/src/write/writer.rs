@@ -27,7 +27,7 @@ use crate::gc::erasure;
 use crate::log::entry_row::{EntryRow, kind};
 use crate::log::group::{Group, GroupEntry, LogEntry, LogId, LostSuffix, Sync, encode_log_id};
 use crate::metrics;
-use crate::snapshot;
+use crate::snapshot::install::{self, LogTrim};
 use crate::write::job::{Done, Job, Mark, Work};
 use crate::write::queue::Queue;
 
@@ -215,8 +215,7 @@ impl Writer {
                 // Built in a separate set, because it reads and may fail halfway.
                 let mut installed = WriteSet::default();
                 put_mark(&mut installed, mark);
-                let cut =
-                    snapshot::install(self.engine.as_ref(), &mut installed, group, generation, applied)?;
+                let cut = install::install(self.engine.as_ref(), &mut installed, group, generation, applied)?;
                 set.extend(installed);
                 outcome.effect = Effect::Installed { generation, applied, cut };
                 batch.failpoints.add(Failpoint::Installed);
@@ -320,7 +319,7 @@ impl Writer {
                 self.trim_tails();
             }
             (Effect::Installed { generation, applied, cut }, Some(group)) => {
-                snapshot::installed(group, generation, applied, cut);
+                install::installed(group, generation, applied, cut);
             }
             (Effect::Written(hooks), _) => hooks.into_iter().for_each(|hook| hook()),
             (Effect::None | Effect::Appended { .. } | Effect::Installed { .. }, _) => {}
@@ -387,5 +386,5 @@ enum Effect {
     None,
     Appended { last: u64, epoch: u64, bytes: usize },
     Written(Vec<Box<dyn FnOnce() + Send>>),
-    Installed { generation: u32, applied: LogId, cut: snapshot::LogTrim },
+    Installed { generation: u32, applied: LogId, cut: LogTrim },
 }

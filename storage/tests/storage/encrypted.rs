@@ -11,6 +11,8 @@ mod import_failpoints;
 mod log_failpoints;
 #[path = "repair.rs"]
 mod repair;
+#[path = "shared_blocks.rs"]
+mod shared_blocks;
 #[path = "volatile.rs"]
 mod volatile;
 

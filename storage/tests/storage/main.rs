@@ -4,6 +4,7 @@
 mod compression;
 mod corruption;
 mod crash;
+mod differences;
 mod disk_full;
 mod encrypted;
 mod encryption;
@@ -18,6 +19,7 @@ mod refused;
 mod repair;
 mod salvage;
 mod set_aside;
+mod shared_blocks;
 mod small_blocks;
 mod snapshots;
 mod stream;

@@ -248,6 +248,11 @@ impl RocksEngine {
                         batch.put_cf(db.pointers(), key, to.encode());
                     }
                 }
+                Operation::Link { key, source, place } => {
+                    if Self::pointer(db, source).is_ok_and(|now| now == Some(*place)) {
+                        batch.put_cf(db.pointers(), key, place.encode());
+                    }
+                }
                 Operation::MoveInline { key, value, to } => {
                     // An unreadable row stays, because an error here would stop the store.
                     let row = db.get_pinned_cf(family(Table::Blocks), key).ok().flatten();
