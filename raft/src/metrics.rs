@@ -27,3 +27,13 @@ pub(crate) fn resumed() {
 pub(crate) fn log_held(bytes: u64) {
     gauge!("levee_raft_catch_up_log_bytes").set(bytes as f64);
 }
+
+/// A chunk of a snapshot has arrived.
+pub(crate) fn snapshot_received(bytes: u64) {
+    counter!("levee_raft_snapshot_received_bytes_total").increment(bytes);
+}
+
+/// Parts of a snapshot were found on this node's disk.
+pub(crate) fn snapshot_reused(bytes: u64) {
+    counter!("levee_raft_snapshot_reused_bytes_total").increment(bytes);
+}

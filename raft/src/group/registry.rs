@@ -29,10 +29,11 @@ use crate::quiesce::instance::{Instance, Opening};
 use crate::rebuild::{Rebuilds, read_loss};
 use crate::repair::Repairs;
 use crate::replication::codec;
-use crate::replication::network::{Network, SnapshotPermits};
+use crate::replication::network::Network;
 use crate::replication::window::CatchUpWindows;
 use crate::retention;
 use crate::runtime::tasks::{run_blocking, spawn, worker_waker};
+use crate::snapshot::Snapshots;
 use crate::store::checkpoints::{self, DirtyGroups};
 use crate::store::state_machine::{self, Applied, Parts, StateMachine};
 use crate::transport::{Receiver, Transport};
@@ -73,13 +74,11 @@ pub struct Groups {
     pub(crate) diverged_groups: Arc<GroupQueue>,
     pub(crate) rebuilds: Rebuilds,
     pub(crate) repairs: Arc<Repairs>,
-    snapshot_permits: Arc<SnapshotPermits>,
+    pub(crate) snapshots: Arc<Snapshots>,
     catch_up_windows: Arc<CatchUpWindows>,
     /// Notified when a group has been opened.
     opened: Notify,
     pub(crate) this: Weak<Self>,
-    /// The last id assigned to an incoming snapshot transfer.
-    pub(crate) transfers: Mutex<u64>,
 }
 
 enum Slot {
@@ -112,11 +111,10 @@ impl Groups {
             diverged_groups: Arc::default(),
             rebuilds: Rebuilds::default(),
             repairs: Arc::default(),
-            snapshot_permits: Arc::default(),
+            snapshots: Arc::default(),
             catch_up_windows: Arc::default(),
             opened: Notify::new(),
             this: Weak::clone(this),
-            transfers: Mutex::new(0),
         });
         let receiver: Weak<dyn Receiver> = groups.this.clone();
         groups.transport.start(receiver);
@@ -216,7 +214,8 @@ impl Groups {
             rebuilding: Mutex::default(),
             sent_from: AtomicU64::new(0),
             catch_up_windows: Arc::clone(&self.catch_up_windows),
-            snapshot_permits: Arc::clone(&self.snapshot_permits),
+            snapshots: Arc::clone(&self.snapshots),
+            snapshot_progress: Mutex::default(),
         };
         let core = Arc::new(GroupCore {
             id: group,

@@ -18,7 +18,8 @@ pub(crate) enum Kind {
     /// A leadership transfer to another member.
     Transfer = 4,
     /// Starts a snapshot transfer with the leader's vote, the approximate size and the snapshot metadata.
-    /// Response: a transfer id, or [`SNAPSHOT_DECLINED`].
+    /// A payload with the size in detail offers a snapshot by difference. Response: a transfer id or
+    /// [`SNAPSHOT_DECLINED`], and optionally whether the transfer is by difference.
     SnapshotBegin = 5,
     /// A snapshot chunk, in the payload.
     SnapshotChunk = 6,
@@ -30,6 +31,9 @@ pub(crate) enum Kind {
     Survey = 9,
     /// Requests good copies of corrupt blocks and records. Response: the copies that the receiver has.
     Copies = 20,
+    /// Ends a round of a snapshot by difference. Response: the bytes reused so far, and in the payload what the
+    /// receiver lacks.
+    SnapshotCompare = 21,
     /// The response to a failed request.
     Failed = 255,
 }
@@ -51,6 +55,7 @@ impl Kind {
             Self::NodeHeartbeat,
             Self::Survey,
             Self::Copies,
+            Self::SnapshotCompare,
             Self::Failed,
         ]
         .into_iter()

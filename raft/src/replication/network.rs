@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -11,7 +10,6 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use futures::{Stream, StreamExt};
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_storage::SnapshotReader;
 use openraft::async_runtime::WatchReceiver as _;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
@@ -19,8 +17,6 @@ use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{AppendError, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse};
 use openraft::{EmptyNode, OptionalSend, RPCTypes};
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
 
 use crate::config::Config;
 use crate::election::heartbeat_frame;
@@ -29,16 +25,15 @@ use crate::election::suspects::Suspects;
 use crate::quiesce::instance::ServerMetrics;
 use crate::replication::codec::{self, LEADER_QUIESCED, LeaderView, Malformed, Writer as _};
 use crate::replication::commits::CommitPiggyback;
-use crate::replication::messages::{Failure, Kind, SNAPSHOT_DECLINED};
+use crate::replication::messages::{Failure, Kind};
 use crate::replication::window::CatchUpWindows;
-use crate::store::state_machine::{Applied, SnapshotData};
+use crate::snapshot::send::Attempts;
+use crate::snapshot::{SnapshotProgress, Snapshots};
+use crate::store::state_machine::{Applied, Snapshot, SnapshotData};
 use crate::transport::{Frame, Lane, ResponseFuture, Transport, TransportError};
-use crate::types::{
-    AppendRequest, AppendResult, LogId, SnapshotMeta, TypeConfig, Vote, VoteRequest, VoteResponse,
-};
+use crate::types::{AppendRequest, AppendResult, LogId, TypeConfig, Vote, VoteRequest, VoteResponse};
 
-type RpcError = RPCError<TypeConfig>;
-type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
+pub(crate) type RpcError = RPCError<TypeConfig>;
 
 /// State shared by the links of one group.
 pub(crate) struct Network {
@@ -61,24 +56,9 @@ pub(crate) struct Network {
     /// retain them for as long as a follower that needs them responds.
     pub(crate) sent_from: AtomicU64,
     pub(crate) catch_up_windows: Arc<CatchUpWindows>,
-    pub(crate) snapshot_permits: Arc<SnapshotPermits>,
-}
-
-/// Limits concurrent snapshot transfers per target node, across all groups of this node: a node that returns
-/// empty needs a snapshot of each. Small snapshots, flagged in the key, have separate permits.
-#[derive(Debug, Default)]
-pub(crate) struct SnapshotPermits(Mutex<BTreeMap<(NodeId, bool), Arc<Semaphore>>>);
-
-impl SnapshotPermits {
-    fn of(&self, group: GroupId, target: NodeId, bytes: u64) -> Arc<Semaphore> {
-        if group == GroupId::META {
-            // The meta group never waits, because only it tells the node which other groups to hold.
-            return Arc::new(Semaphore::new(1));
-        }
-        let mut turns = self.0.lock();
-        let turn = turns.entry((target, bytes <= SMALL_SNAPSHOT_BYTES));
-        Arc::clone(turn.or_insert_with(|| Arc::new(Semaphore::new(CONCURRENT_SNAPSHOTS_MAX))))
-    }
+    pub(crate) snapshots: Arc<Snapshots>,
+    /// The snapshots that are being sent, by follower.
+    pub(crate) snapshot_progress: Mutex<BTreeMap<NodeId, SnapshotProgress>>,
 }
 
 type Members = openraft::alias::WatchReceiverOf<TypeConfig, ServerMetrics>;
@@ -112,12 +92,9 @@ impl RaftNetworkFactory<TypeConfig> for Links {
 
 /// One group's link to one peer.
 pub(crate) struct Link {
-    network: Arc<Network>,
-    target: NodeId,
-    /// A snapshot permit, held while openraft reads a fresh snapshot.
-    snapshot_permit: Option<OwnedSemaphorePermit>,
-    /// The backoff after the peer last rejected a snapshot.
-    snapshot_backoff: Duration,
+    pub(crate) network: Arc<Network>,
+    pub(crate) target: NodeId,
+    pub(crate) snapshot_attempts: Attempts,
     /// The last entry that the follower acknowledged during this leadership.
     acknowledged: Arc<Mutex<Option<LogId>>>,
 }
@@ -125,33 +102,36 @@ pub(crate) struct Link {
 impl Link {
     pub(crate) fn new(network: &Arc<Network>, target: NodeId) -> Self {
         let (network, acknowledged) = (Arc::clone(network), Arc::default());
-        Self { network, target, snapshot_permit: None, snapshot_backoff: Duration::ZERO, acknowledged }
+        Self { network, target, snapshot_attempts: Attempts::default(), acknowledged }
     }
 
     /// Clones the link for a concurrent request.
     fn share(&self) -> Self {
         let (network, acknowledged) = (Arc::clone(&self.network), Arc::clone(&self.acknowledged));
-        Self {
-            network,
-            target: self.target,
-            snapshot_permit: None,
-            snapshot_backoff: Duration::ZERO,
-            acknowledged,
-        }
+        Self { network, target: self.target, snapshot_attempts: Attempts::default(), acknowledged }
     }
 
-    fn call(&self, lane: Lane, kind: Kind, head: Bytes, payloads: Vec<Bytes>) -> ResponseFuture {
+    pub(crate) fn call(&self, lane: Lane, kind: Kind, head: Bytes, payloads: Vec<Bytes>) -> ResponseFuture {
         let frame = Frame { group: self.network.group, kind: kind as u8, head, payloads };
         self.network.transport.call(self.target, lane, frame)
     }
 
-    /// Awaits the response to a call.
+    /// Awaits the response to a call, and returns its head.
     async fn await_response(
         &self,
         answer: ResponseFuture,
         action: RPCTypes,
         timeout: Duration,
     ) -> Result<Bytes, RpcError> {
+        Ok(self.await_frame(answer, action, timeout).await?.head)
+    }
+
+    pub(crate) async fn await_frame(
+        &self,
+        answer: ResponseFuture,
+        action: RPCTypes,
+        timeout: Duration,
+    ) -> Result<Frame, RpcError> {
         let frame = match tokio::time::timeout(timeout, answer).await {
             Ok(Ok(frame)) => frame,
             Ok(Err(error @ (TransportError::Disconnected | TransportError::Full))) => {
@@ -163,7 +143,7 @@ impl Link {
         };
         self.network.peers.record_contact(self.target);
         match Failure::of(&frame) {
-            None => Ok(frame.head),
+            None => Ok(frame),
             Some(failure) => Err(Unreachable::new(&failure).into()),
         }
     }
@@ -233,7 +213,7 @@ impl Link {
     }
 
     /// Whether the node is alive. Probes it if there was no recent contact.
-    async fn is_reachable(&self) -> bool {
+    pub(crate) async fn is_reachable(&self) -> bool {
         if self.network.peers.is_alive(self.target) {
             return true;
         }
@@ -261,95 +241,13 @@ impl Link {
         let head = self.await_response(answer, RPCTypes::Vote, self.network.config.election_max).await?;
         codec::decode_vote_response(&head).map_err(malformed)
     }
-
-    /// Announces a snapshot. Returns the transfer id, or [`SNAPSHOT_DECLINED`].
-    async fn begin_snapshot(&self, vote: &Vote, meta: &SnapshotMeta, bytes: u64) -> Result<u64, RpcError> {
-        let mut head = BytesMut::new();
-        head.put_vote(vote);
-        head.put_number(bytes);
-        head.extend_from_slice(&codec::encode_meta(meta));
-        let begun = self.call(Lane::Bulk, Kind::SnapshotBegin, head.freeze(), Vec::new());
-        let begun =
-            self.await_response(begun, RPCTypes::InstallSnapshot, self.network.config.snapshot_timeout);
-        codec::Reader::new(&begun.await?).number().map_err(malformed)
-    }
-
-    fn export_failed(&self, error: &levee_storage::Error) -> RpcError {
-        let (group, target) = (self.network.group, self.target);
-        tracing::error!(%group, %target, "cannot send a snapshot, because reading it failed: {error}");
-        NetworkError::new(error).into()
-    }
-
-    async fn send_snapshot(
-        &self,
-        transfer: u64,
-        mut reader: Box<SnapshotReader>,
-    ) -> Result<SnapshotResponse<TypeConfig>, RpcError> {
-        let timeout = self.network.config.snapshot_timeout;
-        let mut under_way = futures::stream::FuturesUnordered::new();
-        let mut count = 0;
-        loop {
-            let (back, chunk) = read_blocking(reader, |reader| reader.next()).await?;
-            reader = back;
-            let Some(chunk) = chunk else { break };
-            let chunk = chunk.map_err(|error| self.export_failed(&error))?;
-            let mut head = BytesMut::new();
-            head.put_number(transfer);
-            head.put_number(count);
-            count += 1;
-            let sent = self.call(Lane::Bulk, Kind::SnapshotChunk, head.freeze(), vec![chunk]);
-            under_way.push(self.await_response(sent, RPCTypes::InstallSnapshot, timeout));
-            if under_way.len() >= self.network.config.snapshot_chunks_in_flight.max(1)
-                && let Some(acknowledged) = under_way.next().await
-            {
-                acknowledged?;
-            }
-        }
-        while let Some(acknowledged) = under_way.next().await {
-            acknowledged?;
-        }
-        let mut head = BytesMut::new();
-        head.put_number(transfer);
-        head.put_number(count);
-        let installed = self.call(Lane::Bulk, Kind::SnapshotEnd, head.freeze(), Vec::new());
-        let installed = self.await_response(installed, RPCTypes::InstallSnapshot, timeout).await?;
-        Ok(SnapshotResponse::new(codec::decode_vote(&installed).map_err(malformed)?))
-    }
 }
-
-/// Reads a snapshot on the blocking pool, so that disk I/O does not stall this thread's other tasks.
-async fn read_blocking<T: Send + 'static>(
-    mut reader: Box<SnapshotReader>,
-    read: impl FnOnce(&mut SnapshotReader) -> T + Send + 'static,
-) -> Result<(Box<SnapshotReader>, T), RpcError> {
-    let reading = tokio::task::spawn_blocking(move || {
-        let found = read(&mut reader);
-        (reader, found)
-    });
-    reading.await.map_err(|error| NetworkError::new(&error).into())
-}
-
-/// Maximum concurrent snapshot transfers from this node to one other node. Each has a few chunks in flight.
-/// The chunks from all nodes must not fill the receiver's disk queue, which its log appends share.
-const CONCURRENT_SNAPSHOTS_MAX: usize = 2;
-/// Snapshots up to this size do not queue behind larger ones, which may take hours.
-const SMALL_SNAPSHOT_BYTES: u64 = 64 << 20;
-/// Interval between probes of an unreachable node that needs a snapshot.
-const UNREACHABLE_RETRY: Duration = Duration::from_millis(500);
-/// Interval between snapshot offers to a node that lacked the disk space.
-const NO_SPACE_RETRY: Duration = Duration::from_secs(5);
-/// Initial backoff after a node rejected a snapshot; its group may be about to open. Doubles each time, up to
-/// [`NO_SPACE_RETRY`].
-const REJECTED_RETRY: Duration = Duration::from_millis(50);
-/// Each offer reads the snapshot again to measure its size. The backoff is at least this multiple of the time
-/// that took.
-const READ_TIME_BACKOFF_FACTOR: u32 = 20;
 
 /// How often, and at which interval, one attempt to replicate checks whether an unreachable node is back.
 const RETURN_POLLS: u32 = 4;
 const RETURN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-fn malformed(error: Malformed) -> RpcError {
+pub(crate) fn malformed(error: Malformed) -> RpcError {
     NetworkError::new(&error).into()
 }
 
@@ -417,67 +315,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let end = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-        self.network.catching_up.lock().insert(self.target, end);
-        let sending: Pin<Box<dyn Future<Output = _> + Send + '_>> = Box::pin(async {
-            let turn = self.snapshot_permit.take();
-            if !self.is_reachable().await {
-                drop(turn);
-                // An open snapshot keeps the store from deleting files. A newer one is taken when the node is
-                // back.
-                drop(snapshot);
-                while !self.is_reachable().await {
-                    tokio::time::sleep(UNREACHABLE_RETRY).await;
-                }
-                return Err(Unreachable::from_string("the server was unreachable").into());
-            }
-            let begun = Instant::now();
-            let SnapshotData::Outgoing(reader) = snapshot.snapshot else {
-                return Err(NetworkError::from_string("a snapshot without content").into());
-            };
-            let (reader, bytes) = read_blocking(reader, |reader| reader.bytes()).await?;
-            let bytes = bytes.map_err(|error| self.export_failed(&error))?;
-            let reading = begun.elapsed();
-            let (group, target) = (self.network.group, self.target);
-            let turns = self.network.snapshot_permits.of(group, target, bytes);
-            let Some(turn) = turn.or_else(|| Arc::clone(&turns).try_acquire_owned().ok()) else {
-                // While waiting for a permit, the snapshot would pin files and the log, and become stale.
-                drop(reader);
-                self.network.catching_up.lock().remove(&target);
-                let since = Instant::now();
-                self.snapshot_permit = turns.acquire_owned().await.ok();
-                // After a timeout openraft reads the next snapshot without a backoff.
-                let (id, action, timeout) = (self.network.node, RPCTypes::InstallSnapshot, since.elapsed());
-                return Err(RpcError::Timeout(Timeout { action, id, target, timeout }));
-            };
-            let (pause, error) = match self.begin_snapshot(&vote, &snapshot.meta, bytes).await {
-                Ok(SNAPSHOT_DECLINED) => {
-                    let error = Unreachable::from_string("the server cannot accept a snapshot now");
-                    (NO_SPACE_RETRY, RpcError::Unreachable(error))
-                }
-                Ok(transfer) => {
-                    tracing::info!(%group, %target, meta = %snapshot.meta, "sending a snapshot");
-                    let sent = self.send_snapshot(transfer, reader).await;
-                    if let Err(RpcError::Network(_)) = sent {
-                        // The export may have met corruption. The next one fails too until that is repaired.
-                        drop(turn);
-                        self.snapshot_backoff =
-                            (2 * self.snapshot_backoff).clamp(REJECTED_RETRY, NO_SPACE_RETRY);
-                        tokio::time::sleep(self.snapshot_backoff).await;
-                    }
-                    return sent;
-                }
-                Err(error) => {
-                    self.snapshot_backoff = (2 * self.snapshot_backoff).clamp(REJECTED_RETRY, NO_SPACE_RETRY);
-                    (self.snapshot_backoff, error)
-                }
-            };
-            // Until the node accepts a snapshot, retain little for it and release the permit to other groups.
-            drop((turn, reader));
-            self.network.catching_up.lock().remove(&target);
-            tokio::time::sleep(pause.max(reading * READ_TIME_BACKOFF_FACTOR)).await;
-            Err(error)
-        });
+        let sending = Box::pin(self.send_snapshot(vote, snapshot));
         match futures::future::select(sending, Box::pin(cancel)).await {
             futures::future::Either::Left((sent, _)) => Ok(sent?),
             futures::future::Either::Right((closed, _)) => Err(closed.into()),
@@ -505,10 +343,12 @@ mod tests {
     use std::sync::Weak;
 
     use levee_storage::{MemoryDisk, Storage};
+    use tokio::time::Instant;
 
     use super::*;
+    use crate::snapshot::send::NO_SPACE_RETRY;
     use crate::transport::{LocalNetwork, Receiver};
-    use crate::types::LeaderId;
+    use crate::types::{LeaderId, SnapshotMeta};
 
     const GROUP: GroupId = GroupId(16);
     const FOLLOWER: NodeId = NodeId(2);
@@ -531,7 +371,8 @@ mod tests {
             rebuilding: Mutex::default(),
             sent_from: AtomicU64::new(0),
             catch_up_windows: Arc::default(),
-            snapshot_permits: Arc::default(),
+            snapshots: Arc::default(),
+            snapshot_progress: Mutex::default(),
         })
     }
 

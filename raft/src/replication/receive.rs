@@ -6,62 +6,28 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::FutureExt as _;
 use levee_protocol::ids::{GroupId, NodeId};
+use levee_storage::SpaceClass;
 use levee_storage::kind::BLOCK;
-use levee_storage::{SnapshotWriter, SpaceClass};
 use openraft::EntryPayload;
 use openraft::raft::TransferLeaderRequest;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 use crate::election::suspects::Suspects;
+use crate::group::GroupCore;
 use crate::group::registry::{Groups, SUSPICION_WAIT};
 use crate::group::reset::stored_vote;
-use crate::group::{Group, GroupCore, Stopping};
-use crate::replication::codec::{self, LEADER_QUIESCED, Malformed, Reader, Writer as _};
-use crate::replication::messages::{Failure, Kind, SNAPSHOT_DECLINED, response_frame};
-use crate::store::state_machine::{SnapshotData, write_completion};
+use crate::replication::codec::{self, LEADER_QUIESCED, Malformed, Reader};
+use crate::replication::messages::{Failure, Kind, response_frame};
+use crate::snapshot::receive as snapshot;
 use crate::transport::{Frame, HandlerFuture, PeerTransition, Receiver};
-use crate::types::{
-    AppendRequest, Entry, Raft, SnapshotMeta, TypeConfig, Vote, VoteResponse, has_later_commit, log_id,
-};
-
-type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
-
-/// An incoming snapshot transfer.
-pub(crate) struct Transfer {
-    number: u64,
-    vote: Vote,
-    meta: SnapshotMeta,
-    next_chunk: u64,
-    /// When the transfer began or its last chunk arrived.
-    last_chunk_at: Instant,
-    writer: SnapshotWriter,
-    progress: SnapshotProgress,
-}
-
-/// How much of a snapshot has arrived.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct SnapshotProgress {
-    /// Bytes received so far.
-    pub received_bytes: u64,
-    /// The size that the leader announced, which is approximate.
-    pub total_bytes: u64,
-}
-
-impl Group {
-    /// The progress of the snapshot that this replica is receiving, if any.
-    #[must_use]
-    pub fn snapshot_progress(&self) -> Option<SnapshotProgress> {
-        self.0.transfer.lock().as_ref().map(|transfer| transfer.progress)
-    }
-}
+use crate::types::{AppendRequest, Entry, Raft, Vote, VoteResponse, has_later_commit, log_id};
 
 /// Why a request is rejected.
 #[derive(Debug, thiserror::Error)]
-enum Refused {
+pub(crate) enum Refused {
     #[error("the group is not open here")]
     NotOpen,
     #[error(transparent)]
@@ -118,17 +84,6 @@ impl Receiver for Groups {
 }
 
 impl Groups {
-    /// Drops timed-out transfers. A leader that dies during a transfer never ends it, and the partial
-    /// snapshot takes disk space.
-    fn drop_abandoned_transfers(&self) {
-        for open in self.groups_where(|_| true) {
-            let limit = self.config.snapshot_timeout;
-            let abandoned =
-                open.0.transfer.lock().take_if(|transfer| transfer.last_chunk_at.elapsed() > limit);
-            drop(abandoned);
-        }
-    }
-
     fn handle_frame(&self, group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> HandlerFuture {
         let kind = frame.kind;
         self.try_handle_frame(group, from, frame)
@@ -163,17 +118,10 @@ impl Groups {
             Kind::Vote => vote(group, from, &frame.head, &self.suspects),
             Kind::PreVote => pre_vote(group, from, &frame.head, &self.suspects),
             Kind::Transfer => transfer(group, from, &frame.head),
-            Kind::SnapshotBegin => {
-                let number = {
-                    let mut last = self.transfers.lock();
-                    *last += 1;
-                    *last
-                };
-                self.drop_abandoned_transfers();
-                snapshot_begin(group, from, &frame.head, number)
-            }
-            Kind::SnapshotChunk => snapshot_chunk(group, from, frame),
-            Kind::SnapshotEnd => snapshot_end(group, from, &frame.head),
+            Kind::SnapshotBegin => snapshot::begin(group, from, &frame, &self.snapshots),
+            Kind::SnapshotChunk => snapshot::chunk(group, from, frame, &self.snapshots),
+            Kind::SnapshotCompare => snapshot::compare(group, from, &frame.head),
+            Kind::SnapshotEnd => snapshot::end(group, from, &frame.head),
             Kind::NodeHeartbeat | Kind::Survey | Kind::Copies | Kind::Failed => {
                 Err(Refused::UnknownKind(frame.kind))
             }
@@ -187,7 +135,7 @@ fn refuse(group: GroupId, from: NodeId, kind: u8, refused: &Refused) -> HandlerF
 }
 
 /// The transport has authenticated `from`, so a request may lead or campaign only in that node's name.
-fn check_sender(vote: &Vote, from: NodeId) -> Result<(), Refused> {
+pub(crate) fn check_sender(vote: &Vote, from: NodeId) -> Result<(), Refused> {
     let named = vote.leader_id().node_id;
     if named == from { Ok(()) } else { Err(Refused::ForeignVote(named)) }
 }
@@ -364,117 +312,12 @@ fn transfer(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<Handler
     }))
 }
 
-fn snapshot_begin(
-    group: &Arc<GroupCore>,
-    from: NodeId,
-    head: &[u8],
-    number: u64,
-) -> Result<HandlerFuture, Refused> {
-    let mut reader = Reader::new(head);
-    let vote = reader.vote()?;
-    check_sender(&vote, from)?;
-    let bytes = reader.number()?;
-    let meta = reader.rest_as_meta()?;
-    if group.awaiting_first_append.load(Ordering::Acquire) {
-        // A node that lost its log is a voter in the snapshot's membership; a joining node is not.
-        if meta.last_membership.voter_ids().any(|voter| voter == group.node) {
-            return Err(Refused::Lost);
-        }
-        group.initialize_log(&vote, meta.last_log_id);
-    }
-    if group.detect_divergence(&vote, meta.last_log_id.iter()) {
-        return Err(Refused::Diverged);
-    }
-    let answered = |begun| {
-        let mut head = BytesMut::new();
-        head.put_number(begun);
-        ready(response_frame(group.id, Kind::SnapshotBegin, head.freeze()))
-    };
-    // The snapshot would be transferred in full and never installed.
-    if *group.stopping.borrow() == Stopping::Stopped {
-        return Ok(answered(SNAPSHOT_DECLINED));
-    }
-    let mut transfer = group.transfer.lock();
-    // Drop the old writer first: there can be only one at a time.
-    *transfer = None;
-    let begun = match group.storage.import(group.id, bytes) {
-        Ok(writer) => {
-            tracing::info!(group = %group.id, %meta, "receiving a snapshot");
-            let progress = SnapshotProgress { received_bytes: 0, total_bytes: bytes };
-            let last_chunk_at = Instant::now();
-            *transfer = Some(Transfer { number, vote, meta, next_chunk: 0, last_chunk_at, writer, progress });
-            number
-        }
-        Err(levee_storage::Error::DiskFull { .. }) => SNAPSHOT_DECLINED,
-        Err(error) => return Err(error.into()),
-    };
-    drop(transfer);
-    Ok(answered(begun))
-}
-
-fn snapshot_chunk(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<HandlerFuture, Refused> {
-    let (number, chunk) = transfer_position(&frame.head)?;
-    let mut current = group.transfer.lock();
-    let transfer =
-        current.as_mut().filter(|transfer| transfer.number == number).ok_or(Refused::NoTransfer)?;
-    check_sender(&transfer.vote, from)?;
-    let [payload] = <[Bytes; 1]>::try_from(frame.payloads).map_err(|_| Malformed("snapshot chunk"))?;
-    if transfer.next_chunk != chunk {
-        *current = None;
-        return Err(Refused::NoTransfer);
-    }
-    transfer.next_chunk += 1;
-    transfer.progress.received_bytes += payload.len() as u64;
-    transfer.last_chunk_at = Instant::now();
-    let (done, written) = write_completion();
-    transfer.writer.push(&payload, done);
-    drop(current);
-    let group = Arc::clone(group);
-    Ok(Box::pin(async move {
-        match written.await {
-            Ok(()) => response_frame(group.id, Kind::SnapshotChunk, Bytes::new()),
-            Err(error) => {
-                drop(group.transfer.lock().take_if(|transfer| transfer.number == number));
-                Failure::frame(group.id, &Refused::from(error))
-            }
-        }
-    }))
-}
-
-fn snapshot_end(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<HandlerFuture, Refused> {
-    let (number, count) = transfer_position(head)?;
-    let transfer = group.transfer.lock().take_if(|transfer| {
-        transfer.number == number
-            && transfer.next_chunk == count
-            && check_sender(&transfer.vote, from).is_ok()
-    });
-    let transfer = transfer.ok_or(Refused::NoTransfer)?;
-    let id = group.id;
-    let snapshot =
-        Snapshot { meta: transfer.meta, snapshot: SnapshotData::Incoming(Box::new(transfer.writer)) };
-    Ok(respond_resumed(group, move |raft| async move {
-        match raft.install_full_snapshot(transfer.vote, snapshot).await {
-            Ok(response) => {
-                response_frame(id, Kind::SnapshotEnd, Bytes::from(codec::encode_vote(&response.vote)))
-            }
-            Err(error) => Failure::frame(id, &error),
-        }
-    }))
-}
-
-fn transfer_position(head: &[u8]) -> Result<(u64, u64), Malformed> {
-    let mut reader = Reader::new(head);
-    let position = (reader.number()?, reader.number()?);
-    reader.end()?;
-    Ok(position)
-}
-
-fn ready(frame: Frame) -> HandlerFuture {
+pub(crate) fn ready(frame: Frame) -> HandlerFuture {
     std::future::ready(frame).boxed()
 }
 
 /// Responds with openraft's result, resuming the group first if it is quiesced.
-fn respond_resumed<F>(
+pub(crate) fn respond_resumed<F>(
     group: &Arc<GroupCore>,
     asking: impl FnOnce(Arc<Raft>) -> F + Send + 'static,
 ) -> HandlerFuture
@@ -520,15 +363,20 @@ where
 
 #[cfg(test)]
 mod tests {
+    use bytes::BytesMut;
     use levee_storage::kind::INLINE;
     use levee_storage::{Batch, MemoryDisk, Storage, Sync};
 
     use super::*;
     use crate::config::Config;
+    use crate::group::Stopping;
     use crate::group::registry::JoinMode;
     use crate::machine::{CommittedEntry, ReplicatedMachine, Reply};
+    use crate::replication::codec::Writer as _;
+    use crate::replication::messages::SNAPSHOT_DECLINED;
+    use crate::store::state_machine::{Snapshot, SnapshotData};
     use crate::transport::LocalNetwork;
-    use crate::types::{LeaderId, LogId};
+    use crate::types::{LeaderId, LogId, SnapshotMeta};
 
     /// A machine that fails on the first entry.
     struct Broken;

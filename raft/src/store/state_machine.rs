@@ -45,7 +45,7 @@ pub(crate) enum SnapshotData {
     Incoming(Box<SnapshotWriter>),
 }
 
-type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
+pub(crate) type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
 /// State machine progress, shared with the rest of the group.
 #[derive(Debug)]
@@ -416,6 +416,7 @@ impl RaftStateMachine<TypeConfig> for MachineGuard {
         let _ = self.wait_until_written().await;
         // Replaces the stored state, and the log that the snapshot covers, in one synced write.
         let (done, installed) = write_completion();
+        let tally = writer.tally();
         writer.finish(covered, done);
         installed.await.map_err(|error| self.broken("installing a snapshot", index, &error))?;
         let stored = read_applied_row(&self.storage, self.group)
@@ -436,7 +437,16 @@ impl RaftStateMachine<TypeConfig> for MachineGuard {
         self.shared.next.store(index + 1, Ordering::Release);
         self.shared.checkpointed_next.store(index + 1, Ordering::Relaxed);
         self.machine.get_mut().flushed();
-        tracing::info!(group = %self.group, index, "a snapshot replaced the state");
+        tracing::info!(
+            group = %self.group,
+            index,
+            received_bytes = tally.received_bytes,
+            reused_bytes = tally.reused_bytes,
+            resumed_bytes = tally.resumed_bytes,
+            diverged_blocks = tally.diverged_blocks,
+            corrupt_blocks = tally.corrupt_blocks,
+            "a snapshot replaced the state"
+        );
         Ok(())
     }
 

@@ -42,6 +42,9 @@ pub struct Levee {
     pub catch_up_log_bytes: u64,
     /// How long the logs are kept for a replica that is away. Set it above the time of a reboot. Default: 30 minutes.
     pub catch_up_log_age: Duration,
+    /// The bytes per second of the snapshots that this server sends, and of those that it receives. Raise it on a fast network.
+    /// Default: 64 MiB, about half of a gigabit link.
+    pub catch_up_snapshot_rate: u64,
     /// Links to other sites. Default: none.
     pub links: Option<Links>,
     /// The background verification of stored data.
@@ -74,6 +77,7 @@ impl Default for Levee {
             cache_bytes: 184 << 20,
             catch_up_log_bytes: 1 << 30,
             catch_up_log_age: Duration::from_secs(30 * 60),
+            catch_up_snapshot_rate: 64 << 20,
             links: None,
             scrub: Scrub::default(),
             metrics: Metrics::default(),
@@ -139,6 +143,7 @@ fn read_key(
         "cache_size" => cache_bytes(entry).map(|bytes| levee.cache_bytes = bytes),
         "catch_up_log_age" => max_age(config, entry, key).map(|age| levee.catch_up_log_age = age),
         "catch_up_log_size" => catch_up_log_bytes(entry).map(|bytes| levee.catch_up_log_bytes = bytes),
+        "catch_up_snapshot_rate" => snapshot_rate(entry).map(|rate| levee.catch_up_snapshot_rate = rate),
         "console" => console::read(entry).map(|mode| levee.console = mode),
         "failure_timeout" => failure_timeout(config, entry).map(|timeout| levee.failure_timeout = timeout),
         "log_format" => text(entry)
@@ -181,6 +186,14 @@ fn cache_bytes(entry: &Entry) -> Result<usize, Problem> {
 fn catch_up_log_bytes(entry: &Entry) -> Result<u64, Problem> {
     let bytes = storage_size(entry)?.filter(|bytes| *bytes >= 16 << 20);
     bytes.ok_or_else(|| entry.problem("levee.catch_up_log_size must be at least 16MB"))
+}
+
+/// Below the minimum, the chunks of concurrent snapshots would wait for longer than their timeout.
+fn snapshot_rate(entry: &Entry) -> Result<u64, Problem> {
+    let rate = storage_size(entry)?.filter(|rate| *rate >= 1 << 20);
+    rate.ok_or_else(|| {
+        entry.problem("levee.catch_up_snapshot_rate is in bytes per second and must be at least 1MB")
+    })
 }
 
 /// Below the minimum, a timeout would span fewer than four rounds of the election loop.

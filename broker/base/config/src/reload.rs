@@ -139,6 +139,7 @@ impl Config {
                 ("lame_duck_grace_period", format_duration(config.lame_duck_grace_period)),
                 ("levee.backup_max_age", format_duration(config.levee.backup_max_age)),
                 ("levee.balance_leaders", config.levee.balance_leaders.to_string()),
+                ("levee.catch_up_snapshot_rate", config.levee.catch_up_snapshot_rate.to_string()),
                 ("levee.console", config.levee.console.name().to_owned()),
                 ("levee.log_format", config.log.format.to_string()),
                 ("levee.scrub.interval", format_duration(config.levee.scrub.interval.unwrap_or_default())),

@@ -1,5 +1,6 @@
 //! The facilities of this server that JetStream uses and that know no replica.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use arc_swap::{ArcSwap, Guard};
@@ -25,6 +26,8 @@ pub struct Server {
     clock: Clock,
     storage: Arc<Storage>,
     groups: OnceLock<Arc<Groups>>,
+    /// Kept for the groups until they are attached.
+    snapshot_rate: AtomicU64,
     tier: OnceLock<Arc<Tier>>,
     router: Arc<Router>,
     links: Arc<Links>,
@@ -54,6 +57,7 @@ impl Server {
             clock,
             storage,
             groups: OnceLock::new(),
+            snapshot_rate: AtomicU64::new(0),
             tier: OnceLock::new(),
             router,
             directory: Arc::new(Directory::new()),
@@ -66,6 +70,15 @@ impl Server {
     /// The Raft groups exist once the node belongs to a cluster.
     pub fn attach_groups(&self, groups: Arc<Groups>) {
         assert!(self.groups.set(groups).is_ok(), "groups are attached once");
+        self.groups().set_snapshot_rate(self.snapshot_rate.load(Ordering::SeqCst));
+    }
+
+    /// Limits the snapshots that this server sends and receives, in bytes per second.
+    pub fn set_snapshot_rate(&self, rate: u64) {
+        self.snapshot_rate.store(rate, Ordering::SeqCst);
+        if let Some(groups) = self.groups.get() {
+            groups.set_snapshot_rate(rate);
+        }
     }
 
     /// Sets the object store, once.

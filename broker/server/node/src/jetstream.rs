@@ -129,6 +129,7 @@ pub fn start(parts: Parts<'_>) -> Result<Arc<JetStream>, StartError> {
     recovery::resume_fence(&jetstream.recovery, &raft.connections);
     jetstream.nodes.advertise_membership();
     jetstream.scrubber.configure(config);
+    jetstream.server.set_snapshot_rate(config.levee.catch_up_snapshot_rate);
     tasks.spawn("feature level", upgrade::follow_level(Arc::clone(&jetstream)));
     tasks.spawn("follow peer events", follow_peers(Arc::clone(&jetstream)));
     if config.cluster.is_some() {

@@ -66,6 +66,7 @@ impl Reload<'_> {
             }
             jetstream.balancer.configure(&config);
             jetstream.scrubber.configure(&config);
+            jetstream.server.set_snapshot_rate(config.levee.catch_up_snapshot_rate);
         }
         node.frontends.reload(&config);
         if let Some(cluster) = config.cluster.as_ref().filter(|_| before.cluster != config.cluster) {

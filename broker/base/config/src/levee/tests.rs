@@ -193,6 +193,19 @@ fn the_limits_of_the_catch_up_log_have_minimums_and_need_a_restart() {
 }
 
 #[test]
+fn the_snapshot_rate_has_a_minimum_and_reloads() {
+    let with = |rate: &str| load(&format!("levee {{ catch_up_snapshot_rate: {rate} }}"));
+    let (default, slow) = (load("levee {}").unwrap(), with("2MB").unwrap());
+
+    assert!(default.may_become(&slow).is_ok());
+    assert_eq!(default.changes(&slow), ["levee.catch_up_snapshot_rate = 2097152"]);
+    check_refused(
+        with("1KB"),
+        "levee.catch_up_snapshot_rate is in bytes per second and must be at least 1MB",
+    );
+}
+
+#[test]
 fn the_cache_size_is_bounded_and_needs_a_restart() {
     let with = |size: &str| load(&format!("levee {{ cache_size: {size} }}"));
 

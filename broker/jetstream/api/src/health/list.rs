@@ -23,6 +23,7 @@ const SILENCE_TOLERATED_MIN: Duration = Duration::from_secs(2);
 const SERVER_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// A disk or a limit with less than this share free gets a warning.
 const FREE_PERCENT_MIN: u64 = 10;
+const CATCHING_UP: &str = "is catching up";
 
 /// The problems that this server knows of, in any order. May block on the disk.
 #[must_use]
@@ -72,7 +73,7 @@ fn impairment(
     } else if follower.since_contact.is_none_or(|silence| silence > silence_max) {
         Some("does not respond")
     } else {
-        (!group.is_caught_up(follower.node)).then_some("is catching up")
+        (!group.is_caught_up(follower.node)).then_some(CATCHING_UP)
     }
 }
 
@@ -173,12 +174,26 @@ fn add_followers(
         has_impaired_voter |= votes;
         let kind = if is_at_risk && votes { kinds::QUORUM_AT_RISK } else { kinds::STREAM_DEGRADED };
         let server = jetstream.nodes.name(follower.node);
-        found.push(kind.of(stream.clone().on(&server), format!("{server} {state}")));
+        let progress = if state == CATCHING_UP { progress(group, follower) } else { String::new() };
+        found.push(kind.of(stream.clone().on(&server), format!("{server} {state}{progress}")));
     }
     if is_at_risk && !has_impaired_voter {
         let voters: Vec<String> = status.voters.iter().map(|node| jetstream.nodes.name(*node)).collect();
         let cause = format!("needs all of its voters: {}", voters.join(", "));
         found.push(kinds::QUORUM_AT_RISK.of(stream.clone(), cause));
+    }
+}
+
+/// How far a follower that is catching up has come.
+fn progress(group: &Group, follower: &ReplicaStatus) -> String {
+    match group.snapshot_progress_of(follower.node) {
+        Some(snapshot) => format!(
+            ": {}% of a snapshot of {} MiB, {} MiB sent",
+            snapshot.percent(),
+            snapshot.total_bytes.div_ceil(1 << 20),
+            snapshot.received_bytes >> 20
+        ),
+        None => format!(": {} log entries behind", follower.lag),
     }
 }
 

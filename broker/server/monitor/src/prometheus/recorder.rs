@@ -78,6 +78,8 @@ const FAMILIES: &[(&str, Kind, &str)] = &[
     ("levee_raft_proposals_failed_total", Kind::Counter, "Proposals that Raft rejected, or whose outcome is unknown"),
     ("levee_raft_elections_total", Kind::Counter, "Elections and leadership transfers that this server's replicas saw"),
     ("levee_raft_catch_up_log_bytes", Kind::Gauge, "Log that this server keeps for replicas that are behind or away"),
+    ("levee_raft_snapshot_received_bytes_total", Kind::Counter, "Bytes of snapshots that this server received"),
+    ("levee_raft_snapshot_reused_bytes_total", Kind::Counter, "Bytes of snapshots that this server found on its own disk"),
     ("levee_raft_resumes_total", Kind::Counter, "Times that a quiesced replica resumed"),
 
     (REBUILDS_RUNNING, Kind::Gauge, "Replicas that have lost data and are being rebuilt"),
