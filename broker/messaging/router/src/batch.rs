@@ -6,6 +6,7 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_protocol::ids::AccountName;
 
+use crate::peer_queue::Link;
 use crate::route::{AccountRoutes, RouteScope, RoutesByAccount, settle_uncounted};
 use crate::sink::{ClientInfo, Inbound};
 use crate::stage::crossings::Capture;
@@ -48,7 +49,7 @@ impl RouteBatch {
         message: MessageRef<'_>,
         capture: Capture,
     ) -> usize {
-        if self.stage.staged() > STAGED_MAX {
+        if self.is_full() {
             self.flush();
         }
         self.stage.crossing.capture = capture;
@@ -67,6 +68,17 @@ impl RouteBatch {
             self.stage.sink_copy(route, message);
         }
         copies
+    }
+
+    /// Stages a one-way message between servers. It travels in one frame with the messages that are staged for that peer.
+    pub fn forward(&mut self, link: &Arc<Link>, kind: u8, payload: &[u8]) {
+        self.stage.stage_forward(link, kind, payload);
+    }
+
+    /// Whether the next message causes a flush before it is staged.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        self.stage.staged() > STAGED_MAX
     }
 
     /// Hands streams the messages that were staged for them.

@@ -422,6 +422,15 @@ impl Stage {
         self.stage_for_peer(slot, account, staged, true, &[], Hop::Last)
     }
 
+    /// Stages a one-way message of a kind for a peer, after the messages that are staged for it.
+    pub(crate) fn stage_forward(&mut self, link: &Arc<Link>, kind: u8, payload: &[u8]) {
+        let at = self.link_slot(link);
+        let slot = &mut self.links[at as usize];
+        touch_link(slot, at, &mut self.dirty_links, &mut self.pool);
+        peer_frames::put(&mut slot.bytes, peer_frames::FORWARD, &[&[kind], payload]);
+        self.staged += 1 + payload.len();
+    }
+
     fn stage_for_peer(
         &mut self,
         at: u32,
@@ -435,10 +444,7 @@ impl Stage {
         if !slot.to.is_connected() {
             return 0;
         }
-        if slot.tally.msgs == 0 {
-            slot.bytes = self.pool.take();
-            self.dirty_links.push(at);
-        }
+        touch_link(slot, at, &mut self.dirty_links, &mut self.pool);
         slot.tally.msgs += 1;
         slot.tally.bytes += (staged.message.header.len() + staged.message.payload.len()) as u64;
         let before = slot.bytes.len();
@@ -630,6 +636,14 @@ fn touch<'a>(slot: &'a mut Slot, at: u32, dirty: &mut Vec<u32>, pool: &mut Pool)
         dirty.push(at);
     }
     &mut slot.bytes
+}
+
+#[inline]
+fn touch_link(slot: &mut LinkSlot, at: u32, dirty: &mut Vec<u32>, pool: &mut Pool) {
+    if slot.bytes.is_empty() {
+        slot.bytes = pool.take();
+        dirty.push(at);
+    }
 }
 
 #[inline]
