@@ -10,6 +10,7 @@ use levee_copies::backup;
 use levee_meta::nodes::Nodes;
 use levee_protocol::api::Endpoint;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
+use levee_replica::consumer::pulls::RoutedPull;
 use levee_replica::consumer::subjects::addressee;
 use levee_replica::stream::ingest::barrier;
 use levee_replica::stream::{forward, ingest, no_responders};
@@ -51,6 +52,10 @@ impl JetStream {
             Ok((account, group, batch)) => jetstream.take_requests(node, &account, group, &batch),
             Err(error) => log_malformed(&jetstream.nodes, node, &error),
         });
+        on(Forward::Pull, |jetstream, node, frame| match RoutedPull::decode(node, &frame) {
+            Ok(pull) => jetstream.take_pull(node, pull),
+            Err(error) => log_malformed(&jetstream.nodes, node, &error),
+        });
         on(Forward::Proxied, |jetstream, node, frame| match requests::decode(frame) {
             Ok((client, group, batch)) => {
                 let account = client.account.clone();
@@ -78,7 +83,19 @@ impl JetStream {
         on(Forward::Leads, |jetstream, node, frame| jetstream.host.on_announcements(node, frame));
     }
 
-    /// Handles forwarded pull requests and direct gets.
+    /// Handles a pull request that its owner has assigned to this node.
+    fn take_pull(&self, from: NodeId, pull: RoutedPull) {
+        let (pulls, group) = (self.host.pulls(), pull.group);
+        if !self.lacks_driver(group, pull.consumer.as_str()) {
+            return pulls.serve(&pull);
+        }
+        let (returned, bytes, shared) = (pull.returned(), pull.message.chunk.len(), Arc::clone(pulls));
+        if !self.lanes.push((from, group), bytes, move || shared.serve(&pull)) {
+            pulls.report(&mut self.server.router().batch(), group, returned.as_slice());
+        }
+    }
+
+    /// Handles forwarded direct gets, and pull requests without reports.
     pub(crate) fn take_requests(
         self: &Arc<Self>,
         from: NodeId,

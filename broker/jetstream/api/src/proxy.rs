@@ -26,9 +26,11 @@ use levee_replica::consumer::pulls::{Pulls, ServedPullsRpc};
 use levee_replica::consumer::subjects::addressee;
 use levee_replica::stream::forward;
 use levee_replica::stream::forwarder::Forwarder;
-use levee_replica::stream::no_responders::{reject_acks, reject_pull};
+use levee_replica::stream::no_responders::reject_acks;
 use levee_replica::stream::remote_info::ReachableRpc;
-use levee_router::{ClientInfo, Inbound, InboundItem, Resolved, Router, Services, Sink, no_responders};
+use levee_router::{
+    Arrival, ClientInfo, Inbound, InboundItem, Resolved, Router, Services, Sink, no_responders,
+};
 use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
 use tokio::sync::broadcast::{self, error::RecvError};
@@ -53,7 +55,7 @@ pub struct Proxy {
     directory: Arc<Directory>,
     forwarder: Arc<Forwarder>,
     leaves: Arc<LeafInterest>,
-    pulls: Pulls,
+    pulls: Arc<Pulls>,
     catalog: Catalog,
     /// The node that last sent the catalog. It gets the requests that are not about a stream with a known leader.
     source: Mutex<Option<NodeId>>,
@@ -66,9 +68,7 @@ enum Target<'a> {
         stream: &'a str,
         consumer: &'a str,
     },
-    Pull {
-        stream: &'a str,
-    },
+    Pull,
     /// An API request, a direct get, or a message of a snapshot or restore. `stream` may be empty.
     Request {
         stream: &'a str,
@@ -91,14 +91,22 @@ impl Proxy {
                 Weak::new(),
             ),
             leaves: LeafInterest::follow(&directory, router, node, ""),
+            pulls: Pulls::new(
+                node,
+                Arc::clone(router),
+                Arc::clone(peers),
+                Arc::clone(&directory),
+                Weak::new(),
+            ),
             directory,
-            pulls: Pulls::new(Arc::clone(router)),
             catalog: Catalog::default(),
             source: Mutex::default(),
         });
         router.attach_services(Arc::<Self>::clone(&proxy));
         proxy.listen_to_peers();
-        peers.serve(ServedPullsRpc, &proxy, |proxy, call| ready(proxy.pulls.on_call(&call.0)));
+        peers.serve(ServedPullsRpc, &proxy, |proxy, call| {
+            ready(proxy.pulls.reply_subjects().on_call(&call.0))
+        });
         tasks.spawn("follow peers", Arc::clone(&proxy).follow_peers(peers.events()));
         tasks.spawn("refresh the stream catalog", Arc::clone(&proxy).keep_refreshing(peers.events()));
         proxy
@@ -153,6 +161,7 @@ impl Proxy {
             match events.recv().await {
                 Ok(PeerEvent::Down(node)) => {
                     self.directory.node_down(node);
+                    self.pulls.on_peer_down();
                     self.forwarder.link_changed();
                 }
                 // Leaders repeat their announcements, and the forwarder polls its links.
@@ -207,33 +216,39 @@ impl Proxy {
     /// Sends messages on. Returns the node that got them.
     fn forward_batch(&self, from: &ClientInfo, target: Target<'_>, batch: &Inbound) -> Option<NodeId> {
         let account = &from.account;
-        let (Target::Ack { stream, .. } | Target::Pull { stream } | Target::Request { stream }) = target;
-        let group = self.directory.group(account, stream);
-        let kind = match target {
-            Target::Ack { .. } => Forward::Ack,
-            Target::Pull { .. } => Forward::Request,
-            Target::Request { .. } => return self.forward_requests(from, group, batch),
-        };
-        let Some(group) = group else {
-            match kind {
-                Forward::Ack => reject_acks(&self.router, account, batch, &batch.items),
-                _ => {
-                    for item in &batch.items {
-                        reject_pull(&self.router, account, batch.reply(item), batch.subject(item));
-                    }
-                }
+        match target {
+            Target::Ack { stream, .. } => self.forward_acks(account, stream, batch),
+            Target::Pull => {
+                batch.items.iter().fold(None, |last, item| self.forward_pull(account, batch, item).or(last))
             }
+            Target::Request { stream } => {
+                self.forward_requests(from, self.directory.group(account, stream), batch)
+            }
+        }
+    }
+
+    fn forward_acks(&self, account: &AccountName, stream: &str, batch: &Inbound) -> Option<NodeId> {
+        let Some(group) = self.directory.group(account, stream) else {
+            reject_acks(&self.router, account, batch, &batch.items);
             return None;
         };
-        // Without a leader these wait, and the next leader's announcement has their clients pull again.
-        let asks = |item: &&InboundItem| {
-            kind == Forward::Request || matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_))
+        // The request in a `+NXT` ack has no reports, so a leader change ends it.
+        let asks = |item: &&InboundItem| matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_));
+        let begin = |item| self.pulls.reply_subjects().begin(account, group, batch.reply(item));
+        let in_transit: Vec<_> = batch.items.iter().filter(asks).map(begin).collect();
+        let send = |leader: &NodeId| {
+            self.peers.forward(*leader, Forward::Ack, forward::encode(account, group, batch)).is_ok()
         };
-        let pulls = batch.items.iter().filter(asks);
-        let _in_transit: Vec<_> =
-            pulls.map(|item| self.pulls.begin(account, group, batch.reply(item))).collect();
-        let leader = self.directory.leader(group)?;
-        self.peers.forward(leader, kind, forward::encode(account, group, batch)).ok().map(|()| leader)
+        let leader = self.directory.leader(group).filter(send);
+        if leader.is_none() && in_transit.is_empty() {
+            self.pulls.hold_acks(account, group, batch);
+        }
+        leader
+    }
+
+    fn forward_pull(&self, account: &AccountName, batch: &Inbound, item: &InboundItem) -> Option<NodeId> {
+        let request = Endpoint::parse(str::from_utf8(batch.subject(item)).ok()?, self.leaves.domain())?;
+        self.pulls.accept(account, &request, (batch, item), Arrival::Client)
     }
 
     /// Prefers the stream's leader: there a request follows the client's publishes and acks, and takes no second hop.
@@ -322,10 +337,6 @@ impl<'a> Target<'a> {
         }
         let request = Endpoint::parse(std::str::from_utf8(subject).ok()?, domain)?;
         let stream = request.stream;
-        Some(if request.endpoint == Endpoint::ConsumerNext {
-            Self::Pull { stream }
-        } else {
-            Self::Request { stream }
-        })
+        Some(if request.endpoint == Endpoint::ConsumerNext { Self::Pull } else { Self::Request { stream } })
     }
 }

@@ -27,10 +27,9 @@ pub fn register(jetstream: &Arc<JetStream>, bootstrap: &Arc<Bootstrap>) {
     api::register_rpcs(jetstream);
     api::consumer_tiers::register_rpcs(jetstream);
     api::spanning::register_rpcs(jetstream);
-    jetstream
-        .nodes
-        .peers()
-        .serve(ServedPullsRpc, jetstream, |jetstream, call| ready(jetstream.host.pulls().on_call(&call.0)));
+    jetstream.nodes.peers().serve(ServedPullsRpc, jetstream, |jetstream, call| {
+        ready(jetstream.host.pulls().reply_subjects().on_call(&call.0))
+    });
     catalog::register_rpcs(&jetstream.server);
     origin::register_rpcs(&jetstream.host);
     replication::register_rpcs(&jetstream.replicator);

@@ -152,18 +152,21 @@ fn dispatch_acks(
             reject_acks(host.server.router(), account, batch, items);
             continue;
         };
-        // An ack that requests more messages is tracked like any other pull request.
+        // The request in a `+NXT` ack has no reports, so a leader change ends it.
         let asks = |item: &&InboundItem| matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_));
         let replies = || items.iter().filter(asks).map(|item| batch.reply(item));
         let _in_transit: Vec<_> = if arrival == Arrival::Client {
-            replies().map(|reply| host.pulls().begin(account, group, reply)).collect()
+            replies().map(|reply| host.pulls().reply_subjects().begin(account, group, reply)).collect()
         } else {
             Vec::new()
         };
         let part = || Inbound { chunk: batch.chunk.clone(), items: items.to_vec() };
+        let may_hold = || replies().next().is_none();
         let take = || {
             let Some(LeaderHandle { leader, .. }) = host.local_leader(group) else { return false };
-            if !leader.take(consumer, Request { kind: RequestKind::Ack, batch: part() }) {
+            if leader.consumers.is_handing_over() && may_hold() {
+                host.pulls().hold_acks(account, group, &part());
+            } else if !leader.take(consumer, Request::new(RequestKind::Ack, part())) {
                 reject_acks(host.server.router(), account, batch, items);
             }
             true
@@ -177,8 +180,12 @@ fn dispatch_acks(
         if take() || (arrival == Arrival::Client && pass_on()) {
             continue;
         }
+        if may_hold() {
+            host.pulls().hold_acks(account, group, &part());
+            continue;
+        }
         // The next leader makes these clients pull again. This node may have become the leader meanwhile.
-        replies().for_each(|reply| host.pulls().track(account, group, reply));
+        replies().for_each(|reply| host.pulls().reply_subjects().track(account, group, reply));
         take();
     }
     passed_on

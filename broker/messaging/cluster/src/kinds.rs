@@ -9,7 +9,7 @@ pub enum Forward {
     Publish = 1,
     /// Acks and flow control responses for a consumer.
     Ack = 2,
-    /// Pull requests and direct gets for a stream's leader.
+    /// Direct gets, and pull requests without reports, for a stream's leader.
     Request = 4,
     /// The sender announces that it leads a group.
     Leads = 6,
@@ -49,6 +49,10 @@ pub enum Forward {
     EarlyInterest = 132,
     /// Whether the streams that the sender leads are fenced. Feature level 3.
     Fences = 133,
+    /// A pull request, or a part of one, whose sender wants reports. Feature level 4.
+    Pull = 134,
+    /// What a leader has delivered to such requests, and which of them it no longer has. Feature level 4.
+    PullReports = 135,
 }
 
 /// RPCs, sent with [`Peers::call`](super::Peers::call). Each has one implementation of [`Rpc`](super::rpc::Rpc).

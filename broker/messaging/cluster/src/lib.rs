@@ -565,7 +565,9 @@ impl Peers {
         identity
     }
 
-    fn link(&self, node: NodeId) -> Option<Arc<Link>> {
+    /// The send queue to a peer that has ever connected.
+    #[must_use]
+    pub fn link(&self, node: NodeId) -> Option<Arc<Link>> {
         self.state.lock().peers.get(&node).map(|peer| Arc::clone(&peer.link))
     }
 

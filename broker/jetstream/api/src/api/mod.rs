@@ -3,7 +3,7 @@
 //! The client's node owns the request: it handles it or relays it to the leader by peer RPC, and sends the
 //! response. So every request gets one response, even while nodes disagree about leaders. Pull requests and
 //! direct gets are one-way messages instead: they are forwarded to the stream's leader, which sends the
-//! results straight to the reply subject. A pull gets no response until there is a leader; a direct get waits
+//! results straight to the reply subject. A pull waits for a leader until it expires; a direct get waits
 //! for one as long as an API request does.
 
 mod account_info;
@@ -14,7 +14,6 @@ mod consumer_create;
 mod consumer_delete;
 pub(crate) mod consumer_info;
 mod consumer_list;
-mod consumer_next;
 mod consumer_pause;
 mod consumer_reset;
 pub(crate) mod consumer_tiers;
@@ -72,7 +71,7 @@ use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_replica::stream::read_queue::Load;
 use levee_replica::stream::{Leader, forward, no_responders};
-use levee_router::{Inbound, InboundItem, MessageRef, Router};
+use levee_router::{Arrival, Inbound, InboundItem, MessageRef, Router};
 use levee_runtime::{clock, tasks};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -630,60 +629,30 @@ fn stream_request(
         jetstream.server.router().batch().send(account, to, message);
         return Routed::Done;
     }
-    let found = match (request.endpoint, asked) {
-        // A mirror that is led here may lack what the client has just written.
-        (Endpoint::DirectGet, Some(group)) => Some(group),
-        (Endpoint::DirectGet, None) => direct_get::read_from(jetstream, account, request.stream),
-        _ => jetstream.server.directory().group(account, request.stream),
-    };
-    let is_pull = request.endpoint == Endpoint::ConsumerNext;
-    let Some(group) = found else {
-        if !is_pull && spanning::refuse_direct_get(jetstream, account, request.stream, batch.reply(item)) {
-            return Routed::Done;
+    if request.endpoint == Endpoint::ConsumerNext {
+        let arrival = if is_from_client { Arrival::Client } else { Arrival::Forwarded };
+        let leader = jetstream.host.pulls().accept(account, &request, (batch, item), arrival);
+        return leader.map_or(Routed::Done, Routed::Forwarded);
+    }
+    // A peer names the group: a mirror that is led here may lack what the client has just written.
+    let Some(group) = asked.or_else(|| direct_get::read_from(jetstream, account, request.stream)) else {
+        if !spanning::refuse_direct_get(jetstream, account, request.stream, batch.reply(item)) {
+            no_responders(jetstream.server.router(), account, batch.reply(item), batch.subject(item));
         }
-        let reject = if is_pull { no_responders::reject_pull } else { no_responders };
-        reject(jetstream.server.router(), account, batch.reply(item), batch.subject(item));
         return Routed::Done;
     };
-    let _in_transit =
-        (is_pull && is_from_client).then(|| jetstream.host.pulls().begin(account, group, batch.reply(item)));
-    let take = || take_here(jetstream, account, group, &request, batch, item);
-    if let Some(routed) = take() {
-        return routed;
+    if let Some(led) = jetstream.host.local_leader(group) {
+        let is_congested = direct_get::take(jetstream, &led, batch, item) == Load::High;
+        return if is_congested { Routed::Congested(led.leader) } else { Routed::Done };
     }
     if is_from_client && let Some(leader) = forward_to_leader(jetstream, account, group, batch, item) {
         return Routed::Forwarded(leader);
     }
-    if is_pull {
-        // The next leader's announcement makes the client pull again. This node may have become leader
-        // meanwhile.
-        jetstream.host.pulls().track(account, group, batch.reply(item));
-        take();
-    } else {
-        waiting_get::wait(jetstream, account, batch, item, clock::monotonic());
-    }
+    waiting_get::wait(jetstream, account, batch, item, clock::monotonic());
     Routed::Done
 }
 
-/// Takes a pull request or a direct get if this node leads its stream.
-fn take_here(
-    jetstream: &Arc<JetStream>,
-    account: &AccountName,
-    group: GroupId,
-    request: &Request<'_>,
-    batch: &Inbound,
-    item: &InboundItem,
-) -> Option<Routed> {
-    let led = jetstream.host.local_leader(group)?;
-    if request.endpoint == Endpoint::ConsumerNext {
-        consumer_next::take(jetstream, account, &led.leader, request, batch, item);
-    } else if direct_get::take(jetstream, &led, batch, item) == Load::High {
-        return Some(Routed::Congested(led.leader));
-    }
-    Some(Routed::Done)
-}
-
-/// Sends a pull request or a direct get to the node that leads its stream. `None` if there is none that can be reached.
+/// Sends a direct get to the node that leads its stream. `None` if there is none that can be reached.
 fn forward_to_leader(
     jetstream: &JetStream,
     account: &AccountName,

@@ -12,13 +12,13 @@ mod committed;
 mod deliver;
 mod flow;
 mod loss;
+mod pulls;
 mod step;
 
 use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
-use levee_protocol::api::duration_text::format_duration;
-use levee_protocol::api::{ConsumerConfig, ConsumerInfo, Extensions, PullRequest, ReplayPolicy};
+use levee_protocol::api::{ConsumerConfig, ConsumerInfo, Extensions, ReplayPolicy};
 use levee_protocol::command::ConsumerProgress;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::subject::Filters;
@@ -35,14 +35,15 @@ use crate::consumer::backoff::{Deadlines, wait_after};
 use crate::consumer::dead_letter::DeadLetterSchedule;
 use crate::consumer::keyed::Keyed;
 use crate::consumer::ledger::Ledger;
-use crate::consumer::notice::{Closed, Notice};
+use crate::consumer::notice::Notice;
 use crate::consumer::pending_scan::PendingScan;
-use crate::consumer::priority::{Priority, RequestRank};
+use crate::consumer::priority::Priority;
 use crate::consumer::progress_batch::ProgressBatch;
 use crate::consumer::push::Push;
 use crate::consumer::recent_deliveries::RecentDeliveries;
 use crate::consumer::settle::{AckState, Run};
 use crate::consumer::slots::Slots;
+use crate::consumer::tracking::Reports;
 use crate::consumer::waiting::{Waiter, Waiting};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
@@ -53,8 +54,6 @@ const INHERITED_ACK_WINDOW: Nanos = Nanos::from_secs(60);
 const STRAY_ACK_WINDOW: Nanos = INHERITED_ACK_WINDOW;
 /// A consumer younger than this is assumed to have had no previous leader.
 const NEW_CONSUMER_AGE_MAX: Nanos = Nanos::from_secs(1);
-/// The limit on waiting requests if the configuration sets none.
-const MAX_WAITING_DEFAULT: usize = 512;
 
 /// The leader's half of one consumer.
 #[derive(Debug)]
@@ -90,12 +89,15 @@ pub struct Dispatch {
     /// Empty in the stream's first epoch.
     recent: RecentDeliveries,
     outbox: VecDeque<Step>,
+    reports: Reports,
     /// The last `poll` yielded in the middle of a search.
     has_yielded: bool,
     /// A client that waits for messages is under backpressure.
     has_backpressure: bool,
     /// Delivery is throttled because the log is far behind.
     is_throttled: bool,
+    /// Delivery is suspended for a leadership transfer.
+    is_suspended: bool,
     /// Length of the constant part of an ack subject, for computing message sizes.
     ack_subject_base: usize,
     interest_changed: bool,
@@ -171,9 +173,11 @@ impl Dispatch {
             samples: Samples::default(),
             recent: RecentDeliveries::default(),
             outbox: VecDeque::new(),
+            reports: Reports::default(),
             has_yielded: false,
             has_backpressure: false,
             is_throttled: false,
+            is_suspended: false,
             interest_changed: true,
             inherits_until: if now.since(ledger.began) > STRAY_ACK_WINDOW {
                 now.plus(INHERITED_ACK_WINDOW)
@@ -202,60 +206,6 @@ impl Dispatch {
             dispatch.dead_letters.add(*seq, now);
         }
         dispatch
-    }
-
-    /// Handles a pull request. Returns immediate rejections; `poll` decides everything else.
-    pub fn on_pull(&mut self, request: &PullRequest, reply: Bytes, now: Timestamp) -> Vec<Notice> {
-        if self.push.is_some() {
-            return vec![Notice::push_based(reply)];
-        }
-        let config = &self.config;
-        if request.idle_heartbeat > Nanos::ZERO
-            && request.idle_heartbeat.0.saturating_mul(2) > request.expires.0
-        {
-            return vec![Notice::bad_request(reply, "heartbeat value too large")];
-        }
-        if config.max_batch > 0 && request.batch > config.max_batch {
-            return vec![Notice::exceeded(reply, &format!("MaxRequestBatch of {}", config.max_batch))];
-        }
-        if config.max_expires > Nanos::ZERO && request.expires > config.max_expires {
-            return vec![Notice::exceeded(
-                reply,
-                &format!("MaxRequestExpires of {}", format_duration(config.max_expires)),
-            )];
-        }
-        if config.max_bytes > 0 && request.max_bytes > config.max_bytes {
-            return vec![Notice::exceeded(reply, &format!("MaxRequestMaxBytes of {}", config.max_bytes))];
-        }
-        let standing = match self.priority.admit(request, now) {
-            Ok(standing) => standing,
-            Err((code, text)) => return vec![Notice::status(reply, code, text)],
-        };
-        if request.expires < Nanos::ZERO {
-            return vec![Waiter::new(request, RequestRank::default(), reply, now).timeout()];
-        }
-        self.used_at = now;
-        let mut notices = Vec::new();
-        if self.is_full() {
-            let held = &mut self.held;
-            self.waiting.due(self.ack_state.delivered, None, now, |notice| {
-                notices.extend(queue_after_held(held, notice))
-            });
-            // Many requests can arrive before the next `poll` if pending messages must be counted first.
-            self.arrived.retain(|waiter| {
-                let is_late = waiter.expired(now);
-                notices.extend(is_late.then(|| waiter.timeout()));
-                !is_late
-            });
-        }
-        // A `no_wait` request needs no `max_waiting` slot to learn that there are no messages.
-        let is_let_in = request.no_wait && self.arrived.len() < MAX_WAITING_DEFAULT;
-        if is_let_in || !self.is_full() {
-            self.arrived.push_back(Waiter::new(request, standing, reply, now));
-        } else if request.idle_heartbeat.is_zero() {
-            notices.push(Notice::exceeded(reply, "MaxWaiting"));
-        }
-        notices
     }
 
     /// Records that the caller will call [`on_match`](Self::on_match) when a stored message matches the
@@ -364,12 +314,6 @@ impl Dispatch {
         self.check_interest_if_changed(interest, now);
     }
 
-    /// Whether the `max_waiting` limit is reached.
-    #[must_use]
-    pub fn is_full(&self) -> bool {
-        self.waiting.len() + self.arrived.len() >= self.max_waiting()
-    }
-
     /// The stream changes that require a `poll`.
     #[must_use]
     pub fn wake_on(&self) -> WakeOn {
@@ -423,16 +367,6 @@ impl Dispatch {
         self.config == ledger.config && self.incarnation == ledger.incarnation
     }
 
-    /// Ends all requests, because the consumer is deleted or this node no longer leads.
-    pub fn close(&mut self, why: Closed) -> Vec<Notice> {
-        let mut notices = self.waiting.close(why);
-        notices.extend(self.arrived.drain(..).map(|waiter| waiter.closed(why)));
-        // The held deliveries that these statuses follow will not be sent.
-        let follows = self.held.iter_mut().flat_map(|held| std::mem::take(&mut held.follows));
-        notices.extend(follows.filter(Notice::ends_request));
-        notices
-    }
-
     /// Returns the next step. Call it until it returns `Sleep`. `interest` reports whether a subject has a
     /// subscriber.
     pub fn poll(
@@ -442,7 +376,7 @@ impl Dispatch {
         interest: &dyn Fn(&[u8]) -> bool,
         now: Timestamp,
     ) -> Result<Step, ReadFailed> {
-        if let Some(step) = self.outbox.pop_front() {
+        if let Some(step) = self.next_queued() {
             return Ok(step);
         }
         self.sync(stream, view, now)?;
@@ -450,7 +384,7 @@ impl Dispatch {
         self.check_interest_if_changed(interest, now);
         self.admit(interest, now);
         self.run_timers(interest, now);
-        if let Some(step) = self.outbox.pop_front() {
+        if let Some(step) = self.next_queued() {
             return Ok(step);
         }
         self.has_yielded = false;
@@ -466,7 +400,11 @@ impl Dispatch {
                 Err(error) => return self.report_loss(&error, now).ok_or(error),
             }
         };
-        if let Some(step) = self.outbox.pop_front() {
+        if !self.has_yielded && !self.is_suspended {
+            let Self { waiting, held, outbox, .. } = self;
+            waiting.drain_slices(|notice| outbox.extend(queue_after_held(held, notice).map(Step::Notify)));
+        }
+        if let Some(step) = self.next_queued() {
             return Ok(step);
         }
         self.note_remaining(stream);
@@ -675,11 +613,6 @@ impl Dispatch {
         self.outbox.push_back(Step::Advisory(advisory));
     }
 
-    fn max_waiting(&self) -> usize {
-        let max = usize::try_from(self.config.max_waiting).ok();
-        max.filter(|max| *max > 0).unwrap_or(MAX_WAITING_DEFAULT)
-    }
-
     fn paused_until(&self, now: Timestamp) -> Option<Timestamp> {
         self.config.pause_until.filter(|until| *until > now)
     }
@@ -733,45 +666,12 @@ impl Dispatch {
     fn check_requests(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
         let Self { waiting, ack_state: marks, held, outbox, used_at, .. } = self;
         waiting.due(marks.delivered, Some(interest), now, |notice| {
-            // The client has used the consumer until now, and may pull again.
-            *used_at = now;
+            if notice.has_status() {
+                // The client has used the consumer until now, and may pull again.
+                *used_at = now;
+            }
             outbox.extend(queue_after_held(held, notice).map(Step::Notify));
         });
-    }
-
-    /// Admits new requests. A `no_wait` request is answered at once if earlier ones take all messages.
-    fn admit(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {
-        while let Some(waiter) = self.arrived.pop_front() {
-            if waiter.no_wait() {
-                let again = self.ready.len() + self.slots.due().len();
-                let available = self.undelivered() + again as u64;
-                if available > 0 && available < self.wanted() {
-                    // Do not count the requests of clients that have left.
-                    self.check_interest(interest, now);
-                }
-                if available > 0 && available < self.wanted() {
-                    self.notify(Notice::requests_pending(waiter.into_inbox()));
-                    continue;
-                }
-                if available == 0 && waiter.is_one_shot() {
-                    self.notify(Notice::no_messages(waiter.into_inbox()));
-                    continue;
-                }
-                // `on_pull` accepted it without checking `max_waiting`.
-                if self.waiting.len() >= self.max_waiting() {
-                    if !waiter.has_heartbeats() {
-                        self.notify(Notice::exceeded(waiter.into_inbox(), "MaxWaiting"));
-                    }
-                    continue;
-                }
-            }
-            self.waiting.add(waiter);
-        }
-    }
-
-    /// The number of messages that waiting requests can take now.
-    fn wanted(&self) -> u64 {
-        if self.has_backpressure { self.waiting.wanted_now() } else { self.waiting.wanted() }
     }
 
     fn run_timers(&mut self, interest: &dyn Fn(&[u8]) -> bool, now: Timestamp) {

@@ -28,6 +28,8 @@
 //! | [`pending_scan`] | incremental counting of pending messages when that needs a long scan |
 //! | `removed_subjects` | the subjects of individually removed messages |
 //! | [`waiting`] | pull requests |
+//! | `tracking` | what a leader reports to the node whose client sent a pull request |
+//! | `slicer` | that node's requests for a consumer that spans partitions |
 //! | [`priority`] | priority groups: one function per policy, and the pinned client |
 //! | [`push`] | flow control, heartbeats and rate limit of push consumers |
 //! | [`dead_letter`] | publishing messages that failed for the last time to the dead-letter subject |
@@ -57,9 +59,11 @@ mod push;
 mod recent_deliveries;
 mod removed_subjects;
 pub mod settle;
+mod slicer;
 mod slots;
 pub(crate) mod span;
 mod start;
+mod tracking;
 pub mod update;
 mod waiting;
 
@@ -72,9 +76,11 @@ pub use dispatch::{
     AckOutcome, Advisory, Confirm, DeadLetterResult, Delivery, Dispatch, Step, UnpinReason, WakeOn,
 };
 pub use ledger::Ledger;
-pub use notice::{Closed, Notice};
+pub use notice::{Closed, Notice, Unfilled};
 pub use pending_scan::PendingScan;
 pub use preview::ConsumerPreview;
 pub(crate) use removed_subjects::RemovedSubjects;
 pub use settle::Run;
+pub use slicer::{NO_WAIT_LEADER_TIMEOUT, PartitionView, Slicer, SlicerAction};
+pub use tracking::{PullEnd, PullScope, Report, Served, Ticket, Tracking};
 pub use update::{CreateRequest, Creation, create_or_update};

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use levee_protocol::api::pull::MalformedPull;
 
 use crate::consumer::settle::Position;
+use crate::consumer::tracking::{PullEnd, PullScope, Ticket};
 
 /// A message without a payload that reports the status of a client's request or subscription.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -14,6 +15,10 @@ pub struct Notice {
     pub header: Vec<u8>,
     /// The reply subject; set only for flow control.
     pub reply: Option<Bytes>,
+    /// Set if the request is tracked.
+    pub(crate) ticket: Option<Ticket>,
+    /// Set unless it is a heartbeat or a flow control request.
+    pub(crate) end: Option<PullEnd>,
 }
 
 /// The reason why all requests of a consumer end at once.
@@ -31,7 +36,26 @@ impl Notice {
     /// A status line without further headers.
     #[must_use]
     pub fn status(to: Bytes, code: u16, text: &str) -> Self {
-        Self { to, header: format!("NATS/1.0 {code} {text}\r\n\r\n").into_bytes(), reply: None }
+        let header = format!("NATS/1.0 {code} {text}\r\n\r\n").into_bytes();
+        Self { header, ..Self::silent(to, PullEnd::Finished) }
+    }
+
+    /// Ends a request without a status. The dispatcher only reports it to the request's owner.
+    pub(crate) fn silent(to: Bytes, end: PullEnd) -> Self {
+        Self { to, header: Vec::new(), reply: None, ticket: None, end: Some(end) }
+    }
+
+    /// Attributes the notice to a tracked request. A probe has no client, and so gets no status.
+    pub(crate) fn of(self, ticket: Option<Ticket>) -> Self {
+        if self.has_status() && ticket.is_some_and(|ticket| ticket.scope == PullScope::Probe) {
+            return Self { ticket, ..Self::silent(self.to, PullEnd::Drained) };
+        }
+        Self { ticket, ..self }
+    }
+
+    /// Whether there is something to send to the client.
+    pub(crate) fn has_status(&self) -> bool {
+        !self.header.is_empty()
     }
 
     /// Ends a waiting request because the consumer is closed.
@@ -77,7 +101,9 @@ impl Notice {
         Self::status(to, 408, "Requests Pending")
     }
 
-    pub(crate) fn request_timeout(to: Bytes, left: Unfilled) -> Self {
+    /// An expired request.
+    #[must_use]
+    pub fn request_timeout(to: Bytes, left: Unfilled) -> Self {
         Self::ended(to, "408 Request Timeout", left)
     }
 
@@ -110,17 +136,22 @@ impl Notice {
             header.extend_from_slice(b"\r\n");
         }
         header.extend_from_slice(b"\r\n");
-        Self { to, header, reply: None }
+        Self { to, header, reply: None, ticket: None, end: None }
+    }
+
+    /// An idle heartbeat without sequences, which each partition has of its own.
+    pub(crate) fn spanning_heartbeat(to: Bytes) -> Self {
+        Self { end: None, ..Self::status(to, 100, "Idle Heartbeat") }
     }
 
     /// Asks the client to reply when it has processed the messages received so far.
     pub(crate) fn flow_control(to: Bytes, reply: Bytes) -> Self {
-        Self { reply: Some(reply), ..Self::status(to, 100, "FlowControl Request") }
+        Self { reply: Some(reply), end: None, ..Self::status(to, 100, "FlowControl Request") }
     }
 
-    /// Whether this status ends its request. Heartbeats and flow control requests (code 100) do not.
+    /// Whether it ends its request.
     pub(crate) fn ends_request(&self) -> bool {
-        !self.header.starts_with(b"NATS/1.0 100")
+        self.end.is_some()
     }
 
     pub(crate) fn ended(to: Bytes, status: &str, left: Unfilled) -> Self {
@@ -128,13 +159,13 @@ impl Notice {
             "NATS/1.0 {status}\r\nNats-Pending-Messages: {}\r\nNats-Pending-Bytes: {}\r\n\r\n",
             left.messages, left.bytes
         );
-        Self { to, header: header.into_bytes(), reply: None }
+        Self { header: header.into_bytes(), ..Self::silent(to, PullEnd::Finished) }
     }
 }
 
 /// The unfilled remainder of a request.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) struct Unfilled {
+pub struct Unfilled {
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
 }

@@ -2,7 +2,7 @@
 //!
 //! Requests are served round-robin in arrival order, unless priority groups override that. The queue is
 //! bounded by the consumer's `max_waiting`. A request ends when it is filled, expires, reaches `max_bytes` or
-//! loses its subscriber, or, with `no_wait`, when no messages are left.
+//! loses its subscriber, or, with `no_wait`, when no messages are left. Slices and probes end sooner; see [`PullScope`].
 
 use std::collections::VecDeque;
 
@@ -14,9 +14,12 @@ use crate::consumer::dispatch::Advisory;
 use crate::consumer::notice::{Closed, Notice, Unfilled};
 use crate::consumer::priority::{Load, Priority, RequestRank, Verdict};
 use crate::consumer::settle::Position;
+use crate::consumer::tracking::{PullEnd, PullScope, Ticket, Tracking};
 
 /// How long a successful interest check of an inbox is cached while messages are sent to it.
 const INTEREST_CACHE_TTL: Nanos = Nanos::from_millis(1);
+/// How long a slice waits for a slow read or a slow client, before the other partitions get their turn.
+const SLICE_TIME_MAX: Nanos = Nanos::from_secs(1);
 
 /// Reports whether a subject has a subscriber.
 pub(crate) type Interest<'a> = &'a dyn Fn(&[u8]) -> bool;
@@ -36,6 +39,9 @@ pub(crate) struct Waiter {
     /// Whether the client has capacity for more messages.
     has_capacity: bool,
     rank: RequestRank,
+    ticket: Option<Ticket>,
+    /// Of a slice: the value of `served` and the time at which it ends.
+    slice_end: Option<(u64, Timestamp)>,
 }
 
 /// The requests of one consumer, by rank, and within a rank in the order in which they are served.
@@ -52,7 +58,8 @@ pub(crate) struct Waiting {
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) struct Grant {
     pub(crate) inbox: Bytes,
-    /// The status to send after the message if the batch is filled before `max_bytes` is reached.
+    pub(crate) ticket: Option<Ticket>,
+    /// What follows the message if it is the request's last one here.
     pub(crate) completed: Option<Notice>,
     /// The advisory to publish if this message pinned the client.
     pub(crate) pinned: Option<Advisory>,
@@ -65,14 +72,40 @@ impl Waiter {
             left: u64::try_from(request.batch).unwrap_or(1).max(1),
             served: 0,
             no_wait: request.no_wait,
-            expires_at: (request.expires > Nanos::ZERO).then(|| now.plus(request.expires)),
+            expires_at: (!request.expires.is_zero()).then(|| now.plus(request.expires)),
             bytes_left: u64::try_from(request.max_bytes).ok().filter(|bytes| *bytes > 0),
             heartbeat: request.idle_heartbeat,
             heartbeat_at: now.plus(request.idle_heartbeat),
             interest_at: Timestamp::ZERO,
             has_capacity: true,
             rank: standing,
+            ticket: None,
+            slice_end: None,
         }
+    }
+
+    /// Continues a new request from the state that its owner sent.
+    pub(crate) fn tracked(mut self, tracking: Option<Tracking>, now: Timestamp) -> Self {
+        let Some(Tracking { ticket, served, age, messages_max, .. }) = tracking else { return self };
+        self.ticket = Some(ticket);
+        self.served = served.messages;
+        self.left = self.left.saturating_sub(served.messages);
+        self.bytes_left = self.bytes_left.map(|left| left.saturating_sub(served.bytes));
+        self.expires_at = self.expires_at.map(|at| at.plus(Nanos(age.0.saturating_neg())));
+        match ticket.scope {
+            // The client may have missed a heartbeat already.
+            PullScope::Whole if !age.is_zero() => self.heartbeat_at = now,
+            PullScope::Whole | PullScope::Probe => {}
+            PullScope::Slice => {
+                (self.no_wait, self.heartbeat) = (false, Nanos::ZERO);
+                self.slice_end = Some((self.served.saturating_add(messages_max), now.plus(SLICE_TIME_MAX)));
+            }
+        }
+        self
+    }
+
+    pub(crate) fn ticket(&self) -> Option<Ticket> {
+        self.ticket
     }
 
     /// Whether the request ends immediately if there are no messages.
@@ -85,7 +118,7 @@ impl Waiter {
     }
 
     /// Whether the client expects heartbeats, and notices their absence.
-    pub(crate) fn has_heartbeats(&self) -> bool {
+    fn has_heartbeats(&self) -> bool {
         self.heartbeat > Nanos::ZERO
     }
 
@@ -93,22 +126,53 @@ impl Waiter {
         &self.inbox
     }
 
-    pub(crate) fn into_inbox(self) -> Bytes {
-        self.inbox
+    /// Ends the request with a status.
+    pub(crate) fn end(&self, status: impl FnOnce(Bytes) -> Notice) -> Notice {
+        status(self.inbox.clone()).of(self.ticket)
+    }
+
+    /// Ends the request with a status that states what is left of it.
+    fn end_unserved(&self, status: impl FnOnce(Bytes, Unfilled) -> Notice) -> Notice {
+        self.end(|to| status(to, self.unserved()))
+    }
+
+    /// Ends the request without a status. `None` if it has no owner to learn of that.
+    fn end_silently(&self, end: PullEnd) -> Option<Notice> {
+        self.ticket.map(|_| self.end(|to| Notice::silent(to, end)))
+    }
+
+    /// Rejects the request. One with heartbeats gets no status: its client notices their absence.
+    pub(crate) fn exceeds_max_waiting(&self) -> Notice {
+        if self.has_heartbeats() {
+            return self.end(|to| Notice::silent(to, PullEnd::Finished));
+        }
+        self.end(|to| Notice::exceeded(to, "MaxWaiting"))
+    }
+
+    pub(crate) fn is_filled(&self) -> bool {
+        self.left == 0 || self.bytes_left == Some(0)
+    }
+
+    /// Ends a filled request. It gets a status only if it has bytes left.
+    pub(crate) fn filled(&self) -> Option<Notice> {
+        if self.bytes_left.is_some_and(|left| left > 0) {
+            return Some(self.end_unserved(Notice::batch_completed));
+        }
+        // The owner of a slice counts by itself, and so notices if a held delivery is dropped.
+        self.end_silently(if self.slice_end.is_some() { PullEnd::Passed } else { PullEnd::Finished })
     }
 
     /// Ends the request because the consumer is closed. On shutdown, clients rely on the pending headers.
     pub(crate) fn closed(self, why: Closed) -> Notice {
-        let left = self.unserved();
         match why {
-            Closed::Shutdown => Notice::server_shutdown(self.inbox, left),
-            Closed::Deleted | Closed::LeadershipChange => Notice::closed(self.inbox, why),
+            Closed::Shutdown => self.end_unserved(Notice::server_shutdown),
+            Closed::Deleted | Closed::LeadershipChange => self.end(|to| Notice::closed(to, why)),
         }
     }
 
     /// Checks whether the client has capacity. While it has none, other requests are served.
     pub(crate) fn check_capacity(&mut self, has_room: &dyn Fn(&[u8]) -> bool) -> bool {
-        self.has_capacity = has_room(&self.inbox);
+        self.has_capacity = self.is_probe() || has_room(&self.inbox);
         self.has_capacity
     }
 
@@ -118,7 +182,11 @@ impl Waiter {
 
     /// The status for an expired request.
     pub(crate) fn timeout(&self) -> Notice {
-        Notice::request_timeout(self.inbox.clone(), self.unserved())
+        self.end_unserved(Notice::request_timeout)
+    }
+
+    fn is_probe(&self) -> bool {
+        self.ticket.is_some_and(|ticket| ticket.scope == PullScope::Probe)
     }
 
     fn unserved(&self) -> Unfilled {
@@ -127,7 +195,7 @@ impl Waiter {
 
     fn next_timer(&self) -> Option<Timestamp> {
         let heartbeat = self.has_heartbeats().then_some(self.heartbeat_at);
-        [self.expires_at, heartbeat].into_iter().flatten().min()
+        [self.expires_at, heartbeat, self.slice_end.map(|(_, at)| at)].into_iter().flatten().min()
     }
 
     fn has_interest(&mut self, interest: Interest<'_>, now: Timestamp) -> bool {
@@ -156,9 +224,10 @@ impl Waiting {
         self.queue.iter_mut()
     }
 
-    /// Refunds a dropped delivery to the request with this inbox. Returns false if no such request waits.
-    pub(crate) fn refund(&mut self, inbox: &[u8], size: u64) -> bool {
-        let Some(waiter) = self.queue.iter_mut().find(|waiter| waiter.inbox == inbox) else { return false };
+    /// Refunds a dropped delivery to its request. Returns false if that no longer waits.
+    pub(crate) fn refund(&mut self, inbox: &[u8], ticket: Option<Ticket>, size: u64) -> bool {
+        let is_meant = |waiter: &&mut Waiter| waiter.inbox == inbox && waiter.ticket == ticket;
+        let Some(waiter) = self.queue.iter_mut().find(is_meant) else { return false };
         waiter.left += 1;
         waiter.served = waiter.served.saturating_sub(1);
         waiter.bytes_left = waiter.bytes_left.map(|left| left.saturating_add(size));
@@ -187,6 +256,11 @@ impl Waiting {
         self.enqueue(waiter);
     }
 
+    /// Drops a request without a notice.
+    pub(crate) fn remove(&mut self, ticket: Ticket) {
+        self.retain(|waiter, _| waiter.ticket != Some(ticket));
+    }
+
     /// Finds a request for a message of this size. Requests that cannot take it, or whose inbox has no
     /// subscriber, are ended along the way. Requests that must wait for another message are requeued.
     pub(crate) fn offer(
@@ -205,6 +279,10 @@ impl Waiting {
                 notify(waiter.timeout());
                 continue;
             }
+            if waiter.is_probe() {
+                notify(waiter.end(|to| Notice::silent(to, PullEnd::Passed)));
+                continue;
+            }
             match priority.evaluate(waiter.rank.conditions.as_deref(), load) {
                 Verdict::Serve => {}
                 Verdict::Skip => {
@@ -213,17 +291,16 @@ impl Waiting {
                     continue;
                 }
                 Verdict::WrongPin => {
-                    let left = waiter.unserved();
-                    notify(Notice::wrong_pin(waiter.inbox, left));
+                    notify(waiter.end_unserved(Notice::wrong_pin));
                     continue;
                 }
             }
             if waiter.bytes_left.is_some_and(|left| size > left) {
-                let left = waiter.unserved();
-                notify(Notice::message_too_large(waiter.inbox, left));
+                notify(waiter.end_unserved(Notice::message_too_large));
                 continue;
             }
             if !waiter.has_interest(interest, now) {
+                waiter.end_silently(PullEnd::Finished).into_iter().for_each(&mut notify);
                 continue;
             }
             let pinned = priority.served(waiter.rank.conditions.as_deref_mut(), now);
@@ -246,7 +323,12 @@ impl Waiting {
                 notify(waiter.timeout());
                 return false;
             }
-            if interest.is_some_and(|interest| !interest(&waiter.inbox)) {
+            if !waiter.is_probe() && interest.is_some_and(|interest| !interest(&waiter.inbox)) {
+                waiter.end_silently(PullEnd::Finished).into_iter().for_each(&mut notify);
+                return false;
+            }
+            if waiter.slice_end.is_some_and(|(_, at)| at <= now) {
+                notify(waiter.end(|to| Notice::silent(to, PullEnd::Drained)));
                 return false;
             }
             if waiter.has_heartbeats() && waiter.heartbeat_at <= now {
@@ -267,9 +349,24 @@ impl Waiting {
         self.retain(|waiter, _| {
             let ends = waiter.has_capacity && (waiter.is_one_shot() || (waiter.no_wait && waiter.served > 0));
             if ends {
-                notify(Notice::no_messages(waiter.inbox.clone()));
+                notify(waiter.end(Notice::no_messages));
             }
             !ends
+        });
+    }
+
+    /// Ends slices, because nothing can be delivered now. Those under backpressure stay.
+    pub(crate) fn drain_slices(&mut self, mut notify: impl FnMut(Notice)) {
+        let ends = |waiter: &Waiter| waiter.slice_end.is_some() && waiter.has_capacity;
+        if !self.queue.iter().any(ends) {
+            return;
+        }
+        self.retain(|waiter, _| {
+            let is_drained = ends(waiter);
+            if is_drained {
+                notify(waiter.end(|to| Notice::silent(to, PullEnd::Drained)));
+            }
+            !is_drained
         });
     }
 
@@ -280,7 +377,7 @@ impl Waiting {
         let status = format!("409 {reason}");
         self.queue
             .drain(..)
-            .map(|waiter| Notice::ended(waiter.inbox.clone(), &status, waiter.unserved()))
+            .map(|waiter| waiter.end_unserved(|to, left| Notice::ended(to, &status, left)))
             .collect()
     }
 
@@ -329,18 +426,17 @@ impl Waiting {
         waiter.heartbeat_at = now.plus(waiter.heartbeat);
         if let Some(bytes_left) = &mut waiter.bytes_left {
             *bytes_left -= size;
-            if *bytes_left == 0 {
-                return Grant { inbox: waiter.inbox, completed: None, pinned: None };
-            }
         }
-        let inbox = waiter.inbox.clone();
-        if waiter.left > 0 {
+        let (inbox, ticket) = (waiter.inbox.clone(), waiter.ticket);
+        let completed = if waiter.is_filled() {
+            waiter.filled()
+        } else if waiter.slice_end.is_some_and(|(served, _)| waiter.served >= served) {
+            waiter.end_silently(PullEnd::Passed)
+        } else {
             self.enqueue(waiter);
-            return Grant { inbox, completed: None, pinned: None };
-        }
-        let left = waiter.unserved();
-        let completed = waiter.bytes_left.map(|_| Notice::batch_completed(waiter.inbox, left));
-        Grant { inbox, completed, pinned: None }
+            None
+        };
+        Grant { inbox, ticket, completed, pinned: None }
     }
 }
 

@@ -71,7 +71,10 @@ impl Directory {
     /// Whether a publish, a pull or an ack would only be refused here, because its stream is fenced or does not exist.
     pub fn defers(&self, account: &AccountName, subject: &[u8]) -> bool {
         let is_fenced = |group| self.streams.read().is_fenced(group);
-        let is_absent = |stream| self.group(account, stream).is_none_or(is_fenced);
+        let is_absent = |stream| match self.partitions(account, stream) {
+            Some(partitions) => partitions.groups.iter().all(|group| group.is_none_or(is_fenced)),
+            None => self.group(account, stream).is_none_or(is_fenced),
+        };
         if subject.starts_with(AckReply::PREFIX.as_bytes()) {
             return AckReply::parse_short(subject).is_none_or(|ack| is_absent(ack.stream));
         }

@@ -1,14 +1,14 @@
 //! The consumers of one stream during one leadership: builds and ends their drivers, runs their tasks, and
 //! passes requests and stream changes to them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_broker_core::consumer::PendingScan;
+use levee_broker_core::consumer::{PendingScan, PullEnd, PullScope, Report};
 use levee_broker_core::stream::{Event, ReadFailed};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::Block;
@@ -17,12 +17,10 @@ use levee_router::no_responders;
 use levee_runtime::blocking::{SHORT_WAIT, lock, run_blocking};
 use levee_runtime::tasks;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::watch;
 
 use crate::consumer::driver::{Built, Driver, Ended, Request, RequestKind, StartReason};
 use crate::consumer::host::{Host, StreamReplica};
 use crate::consumer::listeners::Listeners;
-use crate::consumer::pause::{PausedConsumers, unless_paused};
 use crate::consumer::progress::{self, Collector};
 use crate::consumer::removals::Removals;
 use crate::consumer::startup_buffer::StartupBuffer;
@@ -31,6 +29,8 @@ use crate::consumer::{Context, counting};
 
 /// A consumer whose messages can't be read is started again after this long.
 const DRIVER_RETRY: Duration = Duration::from_secs(1);
+/// How often a handover checks a driver that is still delivering.
+const SETTLE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The consumers of a stream on its leader. Dropping it aborts their tasks.
 pub struct Consumers<H: Host> {
@@ -40,12 +40,12 @@ pub struct Consumers<H: Host> {
     drivers: RwLock<BTreeMap<ConsumerName, Arc<Driver<H>>>>,
     /// Requests for drivers that are not built yet.
     startup_buffer: Mutex<StartupBuffer>,
-    /// Whether a pull request has arrived.
+    /// Whether a pull request without reports has arrived.
     was_pulled: AtomicBool,
     /// Drivers with a running task.
     running: Mutex<BTreeMap<ConsumerName, Arc<Driver<H>>>>,
-    /// Consumers whose task is paused for a leadership transfer.
-    paused: watch::Sender<BTreeSet<ConsumerName>>,
+    /// The number of leadership transfers in progress.
+    handovers: AtomicUsize,
     /// Drivers to notify of stored messages and, if they have no task, of removals.
     pub(super) listeners: Listeners<Arc<Driver<H>>>,
     /// Recent removals, kept while a driver has a task.
@@ -65,7 +65,7 @@ impl<H: Host> Consumers<H> {
             startup_buffer: Mutex::default(),
             was_pulled: AtomicBool::new(false),
             running: Mutex::default(),
-            paused: watch::Sender::new(BTreeSet::new()),
+            handovers: AtomicUsize::new(0),
             listeners: Listeners::default(),
             removals: Arc::default(),
             timers: Arc::default(),
@@ -123,7 +123,7 @@ impl<H: Host> Consumers<H> {
     /// handled.
     #[must_use]
     pub fn take(&self, name: &ConsumerName, request: Request) -> bool {
-        if request.kind == RequestKind::Pull && !self.was_pulled() {
+        if request.kind == RequestKind::Pull && request.tracking.is_none() && !self.was_pulled() {
             self.was_pulled.store(true, Ordering::Relaxed);
         }
         if let Some(driver) = self.driver(name) {
@@ -138,7 +138,7 @@ impl<H: Host> Consumers<H> {
         self.will_drive(name) && buffer.push(name, request)
     }
 
-    /// Whether a pull request has arrived during this leadership.
+    /// Whether a pull request without reports has arrived during this leadership.
     pub(crate) fn was_pulled(&self) -> bool {
         self.was_pulled.load(Ordering::Relaxed)
     }
@@ -212,14 +212,40 @@ impl<H: Host> Consumers<H> {
         }
     }
 
-    /// Stops polling the tasks of these consumers until the result is dropped.
-    pub(crate) fn pause(&self, consumers: BTreeSet<ConsumerName>) -> PausedConsumers<'_> {
-        self.paused.send_replace(consumers);
-        PausedConsumers(&self.paused)
+    /// Suspends all deliveries for a leadership transfer, until the result is dropped.
+    pub(crate) fn begin_handover(&self) -> Handover<'_> {
+        self.handovers.fetch_add(1, Ordering::SeqCst);
+        Handover(&self.handovers)
+    }
+
+    /// Whether leadership is being transferred. An ack that arrives now might not reach the log.
+    #[must_use]
+    pub fn is_handing_over(&self) -> bool {
+        self.handovers.load(Ordering::SeqCst) > 0
+    }
+
+    /// During a handover: returns when all deliveries are sent, and reported to the log along with the earlier acks.
+    pub(crate) async fn settle(&self) {
+        self.progress.acks_processed().await;
+        let mut drivers: Vec<_> = self.running.lock().values().cloned().collect();
+        loop {
+            drivers.retain(|driver| !driver.try_settle(&self.progress));
+            if drivers.is_empty() {
+                return;
+            }
+            tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Whether the drivers have ended for good.
+    pub(crate) fn has_ended(&self) -> bool {
+        lock(&self.startup_buffer).is_closed()
     }
 
     /// Ends all drivers and notifies their clients. Progress is still proposed.
     pub fn end_drivers(&self, why: Ended) {
+        // A stopping node may get here before it has noticed that its transfer succeeded.
+        let why = if why == Ended::Stopped && self.is_handing_over() { Ended::LeadershipLost } else { why };
         self.running.lock().clear();
         self.listeners.clear();
         let buffered = self.startup_buffer.lock().close();
@@ -266,10 +292,9 @@ impl<H: Host> Consumers<H> {
         let Some(replica) = self.cx.host.replica() else { return };
         self.enter(driver);
         let (guard, driver) = (RebuildGuard(Arc::downgrade(self)), Arc::clone(driver));
-        let (progress, paused) = (Arc::clone(&self.progress), self.paused.subscribe());
+        let progress = Arc::clone(&self.progress);
         self.tasks.spawn("consumer driver", async move {
-            let name = driver.name().clone();
-            unless_paused(paused, &name, driver.run(replica, progress)).await;
+            driver.run(replica, progress).await;
             guard.disarm();
         });
     }
@@ -383,7 +408,19 @@ impl<H: Host> Consumers<H> {
     /// Rejects buffered requests that no driver will handle, so that their clients need not wait.
     fn reject_buffered(&self, requests: &[Request], why: Ended) {
         let mut route = self.cx.router.batch();
-        for Request { kind, batch } in requests {
+        let mut reports = Vec::new();
+        for Request { kind, batch, tracking } in requests {
+            if let Some(ticket) = tracking.map(|tracking| tracking.ticket) {
+                let end = match (ticket.scope, why) {
+                    (PullScope::Whole, Ended::Deleted | Ended::Stopped) => PullEnd::Finished,
+                    (_, Ended::Deleted) => PullEnd::Missing,
+                    (_, Ended::LeadershipLost | Ended::Interrupted | Ended::Stopped) => PullEnd::Returned,
+                };
+                reports.push(Report::ended(ticket, end));
+                if end != PullEnd::Finished {
+                    continue;
+                }
+            }
             for item in batch.items.iter().filter(|item| !batch.reply(item).is_empty()) {
                 match (kind, why) {
                     // As with pulls held by a driver, the clients are prompted to retry at the next leader.
@@ -393,6 +430,17 @@ impl<H: Host> Consumers<H> {
                 }
             }
         }
+        self.cx.host.report_pulls(&mut route, &reports);
+    }
+}
+
+/// Keeps a stream's deliveries suspended until dropped.
+#[must_use]
+pub(crate) struct Handover<'a>(&'a AtomicUsize);
+
+impl Drop for Handover<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 

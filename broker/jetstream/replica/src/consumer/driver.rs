@@ -10,6 +10,7 @@ mod events;
 mod info;
 mod overload;
 mod read_errors;
+mod reports;
 #[cfg(any(test, feature = "testing"))]
 mod testing;
 #[cfg(test)]
@@ -21,13 +22,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
-use levee_broker_core::consumer::{Closed, Delivery, Dispatch, Notice, PendingScan, Step, WakeOn};
+use levee_broker_core::consumer::{Closed, Delivery, Dispatch, Notice, PendingScan, Step, Tracking, WakeOn};
 use levee_broker_core::stream::{Event, ReadFailed};
 use levee_protocol::api::{AckKind, AckReply, ConsumerInfo, PullRequest};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_router::{Inbound, InboundItem, InterestWatcher, MessageRef, RouteBatch};
+use levee_router::{Inbound, InterestWatcher, MessageRef, RouteBatch};
 use levee_runtime::blocking::lock;
 use levee_runtime::{clock, nuid};
 use levee_storage::kind::INLINE;
@@ -166,6 +167,16 @@ pub struct Request {
     pub kind: RequestKind,
     /// The messages.
     pub batch: Inbound,
+    /// Set for a pull request whose owner wants reports. It is the only message then.
+    pub tracking: Option<Tracking>,
+}
+
+impl Request {
+    /// Messages whose sender wants no reports.
+    #[must_use]
+    pub fn new(kind: RequestKind, batch: Inbound) -> Self {
+        Self { kind, batch, tracking: None }
+    }
 }
 
 /// The kinds of messages that clients send to a consumer.
@@ -329,7 +340,7 @@ impl<H: Host> Driver<H> {
         if request.kind == RequestKind::Pull {
             if inbox.pulls == PULLS_MAX {
                 drop(inbox);
-                self.reject_pulls(&request.batch);
+                self.reject_pulls(&request);
                 return true;
             }
             inbox.pulls += 1;
@@ -377,8 +388,7 @@ impl<H: Host> Driver<H> {
         self.wake();
     }
 
-    /// Ends the driver. Waiting clients are notified here, because the task may not run again. A leader
-    /// change is only reported once there is a new leader to pull from.
+    /// Ends the driver. Waiting requests are ended or returned to their owners here, because the task may not run again.
     pub(super) fn end(self: &Arc<Self>, why: Ended) {
         self.has_ended.store(true, Ordering::SeqCst);
         if let Some(subject) = self.watched.lock().take() {
@@ -394,13 +404,16 @@ impl<H: Host> Driver<H> {
         let now = self.cx.clock.now();
         let mut route = self.cx.router.batch();
         let mut dispatch = lock(&self.dispatch);
-        for Request { kind, batch } in &requests {
+        for Request { kind, batch, tracking } in &requests {
             for item in &batch.items {
                 match (kind, AckKind::parse(batch.payload(item))) {
-                    (RequestKind::Pull, _) => self.pull(&mut dispatch, &mut route, batch, item, now),
+                    (RequestKind::Pull, _) => {
+                        let (body, reply) = (batch.payload(item), batch.reply(item));
+                        self.request(&mut dispatch, &mut route, body, reply, *tracking, now);
+                    }
                     // The ack is lost, but the pull request in `+NXT` is treated like any other.
                     (RequestKind::Ack, AckKind::Next(body)) if !batch.reply(item).is_empty() => {
-                        self.request(&mut dispatch, &mut route, body, batch.reply(item), now);
+                        self.request(&mut dispatch, &mut route, body, batch.reply(item), None, now);
                     }
                     (RequestKind::Ack, _) => {}
                 }
@@ -420,8 +433,8 @@ impl<H: Host> Driver<H> {
                 Ended::LeadershipLost => {}
             }
         }
+        self.flush(&mut dispatch, &mut route);
         drop(dispatch);
-        route.flush();
         self.wake.notify_one();
     }
 
@@ -534,7 +547,9 @@ impl<H: Host> Driver<H> {
             let Some(ledger) = machine.consumer(&self.name) else { return Ok(()) };
             while let Some(delivery) = dispatch.committed(ledger, machine) {
                 self.deliver(route, (&stream, is_push), &delivery, scratch);
+                self.flush_if_full(&mut dispatch, route);
             }
+            self.flush(&mut dispatch, route);
             for letter in dispatch.dead_letters(ledger, machine, view, now)? {
                 letters.send(letter);
             }
@@ -587,7 +602,10 @@ impl<H: Host> Driver<H> {
             let batch = &request.batch;
             match request.kind {
                 RequestKind::Pull => {
-                    batch.items.iter().for_each(|item| self.pull(&mut dispatch, route, batch, item, now));
+                    for item in &batch.items {
+                        let (body, reply) = (batch.payload(item), batch.reply(item));
+                        self.request(&mut dispatch, route, body, reply, request.tracking, now);
+                    }
                 }
                 RequestKind::Ack => {
                     advisories.extend(self.acks(
@@ -604,6 +622,7 @@ impl<H: Host> Driver<H> {
         self.check_capacity(&mut dispatch, route);
         let is_held_back = progress.is_full();
         dispatch.set_throttled(is_held_back);
+        dispatch.set_suspended(self.consumers.upgrade().is_some_and(|consumers| consumers.is_handing_over()));
         let (has_interest, is_push) = (interest(&self.cx, &dispatch), dispatch.deliver_subject().is_some());
         let turn = replica.read(|machine, view| {
             if is_counting {
@@ -616,6 +635,7 @@ impl<H: Host> Driver<H> {
             }
             let mut bytes = 0;
             for _ in 0..STEPS_PER_FLUSH {
+                self.flush_if_full(&mut dispatch, route);
                 match dispatch.poll(machine, view, &has_interest, now)? {
                     Step::Deliver(delivery) => {
                         self.deliver(route, (&stream, is_push), &delivery, scratch);
@@ -643,7 +663,7 @@ impl<H: Host> Driver<H> {
         progress.report(report, confirmations, haste);
         drop(inbox.acks);
         // Flush before unlocking: the next info request no longer counts these deliveries as pending.
-        route.flush();
+        self.flush(&mut dispatch, route);
         drop(dispatch);
         for advice in advisories {
             self.cx.host.advise(route, &stream, &self.name, &advice);
@@ -677,32 +697,25 @@ impl<H: Host> Driver<H> {
         dispatch.on_dead_letter(outcome.seq, outcome.incarnation, outcome.status(), self.cx.clock.now());
     }
 
-    fn pull(
-        &self,
-        dispatch: &mut Dispatch,
-        route: &mut RouteBatch,
-        batch: &Inbound,
-        item: &InboundItem,
-        now: Timestamp,
-    ) {
-        self.request(dispatch, route, batch.payload(item), batch.reply(item), now);
-    }
-
     fn request(
         &self,
         dispatch: &mut Dispatch,
         route: &mut RouteBatch,
         body: &[u8],
         reply: &[u8],
+        tracking: Option<Tracking>,
         now: Timestamp,
     ) {
         let reply = Bytes::copy_from_slice(reply);
-        let notices = match PullRequest::parse(body) {
-            Ok(request) => dispatch.on_pull(&request, reply, now),
-            Err(malformed) => vec![Notice::malformed(reply, &malformed)],
-        };
-        for notice in notices {
-            self.notify(route, &notice);
+        match PullRequest::parse(body) {
+            Ok(request) => {
+                let notices = dispatch.on_tracked_pull(&request, reply, tracking, now);
+                notices.iter().for_each(|notice| self.notify(route, notice));
+            }
+            Err(malformed) => {
+                self.notify(route, &Notice::malformed(reply, &malformed));
+                self.report_refused(route, tracking);
+            }
         }
     }
 

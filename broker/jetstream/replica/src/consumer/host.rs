@@ -7,7 +7,9 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use levee_broker_core::consumer::{AckOutcome, Advisory, DeadLetter, Delivery, Dispatch, Ledger, Step};
+use levee_broker_core::consumer::{
+    AckOutcome, Advisory, DeadLetter, Delivery, Dispatch, Ledger, Report, Step,
+};
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_protocol::api::{AckKind, AckReply};
 use levee_protocol::ids::{ConsumerName, Seq};
@@ -40,8 +42,11 @@ pub trait Host: Send + Sync + 'static {
         letter: &DeadLetter,
     ) -> impl Future<Output = Result<Published, String>> + Send;
 
-    /// Records the reply subject of a pull request, whose client is to pull again once there is a leader.
+    /// Records the reply subject of a pull request without reports, whose client is to pull again once there is a leader.
     fn track_pull(&self, reply: &[u8]);
+
+    /// Sends reports to the owners of pull requests, in one flush with what is staged.
+    fn report_pulls(&self, route: &mut RouteBatch, reports: &[Report]);
 
     /// Publishes an advisory about a consumer's message or priority group.
     fn advise(&self, route: &mut RouteBatch, stream: &str, consumer: &ConsumerName, advice: &Advisory);

@@ -13,7 +13,6 @@ pub mod driver;
 pub mod follower;
 pub mod host;
 mod listeners;
-pub(crate) mod pause;
 pub mod progress;
 pub mod pulls;
 mod removals;
@@ -25,4 +24,5 @@ mod timers;
 pub use levee_meta::permits::ScanPermits;
 
 pub use self::consumers::Consumers;
+pub(crate) use self::consumers::Handover;
 pub use self::context::Context;

@@ -1,267 +1,343 @@
-//! Hot path: tracks the reply subjects of pull requests received by this node, for use after a leader change.
+//! Hot path: the way of a pull request from its client's node, the owner, to a consumer, and of the reports back (decision 108).
+//! It costs one copy of the request and one report per flush. Deliveries go straight to the client.
 //!
-//! Only the leader knows the waiting requests, and they are lost with it. So the node that received a request
-//! sends `409 Leadership Change` as soon as there is a new leader, and the client pulls again. The node does
-//! not know which requests were already served: a client that has unsubscribed receives nothing, and others
-//! send one extra request.
-//!
-//! Before a planned change, the leader has the nodes drop the served ones, in two calls (decision 87). The first marks
-//! the tracked subjects, and its response follows their requests on the link. The second lists the requests that still
-//! wait, and the node drops the other marked subjects. A lost call only causes extra statuses.
+//! | file | is |
+//! |---|---|
+//! | `whole` | requests for a plain stream, which the next leader continues |
+//! | `spanning` | requests for a partitioned stream |
+//! | `held_acks` | acks that wait for the next leader |
+//! | `leaders` | the way to a stream's leader, and whether it still responds |
+//! | `frames` | requests and reports between nodes |
+//! | `reply_subjects` | requests without reports, which a leader change ends |
 
-use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+mod frames;
+mod held_acks;
+mod leaders;
+mod reply_subjects;
+mod spanning;
+mod whole;
+
+use std::collections::BTreeSet;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
-use foldhash::fast::RandomState;
-use futures::future::join_all;
-use levee_broker_core::consumer::{Closed, Notice};
+use levee_broker_core::consumer::{Notice, PullEnd, PullScope, Report, Tracking};
 use levee_cluster::Peers;
-use levee_cluster::kinds::Call;
-use levee_cluster::rpc::{Proto, Rpc};
-use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::{AccountName, GroupId, NodeId};
-use levee_router::{MessageRef, Router};
+use levee_cluster::kinds::Forward;
+use levee_meta::directory::Directory;
+use levee_protocol::api;
+use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
+use levee_protocol::time::Timestamp;
+use levee_router::{Arrival, Inbound, InboundItem, MessageRef, RouteBatch, Router};
 use levee_runtime::rng::Rng;
+use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
-/// Maximum number of reply subjects tracked per stream.
-const REPLIES_MAX: usize = 8192;
-/// Up to this many are kept without checking for subscribers.
-const REPLIES_MIN: usize = 64;
-/// How long each of the two calls may delay a leadership transfer.
-const CALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// A peer that was silent for this long has missed a heartbeat, and is not called.
-const SILENCE_MAX: Duration = Duration::from_millis(1500);
-/// With more bytes of waiting reply subjects than this, the nodes keep all of theirs.
-const WAITING_BYTES_MAX: usize = 1 << 20;
+use self::held_acks::HeldAcks;
+use self::leaders::Holder;
+pub(crate) use self::reply_subjects::drop_served;
+pub use self::reply_subjects::{InTransit, ReplySubjects, ServedPulls, ServedPullsRpc};
+use self::spanning::Spans;
+use self::whole::WholePulls;
+use crate::consumer::driver::{Request, RequestKind};
+use crate::stream::no_responders::reject_pull;
+use crate::stream::{StreamHost, forward};
 
-/// The reply subjects that may be waiting for messages, by stream.
+/// A longer request is not kept by its owner. Those of client libraries have about a hundred bytes.
+const BODY_BYTES_MAX: usize = 1024;
+/// How often a stream is reviewed while its requests or acks wait for a leader.
+const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
+/// The pause between two reviews, which lets a burst of returned requests share one.
+const REVIEW_PAUSE: Duration = Duration::from_millis(1);
+
+/// The pull requests of this node's clients.
 pub struct Pulls {
+    node: NodeId,
     router: Arc<Router>,
-    streams: Mutex<HashMap<GroupId, Replies, RandomState>>,
-    /// How often the subjects of any stream were marked.
-    markings: AtomicU64,
+    peers: Arc<Peers>,
+    directory: Arc<Directory>,
+    /// Empty on a node without JetStream.
+    host: Weak<StreamHost>,
+    /// Starts at random, so that a report for an earlier process matches nothing.
+    last_id: AtomicU64,
+    whole: Mutex<WholePulls>,
+    spans: Mutex<Spans>,
+    held_acks: Mutex<HeldAcks>,
+    reply_subjects: ReplySubjects,
+    /// The streams whose requests or acks may wait for a leader. `None` unless the task that reviews them runs.
+    unsettled: Mutex<Option<BTreeSet<GroupId>>>,
+    review_requested: Notify,
 }
 
-struct Replies {
-    account: AccountName,
-    /// Each with the round that has marked it, or 0 if it was used since.
-    subjects: HashMap<Box<[u8]>, u64, RandomState>,
-    /// At this size, subjects without a subscriber are evicted.
-    full_at: usize,
+/// A request on its way to a leader.
+pub struct RoutedPull {
+    /// The stream's account.
+    pub account: AccountName,
+    /// The stream or partition.
+    pub group: GroupId,
+    /// The consumer.
+    pub consumer: ConsumerName,
+    /// The request, as its only item.
+    pub message: Inbound,
+    tracking: Option<Tracking>,
 }
 
 impl Pulls {
-    /// Tracks no pull yet.
-    pub fn new(router: Arc<Router>) -> Self {
-        Self { router, streams: Mutex::default(), markings: AtomicU64::new(0) }
+    /// Creates the state of a node, and has it receive its peers' reports.
+    pub fn new(
+        node: NodeId,
+        router: Arc<Router>,
+        peers: Arc<Peers>,
+        directory: Arc<Directory>,
+        host: Weak<StreamHost>,
+    ) -> Arc<Self> {
+        let pulls = Arc::new(Self {
+            node,
+            reply_subjects: ReplySubjects::new(Arc::clone(&router)),
+            router,
+            peers,
+            directory,
+            host,
+            last_id: AtomicU64::new(Rng::new().draw() >> 1),
+            whole: Mutex::default(),
+            spans: Mutex::default(),
+            held_acks: Mutex::default(),
+            unsettled: Mutex::default(),
+            review_requested: Notify::new(),
+        });
+        let weak = Arc::downgrade(&pulls);
+        pulls.peers.on_forward(
+            Forward::PullReports,
+            Arc::new(move |from, frame| match (frames::decode_reports(node, &frame), weak.upgrade()) {
+                (Ok((group, reports)), Some(pulls)) => pulls.on_reports(from, group, &reports),
+                (Ok(_), None) => {}
+                (Err(error), _) => tracing::error!(peer = %from, "{error}"),
+            }),
+        );
+        pulls
     }
 
-    /// Records a client's request. Call it before looking up the leader, so that any later leader change notifies
-    /// the client, and keep the result until the request is passed on.
-    pub fn begin<'a>(&'a self, account: &'a AccountName, group: GroupId, reply: &'a [u8]) -> InTransit<'a> {
-        let markings = self.markings.load(Ordering::SeqCst);
-        self.track(account, group, reply);
-        InTransit { pulls: self, account, group, reply, markings }
-    }
-
-    /// Records a request that no leader has.
-    pub fn track(&self, account: &AccountName, group: GroupId, reply: &[u8]) {
+    /// Takes a pull request from a client, or from a peer that wants no reports. Returns the peer that it was sent to.
+    pub fn accept(
+        self: &Arc<Self>,
+        account: &AccountName,
+        request: &api::Request<'_>,
+        (batch, item): (&Inbound, &InboundItem),
+        arrival: Arrival,
+    ) -> Option<NodeId> {
+        let (subject, reply, payload) = (batch.subject(item), batch.reply(item), batch.payload(item));
         if reply.is_empty() {
-            return;
+            return None;
         }
-        let mut streams = self.streams.lock();
-        let replies = streams.entry(group).or_insert_with(|| Replies {
-            account: account.clone(),
-            subjects: HashMap::default(),
-            full_at: REPLIES_MIN,
-        });
-        // Most clients reuse one reply subject.
-        if let Some(round) = replies.subjects.get_mut(reply) {
-            *round = 0;
-            return;
+        let message = MessageRef { subject, reply, header: &[], payload };
+        let found = (self.directory.group(account, request.stream), ConsumerName::parse(request.consumer));
+        let (group, consumer) = match found {
+            (Some(group), Ok(consumer)) => (group, consumer),
+            (None, Ok(consumer)) if self.directory.partitions(account, request.stream).is_some() => {
+                return self.accept_spanning(account, request.stream, consumer, message);
+            }
+            _ => {
+                reject_pull(&self.router, account, reply, subject);
+                return None;
+            }
+        };
+        let message = Inbound::one(message);
+        let pull = RoutedPull { account: account.clone(), group, consumer, message, tracking: None };
+        if arrival == Arrival::Forwarded {
+            self.serve(&pull);
+            return None;
         }
-        if replies.subjects.len() >= replies.full_at {
-            replies.clean(&self.router);
+        let leader = self.leader(group);
+        if payload.len() <= BODY_BYTES_MAX && leader.is_none_or(Holder::sends_reports) {
+            return self.accept_whole(pull, leader);
         }
-        replies.subjects.insert(reply.into(), 0);
+        let _in_transit = self.reply_subjects.begin(account, group, reply);
+        // The leader may have changed before the subject was recorded.
+        let leader = self.leader(group)?.node;
+        if leader == self.node {
+            self.serve(&pull);
+            return None;
+        }
+        let frame = forward::encode(account, group, &pull.message);
+        self.peers.forward(leader, Forward::Request, frame).ok().map(|()| leader)
     }
 
-    /// Notifies clients to pull again, once the stream's new leader is ready.
-    pub fn notify_leader_change(&self, group: GroupId) {
-        let Some(replies) = self.streams.lock().remove(&group) else { return };
-        let notice = Notice::closed(Bytes::new(), Closed::LeadershipChange);
-        let mut route = self.router.batch();
-        for subject in replies.subjects.keys() {
-            let message = MessageRef { subject, header: &notice.header, ..MessageRef::default() };
-            route.send(&replies.account, subject, message);
+    /// Passes a request to its consumer on this node, or tells its owner or its client why not.
+    pub fn serve(self: &Arc<Self>, pull: &RoutedPull) {
+        let Err(mut end) = self.enqueue(pull) else { return };
+        let (account, message) = (&pull.account, pull.request());
+        let is_whole = pull.tracking.is_none_or(|tracking| tracking.ticket.scope == PullScope::Whole);
+        if end == PullEnd::Missing && is_whole {
+            self.reject(account, pull.group, message);
+            end = PullEnd::Finished;
+        } else if pull.tracking.is_none() {
+            // The next leader's announcement makes the client pull again. This node may have become leader meanwhile.
+            self.reply_subjects.track(account, pull.group, message.reply);
+            let _ = self.enqueue(pull);
+        }
+        if let Some(tracking) = pull.tracking {
+            self.report(&mut self.router.batch(), pull.group, &[Report::ended(tracking.ticket, end)]);
         }
     }
 
-    /// Drops the reply subjects of a deleted stream.
+    /// Sends reports to the owners of their requests, and flushes. A peer gets them in the same frame as the deliveries that
+    /// are staged for it, so a crash loses both or neither.
+    pub fn report(self: &Arc<Self>, route: &mut RouteBatch, group: GroupId, reports: &[Report]) {
+        let mut owners: Vec<NodeId> = Vec::new();
+        for owner in reports.iter().map(|report| report.ticket.owner).filter(|owner| *owner != self.node) {
+            if !owners.contains(&owner) {
+                owners.push(owner);
+            }
+        }
+        for link in owners.into_iter().filter_map(|owner| self.peers.link(owner)) {
+            let own = reports.iter().filter(|report| report.ticket.owner == link.node());
+            route.forward(&link, Forward::PullReports as u8, &frames::encode_reports(group, own));
+        }
+        route.flush();
+        self.on_reports(self.node, group, reports);
+    }
+
+    /// Continues the requests of a stream, or ends those without reports, because a leader is ready.
+    pub fn notify_leader_change(self: &Arc<Self>, group: GroupId) {
+        self.reply_subjects.notify_leader_change(group);
+        if self.whole.lock().has_any(group) || self.held_acks.lock().has_any(group) {
+            self.review(group);
+        }
+    }
+
+    /// Takes back the requests that a disconnected peer had.
+    pub fn on_peer_down(self: &Arc<Self>) {
+        let groups = self.whole.lock().groups();
+        groups.into_iter().for_each(|group| self.review(group));
+        self.spans.lock().request_checks();
+    }
+
+    /// Drops the requests of a deleted stream.
     pub fn remove_stream(&self, group: GroupId) {
-        self.streams.lock().remove(&group);
+        self.reply_subjects.remove_stream(group);
+        self.remove_whole(group);
     }
 
-    /// Handles one of the leader's two calls. Returns whether the stream has tracked subjects.
-    pub fn on_call(&self, call: &ServedPulls) -> bool {
-        let waiting: HashSet<&[u8], RandomState> = call.waiting.iter().map(|reply| &reply[..]).collect();
-        let mut streams = self.streams.lock();
-        let Some(replies) = streams.get_mut(&GroupId(call.group)) else { return false };
-        if call.drops {
-            replies.subjects.retain(|subject, round| *round != call.round || waiting.contains(&**subject));
+    /// The reply subjects of the requests without reports.
+    pub fn reply_subjects(&self) -> &ReplySubjects {
+        &self.reply_subjects
+    }
+
+    /// Sends a tracked request to a leader. A failure arrives as a report, like any other outcome.
+    fn assign(self: &Arc<Self>, leader: Holder, mut pull: RoutedPull, tracking: Tracking) {
+        pull.tracking = Some(tracking);
+        if leader.node == self.node {
+            return self.serve(&pull);
+        }
+        let end = if !leader.sends_reports() {
+            // No consumer spans partitions while a leader runs an earlier release.
+            PullEnd::Missing
+        } else if self.peers.forward(leader.node, Forward::Pull, pull.encode(tracking)).is_err() {
+            PullEnd::Returned
         } else {
-            self.markings.fetch_add(1, Ordering::SeqCst);
-            replies.subjects.values_mut().for_each(|round| *round = call.round);
+            return;
+        };
+        self.on_reports(leader.node, pull.group, &[Report::ended(tracking.ticket, end)]);
+    }
+
+    /// Puts a request into its consumer's inbox.
+    fn enqueue(&self, pull: &RoutedPull) -> Result<(), PullEnd> {
+        let Some(led) = self.host.upgrade().and_then(|host| host.local_leader(pull.group)) else {
+            return Err(if self.directory.is_gone(pull.group) {
+                PullEnd::Missing
+            } else {
+                PullEnd::Returned
+            });
+        };
+        let consumers = &led.leader.consumers;
+        let request =
+            Request { kind: RequestKind::Pull, batch: pull.message.clone(), tracking: pull.tracking };
+        if consumers.take(&pull.consumer, request) {
+            return Ok(());
         }
-        !replies.subjects.is_empty()
+        Err(if consumers.has_ended() { PullEnd::Returned } else { PullEnd::Missing })
     }
-}
 
-/// A tracked request that is not passed on yet.
-#[must_use]
-pub struct InTransit<'a> {
-    pulls: &'a Pulls,
-    account: &'a AccountName,
-    group: GroupId,
-    reply: &'a [u8],
-    markings: u64,
-}
-
-/// If the request was marked meanwhile, the leader may list the waiting ones before it arrives.
-impl Drop for InTransit<'_> {
-    fn drop(&mut self) {
-        if self.pulls.markings.load(Ordering::SeqCst) != self.markings {
-            self.pulls.track(self.account, self.group, self.reply);
+    /// Answers a request for a consumer that a group does not have.
+    fn reject(&self, account: &AccountName, group: GroupId, pull: MessageRef<'_>) {
+        let is_standby =
+            self.directory.name(group).is_some_and(|name| self.directory.is_standby(account, &name));
+        // A standby lacks its origin's consumers. It announces no pulls, so the request cannot come back.
+        if !(is_standby && self.router.pass_pull_on(account, pull)) {
+            reject_pull(&self.router, account, pull.reply, pull.subject);
         }
     }
-}
 
-/// Has all nodes drop the reply subjects of a stream's served requests. Runs on its leader, the node `own`. `waiting`
-/// lists the reply subjects of the other requests, if it can.
-pub(crate) async fn drop_served(
-    peers: &Peers,
-    own: NodeId,
-    group: GroupId,
-    waiting: impl FnOnce() -> Option<Vec<Bytes>>,
-) {
-    let call = async |node: NodeId, request: ServedPulls| {
-        (peers.call(node, ServedPullsRpc, Proto(request), CALL_TIMEOUT).await == Ok(true)).then_some(node)
-    };
-    let answers =
-        |node: &NodeId| peers.supports(*node, FeatureLevel::V3) && peers.silent_for(*node) < SILENCE_MAX;
-    let nodes: Vec<NodeId> =
-        peers.peers().into_iter().map(|peer| peer.node).filter(answers).chain([own]).collect();
-    let marking =
-        ServedPulls { group: group.0, round: Rng::new().draw() | 1, drops: false, waiting: Vec::new() };
-    let marked = join_all(nodes.into_iter().map(|node| call(node, marking.clone()))).await;
-    let fits = |waiting: &Vec<Bytes>| waiting.iter().map(Bytes::len).sum::<usize>() <= WAITING_BYTES_MAX;
-    let Some(waiting) = waiting().filter(fits) else { return };
-    let dropping = ServedPulls { drops: true, waiting, ..marking };
-    join_all(marked.into_iter().flatten().map(|node| call(node, dropping.clone()))).await;
-}
-
-/// See [`drop_served`].
-pub struct ServedPullsRpc;
-
-impl Rpc for ServedPullsRpc {
-    const KIND: Call = Call::ServedPulls;
-    type Request = Proto<ServedPulls>;
-    type Response = bool;
-}
-
-/// A request of [`ServedPullsRpc`].
-#[derive(Clone, PartialEq, prost::Message)]
-pub struct ServedPulls {
-    #[prost(uint64, tag = "1")]
-    group: u64,
-    /// The same in both calls, and never 0.
-    #[prost(uint64, tag = "2")]
-    round: u64,
-    /// Set in the second call.
-    #[prost(bool, tag = "3")]
-    drops: bool,
-    #[prost(bytes = "bytes", repeated, tag = "4")]
-    waiting: Vec<Bytes>,
-}
-
-impl Replies {
-    /// Evicts subjects and sets the next threshold to twice the remainder, so that each subject is checked
-    /// once or twice on average.
-    fn clean(&mut self, router: &Router) {
-        let table = router.account(&self.account);
-        let mut room = REPLIES_MAX / 2;
-        self.subjects.retain(|subject, _| {
-            let stays = room > 0 && table.has_interest(subject);
-            room -= usize::from(stays);
-            stays
-        });
-        self.full_at = (2 * self.subjects.len()).max(REPLIES_MIN);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use levee_router::local_client::LocalClient;
-
-    use super::*;
-
-    const STREAM: GroupId = GroupId(20);
-
-    #[test]
-    fn subscribers_are_notified_once_and_other_subjects_are_evicted() {
-        let router = Router::new();
-        let account = AccountName::global();
-        let pulls = Pulls::new(Arc::clone(&router));
-        let mut inbox = LocalClient::subscribe(&router, &account, b"waits", 1 << 20);
-
-        pulls.track(&account, STREAM, b"waits");
-        for number in 0..1000 {
-            pulls.track(&account, STREAM, format!("served.{number}").as_bytes());
-            pulls.track(&account, STREAM, b"waits");
+    /// Applies the reports that are for this node. It may run under a driver's or a stream's lock, so it only wakes tasks.
+    fn on_reports(self: &Arc<Self>, from: NodeId, group: GroupId, reports: &[Report]) {
+        for report in reports.iter().filter(|report| report.ticket.owner == self.node) {
+            match report.ticket.scope {
+                PullScope::Whole => self.on_whole_report(from, group, report),
+                PullScope::Slice | PullScope::Probe => self.on_spanning_report(report),
+            }
         }
-
-        assert!(pulls.streams.lock()[&STREAM].subjects.len() <= REPLIES_MIN);
-        pulls.notify_leader_change(STREAM);
-        pulls.notify_leader_change(STREAM);
-        let notice = inbox.next().expect("the client is notified");
-        assert!(notice.header.starts_with(b"NATS/1.0 409 Leadership Change"), "{notice:?}");
-        assert_eq!(inbox.next(), None);
     }
 
-    #[test]
-    fn only_subjects_that_the_leader_had_when_it_listed_the_waiting_ones_are_dropped() {
-        let (pulls, account) = (Pulls::new(Router::new()), AccountName::global());
-        for reply in ["served", "waits", "reused"] {
-            drop(pulls.begin(&account, STREAM, reply.as_bytes()));
+    /// Has a stream's requests and acks reviewed now, and then until none of them waits for a leader.
+    fn review(self: &Arc<Self>, group: GroupId) {
+        self.review_later(group);
+        self.review_requested.notify_one();
+    }
+
+    /// Like [`review`](Self::review), from the next interval on.
+    fn review_later(self: &Arc<Self>, group: GroupId) {
+        let mut unsettled = self.unsettled.lock();
+        if unsettled.is_none() {
+            tasks::spawn("review pulls", Arc::clone(self).keep_reviewing());
         }
-        let in_transit = pulls.begin(&account, STREAM, b"slow");
-        let marking = ServedPulls { group: STREAM.0, round: 7, drops: false, waiting: Vec::new() };
-
-        assert!(pulls.on_call(&marking));
-        drop(in_transit);
-        drop(pulls.begin(&account, STREAM, b"reused"));
-        pulls.on_call(&ServedPulls { drops: true, waiting: vec![Bytes::from_static(b"waits")], ..marking });
-
-        let streams = pulls.streams.lock();
-        let is_kept = |reply: &str| streams[&STREAM].subjects.contains_key(reply.as_bytes());
-        assert_eq!(["served", "waits", "reused", "slow"].map(is_kept), [false, true, true, true]);
+        unsettled.get_or_insert_default().insert(group);
     }
 
-    #[test]
-    fn tracked_subjects_are_bounded_even_with_subscribers() {
-        let router = Router::new();
-        let account = AccountName::global();
-        let pulls = Pulls::new(Arc::clone(&router));
-        let _inbox = LocalClient::subscribe(&router, &account, b"waits.*", 1 << 20);
-
-        for number in 0..3 * REPLIES_MAX {
-            pulls.track(&account, STREAM, format!("waits.{number}").as_bytes());
+    async fn keep_reviewing(self: Arc<Self>) {
+        loop {
+            let _ = tokio::time::timeout(REVIEW_INTERVAL, self.review_requested.notified()).await;
+            let mut groups = self.unsettled.lock().replace(BTreeSet::new()).unwrap_or_default();
+            // Acks go first, because they free the slots that the requests need.
+            groups.retain(|group| self.release_acks(*group) | self.review_whole(*group));
+            {
+                let mut unsettled = self.unsettled.lock();
+                groups.extend(unsettled.take().unwrap_or_default());
+                // The node has stopped if only this task is left.
+                if groups.is_empty() || Arc::strong_count(&self) == 1 {
+                    return;
+                }
+                *unsettled = Some(groups);
+            }
+            tokio::time::sleep(REVIEW_PAUSE).await;
         }
-
-        assert!(pulls.streams.lock()[&STREAM].subjects.len() <= REPLIES_MAX);
     }
+
+    fn notify(&self, account: &AccountName, notice: &Notice) {
+        let message = MessageRef { subject: &notice.to, header: &notice.header, ..MessageRef::default() };
+        self.router.send_one(account, &notice.to, message);
+    }
+}
+
+impl RoutedPull {
+    fn request(&self) -> MessageRef<'_> {
+        only_message(&self.message)
+    }
+}
+
+/// The request in a batch of one.
+fn only_message(batch: &Inbound) -> MessageRef<'_> {
+    let item = &batch.items[0];
+    MessageRef {
+        subject: batch.subject(item),
+        reply: batch.reply(item),
+        header: &[],
+        payload: batch.payload(item),
+    }
+}
+
+/// The monotonic clock, as the time that an owner's timers use.
+fn now() -> Timestamp {
+    Timestamp(clock::ticks().cast_signed())
 }

@@ -42,6 +42,10 @@ impl StartupBuffer {
         self.count == 0 && !self.is_closed
     }
 
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
     /// Closes the buffer because no more drivers will be built. Returns the remaining requests.
     pub(crate) fn close(&mut self) -> Vec<Request> {
         let left = std::mem::replace(self, Self { is_closed: true, ..Self::default() });
@@ -61,7 +65,7 @@ mod tests {
     }
 
     fn ack() -> Request {
-        Request { kind: RequestKind::Ack, batch: Inbound::default() }
+        Request::new(RequestKind::Ack, Inbound::default())
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub struct StreamHost {
     replicas: Replicas,
     quota: Quota,
     forwarder: Arc<Forwarder>,
-    pulls: Pulls,
+    pulls: Arc<Pulls>,
     pending_barriers: PendingBarriers,
     tier_ownership: Arc<Ownership>,
     duties: DutyRegistry,
@@ -49,7 +49,13 @@ impl StreamHost {
                 server.shared_directory(),
                 host.clone(),
             ),
-            pulls: Pulls::new(Arc::clone(server.router())),
+            pulls: Pulls::new(
+                server.nodes.node(),
+                Arc::clone(server.router()),
+                Arc::clone(server.nodes.peers()),
+                server.shared_directory(),
+                host.clone(),
+            ),
             nodes: Arc::clone(&server.nodes),
             server,
             replicas: Replicas::default(),
@@ -118,7 +124,7 @@ impl StreamHost {
     }
 
     /// The pull requests of this node's clients.
-    pub fn pulls(&self) -> &Pulls {
+    pub fn pulls(&self) -> &Arc<Pulls> {
         &self.pulls
     }
 

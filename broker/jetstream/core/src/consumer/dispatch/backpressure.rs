@@ -1,4 +1,4 @@
-//! Backpressure from slow clients, and from a log that lags behind the progress reports.
+//! Backpressure from slow clients, from a log that lags behind the progress reports, and during a leadership transfer.
 
 use levee_protocol::time::Nanos;
 
@@ -32,5 +32,11 @@ impl Dispatch {
     /// heartbeats and timeouts continue. `poll` sets no timer to recheck the log.
     pub fn set_throttled(&mut self, is_log_behind: bool) {
         self.is_throttled = is_log_behind;
+    }
+
+    /// Suspends delivery for a leadership transfer, so that the next leader continues from the last consumer sequence. Even
+    /// `no_wait` requests wait meanwhile.
+    pub fn set_suspended(&mut self, is_handing_over: bool) {
+        self.is_suspended = is_handing_over;
     }
 }

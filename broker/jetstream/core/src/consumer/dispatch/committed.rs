@@ -16,6 +16,7 @@ use crate::consumer::keyed::KEYS_AT_ONCE;
 use crate::consumer::ledger::Ledger;
 use crate::consumer::notice::{Notice, Unfilled};
 use crate::consumer::settle::Unacked;
+use crate::consumer::tracking::{PullScope, Ticket};
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Bounds of the commit polling interval, which is a quarter of the time that a delivery has waited.
@@ -26,6 +27,7 @@ const COMMIT_POLL_MAX: Nanos = Nanos::from_millis(100);
 #[derive(Debug)]
 pub(super) struct HeldDelivery {
     pub(super) delivery: Delivery,
+    pub(super) ticket: Option<Ticket>,
     /// The message size as counted against a request's `max_bytes`.
     pub(super) size: u64,
     pub(super) follows: Vec<Notice>,
@@ -77,17 +79,17 @@ impl Dispatch {
             {
                 return None;
             }
-            let HeldDelivery { delivery, size, follows, .. } = self.held.pop_front()?;
+            let HeldDelivery { delivery, ticket, size, follows, .. } = self.held.pop_front()?;
             self.held_bytes -= size;
             let seq = delivery.record.seq;
             let is_open =
                 self.ack_state.unacked.contains_key(&seq) && !self.ack_state.dead.contains_key(&seq);
-            if !is_open && follows.is_empty() && self.push.is_none() {
-                self.refund_delivery(delivery.to, size);
-                continue;
+            if !is_open && !follows.iter().any(Notice::has_status) && self.push.is_none() {
+                self.refund_delivery(delivery.to.clone(), ticket, size);
             }
             self.outbox.extend(follows.into_iter().map(Step::Notify));
             if is_open {
+                self.reports.delivered(ticket, size);
                 return Some(delivery);
             }
         }
@@ -95,32 +97,37 @@ impl Dispatch {
 
     /// Refunds a dropped delivery to its request, which waits for another message. If the request is already
     /// filled, it ends with one message pending, after its other held deliveries.
-    fn refund_delivery(&mut self, to: Bytes, size: u64) {
-        if self.waiting.refund(&to, size) {
+    fn refund_delivery(&mut self, to: Bytes, ticket: Option<Ticket>, size: u64) {
+        if self.refund(&to, ticket, size) {
             return;
         }
         let last = self.held.iter().rfind(|held| held.delivery.to == to);
-        if last.is_none_or(|last| last.follows.is_empty()) {
-            self.notify(Notice::request_timeout(to, Unfilled { messages: 1, bytes: 0 }));
+        if last.is_none_or(|last| !last.follows.iter().any(Notice::has_status)) {
+            self.notify(Notice::request_timeout(to, Unfilled { messages: 1, bytes: 0 }).of(ticket));
         }
+    }
+
+    /// Returns whether the request can get another message in place of a dropped one. A slice's owner sees to that.
+    fn refund(&mut self, to: &[u8], ticket: Option<Ticket>, size: u64) -> bool {
+        self.waiting.refund(to, ticket, size) || ticket.is_some_and(|ticket| ticket.scope == PullScope::Slice)
     }
 
     /// Drops all held deliveries. Requests that still wait are refunded; the others get a final status.
     pub(super) fn drop_all_held(&mut self) {
-        let mut unserved: BTreeMap<Bytes, u64> = BTreeMap::new();
+        let mut unserved: BTreeMap<(Bytes, Option<Ticket>), u64> = BTreeMap::new();
         self.held_bytes = 0;
-        for HeldDelivery { delivery, size, follows, .. } in std::mem::take(&mut self.held) {
-            if !follows.is_empty() {
+        for HeldDelivery { delivery, ticket, size, follows, .. } in std::mem::take(&mut self.held) {
+            if follows.iter().any(Notice::has_status) {
                 // The queued status ends the request.
-                unserved.remove(&delivery.to);
-                self.outbox.extend(follows.into_iter().map(Step::Notify));
-            } else if self.push.is_none() && !self.waiting.refund(&delivery.to, size) {
-                *unserved.entry(delivery.to).or_default() += 1;
+                unserved.remove(&(delivery.to, ticket));
+            } else if self.push.is_none() && !self.refund(&delivery.to, ticket, size) {
+                *unserved.entry((delivery.to, ticket)).or_default() += 1;
             }
+            self.outbox.extend(follows.into_iter().map(Step::Notify));
         }
-        for (inbox, messages) in unserved {
+        for ((inbox, ticket), messages) in unserved {
             let left = Unfilled { messages, bytes: 0 };
-            self.outbox.push_back(Step::Notify(Notice::request_timeout(inbox, left)));
+            self.outbox.push_back(Step::Notify(Notice::request_timeout(inbox, left).of(ticket)));
         }
     }
 

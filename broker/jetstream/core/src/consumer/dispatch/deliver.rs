@@ -11,6 +11,7 @@ use levee_protocol::record::Record;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
 
+use super::backpressure::CAPACITY_POLL_INTERVAL;
 use super::committed::{HeldDelivery, queue_after_held};
 use super::{Delivery, Dispatch, Step};
 use crate::consumer::backlog::ReadContext;
@@ -18,6 +19,7 @@ use crate::consumer::keyed::{DEFERRED_MAX, Key};
 use crate::consumer::notice::Notice;
 use crate::consumer::priority::Load;
 use crate::consumer::settle::{Run, Sent};
+use crate::consumer::tracking::Ticket;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Pauses between messages shorter than this are not replayed.
@@ -57,6 +59,10 @@ impl Dispatch {
                 None => u64::MAX,
             },
         };
+        if self.is_suspended {
+            // The transfer may fail.
+            return Ok(Next::Nothing { retry_at: Some(now.plus(CAPACITY_POLL_INTERVAL)) });
+        }
         if !self.read_keys(view)? {
             self.has_yielded = true;
             return Ok(Next::Nothing { retry_at: Some(now) });
@@ -252,12 +258,14 @@ impl Dispatch {
         let room = self.ack_capacity_after_next();
         if let Some(push) = &mut self.push {
             let follows = push.sent(size, room, now);
-            return Some(Recipient { to: push.subject.clone(), size, follows });
+            return Some(Recipient { to: push.subject.clone(), ticket: None, size, follows });
         }
         let load = Load { pending, ack_pending: self.ack_state.num_unacked() };
         let (held, outbox, used_at) = (&mut self.held, &mut self.outbox, &mut self.used_at);
-        let notify = |notice| {
-            *used_at = now;
+        let notify = |notice: Notice| {
+            if notice.has_status() {
+                *used_at = now;
+            }
             outbox.extend(queue_after_held(held, notice).map(Step::Notify));
         };
         let Some(grant) = self.waiting.offer(size, &mut self.priority, load, interest, now, notify) else {
@@ -266,7 +274,7 @@ impl Dispatch {
             return None;
         };
         self.outbox.extend(grant.pinned.map(Step::Advisory));
-        Some(Recipient { to: grant.inbox, size, follows: grant.completed })
+        Some(Recipient { to: grant.inbox, ticket: grant.ticket, size, follows: grant.completed })
     }
 
     fn sent(
@@ -298,15 +306,16 @@ impl Dispatch {
                 self.recent.record(record.seq, record.timestamp, self.ack_state.num_unacked());
             }
         }
-        let Recipient { to, size, follows } = to;
+        let Recipient { to, ticket, size, follows } = to;
         let is_numbered = self.push.as_ref().is_none_or(|push| push.is_numbered);
         let delivery = Delivery { to, record, attempt: attempt.into(), consumer_seq, is_numbered, pending };
         if self.keyed.is_some() {
             let follows = follows.into_iter().collect();
             self.held_bytes += size;
-            self.held.push_back(HeldDelivery { delivery, size, follows, since: now });
+            self.held.push_back(HeldDelivery { delivery, ticket, size, follows, since: now });
             return Next::Held;
         }
+        self.reports.delivered(ticket, size);
         self.outbox.extend(follows.map(Step::Notify));
         Next::Deliver(delivery)
     }
@@ -338,6 +347,7 @@ pub(super) enum Next {
 
 struct Recipient {
     to: Bytes,
+    ticket: Option<Ticket>,
     /// The message size as counted against a request's `max_bytes`.
     size: u64,
     /// A status to send after the message.

@@ -20,6 +20,6 @@ impl Dispatch {
                 self.notify(notice);
             }
         }
-        self.outbox.pop_front()
+        self.next_queued()
     }
 }

@@ -51,7 +51,7 @@ impl<H: Host> Driver<H> {
                 Confirm::AfterProgress => confirmations.push(Bytes::copy_from_slice(reply)),
             }
             if let Some(next) = &outcome.next {
-                self.request(dispatch, route, next, reply, now);
+                self.request(dispatch, route, next, reply, None, now);
             }
         }
         advisories

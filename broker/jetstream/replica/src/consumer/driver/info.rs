@@ -212,7 +212,7 @@ mod tests {
             LocalClient::subscribe(host.server.router(), &AccountName::global(), b"client", 1 << 20);
         let take = |kind, subject: &[u8], payload: &[u8]| {
             let message = MessageRef { subject, reply: b"client", payload, ..MessageRef::default() };
-            driver.take(Request { kind, batch: Inbound::one(message) })
+            driver.take(Request::new(kind, Inbound::one(message)))
         };
         let stopped = host.server.permits().scans.background.acquire_many(4).await.unwrap();
         assert!(take(RequestKind::Pull, b"", b""));

@@ -59,7 +59,7 @@ async fn ending_a_driver_answers_the_request_that_its_task_is_about_to_take() {
     let batch = Inbound::one(MessageRef { reply: b"waits", ..MessageRef::default() });
 
     let dispatch = driver.dispatch.lock();
-    assert!(driver.take(Request { kind: RequestKind::Pull, batch }));
+    assert!(driver.take(Request::new(RequestKind::Pull, batch)));
     std::thread::sleep(SOON);
     assert_eq!(driver.inbox.lock().requests.len(), 1);
     drop(dispatch);
@@ -75,7 +75,7 @@ async fn pull_requests_beyond_what_a_busy_consumer_can_keep_are_refused_and_acks
     let (host, _replica, driver) = driver("").await;
     let mut client = LocalClient::subscribe(host.server.router(), &AccountName::global(), b"waits", 1 << 20);
     let message = || Inbound::one(MessageRef { reply: b"waits", ..MessageRef::default() });
-    let take = |kind| driver.take(Request { kind, batch: message() });
+    let take = |kind| driver.take(Request::new(kind, message()));
     // Simulates a busy task.
     driver.is_running.store(true, Ordering::SeqCst);
     assert!((0..PULLS_MAX).all(|_| take(RequestKind::Pull)));
@@ -100,7 +100,7 @@ async fn a_client_that_is_slower_than_its_consumer_gets_everything_in_portions()
     let mut client = LocalClient::subscribe(host.server.router(), &AccountName::global(), b"waits", 4 << 20);
     let request = MessageRef { reply: b"waits", payload: b"60", ..MessageRef::default() };
     driver.is_running.store(true, Ordering::SeqCst);
-    assert!(driver.take(Request { kind: RequestKind::Pull, batch: Inbound::one(request) }));
+    assert!(driver.take(Request::new(RequestKind::Pull, Inbound::one(request))));
     let (mut route, mut scratch) = (host.server.router().batch(), Vec::new());
     let mut turn = || driver.turn(&replica, &Collector::default(), &mut route, &mut scratch, false);
 
@@ -163,7 +163,7 @@ async fn a_consumer_waits_while_the_log_is_far_behind_and_resumes_by_itself() {
     let mut client = LocalClient::subscribe(host.server.router(), &AccountName::global(), b"waits", 1 << 20);
     let request = MessageRef { reply: b"waits", payload: b"1", ..MessageRef::default() };
     driver.is_running.store(true, Ordering::SeqCst);
-    assert!(driver.take(Request { kind: RequestKind::Pull, batch: Inbound::one(request) }));
+    assert!(driver.take(Request::new(RequestKind::Pull, Inbound::one(request))));
 
     let run = Arc::clone(&driver).run(Arc::clone(&replica), Arc::clone(&collector));
     tasks::spawn("consumer driver", run);

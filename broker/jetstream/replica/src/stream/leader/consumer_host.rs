@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
-use levee_broker_core::consumer::{Advisory, DeadLetter, Ledger};
+use levee_broker_core::consumer::{Advisory, DeadLetter, Ledger, Report};
 use levee_broker_core::stream::{MessageView, StreamMachine};
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
@@ -84,7 +84,13 @@ impl Host for ConsumerHost {
 
     fn track_pull(&self, reply: &[u8]) {
         if let Some(host) = self.host.upgrade() {
-            host.pulls().track(&self.account, self.group, reply);
+            host.pulls().reply_subjects().track(&self.account, self.group, reply);
+        }
+    }
+
+    fn report_pulls(&self, route: &mut RouteBatch, reports: &[Report]) {
+        if let Some(host) = self.host.upgrade() {
+            host.pulls().report(route, self.group, reports);
         }
     }
 

@@ -1,8 +1,8 @@
 //! Planned changes of a stream's leader, which clients do not notice.
 //!
 //! The ingest is paused and drained first, so no proposal is in flight when leadership ends and every queued
-//! publish goes to the next leader (decision 48). Consumers without acks are paused until their deliveries
-//! are in the log, and the next leader continues from there.
+//! publish goes to the next leader (decision 48). Deliveries are suspended until they and the acks are in the log. The next
+//! leader continues from there, and gets the waiting pull requests and the later acks (decision 108).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,21 +11,17 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, try_join_all};
 use levee_cluster::Peers;
 use levee_meta::nodes::Nodes;
-use levee_protocol::api::AckPolicy;
-use levee_protocol::ids::{ConsumerName, NodeId};
+use levee_protocol::ids::NodeId;
 use levee_raft::{Group, Urgency};
 use levee_router::local_client::LocalClient;
 use levee_runtime::nuid;
 
-use crate::consumer::pause::PausedConsumers;
-use crate::consumer::pulls;
+use crate::consumer::{Handover, pulls};
 use crate::stream::Replica;
 use crate::stream::leader::Leader;
 
-/// Time for a paused driver to finish its current step.
-const STEP_MAX: Duration = Duration::from_millis(5);
-/// How long a transfer waits for a busy stream, and again for consumer progress to be committed.
-const PROGRESS_COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a transfer waits for consumer progress to be committed.
+const PROGRESS_COMMIT_TIMEOUT: Duration = Duration::from_millis(750);
 /// How long a leader that removed itself keeps its ingest paused while it waits to step down.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
 const MEMBERSHIP_RETRY: Duration = Duration::from_millis(20);
@@ -35,21 +31,22 @@ const INBOX_CHARS: usize = 22;
 const INBOX_BYTES_MAX: usize = 4096;
 
 impl Replica {
-    /// Transfers leadership. The new leader continues from the delivery sequences in the log; a client
-    /// reading without acks would restart if any were repeated.
+    /// Transfers leadership. The new leader continues from the delivery sequences in the log.
     pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), levee_raft::Error>> {
         Box::pin(async move {
             let leader = self.leader();
             if let Some(leader) = &leader {
                 leader.drop_served_pulls(self).await;
             }
-            let (_paused, still) = match &leader {
-                Some(leader) => (Some(leader.ingest.pause().await), leader.pause_consumers(self).await),
+            let (_paused, handover) = match &leader {
+                Some(leader) => {
+                    (Some(leader.ingest.pause().await), Some(leader.suspend_consumers(self).await))
+                }
                 None => (None, None),
             };
             self.group().transfer(to).await?;
             // Its consumers have ended, or are about to.
-            std::mem::forget(still);
+            std::mem::forget(handover);
             Ok(())
         })
     }
@@ -71,7 +68,11 @@ impl Replica {
         leader.drop_served_pulls(self).await;
         // Without a quorum of the new members the change is refused, again and again, and must not stall publishers.
         let connected = members.iter().filter(|node| nodes.peers().is_connected(**node)).count();
-        let _paused = if 2 * connected > members.len() { Some(leader.ingest.pause().await) } else { None };
+        let _paused = if 2 * connected > members.len() {
+            Some((leader.ingest.pause().await, leader.suspend_consumers(self).await))
+        } else {
+            None
+        };
         group.set_members(members).await?;
         // A removed leader steps down a moment later.
         let mut leadership = group.leadership();
@@ -106,7 +107,7 @@ async fn catch_up(group: &Group, node: NodeId) -> Result<(), levee_raft::Error> 
 }
 
 impl Leader {
-    /// Spares the clients of served pull requests the status that announces the next leader.
+    /// Spares the clients of served pull requests without reports the status that announces the next leader.
     async fn drop_served_pulls(&self, replica: &Replica) {
         if let Some(host) = self.host.upgrade().filter(|_| self.consumers.was_pulled()) {
             let waiting = || self.consumers.waiting_inboxes();
@@ -114,19 +115,19 @@ impl Leader {
         }
     }
 
-    /// Pauses consumers without acks, and waits until their deliveries are committed or a timeout passes.
-    /// Consumers with acks keep running, or they would lose some.
-    async fn pause_consumers(&self, replica: &Replica) -> Option<PausedConsumers<'_>> {
-        let without_acks = tokio::time::timeout(PROGRESS_COMMIT_TIMEOUT, without_acks(replica)).await.ok()?;
-        if without_acks.is_empty() {
-            return None;
+    /// Suspends deliveries, and waits until they and the acks so far are committed or a timeout passes.
+    async fn suspend_consumers(&self, replica: &Replica) -> Handover<'_> {
+        let handover = self.consumers.begin_handover();
+        let committed = async {
+            self.consumers.settle().await;
+            if !self.progress.is_idle() {
+                self.progress_committed(replica).await;
+            }
+        };
+        if tokio::time::timeout(PROGRESS_COMMIT_TIMEOUT, committed).await.is_err() {
+            tracing::debug!(group = %replica.group_id(), "consumer progress is not committed yet");
         }
-        let still = self.consumers.pause(without_acks);
-        tokio::time::sleep(STEP_MAX).await;
-        if tokio::time::timeout(PROGRESS_COMMIT_TIMEOUT, self.progress_committed(replica)).await.is_err() {
-            tracing::debug!("consumer progress of group {} is not committed yet", replica.group_id());
-        }
-        Some(still)
+        handover
     }
 
     /// Waits until all reported consumer progress is committed, using the mechanism of a confirmed ack.
@@ -142,25 +143,13 @@ impl Leader {
     }
 }
 
-/// The consumers without acks. Yields while the stream is locked, because one task transfers many streams.
-async fn without_acks(replica: &Replica) -> BTreeSet<ConsumerName> {
-    loop {
-        if let Some(machine) = replica.machine.try_read() {
-            let consumers = machine.consumers();
-            let consumers = consumers.filter(|(_, ledger)| ledger.config().ack_policy == AckPolicy::None);
-            return consumers.map(|(name, _)| name.clone()).collect();
-        }
-        tokio::time::sleep(STEP_MAX).await;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
     use std::sync::mpsc::channel;
 
     use levee_protocol::api::ConsumerConfig;
-    use levee_protocol::ids::AccountName;
+    use levee_protocol::ids::{AccountName, ConsumerName};
     use levee_protocol::record::BlockBuilder;
     use levee_runtime::tasks;
     use levee_runtime::testing::wait_until;
@@ -172,7 +161,7 @@ mod tests {
     use crate::stream::testing::create_consumer;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn consumers_without_acks_pause_during_a_leadership_transfer() {
+    async fn deliveries_are_suspended_during_a_leadership_transfer() {
         let (jetstream, LeaderHandle { replica, leader }) = leading().await;
         let mut client =
             LocalClient::subscribe(jetstream.server.router(), &AccountName::global(), b"client", 1 << 20);
@@ -190,7 +179,7 @@ mod tests {
         publish().await;
         wait_until("the first message is delivered", || client.next().is_some()).await;
 
-        let still = leader.pause_consumers(&replica).await;
+        let handover = leader.suspend_consumers(&replica).await;
         let in_log =
             replica.read(|machine, _| machine.consumer(&name).unwrap().ack_state().delivered().consumer);
         assert_eq!(in_log, 1, "the next leader knows of it");
@@ -198,7 +187,7 @@ mod tests {
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert_eq!(client.next(), None);
 
-        drop(still);
+        drop(handover);
         wait_until("it goes on", || client.next().is_some()).await;
     }
 
@@ -213,7 +202,7 @@ mod tests {
             let another = async move {
                 let _ = tell.send(());
             };
-            let _ = futures::future::join(leader.pause_consumers(&stream), another).await;
+            let _ = futures::future::join(leader.suspend_consumers(&stream), another).await;
         });
 
         assert_eq!(done.recv_timeout(Duration::from_secs(10)), Ok(()));

@@ -1,0 +1,270 @@
+//! Hot path: runs a [`Slicer`] for each consumer of a partitioned stream that this node's clients pull from.
+//!
+//! The client's task sends a request's first slice. If that fills it, no other task is involved. Everything else is done by
+//! the slicer's own task, which ends a while after the last request.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use foldhash::fast::RandomState;
+use levee_broker_core::consumer::{Notice, PartitionView, Report, Slicer, SlicerAction};
+use levee_meta::directory::Partitions;
+use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
+use levee_protocol::time::{Nanos, Timestamp};
+use levee_router::{Inbound, MessageRef};
+use levee_runtime::rng::Rng;
+use levee_runtime::tasks;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::leaders::Holder;
+use super::{BODY_BYTES_MAX, Pulls, RoutedPull, now};
+
+/// The most spanning consumers that the clients of one account pull from through one node.
+const SPANS_MAX: usize = 1 << 14;
+/// How long a slicer keeps what it knows of the partitions after its last request has arrived.
+const LINGER: Nanos = Nanos::from_secs(10);
+/// A partition is passed over if its leader is silent for this long, even if there is no other leader.
+const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(3);
+/// An unresponsive leader has this long to report before the request goes on without it.
+const REPORT_TIMEOUT: Nanos = Nanos::from_secs(1);
+
+/// The slicers of this node.
+#[derive(Default)]
+pub(super) struct Spans {
+    /// By the subject of their requests.
+    by_account: HashMap<AccountName, HashMap<Bytes, Arc<Span>, RandomState>, RandomState>,
+    by_number: BTreeMap<u32, Arc<Span>>,
+}
+
+struct Span {
+    number: u32,
+    account: AccountName,
+    stream: String,
+    consumer: ConsumerName,
+    subject: Bytes,
+    state: Mutex<State>,
+    wake: Notify,
+}
+
+struct State {
+    slicer: Slicer<Holder>,
+    used_at: Timestamp,
+    /// When the task runs again by itself.
+    wakes_at: Timestamp,
+}
+
+/// A stream's partitions during one call of its slicer.
+struct View<'a> {
+    pulls: &'a Pulls,
+    account: &'a AccountName,
+    partitions: Option<Arc<Partitions>>,
+}
+
+impl Spans {
+    /// Has every slicer check its leaders.
+    pub(super) fn request_checks(&self) {
+        for span in self.by_number.values() {
+            span.state.lock().slicer.request_check();
+            span.wake.notify_one();
+        }
+    }
+}
+
+impl Pulls {
+    /// Takes a client's request for a partitioned stream. Returns the peer that it was sent to.
+    pub(super) fn accept_spanning(
+        self: &Arc<Self>,
+        account: &AccountName,
+        stream: &str,
+        consumer: ConsumerName,
+        message: MessageRef<'_>,
+    ) -> Option<NodeId> {
+        match self.push_spanning(account, stream, consumer, message) {
+            Ok(span) => self.advance(&span, false).1,
+            Err(refusal) => {
+                self.notify(account, &refusal);
+                None
+            }
+        }
+    }
+
+    pub(super) fn on_spanning_report(&self, report: &Report) {
+        let number = Slicer::<Holder>::number_of(report.ticket);
+        let Some(span) = self.spans.lock().by_number.get(&number).cloned() else { return };
+        let mut state = span.state.lock();
+        state.slicer.on_report(report, now());
+        if report.end.is_some() && state.slicer.has_idle_pull() {
+            span.wake.notify_one();
+        }
+    }
+
+    /// Queues a request in its consumer's slicer, and starts that if need be.
+    fn push_spanning(
+        self: &Arc<Self>,
+        account: &AccountName,
+        stream: &str,
+        consumer: ConsumerName,
+        message: MessageRef<'_>,
+    ) -> Result<Arc<Span>, Notice> {
+        let reply = Bytes::copy_from_slice(message.reply);
+        if message.payload.len() > BODY_BYTES_MAX {
+            return Err(Notice::bad_request(
+                reply,
+                &format!("request is longer than {BODY_BYTES_MAX} bytes"),
+            ));
+        }
+        // Locked until the request is queued, so that the slicer's task does not end meanwhile.
+        let mut spans = self.spans.lock();
+        let Spans { by_account, by_number } = &mut *spans;
+        let own = by_account.entry(account.clone()).or_default();
+        let span = match own.get(message.subject) {
+            Some(span) => Arc::clone(span),
+            None if own.len() >= SPANS_MAX => return Err(Notice::exceeded(reply, "MaxWaiting")),
+            None => {
+                // At random, so that a report for an earlier slicer or process matches nothing.
+                let mut rng = Rng::new();
+                let mut number = rng.draw() as u32;
+                while by_number.contains_key(&number) {
+                    number = rng.draw() as u32;
+                }
+                let slicer = Slicer::new(self.node, number, rng.draw() as u32);
+                let span = Arc::new(Span {
+                    number,
+                    account: account.clone(),
+                    stream: stream.to_owned(),
+                    consumer,
+                    subject: Bytes::copy_from_slice(message.subject),
+                    state: Mutex::new(State { slicer, used_at: now(), wakes_at: Timestamp::ZERO }),
+                    wake: Notify::new(),
+                });
+                own.insert(span.subject.clone(), Arc::clone(&span));
+                by_number.insert(number, Arc::clone(&span));
+                tasks::spawn("spanning pulls", run(Arc::downgrade(self), Arc::clone(&span)));
+                span
+            }
+        };
+        let (mut state, now) = (span.state.lock(), now());
+        state.used_at = now;
+        state.slicer.push(reply, Bytes::copy_from_slice(message.payload), now)?;
+        drop(state);
+        Ok(span)
+    }
+
+    /// Advances a slicer and performs its actions. Returns when to do so again, and a peer that got a request.
+    fn advance(self: &Arc<Self>, span: &Span, is_own_task: bool) -> (Timestamp, Option<NodeId>) {
+        let account = &span.account;
+        let view =
+            View { pulls: self, account, partitions: self.directory.partitions(account, &span.stream) };
+        let (mut actions, mut peer) = (Vec::new(), None);
+        let mut state = span.state.lock();
+        let wake = state.slicer.advance(&view, now(), &mut actions);
+        if is_own_task {
+            state.wakes_at = wake;
+        } else if wake < state.wakes_at {
+            span.wake.notify_one();
+        }
+        drop(state);
+        for action in actions {
+            match action {
+                SlicerAction::Assign { partition, leader, tracking, reply, body } => {
+                    let Some(group) = view.group(partition) else { continue };
+                    let (account, consumer) = (account.clone(), span.consumer.clone());
+                    let message = Inbound::one(span.request(&reply, &body));
+                    self.assign(
+                        leader,
+                        RoutedPull { account, group, consumer, message, tracking: None },
+                        tracking,
+                    );
+                    if leader.node != self.node {
+                        peer = Some(leader.node);
+                    }
+                }
+                SlicerAction::Notify(notice) => self.notify(account, &notice),
+                SlicerAction::Reject { reply, body } => {
+                    let any = (0..view.count()).find_map(|partition| view.group(partition));
+                    self.reject(account, any.unwrap_or(GroupId::META), span.request(&reply, &body));
+                }
+            }
+        }
+        (wake, peer)
+    }
+
+    /// Removes a slicer that is no longer used. Returns whether it did.
+    fn retire(&self, span: &Span) -> bool {
+        let is_unused = || {
+            let state = span.state.lock();
+            state.slicer.is_empty() && (!state.slicer.is_confirmed() || now().since(state.used_at) >= LINGER)
+        };
+        if !is_unused() {
+            return false;
+        }
+        let mut spans = self.spans.lock();
+        if !is_unused() {
+            return false;
+        }
+        spans.by_number.remove(&span.number);
+        if let Some(own) = spans.by_account.get_mut(&span.account) {
+            own.remove(&span.subject);
+        }
+        true
+    }
+}
+
+/// A slicer's task.
+async fn run(pulls: Weak<Pulls>, span: Arc<Span>) {
+    loop {
+        let wake = {
+            let Some(pulls) = pulls.upgrade() else { return };
+            let (wake, _) = pulls.advance(&span, true);
+            if pulls.retire(&span) {
+                return;
+            }
+            wake
+        };
+        let _ = tokio::time::timeout(wake.since(now()).to_std(), span.wake.notified()).await;
+        // Reports of this node's own partitions can arrive without the task ever waiting.
+        tokio::task::consume_budget().await;
+    }
+}
+
+impl Span {
+    fn request<'a>(&'a self, reply: &'a [u8], payload: &'a [u8]) -> MessageRef<'a> {
+        MessageRef { subject: &self.subject, reply, header: &[], payload }
+    }
+}
+
+impl View<'_> {
+    fn group(&self, partition: usize) -> Option<GroupId> {
+        *self.partitions.as_ref()?.groups.get(partition)?
+    }
+}
+
+impl PartitionView for View<'_> {
+    type Leader = Holder;
+
+    fn count(&self) -> usize {
+        self.partitions.as_ref().map_or(0, |partitions| partitions.groups.len())
+    }
+
+    fn exists(&self, partition: usize) -> bool {
+        self.group(partition).is_some()
+    }
+
+    fn leader(&self, partition: usize) -> Option<Holder> {
+        self.pulls
+            .leader(self.group(partition)?)
+            .filter(|leader| !self.pulls.is_silent_for(*leader, UNRESPONSIVE_AFTER))
+    }
+
+    fn is_lost(&self, leader: Holder, age: Nanos) -> bool {
+        self.pulls.is_lost(leader)
+            || (age >= REPORT_TIMEOUT && self.pulls.is_silent_for(leader, UNRESPONSIVE_AFTER))
+    }
+
+    fn has_interest(&self, reply: &[u8]) -> bool {
+        self.pulls.router.has_interest(self.account, reply)
+    }
+}
