@@ -16,6 +16,7 @@ mod admission;
 pub mod barrier;
 pub(crate) mod batches;
 pub(crate) mod compose;
+mod composer_message;
 mod copy_backlog;
 pub(crate) mod deferred_acks;
 mod direct;

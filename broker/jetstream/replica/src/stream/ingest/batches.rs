@@ -13,7 +13,7 @@ use levee_protocol::api::advisory::Abandoned;
 use levee_protocol::api::{ApiError, RareIntent};
 use tokio::time::Instant;
 
-use crate::stream::ingest::compose::ComposerMessage;
+use crate::stream::ingest::composer_message::ComposerMessage;
 
 /// Limit on the bytes of a stream's open batches: a commit has to fit into one log entry.
 const BYTES_MAX: usize = 64 << 20;

@@ -14,18 +14,19 @@ use levee_meta::advisory;
 use levee_meta::server::Server;
 use levee_protocol::api::advisory::Abandoned;
 use levee_protocol::api::fast_batch::FastReply;
-use levee_protocol::api::{ApiError, PubAck, PublishIntent, fast_batch, level, stored_header};
+use levee_protocol::api::{ApiError, PubAck, PublishIntent, fast_batch};
 use levee_protocol::ids::{AccountName, GroupId, Seq};
 use levee_protocol::record::{Block, BlockBuilder, Record, RecordFlags, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
-use levee_router::{Inbound, InboundItem, MessageRef, RouteBatch};
+use levee_protocol::wire::headers::HeaderBuilder;
+use levee_router::{Inbound, MessageRef, RouteBatch};
 use levee_runtime::clock;
 use levee_runtime::rng::Rng;
 use tokio::time::Instant;
 
 use crate::stream::ingest::PubAckStream;
 use crate::stream::ingest::batches::{BatchPermit, Batches, Offer};
+use crate::stream::ingest::composer_message::ComposerMessage;
 use crate::stream::ingest::copy_backlog::CopyBacklog;
 use crate::stream::ingest::deferred_acks::{
     Answer, AnswerKind, CopyWait, DEFER_TIMEOUT, DeferredAcks, Waited,
@@ -40,78 +41,6 @@ const BATCH_ID_BYTES_MAX: usize = 64;
 const COMPOSED_BYTES_MAX: usize = 4 << 20;
 /// Number of gapless fast batches that a block can distinguish.
 const CHAINS_MAX: usize = u8::MAX as usize;
-
-/// One message, with the data needed to store it and respond to its publisher.
-#[derive(Clone, Debug)]
-pub(crate) struct ComposerMessage {
-    account: AccountName,
-    chunk: Bytes,
-    item: InboundItem,
-    /// The last message of a batch whose commit was a message of its own.
-    pub(crate) commits: bool,
-    /// Whether it belongs to a batch and requires an API level, which is not stored.
-    has_level: bool,
-}
-
-impl ComposerMessage {
-    pub(crate) fn new(account: AccountName, chunk: Bytes, item: InboundItem) -> Self {
-        Self { account, chunk, item, commits: false, has_level: false }
-    }
-
-    /// The size counted against the memory limit for open batches.
-    pub(crate) fn bytes(&self) -> usize {
-        let item = &self.item;
-        [item.subject, item.reply, item.header, item.payload].iter().map(|span| span.len()).sum()
-    }
-
-    fn subject(&self) -> &[u8] {
-        self.item.subject.of(&self.chunk)
-    }
-
-    fn header(&self) -> &[u8] {
-        self.item.header.of(&self.chunk)
-    }
-
-    fn payload(&self) -> &[u8] {
-        self.item.payload.of(&self.chunk)
-    }
-
-    /// Checks the API level that a message of a batch requires.
-    fn check_level(&mut self) -> Result<(), ApiError> {
-        let required = HeaderBlock(self.header()).get_str(level::REQUIRED_HEADER);
-        let checked = required.filter(|required| !required.is_empty()).map(level::check_required);
-        self.has_level = checked.is_some();
-        checked.unwrap_or(Ok(()))
-    }
-
-    /// The header block as the stream gets it.
-    fn composed_header(&self) -> Cow<'_, [u8]> {
-        let header = stored_header(self.header());
-        if !self.commits && !self.has_level {
-            return header;
-        }
-        let mut edited = HeaderBuilder::from_block(&header);
-        edited.remove(level::REQUIRED_HEADER);
-        if self.commits {
-            edited.push("Nats-Batch-Commit", "1");
-        }
-        Cow::Owned(edited.finish())
-    }
-
-    /// The message as it would arrive, with this reply subject.
-    fn inbound(&self, reply: &[u8]) -> Inbound {
-        let header = self.composed_header();
-        Inbound::one(MessageRef { subject: self.subject(), reply, header: &header, payload: self.payload() })
-    }
-
-    /// Copies the message into its own buffer, so that it retains no more memory than is accounted for.
-    fn detached(self) -> Self {
-        let (subject, reply) = (self.subject(), self.item.reply.of(&self.chunk));
-        let (header, payload) = (self.header(), self.payload());
-        let Inbound { chunk, items } = Inbound::one(MessageRef { subject, reply, header, payload });
-        Self { item: items[0], chunk, ..self }
-    }
-}
 
 /// A publisher awaiting the outcome of records in a block.
 struct PendingAck {
@@ -811,6 +740,7 @@ mod tests {
     use levee_protocol::ids::NodeId;
     use levee_protocol::wire::Span;
     use levee_raft::LocalNetwork;
+    use levee_router::InboundItem;
     use levee_router::local_client::LocalClient;
     use levee_storage::MemoryDisk;
 
