@@ -29,11 +29,11 @@ def test_a_group_is_described_measured_and_deleted(cluster, kafka, name):
     with kafka.consumer(name, client_id="billing") as consumer:
         consumer.subscribe([name])
         take(consumer, 17)
-        until(lambda: samples("group_lag", group=name, topic=name) == [7])
+        until(lambda: samples("group_lag", group=name, topic=name) == [17])
         until(lambda: samples("group_members", group=name) == [1])
         assert sum(samples("connections")) > 0
         status = cluster[1].levee("status", "--streams", expect=None)
-        assert re.search(rf"{name} +3 +30 +", status) and re.search(rf"{name} +\w+ +1 +7\n", status), status
+        assert re.search(rf"{name} +3 +30 +", status) and re.search(rf"{name} +\w+ +1 +17\n", status), status
         (member,) = result(kafka.admin.describe_consumer_groups([name])).members
         assert (member.client_id, len(member.assignment.topic_partitions)) == ("billing", 3)
         listed = kafka.admin.list_consumer_groups().result(TIMEOUT)

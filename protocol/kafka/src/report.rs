@@ -56,8 +56,52 @@ pub struct Group {
     /// By Kafka's names.
     pub state: String,
     pub members: usize,
-    /// By topic, the offsets between the commits and the ends of their partitions.
+    /// By topic, the offsets that the group has yet to read. It starts at the beginning of a partition without a commit.
     pub lag: BTreeMap<String, u64>,
+}
+
+/// What the console asks of an account's coordinator. These types are part of the protocol between servers.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub struct GroupRequest {
+    pub account: String,
+    pub name: String,
+    /// A topic, and the offsets to commit in its partitions before the group is described.
+    pub reset: Option<(String, BTreeMap<i32, i64>)>,
+}
+
+/// `None` if there is no such group, or else why the request has failed.
+pub type GroupResponse = Result<Option<GroupDetail>, String>;
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct GroupDetail {
+    pub group: Group,
+    pub members: Vec<Member>,
+    /// By topic and partition.
+    pub positions: Vec<GroupPosition>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Member {
+    pub id: String,
+    pub client_id: String,
+    pub host: String,
+    pub partition_count: usize,
+}
+
+/// A group in one partition. The offsets and the lag are `None` while the partition does not respond.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct GroupPosition {
+    pub topic: String,
+    pub partition: i32,
+    pub committed: Option<i64>,
+    pub start_offset: Option<i64>,
+    pub end_offset: Option<i64>,
+    pub lag: Option<u64>,
+    /// The index of its owner among the members.
+    pub member: Option<usize>,
 }
 
 impl Group {

@@ -9,7 +9,9 @@ use crate::group::Group;
 use crate::limits::REQUEST_ITEMS_MAX;
 use crate::messages::require;
 use crate::registry::Registry;
-use crate::{Caller, GroupSummary, LoadError, Request, Response, Topics, Write, admin, offsets};
+use crate::{
+    Caller, GroupSummary, LoadError, MemberSummary, Request, Response, Topics, Write, admin, offsets,
+};
 
 /// The group coordinator of one account. Each request comes with a token `T`, which returns with its response.
 pub struct Coordinator<T> {
@@ -72,6 +74,11 @@ impl<T> Coordinator<T> {
     /// Reports every group, for metrics.
     pub fn summaries(&self) -> Vec<GroupSummary> {
         self.registry.groups().map(Group::summary).collect()
+    }
+
+    /// Reports one group with its members.
+    pub fn describe(&self, id: &str) -> Option<(GroupSummary, Vec<MemberSummary>)> {
+        self.registry.get(id).map(|group| (group.summary(), group.members()))
     }
 }
 

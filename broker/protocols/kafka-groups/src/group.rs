@@ -196,7 +196,12 @@ impl Group {
             offset: offset.offset,
             site_epoch: offset.site_epoch,
         });
+        let mut subscribed: BTreeSet<String> = self.consumer.record.subscriptions.keys().cloned().collect();
+        if self.classic.record.protocol_type == "consumer" {
+            subscribed.extend(self.classic.subscribed_topics().unwrap_or_default());
+        }
         GroupSummary {
+            subscribed,
             id: self.id.clone(),
             protocol: self.protocol(),
             state: self.state(),
@@ -229,6 +234,8 @@ pub struct GroupSummary {
     pub state: GroupState,
     /// The number of members.
     pub members: usize,
+    /// The topics that they subscribe to, which need not exist.
+    pub subscribed: BTreeSet<String>,
     /// All stored offsets, including those of deleted topics.
     pub offsets: Vec<CommittedOffset>,
 }

@@ -37,6 +37,7 @@ impl Protocol for Kafka {
         let port = ClientPort::<Handler>::new(&config, &sessions, port, gate, |settings| {
             let (server, tasks) =
                 (Server::new(jetstream, Arc::clone(settings), bound_port), tasks::Scope::default());
+            groups::serve_console(&server);
             tasks.spawn("Kafka coordinators", groups::supervise(Arc::clone(&server)));
             Handler { server, _tasks: tasks }
         })?;

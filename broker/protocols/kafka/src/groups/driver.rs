@@ -4,7 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_kafka_groups::{Caller, Coordinator, Effects, Request, Response};
+use kafka_protocol::messages::OffsetCommitRequest;
+use kafka_protocol::protocol::Message as _;
+use levee_kafka_groups::{Access, Caller, Coordinator, Effects, Request, Response};
+use levee_kafka_wire::report::GroupDetail;
 use levee_kafka_wire::request::Header;
 use levee_protocol::api::{ApiError, code};
 use levee_protocol::ids::Seq;
@@ -20,12 +23,33 @@ use crate::user::User;
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A client's request for the coordinator.
-pub(super) struct Call {
-    pub(super) user: Arc<User>,
-    pub(super) header: Header,
-    pub(super) request: Request,
-    pub(super) respond: oneshot::Sender<Response>,
+/// A request for the coordinator.
+pub(super) enum Call {
+    /// From a Kafka client.
+    Client { user: Arc<User>, header: Header, request: Request, respond: oneshot::Sender<Response> },
+    /// From the console, which has checked its user's permissions.
+    Commit(OffsetCommitRequest, oneshot::Sender<Response>),
+    /// From the console, for the group with this id.
+    Describe(String, oneshot::Sender<Option<GroupDetail>>),
+}
+
+impl Call {
+    /// Whether it needs the present commits and ends of the partitions.
+    fn reads_offsets(&self) -> bool {
+        matches!(self, Self::Client { request: Request::OffsetFetch(_), .. } | Self::Describe(..))
+    }
+}
+
+struct Unrestricted;
+
+impl Access for Unrestricted {
+    fn may_use_group(&self, _: &str) -> bool {
+        true
+    }
+
+    fn may_read_topic(&self, _: &str) -> bool {
+        true
+    }
 }
 
 pub(super) async fn run(server: Arc<Server>, account: Arc<Account>, log: Log, calls: mpsc::Receiver<Call>) {
@@ -53,7 +77,7 @@ async fn coordinate(
     let (mut coordinator, mut last) = load(log, now_ms).await?;
     let (mut lag_due, mut _metrics) = (began, Vec::new());
     while store::is_writable(log) {
-        let reads_offsets = calls.iter().any(|call: &Call| matches!(call.request, Request::OffsetFetch(_)));
+        let reads_offsets = calls.iter().any(Call::reads_offsets);
         if reads_offsets && !log.confirm().await {
             break;
         }
@@ -65,7 +89,7 @@ async fn coordinate(
         if is_lag_due || reads_offsets || (!calls.is_empty() && catalog.is_outdated(server)) {
             catalog.refresh(server, &account.name).await;
         }
-        calls.drain(..).for_each(|call| handle(&mut coordinator, &catalog, now_ms(), call));
+        calls.drain(..).for_each(|call| handle(&mut coordinator, account, &catalog, now_ms(), call));
         coordinator.tick(now_ms(), &catalog);
         let Effects { writes, responses } = coordinator.take_effects();
         if !writes.is_empty() {
@@ -76,7 +100,8 @@ async fn coordinate(
         // A client may have disconnected.
         responses.into_iter().for_each(|(respond, response)| drop(respond.send(response)));
         if is_lag_due {
-            let groups = lag::measure(&account.name, &coordinator.summaries(), &catalog);
+            let measure = |group| lag::measure(&account.name, &group, &catalog);
+            let groups: Vec<_> = coordinator.summaries().into_iter().map(measure).collect();
             (lag_due, _metrics) = (clock::monotonic() + LAG_INTERVAL, lag::export(&account.name, &groups));
             *account.groups.report.lock() = groups;
         }
@@ -95,13 +120,31 @@ async fn load<T>(log: &Log, now_ms: impl Fn() -> i64) -> Result<(Coordinator<T>,
 
 fn handle(
     coordinator: &mut Coordinator<oneshot::Sender<Response>>,
+    account: &Account,
     catalog: &Catalog,
     now_ms: i64,
     call: Call,
 ) {
-    let Call { user, header: Header { version, client_id, .. }, request, respond } = call;
-    let client_host =
-        user.client.remote.map(|address| format!("/{}", address.ip().to_canonical())).unwrap_or_default();
-    let caller = Caller { version, client_id: &client_id, client_host: &client_host, access: &*user };
-    coordinator.handle(now_ms, &caller, request, respond, catalog);
+    match call {
+        Call::Client { user, header: Header { version, client_id, .. }, request, respond } => {
+            let client_host = user
+                .client
+                .remote
+                .map(|address| format!("/{}", address.ip().to_canonical()))
+                .unwrap_or_default();
+            let caller = Caller { version, client_id: &client_id, client_host: &client_host, access: &*user };
+            coordinator.handle(now_ms, &caller, request, respond, catalog);
+        }
+        Call::Commit(request, respond) => {
+            let version = OffsetCommitRequest::VERSIONS.max;
+            let caller = Caller { version, client_id: "", client_host: "", access: &Unrestricted };
+            coordinator.handle(now_ms, &caller, Request::OffsetCommit(request), respond, catalog);
+        }
+        Call::Describe(id, respond) => {
+            let found = coordinator.describe(&id);
+            // The console may have stopped waiting.
+            let _ = respond
+                .send(found.map(|(group, members)| lag::detail(&account.name, &group, &members, catalog)));
+        }
+    }
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use levee_kafka_groups::{CommittedOffset, GroupSummary, Topics as _, group_subject};
-use levee_kafka_wire::report::Group;
+use levee_kafka_groups::{CommittedOffset, GroupSummary, MemberSummary, Topics as _, group_subject};
+use levee_kafka_wire::report::{Group, GroupDetail, GroupPosition, Member};
 use levee_protocol::ids::AccountName;
 use levee_runtime::metric_scope::{Family, MetricScope};
 
@@ -17,20 +17,56 @@ const LAG: Family =
 /// Of one account.
 const SERIES_MAX: usize = 20_000;
 
-pub(super) fn measure(account: &AccountName, groups: &[GroupSummary], catalog: &Catalog) -> Vec<Group> {
-    let report = |group: &GroupSummary| Group {
+pub(super) fn measure(account: &AccountName, group: &GroupSummary, catalog: &Catalog) -> Group {
+    let mut lag = BTreeMap::<&str, u64>::new();
+    for (topic, _, progress) in by_partition(group, catalog) {
+        if let Some(own) = progress.lag() {
+            let sum = lag.entry(topic).or_default();
+            *sum = sum.saturating_add(own);
+        }
+    }
+    Group {
         account: account.to_string(),
         name: group.id.clone(),
         subject: group_subject(&group.id),
         protocol: group.protocol.as_str().to_owned(),
         state: group.state.as_str().to_owned(),
         members: group.members,
-        lag: by_topic(group, catalog)
-            .into_iter()
-            .map(|(topic, lag)| (topic.to_owned(), lag.cast_unsigned()))
-            .collect(),
+        lag: lag.into_iter().map(|(topic, lag)| (topic.to_owned(), lag)).collect(),
+    }
+}
+
+pub(super) fn detail(
+    account: &AccountName,
+    group: &GroupSummary,
+    members: &[MemberSummary],
+    catalog: &Catalog,
+) -> GroupDetail {
+    let mut owners = BTreeMap::new();
+    for (at, member) in members.iter().enumerate() {
+        owners.extend(member.partitions.iter().map(|(topic, partition)| ((topic.as_str(), *partition), at)));
+    }
+    let positions =
+        by_partition(group, catalog).into_iter().map(|(topic, partition, progress)| GroupPosition {
+            topic: topic.to_owned(),
+            partition,
+            committed: progress.committed,
+            start_offset: progress.log.map(|(start, _)| start),
+            end_offset: progress.log.map(|(_, end)| end),
+            lag: progress.lag(),
+            member: owners.get(&(topic, partition)).copied(),
+        });
+    let member = |member: &MemberSummary| Member {
+        id: member.id.clone(),
+        client_id: member.client_id.clone(),
+        host: member.client_host.trim_start_matches('/').to_owned(),
+        partition_count: member.partitions.len(),
     };
-    groups.iter().map(report).collect()
+    GroupDetail {
+        group: measure(account, group, catalog),
+        members: members.iter().map(member).collect(),
+        positions: positions.collect(),
+    }
 }
 
 /// Sets the metrics, which are exported until the result is dropped.
@@ -50,18 +86,43 @@ pub(super) fn export(account: &AccountName, groups: &[Group]) -> Vec<Arc<MetricS
     series.take(SERIES_MAX).collect()
 }
 
-fn by_topic<'a>(group: &'a GroupSummary, catalog: &Catalog) -> BTreeMap<&'a str, i64> {
-    let mut lags = BTreeMap::<&str, i64>::new();
+/// How far a group has come in a partition.
+#[derive(Clone, Copy)]
+struct Progress {
+    committed: Option<i64>,
+    /// The partition's start and end offsets, if it has responded.
+    log: Option<(i64, i64)>,
+}
+
+impl Progress {
+    fn lag(self) -> Option<u64> {
+        let (start, end) = self.log?;
+        Some((end - self.committed.unwrap_or(start).clamp(start.min(end), end)).cast_unsigned())
+    }
+}
+
+/// All partitions of the topics that the group subscribes to or has committed in.
+fn by_partition<'a>(group: &'a GroupSummary, catalog: &Catalog) -> Vec<(&'a str, i32, Progress)> {
+    let mut commits = BTreeMap::<&str, BTreeMap<i32, i64>>::new();
     for CommittedOffset { topic, topic_id, partition, offset: committed, site_epoch } in &group.offsets {
-        let is_current = catalog.get(topic).is_some_and(|known| known.id == *topic_id);
-        if let Some(position) = catalog.position(topic, *partition).filter(|_| is_current) {
+        if catalog.get(topic).is_some_and(|known| known.id == *topic_id) {
             let end = catalog.end_of_epoch(topic, *partition, *site_epoch);
-            let committed = end.map_or(*committed, |end| end.min(*committed));
-            let lag = lags.entry(topic).or_default();
-            *lag = lag.saturating_add(
-                (offset(position.last.next()) - offset(position.start).max(committed)).max(0),
-            );
+            commits
+                .entry(topic)
+                .or_default()
+                .insert(*partition, end.map_or(*committed, |end| end.min(*committed)));
         }
     }
-    lags
+    for topic in &group.subscribed {
+        commits.entry(topic).or_default();
+    }
+    let mut all = Vec::new();
+    for (topic, commits) in commits {
+        for partition in 0..catalog.get(topic).map_or(0, |known| known.partitions) {
+            let log =
+                catalog.position(topic, partition).map(|log| (offset(log.start), offset(log.last.next())));
+            all.push((topic, partition, Progress { committed: commits.get(&partition).copied(), log }));
+        }
+    }
+    all
 }

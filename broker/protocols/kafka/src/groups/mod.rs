@@ -6,8 +6,10 @@
 //! | `store` | the stream of groups |
 //! | `catalog` | the account's topics, as the coordinator sees them |
 //! | `lag` | how far each group is behind |
+//! | `console` | the requests of the web console |
 
 mod catalog;
+mod console;
 mod driver;
 mod lag;
 mod store;
@@ -30,6 +32,7 @@ use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
+pub(crate) use self::console::serve_console;
 use self::driver::Call;
 pub use self::store::groups_stream;
 use crate::api::produce::NO_TRANSACTIONS;
@@ -111,7 +114,7 @@ pub(crate) async fn respond(user: Arc<User>, header: Header, request: Request) -
         Some(queue) => {
             let (respond, response) = oneshot::channel();
             // A coordinator that has ended drops the call.
-            let _ = queue.send(Call { user, header: header.clone(), request, respond }).await;
+            let _ = queue.send(Call::Client { user, header: header.clone(), request, respond }).await;
             response.await.unwrap_or(refusal)
         }
         None if is_list && !store::is_leaderless(&user.server, &user.account.name) => {
