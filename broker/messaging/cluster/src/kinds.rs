@@ -144,8 +144,8 @@ pub enum Call {
     LogAddress = 171,
     /// About the parts of spanning consumers in a partition that the peer leads. Feature level 4.
     ConsumerParts = 180,
-    /// Describes a Kafka group that the peer coordinates, or resets its offsets. Feature level 4.
-    KafkaGroup = 172,
+    /// Describes a consumer group that the peer coordinates, or resets its offsets. Feature level 4.
+    ConsumerGroup = 172,
     /// Answered at once, to measure the round trip. Feature level 2.
     Echo = 90,
 }

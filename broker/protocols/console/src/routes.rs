@@ -15,7 +15,8 @@ use crate::access::login;
 use crate::console::{Console, forbidden};
 use crate::content::{keys, messages, objects, publish, redrive, watch};
 use crate::reports::{
-    accounts, backup, clients, clusters, consumers, history, kafka, leaves, overview, streams, subscriptions,
+    accounts, backup, clients, clusters, consumers, history, kafka, kafka_group, leaves, overview, streams,
+    subscriptions,
 };
 use crate::{assets, bridge, filter};
 
@@ -51,6 +52,8 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/kafka/topics", get(kafka::topics))
         .route("/kafka/partitions", get(kafka::partitions))
         .route("/kafka/groups", get(kafka::groups))
+        .route("/kafka/group", get(kafka_group::get))
+        .route("/kafka/reset", post(kafka_group::reset))
         .route("/leaves", get(leaves::list))
         .route("/clusters", get(clusters::list))
         .route("/accounts", get(accounts::list))

@@ -10,6 +10,7 @@ mod extras;
 pub(crate) mod history;
 mod inventory;
 pub(crate) mod kafka;
+pub(crate) mod kafka_group;
 pub(crate) mod leaves;
 mod merged;
 pub(crate) mod overview;

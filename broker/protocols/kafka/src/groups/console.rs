@@ -25,7 +25,7 @@ const MOVING: &str = "the group's coordinator is moving; try again";
 struct GroupRpc;
 
 impl Rpc for GroupRpc {
-    const KIND: kinds::Call = kinds::Call::KafkaGroup;
+    const KIND: kinds::Call = kinds::Call::ConsumerGroup;
     type Request = Json<GroupRequest>;
     type Response = Json<GroupResponse>;
 }
