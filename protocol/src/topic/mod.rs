@@ -22,7 +22,8 @@ pub const CONFIG_PREFIX: &str = "levee.kafka.";
 /// The stream of an account's consumer groups.
 pub const GROUPS_STREAM: &str = "$KAFKA_groups";
 
-pub(crate) const KEY_HEADER: &str = "Kafka-Key";
+/// The header with a record's key.
+pub const KEY_HEADER: &str = "Kafka-Key";
 /// The time is a record's first header, so that other messages cost one comparison.
 const TIMED_HEADER_START: &[u8] = b"NATS/1.0\r\nKafka-Timestamp: ";
 

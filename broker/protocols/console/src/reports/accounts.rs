@@ -63,7 +63,9 @@ pub(crate) async fn list(
     );
     let (parts, inventory) = (parts?, inventory?);
     let mut usages = BTreeMap::<&str, Usage>::new();
-    for stream in inventory.values().filter(|stream| scope.shows_stream(&stream.account, &stream.name)) {
+    // Each partition counts toward the limits.
+    let groups = inventory.values().filter(|stream| stream.partitions.is_empty());
+    for stream in groups.filter(|stream| scope.shows_stream(&stream.account, &stream.name)) {
         usages.entry(&stream.account).or_default().add(stream);
     }
 

@@ -13,7 +13,7 @@ use levee_protocol::mirror::FetchRequest;
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use super::inventory::{self, Detail, Stream};
+use super::inventory::{self, Detail, Inventory, Stream, partitioned};
 use super::{Report, Scope};
 use crate::console::Console;
 use crate::input::{Listing, Paging, Params};
@@ -68,6 +68,8 @@ pub(crate) async fn list(
         let is_wanted = |consumer: &&ConsumerInfo| {
             // Direct consumers serve mirrors and sources, and the API does not list them.
             !consumer.config.as_ref().is_some_and(|config| config.direct)
+                // The whole stream has the sum of such parts.
+                && (!partitioned::is_part(consumer) || options.stream == stream.name)
                 && scope.shows_consumer(&stream.account, &stream.name, &consumer.name)
                 && (search.matches(&consumer.name)
                     || (options.stream.is_empty() && search.matches(&stream.name)))
@@ -83,7 +85,7 @@ pub(crate) async fn list(
     let Listing { total, items } = paging.page(consumers);
     let mut documents = Vec::new();
     for (stream, consumer) in items {
-        documents.push(document(&console, &scope, stream, consumer));
+        documents.push(document(&console, &scope, &inventory, stream, consumer));
     }
     let items = join_all(documents).await;
     Ok(Json(Report { scope: scope.reach(), listing: Listing { total, items } }))
@@ -91,7 +93,7 @@ pub(crate) async fn list(
 
 impl Options {
     fn includes(&self, stream: &Stream) -> bool {
-        (self.stream.is_empty() || self.stream == stream.name)
+        (self.stream.is_empty() || self.stream == stream.name || Some(&*self.stream) == stream.partition_of())
             && (self.account.is_empty() || self.account == stream.account)
     }
 }
@@ -100,20 +102,41 @@ fn lag(consumer: &ConsumerInfo) -> u64 {
     consumer.num_pending + consumer.num_ack_pending
 }
 
-async fn document(console: &Console, scope: &Scope, stream: &Stream, consumer: &ConsumerInfo) -> Consumer {
+async fn document(
+    console: &Console,
+    scope: &Scope,
+    inventory: &Inventory,
+    stream: &Stream,
+    consumer: &ConsumerInfo,
+) -> Consumer {
+    let mut behind = vec![(stream, consumer)];
+    if !stream.partitions.is_empty() {
+        let parts = stream.parts(inventory).filter_map(|(_, partition)| {
+            Some((partition, partition.consumers.iter().find(|part| part.name == consumer.name)?))
+        });
+        behind = parts.collect();
+    }
     // `/metrics` shows the age only for the streams that this server leads.
-    let oldest = if lag(consumer) > 0 && (stream.is_leader || !matches!(scope, Scope::Server)) {
-        tokio::time::timeout(SEARCH_TIMEOUT, oldest_message(console, stream, consumer)).await.ok().flatten()
-    } else {
-        None
+    behind.retain(|(stream, part)| lag(part) > 0 && (stream.is_leader || !matches!(scope, Scope::Server)));
+    let search = async {
+        let mut found = Vec::new();
+        for (stream, part) in behind {
+            found.extend(
+                oldest_message(console, stream, part).await.map(|oldest| (oldest, part.num_ack_pending > 0)),
+            );
+        }
+        found
     };
+    let found = tokio::time::timeout(SEARCH_TIMEOUT, search).await.unwrap_or_default();
+    let oldest = found.iter().map(|(oldest, _)| *oldest).min_by_key(|oldest| oldest.time);
+    let unacked = found.iter().filter(|(_, is_unacked)| *is_unacked).map(|(oldest, _)| *oldest);
     let age = oldest.map(|oldest| consumer.ts.since(oldest.time).to_std().as_secs_f64());
     Consumer {
         info: consumer.clone(),
         account: stream.account.clone(),
         lag: lag(consumer),
         lag_seconds: if lag(consumer) == 0 { Some(0.0) } else { age },
-        oldest_unacked: oldest.filter(|_| consumer.num_ack_pending > 0),
+        oldest_unacked: unacked.min_by_key(|oldest| oldest.time),
     }
 }
 

@@ -13,10 +13,13 @@ pub(super) struct Extras {
     /// The site that a standby follows, or that a fenced stream has yielded to.
     site: Option<String>,
     pub(super) tier: Option<TierInfo>,
+    /// In a partition, the consumers that belong to the whole stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) spanning_consumers: Option<u64>,
 }
 
 impl Extras {
-    /// Those of this server's replicas that are fenced or tiered, by account and name. May block on the disk.
+    /// Those of this server's replicas that are fenced, tiered or partitions, by account and name. May block on the disk.
     pub(super) fn of_replicas(monitor: &Monitor) -> Vec<((String, String), Self)> {
         let Some(jetstream) = &monitor.jetstream else { return Vec::new() };
         let found = jetstream.host.replicas().all().into_iter().filter_map(|replica| {
@@ -30,11 +33,39 @@ impl Extras {
                 tier = info.tier;
             }
             let role = if site.is_some() { Role::Fenced } else { Role::Origin };
-            let (extras, assignment) = (Self { role, site, tier }, replica.assignment());
+            let assignment = replica.assignment();
+            let spanning_consumers = assignment.config.partition().map(|_| {
+                replica.read(|machine, _| {
+                    machine.consumers().filter(|(_, ledger)| ledger.config().span().is_some()).count() as u64
+                })
+            });
+            let extras = Self { role, site, tier, spanning_consumers };
             let key = || (assignment.account.to_string(), assignment.config.name.clone());
             (extras != Self::default()).then(|| (key(), extras))
         });
         found.collect()
+    }
+
+    /// Those of a stream with these partitions.
+    pub(super) fn of_partitions<'a>(partitions: impl Iterator<Item = &'a Self>) -> Self {
+        let mut whole = Self::default();
+        for partition in partitions {
+            if partition.role == Role::Fenced {
+                (whole.role, whole.site) = (Role::Fenced, partition.site.clone());
+            }
+            let Some(tier) = &partition.tier else { continue };
+            let sum = whole.tier.get_or_insert_default();
+            sum.local_bytes += tier.local_bytes;
+            sum.remote_bytes += tier.remote_bytes;
+            sum.objects += tier.objects;
+            sum.object_bytes += tier.object_bytes;
+            sum.upload_lag_bytes += tier.upload_lag_bytes;
+            sum.pending_rewrites += tier.pending_rewrites;
+            if sum.error.is_empty() {
+                sum.error.clone_from(&tier.error);
+            }
+        }
+        whole
     }
 
     /// Adds the roles that follow from the configuration, which is known even if no replica has reported.

@@ -1,6 +1,8 @@
 //! All streams of this server or of the cluster, from `/jsz`'s data. All viewers share an inventory for a moment, so the cost
 //! does not grow with their number.
 
+pub(super) mod partitioned;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,8 +31,10 @@ const REUSE_MIN: Duration = Duration::from_millis(500);
 const REUSE_MAX: Duration = Duration::from_secs(5);
 /// A rate is taken over at least a second, and not across a time without viewers.
 const RATE_SPAN: std::ops::Range<Duration> = Duration::from_secs(1)..Duration::from_secs(30);
+/// The table of partitions has the others.
+const PARTITION_PROBLEMS_MAX: usize = 10;
 
-/// The streams by account and name.
+/// The streams by account and name. A partitioned stream has an entry, and so has each of its partitions.
 pub(super) type Inventory = BTreeMap<(String, String), Stream>;
 
 /// The inventories by reach and detail.
@@ -83,6 +87,9 @@ pub(super) struct Stream {
     failures: Vec<String>,
     #[serde(skip)]
     pub(super) problems: Vec<problemz::Problem>,
+    /// The names of its partitions, which have entries of their own. Empty unless it is partitioned.
+    #[serde(skip)]
+    pub(super) partitions: Vec<String>,
     /// Messages a second.
     #[serde(skip)]
     pub(super) rate: Option<f64>,
@@ -106,6 +113,11 @@ pub(crate) struct StreamDocument {
     extras: Extras,
     rate: Option<f64>,
     problems: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition_count: Option<u32>,
+    /// Only in the document of one stream.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    partitions: Vec<partitioned::PartitionDocument>,
 }
 
 impl Inventories {
@@ -135,15 +147,16 @@ pub(super) async fn get(console: &Console, reach: Reach, detail: Detail) -> Resu
     if reach == Reach::Cluster {
         add_unreported(&console.monitor, &mut inventory);
     }
+    for (key, stream) in &mut inventory {
+        stream.measure_rate(cached.as_ref().and_then(|cached| cached.inventory.get(key)), began);
+    }
+    partitioned::add_wholes(&mut inventory);
     add_problems(lists?, &mut inventory);
     // An account that has lost JetStream keeps its streams on disk, and `/jsz` does not show them.
     let policy = console.policy();
     inventory.retain(|(account, _), _| {
         AccountName::parse(account).is_ok_and(|account| policy.accounts.may_have_streams(&account))
     });
-    for (key, stream) in &mut inventory {
-        stream.measure_rate(cached.as_ref().and_then(|cached| cached.inventory.get(key)), began);
-    }
 
     let (inventory, now) = (Arc::new(inventory), clock::monotonic());
     let expires = now + ((now - began) * REUSE_FACTOR).clamp(REUSE_MIN, REUSE_MAX);
@@ -217,11 +230,11 @@ fn add_problems(Lists { problems, servers }: Lists, inventory: &mut Inventory) {
             stream.problems.push(problem);
         }
     }
-    for stream in inventory.values_mut() {
+    for stream in inventory.values_mut().filter(|stream| stream.partitions.is_empty()) {
         let mut found = stream.unlisted_problems(&servers);
         stream.problems.append(&mut found);
-        problemz::normalize(&mut stream.problems);
     }
+    inventory.values_mut().for_each(|stream| problemz::normalize(&mut stream.problems));
 }
 
 impl Stream {
@@ -276,7 +289,11 @@ impl Stream {
         found
     }
 
-    pub(super) fn document(&self) -> StreamDocument {
+    pub(super) fn document(&self, inventory: &Inventory) -> StreamDocument {
+        let of_partitions = self.parts(inventory).flat_map(|(index, part)| {
+            part.problems.iter().map(move |problem| format!("partition {index}: {}", problem.cause))
+        });
+        let problems = self.problems.iter().map(|problem| problem.cause.clone());
         StreamDocument {
             account: self.account.clone(),
             name: self.name.clone(),
@@ -288,7 +305,13 @@ impl Stream {
             sources: self.sources.clone(),
             extras: self.extras.clone().completed_by(self.config.as_ref()),
             rate: self.rate,
-            problems: self.problems.iter().map(|problem| problem.cause.clone()).collect(),
+            problems: problems.chain(of_partitions.take(PARTITION_PROBLEMS_MAX)).collect(),
+            partition_count: self
+                .config
+                .as_ref()
+                .filter(|_| !self.partitions.is_empty())
+                .map(StreamConfig::partition_count),
+            partitions: Vec::new(),
         }
     }
 }

@@ -150,6 +150,7 @@ enum Query {
     Kafka,
     ServerHistory,
     StreamHistory(history::Target),
+    PartitionHistory(history::Target),
 }
 
 impl Query {
@@ -157,6 +158,7 @@ impl Query {
     fn level(&self) -> FeatureLevel {
         match self {
             Self::Server | Self::Streams(_) | Self::Clients(_) => FeatureLevel::V2,
+            Self::PartitionHistory(_) => FeatureLevel::V4,
             _ => FeatureLevel::V3,
         }
     }
@@ -198,6 +200,9 @@ fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
         Query::Kafka => serde_json::to_vec(&monitor.protocol_reports().get(levee_kafka_wire::report::KEY)),
         Query::ServerHistory => serde_json::to_vec(&recorder.of_server(monitor)),
         Query::StreamHistory(target) => serde_json::to_vec(&recorder.of_stream(monitor, target)),
+        Query::PartitionHistory(target) => {
+            serde_json::to_vec(&history::of_partitions(monitor, recorder, target))
+        }
     };
     json.unwrap_or_default().into()
 }

@@ -49,26 +49,34 @@ pub(crate) async fn list(
     Params(Options { kind, sort }): Params<Options>,
     Params(paging): Params<Paging>,
 ) -> Result<Json<Report<StreamDocument>>, Problem> {
-    let key: fn(&Stream) -> f64 = match sort.trim_start_matches('-') {
+    let key: fn(&Stream, &Inventory) -> f64 = match sort.trim_start_matches('-') {
         // Those with an error come first, then those with a warning.
-        "" => |stream| stream.problems.first().map_or(2.0, |worst| f64::from(worst.severity as u8)),
-        "name" => |_| 0.0,
-        "messages" => |stream| of_state(stream, |state| state.messages),
-        "bytes" => |stream| of_state(stream, |state| state.bytes),
-        "consumers" => |stream| of_state(stream, |state| state.consumer_count),
-        "rate" => |stream| stream.rate.unwrap_or(0.0),
+        "" => |stream, inventory| {
+            let with_partitions = stream.parts(inventory).map(|(_, part)| part).chain([stream]);
+            let worst = with_partitions
+                .filter_map(|one| one.problems.first())
+                .map(|first| first.severity as u8)
+                .min();
+            worst.map_or(2.0, f64::from)
+        },
+        "name" => |_, _| 0.0,
+        "messages" => |stream, _| of_state(stream, |state| state.messages),
+        "bytes" => |stream, _| of_state(stream, |state| state.bytes),
+        "consumers" => |stream, _| of_state(stream, |state| state.consumer_count),
+        "rate" => |stream, _| stream.rate.unwrap_or(0.0),
         _ => return Err(Problem::bad_request("sort: expected name, messages, bytes, consumers or rate")),
     };
     let detail = if kind == Kind::Dead { Detail::Consumers } else { Detail::Streams };
     let inventory = inventory::get(&console, scope.reach(), detail).await?;
     let (search, dead_letters) = (paging.search(), dead_letter_subjects(&inventory));
     let is_wanted = |stream: &&Stream| {
-        scope.shows_stream(&stream.account, &stream.name)
+        stream.partition_of().is_none()
+            && scope.shows_stream(&stream.account, &stream.name)
             && kind.includes(stream, &dead_letters)
             && (search.matches(&stream.name) || subjects(stream).any(|subject| search.matches(subject)))
     };
     let mut streams: Vec<_> =
-        inventory.values().filter(is_wanted).map(|stream| (key(stream), stream)).collect();
+        inventory.values().filter(is_wanted).map(|stream| (key(stream, &inventory), stream)).collect();
     let directed = |order: Ordering| if sort.starts_with('-') { order.reverse() } else { order };
     streams.sort_by(|(one_key, one), (other_key, other)| {
         // Among equals, internal streams come last in both directions.
@@ -77,7 +85,7 @@ pub(crate) async fn list(
             .then_with(|| directed(one.name.cmp(&other.name)))
     });
     let Listing { total, items } = paging.page(streams);
-    let items = items.into_iter().map(|(_, stream)| stream.document()).collect();
+    let items = items.into_iter().map(|(_, stream)| stream.document(&inventory)).collect();
     Ok(Json(Report { scope: scope.reach(), listing: Listing { total, items } }))
 }
 
@@ -90,7 +98,9 @@ pub(crate) async fn get(
     let inventory = inventory::get(&console, scope.reach(), Detail::Streams).await?;
     let stream = inventory.get(&(account, name.clone()));
     let stream = stream.filter(|stream| scope.shows_stream(&stream.account, &stream.name));
-    stream.map(|stream| Json(stream.document())).ok_or_else(|| Problem::not_found("stream", &name))
+    stream
+        .map(|stream| Json(stream.full_document(&inventory)))
+        .ok_or_else(|| Problem::not_found("stream", &name))
 }
 
 impl Kind {

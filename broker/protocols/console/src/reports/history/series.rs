@@ -67,6 +67,23 @@ pub(super) fn merge(points: impl Iterator<Item = Point>) -> impl Iterator<Item =
     by_interval.into_values()
 }
 
+/// The sum of several merged series, at each interval in which one has a point. Before its first point a series counts with
+/// that, so that a counter does not jump when it is first sampled.
+pub(super) fn sum(all: &[Vec<Point>]) -> Vec<Point> {
+    let interval = |point: &Point| point.time.0 / INTERVAL.0;
+    let mut times = BTreeMap::new();
+    times.extend(all.iter().flatten().map(|point| (interval(point), point.time)));
+    let total = |(now, time): (i64, Timestamp)| {
+        let latest = all.iter().filter_map(|series| {
+            series.get(series.partition_point(|point| interval(point) <= now).saturating_sub(1))
+        });
+        let add =
+            |sum: Values, point: &Point| std::array::from_fn(|at| sum[at].saturating_add(point.values[at]));
+        Point { time, values: latest.fold([0; 3], add) }
+    };
+    times.into_iter().map(total).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -103,6 +120,13 @@ mod tests {
         let points = recorded([point(10, 1), point(20, 2), point(30, 3), point(15, 4)]);
 
         assert_eq!(points, [point(10, 1), point(15, 4)]);
+    }
+
+    #[test]
+    fn a_sum_carries_an_idle_series_forward() {
+        let (idle, busy) = (vec![point(0, 7), point(30, 7)], vec![point(10, 1), point(20, 2)]);
+
+        assert_eq!(sum(&[idle, busy, Vec::new()]), [point(0, 8), point(10, 8), point(20, 9), point(30, 9)]);
     }
 
     #[test]
