@@ -19,6 +19,7 @@ pub(crate) struct Wanted {
     value: String,
 }
 
+#[derive(Clone)]
 pub(super) struct Criteria {
     payload: Finder<'static>,
     header: String,

@@ -5,6 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use levee_events::codec::{stored, structured};
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
+use levee_protocol::topic::{KEY_HEADER, KeyRule};
 use levee_protocol::wire::headers::HeaderBlock;
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -12,10 +13,10 @@ use serde_json::value::RawValue;
 /// The part of each payload that a list has.
 pub(super) const PREVIEW_BYTES: usize = 16 << 10;
 
-#[derive(Serialize)]
+#[derive(Clone, Serialize)]
 pub(crate) struct Message {
     pub(super) seq: u64,
-    time: Timestamp,
+    pub(super) time: Timestamp,
     pub(super) subject: String,
     /// Only a core message has one.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -28,9 +29,16 @@ pub(crate) struct Message {
     payload: Payload,
     #[serde(skip_serializing_if = "Option::is_none")]
     event: Option<Box<RawValue>>,
+    /// These three only in a page of a partitioned stream.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) partition: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    offset: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key: Option<String>,
 }
 
-#[derive(Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum Payload {
     Data(String),
@@ -60,7 +68,19 @@ impl Message {
             truncated,
             payload: Payload::of(&record.payload, size),
             event: if truncated { None } else { event(record) },
+            partition: None,
+            offset: None,
+            key: None,
         }
+    }
+
+    /// Adds its place in a partitioned stream.
+    pub(super) fn within(self, partition: Option<&(u32, KeyRule)>, record: &Record) -> Self {
+        let Some((index, rule)) = partition else { return self };
+        let key = HeaderBlock(&record.header)
+            .get(KEY_HEADER)
+            .unwrap_or_else(|| rule.select(&record.subject, &record.header));
+        Self { partition: Some(*index), offset: Some(self.seq - 1), key: Some(text(key)), ..self }
     }
 
     pub(super) fn with_reply(self, reply: &[u8]) -> Self {

@@ -6,8 +6,10 @@ pub(crate) mod keys;
 mod message;
 pub(crate) mod messages;
 pub(crate) mod objects;
+mod partitioned;
 pub(crate) mod publish;
 pub(crate) mod redrive;
+mod scan;
 mod subjects;
 pub(crate) mod watch;
 
@@ -25,12 +27,17 @@ const FOLLOW_WAIT: Duration = Duration::from_millis(2500);
 
 /// A stream of the user's account that it may read.
 fn source(console: &Console, client: &Client, stream: &StreamName) -> Result<Source, Problem> {
+    let source = permitted_source(console, client, stream)?;
+    if source.exists() { Ok(source) } else { Err(Problem::not_found("stream", stream.as_str())) }
+}
+
+/// The same, for a stream that may be missing or partitioned.
+fn permitted_source(console: &Console, client: &Client, stream: &StreamName) -> Result<Source, Problem> {
     client.require_api(Endpoint::MessageGet, &[stream.as_str()])?;
     let jetstream = console.monitor.jetstream.as_ref().ok_or_else(no_jetstream)?;
-    let source = Source {
+    Ok(Source {
         jetstream: Arc::clone(jetstream),
         account: client.account().clone(),
         stream: stream.to_string(),
-    };
-    if source.exists() { Ok(source) } else { Err(Problem::not_found("stream", stream.as_str())) }
+    })
 }

@@ -11,6 +11,7 @@ use levee_protocol::api::ConsumerInfo;
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::time::Timestamp;
+use levee_protocol::topic::split_partition_name;
 use serde::{Deserialize, Serialize};
 
 use super::inventory::{self, Detail, Inventory, Stream, partitioned};
@@ -46,6 +47,8 @@ pub(crate) struct Consumer {
 struct Position {
     seq: u64,
     time: Timestamp,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    partition: Option<u32>,
 }
 
 pub(crate) async fn list(
@@ -155,7 +158,11 @@ async fn oldest_message(console: &Console, stream: &Stream, consumer: &ConsumerI
             FetchRequest { from, filters: filters.clone(), bytes_max: 1, ..FetchRequest::default() };
         let page = source.fetch_patiently(request).await.ok()?;
         if let Some(entry) = page.entries.first() {
-            return Some(Position { seq: entry.record.seq.0, time: entry.record.timestamp });
+            let partition = stream
+                .partition_of()
+                .and_then(|_| split_partition_name(&stream.name))
+                .map(|(_, index)| index);
+            return Some(Position { seq: entry.record.seq.0, time: entry.record.timestamp, partition });
         }
         if page.through >= page.last_seq {
             return None;
