@@ -155,11 +155,17 @@ pub(crate) fn compare(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Resu
 
 /// Returns the writer to its transfer afterwards, unless that has failed or was dropped meanwhile.
 fn run_comparison(group: &GroupCore, number: u64, mut writer: SnapshotWriter) -> Result<Frame, Refused> {
+    let before = writer.tally();
     let lacking = writer.compare();
+    let diverged_blocks = writer.tally().diverged_blocks - before.diverged_blocks;
+    let corrupt_blocks = writer.tally().corrupt_blocks - before.corrupt_blocks;
+    if diverged_blocks + corrupt_blocks > 0 {
+        tracing::info!(group = %group.id, diverged_blocks, corrupt_blocks, "a snapshot replaces blocks that differ from the leader's");
+    }
     let mut current = group.transfer.lock();
     let mut transfer = current.take_if(|transfer| transfer.number == number).ok_or(Refused::NoTransfer)?;
     let (payloads, reused_bytes) = (vec![lacking?], writer.tally().reused_bytes);
-    metrics::snapshot_reused(reused_bytes - transfer.progress.reused_bytes);
+    metrics::snapshot_reused(reused_bytes - before.reused_bytes);
     transfer.progress.reused_bytes = reused_bytes;
     *current = Some(Transfer { active_at: Instant::now(), writer: Some(writer), ..transfer });
     let mut head = BytesMut::new();

@@ -443,8 +443,6 @@ impl RaftStateMachine<TypeConfig> for MachineGuard {
             received_bytes = tally.received_bytes,
             reused_bytes = tally.reused_bytes,
             resumed_bytes = tally.resumed_bytes,
-            diverged_blocks = tally.diverged_blocks,
-            corrupt_blocks = tally.corrupt_blocks,
             "a snapshot replaced the state"
         );
         Ok(())
