@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use async_nats::Client;
 use async_nats::jetstream::stream::{Config, StorageType};
+use levee_tests::catch_up::CatchUp;
 use levee_tests::client::{api_ok, leader, read_all, read_left, read_replica, replicas_current};
 use levee_tests::cluster::Setup;
 use levee_tests::disk::files;
@@ -170,6 +171,37 @@ async fn one_node_with_encryption_and_tiering_has_what_it_acknowledged() -> Resu
 async fn three_nodes_with_encryption_and_tiering_have_what_they_acknowledged() -> Result<()> {
     survives_encrypted_and_tiered("three_nodes_with_encryption_and_tiering_have_what_they_acknowledged", 3, 1)
         .await
+}
+
+/// The follower is a former leader with blocks that were never committed. First the sender loses power, then the follower.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_diverged_follower_catches_up_by_difference_through_power_cuts() -> Result<()> {
+    const NAME: &str = "a_diverged_follower_catches_up_by_difference_through_power_cuts";
+    const FOLLOWER: usize = 2;
+    let Some(disks) = disks_for(NAME, 3)? else { return Ok(()) };
+    let jetstream = "key: correct-horse-battery".to_owned();
+    let extra = "levee { failure_timeout: 2s, catch_up_log_age: 1s, balance_leaders: false }".to_owned();
+    let mut site = Site::new(Setup { nodes: 3, jetstream, extra, ..Setup::default() }, disks).await?;
+    let catch_up = CatchUp::prepare(&site.cluster, FOLLOWER, None).await?;
+    let client = catch_up.connect_to_follower(&site.cluster).await?;
+    catch_up.others().iter().try_for_each(|other| site.cluster.pause(*other))?;
+    catch_up.diverge(&site.cluster, &client).await?;
+    drop(client);
+    site.cluster.kill_all(|| {})?;
+    catch_up.others().iter().try_for_each(|other| site.cluster.start(*other))?;
+    catch_up.leave_behind(&site.cluster).await?;
+    site.cluster.start(FOLLOWER)?;
+
+    let sender = catch_up.wait_for_percent(&site.cluster, 45).await?;
+    let loss = Loss::any(&mut site.chance);
+    site.cut_some(&[sender], loss, None).await?;
+    // The next transfer syncs what the follower has received when it compares its first round.
+    catch_up.wait_for_percent(&site.cluster, 45).await?;
+    catch_up.unthrottle(&site.cluster)?;
+    let loss = Loss::any(&mut site.chance);
+    site.cut_some(&[FOLLOWER], loss, None).await?;
+
+    catch_up.check(&site.cluster).await
 }
 
 /// Publishes to a stream until a power cut. Returns how many messages were acknowledged before it, and how

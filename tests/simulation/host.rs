@@ -180,7 +180,9 @@ fn config(plan: &Plan, site: Site, (name, number): (&str, u8), directory: &Path)
     let path = directory.join(name);
     fs::write(&path, text + "}\n").expect("target is writable");
     let flags = Flags::parse(["-c".to_owned(), path.display().to_string()]).expect("the flags are valid");
-    let config = Config::load(Config::default(), &flags, &Files).expect("the configuration is valid");
+    let mut config = Config::load(Config::default(), &flags, &Files).expect("the configuration is valid");
+    // Below the option's minimum, so that snapshots of these small streams last long enough to meet faults.
+    config.levee.catch_up_snapshot_rate = 256 << 10;
     // It stays empty. Tiering tells a copied store by the identity of its directory.
     fs::create_dir_all(config.jetstream.as_ref().expect("it is configured").data_dir())
         .expect("target is writable");

@@ -14,6 +14,13 @@ use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use crate::scheduler::Scheduler;
 
+/// Fields of the servers' logs that count as events unless they are zero.
+const COUNTED_FIELDS: [(&str, &str); 3] = [
+    ("reused_bytes", "catch-ups by difference"),
+    ("resumed_bytes", "resumed catch-ups"),
+    ("diverged_blocks", "diverged followers"),
+];
+
 /// The lines of one run.
 pub(crate) struct Trace {
     start: Instant,
@@ -80,6 +87,11 @@ impl<S: Subscriber> Layer<S> for Logs {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut text = String::new();
         event.record(&mut |field: &Field, value: &dyn Debug| {
+            if let Some((_, events)) = COUNTED_FIELDS.iter().find(|(name, _)| *name == field.name())
+                && format!("{value:?}") != "0"
+            {
+                self.trace.count(events);
+            }
             let _ = if field.name() == "message" {
                 write!(text, " {value:?}")
             } else {

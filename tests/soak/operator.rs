@@ -102,6 +102,7 @@ impl Operator {
             Kind::Pause => self.pause(side).await,
             Kind::StepDown => self.step_down(side).await,
             Kind::Partition => self.partition(side).await,
+            Kind::CatchUp => self.catch_up(active).await,
             Kind::LinkCut => self.cut_link(side).await,
             Kind::PowerCut => self.cut_power().await,
             Kind::BitRot => self.flip_bit(side).await,

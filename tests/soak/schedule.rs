@@ -15,6 +15,7 @@ pub(crate) enum Kind {
     Pause,
     StepDown,
     Partition,
+    CatchUp,
     LinkCut,
     PowerCut,
     BitRot,
@@ -31,12 +32,13 @@ pub(crate) enum Kind {
     Recover,
 }
 
-const KINDS: [(Kind, &str); 19] = [
+const KINDS: [(Kind, &str); 20] = [
     (Kind::Kill, "kill"),
     (Kind::Restart, "restart"),
     (Kind::Pause, "pause"),
     (Kind::StepDown, "step-down"),
     (Kind::Partition, "partition"),
+    (Kind::CatchUp, "catch-up"),
     (Kind::LinkCut, "link-cut"),
     (Kind::PowerCut, "power-cut"),
     (Kind::BitRot, "bit-rot"),
@@ -57,7 +59,10 @@ impl Kind {
     /// Some need root.
     pub(crate) fn is_possible(self) -> bool {
         network::is_within()
-            || !matches!(self, Self::Partition | Self::LinkCut | Self::PowerCut | Self::FullDisk)
+            || !matches!(
+                self,
+                Self::Partition | Self::CatchUp | Self::LinkCut | Self::PowerCut | Self::FullDisk
+            )
     }
 }
 

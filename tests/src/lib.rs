@@ -9,6 +9,7 @@
 
 pub mod archive;
 pub mod base64;
+pub mod catch_up;
 pub mod checker;
 pub mod client;
 pub mod cluster;

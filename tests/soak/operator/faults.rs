@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use async_nats::Client;
+use levee_tests::catch_up::CatchUp;
 use levee_tests::client::api;
 use levee_tests::disk;
 use levee_tests::power::{Disk, Loss};
@@ -11,6 +12,7 @@ use rand::{Rng as _, SeedableRng as _};
 use serde_json::Value;
 
 use super::Operator;
+use crate::application::LOCAL;
 use crate::deployment::{MACHINES, STEADY, Site};
 use crate::history::Cause;
 
@@ -54,6 +56,29 @@ impl Operator {
         self.load.history().stale_leaders.push(self.route.moment(side));
         self.wait(LENGTH).await;
         self.sites.network()?.heal()
+    }
+
+    /// A leader is cut off, stays away until it needs snapshots, and is killed during one. A stream of its own makes sure
+    /// of that. The application's streams need snapshots too if they are tiered or have secure deletes.
+    pub(super) async fn catch_up(&mut self, side: Side) -> Result<()> {
+        let machine = self.mortal_server(side);
+        let catch_up = CatchUp::prepare(&self.sites[side].cluster, machine, Some(LOCAL)).await?;
+        let leader = catch_up.connect_to_follower(&self.sites[side].cluster).await?;
+        self.rush().await;
+        self.announce("isolating and killing", side, machine);
+        self.sites.isolate(side, machine)?;
+        self.load.history().stale_leaders.push(self.route.moment(side));
+        catch_up.diverge(&self.sites[side].cluster, &leader).await?;
+        self.sites[side].cluster.kill(machine)?;
+        self.sites.network()?.heal()?;
+        catch_up.leave_behind(&self.sites[side].cluster).await?;
+        self.sites[side].start()?;
+        catch_up.wait_for_percent(&self.sites[side].cluster, 45).await?;
+        self.announce("interrupting the snapshots of", side, machine);
+        self.sites[side].cluster.kill(machine)?;
+        catch_up.unthrottle(&self.sites[side].cluster)?;
+        self.sites[side].start()?;
+        catch_up.check(&self.sites[side].cluster).await
     }
 
     /// Moves the leaders of about half of the groups.
