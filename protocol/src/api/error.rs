@@ -357,7 +357,7 @@ api_errors! {
     60100 409 tier_adoption_refused(reason) "{reason}";
     60105 503 backup_cut_ended(reason) "the stream must be read again: {reason}" => BACKUP_CUT_ENDED;
     60106 409 stream_being_restored(backup) "the stream is incomplete until its restore from backup {backup} has finished";
-    60110 400 stream_is_partitioned(stream) "stream {stream} is partitioned; name one of its partitions, such as {stream}~0";
+    60110 400 stream_is_partitioned(stream) "stream {stream} is partitioned; name one of its partitions, such as {stream}~0" => STREAM_IS_PARTITIONED;
     60111 409 producer_out_of_order(sequence) "sequence number {sequence} does not follow the producer's last batch" => PRODUCER_OUT_OF_ORDER;
     60112 409 producer_epoch_stale(epoch) "the producer has a later epoch than {epoch}" => PRODUCER_EPOCH_STALE;
     60118 400 needs_one_sequence(what, stream) "{what} needs one sequence, but each partition of stream {stream} has its own; name a partition, such as {stream}~0";

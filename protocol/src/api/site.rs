@@ -19,6 +19,9 @@
 //! Servers send `REFRESH.<stream>` to make a standby follow its origin's configuration, `RECLAIM.<stream>` to promote a fenced
 //! stream, and `LEADER.<stream>` with a [`LeaderNotice`].
 //!
+//! From feature level 4 on, `FENCE`, `PROMOTE` and `REJOIN` of a partition act on its whole stream, and the last two also take that
+//! stream's name. Only a standby of [`IMPORT_SITE`] is promoted singly.
+//!
 //! The commands, run in west with `--from east`, are these sequences:
 //!
 //! - **protect:** list east's streams; for each that [`may_protect`] allows, create [`standby_config`] here with
@@ -35,6 +38,8 @@ mod check;
 mod config;
 pub mod resources;
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 pub use self::accounts::{ACCOUNTS_PAGE, AccountLinks, AccountList, AccountRequest};
@@ -44,7 +49,8 @@ pub use self::check::{
 };
 pub use self::config::{
     DIVERGED_FROM_KEY, IMPORT_SITE, ORIGIN_LOSS_KEY, STANDBY_KEY, SYNC_SITE_KEY, check_replication,
-    diverged_config, may_protect, promoted_config, refreshed_config, standby_config,
+    diverged_config, diverged_name, localized, may_protect, promoted_config, refreshed_config,
+    standby_config,
 };
 use crate::api::StreamConfig;
 use crate::feed::Lineage;
@@ -159,6 +165,9 @@ pub struct InfoRequest {
 pub struct Replication {
     /// The stream's name.
     pub stream: String,
+    /// In a status: the stream of which it is a partition. Otherwise empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub partition_of: String,
     /// Its role.
     pub role: Role,
     /// The site that a standby or mirror follows, or that a fenced stream has yielded to. Otherwise empty.
@@ -326,6 +335,9 @@ pub struct Rejoined {
     /// The stream that keeps them. Empty if there are none.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub diverged_stream: String,
+    /// If the request named a partitioned stream: the result for each partition that either site had.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub partitions: BTreeMap<String, Self>,
 }
 
 /// The state of a standby after a part of an imported update.

@@ -357,6 +357,8 @@ impl MetaCommand {
             Self::ChangeResource(_) => 41,
             Self::ReplaceNode { .. } => 42,
             Self::PinTopicId { .. } => 49,
+            Self::FencePartitions { .. } => 50,
+            Self::ChangePartitionRoles { .. } => 51,
         }
     }
 }

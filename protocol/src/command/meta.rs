@@ -207,6 +207,62 @@ pub enum MetaCommand {
         /// When the first partition's lineage began, in nanoseconds since the epoch.
         born: i64,
     },
+    /// Fences all partitions of a stream, because one of them is fenced. Feature level 4.
+    FencePartitions {
+        /// The fenced partition, as of the assignment that its log has adopted.
+        seen: SeenPartition,
+        /// The site that takes over.
+        site: String,
+    },
+    /// Promotes all partitions of a stream, or makes them standbys, and creates the missing ones. Feature level 4.
+    ChangePartitionRoles {
+        /// The leader's time.
+        now: Timestamp,
+        /// The owning account.
+        account: AccountName,
+        /// The new configuration of the partitioned stream. A partition keeps its storage, replicas and placement.
+        config: Box<StreamConfig>,
+        /// One for each existing partition, by index.
+        steps: Vec<(SeenPartition, PartitionStep)>,
+        /// Nodes that the leader considered alive.
+        alive: Vec<NodeId>,
+        /// The account's limits, as configured on the leader.
+        limits: AccountLimits,
+    },
+}
+
+/// The assignment of a partition that a command was derived from. The command fails if there is a later one.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
+pub struct SeenPartition {
+    /// Its group.
+    pub group: GroupId,
+    /// Its revision.
+    pub revision: u64,
+}
+
+/// The effect of a [`MetaCommand::ChangePartitionRoles`] on one partition.
+#[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize, Deserialize)]
+pub enum PartitionStep {
+    /// It already follows the other site.
+    Keep,
+    /// It is no standby. It takes the new count, and accepts writes again if it is fenced.
+    Reclaim,
+    /// As [`RoleChange::InPlace`].
+    InPlace,
+    /// As [`RoleChange::Rebuild`].
+    Rebuild {
+        /// Its epoch, which becomes part of its new name.
+        epoch: u64,
+        /// The last sequence that it has in common with the new origin.
+        common_seq: u64,
+    },
+    /// It is beyond the new count, and keeps its messages under another name.
+    SetAside {
+        /// Its epoch, which becomes part of that name.
+        epoch: u64,
+    },
+    /// It is beyond the new count, and empty.
+    Delete,
 }
 
 /// A change of a document that a frontend keeps in the meta state.
@@ -300,9 +356,27 @@ pub struct StreamAssignment {
     /// Set on a rejoined standby until it has copied what it had before.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seed: Option<Seed>,
+    /// Of a partition: the site that has fenced its stream. Feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fenced_by: Option<String>,
+    /// Of a partition: the revision that last ended such a fence. Feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reclaimed: Option<u64>,
 }
 
 impl StreamAssignment {
+    /// Whether this is a partition whose role between sites changes only together with those of the others.
+    #[must_use]
+    pub fn shares_role(&self) -> bool {
+        self.level >= FeatureLevel::V4 && self.partition().is_some()
+    }
+
+    /// Names this assignment in a command.
+    #[must_use]
+    pub const fn seen(&self) -> SeenPartition {
+        SeenPartition { group: self.group, revision: self.revision }
+    }
+
     /// Which partition this stream is, if it is one.
     #[must_use]
     pub fn partition(&self) -> Option<Partition<'_>> {
@@ -331,6 +405,8 @@ impl StreamAssignment {
             restoring: false,
             level: FeatureLevel::V1,
             seed: None,
+            fenced_by: None,
+            reclaimed: None,
         }
     }
 }

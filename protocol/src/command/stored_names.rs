@@ -66,12 +66,35 @@ fn meta_commands_keep_their_names() {
 }
 
 #[test]
+fn commands_for_the_roles_of_partitions_keep_their_names() {
+    let seen = r#"{"group": 16, "revision": 2}"#;
+    let steps = [
+        r#""Keep""#,
+        r#""Reclaim""#,
+        r#""InPlace""#,
+        r#"{"Rebuild": {"epoch": 1, "common_seq": 2}}"#,
+        r#"{"SetAside": {"epoch": 1}}"#,
+        r#""Delete""#,
+    ];
+    let steps = steps.map(|step| format!("[{seen}, {step}]")).join(", ");
+
+    assert_round_trip::<MetaCommand>(&format!(
+        r#"{{"FencePartitions": {{"seen": {seen}, "site": "west"}}}}"#
+    ));
+    assert_round_trip::<MetaCommand>(&format!(
+        r#"{{"ChangePartitionRoles": {{
+            {NOW}, "account": "A", "config": {STREAM}, "steps": [{steps}], "alive": [1], "limits": {LIMITS}
+        }}}}"#
+    ));
+}
+
+#[test]
 fn meta_rows_keep_their_names() {
     assert_round_trip::<NodeRegistration>(NODE);
     assert_round_trip::<StreamAssignment>(&format!(
         r#"{{
             "account": "A", "group": 16, "config": {STREAM}, "created": "2026-01-02T03:04:05Z", "replicas": [2, 3],
-            "revision": 4, "founders": [1, 2], "added": [3], "restoring": true,
+            "revision": 4, "founders": [1, 2], "added": [3], "restoring": true, "fenced_by": "west", "reclaimed": 3,
             "moving": {{
                 "since": "2026-01-02T03:04:06Z", "held_by": [1, 2],
                 "origin": {{"replicas": [1, 2], "num_replicas": 2, "placement": {{"tags": ["t"]}}}}

@@ -72,6 +72,15 @@ impl StreamConfig {
         self.metadata.get(PARTITIONS_KEY).and_then(|count| parse_count(count)).unwrap_or(1)
     }
 
+    /// Sets [`PARTITIONS_KEY`], or removes it for a count of 1.
+    pub fn set_partition_count(&mut self, count: u32) {
+        if count <= 1 {
+            self.metadata.remove(PARTITIONS_KEY);
+        } else if count != self.partition_count() {
+            self.metadata.insert(PARTITIONS_KEY.to_owned(), count.to_string());
+        }
+    }
+
     /// Which partition this stream is, if it is one.
     #[must_use]
     pub fn partition(&self) -> Option<Partition<'_>> {

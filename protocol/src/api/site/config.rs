@@ -183,6 +183,12 @@ pub fn promoted_config(
     localized(config, standby)
 }
 
+/// The name under which a stream is set aside in this epoch.
+#[must_use]
+pub fn diverged_name(stream: &str, epoch: u64) -> String {
+    format!("{stream}_DIVERGED_{epoch}")
+}
+
 /// The configuration under which a stream is set aside as `name`: nothing is added to it, and no limit removes anything.
 #[must_use]
 pub fn diverged_config(former: &StreamConfig, name: &str) -> StreamConfig {
@@ -227,7 +233,8 @@ fn without_ingress(config: &StreamConfig) -> StreamConfig {
 }
 
 /// `config` with the name, storage and placement of `local`.
-fn localized(config: StreamConfig, local: &StreamConfig) -> StreamConfig {
+#[must_use]
+pub fn localized(config: StreamConfig, local: &StreamConfig) -> StreamConfig {
     let mut config = StreamConfig {
         name: local.name.clone(),
         storage: local.storage,

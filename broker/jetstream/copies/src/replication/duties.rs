@@ -31,6 +31,7 @@ struct Running {
     /// With the epoch that it announces.
     fencer: Option<(u64, Scope)>,
     refresher: Option<Scope>,
+    fence_reporter: Option<Scope>,
     announcer: Option<Scope>,
     is_stopped: bool,
 }
@@ -89,6 +90,13 @@ impl Duty for RoleTasks {
         });
         let refresh = || spawned("refresh a standby", refresh(Arc::clone(replicator), Arc::clone(replica)));
         running.refresher = source.is_some().then(refresh);
+        let is_fenced_partition = replica.read(|machine, _| {
+            machine.role() == Role::Fenced
+                && machine.config().is_some_and(|config| config.partition().is_some())
+        });
+        let report =
+            || spawned("report a fence", fencing::report(Arc::clone(replicator), Arc::clone(replica)));
+        running.fence_reporter = is_fenced_partition.then(report);
         running.follow(replicator, replica, source.as_ref());
         if running.fencer.as_ref().map(|(epoch, _)| *epoch)
             != unfenced.as_ref().map(|(_, lineage)| lineage.epoch())

@@ -16,6 +16,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Lineage, StandbyPosition};
 use levee_replica::stream::Replica;
 use levee_replica::stream::ingest::Ingest;
+use serde::de::IgnoredAny;
 
 use crate::replication::{Replicator, STREAM_NOT_FOUND};
 
@@ -142,6 +143,26 @@ pub async fn accept(server: &Server, replica: &Replica, request: FenceRequest) -
         tracing::warn!("stream '{name}' is fenced and refuses writes: site {site} takes over");
     }
     Ok(())
+}
+
+/// Has meta fence the other partitions of a fenced one. The site that took over may not know them all.
+pub(super) async fn report(replicator: Arc<Replicator>, replica: Arc<Replica>) {
+    loop {
+        let assignment = replica.assignment();
+        if assignment.fenced_by.is_some()
+            && replica.read(|machine, _| machine.revision()) <= assignment.revision
+        {
+            return;
+        }
+        let endpoint = (Endpoint::SiteRefresh, assignment.config.name.as_str());
+        // Below feature level 4, this waits for the end of the upgrade.
+        if assignment.shares_role()
+            && replicator.api.request::<IgnoredAny>(&assignment.account, endpoint, &()).await.is_ok()
+        {
+            return;
+        }
+        tokio::time::sleep(FENCE_RETRY).await;
+    }
 }
 
 /// Tells each standby which server leads its origin now, and fences the stream if one of them has been promoted.

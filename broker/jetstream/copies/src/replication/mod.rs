@@ -8,7 +8,7 @@
 //! | `origin_loss` | a standby's leader | records that the origin was deleted or created again |
 //! | `import` | a standby's leader | takes updates from a client instead |
 //! | `duties` | every leader | starts the tasks that the stream's role needs |
-//! | `fencing` | every leader | fences an old origin; checks for a promotion after a restart |
+//! | `fencing` | every leader | fences an old origin; checks for a promotion after a restart; reports a partition's fence |
 //! | `protect` | the meta leader | creates standbys for new streams of other sites |
 //!
 //! A reader subscribes with `mirror/feed`, and `stream/ingest/standbys` records what each standby has confirmed.

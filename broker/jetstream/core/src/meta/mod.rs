@@ -165,6 +165,11 @@ impl MetaMachine {
                 let now = self.advance_clock(*now);
                 self.change_role(now, (account, limits), (config, *revision), change)
             }
+            MetaCommand::FencePartitions { seen, site } => self.fence_partitions(*seen, site),
+            MetaCommand::ChangePartitionRoles { now, account, config, steps, alive, limits } => {
+                self.advance_clock(*now);
+                self.change_partition_roles((account, limits), config, steps, alive)
+            }
             MetaCommand::ChangeResource(change) => self.resources.change(log_index, change),
             MetaCommand::SetProtectRule { account, rule } => Ok(self.set_protect_rule(account, rule)),
             MetaCommand::Recover { now, lost, holders } => {
@@ -176,7 +181,8 @@ impl MetaMachine {
         self.refresh_partitioned();
         if let MetaCommand::CreateStream { account, .. }
         | MetaCommand::UpdateStream { account, .. }
-        | MetaCommand::ChangeRole { account, .. } = command
+        | MetaCommand::ChangeRole { account, .. }
+        | MetaCommand::ChangePartitionRoles { account, .. } = command
         {
             self.follow_partitioned_sources(account);
         }

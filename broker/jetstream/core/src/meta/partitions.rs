@@ -2,6 +2,7 @@
 
 mod record;
 mod sources;
+mod roles;
 #[cfg(test)]
 mod tests;
 
@@ -133,6 +134,7 @@ impl MetaMachine {
         if StreamName::parse(own.stream).is_ok_and(|name| self.stream(account, &name).is_some()) {
             return Err(ApiError::stream_name_exists());
         }
+        self.check_shared_role(account, config)?;
         let routing =
             |config: &StreamConfig| (config.subjects.clone(), config.partition_count(), KeyRule::of(config));
         // Below feature level 4 partitions can differ, and every release must pick the same one.
@@ -213,6 +215,9 @@ impl MetaMachine {
             return Err(ApiError::stream_is_standby(site));
         }
         topic::check_count(count, config)?;
+        if self.partitions(account, &config.name).count() < config.partition_count() as usize {
+            self.check_not_fenced(account, &config.name)?;
+        }
         let reads_it = |other: &&StreamAssignment| {
             let mut origins = other.config.mirror.iter().chain(&other.config.sources);
             origins.any(|origin| origin.name == config.name && origin.external.is_none())

@@ -1,6 +1,6 @@
 //! Meta decisions about other sites: a stream's change of role, and which sites' new streams get standbys.
 
-use levee_protocol::api::site::ProtectRule;
+use levee_protocol::api::site::{IMPORT_SITE, ProtectRule};
 use levee_protocol::api::{AccountLimits, ApiError, StreamConfig};
 use levee_protocol::command::meta::{RoleChange, Seed, StreamAssignment};
 use levee_protocol::ids::{AccountName, StreamName};
@@ -79,6 +79,9 @@ impl MetaMachine {
             // The configuration was derived from an older one. The request is retried.
             return Err(ApiError::not_available());
         }
+        if existing.config.standby_of() == Some(IMPORT_SITE) {
+            self.check_shared_role(account, config)?;
+        }
         self.check_cycle(account, config, "")?;
         self.check_overlap(account, &name, config)?;
         if reserved_bytes(config) > reserved_bytes(&existing.config) {
@@ -86,13 +89,21 @@ impl MetaMachine {
         }
         let RoleChange::Rebuild { diverged, .. } = change else { return Ok(()) };
         check_not_moving(existing)?;
-        let diverged_name = parse_name(diverged)?;
-        if self.stream(account, &diverged_name).is_some() {
+        self.check_diverged_name(account, &parse_name(diverged)?)?;
+        limits.check_count(self.streams_of(account).count())
+    }
+
+    pub(super) fn check_diverged_name(
+        &self,
+        account: &AccountName,
+        name: &StreamName,
+    ) -> Result<(), ApiError> {
+        if self.stream(account, name).is_some() {
             return Err(ApiError::replication_refused(format_args!(
-                "the stream {diverged_name} of an earlier rejoin still exists; delete it first"
+                "the stream {name} of an earlier rejoin still exists; delete it first"
             )));
         }
-        limits.check_count(self.streams_of(account).count())
+        Ok(())
     }
 
     /// Gives a stream a configuration that an ordinary update could not.

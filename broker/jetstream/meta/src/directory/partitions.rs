@@ -11,6 +11,8 @@ pub struct Partitions {
     pub stream: String,
     /// By index. A partition is missing if it was deleted by its own name, or is not restored yet.
     pub groups: Vec<Option<GroupId>>,
+    /// By index: the count that each existing partition states. The highest one holds, and a rejoin can lower it.
+    counts: Vec<usize>,
     key: KeyRule,
 }
 
@@ -24,13 +26,22 @@ impl Partitions {
     pub(super) fn insert(&mut self, partition: Partition<'_>, assignment: &StreamAssignment) {
         partition.stream.clone_into(&mut self.stream);
         self.key = KeyRule::of(&assignment.config);
-        self.groups.resize(self.groups.len().max(partition.count as usize), None);
-        self.groups[partition.index as usize] = Some(assignment.group);
+        let (index, count) = (partition.index as usize, partition.count as usize);
+        self.resize(self.groups.len().max(count));
+        (self.groups[index], self.counts[index]) = (Some(assignment.group), count);
+    }
+
+    fn resize(&mut self, count: usize) {
+        self.groups.resize(count, None);
+        self.counts.resize(count, 0);
     }
 
     /// Returns whether any partition is left.
     pub(super) fn remove(&mut self, group: GroupId) -> bool {
-        self.groups.iter_mut().filter(|known| **known == Some(group)).for_each(|known| *known = None);
+        if let Some(index) = self.groups.iter().position(|known| *known == Some(group)) {
+            (self.groups[index], self.counts[index]) = (None, 0);
+        }
+        self.resize(self.counts.iter().copied().max().unwrap_or(0));
         self.groups.iter().any(Option::is_some)
     }
 }

@@ -15,6 +15,7 @@ use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::ResourceChange;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
+use levee_protocol::topic::is_or_partition_of;
 use levee_runtime::clock;
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -122,7 +123,7 @@ pub async fn copy_now(
         return Ok(());
     }
     let report = copy_for_request(resources, account, site).await;
-    let is_behind = |one: &&ResourceStatus| one.stream == stream && one.state == ResourceState::Behind;
+    let is_behind = |one: &&ResourceStatus| is_or_partition_of(&one.stream, stream) && one.state == ResourceState::Behind;
     let why = match report.as_deref() {
         None => "the copying has not finished".to_owned(),
         Some(Report { unfetched: Some(Unfetched::Unsupported), .. }) => return Ok(()),

@@ -1,6 +1,8 @@
 //! A stream's leader reconciles it with its meta assignment: feature level and configuration through its own
 //! log, voters through membership changes. It reports a completed move to the meta leader.
 
+pub(super) mod role;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +22,7 @@ use levee_protocol::mirror::FetchRequest;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::stream::Replica;
+use crate::stream::{Replica, StreamHost};
 
 /// Delay before a failed change is retried.
 const RETRY: Duration = Duration::from_secs(1);
@@ -44,7 +46,8 @@ struct MoveCompleteRequest {
 }
 
 /// Runs for as long as this node leads the stream.
-pub(super) async fn run(server: Arc<Server>, replica: Arc<Replica>, changed: Arc<Notify>) {
+pub(super) async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, changed: Arc<Notify>) {
+    let server = Arc::clone(&host.server);
     loop {
         let assignment = replica.assignment();
         let (revision, level, adopted) = replica.read(|machine, _| {
@@ -59,9 +62,15 @@ pub(super) async fn run(server: Arc<Server>, replica: Arc<Replica>, changed: Arc
         // Rare paths are boxed, because every led stream has one of these futures, mostly idle.
         let follows = (adopted && noted) || Box::pin(configure(&server, &replica, &assignment)).await;
         // On an almost full disk, a stream may move away even though its log cannot record the revision.
-        if !follows && !adopted {
+        if !(follows || (adopted && replica.read(|machine, _| role::is_adopted(machine, &assignment)))) {
             // Leadership is ending or the disk is full: retry while still the leader.
             tokio::time::sleep(RETRY).await;
+            continue;
+        }
+        if replica.read(|machine, _| role::lacks_fence(machine, &assignment)) {
+            if !Box::pin(role::fence(&host, &replica, &assignment)).await {
+                tokio::time::sleep(RETRY).await;
+            }
             continue;
         }
         let wanted: BTreeSet<NodeId> = assignment.replicas.iter().copied().collect();
@@ -119,6 +128,9 @@ async fn configure(server: &Server, replica: &Replica, assignment: &StreamAssign
     // First, because the configuration may use features of that level.
     let raise = StreamCommand::RaiseLevel { level: assignment.level };
     if level < assignment.level && replica.propose(&raise).await.is_err() {
+        return false;
+    }
+    if !role::reclaim(server, replica, assignment).await {
         return false;
     }
     let has_interest = assignment.config.retention == RetentionPolicy::Interest;

@@ -193,11 +193,7 @@ impl Leader {
         leader.rebuild_if_renamed(replica);
         leader.tasks.spawn(
             "stream adoption",
-            adoption::run(
-                Arc::clone(&host.server),
-                Arc::clone(replica),
-                Arc::clone(&leader.assignment_changed),
-            ),
+            adoption::run(Arc::clone(host), Arc::clone(replica), Arc::clone(&leader.assignment_changed)),
         );
         leader.configure_duties();
         leader.consumers.start_drivers(replica);

@@ -19,6 +19,7 @@ use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::stream::adoption::role;
 use crate::stream::members::{cluster_info, holders};
 use crate::stream::{LeaderHandle, Replica, StreamHost, ticker};
 
@@ -353,6 +354,7 @@ async fn local_leader_infos(host: &StreamHost, request: &StreamInfosRequest) -> 
                         // A client that lowered a limit sees the resulting state, unless the removal takes
                         // long.
                         machine.config() == Some(&assignment.config)
+                            && (*revision == 0 || role::is_adopted(machine, &assignment))
                             && (is_last || *revision == 0 || !machine.is_shrinking())
                     });
                 adopted.then(|| (*group, request.detail.of(&host.server, &replica)))

@@ -9,7 +9,7 @@ use futures::StreamExt as _;
 use levee_broker_core::meta::{MetaMachine, MetaReply};
 use levee_protocol::api::site::{
     CHECK_STREAMS_MAX, CheckRequest, Checked, Conflict, ConflictKind, InfoRequest, Replication, Role,
-    diverged_config, promoted_config, refreshed_config, standby_config,
+    diverged_config, diverged_name, promoted_config, refreshed_config, standby_config,
 };
 use levee_protocol::api::stream_check::REPLICAS_MAX;
 use levee_protocol::api::tiering::{self, LocalRetention};
@@ -167,7 +167,7 @@ impl Trial<'_> {
         let change = if request.planned {
             RoleChange::InPlace { keeps_seed: false }
         } else {
-            let diverged = diverged_config(&current.config, &format!("{name}_DIVERGED_{}", stream.epoch));
+            let diverged = diverged_config(&current.config, &diverged_name(name, stream.epoch));
             RoleChange::Rebuild { diverged: Box::new(diverged), common_seq: stream.last_seq }
         };
         let config = refreshed_config(&current.config, &current.config, &request.from);

@@ -2,6 +2,7 @@
 
 mod accounts;
 mod check;
+mod partitions;
 mod promote;
 mod refresh;
 mod rejoin;

@@ -2,25 +2,29 @@
 
 use levee_meta::resources::copier;
 use levee_protocol::api::site::{InfoRequest, PromoteRequest, Promoted, Replication, Role, promoted_config};
-use levee_protocol::api::{ApiError, Endpoint};
+use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
 use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 use levee_replica::stream::remote_info;
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::site::{assignment, body, change_role, replication};
+use crate::api::site::{assignment, body, change_role, partitions, replication};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let (request, current) = (body::<PromoteRequest>(cx)?, assignment(cx)?);
+    let request: PromoteRequest = body(cx)?;
+    if let Some(promoted) = Box::pin(partitions::promote::handle(cx, &request)).await? {
+        return Ok(cx.request.endpoint.success(&promoted));
+    }
+    let current = assignment(cx)?;
     let before = replication(cx, InfoRequest { config: true, ..InfoRequest::default() }).await?;
     let (name, from) = (cx.request.stream, &request.from);
     let changed = matches!(before.role, Role::Standby | Role::Fenced);
     if changed && before.site != *from {
-        return refuse(format!("the stream's origin is in site {}, not {from:?}", before.site));
+        return Err(other_origin(&before.site, from));
     }
     let mut left_zero_loss_mode = false;
     match before.role {
         Role::Mirror if before.site == *from => {
-            return refuse("the stream is an ordinary mirror, not a standby".to_owned());
+            return Err(ApiError::replication_refused("the stream is an ordinary mirror, not a standby"));
         }
         Role::Origin | Role::Mirror => {}
         Role::Fenced => {
@@ -50,24 +54,39 @@ async fn promote_standby(
     standby: &Replication,
     request: &PromoteRequest,
 ) -> Result<bool, ApiError> {
-    let Some(origin) = &standby.origin_config else {
-        return refuse(
-            "the standby has never reached its origin, so it lacks the origin's configuration".to_owned(),
-        );
-    };
+    let origin = standby.origin_config.as_deref().ok_or_else(never_reached)?;
     if request.planned && !standby.is_drained {
-        return refuse("the origin is not fenced yet, or the standby has not caught up with it".to_owned());
+        return Err(not_drained());
     }
     if request.planned {
         copier::copy_now(&cx.jetstream.resources, cx.account, &request.from, cx.request.stream).await?;
     }
-    let was_zero_loss = origin.sync_site().is_some();
-    let sync_site = (was_zero_loss && request.planned).then_some(request.from.as_str());
-    let config = promoted_config(&current.config, origin, sync_site);
+    let (config, leaves_zero_loss_mode) = taking_over(&current.config, origin, request);
     change_role(cx, current, config, RoleChange::InPlace { keeps_seed: false }).await?;
-    Ok(was_zero_loss && !request.planned)
+    Ok(leaves_zero_loss_mode)
 }
 
-fn refuse<T>(why: String) -> Result<T, ApiError> {
-    Err(ApiError::replication_refused(why))
+/// The configuration of a promoted standby, and whether that ends zero-loss mode.
+pub(super) fn taking_over(
+    standby: &StreamConfig,
+    origin: &StreamConfig,
+    request: &PromoteRequest,
+) -> (StreamConfig, bool) {
+    let was_zero_loss = origin.sync_site().is_some();
+    let sync_site = (was_zero_loss && request.planned).then_some(request.from.as_str());
+    (promoted_config(standby, origin, sync_site), was_zero_loss && !request.planned)
+}
+
+pub(super) fn other_origin(site: &str, from: &str) -> ApiError {
+    ApiError::replication_refused(format_args!("the stream's origin is in site {site}, not {from:?}"))
+}
+
+pub(super) fn never_reached() -> ApiError {
+    ApiError::replication_refused(
+        "the standby has never reached its origin, so it lacks the origin's configuration",
+    )
+}
+
+pub(super) fn not_drained() -> ApiError {
+    ApiError::replication_refused("the origin is not fenced yet, or the standby has not caught up with it")
 }

@@ -1,14 +1,14 @@
 //! `LEVEE.SITE.REFRESH.*`, from the meta leader: a standby takes its origin's limits and settings, and releases its seed. Or
-//! it records that its origin is gone.
+//! it records that its origin is gone. For a fenced partition, the request fences the others.
 
-use levee_protocol::api::site::{InfoRequest, RefreshRequest, Replication, refreshed_config};
+use levee_protocol::api::site::{InfoRequest, RefreshRequest, Replication, Role, refreshed_config};
 use levee_protocol::api::{ApiError, Endpoint, PurgeRequest};
 use levee_protocol::command::meta::{RoleChange, Seed};
 use serde::de::IgnoredAny;
 use serde_json::json;
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::site::{assignment, body, change_role, replication};
+use crate::api::site::{assignment, body, change_role, partitions, replication};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let (RefreshRequest { group, origin_loss }, current) = (body(cx)?, assignment(cx)?);
@@ -20,8 +20,13 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         }
         return Ok(cx.request.endpoint.success(&json!({})));
     }
+    if current.shares_role() && current.config.standby_of().is_none() {
+        partitions::share_fence(cx, &current).await?;
+        return Ok(cx.request.endpoint.success(&json!({})));
+    }
     let standby = replication(cx, InfoRequest { config: true, ..InfoRequest::default() }).await?;
-    if let Some(site) = current.config.standby_of() {
+    // A stream that has yet to adopt its rejoin reports its own configuration as its origin's.
+    if let Some(site) = current.config.standby_of().filter(|_| standby.role == Role::Standby) {
         let copied = current.seed.filter(|seed| standby.last_seq >= seed.through);
         let config = match (copied, &standby.origin_config) {
             // On its own, so that a configuration that this site refuses does not keep the seed's space in use.
@@ -29,6 +34,8 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
             (None, Some(origin)) => refreshed_config(&current.config, origin, site),
             (None, None) => current.config.clone(),
         };
+        // First, because the request is repeated only while the configuration is outdated.
+        partitions::follow_growth(cx, &current, &config).await?;
         change_role(cx, &current, config, RoleChange::InPlace { keeps_seed: copied.is_none() }).await?;
     }
     Ok(cx.request.endpoint.success(&json!({})))

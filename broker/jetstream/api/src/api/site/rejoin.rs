@@ -4,59 +4,42 @@ use levee_broker_core::feed::rejoin::{Rejoin, plan};
 use levee_meta::remote_request::request_at;
 use levee_protocol::api::response::MessageFound;
 use levee_protocol::api::site::{
-    FenceRequest, InfoRequest, RejoinRequest, Rejoined, Replication, Role, diverged_config, refreshed_config,
+    FenceRequest, InfoRequest, RejoinRequest, Rejoined, Replication, Role, diverged_config, diverged_name,
+    refreshed_config,
 };
 use levee_protocol::api::{ApiError, Endpoint, GetRequest, code};
 use levee_protocol::command::meta::RoleChange;
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::site::{assignment, body, change_role, replication, require_link, validate};
+use crate::api::site::{assignment, body, change_role, partitions, replication, require_link, validate};
 use crate::api::tiers;
 
 /// How many sequences are searched for a message that both sites still have.
 const COMPARED_MAX: usize = 16;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let (RejoinRequest { from, dry_run }, current) = (body(cx)?, assignment(cx)?);
+    let request: RejoinRequest = body(cx)?;
+    if let Some(rejoined) = Box::pin(partitions::rejoin::handle(cx, &request)).await? {
+        return Ok(cx.request.endpoint.success(&rejoined));
+    }
+    let (RejoinRequest { from, dry_run }, current) = (request, assignment(cx)?);
     require_link(cx, &from)?;
     let name = cx.request.stream;
-    let with_config = InfoRequest { config: true, ..InfoRequest::default() };
-    let origin: Replication =
-        request_at(&cx.jetstream.server, (&from, cx.account), (Endpoint::SiteInfo, name), &with_config)
-            .await?;
+    let origin = origin(cx, &from, name).await?;
     let mut local = replication(cx, InfoRequest::default()).await?;
     plan(&local, &origin, &from)?;
     if local.role != Role::Standby && !dry_run {
-        // From here on its messages do not change.
-        let identity = local.lineage.as_ref().map(|lineage| lineage.identity.clone()).unwrap_or_default();
-        let fence = FenceRequest { site: from.clone(), identity, epoch: origin.epoch, planned: true };
-        local = cx.jetstream.local_api.request(cx.account, (Endpoint::SiteFence, name), &fence).await?;
+        local = fence(cx, &local, &from, origin.epoch).await?;
     }
-    let (rejoin, mut common_seq) = plan(&local, &origin, &from)?;
-    let follows = local.role == Role::Standby && local.site == from;
-    if rejoin == Rejoin::Rebuild && follows && differs_by(cx, &from, common_seq).await? {
-        // Where the histories part is unknown.
-        common_seq = 0;
-    }
-    let diverged_messages = match rejoin {
-        Rejoin::Done | Rejoin::InPlace => 0,
-        Rejoin::Rebuild => {
-            replication(cx, InfoRequest { after_seq: common_seq, ..InfoRequest::default() })
-                .await?
-                .messages_after
-        }
-    };
-    let diverged_name = format!("{name}_DIVERGED_{}", local.epoch);
+    let (rejoin, rejoined) = compare(cx, &local, &origin, &from).await?;
     let change = match rejoin {
         Rejoin::Done => None,
         Rejoin::InPlace => Some(RoleChange::InPlace { keeps_seed: false }),
         Rejoin::Rebuild => Some(RoleChange::Rebuild {
-            diverged: Box::new(diverged_config(&current.config, &diverged_name)),
-            common_seq,
+            diverged: Box::new(diverged_config(&current.config, &diverged_name(name, local.epoch))),
+            common_seq: rejoined.common_seq,
         }),
     };
-    let diverged_stream = if diverged_messages > 0 { diverged_name } else { String::new() };
-    let rejoined = Rejoined { changed: change.is_some(), common_seq, diverged_messages, diverged_stream };
     if let Some(change) = change {
         let config = origin.origin_config.ok_or_else(ApiError::not_available)?;
         let mut config = refreshed_config(&current.config, &config, &from);
@@ -74,10 +57,63 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     Ok(cx.request.endpoint.success(&rejoined))
 }
 
+/// The state and the configuration of a stream in another site.
+pub(super) async fn origin(cx: &Context<'_>, site: &str, name: &str) -> Result<Replication, ApiError> {
+    let with_config = InfoRequest { config: true, ..InfoRequest::default() };
+    request_at(&cx.jetstream.server, (site, cx.account), (Endpoint::SiteInfo, name), &with_config).await
+}
+
+/// From then on the stream's messages do not change.
+pub(super) async fn fence(
+    cx: &Context<'_>,
+    local: &Replication,
+    site: &str,
+    epoch: u64,
+) -> Result<Replication, ApiError> {
+    let identity = local.lineage.as_ref().map(|lineage| lineage.identity.clone()).unwrap_or_default();
+    let fence = FenceRequest { site: site.to_owned(), identity, epoch, planned: true };
+    cx.jetstream.local_api.request(cx.account, (Endpoint::SiteFence, &local.stream), &fence).await
+}
+
+/// What the rejoin of a stream has to do, and its result.
+pub(super) async fn compare(
+    cx: &Context<'_>,
+    local: &Replication,
+    origin: &Replication,
+    from: &str,
+) -> Result<(Rejoin, Rejoined), ApiError> {
+    let (rejoin, mut common_seq) = plan(local, origin, from)?;
+    if rejoin != Rejoin::Rebuild {
+        return Ok((rejoin, Rejoined { changed: rejoin != Rejoin::Done, common_seq, ..Rejoined::default() }));
+    }
+    let follows = local.role == Role::Standby && local.site == from;
+    if follows && differs_by(cx, &local.stream, from, common_seq).await? {
+        // Where the histories part is unknown.
+        common_seq = 0;
+    }
+    let after = InfoRequest { after_seq: common_seq, ..InfoRequest::default() };
+    let counted: Replication =
+        cx.jetstream.local_api.request(cx.account, (Endpoint::SiteInfo, &local.stream), &after).await?;
+    Ok((rejoin, diverged(local, common_seq, counted.messages_after)))
+}
+
+/// The result for a stream that is set aside.
+pub(super) fn diverged(local: &Replication, common_seq: u64, messages: u64) -> Rejoined {
+    let diverged_stream =
+        if messages > 0 { diverged_name(&local.stream, local.epoch) } else { String::new() };
+    Rejoined {
+        changed: true,
+        common_seq,
+        diverged_messages: messages,
+        diverged_stream,
+        ..Rejoined::default()
+    }
+}
+
 /// Whether the two sites differ at or shortly before `common_seq`. A recovery commits the whole log of its survivor, and that
 /// may be a deposed leader whose last entries the lost servers had replaced. The new epoch then begins too late.
-async fn differs_by(cx: &Context<'_>, site: &str, common_seq: u64) -> Result<bool, ApiError> {
-    let get = (Endpoint::MessageGet, cx.request.stream);
+async fn differs_by(cx: &Context<'_>, name: &str, site: &str, common_seq: u64) -> Result<bool, ApiError> {
+    let get = (Endpoint::MessageGet, name);
     let time_of = |response: Result<MessageFound, ApiError>| match response {
         Ok(response) => Ok(Some(response.message.time)),
         Err(error) if error.err_code == code::NO_MESSAGE_FOUND => Ok(None),
@@ -95,7 +131,11 @@ async fn differs_by(cx: &Context<'_>, site: &str, common_seq: u64) -> Result<boo
     Ok(false)
 }
 
-fn log(name: &str, site: &str, Rejoined { common_seq, diverged_messages, diverged_stream, .. }: &Rejoined) {
+pub(super) fn log(
+    name: &str,
+    site: &str,
+    Rejoined { common_seq, diverged_messages, diverged_stream, .. }: &Rejoined,
+) {
     if *diverged_messages == 0 {
         return tracing::info!("stream '{name}' is now a standby of site {site}");
     }

@@ -5,8 +5,9 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use levee_protocol::api::site::{ProtectRule, Replication, Role, STATUS_PAGE, SiteStatus, StatusRequest};
 use levee_protocol::api::stream_check::REPLICAS_MAX;
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
+use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::MetaCommand;
+use levee_protocol::command::meta::StreamAssignment;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{body, require_link};
@@ -28,7 +29,7 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
             ..SiteStatus::default()
         };
         let page = meta.streams(cx.account).skip(offset).take(STATUS_PAGE);
-        (status, page.map(|stream| configured(&stream.config)).collect::<Vec<_>>())
+        (status, page.map(configured).collect::<Vec<_>>())
     });
     let streams = join_all(page.into_iter().map(|stream| reported(cx, stream)));
     let (links, streams) = join(cx.jetstream.server.links().cluster_status(), streams).await;
@@ -37,16 +38,20 @@ pub(super) async fn status(cx: &Context<'_>) -> ApiResult {
     Ok(cx.request.endpoint.success(&SiteStatus { links, streams, unprotected, ..status }))
 }
 
-/// What a stream's configuration says of its role.
-fn configured(config: &StreamConfig) -> Replication {
+/// What meta says of a stream's role.
+fn configured(stream: &StreamAssignment) -> Replication {
+    let config = &stream.config;
     let role = match &config.mirror {
         Some(_) if config.standby_of().is_some() => Role::Standby,
         Some(_) => Role::Mirror,
+        None if stream.fenced_by.is_some() => Role::Fenced,
         None => Role::Origin,
     };
-    let site = config.mirror.as_ref().and_then(|mirror| mirror.site()).unwrap_or_default().to_owned();
+    let followed = config.mirror.as_ref().and_then(|mirror| mirror.site());
+    let site = followed.or(stream.fenced_by.as_deref()).unwrap_or_default().to_owned();
     Replication {
         stream: config.name.clone(),
+        partition_of: stream.partition().map(|own| own.stream.to_owned()).unwrap_or_default(),
         role,
         site,
         origin_loss: config.origin_loss(),
@@ -57,7 +62,11 @@ fn configured(config: &StreamConfig) -> Replication {
 async fn reported(cx: &Context<'_>, configured: Replication) -> Replication {
     let info = cx.jetstream.local_api.request(cx.account, (Endpoint::SiteInfo, &configured.stream), &());
     match tokio::time::timeout(STREAM_TIMEOUT, info).await {
-        Ok(Ok(replication)) => Replication { origin_loss: configured.origin_loss, ..replication },
+        Ok(Ok(replication)) => Replication {
+            origin_loss: configured.origin_loss,
+            partition_of: configured.partition_of,
+            ..replication
+        },
         Ok(Err(error)) => Replication { error: error.description, ..configured },
         Err(_) => Replication { error: "the stream has no leader".to_owned(), ..configured },
     }

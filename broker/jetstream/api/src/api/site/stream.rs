@@ -1,13 +1,14 @@
 //! The site endpoints that a stream's leader answers.
 
 use levee_copies::replication::{self, RoleTasks, fencing, import};
-use levee_protocol::api::ApiError;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, LeaderNotice};
+use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
 use levee_replica::stream::LeaderHandle;
 use levee_replica::stream::ingest::drain;
 use levee_runtime::blocking::run_blocking;
+use serde::de::IgnoredAny;
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{body, require_link};
@@ -23,11 +24,22 @@ pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {
     let fenced = fencing::accept(&cx.jetstream.server, &led.replica, request).await;
     drained.finish().await;
     fenced?;
+    if led.replica.assignment().shares_role() && led.replica.read(|machine, _| machine.fenced_by().is_some())
+    {
+        // The stream must not grow after the response, because a switchover relies on its count.
+        let endpoint = (Endpoint::SiteRefresh, cx.request.stream);
+        cx.jetstream.local_api.request::<IgnoredAny>(cx.account, endpoint, &()).await?;
+    }
     respond(cx, &led, &InfoRequest::default())
 }
 
 pub(super) async fn reclaim(cx: &Context<'_>) -> ApiResult {
     let led = cx.local_leader()?;
+    if led.replica.assignment().shares_role() {
+        return Err(ApiError::replication_refused(
+            "all partitions of a stream have the same role; promote the stream",
+        ));
+    }
     if led.replica.read(|machine, _| machine.fenced_by().is_some()) {
         let (now, command) = (led.replica.now(cx.jetstream.server.clock()), SiteCommand::Reclaim(true));
         led.replica

@@ -81,7 +81,7 @@ impl StreamMachine {
 
     /// Changes the role as a new configuration implies, before that is in force.
     pub(in crate::stream) fn change_role(&mut self, new: &StreamConfig) {
-        let Some(old) = self.config().cloned() else { return };
+        let Some(mut old) = self.config().cloned() else { return };
         let becomes_standby = new.standby_of().is_some();
         let becomes_partition = new.partition().is_some_and(|partition| partition.stream == old.name);
         if old.name != new.name && !becomes_partition {
@@ -89,6 +89,10 @@ impl StreamMachine {
         }
         match self.role() {
             Role::Fenced if becomes_standby => {
+                // The old configuration stands in for the origin's until that arrives. A higher count would look like a growth.
+                if self.level >= FeatureLevel::V4 && old.partition().is_some() {
+                    old.set_partition_count(new.partition_count());
+                }
                 let (lineage, erasures) = (Some(self.lineage()), self.site.state.erasures.clone());
                 *self.site.edit() = SiteState {
                     lineage,
