@@ -20,7 +20,8 @@ use crate::site::check::{Failover, Findings};
 use crate::site::graph::{Graph, MQTT_PREFIX};
 use crate::site::loss::AcknowledgedLoss;
 use crate::site::{
-    CONCURRENCY, is_other_stream, is_same_stream, is_standby_of, outranks, resources, site_name, stream_name,
+    CONCURRENCY, is_other_stream, is_same_stream, is_standby_of, outranks, partitions, resources, site_name,
+    stream_name,
 };
 
 #[derive(Debug, clap::Args)]
@@ -91,16 +92,29 @@ impl Drill {
             report.notes.push(accounts::note(account, &note));
             report.is_reachable = false;
         }
-        let evidence = Evidence::gather(here, from, there.ok(), |name| self.selects(name)).await?;
-        let names: BTreeSet<&str> = evidence.names().filter(|name| self.selects(name)).collect();
+        let there = there.ok();
+        let sites: Vec<&Snapshot> = std::iter::once(here).chain(&there).collect();
+        let named = partitions::expand(self.streams.iter().map(String::as_str), &sites);
+        let named: BTreeSet<String> =
+            named.into_iter().map(str::to_owned).chain(self.streams.clone()).collect();
+        let selects = |name: &str| named.is_empty() || named.contains(name);
+        let evidence = Evidence::gather(here, from, there, selects).await?;
+        let names: BTreeSet<&str> = evidence.names().filter(|name| selects(name)).collect();
         for name in &self.streams {
             ensure!(
-                names.contains(name.as_str()) || !report.is_reachable,
+                partitions::covers(&names, name) || !report.is_reachable,
                 "{from} is not the origin of a stream {name}"
             );
         }
         let rows = futures::stream::iter(names).map(|name| evidence.row(name)).buffered(CONCURRENCY);
-        report.streams.extend(InAccount::all(account, rows.collect::<Vec<_>>().await));
+        let whole = |row: &StreamRow| {
+            std::iter::once(here).chain(&evidence.there).find_map(|site| site.partition_of(&row.stream))
+        };
+        let mut rows = partitions::fold(rows.collect().await, whole, |name, rows| {
+            vec![StreamRow::of_partitions(name, rows)]
+        });
+        rows.sort_by(|one, other| one.stream.cmp(&other.stream));
+        report.streams.extend(InAccount::all(account, rows));
         report.conflicts.extend(InAccount::all(account, evidence.findings.all().cloned()));
         // A consumer's warning is in its row.
         let warnings =
@@ -110,14 +124,10 @@ impl Drill {
         report.notes.extend(
             warnings.chain(evidence.findings.notes.clone()).map(|note| accounts::note(account, &note)),
         );
-        let resources = resources.of_streams(|stream| self.selects(stream));
+        let resources = resources.of_streams(selects);
         report.notes.extend(resources.trigger_warnings(&here.api).await);
         report.add_resources(account, resources);
         Ok(report)
-    }
-
-    fn selects(&self, name: &str) -> bool {
-        self.streams.is_empty() || self.streams.iter().any(|named| named == name)
     }
 
     async fn read_other_site(&self, here: &Snapshot) -> Result<Snapshot> {

@@ -151,8 +151,8 @@ impl Graph {
 }
 
 /// Groups streams by their depths, upstream first.
-pub(super) fn waves<T>(streams: impl IntoIterator<Item = T>, depth: impl Fn(&T) -> usize) -> Vec<Vec<T>> {
-    let mut waves: BTreeMap<usize, Vec<T>> = BTreeMap::new();
+pub(super) fn waves<T, D: Ord>(streams: impl IntoIterator<Item = T>, depth: impl Fn(&T) -> D) -> Vec<Vec<T>> {
+    let mut waves: BTreeMap<D, Vec<T>> = BTreeMap::new();
     for stream in streams {
         waves.entry(depth(&stream)).or_default().push(stream);
     }

@@ -12,7 +12,7 @@ pub(super) fn lag(copy: &Replication, lag: Option<&Lag>) -> String {
 }
 
 /// Whether messages that the origin has acknowledged are missing from a standby. The names are those of the JSON output.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize)]
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum AcknowledgedLoss {
     /// The origin is fenced and has sent everything.

@@ -10,6 +10,7 @@ mod check;
 mod drill;
 mod graph;
 mod loss;
+mod partitions;
 mod promote;
 mod protect;
 mod rejoin;
@@ -73,7 +74,7 @@ pub(crate) struct Options {
     /// The other site.
     #[arg(long, value_name = "SITE", value_parser = site_name)]
     from: String,
-    /// A stream to act on; may be repeated. A bucket is the stream KV_<bucket>, an object store OBJ_<store>.
+    /// A stream to act on, with all its partitions; may be repeated. A bucket is the stream KV_<bucket>, an object store OBJ_<store>.
     #[arg(long = "stream", value_name = "NAME", value_parser = stream_name, group = "selection")]
     streams: Vec<String>,
     /// Act on all streams of the account that the command applies to.
@@ -106,15 +107,21 @@ impl Options {
             Accounts::connect(&self.connection, self.all_accounts, Some(&self.from)).await?;
         let mut report = Report::new(snapshots[0].name(), self);
         report.notes = notes;
+        snapshots.iter().for_each(|here| report.learn_partitions(here));
         Ok((snapshots, report))
     }
 
-    /// The names given with `--stream`, or with `--all` the names of `candidates`; sorted and distinct.
-    fn select<'a>(&'a self, candidates: impl Iterator<Item = &'a Replication>) -> BTreeSet<&'a str> {
+    /// The names given with `--stream`, or with `--all` the names of `candidates`; sorted and distinct. A partitioned stream is
+    /// selected with all the partitions that it has in `sites`.
+    fn select<'a>(
+        &'a self,
+        candidates: impl Iterator<Item = &'a Replication>,
+        sites: &[&'a Snapshot],
+    ) -> BTreeSet<&'a str> {
         if self.selects_all() {
-            candidates.map(|stream| stream.stream.as_str()).collect()
+            partitions::expand(candidates.map(|stream| stream.stream.as_str()), sites)
         } else {
-            self.streams.iter().map(String::as_str).collect()
+            partitions::expand(self.streams.iter().map(String::as_str), sites)
         }
     }
 

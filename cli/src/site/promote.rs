@@ -15,7 +15,7 @@ use crate::site::check::{self, Findings};
 use crate::site::graph::{self, Graph};
 use crate::site::loss::{self, AcknowledgedLoss};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, accounts, has_moved, is_same_stream, is_standby_of, resources};
+use crate::site::{Options, accounts, has_moved, is_same_stream, is_standby_of, partitions, resources};
 use crate::{progress, table};
 
 #[derive(Debug, clap::Args)]
@@ -60,8 +60,10 @@ impl Promote {
         let plans = futures::stream::iter(&sites).map(|here| self.plan(here, include_deleted));
         let plans: Vec<Plan<'_>> = plans.buffered(accounts::CONCURRENCY).collect().await;
         let (site, text) = (sites[0].name(), describe(&plans, from));
-        let mut standbys = Vec::new();
+        let (mut standbys, mut count) = (Vec::new(), 0);
         for plan in plans {
+            count +=
+                plan.here.count_streams(plan.standbys.iter().map(|standby| standby.state.stream.as_str()));
             standbys.extend(plan.standbys);
             report.absorb(plan.here.account(), Ok(plan.report))?;
         }
@@ -71,15 +73,14 @@ impl Promote {
             return report.finish(options);
         }
 
-        options.confirm(
-            &text,
-            &format!("Promote {} in {site}?", table::count(standbys.len() as u64, "stream")),
-        )?;
+        options.confirm(&text, &format!("Promote {} in {site}?", table::count(count as u64, "stream")))?;
         let is_zero_loss =
             standbys.iter().any(|standby| standby.loss == AcknowledgedLoss::NoneInZeroLossMode);
         let mut promoted = Vec::new();
         // Downstream first, so that what a stream republishes finds its destination.
-        for wave in graph::waves(standbys, |standby| standby.depth).into_iter().rev() {
+        let order =
+            |standby: &Standby<'_>| (standby.depth, !standby.here.is_later_partition(&standby.state.stream));
+        for wave in graph::waves(standbys, order).into_iter().rev() {
             for (row, result) in
                 options.for_each("Promoting", wave, async |standby| promote(&standby, options).await).await
             {
@@ -158,6 +159,8 @@ impl Promote {
             refusal.is_none()
         });
 
+        hold_partitions(here, &mut selected, &mut report);
+
         let moving: BTreeSet<&str> = selected.iter().map(|stream| stream.stream.as_str()).collect();
         let cuts = graph.cuts(&moving, |_| true);
         report.note(
@@ -165,7 +168,10 @@ impl Promote {
             cuts.iter().map(|cut| format!("Warning: {}, and {} is not promoted.", cut.edge, cut.staying)),
         );
         report.add_findings(here.account(), &findings);
-        report.add_resources(here.account(), resources.of_streams(|stream| moving.contains(stream)));
+        report.add_resources(
+            here.account(),
+            resources.of_streams(|stream| partitions::covers(&moving, stream)),
+        );
         let depths = graph.depths(&moving);
         let standby = |state: &'a Replication| {
             let name = state.stream.as_str();
@@ -185,11 +191,15 @@ impl Promote {
         report: &mut Report,
     ) -> Vec<&'a Replication> {
         let (options, from) = (&self.options, self.options.from.as_str());
-        let was_promoted = |stream: &Replication| stream.role == Role::Origin && has_moved(stream);
+        // A partition that was added since then has never moved itself.
+        let was_promoted = |stream: &Replication| {
+            let mut partitions = here.partitions(here.whole_name(&stream.stream));
+            stream.role == Role::Origin
+                && (has_moved(stream) || partitions.any(|one| has_moved(one) || follows(one, from)))
+        };
         let mut selected = Vec::new();
-        for name in options
-            .select(here.streams.values().filter(|stream| follows(stream, from) || was_promoted(stream)))
-        {
+        let candidates = here.streams.values().filter(|stream| follows(stream, from) || was_promoted(stream));
+        for name in options.select(candidates, &[here]) {
             let failed = |reason: &str| Row::new(name, Outcome::Failed, reason);
             report.streams.push(match here.streams.get(name) {
                 Some(stream) if follows(stream, from) => match stream.origin_loss {
@@ -212,6 +222,19 @@ impl Promote {
             });
         }
         selected
+    }
+}
+
+/// Leaves out the streams of which a partition has failed, because promoting any other would promote that one too.
+fn hold_partitions(here: &Snapshot, selected: &mut Vec<&Replication>, report: &mut Report) {
+    let failed = report.streams.iter().filter(|row| row.result == Outcome::Failed);
+    let held: BTreeSet<&str> = failed.filter_map(|row| here.partition_of(&row.stream)).collect();
+    for stream in selected.extract_if(.., |stream| held.contains(stream.partition_of.as_str())) {
+        report.streams.push(Row::new(
+            &stream.stream,
+            Outcome::Skipped,
+            "the partitions are promoted together",
+        ));
     }
 }
 
@@ -294,7 +317,12 @@ async fn promote(standby: &Standby<'_>, options: &Options) -> (Row, Option<Promo
         let request = PromoteRequest { from: options.from.clone(), planned: false };
         match here.api.call(call::site_promote(name, &request)).await {
             Ok(promoted) => {
-                let mode = if promoted.left_zero_loss_mode { "; zero-loss mode is off" } else { "" };
+                let was_zero_loss = standby.loss == AcknowledgedLoss::NoneInZeroLossMode;
+                let mode = if promoted.left_zero_loss_mode || was_zero_loss {
+                    "; zero-loss mode is off"
+                } else {
+                    ""
+                };
                 let row = Row::new(name, Outcome::Done, format!("accepts writes{mode}"));
                 (row.with_state(&promoted.replication), Some(promoted))
             }

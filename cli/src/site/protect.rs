@@ -13,7 +13,9 @@ use crate::api_error;
 use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings, resource_blockers};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, accounts, catch_up, is_other_stream, is_same_stream, outranks, resources};
+use crate::site::{
+    Options, accounts, catch_up, is_other_stream, is_same_stream, outranks, partitions, resources,
+};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Protect {
@@ -54,6 +56,7 @@ impl Protect {
         }
 
         let there = here.of_remote(from).await?;
+        report.learn_partitions(&there);
         let replaced = if options.selects_all() {
             resources::replace_mqtt_streams(&here.api, from, options.dry_run).await
         } else {
@@ -61,7 +64,7 @@ impl Protect {
         };
         let mut missing = Vec::new();
         let mut standbys = Vec::new();
-        let names = options.select(there.streams.values());
+        let names = options.select(there.streams.values(), &[&there]);
         for &name in &names {
             let Some(origin) = there.streams.get(name) else {
                 report.streams.push(Row::new(name, Outcome::Failed, format!("{from} has no such stream")));
@@ -90,7 +93,8 @@ impl Protect {
             report.streams.extend(catch_up::wait_for_all(&here.api, standbys, &there, options).await);
         }
         self.check(here, &there, &mut report).await?;
-        let resources = resources::check(&here.api, from).await.of_streams(|stream| names.contains(stream));
+        let resources =
+            resources::check(&here.api, from).await.of_streams(|stream| partitions::covers(&names, stream));
         if !self.no_wait {
             report.fail_where(|stream| resource_blockers(&resources, stream));
         }

@@ -1,15 +1,17 @@
 //! `levee site rejoin`: turns the former origins here into standbys of the site that took over.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Result, ensure};
 use futures::StreamExt as _;
 use levee_protocol::api::call;
-use levee_protocol::api::site::{RejoinRequest, Replication, Role};
+use levee_protocol::api::site::{RejoinRequest, Rejoined, Replication, Role};
 
 use crate::site::api::Snapshot;
 use crate::site::check::resource_blockers;
 use crate::site::protect::{create_standby, has_rule, reverse_rule};
 use crate::site::report::{Outcome, Report, Row};
-use crate::site::{Options, accounts, catch_up, is_same_stream, outranks, resources};
+use crate::site::{Options, accounts, catch_up, is_same_stream, outranks, partitions, resources};
 use crate::table;
 
 #[derive(Debug, clap::Args)]
@@ -59,12 +61,19 @@ impl Rejoin {
         let fenced =
             here.streams.values().filter(|stream| stream.role == Role::Fenced && stream.site == from);
         let origins = there.streams.values().filter(|stream| stream.role != Role::Standby);
-        let names = options.select(fenced.chain(origins));
+        let names = options.select(fenced.chain(origins), &[here, &there]);
 
         let mut report = Report::new(here.name(), options);
-        let (mut work, mut standbys) = (Vec::new(), Vec::new());
-        for &name in &names {
-            match step(here.streams.get(name), there.streams.get(name), from) {
+        report.learn_partitions(&there);
+        let step_of = |name: &str| step(here.streams.get(name), there.streams.get(name), from);
+        // If one partition rejoins, the server decides about all, including those that only one site has.
+        let rejoining = names.iter().filter(|name| here.shares_roles() && step_of(name) == Step::Rejoin);
+        let wholes: BTreeSet<&str> = rejoining.filter_map(|name| here.partition_of(name)).collect();
+        let covered = partitions::expand(wholes.iter().copied(), &[here, &there]);
+        let mut work: Vec<_> = wholes.into_iter().map(|whole| (whole, Step::Rejoin)).collect();
+        let mut standbys = Vec::new();
+        for &name in names.difference(&covered) {
+            match step_of(name) {
                 Step::NotApplicable(reason) => {
                     report.streams.push(Row::not_applicable(name, reason, options))
                 }
@@ -75,11 +84,12 @@ impl Rejoin {
 
         let apply = async |(name, step): (&str, Step), dry_run| match step {
             Step::Protect => create_standby(here, &there, name, None, dry_run, options).await,
-            _ => rejoin(here, name, from, dry_run).await,
+            _ => rejoin(here, &there, name, dry_run).await,
         };
         let mut planned =
             options.for_each("Comparing", work.clone(), async |stream| apply(stream, true).await).await;
         standbys.extend(planned.extract_if(.., |row| row.result == Outcome::Unchanged));
+        standbys = standbys.into_iter().flat_map(Row::unfolded).collect();
         report.note(here.account(), standbys.iter().flat_map(|row| earlier_divergence(here, &row.stream)));
         report.streams.extend(planned.extract_if(.., |row| row.result != Outcome::Planned));
         if options.dry_run {
@@ -101,14 +111,16 @@ impl Rejoin {
             }));
         }
 
+        standbys = standbys.into_iter().flat_map(Row::unfolded).collect();
         if !self.no_wait && !options.dry_run {
             standbys = catch_up::wait_for_all(&here.api, standbys, &there, options).await;
         }
         report.streams.extend(standbys);
         if !options.dry_run {
             // A conflict is a change that was made here and never reached the other site.
-            let resources =
-                resources::check(&here.api, from).await.of_streams(|stream| names.contains(stream));
+            let resources = resources::check(&here.api, from)
+                .await
+                .of_streams(|stream| partitions::covers(&names, stream));
             if !self.no_wait {
                 report.fail_where(|stream| resource_blockers(&resources, stream));
             }
@@ -161,15 +173,28 @@ fn earlier_divergence(here: &Snapshot, name: &str) -> Vec<String> {
         .collect()
 }
 
-async fn rejoin(here: &Snapshot, name: &str, from: &str, dry_run: bool) -> Row {
-    let request = RejoinRequest { from: from.to_owned(), dry_run };
-    let rejoined = match here.api.call(call::site_rejoin(name, &request)).await {
-        Ok(rejoined) => rejoined,
-        Err(error) => return Row::failed(name, &error),
-    };
+async fn rejoin(here: &Snapshot, there: &Snapshot, name: &str, dry_run: bool) -> Row {
+    let request = RejoinRequest { from: there.name().to_owned(), dry_run };
+    match here.api.call(call::site_rejoin(name, &request)).await {
+        Ok(rejoined) if rejoined.partitions.is_empty() => row(name, &rejoined, there, dry_run),
+        Ok(Rejoined { partitions, .. }) => {
+            let rows = partitions.iter().map(|(name, rejoined)| row(name, rejoined, there, dry_run));
+            Row::of_partitions(name, rows.collect())
+        }
+        Err(error) => Row::failed(name, &error),
+    }
+}
+
+fn row(name: &str, rejoined: &Rejoined, there: &Snapshot, dry_run: bool) -> Row {
+    let from = there.name();
     if !rejoined.changed {
         return Row::new(name, Outcome::Unchanged, format!("standby of {from}"));
     }
+    let role = if there.streams.contains_key(name) {
+        format!("standby of {from}")
+    } else {
+        format!("{from} lacks it")
+    };
     let diverged = match rejoined.diverged_messages {
         0 => "nothing diverged".to_owned(),
         messages => {
@@ -177,7 +202,7 @@ async fn rejoin(here: &Snapshot, name: &str, from: &str, dry_run: bool) -> Row {
         }
     };
     let outcome = if dry_run { Outcome::Planned } else { Outcome::Done };
-    Row::new(name, outcome, format!("standby of {from}; {diverged}")).with_divergence(&rejoined)
+    Row::new(name, outcome, format!("{role}; {diverged}")).with_divergence(rejoined)
 }
 
 #[cfg(test)]

@@ -1,17 +1,19 @@
 //! The result of a command: one row for each stream, and notes on what to do next.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 use levee_protocol::api::site::resources::ResourceStatus;
 use levee_protocol::api::site::{Conflict, Lag, Rejoined, Replication};
 use serde::Serialize;
 
-use crate::site::Options;
 use crate::site::accounts::{self, InAccount};
+use crate::site::api::Snapshot;
 use crate::site::check::Findings;
 use crate::site::loss::AcknowledgedLoss;
 use crate::site::resources::Resources;
+use crate::site::{Options, partitions};
 use crate::table;
 
 /// In place of a stream's name, in a row that concerns a whole account.
@@ -29,6 +31,19 @@ pub(super) enum Outcome {
     /// `--all` does not apply to it.
     Skipped,
     Failed,
+}
+
+impl Outcome {
+    /// The outcome of a partitioned stream is the highest of its partitions'.
+    const fn rank(self) -> u8 {
+        match self {
+            Self::Skipped => 0,
+            Self::Unchanged => 1,
+            Self::Planned => 2,
+            Self::Done => 3,
+            Self::Failed => 4,
+        }
+    }
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -57,6 +72,9 @@ pub(super) struct Row {
     common_seq: Option<u64>,
     #[serde(skip_serializing_if = "String::is_empty")]
     diverged_stream: String,
+    /// The rows that this one sums up, if the stream is partitioned.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    partitions: Vec<Self>,
 }
 
 impl Row {
@@ -74,7 +92,30 @@ impl Row {
             diverged_messages: None,
             common_seq: None,
             diverged_stream: String::new(),
+            partitions: Vec::new(),
         }
+    }
+
+    /// The row of a partitioned stream.
+    pub(super) fn of_partitions(stream: &str, mut rows: Vec<Self>) -> Self {
+        rows.sort_by_key(|row| (Reverse(row.result.rank()), row.stream.len(), row.stream.clone()));
+        let result = rows.first().map_or(Outcome::Unchanged, |row| row.result);
+        let detail = partitions::details(rows.iter().map(|row| (row.stream.as_str(), row.detail.as_str())));
+        let sum = |of: fn(&Self) -> Option<u64>| rows.iter().filter_map(of).reduce(u64::saturating_add);
+        let (last_seq, diverged_messages) = (sum(|row| row.last_seq), sum(|row| row.diverged_messages));
+        Self {
+            epoch: rows.iter().filter_map(|row| row.epoch).max(),
+            last_seq,
+            diverged_messages,
+            acknowledged_loss: rows.iter().filter_map(|row| row.acknowledged_loss).max(),
+            partitions: rows,
+            ..Self::new(stream, result, detail)
+        }
+    }
+
+    /// The rows of its partitions, or else itself.
+    pub(super) fn unfolded(self) -> Vec<Self> {
+        if self.partitions.is_empty() { vec![self] } else { self.partitions }
     }
 
     pub(super) fn failed(stream: &str, error: &anyhow::Error) -> Self {
@@ -111,7 +152,8 @@ impl Row {
 
     /// The row of a plan that was carried out.
     pub(super) fn carried_out(self) -> Self {
-        Self { result: Outcome::Done, ..self }
+        let result = if self.result == Outcome::Planned { Outcome::Done } else { self.result };
+        Self { result, partitions: self.partitions.into_iter().map(Self::carried_out).collect(), ..self }
     }
 
     /// A later step failed. The row keeps what was done before it.
@@ -133,6 +175,9 @@ pub(super) struct Report {
     conflicts: Vec<InAccount<Conflict>>,
     resources: Vec<InAccount<ResourceStatus>>,
     pub(super) notes: Vec<String>,
+    /// By account and partition, the name of its stream.
+    #[serde(skip)]
+    wholes: BTreeMap<(String, String), String>,
 }
 
 impl Report {
@@ -146,6 +191,15 @@ impl Report {
             conflicts: Vec::new(),
             resources: Vec::new(),
             notes: Vec::new(),
+            wholes: BTreeMap::new(),
+        }
+    }
+
+    /// Has the partitions of a site's streams reported together.
+    pub(super) fn learn_partitions(&mut self, site: &Snapshot) {
+        for stream in site.streams.values().filter(|stream| !stream.partition_of.is_empty()) {
+            self.wholes
+                .insert((site.account().to_owned(), stream.stream.clone()), stream.partition_of.clone());
         }
     }
 
@@ -167,6 +221,7 @@ impl Report {
         self.conflicts.extend(other.conflicts);
         self.resources.extend(other.resources);
         self.notes.extend(other.notes);
+        self.wholes.extend(other.wholes);
     }
 
     /// Adds notes that concern one account.
@@ -214,6 +269,11 @@ impl Report {
 
     /// Prints the report, and fails if a stream did.
     pub(super) fn finish(mut self, options: &Options) -> Result<()> {
+        let whole = |row: &Row| Some((row.account.clone(), self.wholes.get(&row.key())?.clone()));
+        let merge = |(account, stream): (String, String), rows| {
+            vec![Row::of_partitions(&stream, rows).in_account(&account)]
+        };
+        self.streams = partitions::fold(std::mem::take(&mut self.streams), whole, merge);
         self.streams.sort_by_cached_key(Row::key);
         let mut seen = BTreeSet::new();
         self.notes.retain(|note| seen.insert(note.clone()));

@@ -1,6 +1,6 @@
 //! `levee site status`: the links of a site, and its replicated streams.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Result, ensure};
 use futures::StreamExt as _;
@@ -17,7 +17,7 @@ use crate::site::api::Snapshot;
 use crate::site::check::{self, Findings};
 use crate::site::graph::MQTT_PREFIX;
 use crate::site::resources::{self, Resources};
-use crate::site::{has_moved, loss, stream_name};
+use crate::site::{has_moved, loss, partitions, stream_name};
 use crate::table::{self, NONE};
 
 #[derive(Debug, clap::Args)]
@@ -59,6 +59,9 @@ struct Summary {
     /// The same resources as text.
     #[serde(skip)]
     resource_tables: Vec<String>,
+    /// How many streams are not shown.
+    #[serde(skip)]
+    hidden: usize,
 }
 
 impl Status {
@@ -67,7 +70,9 @@ impl Status {
             Accounts::connect(&self.connection, self.all_accounts, None).await?;
         let SiteStatus { site, servers, links, .. } = snapshots[0].status.clone();
         for name in &self.streams {
-            ensure!(snapshots[0].streams.contains_key(name), "there is no stream {name}");
+            let exists =
+                snapshots[0].streams.contains_key(name) || snapshots[0].partitions(name).next().is_some();
+            ensure!(exists, "there is no stream {name}");
         }
         let mut summary = Summary { site, servers, links, notes, ..Summary::default() };
         let parts = futures::stream::iter(&snapshots).map(|here| self.of_account(here));
@@ -78,23 +83,27 @@ impl Status {
             table::print(&(serde_json::to_string_pretty(&summary)? + "\n"));
             return Ok(());
         }
-        let hidden =
-            if self.streams.is_empty() { summary.total.saturating_sub(summary.streams.len()) } else { 0 };
-        table::print(&text(&summary, hidden));
+        table::print(&text(&summary, &self.streams));
         Ok(())
     }
 
     async fn of_account(&self, here: &Snapshot) -> Summary {
         let account = here.account();
-        let is_named = |name: &str| self.streams.is_empty() || self.streams.iter().any(|named| named == name);
-        let is_shown = |stream: &&Replication| {
-            is_named(&stream.stream) && (self.all || !self.streams.is_empty() || is_replicated(stream))
-        };
-        let shown: Vec<&Replication> = here.streams.values().filter(is_shown).collect();
+        let mut named: BTreeSet<&str> = self.streams.iter().map(String::as_str).collect();
+        named.extend(
+            self.streams.iter().flat_map(|name| here.partitions(name)).map(|one| one.stream.as_str()),
+        );
+        let is_named = |name: &str| self.streams.is_empty() || named.contains(name);
+        let is_chosen = |stream: &&Replication| self.all || is_replicated(stream);
+        let chosen = here.streams.values().filter(is_chosen).map(|stream| stream.stream.as_str());
+        let names = if self.streams.is_empty() { partitions::expand(chosen, &[here]) } else { named.clone() };
+        let shown: Vec<&Replication> = names.iter().filter_map(|name| here.streams.get(*name)).collect();
+        let hidden = here.streams.keys().map(String::as_str).filter(|name| !names.contains(name));
         let unprotected = here.status.unprotected.iter().filter(|stream| is_named(&stream.stream));
         let mut summary = Summary {
             protects: InAccount::all(account, here.status.protects.clone()).collect(),
             total: here.status.total,
+            hidden: if self.streams.is_empty() { here.count_streams(hidden) } else { 0 },
             streams: InAccount::all(account, shown.iter().copied().cloned()).collect(),
             unprotected: InAccount::all(account, unprotected.cloned()).collect(),
             ..Summary::default()
@@ -149,6 +158,7 @@ impl Summary {
     fn append(&mut self, other: Self) {
         self.protects.extend(other.protects);
         self.total += other.total;
+        self.hidden += other.hidden;
         self.streams.extend(other.streams);
         self.unprotected.extend(other.unprotected);
         self.conflicts.extend(other.conflicts);
@@ -167,7 +177,24 @@ fn is_replicated(stream: &Replication) -> bool {
         || !(stream.sync_site.is_empty() && stream.error.is_empty())
 }
 
-fn text(status: &Summary, hidden: usize) -> String {
+/// One entry for each partitioned stream whose partitions are alike, unless one of those is named.
+fn folded(streams: &[InAccount<Replication>], named: &[String]) -> Vec<InAccount<Replication>> {
+    let whole = |InAccount { account, item }: &InAccount<Replication>| {
+        let is_folded = !item.partition_of.is_empty() && !named.contains(&item.stream);
+        is_folded.then(|| (account.clone(), item.partition_of.clone()))
+    };
+    let merge = |(account, _): (String, String), all: Vec<InAccount<Replication>>| match partitions::merged(
+        all.iter().map(|one| &one.item),
+    ) {
+        Some(item) => vec![InAccount { account, item }],
+        None => all,
+    };
+    let mut folded = partitions::fold(streams.to_vec(), whole, merge);
+    folded.sort_by(|one, other| (&one.account, &one.item.stream).cmp(&(&other.account, &other.item.stream)));
+    folded
+}
+
+fn text(status: &Summary, named: &[String]) -> String {
     let name = if status.site.is_empty() { "without a JetStream domain" } else { &status.site };
     let mut parts = vec![format!("Site {}\n", table::printable(name))];
     parts.push(if status.links.is_empty() {
@@ -181,7 +208,7 @@ fn text(status: &Summary, hidden: usize) -> String {
     if !status.streams.is_empty() {
         let header =
             ["ACCOUNT", "STREAM", "ROLE", "EPOCH", "LAST SEQ", "PEER", "LAG", "LAST CONTACT", "NOTE"];
-        parts.push(table::render(header, status.streams.iter().flat_map(stream_rows)));
+        parts.push(table::render(header, folded(&status.streams, named).iter().flat_map(stream_rows)));
     }
     if !(status.unprotected.is_empty() && status.conflicts.is_empty()) {
         let unprotected = status.unprotected.iter().map(|InAccount { account, item }| {
@@ -199,8 +226,11 @@ fn text(status: &Summary, hidden: usize) -> String {
         accounts::note(account, &format!("New streams of {} get a standby here.", item.from))
     });
     let mut notes: Vec<String> = rules.chain(status.notes.iter().cloned()).collect();
-    if hidden > 0 {
-        notes.push(format!("Not replicated: {} (--all shows them).", table::count(hidden as u64, "stream")));
+    if status.hidden > 0 {
+        notes.push(format!(
+            "Not replicated: {} (--all shows them).",
+            table::count(status.hidden as u64, "stream")
+        ));
     }
     parts.extend(
         (!notes.is_empty())
@@ -276,6 +306,9 @@ fn notes(stream: &Replication, peer: Option<&Lag>) -> Vec<String> {
     }
     if stream.role == Role::Fenced {
         notes.push(format!("handed over to {0}; run `levee site rejoin --from {0}`", stream.site));
+    }
+    if stream.partition_of == stream.stream {
+        notes.push("sums of its partitions".to_owned());
     }
     if stream.seeding {
         notes.push("rejoining".to_owned());

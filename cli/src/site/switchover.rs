@@ -35,7 +35,10 @@ impl Switchover {
         let site = sites[0].name();
         sites[0].check_remote(from)?;
         let plans = self.plan(&sites, &mut report).await?;
-        let count: usize = plans.iter().map(|plan| plan.standbys.len() + plan.promoted.len()).sum();
+        let count_of = |plan: &Plan<'_>| {
+            plan.here.count_streams(plan.standbys.keys().chain(&plan.promoted).map(String::as_str))
+        };
+        let count: usize = plans.iter().map(count_of).sum();
         if count == 0 {
             let is_done = report.has(Outcome::Unchanged) || report.has(Outcome::Failed);
             ensure!(
@@ -73,10 +76,8 @@ impl Switchover {
         }
         report.note_divergence(from);
         if report.has(Outcome::Done) {
-            for Plan { here, there, standbys, .. } in plans.iter().filter(|plan| !plan.standbys.is_empty()) {
-                let copied = resources::check(&there.api, site)
-                    .await
-                    .of_streams(|stream| standbys.contains_key(stream));
+            for plan @ Plan { here, there, .. } in plans.iter().filter(|plan| !plan.standbys.is_empty()) {
+                let copied = resources::check(&there.api, site).await.of_streams(|stream| plan.moves(stream));
                 report.note(
                     here.account(),
                     copied.notes().into_iter().map(|note| format!("In {from}: {note}")),

@@ -1,5 +1,7 @@
 //! The result of a drill: a verdict for each stream, consumer and gateway resource.
 
+use std::cmp::Reverse;
+
 use anyhow::Result;
 use levee_protocol::api::site::Conflict;
 use levee_protocol::api::site::resources::ResourceStatus;
@@ -7,18 +9,19 @@ use serde::Serialize;
 
 use crate::site::accounts::{self, InAccount};
 use crate::site::loss::AcknowledgedLoss;
+use crate::site::partitions;
 use crate::site::resources::Resources;
 use crate::table;
 
-/// The names are those of the JSON output.
-#[derive(Clone, Copy, Debug, Eq, PartialEq, Serialize)]
+/// The names are those of the JSON output. A partitioned stream has the last that applies to one of its partitions.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Verdict {
+    /// A promotion is not meant to cover it.
+    Skipped,
     Ready,
     /// A consumer that is part of the lag.
     Behind,
-    /// A promotion is not meant to cover it.
-    Skipped,
     Unprotected,
     WouldFail,
 }
@@ -37,7 +40,7 @@ impl Verdict {
 
 #[derive(Debug, Serialize)]
 pub(super) struct StreamRow {
-    stream: String,
+    pub(super) stream: String,
     result: Verdict,
     detail: String,
     /// Absent if that is unknown.
@@ -64,6 +67,25 @@ impl StreamRow {
             consumers: Vec::new(),
             consumers_not_listed: 0,
         }
+    }
+
+    /// The row of a partitioned stream.
+    pub(super) fn of_partitions(stream: &str, mut rows: Vec<Self>) -> Self {
+        rows.sort_by_key(|row| Reverse(row.result));
+        let result = rows.first().map_or(Verdict::Skipped, |row| row.result);
+        let detail = partitions::details(rows.iter().map(|row| (row.stream.as_str(), row.detail.as_str())));
+        rows.retain(|row| row.result != Verdict::Skipped);
+        let mut whole = Self {
+            missing_messages: rows.iter().filter_map(|row| row.missing_messages).reduce(u64::saturating_add),
+            is_lower_bound: rows.iter().any(|row| row.is_lower_bound || row.missing_messages.is_none()),
+            acknowledged_loss: rows.iter().filter_map(|row| row.acknowledged_loss).max(),
+            consumers_not_listed: rows.iter().map(|row| row.consumers_not_listed).max().unwrap_or(0),
+            ..Self::new(stream, result, detail)
+        };
+        whole.consumers.extend(rows.into_iter().flat_map(|row| row.consumers));
+        whole.consumers.sort_by_key(|row| (row.consumer.clone(), Reverse(row.result)));
+        whole.consumers.dedup_by(|later, first| later.consumer == first.consumer);
+        whole
     }
 
     const fn is_problem(&self) -> bool {

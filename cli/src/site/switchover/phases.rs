@@ -3,11 +3,12 @@
 //! Until a stream may have been promoted, a failure calls the switchover off. From then on the only way is forward, because the
 //! promoted stream may have accepted writes.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
 use levee_protocol::api::call;
-use levee_protocol::api::site::{FenceRequest, PromoteRequest, RejoinRequest, Replication, Role};
+use levee_protocol::api::site::{FenceRequest, PromoteRequest, RejoinRequest, Rejoined, Replication, Role};
 
 use crate::site::api::is_refusal;
 use crate::site::report::{Outcome, Report, Row};
@@ -63,8 +64,7 @@ pub(super) async fn run(plans: &[Plan<'_>], report: &mut Report, options: &Optio
     take_over(&mut members, options).await;
     let may_call_off = !members.iter().any(Member::may_be_promoted);
     if may_call_off {
-        // Downstream first, like any promotion.
-        for wave in waves(&mut members).into_iter().rev() {
+        for wave in promotion_waves(&mut members) {
             options.for_each("Calling off", wave, async |member| member.call_off().await).await;
         }
     }
@@ -78,7 +78,11 @@ pub(super) async fn run(plans: &[Plan<'_>], report: &mut Report, options: &Optio
             .notes
             .push(format!("The switchover was canceled: {} accepts writes, as before.", options.from));
     }
-    report.streams.extend(options.for_each("Rejoining", members, async |member| member.finish().await).await);
+    // The request for the first partition of a stream has all of them rejoin.
+    for wave in graph::waves(members, |member| member.plan.there.is_later_partition(member.name)) {
+        let rows = options.for_each("Rejoining", wave, async |member| member.finish().await).await;
+        report.streams.extend(rows.into_iter().flatten());
+    }
 }
 
 /// Stops at the first failure before the promotions.
@@ -95,7 +99,7 @@ async fn take_over(members: &mut [Member<'_>], options: &Options) {
         return;
     }
     let (mut held, mut has_promoted) = (BTreeSet::new(), members.iter().any(Member::may_be_promoted));
-    for mut wave in waves(members).into_iter().rev() {
+    for mut wave in promotion_waves(members) {
         // What a promoted stream republishes into one that is not would go nowhere.
         for member in &mut wave {
             let (plan, name) = (member.plan, member.name);
@@ -121,6 +125,11 @@ async fn take_over(members: &mut [Member<'_>], options: &Options) {
 
 fn waves<'m, 'a>(members: &'m mut [Member<'a>]) -> Vec<Vec<&'m mut Member<'a>>> {
     graph::waves(members, |member| member.depth)
+}
+
+/// Downstream first, and the first partition of a stream before the others.
+fn promotion_waves<'m, 'a>(members: &'m mut [Member<'a>]) -> Vec<Vec<&'m mut Member<'a>>> {
+    graph::waves(members, |member| (Reverse(member.depth), member.plan.here.is_later_partition(member.name)))
 }
 
 /// Takes a step with each member that is not promoted yet. False if one failed.
@@ -199,11 +208,12 @@ impl Member<'_> {
     }
 
     /// Lets the old origin rejoin if the stream was promoted, and says what state the stream is in.
-    async fn finish(self) -> Row {
+    async fn finish(self) -> Vec<Row> {
         let (name, from) = (self.name, self.plan.there.name());
         let state = match &self.state {
             State::Promoted(promoted) => {
-                return self.rejoin(promoted).await.in_account(self.plan.here.account());
+                let rows = self.rejoin(promoted).await.into_iter();
+                return rows.map(|row| row.in_account(self.plan.here.account())).collect();
             }
             State::Waiting | State::Ready(_) => format!("not moved, and not fenced in {from}"),
             State::CalledOff => format!("not moved; {from} accepts writes again"),
@@ -213,24 +223,38 @@ impl Member<'_> {
         };
         let is_writable = matches!(self.state, State::Waiting | State::Ready(_) | State::CalledOff);
         let row = Row::new(name, if is_writable { Outcome::Skipped } else { Outcome::Failed }, state);
-        self.failure.iter().fold(row, Row::failed_later).in_account(self.plan.here.account())
+        vec![self.failure.iter().fold(row, Row::failed_later).in_account(self.plan.here.account())]
     }
 
-    /// Waits until the old origin follows, because in zero-loss mode publishes fail before that.
-    async fn rejoin(&self, promoted: &Replication) -> Row {
+    /// Waits until the old origin follows, because in zero-loss mode publishes fail before that. The first partition of a
+    /// stream also gives a row for each other one that had diverged.
+    async fn rejoin(&self, promoted: &Replication) -> Vec<Row> {
         let (name, site, there) = (self.name, self.plan.here.name(), &self.plan.there);
         let request = RejoinRequest { from: site.to_owned(), dry_run: false };
+        let is_first = there.shares_roles() && !there.is_later_partition(name);
+        let target = if is_first { there.whole_name(name) } else { name };
         let rejoined = async {
-            let rejoined = there.api.call(call::site_rejoin(name, &request)).await?;
+            let rejoined = there.api.call(call::site_rejoin(target, &request)).await?;
             catch_up::poll(&there.api, name, |state| catch_up::has_reached(state, promoted)).await?;
             anyhow::Ok(rejoined)
         };
+        let done = |name: &str, rejoined: &Rejoined| {
+            Row::new(name, Outcome::Done, swapped(site, there.name())).with_divergence(rejoined)
+        };
         match rejoined.await.with_context(|| format!("{} has not rejoined", there.name())) {
             Ok(rejoined) => {
-                Row::new(name, Outcome::Done, swapped(site, there.name())).with_divergence(&rejoined)
+                let own = done(name, rejoined.partitions.get(name).unwrap_or(&rejoined)).with_state(promoted);
+                let others = rejoined
+                    .partitions
+                    .iter()
+                    .filter(|(other, one)| *other != name && one.diverged_messages > 0);
+                others.map(|(other, one)| done(other, one)).chain([own]).collect()
             }
-            Err(error) => Row::new(name, Outcome::Done, "accepts writes here").failed_later(&error),
+            Err(error) => vec![
+                Row::new(name, Outcome::Done, "accepts writes here")
+                    .failed_later(&error)
+                    .with_state(promoted),
+            ],
         }
-        .with_state(promoted)
     }
 }

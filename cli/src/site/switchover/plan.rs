@@ -58,7 +58,8 @@ impl<'a> Plan<'a> {
             there.streams.values().filter(|stream| stream.role != Role::Standby || has_moved(stream));
         let (mut report, mut moving, mut promoted) =
             (Report::new(site, options), BTreeSet::new(), Vec::new());
-        for name in options.select(followers.chain(origins)) {
+        report.learn_partitions(&there);
+        for name in options.select(followers.chain(origins), &[here, &there]) {
             match step_of(name) {
                 Step::Everything => drop(moving.insert(name)),
                 Step::Rejoin => promoted.push(name.to_owned()),
@@ -81,6 +82,12 @@ impl<'a> Plan<'a> {
         let standbys =
             graph.depths(&moving).into_iter().map(|(name, depth)| (name.to_owned(), depth)).collect();
         (Self { here, there, standbys, promoted, graph }, report)
+    }
+
+    /// Whether the stream, or its partitions, take over.
+    pub(super) fn moves(&self, stream: &str) -> bool {
+        self.standbys.contains_key(stream)
+            || self.here.partitions(stream).any(|one| self.standbys.contains_key(&one.stream))
     }
 
     /// Everything that would make a later phase fail. The report has the failed streams, and the warnings.
@@ -115,11 +122,12 @@ impl<'a> Plan<'a> {
             }
             Stage::Start | Stage::DryRun | Stage::BeforeFence => resources::Resources::default(),
         };
-        let resources = resources.of_streams(|stream| self.standbys.contains_key(stream));
+        let resources = resources.of_streams(|stream| self.moves(stream));
         let concerned: BTreeSet<&str> =
             findings.all().map(|conflict| conflict.stream.as_str()).chain(names).collect();
         for name in concerned {
             let reason = findings.blockers(name).or_else(|| resource_blockers(&resources, name));
+            let reason = reason.or_else(|| resource_blockers(&resources, here.partition_of(name)?));
             report.streams.extend(reason.map(|reason| Row::new(name, Outcome::Failed, reason)));
         }
         report.add_findings(here.account(), &findings);
