@@ -7,12 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::api::backup::{BackedUpResource, Contents, Report, ResourcesRequest};
 use levee_protocol::api::{call, code};
+use levee_protocol::topic::partition_name;
 
 use self::capture::Capture;
 use crate::cluster::Api;
 use crate::flow::{Flow, LEVEL_MAX, Node};
 use crate::format::{
     AccountEntry, BACKUPS, Checkpoint, List, Manifest, PROGRESS, Segment, StreamEntry, StreamIndex,
+    family_name,
 };
 use crate::lock::{Lock, locked};
 use crate::{CONCURRENT_STREAMS, Cluster, Error, Omission, Progress, Repository, Summary};
@@ -157,7 +159,7 @@ impl Run<'_> {
     fn note_unused_exclusions(&self, accounts: &[Contents]) {
         for exclusion in self.options.exclude.iter().filter(|one| !one.ends_with('/')) {
             let is_used = |contents: &Contents| {
-                contents.streams.iter().any(|stream| excludes(exclusion, &contents.account, stream))
+                contents.streams.iter().any(|stream| excludes(exclusion, contents, stream))
             };
             if !accounts.iter().any(is_used) {
                 self.progress.note(&format!("--exclude {exclusion} matches no stream"));
@@ -239,11 +241,16 @@ impl Run<'_> {
                 (Vec::new(), previous.and_then(|previous| previous.resources.clone()))
             }
         };
-        let is_excluded = |stream: &str| self.options.exclude.iter().any(|one| excludes(one, name, stream));
+        let is_excluded =
+            |stream: &str| self.options.exclude.iter().any(|one| excludes(one, contents, stream));
         let streams: Vec<&str> =
             contents.streams.iter().map(String::as_str).filter(|one| !is_excluded(one)).collect();
         let mut cuts = AccountCuts::default();
         self.cut_all((name, &api), &streams, checkpoints, &mut cuts).await?;
+        // A stream that has grown since it was listed would be restored without its new partitions.
+        let added = added_partitions(&cuts, contents);
+        let added: Vec<&str> = added.iter().map(String::as_str).filter(|one| !is_excluded(one)).collect();
+        self.cut_all((name, &api), &added, checkpoints, &mut cuts).await?;
         let flow = Flow::of(&cuts.nodes, &resources);
         let levels = flow.levels();
         for level in 1..=LEVEL_MAX {
@@ -372,8 +379,24 @@ impl Run<'_> {
     }
 }
 
-fn excludes(exclusion: &str, account: &str, stream: &str) -> bool {
-    exclusion == stream || exclusion.split_once('/') == Some((account, stream))
+/// The name of a partitioned stream excludes its partitions.
+fn excludes(exclusion: &str, contents: &Contents, stream: &str) -> bool {
+    let is_named = |name: &str| {
+        exclusion == name || exclusion.split_once('/') == Some((contents.account.as_str(), name))
+    };
+    let whole = family_name(stream);
+    is_named(stream) || (is_named(whole) && !contents.streams.iter().any(|one| one == whole))
+}
+
+/// The partitions that the configurations in the cuts imply, and that were not listed.
+fn added_partitions(cuts: &AccountCuts, contents: &Contents) -> BTreeSet<String> {
+    let partitions = cuts.nodes.values().filter_map(|node| node.config.partition());
+    let counts: BTreeSet<(&str, u32)> = partitions.map(|one| (one.stream, one.count)).collect();
+    let listed: BTreeSet<&String> = contents.streams.iter().collect();
+    let implied = counts
+        .into_iter()
+        .flat_map(|(stream, count)| (0..count).map(move |index| partition_name(stream, index)));
+    implied.filter(|name| !listed.contains(name)).collect()
 }
 
 /// Whether removed messages fill most of the segments. Reading the rest again then costs less than the changes did.

@@ -64,8 +64,23 @@ impl Flow {
             let targets = streams.iter().filter(|(_, node)| node.config.subjects.iter().any(captures));
             edges.extend(targets.map(|(to, _)| (from.to_owned(), to.clone())));
         }
-        edges.retain(|(from, to)| from != to && streams.contains_key(from) && streams.contains_key(to));
-        Self(edges)
+        // A trigger may name a partitioned stream.
+        let mut members: BTreeMap<&str, BTreeSet<&String>> = BTreeMap::new();
+        for (name, node) in streams {
+            members.entry(name).or_default().insert(name);
+            if let Some(partition) = node.config.partition() {
+                members.entry(partition.stream).or_default().insert(name);
+            }
+        }
+        let mut between_members = BTreeSet::new();
+        for (from, to) in
+            edges.iter().filter_map(|(from, to)| members.get(from.as_str()).zip(members.get(to.as_str())))
+        {
+            let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
+            between_members
+                .extend(pairs.filter(|(from, to)| from != to).map(|(from, to)| (from.clone(), to.clone())));
+        }
+        Self(between_members)
     }
 
     /// How far downstream each stream is. One that nothing feeds is absent.

@@ -14,10 +14,13 @@
 //!
 //! Each manifest refers to everything that its backup needs, and to no other manifest.
 
+use std::collections::BTreeSet;
+
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::backup::{BackedUpResource, CutHead, Messages};
 use levee_protocol::feed::{ConsumerState, RemovedId, Runs};
 use levee_protocol::time::Timestamp;
+use levee_protocol::topic::split_partition_name;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -241,7 +244,7 @@ impl Manifest {
             started: Timestamp(self.started),
             finished: Timestamp(self.finished),
             accounts: self.accounts.len(),
-            streams: self.streams().count(),
+            streams: self.accounts.iter().map(AccountEntry::count_streams).sum(),
             messages: self.streams().map(|stream| stream.messages).sum(),
             bytes: self.streams().map(|stream| stream.bytes).sum(),
             uploaded_bytes: self.uploaded,
@@ -257,6 +260,22 @@ impl AccountEntry {
             .binary_search_by(|stream| stream.name.as_str().cmp(name))
             .ok()
             .map(|at| &self.streams[at])
+    }
+
+    /// The stream of this name, and those that are named like its partitions.
+    pub(crate) fn family<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a StreamEntry> {
+        let later = &self.streams[self.streams.partition_point(|stream| stream.name.as_str() < name)..];
+        let with_prefix = later.iter().take_while(move |stream| stream.name.starts_with(name));
+        with_prefix.filter(move |stream| family_name(&stream.name) == name)
+    }
+
+    /// The name of the stream of which this one is a partition, as far as names tell. Otherwise its own.
+    pub(crate) fn whole_name<'a>(&self, name: &'a str) -> &'a str {
+        Some(family_name(name)).filter(|whole| self.stream(whole).is_none()).unwrap_or(name)
+    }
+
+    fn count_streams(&self) -> usize {
+        self.streams.iter().map(|stream| self.whole_name(&stream.name)).collect::<BTreeSet<_>>().len()
     }
 }
 
@@ -292,6 +311,11 @@ impl Segment {
     pub(crate) fn parts(&self) -> impl Iterator<Item = &Part> {
         std::iter::once(&self.data).chain(&self.live_part)
     }
+}
+
+/// A stream's name without the suffix of a partition. Only its configuration says whether it is one.
+pub(crate) fn family_name(stream: &str) -> &str {
+    split_partition_name(stream).map_or(stream, |(whole, _)| whole)
 }
 
 /// The id of a backup that began at this time. Ids sort by time.

@@ -5,6 +5,7 @@
 
 mod checks;
 mod import;
+mod partitions;
 mod plan;
 mod readers;
 mod stream;
@@ -16,14 +17,15 @@ use levee_protocol::api::backup::{BackedUpResource, PutRequest};
 use levee_protocol::api::call;
 use levee_protocol::ids::StreamName;
 use levee_protocol::time::Timestamp;
-use levee_protocol::topic::partition_name;
+use levee_protocol::topic::{partition_name, split_partition_name};
 use serde::Serialize;
 
-use self::plan::Point;
+use self::partitions::Wholes;
+use self::plan::{Plan, Point};
 use self::stream::{Found, Job};
 use crate::cluster::Api;
 use crate::flow::{Flow, LEVEL_MAX, Node, local};
-use crate::format::{self, List};
+use crate::format::{self, List, family_name};
 use crate::repository::CONCURRENT_REQUESTS;
 use crate::{CONCURRENT_STREAMS, Cluster, Error, Omission, Progress, Repository};
 
@@ -72,6 +74,9 @@ pub struct Restored {
     pub account: String,
     /// Its name now.
     pub stream: String,
+    /// How many partitions it has, if it is partitioned.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub partitions: Option<usize>,
     /// What this run did.
     #[serde(flatten)]
     pub outcome: Outcome,
@@ -147,7 +152,6 @@ impl Run<'_> {
                 ));
             }
         }
-        let has_plain = |account: &str, stream: &str| !self.point.entries(account, stream).is_empty();
         let has = |account: &str, name: &str| {
             let entries = self.point.manifests.iter().filter_map(|manifest| manifest.account(account));
             entries.flat_map(|entry| &entry.streams).any(|stream| self.names(name, &stream.name))
@@ -166,10 +170,6 @@ impl Run<'_> {
         match options.rename.as_deref().map(StreamName::parse) {
             Some(Err(error)) => refuse(format!("--as: {error}")),
             Some(Ok(_)) if options.streams.len() != 1 => refuse("--as needs exactly one --stream".to_owned()),
-            Some(Ok(_)) if !accounts.iter().any(|account| has_plain(account, &options.streams[0])) => {
-                let first = partition_name(&options.streams[0], 0);
-                refuse(format!("--as copies one partition at a time; name one, such as --stream {first}"))
-            }
             Some(Ok(_)) if options.rename.as_ref() == options.streams.first() => {
                 refuse("--as needs another name than the stream's own".to_owned())
             }
@@ -181,13 +181,13 @@ impl Run<'_> {
         self.options.streams.is_empty() || self.options.streams.iter().any(|one| self.names(one, stream))
     }
 
-    /// Whether `--stream name` means this stream. A name that the backup has only with a partition's suffix means all partitions.
+    /// Whether `--stream name` means this stream. The name of a partitioned stream means all its partitions.
     fn names(&self, name: &str, stream: &str) -> bool {
-        let suffix = stream.strip_prefix(name).and_then(|rest| rest.strip_prefix('~'));
         let mut accounts = self.point.manifests.iter().flat_map(|manifest| &manifest.accounts);
         name == stream
-            || (suffix.is_some_and(|index| index.parse::<u32>().is_ok())
-                && accounts.all(|account| account.stream(name).is_none()))
+            || (name == family_name(stream)
+                && !accounts
+                    .any(|account| account.stream(name).is_some() && account.stream(stream).is_some()))
     }
 
     async fn account(&self, account: &str, report: &mut Report) -> Result<(), Error> {
@@ -196,6 +196,11 @@ impl Run<'_> {
         self.close_gaps_in_mirrors(&mut jobs).await?;
         let ends = self.align_mirrors(&mut jobs);
         jobs.retain(|name, _| self.selects(name));
+        let mut wholes = Wholes::new();
+        for (name, _) in jobs.iter().filter(|(_, job)| job.plan.config.partition().is_some()) {
+            wholes.entry(family_name(name).to_owned()).or_default().push(name.clone());
+        }
+        self.prepare_partitions(&api, &wholes, &mut jobs, &mut outcomes).await?;
         let resources = match self.resources(account).await {
             Err(error) if !error.ends_command() => {
                 report.left_out.push(Omission::new(
@@ -207,18 +212,22 @@ impl Run<'_> {
             }
             resources => resources?,
         };
-        let refusals = self.refusals(&api, &jobs).await?;
+        let mut refusals = self.refusals(&api, &jobs).await?;
+        self.delete_replaced(&api, &wholes, &mut jobs, &mut refusals).await?;
         let accepted: Vec<_> = jobs.iter().filter(|(name, _)| !refusals.contains_key(*name)).collect();
         outcomes.extend(refusals);
         let fills = futures::stream::iter(accepted)
             .map(async |(name, job)| keep(name, job.fill(self, &api, &ends).await));
         outcomes.extend(fills.buffer_unordered(CONCURRENT_STREAMS).try_collect::<Vec<_>>().await?);
-        self.promote(&api, &jobs, &resources, &mut outcomes).await?;
+        self.promote(&api, &jobs, &wholes, &resources, &mut outcomes).await?;
         self.put_resources(account, resources, &outcomes, report).await?;
+        let counts = self.fold(&wholes, &mut outcomes);
         for (name, outcome) in outcomes {
-            let stream = self.options.rename.clone().unwrap_or(name);
+            let (stream, partitions) = (self.restored_name(&name), counts.get(&name).copied());
             match outcome {
-                Ok(outcome) => report.streams.push(Restored { account: account.to_owned(), stream, outcome }),
+                Ok(outcome) => {
+                    report.streams.push(Restored { account: account.to_owned(), stream, partitions, outcome })
+                }
                 Err(error) => report.left_out.push(Omission::new(account, &stream, error)),
             }
         }
@@ -233,39 +242,55 @@ impl Run<'_> {
         outcomes: &mut Outcomes,
     ) -> Result<BTreeMap<String, Job>, Error> {
         let entries = self.point.manifests.iter().filter_map(|manifest| manifest.account(account));
-        let names = entries.flat_map(|entry| &entry.streams).map(|stream| stream.name.clone());
-        let mut wanted: BTreeSet<String> = names.filter(|name| self.selects(name)).collect();
+        let names = entries.flat_map(|entry| &entry.streams).map(|stream| stream.name.as_str());
+        let mut wanted: BTreeSet<String> =
+            names.filter(|name| self.selects(name)).map(|name| family_name(name).to_owned()).collect();
         let (mut jobs, mut seen) = (BTreeMap::<String, Job>::new(), BTreeSet::new());
         while !wanted.is_empty() {
             let planned = futures::stream::iter(&wanted)
-                .map(async |name| keep(name, self.job(account, api, name).await));
-            for (name, job) in planned.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await? {
+                .map(async |family| self.point.plans(self.repository, account, family).await);
+            let plans: Vec<_> = planned.buffer_unordered(CONCURRENT_REQUESTS).try_collect().await?;
+            let found =
+                futures::stream::iter(plans.into_iter().flatten()).map(async |(name, plan)| match plan {
+                    Ok(plan) => keep(&name, self.job(api, plan).await),
+                    Err(error) => Ok((name, Err(error))),
+                });
+            for (name, job) in found.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await? {
                 match job {
-                    Ok(Some(job)) => drop(jobs.insert(name, job)),
-                    Ok(None) if !self.options.streams.is_empty() && self.selects(&name) => {
-                        outcomes
-                            .insert(name, Err(Error::Refused("it did not exist at that time".to_owned())));
-                    }
+                    Ok(job) => drop(jobs.insert(name, job)),
                     Err(error) if self.selects(&name) => drop(outcomes.insert(name, Err(error))),
-                    Ok(None) | Err(_) => {}
+                    Err(_) => {}
                 }
             }
             seen.append(&mut wanted);
             let origins =
                 jobs.values().flat_map(|job| job.plan.config.mirror.iter().chain(&job.plan.config.sources));
-            wanted.extend(origins.filter_map(local).filter(|name| !seen.contains(*name)).map(str::to_owned));
+            let families = origins.filter_map(local).map(family_name);
+            wanted.extend(families.filter(|name| !seen.contains(*name)).map(str::to_owned));
+        }
+        for name in &self.options.streams {
+            if !jobs.keys().chain(outcomes.keys()).any(|stream| self.names(name, stream)) {
+                outcomes
+                    .insert(name.clone(), Err(Error::Refused("it did not exist at that time".to_owned())));
+            }
         }
         Ok(jobs)
     }
 
-    async fn job(&self, account: &str, api: &Api, name: &str) -> Result<Option<Job>, Error> {
-        let Some(mut plan) = self.point.plan(self.repository, account, name).await? else { return Ok(None) };
-        // A standby's configuration has its origin's name.
-        name.clone_into(&mut plan.config.name);
+    async fn job(&self, api: &Api, mut plan: Plan) -> Result<Job, Error> {
         if let Some(other) = &self.options.rename {
-            Job::rename(&mut plan, other, self.point.time());
+            let index =
+                plan.config.partition().filter(|own| self.selects_whole(own.stream)).map(|own| own.index);
+            Job::rename(&mut plan, (other, index), self.point.time());
         }
-        Job::new(api, plan, self.point.time()).await.map(Some)
+        Job::new(api, plan, self.point.time()).await
+    }
+
+    /// The name that a stream or partition of the backup has in the cluster.
+    fn restored_name(&self, name: &str) -> String {
+        let Some(other) = &self.options.rename else { return name.to_owned() };
+        let partition = split_partition_name(name).filter(|(whole, _)| self.selects_whole(whole));
+        partition.map_or_else(|| other.clone(), |(_, index)| partition_name(other, index))
     }
 
     /// For a point in time, ends each mirror before the first added message that it had removed by the later backup. It then
@@ -333,6 +358,7 @@ impl Run<'_> {
         &self,
         api: &Api,
         jobs: &BTreeMap<String, Job>,
+        wholes: &Wholes,
         resources: &[BackedUpResource],
         outcomes: &mut Outcomes,
     ) -> Result<(), Error> {
@@ -355,9 +381,9 @@ impl Run<'_> {
             let is_absent = |name: &&String| matches!(outcomes.get(*name), Some(Err(_))) && !is_kept(name);
             let mut absent: Vec<&str> = jobs.keys().filter(is_absent).map(String::as_str).collect();
             while let Some(cause) = absent.pop() {
-                for name in
-                    flow.neighbors(cause).filter(|name| levels.get(name).is_none_or(|own| *own <= level))
-                {
+                let partitions = wholes.get(family_name(cause)).into_iter().flatten().map(String::as_str);
+                let waiting = flow.neighbors(cause).chain(partitions);
+                for name in waiting.filter(|name| levels.get(name).is_none_or(|own| *own <= level)) {
                     if is_filled(outcomes, name) {
                         let why = format!(
                             "it waits for stream {cause}; to go on without that, name it with --stream"
@@ -409,7 +435,9 @@ impl Run<'_> {
         let mut refused: Vec<Vec<String>> = Vec::new();
         for resource in resources {
             let (path, stream) = (resource.path.clone(), resource.stream.clone());
-            let put = if matches!(outcomes.get(&stream), Some(Err(_))) {
+            let is_absent =
+                outcomes.iter().any(|(name, outcome)| outcome.is_err() && self.names(&stream, name));
+            let put = if is_absent {
                 Err(Error::Refused(format!("stream {stream} is not restored")))
             } else if refused.iter().any(|parent| path.starts_with(parent)) {
                 Err(Error::Refused("its bus is not restored".to_owned()))

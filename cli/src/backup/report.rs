@@ -91,7 +91,10 @@ pub(super) fn pruned(pruned: &Pruned, dry_run: bool) -> String {
 pub(super) fn restored(report: &Report) -> String {
     let rows = report.streams.iter().map(|stream| {
         let result = match stream.outcome {
-            Outcome::Restored { messages } => format!("restored with {}", count(messages, "message")),
+            Outcome::Restored { messages } => {
+                let partitions = stream.partitions.map(|partitions| format!(" in {partitions} partitions"));
+                format!("restored with {}{}", count(messages, "message"), partitions.unwrap_or_default())
+            }
             Outcome::AlreadyRestored => "unchanged: it was restored from this backup before".to_owned(),
         };
         [stream.account.clone(), stream.stream.clone(), result]

@@ -25,6 +25,18 @@ pub(super) struct Plan {
     /// By ascending sequence.
     pub(super) pieces: Vec<Piece>,
     pub(super) last_seq: u64,
+    pub(super) backups: Backups,
+}
+
+/// Where a plan comes from, as positions in [`Point::manifests`].
+#[derive(Clone, Copy)]
+pub(super) struct Backups {
+    /// The backup that gives its state.
+    pub(super) state: usize,
+    /// The last one that has a stream of its name.
+    pub(super) last: usize,
+    /// Whether an earlier one has another history under that name.
+    pub(super) is_replacement: bool,
 }
 
 /// The live messages of a segment from a sequence on.
@@ -75,26 +87,26 @@ impl Point {
         self.until.unwrap_or_else(|| self.first().finished)
     }
 
-    pub(super) fn entries(&self, account: &str, stream: &str) -> Vec<&StreamEntry> {
-        self.manifests.iter().filter_map(|manifest| manifest.account(account)?.stream(stream)).collect()
-    }
-
-    /// `None` if the stream did not exist at the time.
+    /// The plan from a stream's entries, each with the position of its backup. `None` if it did not exist at the time.
     pub(super) async fn plan(
         &self,
         repository: &Repository,
-        account: &str,
-        stream: &str,
+        entries: &[(usize, &StreamEntry)],
     ) -> Result<Option<Plan>, Error> {
         let (until, mut plan) = (self.until.unwrap_or(i64::MAX), None::<Plan>);
-        for entry in self.entries(account, stream) {
+        let last = entries.last().map_or(0, |(backup, _)| *backup);
+        for &(state, entry) in entries {
             let mut cut: StreamIndex = repository.get(&entry.index).await?;
             let (segments, lineage) = (std::mem::take(&mut cut.segments), &cut.head.lineage);
-            if let Some(plan) = plan.as_mut().filter(|plan| plan.cut.head.lineage == *lineage) {
+            if let Some(plan) = plan.as_mut().filter(|plan| is_same_history(&plan.cut.head.lineage, lineage))
+            {
                 plan.extend(segments, cut.head.last_seq);
             } else if plan.as_ref().map_or(lineage.born, |_| epoch_began(lineage)) <= until {
-                let last_seq = cut.head.last_seq;
-                let mut new = Plan { config: cut.config()?, cut, pieces: Vec::new(), last_seq: 0 };
+                let (last_seq, backups) =
+                    (cut.head.last_seq, Backups { state, last, is_replacement: plan.is_some() });
+                // A standby's configuration has its origin's name.
+                let config = StreamConfig { name: entry.name.clone(), ..cut.config()? };
+                let mut new = Plan { config, cut, pieces: Vec::new(), last_seq: 0, backups };
                 new.extend(segments, last_seq);
                 plan = Some(new);
             }
@@ -163,6 +175,11 @@ impl Plan {
         }
         Ok(messages)
     }
+}
+
+/// Not by identity, which changes when a stream becomes the first of its partitions.
+fn is_same_history(one: &Lineage, other: &Lineage) -> bool {
+    (one.born, &one.promotions) == (other.born, &other.promotions)
 }
 
 fn epoch_began(lineage: &Lineage) -> i64 {

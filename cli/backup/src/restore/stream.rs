@@ -12,7 +12,7 @@ use levee_protocol::api::site::{
 use levee_protocol::api::{Placement, StreamConfig, call, code, leader_tags};
 use levee_protocol::feed::{Changes, ConsumerState, Lineage, OriginState, Promotion, SourcePosition};
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_protocol::topic::Partition;
+use levee_protocol::topic::{Partition, partition_name};
 use serde_json::Value;
 
 use super::import::Import;
@@ -26,6 +26,8 @@ use crate::flow::local;
 pub(super) struct Job {
     pub(super) plan: Plan,
     pub(super) found: Found,
+    /// Set once the stream that it replaces is deleted: the consumers of that stream's readers.
+    pub(super) readers: Option<Vec<ConsumerState>>,
 }
 
 /// What the cluster has under a stream's name.
@@ -47,8 +49,25 @@ impl Job {
                 "its account is missing in this cluster, or has no JetStream".to_owned(),
             ));
         }
+        let (name, request) = (&plan.config.name, InfoRequest::default());
+        // The cluster may have the stream with partitions and the backup without, or the reverse.
+        let other_shape = match (&found, plan.config.partition()) {
+            (Err(error), _) if error.has_code(&[code::STREAM_IS_PARTITIONED]) => {
+                Some(api.find(call::site_info(&partition_name(name, 0), &request)).await?.unwrap_or_default())
+            }
+            (Ok(None), Some(Partition { stream, index: 0, .. })) => {
+                match api.find(call::site_info(stream, &request)).await {
+                    Err(error) if error.has_code(&[code::STREAM_IS_PARTITIONED]) => None,
+                    plain => plain?,
+                }
+            }
+            _ => None,
+        };
+        if let Some(other) = other_shape {
+            return Ok(Self { plan, found: Found::Other(Box::new(other)), readers: None });
+        }
         let Some(found) = found? else {
-            return Ok(Self { plan, found: Found::Nothing });
+            return Ok(Self { plan, found: Found::Nothing, readers: None });
         };
         let is_import = found.role == Role::Standby && found.site == IMPORT_SITE;
         let is_copy = matches!(found.role, Role::Standby | Role::Fenced);
@@ -64,12 +83,12 @@ impl Job {
             }
             _ => Found::Other(Box::new(found)),
         };
-        Ok(Self { plan, found })
+        Ok(Self { plan, found, readers: None })
     }
 
     /// Makes the stream a copy under another name. It must not take the original's messages, or repeat what that does.
-    pub(super) fn rename(plan: &mut Plan, name: &str, time: i64) {
-        plan.cut.head.lineage = Lineage::new(name, Timestamp(time));
+    /// With an `index`, it becomes that partition of the copy.
+    pub(super) fn rename(plan: &mut Plan, (name, index): (&str, Option<u32>), time: i64) {
         plan.cut.head.origin_site.clear();
         plan.config = StreamConfig {
             name: name.to_owned(),
@@ -84,6 +103,12 @@ impl Job {
             max_age: Nanos(0),
             ..plan.config.clone()
         };
+        plan.config.set_topic_born(None);
+        match index {
+            Some(index) => plan.config = plan.config.of_partition(index),
+            None => plan.config.set_partition_count(1),
+        }
+        plan.cut.head.lineage = Lineage::new(&plan.config.name, Timestamp(time));
     }
 
     /// Fills the standby. `ends` has the last sequences of the streams that go back to the backup.
@@ -116,9 +141,15 @@ impl Job {
         if !self.replaces(options) {
             return self.import(run, api, ends, messages, Vec::new()).await;
         }
-        let readers = readers::of_replaced(api, &plan.config, run.progress).await?;
-        api.find(call::stream_delete(name)).await?;
-        run.progress.note(&format!("{name}: the stream that existed is deleted"));
+        let readers = match &self.readers {
+            Some(readers) => readers.clone(),
+            None => {
+                let readers = readers::of_replaced(api, &plan.config, run.progress).await?;
+                api.find(call::stream_delete(name)).await?;
+                run.progress.note(&format!("{name}: the stream that existed is deleted"));
+                readers
+            }
+        };
         self.import(run, api, ends, messages, readers).await.map_err(|error| {
             if error.ends_command() {
                 error
@@ -152,8 +183,7 @@ impl Job {
         let (plan, options) = (&self.plan, run.options);
         let hidden = hidden(&plan.config, &run.point.first().id());
         if !matches!(self.found, Found::Unfinished(_)) {
-            let created = api.call(call::stream_create(&standby(&hidden, run))).await;
-            created.map_err(|error| explain_taken_name(&plan.config, error))?;
+            api.call(call::stream_create(&standby(&hidden, run))).await?;
         }
         let lineage = self.lineage(run.point.time(), messages);
         let mut import = Import::new(run.repository, api, run.progress, plan);
@@ -229,18 +259,6 @@ impl Job {
             last_time: 0,
         });
         lineage
-    }
-}
-
-/// The server refuses a partition while a plain stream has the name of the whole, as after a Kafka client has created the topic.
-fn explain_taken_name(config: &StreamConfig, error: Error) -> Error {
-    match config.partition() {
-        Some(Partition { stream, .. }) if error.has_code(&[code::STREAM_NAME_EXISTS]) => {
-            Error::Refused(format!(
-                "the stream {stream} exists without partitions; stop its publishers, save what you need of it, and delete it"
-            ))
-        }
-        _ => error,
     }
 }
 
