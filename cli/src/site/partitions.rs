@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::site::{Lag, Replication};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::topic::split_partition_name;
+use levee_protocol::topic::is_or_partition_of;
 
 use crate::site::api::Snapshot;
 
@@ -31,8 +31,7 @@ impl Snapshot {
         let goes_by_name = !self.shares_roles() && !self.streams.contains_key(whole);
         let later = self.streams.range(format!("{whole}~")..).map(|(_, stream)| stream);
         later.take_while(move |stream| stream.stream.starts_with(whole)).filter(move |stream| {
-            let is_named_so = split_partition_name(&stream.stream).is_some_and(|(name, _)| name == whole);
-            stream.partition_of == whole || (goes_by_name && is_named_so)
+            stream.partition_of == whole || (goes_by_name && is_or_partition_of(&stream.stream, whole))
         })
     }
 
@@ -66,8 +65,7 @@ pub(super) fn expand<'a>(names: impl Iterator<Item = &'a str>, sites: &[&'a Snap
 
 /// Whether one of the names is `stream`, or that of one of its partitions.
 pub(super) fn covers(names: &BTreeSet<&str>, stream: &str) -> bool {
-    let is_partition = |name: &&str| split_partition_name(name).is_some_and(|(whole, _)| whole == stream);
-    names.contains(stream) || names.iter().any(is_partition)
+    names.contains(stream) || names.iter().any(|name| is_or_partition_of(name, stream))
 }
 
 /// Replaces the items of each partitioned stream with one. `whole` gives that stream's key, and `merge` may decline.

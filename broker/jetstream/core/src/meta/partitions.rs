@@ -1,8 +1,8 @@
 //! Partitioned streams. The commands for a stream act on all its partitions at once if they have its name. Feature level 3.
 
 mod record;
-mod sources;
 mod roles;
+mod sources;
 #[cfg(test)]
 mod tests;
 

@@ -123,7 +123,8 @@ pub async fn copy_now(
         return Ok(());
     }
     let report = copy_for_request(resources, account, site).await;
-    let is_behind = |one: &&ResourceStatus| is_or_partition_of(&one.stream, stream) && one.state == ResourceState::Behind;
+    let is_behind =
+        |one: &&ResourceStatus| is_or_partition_of(&one.stream, stream) && one.state == ResourceState::Behind;
     let why = match report.as_deref() {
         None => "the copying has not finished".to_owned(),
         Some(Report { unfetched: Some(Unfetched::Unsupported), .. }) => return Ok(()),
