@@ -316,5 +316,9 @@ fn local_streams(nodes: &Nodes, account: &AccountName, site: &str) -> BTreeMap<S
         let is_standby = config.standby_of() == Some(site);
         (config.name.clone(), if is_standby { LocalStream::Standby } else { LocalStream::Other })
     };
-    nodes.meta().read(|meta| meta.streams(account).map(|stream| entry(&stream.config)).collect())
+    nodes.meta().read(|meta| {
+        let partitioned =
+            meta.all_partitioned().filter(|whole| whole.account == *account).map(|whole| &whole.config);
+        meta.streams(account).map(|stream| &stream.config).chain(partitioned).map(entry).collect()
+    })
 }

@@ -60,21 +60,23 @@ pub(super) async fn check_writable(
     stream: &str,
 ) -> Result<(), ApiError> {
     let Ok(name) = StreamName::parse(stream) else { return Ok(()) };
-    let origin =
-        resources.server.nodes.meta().read(|meta| {
-            meta.stream(account, &name).map(|stream| stream.config.standby_of().map(str::to_owned))
-        });
+    // The partitions of a stream have one role.
+    let found = resources.server.nodes.meta().read(|meta| {
+        let config = &meta.stream(account, &name).or_else(|| meta.partitions(account, stream).next())?.config;
+        Some((config.name.clone(), config.standby_of().map(str::to_owned)))
+    });
+    let Some((first, origin)) = found else { return Ok(()) };
     match origin {
-        Some(Some(site)) if may_copy(&resources.server.nodes) => {
+        Some(site) if may_copy(&resources.server.nodes) => {
             let description = format!(
                 "the stream {stream} is a standby, and its resources are copies; change them in site {site}"
             );
             return Err(ApiError { description, ..ApiError::stream_is_standby(&site) });
         }
-        Some(None) if resources.server.links().has_remotes() => {}
+        None if resources.server.links().has_remotes() => {}
         _ => return Ok(()),
     }
-    match resources.api.request::<Replication>(account, (Endpoint::SiteInfo, stream), &()).await {
+    match resources.api.request::<Replication>(account, (Endpoint::SiteInfo, &first), &()).await {
         Ok(Replication { role: Role::Fenced, site, epoch, .. }) => Err(ApiError::stream_fenced(site, epoch)),
         // It has rejoined since meta was read, or is being promoted.
         Ok(Replication { role: Role::Standby, .. }) => Err(ApiError::not_available()),
