@@ -36,6 +36,8 @@ pub(crate) struct Consumer {
     #[serde(flatten)]
     info: ConsumerInfo,
     account: String,
+    /// Whether it is the sum of its parts in all partitions, so that its sequences are sums too.
+    spanning: bool,
     /// Messages that are undelivered or unacknowledged.
     lag: u64,
     /// The age of the oldest of them, if it was found.
@@ -137,6 +139,7 @@ async fn document(
     Consumer {
         info: consumer.clone(),
         account: stream.account.clone(),
+        spanning: !stream.partitions.is_empty(),
         lag: lag(consumer),
         lag_seconds: if lag(consumer) == 0 { Some(0.0) } else { age },
         oldest_unacked: unacked.min_by_key(|oldest| oldest.time),

@@ -18,6 +18,10 @@ export interface Message {
   data?: string;
   data_base64?: string;
   event?: Record<string, unknown>;
+  /** Only in a page of a partitioned stream. */
+  partition?: number;
+  offset?: Int;
+  key?: string;
 }
 
 export interface MessagePage {
@@ -27,10 +31,28 @@ export interface MessagePage {
   last_seq: Int;
 }
 
+/** A page of a partitioned stream, in the order of time. Its positions are cursors. */
+export interface MergedPage {
+  messages: Message[];
+  partitions: number;
+  start: string | null;
+  next: string | null;
+  remaining: Int;
+  unavailable: number[];
+}
+
+export type AnyPage = MessagePage | MergedPage;
+
+/** The time that a cursor stands for, in milliseconds, or `undefined` for any other position. */
+export function cursorTime(position: string | undefined): number | undefined {
+  const nanos = /^(\d+)_\d+_\d+$/.exec(position ?? "")?.[1];
+  return nanos === undefined ? undefined : Number(nanos) / 1e6;
+}
+
 export interface Scan {
   stream: string;
   subject?: string;
-  /** `all`, a sequence or a time. By default a backward scan starts at the end. */
+  /** `all`, a sequence, a time or a cursor. By default a backward scan starts at the end. */
   from?: string | Int;
   direction: "forward" | "backward";
   limit: number;
@@ -39,18 +61,23 @@ export interface Scan {
 /** How long a scan keeps asking for more while a filter matches little. */
 const SCAN_MS = 3_000;
 
-export function hasMore({ next, first_seq, last_seq }: MessagePage): boolean {
-  return next > 0 && next >= first_seq && next <= last_seq;
+export function hasMore(page: AnyPage): boolean {
+  if ("partitions" in page) return page.next !== null;
+  return page.next > 0 && page.next >= page.first_seq && page.next <= page.last_seq;
 }
 
 /** Fills a page. The server bounds the work of one request, so a rare subject takes several. */
-export async function scan(request: Scan, signal?: AbortSignal): Promise<MessagePage> {
+export async function scan(request: Scan, signal?: AbortSignal): Promise<AnyPage> {
   const deadline = performance.now() + SCAN_MS;
-  let page = await get<MessagePage>("messages", { ...request }, signal);
+  let page = await get<AnyPage>("messages", { ...request }, signal);
   while (page.messages.length < request.limit && hasMore(page) && performance.now() < deadline) {
-    const rest = { ...request, from: page.next, limit: request.limit - page.messages.length };
-    const more = await get<MessagePage>("messages", rest, signal);
-    page = { ...page, next: more.next, messages: [...page.messages, ...more.messages] };
+    const rest = { ...request, from: page.next ?? undefined, limit: request.limit - page.messages.length };
+    const more = await get<AnyPage>("messages", rest, signal);
+    const messages = [...page.messages, ...more.messages];
+    page =
+      "partitions" in page && "partitions" in more
+        ? { ...more, start: page.start, messages }
+        : { ...more, messages };
   }
   return page;
 }

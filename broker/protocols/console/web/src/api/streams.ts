@@ -72,6 +72,13 @@ export interface Stream {
   } | null;
   rate: number | null;
   problems: string[];
+  /** Only a partitioned stream has these, and a list leaves out the partitions. */
+  partition_count?: number;
+  partitions?: Partition[];
+}
+
+export interface Partition extends Pick<Stream, "name" | "state" | "cluster" | "rate" | "problems"> {
+  index: number;
 }
 
 export interface ConsumerConfig {
@@ -103,13 +110,20 @@ export interface Consumer {
   num_redelivered: Int;
   num_waiting: Int;
   paused?: boolean;
+  /** Its sequences are the sums of those in the partitions. */
+  spanning: boolean;
   lag: Int;
   lag_seconds: number | null;
-  oldest_unacked: { seq: Int; time: string | null } | null;
+  oldest_unacked: { seq: Int; time: string | null; partition?: number } | null;
 }
 
 export function subjectsOf({ filter_subject, filter_subjects }: ConsumerConfig): string[] {
   return filter_subjects ?? (filter_subject ? [filter_subject] : []);
+}
+
+/** The stream that stores a message: `stream` itself, or one of its partitions. */
+export function storingStream(stream: string, partition: number | string | undefined): string {
+  return partition === undefined ? stream : `${stream}~${partition}`;
 }
 
 export function streamLink(session: Session, account: string, name: string): string {

@@ -9,7 +9,7 @@ import { Clients } from "../pages/Clients";
 import { Clusters } from "../pages/Clusters";
 import { Consumers } from "../pages/consumers/Consumers";
 import { Events } from "../pages/events/Events";
-import { Kafka } from "../pages/Kafka";
+import { Kafka } from "../pages/kafka/Kafka";
 import { Leaves } from "../pages/Leaves";
 import { Messages } from "../pages/messages/Messages";
 import { Overview } from "../pages/overview/Overview";

@@ -2,7 +2,7 @@
 
 import { accountParam } from "../../api/access";
 import { useSession } from "../../api/session";
-import type { Consumer } from "../../api/streams";
+import { type Consumer, storingStream } from "../../api/streams";
 import { Badge } from "../../components/Page";
 import { Time } from "../../components/Text";
 import { NONE } from "../../lib/format";
@@ -39,10 +39,12 @@ export function OldestUnacked({
 }) {
   const session = useSession();
   if (!oldest_unacked) return <>{NONE}</>;
-  const { seq, time } = oldest_unacked;
+  const { seq, time, partition } = oldest_unacked;
+  // A consumer of one partition already has that as its stream.
+  const stream = stream_name.endsWith(`~${partition}`) ? stream_name : storingStream(stream_name, partition);
   return (
     <>
-      <a href={href(["messages", stream_name], { from: seq, seq, account: accountParam(session, account) })}>
+      <a href={href(["messages", stream], { from: seq, seq, account: accountParam(session, account) })}>
         #{String(seq)}
       </a>{" "}
       {time && (

@@ -3,6 +3,7 @@
 import { get } from "../../api/client";
 import { hasStatus } from "../../api/http";
 import type { Message } from "../../api/messages";
+import { storingStream } from "../../api/streams";
 import { useSubmit } from "../../components/Dialog";
 import { Notice } from "../../components/States";
 import { toast } from "../../components/Toasts";
@@ -26,7 +27,9 @@ export function ExportButton({ messages, stream }: { messages: Message[]; stream
     const lines = [];
     let cut = 0;
     let characters = 0;
-    for (const listed of messages.toSorted((a, b) => (a.seq < b.seq ? -1 : 1))) {
+    for (const listed of messages.toSorted(
+      (a, b) => (a.partition ?? 0) - (b.partition ?? 0) || (a.seq < b.seq ? -1 : 1),
+    )) {
       const message = listed.truncated && stream !== undefined ? await whole(stream, listed) : listed;
       const decoded = decoder?.decode(message);
       const extra =
@@ -62,7 +65,13 @@ export function ExportButton({ messages, stream }: { messages: Message[]; stream
 
 async function whole(stream: string, listed: Message): Promise<Message> {
   try {
-    return await get<Message>("message", { stream, seq: listed.seq });
+    const { partition, offset, key, seq } = listed;
+    return {
+      ...(await get<Message>("message", { stream: storingStream(stream, partition), seq })),
+      partition,
+      offset,
+      key,
+    };
   } catch (error) {
     // It was removed after it was listed.
     if (hasStatus(error, 404)) return listed;

@@ -7,16 +7,31 @@ import { Empty, Loaded } from "../../components/States";
 import { type Column, PAGE_ROWS, Table } from "../../components/Table";
 import { Clipped, Time } from "../../components/Text";
 import { bytes } from "../../lib/format";
-import { useQuery } from "../../lib/query";
+import { pause, useQuery } from "../../lib/query";
 import { hrefWith, useRoute } from "../../lib/router";
 import { ExportButton } from "./ExportButton";
 import { SlicePager, useSlice } from "./paging";
 import { Preview } from "./Payload";
 
 const LIVE_PAUSE_MS = 400;
+/** Following a partitioned stream reads its newest page again each time. */
+const MERGED_LIVE_PAUSE_MS = 600;
 
-const COLUMNS: Column<Message>[] = [
-  { title: "Sequence", cell: ({ seq }) => <a href={hrefWith({ seq })}>{String(seq)}</a> },
+function link({ seq, partition }: Message): string {
+  return hrefWith({ seq, partition });
+}
+
+const SEQUENCE: Column<Message>[] = [
+  { title: "Sequence", cell: (message) => <a href={link(message)}>{String(message.seq)}</a> },
+];
+
+const PLACE: Column<Message>[] = [
+  { title: "Partition", cell: ({ partition }) => partition },
+  { title: "Offset", cell: (message) => <a href={link(message)}>{String(message.offset)}</a> },
+  { title: "Key", cell: ({ key }) => <Clipped mono value={key ?? ""} /> },
+];
+
+const CONTENT: Column<Message>[] = [
   {
     title: "Time",
     optional: true,
@@ -30,20 +45,22 @@ const COLUMNS: Column<Message>[] = [
   {
     title: "Payload",
     kind: "fill",
-    cell: (message) => <Preview message={message} href={hrefWith({ seq: message.seq })} />,
+    cell: (message) => <Preview message={message} href={link(message)} />,
   },
   { title: "Size", kind: "number", optional: true, cell: ({ size }) => bytes(size) },
 ];
 
 export function MessageTable({ messages }: { messages: Message[] }) {
-  const selected = useRoute().params.seq;
+  const selected = useRoute().params;
   return (
     <Table
       label="Messages"
-      columns={COLUMNS}
+      columns={[...(messages[0]?.partition === undefined ? SEQUENCE : PLACE), ...CONTENT]}
       rows={messages}
-      rowKey={({ seq }) => String(seq)}
-      isSelected={({ seq }) => String(seq) === selected}
+      rowKey={({ seq, partition }) => `${partition} ${seq}`}
+      isSelected={({ seq, partition }) =>
+        String(seq) === selected.seq && partition?.toString() === selected.partition
+      }
     />
   );
 }
@@ -99,7 +116,8 @@ export function LiveList({ stream }: { stream: string }) {
 interface Tail {
   /** The newest first. */
   messages: Message[];
-  next: bigint;
+  /** A partitioned stream has none. */
+  next?: bigint;
 }
 
 /** Waits for messages after the tail. If more than a page has arrived it skips to the end, so it never falls behind. */
@@ -109,7 +127,8 @@ async function follow(
   tail: Tail | undefined,
   signal: AbortSignal,
 ): Promise<Tail> {
-  if (tail) {
+  if (tail && tail.next === undefined) await pause(MERGED_LIVE_PAUSE_MS, signal);
+  if (tail?.next !== undefined) {
     const page = await get<MessagePage>(
       "messages",
       { stream, subject, from: tail.next, limit: PAGE_ROWS, wait: "true" },
@@ -124,9 +143,6 @@ async function follow(
       };
     }
   }
-  const { messages, last_seq } = await scan(
-    { stream, subject, direction: "backward", limit: PAGE_ROWS },
-    signal,
-  );
-  return { messages, next: BigInt(last_seq) + 1n };
+  const page = await scan({ stream, subject, direction: "backward", limit: PAGE_ROWS }, signal);
+  return { messages: page.messages, next: "partitions" in page ? undefined : BigInt(page.last_seq) + 1n };
 }

@@ -20,7 +20,7 @@ export function useMessage(stream: string, seq: string): Query<Message> {
 }
 
 export function MessagePanel({ stream, seq }: { stream: string; seq: string }) {
-  const { subject, view, type } = useRoute().params;
+  const { subject, view, type, partition } = useRoute().params;
   const query = useMessage(stream, seq);
   const message = query.data;
   const actions = message && (
@@ -40,7 +40,11 @@ export function MessagePanel({ stream, seq }: { stream: string; seq: string }) {
     </>
   );
   return (
-    <Panel title={`Message ${seq}`} close={{ seq: undefined }} actions={actions}>
+    <Panel
+      title={partition === undefined ? `Message ${seq}` : `Partition ${partition}, offset ${Number(seq) - 1}`}
+      close={{ seq: undefined, partition: undefined }}
+      actions={actions}
+    >
       <Loaded query={query}>
         {(message) => <MessageDetails message={message} fileName={`${stream}-${seq}`} />}
       </Loaded>

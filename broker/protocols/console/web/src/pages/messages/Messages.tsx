@@ -3,7 +3,9 @@
 import { useState } from "preact/hooks";
 
 import { readRefusal } from "../../api/access";
+import { cursorTime } from "../../api/messages";
 import { useSession } from "../../api/session";
+import { storingStream } from "../../api/streams";
 import { Action } from "../../components/Action";
 import { Input, Select } from "../../components/Field";
 import { Page } from "../../components/Page";
@@ -19,6 +21,8 @@ import { PublishDialog } from "./PublishDialog";
 import { SearchResults } from "./SearchResults";
 
 const STARTS = { newest: "Newest", oldest: "Oldest", sequence: "Sequence", time: "Time" };
+/** Each partition has its own sequences. */
+const TIME_STARTS = { newest: STARTS.newest, oldest: STARTS.oldest, time: STARTS.time };
 type Start = keyof typeof STARTS;
 const NO_SEARCH = {
   payload: undefined,
@@ -89,6 +93,7 @@ function Browser({ stream }: { stream: string }) {
       <Filters
         key={JSON.stringify([from, subject, payload, header, value])}
         params={params}
+        isPartitioned={details?.partition_count !== undefined}
         onRepeat={repeat}
       />
       <div class="split">
@@ -101,7 +106,9 @@ function Browser({ stream }: { stream: string }) {
             <MessageList stream={stream} />
           )}
         </div>
-        {params.seq !== undefined && <MessagePanel stream={stream} seq={params.seq} />}
+        {params.seq !== undefined && (
+          <MessagePanel stream={storingStream(stream, params.partition)} seq={params.seq} />
+        )}
       </div>
     </Page>
   );
@@ -114,7 +121,15 @@ function startOf(from: string | undefined): Start {
 }
 
 /** `onRepeat` is called if the form is submitted unchanged. */
-function Filters({ params, onRepeat }: { params: Route["params"]; onRepeat: () => void }) {
+function Filters({
+  params,
+  isPartitioned,
+  onRepeat,
+}: {
+  params: Route["params"];
+  isPartitioned: boolean;
+  onRepeat: () => void;
+}) {
   const { from, live } = params;
   const [subject, setSubject] = useState(params.subject ?? "");
   const [payload, setPayload] = useState(params.payload ?? "");
@@ -124,7 +139,7 @@ function Filters({ params, onRepeat }: { params: Route["params"]; onRepeat: () =
   const [start, setStart] = useState(startOf(from));
   const [seq, setSeq] = useState(start === "sequence" ? (from ?? "") : "");
   const [time, setTime] = useState(
-    localTime(start === "time" && from ? from : Date.now())
+    localTime(start === "time" && from ? (cursorTime(from) ?? from) : Date.now())
       .slice(0, 19)
       .replace(" ", "T"),
   );
@@ -150,7 +165,12 @@ function Filters({ params, onRepeat }: { params: Route["params"]; onRepeat: () =
       <Input label="Payload contains" value={payload} onChange={setPayload} />
       <Input label="Header name" placeholder="any" value={header} onChange={setHeader} />
       <Input label="Header value contains" value={value} onChange={setValue} />
-      <Select label="Start at" options={STARTS} value={start} onChange={setStart} />
+      <Select<string>
+        label="Start at"
+        options={isPartitioned ? TIME_STARTS : STARTS}
+        value={start}
+        onChange={(start) => setStart(start as Start)}
+      />
       {start === "sequence" && (
         <Input label="Sequence" required pattern="\s*\d{1,20}\s*" value={seq} onChange={setSeq} />
       )}

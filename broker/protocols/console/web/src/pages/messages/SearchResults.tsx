@@ -4,7 +4,7 @@ import { useEffect, useRef, useState } from "preact/hooks";
 
 import { get, LIST_LIMIT_MAX } from "../../api/client";
 import { hasStatus } from "../../api/http";
-import { hasMore, type Message, type MessagePage } from "../../api/messages";
+import { type AnyPage, hasMore, type MergedPage, type Message, type MessagePage } from "../../api/messages";
 import { Empty, Notice } from "../../components/States";
 import { PAGE_ROWS, Pager, turnPage, useOffset } from "../../components/Table";
 import { count } from "../../lib/format";
@@ -12,6 +12,7 @@ import { asError, pause } from "../../lib/query";
 import type { Params } from "../../lib/router";
 import { ExportButton } from "./ExportButton";
 import { MessageTable } from "./MessageList";
+import { leftOut } from "./paging";
 
 /** A search stops at this many, which bounds the page's memory. */
 const MATCHES_MAX = 1_000;
@@ -25,22 +26,33 @@ export interface SearchRequest {
   value?: string;
   /** Without it, the search goes from the newest message to the oldest. */
   from?: string;
-  /** The sequence at which a search to the oldest message continues. */
+  /** The position at which a search to the oldest message continues. */
   until?: string;
 }
 
 interface Progress {
   matches: Message[];
-  /** The sequence that is searched next. */
-  next?: bigint;
+  /** The sequence or cursor that is searched next. */
+  next?: bigint | string;
   /** The sequences at the start of the search. Later messages are left out, or it might never end. */
   range?: { first: bigint; last: bigint };
+  /** The number of sequences that a partitioned stream had to search. */
+  total?: number;
+  /** The partitions that could not be read. */
+  unavailable: number[];
+  /** The part of the sequences that lies behind the search. */
+  share: number;
   isComplete: boolean;
 }
 
 /** Give it a new key for another request. */
 export function SearchResults({ request }: { request: SearchRequest }) {
-  const [progress, setProgress] = useState<Progress>({ matches: [], isComplete: false });
+  const [progress, setProgress] = useState<Progress>({
+    matches: [],
+    unavailable: [],
+    share: 0,
+    isComplete: false,
+  });
   const [isRunning, setRunning] = useState(true);
   const [error, setError] = useState<Error>();
   const latest = useRef({ request, progress });
@@ -59,7 +71,7 @@ export function SearchResults({ request }: { request: SearchRequest }) {
   const offset = useOffset();
   const { matches, next, isComplete } = progress;
   const isFull = !isComplete && matches.length >= MATCHES_MAX;
-  const share = shareOf(request, progress);
+  const share = isComplete ? 1 : progress.share;
   const state = isRunning ? "Searching" : isFull ? "Stopped at the limit" : error ? "Failed" : "Canceled";
   const found = `${count(matches.length)} ${matches.length === 1 ? "match" : "matches"}`;
   const rest: Params = { [request.from === undefined ? "until" : "from"]: next, offset: undefined };
@@ -84,6 +96,7 @@ export function SearchResults({ request }: { request: SearchRequest }) {
         </div>
       </header>
       {error && <Notice tone="bad">{error.message}</Notice>}
+      {progress.unavailable.length > 0 && <Notice tone="warn">{leftOut(progress.unavailable)}</Notice>}
       {matches.length > 0 ? (
         <MessageTable messages={matches.slice(offset, offset + PAGE_ROWS)} />
       ) : (
@@ -108,7 +121,7 @@ async function search(
       direction: isForward ? "forward" : "backward",
       limit: Math.min(LIST_LIMIT_MAX, MATCHES_MAX - progress.matches.length),
     };
-    const page = await get<MessagePage>("messages", params, signal).catch((error: unknown) => {
+    const page = await get<AnyPage>("messages", params, signal).catch((error: unknown) => {
       // Other searches have the account's or the server's share for the moment.
       if (hasStatus(error, 429)) return undefined;
       throw error;
@@ -117,18 +130,31 @@ async function search(
       await pause(BUSY_RETRY_MS, signal);
       continue;
     }
-    const range = progress.range ?? { first: BigInt(page.first_seq), last: BigInt(page.last_seq) };
-    const next = BigInt(page.next);
     const matches = [...progress.matches, ...page.messages];
-    progress = { matches, next, range, isComplete: !hasMore(page) || next > range.last };
+    progress = {
+      ...("partitions" in page ? advanceMerged(progress, page) : advance(progress, page, isForward)),
+      matches,
+    };
     report(progress);
   }
 }
 
-/** The part of the stream's sequences that lies behind the search. */
-function shareOf({ from }: SearchRequest, { next, range, isComplete }: Progress): number {
-  if (isComplete) return 1;
-  if (next === undefined || !range) return 0;
-  const behind = from === undefined ? range.last - next : next - range.first;
-  return Number(behind) / Number(range.last - range.first + 1n);
+function advance(progress: Progress, page: MessagePage, isForward: boolean): Progress {
+  const range = progress.range ?? { first: BigInt(page.first_seq), last: BigInt(page.last_seq) };
+  const next = BigInt(page.next);
+  const share =
+    Number(isForward ? next - range.first : range.last - next) / Number(range.last - range.first + 1n);
+  return { ...progress, next, range, share, isComplete: !hasMore(page) || next > range.last };
+}
+
+function advanceMerged(progress: Progress, { next, remaining, unavailable }: MergedPage): Progress {
+  const total = progress.total ?? Number(remaining);
+  return {
+    ...progress,
+    next: next ?? undefined,
+    total,
+    share: Math.max(0, 1 - Number(remaining) / Math.max(total, 1)),
+    unavailable: [...new Set([...progress.unavailable, ...unavailable])],
+    isComplete: next === null,
+  };
 }

@@ -1,11 +1,17 @@
-/** Paging through a stream by sequence. The URL's `from` reads forward, and `before` backward; neither is the newest page. */
+/** Paging through a stream by sequence, or by cursor if it is partitioned. The URL's `from` reads forward, and `before` backward; neither is the newest page. */
 
 import type { ComponentChildren } from "preact";
 
-import { hasMore, type Message, type MessagePage, scan } from "../../api/messages";
+import {
+  cursorTime,
+  hasMore,
+  type MergedPage,
+  type Message,
+  type MessagePage,
+  scan,
+} from "../../api/messages";
 import { PAGE_ROWS, turnPage } from "../../components/Table";
-import { count } from "../../lib/format";
-import type { Int } from "../../lib/json";
+import { count, plural } from "../../lib/format";
 import { type Query, useQuery } from "../../lib/query";
 import { useRoute } from "../../lib/router";
 import { readSequence } from "../../lib/units";
@@ -13,13 +19,11 @@ import { readSequence } from "../../lib/units";
 export interface Slice {
   /** In the order that they were read. */
   messages: Message[];
-  first: Int;
-  last: Int;
+  /** What the pager says about the range. Without it there is nothing to page through. */
+  summary?: string;
   /** The `before` of the older page, and the `from` of the newer one. */
-  older?: bigint;
-  newer?: bigint;
-  /** Where a scan stopped that ran out of time before it had a full page. */
-  stoppedAt?: Int;
+  older?: bigint | string;
+  newer?: bigint | string;
 }
 
 export function useSlice(
@@ -45,6 +49,8 @@ async function readForward(
   signal: AbortSignal,
 ): Promise<Slice> {
   const page = await scan({ stream, subject, from, direction: "forward", limit: PAGE_ROWS }, signal);
+  if ("partitions" in page)
+    return { ...describeMerged(page), older: page.start ?? undefined, newer: page.next ?? undefined };
   const start = from === "all" ? 0n : (readSequence(from) ?? BigInt(page.messages[0]?.seq ?? page.next));
   return {
     ...describe(page),
@@ -61,9 +67,17 @@ async function readBackward(
 ): Promise<Slice> {
   const end = before === undefined ? undefined : readSequence(before);
   const page = await scan(
-    { stream, subject, from: end && end - 1n, direction: "backward", limit: PAGE_ROWS },
+    {
+      stream,
+      subject,
+      from: cursorTime(before) === undefined ? end && end - 1n : before,
+      direction: "backward",
+      limit: PAGE_ROWS,
+    },
     signal,
   );
+  if ("partitions" in page)
+    return { ...describeMerged(page), older: page.next ?? undefined, newer: page.start ?? undefined };
   return {
     ...describe(page),
     older: hasMore(page) ? BigInt(page.next) + 1n : undefined,
@@ -72,25 +86,42 @@ async function readBackward(
 }
 
 function describe(page: MessagePage): Slice {
-  const stoppedAt = page.messages.length < PAGE_ROWS && hasMore(page) ? page.next : undefined;
-  return { messages: page.messages, first: page.first_seq, last: page.last_seq, stoppedAt };
+  const { messages, first_seq: first, last_seq: last } = page;
+  if (last === 0 || first > last) return { messages };
+  const hasStopped = messages.length < PAGE_ROWS && hasMore(page);
+  return {
+    messages,
+    summary: hasStopped
+      ? `Searched as far as sequence ${count(page.next)}.`
+      : `The stream has sequences ${count(first)} to ${count(last)}.`,
+  };
+}
+
+function describeMerged({ messages, partitions, unavailable }: MergedPage): Slice {
+  return {
+    messages,
+    summary: leftOut(unavailable) ?? `${plural(partitions, "partition")}, in the order of time.`,
+  };
+}
+
+/** Names the partitions that could not be read, if there are any. */
+export function leftOut(partitions: number[]): string | undefined {
+  return partitions.length > 0
+    ? `These partitions could not be read, and are left out: ${partitions.join(", ")}.`
+    : undefined;
 }
 
 export function SlicePager({
-  slice: { first, last, older, newer, stoppedAt },
+  slice: { summary, older, newer },
   children,
 }: {
   slice: Slice;
   children?: ComponentChildren;
 }) {
-  if (last === 0 || first > last) return null;
+  if (summary === undefined) return null;
   return (
     <nav class="pager" aria-label="Pages">
-      <span>
-        {stoppedAt === undefined
-          ? `The stream has sequences ${count(first)} to ${count(last)}.`
-          : `Searched as far as sequence ${count(stoppedAt)}.`}
-      </span>
+      <span>{summary}</span>
       {children}
       <button disabled={older === undefined} onClick={() => turnPage({ before: older, from: undefined })}>
         Older

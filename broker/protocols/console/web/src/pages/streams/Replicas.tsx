@@ -9,7 +9,7 @@ import { ago, count, NONE } from "../../lib/format";
 
 type Row = Partial<Replica> & { name: string; role: string; tone: Tone };
 
-function rows({ cluster }: Stream): Row[] {
+function rows({ cluster }: Pick<Stream, "cluster">): Row[] {
   const leader: Row[] = cluster?.leader ? [{ name: cluster.leader, role: "Leader", tone: "info" }] : [];
   const followers = (cluster?.replicas ?? []).map((replica): Row => {
     if (replica.offline) return { ...replica, role: "Offline", tone: "bad" };
@@ -20,7 +20,7 @@ function rows({ cluster }: Stream): Row[] {
   return [...leader, ...followers];
 }
 
-export function ReplicaBadges({ stream }: { stream: Stream }) {
+export function ReplicaBadges({ stream }: { stream: Pick<Stream, "cluster"> }) {
   return (
     <span class="inline replicas">
       {rows(stream).map(({ name, role, tone, lag }) => (

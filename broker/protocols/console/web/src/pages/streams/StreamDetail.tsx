@@ -14,6 +14,7 @@ import { useQuery } from "../../lib/query";
 import { href, useRoute } from "../../lib/router";
 import { DeleteDialog, PurgeDialog, StepDownDialog } from "./dialogs";
 import { StreamCharts } from "./history";
+import { Partitions } from "./Partitions";
 import { ReplicaTable } from "./Replicas";
 import { frozenReason, RoleBadge, RoleNotice } from "./role";
 import { StreamForm } from "./StreamForm";
@@ -21,10 +22,15 @@ import { StreamForm } from "./StreamForm";
 export function StreamDetail({ name }: { name: string }) {
   const { account } = useRoute().params;
   const query = useQuery([name, account], (signal) => get<Stream>("stream", { name, account }, signal));
+  const whole = query.data?.config.metadata?.["levee.partitions"] && /^(.+)~\d+$/.exec(name)?.[1];
   return (
     <Page
       title={name}
-      parent={{ title: "Streams", href: href(["streams"]) }}
+      parent={
+        whole
+          ? { title: whole, href: href(["streams", whole], { account }) }
+          : { title: "Streams", href: href(["streams"]) }
+      }
       badges={
         <>
           {account && (
@@ -58,7 +64,11 @@ function Actions({ stream }: { stream: Stream }) {
       </Action>
       <Action
         account={account}
-        refusal={!cluster?.replicas?.length && "The stream has no other replica."}
+        refusal={
+          stream.partitions
+            ? "Each partition has its own leader; open the partition."
+            : !cluster?.replicas?.length && "The stream has no other replica."
+        }
         dialog={<StepDownDialog name={name} />}
       >
         Step down
@@ -92,21 +102,23 @@ const SOURCE_COLUMNS: Column<Source>[] = [
 
 function Details({ stream }: { stream: Stream }) {
   const session = useSession();
-  const { state, config, tier } = stream;
+  const { state, config, tier, partitions } = stream;
   const sources = stream.mirror ? [stream.mirror] : stream.sources;
   const consumers = href(["consumers", stream.name], { account: accountParam(session, stream.account) });
   const limit = (value: Int | undefined, format: (value: Int) => string) =>
     value !== undefined && value > 0 ? format(value) : "unlimited";
   const position = (seq: Int | undefined, time: string | undefined) =>
-    state?.messages ? (
+    !state?.messages ? (
+      NONE
+    ) : partitions ? (
+      <Time value={time} />
+    ) : (
       <>
         #{String(seq)}{" "}
         <span class="muted">
           at <Time value={time} />
         </span>
       </>
-    ) : (
-      NONE
     );
   return (
     <>
@@ -121,7 +133,9 @@ function Details({ stream }: { stream: Stream }) {
           ["Messages", count(state?.messages)],
           ["Size", bytes(state?.bytes)],
           ["Rate", rate(stream.rate ?? undefined)],
-          ["Distinct subjects", count(state ? (state.num_subjects ?? 0) : undefined)],
+          partitions
+            ? ["Partitions", count(partitions.length)]
+            : ["Distinct subjects", count(state ? (state.num_subjects ?? 0) : undefined)],
           [
             "Consumers",
             <a key="link" href={consumers} aria-label={`${count(state?.consumer_count)} consumers`}>
@@ -131,11 +145,14 @@ function Details({ stream }: { stream: Stream }) {
         ]}
       />
       <StreamCharts stream={stream} />
+      {partitions && <Partitions account={stream.account} partitions={partitions} />}
       <div class="columns">
         <div class="stack">
-          <Card title="Replicas">
-            <ReplicaTable stream={stream} />
-          </Card>
+          {!partitions && (
+            <Card title="Replicas">
+              <ReplicaTable stream={stream} />
+            </Card>
+          )}
           {sources.length > 0 && (
             <Card title={stream.role === "standby" ? "Origin" : stream.mirror ? "Mirror" : "Sources"}>
               <Table
@@ -157,7 +174,7 @@ function Details({ stream }: { stream: Stream }) {
                   ],
                   ["On disk", bytes(tier.local_bytes)],
                   ["In the object store", `${bytes(tier.remote_bytes)} in ${plural(tier.objects, "object")}`],
-                  ["Uploaded up to", tier.last_seq > 0 ? `#${tier.last_seq}` : NONE],
+                  !partitions && ["Uploaded up to", tier.last_seq > 0 ? `#${tier.last_seq}` : NONE],
                   ["To upload", bytes(tier.upload_lag_bytes)],
                 ]}
               />
@@ -180,8 +197,14 @@ function Details({ stream }: { stream: Stream }) {
                 ["Retention", config.retention],
                 ["Storage", config.storage],
                 ["Maximum age", limit(config.max_age, nanos)],
-                ["Maximum size", limit(config.max_bytes, bytes)],
-                ["Maximum messages", limit(config.max_msgs, count)],
+                [
+                  partitions ? "Maximum size of each partition" : "Maximum size",
+                  limit(config.max_bytes, bytes),
+                ],
+                [
+                  partitions ? "Maximum messages in each partition" : "Maximum messages",
+                  limit(config.max_msgs, count),
+                ],
                 ["Created", <Time key="time" value={stream.created} />],
               ]}
             />

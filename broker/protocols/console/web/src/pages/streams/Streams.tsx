@@ -3,15 +3,16 @@ import { type Stream, streamLink } from "../../api/streams";
 import { accountColumn } from "../../components/accountColumn";
 import { Action } from "../../components/Action";
 import { Search, Segments } from "../../components/Field";
-import { Badge, Page } from "../../components/Page";
+import { Page } from "../../components/Page";
 import { PagedList } from "../../components/PagedList";
 import { Empty } from "../../components/States";
 import type { Column } from "../../components/Table";
 import { Clipped } from "../../components/Text";
-import { bytes, count, rate } from "../../lib/format";
+import { bytes, count, plural, rate } from "../../lib/format";
 import { replaceParams, useRoute } from "../../lib/router";
 import { ReplicaBadges } from "./Replicas";
 import { RoleBadge } from "./role";
+import { StreamStatus } from "./status";
 import { StreamDetail } from "./StreamDetail";
 import { StreamForm } from "./StreamForm";
 
@@ -73,7 +74,16 @@ function StreamList() {
       optional: true,
       cell: ({ state }) => count(state?.consumer_count),
     },
-    { title: "Replicas", optional: true, cell: (stream) => <ReplicaBadges stream={stream} /> },
+    {
+      title: "Replicas",
+      optional: true,
+      cell: (stream) =>
+        stream.partition_count === undefined ? (
+          <ReplicaBadges stream={stream} />
+        ) : (
+          plural(stream.partition_count, "partition")
+        ),
+    },
   ];
   return (
     <Page
@@ -110,14 +120,5 @@ function StreamList() {
         />
       </div>
     </Page>
-  );
-}
-
-function StreamStatus({ stream: { problems, cluster } }: { stream: Stream }) {
-  if (problems.length === 0) return <Badge tone="good">Healthy</Badge>;
-  return (
-    <Badge tone={cluster?.leader ? "warn" : "bad"} title={problems.join("\n")}>
-      {cluster?.leader ? "Degraded" : "No leader"}
-    </Badge>
   );
 }

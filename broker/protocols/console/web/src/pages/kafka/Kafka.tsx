@@ -1,17 +1,18 @@
 /** Kafka's view of the streams: topics, their partitions, and consumer groups with their lag. */
 
-import { accountParam } from "../api/access";
-import { type Session, useSession } from "../api/session";
-import { accountColumn } from "../components/accountColumn";
-import { Search } from "../components/Field";
-import { Badge, Page } from "../components/Page";
-import { PagedList } from "../components/PagedList";
-import { Empty } from "../components/States";
-import type { Column } from "../components/Table";
-import { Clipped } from "../components/Text";
-import { bytes, count } from "../lib/format";
-import type { Int } from "../lib/json";
-import { href, useRoute } from "../lib/router";
+import { accountParam } from "../../api/access";
+import { type Session, useSession } from "../../api/session";
+import { accountColumn } from "../../components/accountColumn";
+import { Search } from "../../components/Field";
+import { Badge, Page } from "../../components/Page";
+import { PagedList } from "../../components/PagedList";
+import { Empty } from "../../components/States";
+import type { Column } from "../../components/Table";
+import { Clipped } from "../../components/Text";
+import { bytes, count } from "../../lib/format";
+import type { Int } from "../../lib/json";
+import { href, useRoute } from "../../lib/router";
+import { GroupDetail, GroupState } from "./Group";
 
 interface Partition {
   index: number;
@@ -44,8 +45,8 @@ const TABS = { topics: "Topics", groups: "Consumer groups" };
 /** Of one group, those with the highest lag. */
 const TOPICS_SHOWN_MAX = 5;
 
-export function Kafka({ path: [tab = "topics", topic] }: { path: string[] }) {
-  if (topic !== undefined) return <Partitions topic={topic} />;
+export function Kafka({ path: [tab = "topics", name] }: { path: string[] }) {
+  if (name !== undefined) return tab === "groups" ? <GroupDetail name={name} /> : <Partitions topic={name} />;
   return (
     <Page title="Kafka">
       <nav class="tabs" aria-label="Kafka">
@@ -140,15 +141,19 @@ function Partitions({ topic }: { topic: string }) {
 }
 
 function Groups() {
+  const session = useSession();
   const columns: Column<Group>[] = [
-    { title: "Name", cell: ({ name }) => <Clipped value={name} /> },
-    ...accountColumn<Group>(useSession()),
     {
-      title: "State",
-      cell: ({ state }) => (
-        <Badge tone={state === "Stable" ? "good" : state === "Empty" ? "neutral" : "warn"}>{state}</Badge>
+      title: "Name",
+      cell: ({ account, name }) => (
+        <Clipped
+          value={name}
+          href={href(["kafka", "groups", name], { account: accountParam(session, account) })}
+        />
       ),
     },
+    ...accountColumn<Group>(session),
+    { title: "State", cell: ({ state }) => <GroupState state={state} /> },
     { title: "Protocol", optional: true, cell: ({ protocol }) => protocol },
     { title: "Members", kind: "number", cell: ({ members }) => count(members) },
     { title: "Lag", kind: "number", cell: ({ lag }) => count(sum(Object.values(lag))) },
