@@ -17,10 +17,24 @@ pub(crate) const TOPIC: Name = Name { account: ACCOUNTS[1], stream: "CLICKS" };
 pub(crate) const PARTITIONS: [Name; 2] =
     [Name { stream: "CLICKS~0", ..TOPIC }, Name { stream: "CLICKS~1", ..TOPIC }];
 pub(crate) const TOPIC_SUBJECT: &str = "clicks";
+/// A partitioned stream that grows, with a consumer that spans its partitions.
+pub(crate) const VISITS: Name = Name { account: ACCOUNTS[0], stream: "VISITS" };
+/// The partitions that it may get, each with a subject that it stores at every count that includes it.
+pub(crate) const VISIT_PARTITIONS: [(&str, &str); 8] = [
+    ("VISITS~0", "visits.248"),
+    ("VISITS~1", "visits.12"),
+    ("VISITS~2", "visits.493"),
+    ("VISITS~3", "visits.1823"),
+    ("VISITS~4", "visits.44"),
+    ("VISITS~5", "visits.692"),
+    ("VISITS~6", "visits.239"),
+    ("VISITS~7", "visits.1210"),
+];
 pub(crate) const WORKER: &str = "worker";
 pub(crate) const WEBHOOK_SECRET: &str = "secret-of-the-trigger";
 /// More than a stream gets in one round, so that the checker sees each message before the limit removes it.
 pub(crate) const MESSAGES_MAX: u64 = 250;
+const PARTITIONS_KEY: &str = "levee.partitions";
 const SECOND_NS: u64 = 1_000_000_000;
 /// Longer than a client retries.
 const DUPLICATE_WINDOW_NS: u64 = 300 * SECOND_NS;
@@ -144,16 +158,8 @@ impl Application {
         for (name, config) in &self.configs {
             session.request(name.account, &format!("STREAM.CREATE.{}", name.stream), config).await?;
         }
-        for Rule { name: Name { account, stream }, .. } in
-            self.rules.iter().filter(|rule| rule.consumers == [WORKER])
-        {
-            let mut config =
-                json!({ "durable_name": WORKER, "ack_policy": "explicit", "ack_wait": 3 * SECOND_NS });
-            if *stream == "JOBS" {
-                config["metadata"] = json!({ "levee.dead_letter": "failed" });
-            }
-            let consumer = json!({ "stream_name": stream, "config": config });
-            session.request(account, &format!("CONSUMER.CREATE.{stream}.{WORKER}"), &consumer).await?;
+        for rule in self.rules.iter().filter(|rule| rule.consumers == [WORKER]) {
+            create_worker(&mut session, rule.name).await?;
         }
         self.put(route, "shop", json!({ "replicas": 3 })).await?;
         self.put(route, "derived", json!({ "replicas": 3 })).await?;
@@ -200,7 +206,7 @@ impl Application {
 
     async fn add_topic(&mut self, route: &Route) -> Result<()> {
         let mut metadata = tiered();
-        metadata["levee.partitions"] = PARTITIONS.len().to_string().into();
+        metadata[PARTITIONS_KEY] = PARTITIONS.len().to_string().into();
         let config = json!({
             "name": TOPIC.stream, "subjects": [TOPIC_SUBJECT], "num_replicas": 3, "max_msgs": MESSAGES_MAX,
             "compression": "s2", "metadata": metadata,
@@ -215,10 +221,66 @@ impl Application {
         crate::load::find_coordinator(route).await
     }
 
+    /// Creates [`VISITS`] with two partitions. Its consumer needs feature level 4.
+    pub(crate) async fn add_visits(&mut self, route: &Route) -> Result<()> {
+        let config = json!({
+            "name": VISITS.stream, "subjects": ["visits.*"], "num_replicas": 3, "max_msgs": MESSAGES_MAX,
+            "duplicate_window": DUPLICATE_WINDOW_NS, "metadata": { PARTITIONS_KEY: "2" },
+        });
+        let mut session = Session::new(route);
+        session.request(VISITS.account, &format!("STREAM.CREATE.{}", VISITS.stream), &config).await?;
+        create_worker(&mut session, VISITS).await?;
+        self.expect_visits(route, 2);
+        Ok(())
+    }
+
+    /// Adds a partition to [`VISITS`] in the active site, unless it has them all.
+    pub(crate) async fn grow_visits(&mut self, route: &Route) -> Result<()> {
+        let count = route.balancer().visit_partitions;
+        self.expect_visits(route, VISIT_PARTITIONS.len().min(count + 1));
+        deploy_visits(route).await
+    }
+
+    fn expect_visits(&mut self, route: &Route, count: usize) {
+        let before = std::mem::replace(&mut route.balancer().visit_partitions, count);
+        for &(stream, _) in &VISIT_PARTITIONS[before..count] {
+            consume(self.expect(VISITS.account, stream, Retention::Limits), WORKER);
+        }
+    }
+
     async fn put(&self, route: &Route, resource: &str, body: Value) -> Result<()> {
         let (account, target) = (self.name("BUS_shop").account, format!("PUT /v1/buses/{resource}"));
         route.http(account, &target, "Content-Type: application/json\r\n", &body.to_string()).await.map(drop)
     }
+}
+
+/// The number of partitions that [`VISITS`] has in the active site, and its configuration.
+pub(crate) async fn describe_visits(route: &Route) -> Result<(usize, Value)> {
+    let endpoint = format!("STREAM.INFO.{}", VISITS.stream);
+    let config = Session::new(route).request(VISITS.account, &endpoint, &Value::Null).await?["config"].take();
+    Ok((config["metadata"][PARTITIONS_KEY].as_str().unwrap_or_default().parse()?, config))
+}
+
+/// Gives [`VISITS`] the count that the application expects. A promotion or a restore may have undone a growth.
+pub(crate) async fn deploy_visits(route: &Route) -> Result<()> {
+    let wanted = route.balancer().visit_partitions;
+    let (count, mut config) = describe_visits(route).await?;
+    if count != wanted {
+        config["metadata"][PARTITIONS_KEY] = wanted.to_string().into();
+        Session::new(route)
+            .request(VISITS.account, &format!("STREAM.UPDATE.{}", VISITS.stream), &config)
+            .await?;
+    }
+    Ok(())
+}
+
+async fn create_worker(session: &mut Session, Name { account, stream }: Name) -> Result<()> {
+    let mut config = json!({ "durable_name": WORKER, "ack_policy": "explicit", "ack_wait": 3 * SECOND_NS });
+    if stream == "JOBS" {
+        config["metadata"] = json!({ "levee.dead_letter": "failed" });
+    }
+    let consumer = json!({ "stream_name": stream, "config": config });
+    session.request(account, &format!("CONSUMER.CREATE.{stream}.{WORKER}"), &consumer).await.map(drop)
 }
 
 fn consume<'a>(rule: &'a mut Rule, consumer: &'static str) -> &'a mut Rule {

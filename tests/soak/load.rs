@@ -9,6 +9,7 @@ mod kafka;
 mod keys;
 mod ledger;
 mod mqtt;
+mod visits;
 mod writer;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -28,7 +29,7 @@ pub(crate) use self::kafka::find_coordinator;
 pub(crate) use self::mqtt::subscribe;
 pub(crate) use self::writer::ID_HEADER;
 use self::writer::Writer;
-use crate::application::{ACCOUNTS, Application, PARTITIONS, WORKER};
+use crate::application::{ACCOUNTS, Application, PARTITIONS, VISIT_PARTITIONS, VISITS, WORKER};
 use crate::history::{Delivery, History, Name};
 use crate::route::Route;
 
@@ -108,6 +109,11 @@ impl Load {
             );
             clients.push(kafka::consume(self, stream, index).boxed_local());
         }
+        for (index, (stream, subject)) in VISIT_PARTITIONS.into_iter().enumerate() {
+            let writer = Writer::new(self, Name { stream, ..VISITS }, &format!("visit{index}"));
+            clients.push(visits::produce(writer, index, subject).boxed_local());
+        }
+        clients.push(visits::work(self).boxed_local());
         for rule in application.rules.iter().filter(|rule| rule.consumers == [WORKER]) {
             clients.push(flow::work(self, rule.name).boxed_local());
         }

@@ -106,6 +106,7 @@ async fn soak(options: &Options, summary: &mut Vec<String>) -> Result<()> {
         if options.upgrades {
             operator.upgrade().await?;
         }
+        operator.add_growing_stream().await?;
         let steady = operator.sites[Side::East].cluster.node(STEADY);
         let monitor = monitor.insert(Monitor::start(steady)?);
         disturb(&mut operator, &mut schedule, monitor, options.length).await?;

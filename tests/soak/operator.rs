@@ -19,7 +19,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use self::disasters::SharedObjects;
-use crate::application::Application;
+use crate::application::{Application, deploy_visits};
 use crate::checker::Checker;
 use crate::deployment::{Deployment, SIDES};
 use crate::history::{Contents, Name};
@@ -90,6 +90,7 @@ impl Operator {
         self.load.begin_round();
         self.wait(1000..3000).await;
         self.disturb(kind).await.context(kind)?;
+        deploy_visits(&self.route).await?;
         self.end_round().await.with_context(|| format!("after {kind}"))
     }
 

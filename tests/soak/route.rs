@@ -43,6 +43,8 @@ pub(crate) struct Balancer {
     pub(crate) has_fallback: bool,
     /// Whether the topic exists.
     pub(crate) has_kafka: bool,
+    /// How many partitions the growing stream is meant to have. None until it exists.
+    pub(crate) visit_partitions: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -61,6 +63,7 @@ impl Route {
             is_closed: false,
             has_fallback: false,
             has_kafka: false,
+            visit_partitions: 0,
         };
         Self { balancer: Arc::new(Mutex::new(balancer)), began: Instant::now(), choice: Choice::Active }
     }

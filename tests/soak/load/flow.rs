@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::Load;
 use super::writer::{Writer, payload};
-use crate::application::WORKER;
+use crate::application::{VISIT_PARTITIONS, VISITS, WORKER};
 use crate::audit::delivered;
 use crate::history::{Name, is_poison};
 use crate::route::{ATTEMPT, Session};
@@ -61,6 +61,8 @@ pub(super) async fn work(load: &Load, stream: Name) -> Result<()> {
         for message in messages {
             let reply = message.reply.clone().context("no ack subject")?;
             let message = delivered(&client, message)?;
+            let partition = VISIT_PARTITIONS.iter().find(|(_, subject)| *subject == message.subject);
+            let stream = partition.map_or(stream, |&(stream, _)| Name { stream, ..VISITS });
             load.record_delivery(pulled.site, stream, &message.id, Some(message.seq), &message.payload);
             let verdict = if stream.stream == "JOBS" && is_poison(&message.id) { "+TERM" } else { "+ACK" };
             let ack = timeout(ATTEMPT, client.request(reply, verdict.into()));

@@ -12,7 +12,7 @@ use rand::Rng as _;
 use serde_json::Value;
 
 use super::Operator;
-use crate::application::ACCOUNTS;
+use crate::application::{ACCOUNTS, describe_visits};
 use crate::audit;
 use crate::deployment::{GRACE_PERIOD, MACHINES, STEADY};
 use crate::history::{Cause, Name, Rollback};
@@ -35,6 +35,8 @@ impl Operator {
             self.say("  the link is cut");
             self.wait(0..1500).await;
         }
+        // The other site misses this if the link is cut, and may hear of it only in part otherwise.
+        self.application.grow_visits(&self.route).await?;
         if is_killed {
             self.sites[lost].cluster.kill_all(|| ())?;
             self.say("  west is down");
@@ -63,6 +65,8 @@ impl Operator {
         self.rush().await;
         let from = self.route.now();
         self.back_up().await?;
+        let backed_up = self.route.balancer().visit_partitions;
+        self.application.grow_visits(&self.route).await?;
         self.rush().await;
         self.route.balancer().is_closed = true;
         let members = self.sites[side].members.clone();
@@ -73,6 +77,11 @@ impl Operator {
         self.record_rollback(Cause::Restore, side, from);
         self.sites.run(side, "backup restore").await?;
         self.say("  restored");
+        let (count, _) = describe_visits(&self.route).await?;
+        ensure!(
+            count == backed_up,
+            "the growing stream has {count} partitions, and had {backed_up} at the backup"
+        );
         self.is_zero_loss = false;
         self.route.balancer().is_closed = false;
         self.rejoin().await

@@ -54,6 +54,11 @@ impl Operator {
         self.sites.run(Side::West, "site drill --from east --all-accounts").await.map(drop)
     }
 
+    pub(crate) async fn add_growing_stream(&mut self) -> Result<()> {
+        self.application.add_visits(&self.route).await?;
+        self.protect().await
+    }
+
     pub(super) async fn set_zero_loss(&mut self, is_on: bool) -> Result<()> {
         if std::mem::replace(&mut self.is_zero_loss, is_on) == is_on {
             return Ok(());
@@ -74,6 +79,7 @@ impl Operator {
     }
 
     pub(super) async fn switch_over(&mut self) -> Result<()> {
+        self.application.grow_visits(&self.route).await?;
         let (from, route, load) = (self.route.active(), self.route.clone(), self.load.clone());
         let command = self
             .sites
