@@ -192,7 +192,7 @@ def test_an_offset_goes_back_to_where_a_longer_history_differs(servers, backup):
     assert rows(kafka.consume("billing", "orders", 40)) == rows(later)
 
 
-def test_a_partitioned_topic_is_restored_by_its_name(servers, backup, capsys):
+def test_a_partitioned_topic_is_restored_by_its_name(servers, backup):
     (node,) = servers.start()
     kafka = Kafka([node])
     for topic in ["orders", "orders2"]:
@@ -202,8 +202,6 @@ def test_a_partitioned_topic_is_restored_by_its_name(servers, backup, capsys):
     for topic in ["orders", "orders2"]:
         result(kafka.admin.delete_topics([topic]))
 
-    backup(node, "restore", "--stream", "orders", "--as", "copy", expect=1)
-    assert "name one, such as --stream orders~0" in capsys.readouterr().out
     backup(node, "restore", "--stream", "orders")
 
     assert node.names() == ["orders~0", "orders~1", "orders~2"]

@@ -6,6 +6,7 @@ mod compression;
 mod gateway;
 mod load;
 mod metadata;
+mod partitions;
 mod sites;
 mod tiering;
 

@@ -38,7 +38,7 @@ async fn standbys_of_the_third_release_keep_working() -> Result<()> {
 
 async fn upgrade_both_sites(release: Release, first: Side) -> Result<()> {
     let (old, new) = (release.program()?, Program::subject()?);
-    let mut sites = start(&old).await?;
+    let mut sites = start(&old, SERVERS).await?;
     let load = Load::create(&mut sites, &old).await?;
     let operate = async {
         for side in [first, first.other()] {
@@ -81,13 +81,13 @@ async fn upgrade_both_sites(release: Release, first: Side) -> Result<()> {
     Ok(())
 }
 
-async fn start(program: &Program) -> Result<Sites> {
-    let mut plan = Plan::new(SERVERS, SERVERS);
+pub(crate) async fn start(program: &Program, servers: usize) -> Result<Sites> {
+    let mut plan = Plan::new(servers, servers);
     plan.site("east").started = false;
     plan.site("west").started = false;
     let mut sites = Sites::with(plan).await?;
     for site in [&mut sites.east, &mut sites.west] {
-        (0..SERVERS).try_for_each(|index| site.cluster.start_as(index, program))?;
+        (0..servers).try_for_each(|index| site.cluster.start_as(index, program))?;
         site.cluster.ready().await?;
     }
     sites.wait_for_link().await?;
