@@ -19,6 +19,7 @@
 //! | [`oracle`], [`model`] | every applied entry and every PubAck, against a reference model and the other replicas |
 //! | [`deliveries`] | every delivery and ack |
 //! | [`gets`], [`counters`], [`atomic_batches`], [`fast_batches`], [`schedules`], [`copies`], [`restores`] | one feature each |
+//! | [`partitions`] | a partitioned stream that grows, and the consumers that span it |
 //! | [`failover`] | an application through switchovers and promotions |
 //! | [`maintenance`] | the scrub, leader balancing, and recovery from a lost quorum |
 //! | [`inspection`] | the contents of all replicas at the end, and again after a power cut |
@@ -52,6 +53,7 @@ mod model;
 mod network;
 mod node;
 mod oracle;
+mod partitions;
 mod plan;
 mod process;
 mod publishing;
@@ -92,6 +94,9 @@ const EXERCISED: &[&str] = &[
     "lost responses",
     "switchovers",
     "promotions",
+    "growths",
+    "failovers of partitions",
+    "restored partitions",
 ];
 
 #[test]

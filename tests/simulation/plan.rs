@@ -47,6 +47,8 @@ pub(crate) enum Feature {
     AtomicBatches,
     FastBatches,
     Schedules,
+    /// A [partitioned stream](crate::partitions) grows.
+    Partitions,
     /// All streams have `compression: s2`.
     Compression,
     /// All streams are compressed with zstd.
@@ -91,6 +93,7 @@ const FEATURES: &[(Feature, u64)] = &[
     (Feature::AtomicBatches, 20),
     (Feature::FastBatches, 20),
     (Feature::Schedules, 20),
+    (Feature::Partitions, 25),
     (Feature::Compression, 40),
     (Feature::Zstd, 15),
     (Feature::Tier, 30),

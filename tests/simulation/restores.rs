@@ -38,22 +38,26 @@ pub(crate) async fn restorer(world: Arc<World>) {
     let (client, mut rng) = (Client::new(&world), Rng::new(world.seed, "restorer"));
     while !world.is_closing() {
         tokio::time::sleep(rng.millis(500, 4000)).await;
-        if let Some((state, chunks)) = download(&client).await {
+        if let Some((state, chunks)) = download(&client, StreamKind::Origin.name(), false).await {
             restore(&client, &mut rng, state, chunks).await;
             return;
         }
     }
 }
 
-async fn download(client: &Client) -> Option<(StreamState, Vec<Bytes>)> {
+pub(crate) async fn download(
+    client: &Client,
+    stream: &str,
+    has_consumers: bool,
+) -> Option<(StreamState, Vec<Bytes>)> {
     let request = SnapshotRequest {
         deliver_subject: client.inbox(),
-        no_consumers: true,
+        no_consumers: !has_consumers,
         chunk_size: 1024,
         ..SnapshotRequest::default()
     };
     let mut inbox = client.subscribe(&request.deliver_subject);
-    let begun = client.call(&call::stream_snapshot(StreamKind::Origin.name(), &request)).await.ok()?;
+    let begun = client.call(&call::stream_snapshot(stream, &request)).await.ok()?;
     let mut chunks = Vec::new();
     loop {
         let chunk = inbox.next(REQUEST_TIMEOUT).await?;

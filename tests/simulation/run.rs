@@ -16,6 +16,7 @@ use crate::failover::Application;
 use crate::faults::FaultKind;
 use crate::host::Site;
 use crate::injected_bug::InjectedBug;
+use crate::partitions::Partitioned;
 use crate::plan::{Feature, Plan};
 use crate::streams::StreamKind;
 use crate::world::{Loss, PATIENCE, World, eventually, in_time};
@@ -63,6 +64,11 @@ async fn stages(world: &Arc<World>) -> Result<(), String> {
     if let Some(application) = &application {
         in_time("the creation of standbys", application.start(&mut working, &mut subscribing)).await?;
     }
+    let mut partitioned = None;
+    if plan.has(Feature::Partitions) {
+        let started = Partitioned::start(world, &mut working, &mut subscribing);
+        partitioned = Some(in_time("the creation of partitions", started).await?);
+    }
     start_clients(world, &mut working);
     subscribers::start(world, &mut subscribing);
 
@@ -78,6 +84,9 @@ async fn stages(world: &Arc<World>) -> Result<(), String> {
     eventually(|| schedules::have_fired(world)).await?;
     if let Some(application) = &application {
         application.inspect().await?;
+    }
+    if let Some(partitioned) = &partitioned {
+        in_time("the restore of a partition", partitioned.restore()).await?;
     }
 
     drop(subscribing);
@@ -99,6 +108,9 @@ async fn stages(world: &Arc<World>) -> Result<(), String> {
     repair(world).await?;
     if let Some(application) = &application {
         application.inspect().await?;
+    }
+    if let Some(partitioned) = &partitioned {
+        partitioned.inspect().await?;
     }
     inspection::inspect(world).await
 }
