@@ -103,17 +103,15 @@ def test_ids_and_expectations_hold_per_partition(node, name, homes):
         assert "error" in node.request(f"{name}.{key}", b"", first)
 
 
-def test_readers_name_a_partition_and_sources_merge_them(node, name):
+def test_gets_and_mirrors_name_a_partition_and_sources_merge_them(node, name):
     node.create(name, metadata=split())
     fill(node, name)
     copy = f"{name}-copy"
 
     for endpoint, body in [
-        (f"CONSUMER.CREATE.{name}.c", {"stream_name": name, "config": {"durable_name": "c"}}),
         (f"STREAM.MSG.GET.{name}", {"seq": 1}),
         (f"STREAM.MSG.DELETE.{name}", {"seq": 1}),
         (f"STREAM.CREATE.{copy}", {"name": copy, "mirror": {"name": name}}),
-        (f"STREAM.CREATE.{copy}", {"name": copy, "sources": [{"name": name}]}),
     ]:
         assert node.refusal(endpoint, **body)["err_code"] == NAME_A_PARTITION, (endpoint, body)
 

@@ -1,4 +1,4 @@
-<!-- Kafka's Java client and tools. deploy/kafka-clients copies the jars of a profile below the build directory. -->
+<!-- Kafka's Java client and tools, and the Java client of NATS. deploy/kafka-clients copies the jars of a profile below the build directory. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>levee.test</groupId>
@@ -23,6 +23,16 @@
   <profiles>
     <profile>
       <id>clients</id>
+    </profile>
+    <profile>
+      <id>jnats</id>
+      <dependencies>
+        <dependency>
+          <groupId>io.nats</groupId>
+          <artifactId>jnats</artifactId>
+          <version>2.25.1</version>
+        </dependency>
+      </dependencies>
     </profile>
     <profile>
       <id>tools</id>
