@@ -36,6 +36,7 @@ mod redrive;
 mod reload;
 mod restoring;
 mod server_down;
+mod spanning_pulls;
 mod telemetry;
 mod tls;
 mod upgrade;

@@ -72,7 +72,7 @@ async fn a_node_without_jetstream_follows_a_stream_to_its_next_leader() -> Resul
     let mut cluster = mixed_cluster().await?;
     let client = cluster.client(PLAIN).await?;
     replicas_current(&client, "S", 3).await?;
-    let config = json!({ "durable_name": "c", "ack_policy": "explicit", "filter_subject": "s.never" });
+    let config = json!({ "durable_name": "c", "ack_policy": "explicit", "filter_subject": "s.late" });
     api_ok(&client, "CONSUMER.CREATE.S.c", &json!({ "stream_name": "S", "config": config })).await?;
     let mut waiting = Raw::connect(cluster.node(PLAIN).address()).await?;
     waiting.hello(&json!({})).await?;
@@ -82,9 +82,11 @@ async fn a_node_without_jetstream_follows_a_stream_to_its_next_leader() -> Resul
 
     let next = (cluster.index_of(&leader(&client, "S").await?)? + 1) % 3;
     lead(&client, "S", cluster.node(next).name()).await?;
-    ensure!(waiting.next_message(PATIENCE).await?.status() == "409 Leadership Change");
     cluster.stop(next).await?;
 
     publishers.check(&client).await?;
+    jetstream::new(client.clone()).publish("s.late", "late".into()).await?.await?;
+    let message = waiting.next_message(PATIENCE).await?;
+    ensure!(message.payload == "late", "{message:?}");
     api_ok(&client, "STREAM.NAMES", &Value::Null).await.map(drop)
 }
