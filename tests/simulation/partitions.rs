@@ -1,12 +1,16 @@
 //! A partitioned stream with interest retention that grows during faults, and consumers that span it. Its worker must get every
 //! acknowledged message, so no partition may take one before it has the worker's part. Other consumers come and go, and must end up
-//! in all partitions or in none. At the end one partition is restored from an archive that lacks a consumer.
+//! in all partitions or in none. If the run has two sites, the stream fails over after each growth, and back at the last.
+//! At the end one partition is restored from an archive that lacks a consumer.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use levee_protocol::api::site::{
+    FenceRequest, InfoRequest, PromoteRequest, RejoinRequest, Role, standby_config,
+};
 use levee_protocol::api::{
     AckPolicy, ConsumerConfig, Endpoint, RestoreRequest, RetentionPolicy, SpanState, StreamConfig, call,
 };
@@ -20,6 +24,7 @@ use crate::connection::{Client, REQUEST_TIMEOUT};
 use crate::host::Site;
 use crate::inspection::converged;
 use crate::model::identity;
+use crate::plan::Feature;
 use crate::publishing::{Answer, Publish, draw_timeout};
 use crate::rng::Rng;
 use crate::world::{World, eventually};
@@ -41,6 +46,10 @@ pub(crate) struct Partitioned {
 /// What the clients have seen.
 #[derive(Default)]
 struct History {
+    /// The site that clients use.
+    active: Site,
+    /// Counts the starts and ends of unplanned promotions, which may undo what was confirmed before they ended.
+    rollbacks: u64,
     acknowledged: BTreeSet<Bytes>,
     delivered: BTreeSet<Bytes>,
     /// The consumers whose creation or deletion was confirmed, and is the last request about them.
@@ -59,6 +68,15 @@ impl Partitioned {
         let client = Client::new(world);
         client.require(&call::stream_create(&this.config(PARTITIONS_MIN))).await?;
         this.create(&client, WORKER, "").await?;
+        if world.plan.has(Feature::Sites) {
+            let (west, replicas) = (Client::of(world, Site::West), world.plan.servers(Site::West));
+            for index in 0..PARTITIONS_MIN {
+                let origin = client.require(&call::stream_info(&partition_name(STREAM, index))).await?.config;
+                let standby =
+                    standby_config(&origin, Site::East.name(), i32::try_from(replicas).expect("a few"));
+                west.require(&call::stream_create(&standby)).await?;
+            }
+        }
         working.spawn(Arc::clone(&this).publisher());
         working.spawn(Arc::clone(&this).grower());
         working.spawn(Arc::clone(&this).operator());
@@ -78,63 +96,119 @@ impl Partitioned {
         Ok(())
     }
 
+    /// A new client of the active site, and the number of rollbacks.
+    fn connect(&self) -> (Client, u64) {
+        let history = self.history.lock();
+        (Client::of(&self.world, history.active), history.rollbacks)
+    }
+
+    /// Records a confirmation, unless a promotion may have undone it since the request began.
+    fn confirmed(&self, rollbacks: u64, record: impl FnOnce(&mut History) -> bool) {
+        let mut history = self.history.lock();
+        if history.rollbacks == rollbacks && rollbacks.is_multiple_of(2) {
+            record(&mut history);
+        }
+    }
+
     async fn publisher(self: Arc<Self>) {
-        let (client, mut rng) = (Client::new(&self.world), Rng::new(self.world.seed, "events"));
+        let mut rng = Rng::new(self.world.seed, "events");
         while !self.world.is_closing() {
-            self.store(&client, rng.below(KEYS), &mut rng).await;
+            self.store(rng.below(KEYS), &mut rng).await;
             tokio::time::sleep(self.world.plan.pause(&mut rng, 100)).await;
         }
     }
 
-    async fn store(&self, client: &Client, key: u64, rng: &mut Rng) {
+    async fn store(&self, key: u64, rng: &mut Rng) {
         let mut message = Publish::new(format!("events.{key}"), format!("e{}", self.world.next_id()), rng);
-        while !matches!(message.send(client, draw_timeout(rng)).await, Answer::Stored { .. }) {
+        loop {
+            let (client, rollbacks) = self.connect();
+            if matches!(message.send(&client, draw_timeout(rng)).await, Answer::Stored { .. }) {
+                return self.confirmed(rollbacks, |history| history.acknowledged.insert(message.word.into()));
+            }
             tokio::time::sleep(rng.millis(5, 200)).await;
         }
-        self.history.lock().acknowledged.insert(message.word.into());
     }
 
     /// Adds a partition at a time, while a second client publishes without a pause. Too few servers may be up for that.
     async fn grower(self: Arc<Self>) {
-        let (client, publisher) = (Client::new(&self.world), Client::new(&self.world));
         let mut rng = Rng::new(self.world.seed, "grower");
         for count in PARTITIONS_MIN + 1..PARTITIONS_MAX {
             tokio::time::sleep(rng.millis(500, 4000)).await;
+            let (client, _) = self.connect();
+            let mut config = client.poll(&call::stream_info(STREAM), |_| true).await.config;
+            config.metadata.insert(PARTITIONS_KEY.to_owned(), count.to_string());
             let burst = async {
                 for key in 0..KEYS {
-                    self.store(&publisher, key, &mut rng).await;
+                    self.store(key, &mut rng).await;
                 }
             };
-            let update = call::stream_update(&self.config(count));
+            let update = call::stream_update(&config);
             if tokio::join!(client.call(&update), burst).0.is_ok() {
                 self.world.trace.count("growths");
+            }
+            if self.world.plan.has(Feature::Sites) {
+                self.fail_over(!self.world.plan.has(Feature::Promotions) || rng.percent(30)).await;
             }
         }
     }
 
+    async fn fail_over(&self, is_planned: bool) {
+        let from = self.history.lock().active;
+        let (old, new) = (Client::of(&self.world, from), Client::of(&self.world, from.other()));
+        let first = partition_name(STREAM, 0);
+        let info = call::site_info(&first, &InfoRequest::default());
+        let standby = new
+            .poll(&info, |standby| standby.role == Role::Standby && !standby.seeding && standby.consumers > 0)
+            .await;
+        if let Some(lineage) = standby.lineage.filter(|_| is_planned) {
+            let site = from.other().name().to_owned();
+            let request =
+                FenceRequest { site, identity: lineage.identity, epoch: standby.epoch, planned: true };
+            old.poll(&call::site_fence(&first, &request), |origin| origin.role == Role::Fenced).await;
+        } else {
+            let mut history = self.history.lock();
+            let created = BTreeSet::from([WORKER.to_owned()]);
+            history.rollbacks += 1;
+            (history.acknowledged, history.created, history.deleted) =
+                (BTreeSet::new(), created, BTreeSet::new());
+        }
+        let request = PromoteRequest { from: from.name().to_owned(), planned: is_planned };
+        new.poll(&call::site_promote(STREAM, &request), |promoted| promoted.replication.role == Role::Origin)
+            .await;
+        {
+            let mut history = self.history.lock();
+            (history.active, history.rollbacks) = (from.other(), history.rollbacks.next_multiple_of(2));
+        }
+        let request = RejoinRequest { from: from.other().name().to_owned(), dry_run: false };
+        old.poll(&call::site_rejoin(STREAM, &request), |_| true).await;
+        self.world.trace.count("failovers of partitions");
+    }
+
     /// Creates and deletes consumers that match nothing, and repeats no request.
     async fn operator(self: Arc<Self>) {
-        let (client, mut rng) = (Client::new(&self.world), Rng::new(self.world.seed, "spanning operator"));
+        let mut rng = Rng::new(self.world.seed, "spanning operator");
         while !self.world.is_closing() {
             tokio::time::sleep(self.world.plan.pause(&mut rng, 500)).await;
-            let name = format!("visitor{}", self.world.next_id());
+            let ((client, rollbacks), name) = (self.connect(), format!("visitor{}", self.world.next_id()));
             if client.call(&consumers::creation(STREAM, &consumer(&name, "events.none"))).await.is_err() {
                 continue;
             }
             if rng.percent(30) {
-                self.history.lock().created.insert(name);
+                self.confirmed(rollbacks, |history| history.created.insert(name));
             } else if client.call(&call::consumer_delete(STREAM, &name)).await.is_ok() {
-                self.history.lock().deleted.insert(name);
+                self.confirmed(rollbacks, |history| history.deleted.insert(name));
             }
         }
     }
 
     async fn worker(self: Arc<Self>) {
-        let (client, mut rng) = (Client::new(&self.world), Rng::new(self.world.seed, "spanning worker"));
+        let mut rng = Rng::new(self.world.seed, "spanning worker");
+        let clients = [Site::East, Site::West].map(|site| Client::of(&self.world, site));
         let subject = Endpoint::ConsumerNext.target(&[STREAM, WORKER]).subject();
         let pull = json!({ "batch": BATCH, "expires": PULL_EXPIRY.as_nanos() }).to_string();
         loop {
             tokio::time::sleep(rng.millis(5, 50)).await;
+            let client = &clients[self.history.lock().active as usize];
             let inbox = client.inbox();
             let mut deliveries = client.subscribe(&inbox);
             client.publish(&subject, &inbox, "", pull.as_bytes());
@@ -155,7 +229,7 @@ impl Partitioned {
         // Its messages are in the archive, and their consumer's position with them.
         self.create(&client, "audit", "").await?;
         for key in 0..KEYS {
-            self.store(&client, key, &mut rng).await;
+            self.store(key, &mut rng).await;
         }
         let name = partition_name(STREAM, rng.pick(&[0, 1, PARTITIONS_MAX - 1]));
         let config = client.require(&call::stream_info(&name)).await?.config;
