@@ -276,8 +276,11 @@ def test_apply_creates_and_grows_what_export_carries_to_another_server(servers, 
         assert first.names() == parts(name, count)
     assert "unchanged" in first.levee("apply", "-f", "-", stdin=file)
     first.api(f"CONSUMER.CREATE.{name}~1.c", stream_name=f"{name}~1", config={"durable_name": "c"})
+    first.api(f"CONSUMER.CREATE.{name}.all", stream_name=name, config={"durable_name": "all"})
+    first.create("reader", sources=[{"name": name}])
 
     exported = first.levee("export")
+    assert f"{name}~0" not in exported
     second.levee("apply", "-f", "-", "--dry-run", stdin=exported)
     second.levee("apply", "-f", "-", stdin=exported)
 

@@ -97,6 +97,15 @@ async fn streams(client: &Client) -> anyhow::Result<BTreeMap<String, Stream>> {
         let name = config["name"].as_str().unwrap_or_default().to_owned();
         let mut consumers = consumers(client, &name).await?;
         let Some(whole) = whole_of(&config) else {
+            // A list shows a source for each partition, and an info the one that was configured.
+            let config = match config["sources"].is_array() {
+                true => client
+                    .stream_config(&name)
+                    .await
+                    .with_context(|| format!("stream {name}"))?
+                    .unwrap_or(config),
+                false => config,
+            };
             streams.insert(name, Stream { config, consumers, is_of_bus: false });
             continue;
         };
