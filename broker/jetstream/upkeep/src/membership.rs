@@ -233,7 +233,7 @@ async fn decommission_removed(nodes: &Nodes, group: &Group, uid: &str) {
                 )
             }
             Ok(Err(error)) => {
-                tracing::warn!(
+                tracing::info!(
                     "server {name} ({node}) was removed; can't change the meta group's membership yet: {error}"
                 )
             }

@@ -213,7 +213,8 @@ impl Driver {
         let offers = by_target.into_iter().map(|(to, transfers)| async move {
             let acceptance = offer::send(balancer.host.nodes.peers(), to, &transfers).await;
             let accepted = transfers.iter().filter(|transfer| acceptance.groups.contains(&transfer.group.0));
-            join_all(accepted.map(|accepted| transfer::hand_over(balancer, *accepted))).await;
+            let accepted: Vec<Transfer> = accepted.copied().collect();
+            transfer::hand_over_all(balancer, to, accepted).await;
             (to, acceptance)
         });
         for (to, acceptance) in join_all(offers).await {

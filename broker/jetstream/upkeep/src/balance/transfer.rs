@@ -1,15 +1,18 @@
 //! The source's side of an automatic leader transfer. Nothing forces one, so it is skipped when clients could notice it.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures::future::join_all;
 use levee_broker_core::balance::leaders::{Reason, Transfer};
 use levee_meta::nodes::Nodes;
 use levee_protocol::api::leader_tags::LeaderTags;
-use levee_protocol::ids::NodeId;
+use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::GroupStatus;
 use levee_replica::stream::{LeaderHandle, Replica};
 use levee_runtime::metric_names::{LEADER_TRANSFERS, REASON_BALANCE, REASON_TAGS};
+use levee_runtime::names;
 
 use crate::balance::Balancer;
 
@@ -52,32 +55,39 @@ pub(super) fn is_busy(balancer: &Balancer, replica: &Replica) -> bool {
         || balancer.backups.transfers.has(replica.group_id())
 }
 
-/// Hands over a leadership that its target has accepted.
-pub(super) async fn hand_over(balancer: &Balancer, Transfer { group, to, reason }: Transfer) {
-    let Some(LeaderHandle { replica, leader }) = balancer.host.local_leader(group) else { return };
-    let Ok(_paused) = tokio::time::timeout(DRAIN_TIMEOUT, leader.ingest.pause()).await else { return };
+/// Hands over the leaderships that `to` has accepted, and logs one line for each reason.
+pub(super) async fn hand_over_all(balancer: &Balancer, to: NodeId, transfers: Vec<Transfer>) {
+    let done = join_all(transfers.into_iter().map(|transfer| hand_over(balancer, transfer))).await;
+    let mut by_reason = BTreeMap::<&str, Vec<GroupId>>::new();
+    for (reason, group) in done.into_iter().flatten() {
+        by_reason.entry(reason).or_default().push(group);
+    }
+    for (reason, groups) in by_reason {
+        let (groups, server) = (names::groups(&groups), names::server(to));
+        tracing::info!("leadership of {groups} transferred to server {server} ({reason})");
+    }
+}
+
+/// Returns the reason and the group, if it was transferred.
+async fn hand_over(
+    balancer: &Balancer,
+    Transfer { group, to, reason }: Transfer,
+) -> Option<(&'static str, GroupId)> {
+    let LeaderHandle { replica, leader } = balancer.host.local_leader(group)?;
+    let _paused = tokio::time::timeout(DRAIN_TIMEOUT, leader.ingest.pause()).await.ok()?;
     // Checked again, because no batch can open during the pause.
     if is_busy(balancer, &replica) || !balancer.host.nodes.peers().is_connected(to) {
-        return;
+        return None;
     }
-    let assignment = replica.assignment();
-    let (account, name, server) =
-        (&assignment.account, &assignment.config.name, balancer.host.nodes.name(to));
     let reason = match reason {
         Reason::Tags => REASON_TAGS,
         Reason::Balance { .. } => REASON_BALANCE,
     };
-    match replica.transfer_leadership(to).await {
-        Ok(()) => {
-            metrics::counter!(LEADER_TRANSFERS, "reason" => reason).increment(1);
-            tracing::info!(
-                "leadership of stream '{account} > {name}' transferred to server {server} ({reason})"
-            );
-        }
-        Err(error) => {
-            tracing::warn!(
-                "leadership of stream '{account} > {name}' not transferred to server {server}: {error}"
-            );
-        }
+    if let Err(error) = replica.transfer_leadership(to).await {
+        let (stream, server) = (names::groups(&[group]), names::server(to));
+        tracing::warn!("leadership of {stream} not transferred to server {server}: {error}");
+        return None;
     }
+    metrics::counter!(LEADER_TRANSFERS, "reason" => reason).increment(1);
+    Some((reason, group))
 }
