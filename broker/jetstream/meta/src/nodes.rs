@@ -83,8 +83,11 @@ impl Nodes {
     /// The server name of a node, as far as it is known.
     #[must_use]
     pub fn name(&self, node: NodeId) -> String {
+        // A removed node is no longer registered, but runs until it has transferred its replicas.
         self.meta
             .read(|machine| machine.node(node).map(|known| known.name.clone()))
+            .or_else(|| (node == self.node()).then(|| self.identity.name.clone()))
+            .or_else(|| self.peers.peers().into_iter().find(|peer| peer.node == node).map(|peer| peer.name))
             .unwrap_or_else(|| node.to_string())
     }
 
