@@ -19,8 +19,10 @@ use crate::consumer::tracking::{PullEnd, PullScope, Report, Served, Ticket, Trac
 
 /// How long a request that must not wait is kept for a leader. Clients wait five seconds.
 pub const NO_WAIT_LEADER_TIMEOUT: Nanos = Nanos::from_secs(4);
-/// The most messages of one slice. More would let one partition delay the others, and fewer cost round trips.
+/// The most messages of one slice, and those after which a partition's turn ends. More would let one partition delay the others, and fewer cost round trips.
 const SLICE_MESSAGES_MAX: u64 = 500;
+/// The longest turn. Small requests share one, because every partition that delivers writes log entries of its own.
+const TURN_TIME_MAX: Nanos = Nanos::from_millis(50);
 /// The limit on requests, also while no leader checks `max_waiting`.
 const PULLS_MAX: usize = 8192;
 const PROBE_EXPIRES: Nanos = Nanos::from_secs(5);
@@ -88,6 +90,8 @@ pub struct Slicer<L> {
     partitions: Vec<Partition<L>>,
     /// The partition whose turn it is, modulo their number.
     turn: usize,
+    /// Once that turn has begun: the messages that are left of it, and when it ends.
+    turn_left: Option<(u64, Timestamp)>,
     /// Whether a partition is known to have had the consumer. No probe is sent before that.
     is_confirmed: bool,
     check_at: Timestamp,
@@ -158,6 +162,7 @@ impl<L: Copy> Slicer<L> {
             pulls: VecDeque::new(),
             partitions: Vec::new(),
             turn: turn as usize,
+            turn_left: None,
             is_confirmed: false,
             check_at: Timestamp::ZERO,
         }
@@ -175,6 +180,7 @@ impl<L: Copy> Slicer<L> {
         if self.pulls.len() >= PULLS_MAX {
             return Err(Notice::exceeded(reply, "MaxWaiting"));
         }
+        self.end_turn_if_due(now);
         self.pulls.push_back(Pull {
             heartbeat_at: now.plus(request.idle_heartbeat),
             request,
@@ -312,6 +318,7 @@ impl<L: Copy> Slicer<L> {
     fn serve<V: PartitionView<Leader = L>>(&mut self, pull: &mut Pull<L>, round: &mut Round<'_, V>) -> bool {
         let (now, sharers) = (round.now, round.idle);
         round.idle -= 1;
+        self.end_turn_if_due(now);
         let notice = if pull.is_admitted && round.is_deleted {
             Notice::closed(pull.reply.clone(), Closed::Deleted)
         } else if pull.expires_at().is_some_and(|at| at <= now) {
@@ -343,6 +350,12 @@ impl<L: Copy> Slicer<L> {
         };
         round.actions.push(SlicerAction::Notify(notice));
         false
+    }
+
+    fn end_turn_if_due(&mut self, now: Timestamp) {
+        if self.turn_left.take_if(|(left, ends_at)| *left == 0 || *ends_at <= now).is_some() {
+            self.turn += 1;
+        }
     }
 
     /// The next partition in turn that has messages and a leader.
@@ -380,7 +393,11 @@ impl<L: Copy> Slicer<L> {
         partition.available = partition.available.saturating_sub(messages_max);
         // The slice's report says more than a probe would.
         partition.probe_at = now.plus(RETRY_INTERVAL);
-        self.turn = index + 1;
+        let (left, ends_at) = match self.turn_left {
+            Some(turn_left) if self.turn == index => turn_left,
+            Some(_) | None => (SLICE_MESSAGES_MAX, now.plus(TURN_TIME_MAX)),
+        };
+        (self.turn, self.turn_left) = (index, Some((left.saturating_sub(messages_max), ends_at)));
         pull.slice =
             Some(Assigned { id: ticket.id, partition: index, leader, at: now, has_delivered: false });
         let queued = if pull.is_admitted || pull.request.no_wait { 0 } else { round.admitted };

@@ -105,10 +105,14 @@ fn partitions_with_messages_take_turns() {
     world.pull("a", "1");
     world.pull("a", "1");
 
-    let singles: Vec<String> = (0..3).flat_map(|_| world.pull("a", "1")).collect();
+    let mut after = |pause| {
+        world.now = world.now.plus(pause);
+        world.pull("a", "1").concat()
+    };
 
-    assert_eq!(singles, ["a 2:1", "a 3:1", "a 0:1"]);
-    assert_eq!(world.pull("a", "1200"), ["a 2:500", "a 3:500", "a 0:200"]);
+    assert_eq!([TURN_TIME_MAX; 3].map(&mut after), ["a 2:1", "a 3:1", "a 0:1"]);
+    assert_eq!(after(Nanos::ZERO), "a 0:1");
+    assert_eq!(world.pull("a", "1200"), ["a 0:500", "a 2:500", "a 3:200"]);
 }
 
 #[test]
@@ -133,7 +137,7 @@ fn a_request_that_must_not_wait_asks_every_partition_before_it_ends() {
 
     assert_eq!(
         world.pull("a", r#"{"batch":9,"no_wait":true}"#),
-        ["a 1:1", "a 2:2", "NATS/1.0 404 No Messages"]
+        ["a 2:2", "a 1:1", "NATS/1.0 404 No Messages"]
     );
 }
 
