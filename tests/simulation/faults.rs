@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use levee_protocol::api::rebalance::ReplicaMove;
 use levee_protocol::api::{StepDownRequest, call};
@@ -19,11 +18,8 @@ use crate::network::Conditions;
 use crate::network::raft::FaultRates;
 use crate::plan::Feature;
 use crate::rng::Rng;
-use crate::streams::{Stream, StreamKind};
+use crate::streams::Stream;
 use crate::world::{Loss, World};
-
-/// Most servers are back this long after their fault began.
-const ABSENCE_MAX: Duration = Duration::from_secs(4);
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -151,14 +147,6 @@ pub(crate) async fn inject(world: &Arc<World>) {
         truncates: world.plan.injected_bug == InjectedBug::ObjectsAreLost,
         ..BucketFaults::default()
     });
-    let mut interruptions = tokio::task::JoinSet::new();
-    if world.plan.has(Feature::Snapshots)
-        && world.plan.injected_bug == InjectedBug::None
-        && !kinds.iter().all(|kind| kind.spares_servers())
-    {
-        let fault = Fault { world: Arc::clone(world), rng: Rng::new(world.seed, "interruptions") };
-        interruptions.spawn(fault.interrupt_snapshots(until));
-    }
     while Instant::now() < until {
         tokio::time::sleep(rng.millis(0, world.plan.fault_pause_ms)).await;
         let Some(kind) = rng.choose(kinds.clone()) else { continue };
@@ -171,7 +159,6 @@ pub(crate) async fn inject(world: &Arc<World>) {
         }
     }
     lasting.join_all().await;
-    interruptions.join_all().await;
     world.hosts.iter().for_each(|host| world.start(host));
 }
 
@@ -316,28 +303,6 @@ impl Fault {
         let most = self.rng.pick(&[2000, 4000, 8000]);
         self.pause(100, most).await;
         drop(partition);
-    }
-
-    /// Breaks off snapshots that are under way, which faults at random times seldom hit. Most absences end after `until`.
-    async fn interrupt_snapshots(mut self, until: Instant) {
-        let world = Arc::clone(&self.world);
-        let is_receiving = |stream: &Stream| {
-            stream.replica.group().snapshot_progress().is_some_and(|at| at.reused_bytes > 0)
-        };
-        while Instant::now() < until + ABSENCE_MAX {
-            self.pause(1, 8).await;
-            let receiver =
-                world.replicas(Site::East, StreamKind::Origin.name()).into_iter().find(is_receiving);
-            let Some(receiver) = receiver.map(|stream| Arc::clone(&stream.process.host)) else { continue };
-            let sender = world.leading(StreamKind::Origin).map(|stream| Arc::clone(&stream.process.host));
-            world.trace.note(format_args!("fault: the snapshot of {receiver} is interrupted"));
-            match (self.rng.below(3), sender) {
-                (0, Some(sender)) => self.power_cut(&sender, 500).await,
-                (1, _) => self.power_cut(&receiver, 500).await,
-                _ => world.network.reset(|hosts| hosts.contains(&receiver.ip)),
-            }
-            self.pause(0, 3000).await;
-        }
     }
 
     async fn degrade(&mut self, conditions: Conditions) {

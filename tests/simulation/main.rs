@@ -21,6 +21,7 @@
 //! | [`gets`], [`counters`], [`atomic_batches`], [`fast_batches`], [`schedules`], [`copies`], [`restores`] | one feature each |
 //! | [`partitions`] | a partitioned stream that grows, and the consumers that span it |
 //! | [`failover`] | an application through switchovers and promotions |
+//! | [`catch_up`] | a diverged follower whose snapshot is interrupted |
 //! | [`maintenance`] | the scrub, leader balancing, and recovery from a lost quorum |
 //! | [`inspection`] | the contents of all replicas at the end, and again after a power cut |
 //!
@@ -31,6 +32,7 @@
 mod atomic_batches;
 mod bit_rot;
 mod bucket;
+mod catch_up;
 mod clients;
 mod clock;
 mod connection;

@@ -21,8 +21,8 @@ use crate::plan::{Feature, Plan};
 use crate::streams::StreamKind;
 use crate::world::{Loss, PATIENCE, World, eventually, in_time};
 use crate::{
-    atomic_batches, bit_rot, clients, clock, consumer_resets, consumers, copies, counters, fast_batches,
-    faults, gets, inspection, maintenance, restores, schedules, subscribers,
+    atomic_batches, bit_rot, catch_up, clients, clock, consumer_resets, consumers, copies, counters,
+    fast_batches, faults, gets, inspection, maintenance, restores, schedules, subscribers,
 };
 
 /// How long consumers may take to finish, as long as they make progress.
@@ -112,7 +112,11 @@ async fn stages(world: &Arc<World>) -> Result<(), String> {
     if let Some(partitioned) = &partitioned {
         partitioned.inspect().await?;
     }
-    inspection::inspect(world).await
+    inspection::inspect(world).await?;
+    if catch_up::is_planned(plan) {
+        in_time("the catch-up", catch_up::run(world)).await?;
+    }
+    Ok(())
 }
 
 /// Starts empty servers, and creates the streams and consumers.
