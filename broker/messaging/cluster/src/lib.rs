@@ -88,6 +88,7 @@ pub use self::credentials::Credentials;
 use self::credentials::PeerCredentials;
 pub use self::gate::{accept, serve};
 use self::refusal::PeerRefusal;
+use self::refusal::Refusals;
 pub use self::routes::Routes;
 pub use self::service::PeerService;
 pub use self::tls::RouteTls;
@@ -220,23 +221,6 @@ pub struct Peers {
     left_behind: Notify,
     tasks: tasks::Scope,
     stop: tasks::Stop,
-}
-
-/// Refusals that were logged already. A refused node retries every second.
-#[derive(Default)]
-struct Refusals(Mutex<HashMap<String, u64>>);
-
-impl Refusals {
-    /// Whether `reason` is to be logged: the first time, and once in a while as long as it goes on.
-    fn should_log(&self, reason: &str) -> bool {
-        let mut logged = self.0.lock();
-        logged.retain(|_, at| clock::since(*at) < REFUSAL_LOG_INTERVAL);
-        if logged.contains_key(reason) || logged.len() >= REFUSALS_MAX {
-            return false;
-        }
-        logged.insert(reason.to_owned(), clock::ticks());
-        true
-    }
 }
 
 #[derive(Default)]
@@ -797,8 +781,3 @@ fn reachable(advertised: &str, seen_at: Option<SocketAddr>) -> Option<String> {
         _ => Some(advertised.to_owned()),
     }
 }
-
-/// How often the log repeats a refusal.
-const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
-/// The number of distinct reasons logged in that time.
-const REFUSALS_MAX: usize = 64;

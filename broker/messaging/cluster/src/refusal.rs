@@ -1,8 +1,18 @@
 //! Why a server is not accepted as a peer. The texts are logged on both servers.
 
+use std::time::Duration;
+
+use foldhash::HashMap;
 use levee_protocol::feature_level::{FeatureLevel, LevelRange};
 use levee_protocol::ids::NodeId;
 use levee_router::peer_frames::FORMAT;
+use levee_runtime::clock;
+use parking_lot::Mutex;
+
+/// How often the log repeats a refusal.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of distinct reasons logged in that time.
+pub(crate) const REFUSALS_MAX: usize = 64;
 
 /// Why a server's identity is refused.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
@@ -65,4 +75,21 @@ pub(crate) enum CertificateRefusal {
         "the certificate of {0:?} does not name the user of `cluster {{ authorization }}` (`verify_and_map`)"
     )]
     UnknownUser(String),
+}
+
+/// Refusals that were logged already. A refused node retries every second.
+#[derive(Default)]
+pub(crate) struct Refusals(pub(crate) Mutex<HashMap<String, u64>>);
+
+impl Refusals {
+    /// Whether `reason` is to be logged: the first time, and once in a while as long as it goes on.
+    pub(crate) fn should_log(&self, reason: &str) -> bool {
+        let mut logged = self.0.lock();
+        logged.retain(|_, at| clock::since(*at) < REFUSAL_LOG_INTERVAL);
+        if logged.contains_key(reason) || logged.len() >= REFUSALS_MAX {
+            return false;
+        }
+        logged.insert(reason.to_owned(), clock::ticks());
+        true
+    }
 }

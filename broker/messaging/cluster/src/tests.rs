@@ -393,7 +393,7 @@ fn refusals_are_logged_once_and_few_at_a_time() {
     for more in 0..1000 {
         refusals.should_log(&more.to_string());
     }
-    assert!(refusals.0.lock().len() <= super::REFUSALS_MAX);
+    assert!(refusals.0.lock().len() <= crate::refusal::REFUSALS_MAX);
 }
 
 #[test]
