@@ -102,13 +102,20 @@ def test_publishers_expect_the_stream_and_find_it_by_subject(node, name):
     assert node.api("STREAM.NAMES", subject=f"{name}.k0")["streams"] == [name]
 
 
-def test_the_key_changes_only_without_messages(node, name):
+def test_the_key_changes_only_without_messages_and_consumers_that_order_by_it(node, name):
     config = node.create(name, metadata=split())["config"] | {"metadata": split(key="header:Customer")}
     fill(node, name)
 
     assert "levee.key can not change" in node.refusal(f"STREAM.UPDATE.{name}", **config)["description"]
 
     node.api(f"STREAM.PURGE.{name}")
+    for consumer, metadata in [("any", {}), ("keyed", {"levee.key": "token:2"})]:
+        settings = {"durable_name": consumer, "ack_policy": "explicit", "metadata": metadata}
+        node.api(f"CONSUMER.CREATE.{name}.{consumer}", stream_name=name, config=settings)
+
+    assert "consumer keyed orders by it" in node.refusal(f"STREAM.UPDATE.{name}", **config)["description"]
+
+    node.api(f"CONSUMER.DELETE.{name}.keyed")
     node.api(f"STREAM.UPDATE.{name}", **config)
 
 

@@ -33,6 +33,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     Box::pin(partitioned::check_renaming(cx, &config)).await?;
     Box::pin(api::spanning::check_growth(cx, &config)).await?;
     Box::pin(partitioned::check_key(cx, &partitions, &config)).await?;
+    Box::pin(api::spanning::check_key(cx, &whole)).await?;
     for stream in named.iter().filter(|_| partitions.is_empty()).chain(&partitions) {
         check_consumers(cx, &stream.config.name, &config).await?;
     }

@@ -26,12 +26,13 @@ use levee_broker_core::stream::Reply;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::{ConsumerReset, Done};
 use levee_protocol::api::{
-    ApiError, ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest,
-    Endpoint, Request, RetentionPolicy, SpanState, StreamConfig,
+    ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest,
+    ConsumerResetRequest, Endpoint, Request, RetentionPolicy, SpanState, StreamConfig,
 };
 use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, ConsumerName, NodeId, Seq};
+use levee_protocol::topic::KeyRule;
 use levee_replica::stream::LeaderHandle;
 use levee_router::MessageRef;
 
@@ -256,6 +257,27 @@ pub(super) async fn check_growth(cx: &Context<'_>, config: &StreamConfig) -> Res
         if let Some(name) = names?.local.first() {
             return Err(ApiError::stream_invalid_config(format_args!(
                 "new partitions would drop the messages for consumer {name} of {whole}~{index}; create it on {whole} first, which keeps its positions"
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses another key for a stream that has a consumer which orders by the present one. A work queue is often empty, so the
+/// check of its messages does not cover this.
+pub(super) async fn check_key(cx: &Context<'_>, whole: &StreamConfig) -> Result<(), ApiError> {
+    let stream = Partitioned::find(cx.jetstream, cx.account, &whole.name);
+    let changed = stream.filter(|stream| KeyRule::of(&stream.config) != KeyRule::of(whole));
+    let Some(lowest) = changed.and_then(|stream| stream.partitions.first().copied()) else { return Ok(()) };
+    let names: parts::Names = parts::call(cx.jetstream, lowest.group, &Operation::Names).await?;
+    let remaining = names.parts.into_iter().filter(|(_, state)| *state != SpanState::Deleting);
+    let names: Vec<ConsumerName> = remaining.map(|(name, _)| name).collect();
+    for names in names.chunks(parts::NAMES_MAX) {
+        let configs: Vec<(ConsumerName, ConsumerConfig)> =
+            parts::call(cx.jetstream, lowest.group, &Operation::Definitions(names.to_vec())).await?;
+        if let Some((name, _)) = configs.iter().find(|(_, config)| config.check_spanning(whole).is_err()) {
+            return Err(ApiError::stream_invalid_config(format_args!(
+                "levee.key can not change while consumer {name} orders by it, because one of its keys would be in several partitions"
             )));
         }
     }
