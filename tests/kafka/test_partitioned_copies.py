@@ -220,3 +220,24 @@ def test_a_restore_gives_the_count_of_its_time(servers, backup):
     assert restore("--backup", plain, "--overwrite") == ("S", None, 1)
     assert "exists without partitions" in backup(node, "restore", expect=3)
     assert json.loads(backup(node, "create", "--json", "--exclude", "COPY"))["messages"] == len(KEYS)
+
+
+def test_a_restored_first_partition_does_not_set_the_consumers_of_the_others_back(servers, backup):
+    (node,) = servers.start()
+    node.create("S", retention="interest", metadata=split(3))
+
+    def select(subject):
+        config = {"durable_name": "worker", "ack_policy": "explicit", "filter_subject": subject}
+        node.api("CONSUMER.CREATE.S.worker", stream_name="S", config=config)
+
+    select("S.other")
+    backup(node, "create")
+    select("S.>")
+    kept = len(KEYS) - fill(node, b"kept")["S~0"]
+    node.api("STREAM.DELETE.S~0")
+
+    backup(node, "restore", "--stream", "S~0")
+
+    assert node.api("CONSUMER.INFO.S.worker")["config"]["filter_subject"] == "S.>"
+    fill(node, b"later")
+    work(node, [b"kept"] * kept + each(b"later"))

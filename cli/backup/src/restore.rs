@@ -8,6 +8,7 @@ mod import;
 mod partitions;
 mod plan;
 mod readers;
+mod spanning;
 mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};

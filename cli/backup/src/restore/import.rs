@@ -10,7 +10,7 @@ use levee_protocol::api::site::ImportResponse;
 use levee_protocol::api::stream_source::sourced;
 use levee_protocol::api::tiering::LocalRetention;
 use levee_protocol::api::{StreamSource, call, code};
-use levee_protocol::feed::{Changes, ImportPart, RemovedId, Update};
+use levee_protocol::feed::{Changes, ConsumerState, ImportPart, RemovedId, Update};
 use levee_protocol::mirror::FetchAnswer;
 use levee_protocol::record::{BlockBuilder, RecordFlags, RecordRef};
 use levee_protocol::time::Timestamp;
@@ -121,10 +121,14 @@ impl<'a> Import<'a> {
         futures::join!(download, import).1
     }
 
-    pub(super) async fn consumers(&mut self, is_wanted: impl Fn(&[u8]) -> bool) -> Result<(), Error> {
+    /// `prepare` may change a consumer, and returns whether to restore it.
+    pub(super) async fn consumers(
+        &mut self,
+        prepare: impl Fn(&mut ConsumerState) -> bool,
+    ) -> Result<(), Error> {
         for part in &self.plan.cut.consumers {
             let mut consumers = self.repository.get::<List>(part).await?.consumers;
-            consumers.retain(|consumer| is_wanted(&consumer.document));
+            consumers.retain_mut(&prepare);
             self.change(Changes { consumers, ..Changes::default() }).await?;
         }
         Ok(())

@@ -9,6 +9,7 @@ use levee_protocol::api::{StreamConfig, StreamInfoRequest, call};
 use levee_protocol::topic::{partition_name, split_partition_name, whole_config};
 
 use super::plan::{Plan, Point};
+use super::spanning::Spanning;
 use super::stream::{Found, Job};
 use super::{Outcome, Outcomes, Run, keep, readers};
 use crate::cluster::Api;
@@ -157,6 +158,17 @@ impl Run<'_> {
                 let why =
                     format!("the stream {target} exists {what}; --stream {whole} --overwrite replaces it");
                 outcomes.insert(name, Err(Error::Refused(why)));
+            }
+            let is_restored = |name: &String| {
+                jobs.iter().any(|(_, job)| job.plan.config.name == *name && job.is_filled(self.options))
+            };
+            let kept: Vec<String> = (0..count)
+                .map(|index| partition_name(&target, index))
+                .filter(|name| !is_restored(name))
+                .collect();
+            let spanning = Spanning::of_any(api, &kept).await?;
+            for (_, job) in jobs.iter_mut() {
+                job.spanning = spanning.clone();
             }
         }
         Ok(())

@@ -17,6 +17,7 @@ use serde_json::Value;
 
 use super::import::Import;
 use super::plan::Plan;
+use super::spanning::Spanning;
 use super::{Options, Outcome, Run, readers};
 use crate::Error;
 use crate::cluster::Api;
@@ -28,6 +29,8 @@ pub(super) struct Job {
     pub(super) found: Found,
     /// Set once the stream that it replaces is deleted: the consumers of that stream's readers.
     pub(super) readers: Option<Vec<ConsumerState>>,
+    /// The consumers of the existing stream that it joins as a partition.
+    pub(super) spanning: Spanning,
 }
 
 /// What the cluster has under a stream's name.
@@ -64,10 +67,15 @@ impl Job {
             _ => None,
         };
         if let Some(other) = other_shape {
-            return Ok(Self { plan, found: Found::Other(Box::new(other)), readers: None });
+            return Ok(Self {
+                plan,
+                found: Found::Other(Box::new(other)),
+                readers: None,
+                spanning: Spanning::default(),
+            });
         }
         let Some(found) = found? else {
-            return Ok(Self { plan, found: Found::Nothing, readers: None });
+            return Ok(Self { plan, found: Found::Nothing, readers: None, spanning: Spanning::default() });
         };
         let is_import = found.role == Role::Standby && found.site == IMPORT_SITE;
         let is_copy = matches!(found.role, Role::Standby | Role::Fenced);
@@ -83,7 +91,7 @@ impl Job {
             }
             _ => Found::Other(Box::new(found)),
         };
-        Ok(Self { plan, found, readers: None })
+        Ok(Self { plan, found, readers: None, spanning: Spanning::default() })
     }
 
     /// Makes the stream a copy under another name. It must not take the original's messages, or repeat what that does.
@@ -199,7 +207,11 @@ impl Job {
         }
         run.progress.expect(messages.saturating_sub(import.state.messages));
         import.messages().await?;
-        import.consumers(|document| options.rename.is_none() || is_passive(document)).await?;
+        let prepare = |consumer: &mut ConsumerState| {
+            self.spanning.apply(consumer);
+            options.rename.is_none() || is_passive(&consumer.document)
+        };
+        import.consumers(prepare).await?;
         if (import.state.messages, import.state.last_seq) != (messages, plan.last_seq) {
             let has = import.state.messages;
             return Err(Error::Refused(format!(
