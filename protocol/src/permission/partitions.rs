@@ -9,8 +9,16 @@ use std::ops::Range;
 use crate::api::Endpoint;
 use crate::topic::split_partition_name;
 
-/// The subjects that name a stream, apart from requests: their start, and how many tokens precede the name.
-const NAMING: [(&str, usize); 4] = [("$JS.ACK.", 2), ("$JS.FC.", 2), ("$JS.SNAPSHOT.", 3), ("$JS.EVENT.", 5)];
+/// The subjects that name a stream, apart from requests: their start, and how many tokens precede the name. Acks and flow
+/// control for another site or cluster have two more.
+const NAMING: [(&str, usize); 6] = [
+    ("$JS.ACK.", 4),
+    ("$JS.ACK.", 2),
+    ("$JS.FC.", 4),
+    ("$JS.FC.", 2),
+    ("$JS.SNAPSHOT.", 3),
+    ("$JS.EVENT.", 5),
+];
 /// An import may give the API any prefix. This many tokens are searched for its end.
 const PREFIX_TOKENS_MAX: usize = 16;
 const INLINE_BYTES_MAX: usize = 256;
@@ -48,8 +56,8 @@ fn partition_suffix(subject: &[u8]) -> Option<Range<usize>> {
         let start = name.as_ptr().addr() - text.as_ptr().addr();
         Some(start + stream.len()..start + name.len())
     };
-    let known = NAMING.iter().find(|(start, _)| text.starts_with(start));
-    known.and_then(|(_, before)| suffix_of(text.split('.').nth(*before)?)).or_else(|| {
+    let mut known = NAMING.iter().filter(|(start, _)| text.starts_with(start));
+    known.find_map(|(_, before)| suffix_of(text.split('.').nth(*before)?)).or_else(|| {
         let calls = text.match_indices('.').take(PREFIX_TOKENS_MAX).map(|(dot, _)| &text[dot + 1..]);
         let request = calls.filter_map(Endpoint::parse_call).find(|request| !request.stream.is_empty())?;
         suffix_of(request.stream)
