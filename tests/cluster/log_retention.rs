@@ -96,6 +96,10 @@ async fn a_returning_server_receives_what_it_missed_from_a_new_leader_within_the
         ensure!(read_replica(&client, name, "n3").await?.len() == messages);
     }
     ensure!(cluster.node(2).log().matches(SNAPSHOT).count() == 1, "{}", cluster.node(2).log());
+    let id = regex::Regex::new("ing a snapshot .*[0-9a-f]{16}")?;
+    for node in cluster.nodes() {
+        ensure!(!id.is_match(&node.log()), "a server is not named: {}", node.log());
+    }
     Ok(())
 }
 

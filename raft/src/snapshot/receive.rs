@@ -82,7 +82,8 @@ pub(crate) fn begin(
         Err(levee_storage::Error::DiskFull { .. }) => return respond(SNAPSHOT_DECLINED, false),
         import => import?,
     };
-    tracing::info!(group = %group.id, %meta, "receiving a snapshot");
+    let index = meta.last_log_id.map_or(0, |last| last.index);
+    tracing::info!(group = %group.id, leader = %from, index, "receiving a snapshot");
     let (number, is_by_difference) =
         (snapshots.last_transfer.fetch_add(1, Ordering::Relaxed) + 1, writer.is_by_difference());
     let progress = SnapshotProgress { total_bytes, ..SnapshotProgress::default() };

@@ -93,7 +93,7 @@ impl Link {
         };
         let (pause, error) = match self.begin_snapshot(&vote, &snapshot.meta, &size).await {
             Ok(Some(accepted)) => {
-                tracing::info!(%group, %target, meta = %snapshot.meta, "sending a snapshot");
+                tracing::info!(%group, %target, index = end, "sending a snapshot");
                 let sent = Sending::new(self, accepted.number, size.total())
                     .run(reader, accepted.is_by_difference)
                     .await;
