@@ -292,6 +292,25 @@ def test_a_partition_that_is_created_again_gets_the_consumers_of_the_others(node
         assert sorted(drain(node, name, len(sent))) == sorted(sent)
 
 
+def test_a_partition_that_is_added_while_the_first_is_created_again_drops_nothing(servers, name):
+    (node,) = servers.start()
+    node.create(name, retention="interest", metadata=split(2))
+    node.api(**request(name))
+    config = node.info(name)["config"]
+    node.api(f"STREAM.DELETE.{name}~0")
+    grown = config | {"metadata": config["metadata"] | split(5)}
+
+    async def grow_and_publish(client):
+        reply = await client.request(f"$JS.API.STREAM.UPDATE.{name}", json.dumps(grown).encode(), TIMEOUT)
+        assert "error" not in json.loads(reply.data)
+        stream = client.jetstream(timeout=TIMEOUT)
+        await asyncio.gather(*(stream.publish(f"{name}.{key}", key.encode()) for key in KEYS))
+
+    node.with_nats(grow_and_publish)
+
+    assert sorted(drain(node, name, len(KEYS))) == sorted(KEYS)
+
+
 def test_a_trigger_delivers_from_every_partition(cluster, node, name):
     node.create(name, num_replicas=3, metadata=split())
     node.create(f"{name}-out")

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use levee_protocol::api::ApiError;
 use levee_protocol::api::site::Role;
+use levee_protocol::api::{ApiError, RetentionPolicy, SpanState};
 use levee_protocol::ids::{ConsumerName, GroupId};
 use levee_replica::stream::duty::Duty;
 use levee_replica::stream::{Leader, LeaderHandle, Replica, StreamHost, adoption};
@@ -202,7 +202,9 @@ async fn round(jetstream: &JetStream, led: &LeaderHandle, work: &Work) -> bool {
     if led.leader.ingest.is_held() && is_all && (is_done || round.has_compared) {
         // Streams that source this one must not miss its first messages either.
         let keeps_all = !led.replica.read(|machine, _| machine.acks_remove());
-        if keeps_all || adoption::preregister_readers(&jetstream.server, &led.replica).await {
+        if has_parts_of_oldest(jetstream, led).await
+            && (keeps_all || adoption::preregister_readers(&jetstream.server, &led.replica).await)
+        {
             led.leader.ingest.open();
         } else {
             is_done = false;
@@ -215,6 +217,24 @@ async fn round(jetstream: &JetStream, led: &LeaderHandle, work: &Work) -> bool {
     }
     due.changed.extend(round.adopted.iter().cloned());
     is_done && round.adopted.is_empty()
+}
+
+/// Whether this partition has the consumers of the oldest one. That is usually the first, from which it has just copied them. But
+/// a first partition that is missing, or was created again, lacks definitions until it has adopted them.
+async fn has_parts_of_oldest(jetstream: &JetStream, led: &LeaderHandle) -> bool {
+    let own = led.replica.assignment();
+    let Some(stream) = Partitioned::of(jetstream, &own) else { return true };
+    let oldest = stream.groups().min().unwrap_or(own.group);
+    // A work queue keeps messages for later consumers, and its parts can exclude each other.
+    let is_work_queue = stream.config.retention == RetentionPolicy::WorkQueue;
+    if is_work_queue || oldest == own.group || Some(oldest) == stream.first() {
+        return true;
+    }
+    let Ok(names) = parts::call::<parts::Names>(jetstream, oldest, &Operation::Names).await else {
+        return false;
+    };
+    let present = parts::part_names(led);
+    names.parts.iter().all(|(name, state)| *state == SpanState::Deleting || present.contains(name))
 }
 
 /// Copies all definitions, and reports the parts that have none.
