@@ -3,10 +3,12 @@
 import collections
 import datetime
 import json
+import os
 
 import pytest
 from brokers import until
 from harness import TIMEOUT
+from nodes import run
 from sites import is_linked, site
 
 KEYS = [f"k{number}" for number in range(24)]
@@ -222,8 +224,12 @@ def test_a_restore_gives_the_count_of_its_time(servers, backup):
     assert json.loads(backup(node, "create", "--json", "--exclude", "COPY"))["messages"] == len(KEYS)
 
 
-def test_a_restored_first_partition_does_not_set_the_consumers_of_the_others_back(servers, backup):
+@pytest.mark.parametrize("tool", ["levee", "nats"])
+def test_a_restored_first_partition_does_not_set_the_consumers_of_the_others_back(
+    servers, backup, tmp_path, tool
+):
     (node,) = servers.start()
+    nats_backup = [os.environ["LEVEE_NATS_CLI"], "-s", f"nats://127.0.0.1:{node.port}", "backup"]
     node.create("S", retention="interest", metadata=split(3))
 
     def select(subject):
@@ -231,12 +237,18 @@ def test_a_restored_first_partition_does_not_set_the_consumers_of_the_others_bac
         node.api("CONSUMER.CREATE.S.worker", stream_name="S", config=config)
 
     select("S.other")
-    backup(node, "create")
+    if tool == "levee":
+        backup(node, "create")
+    else:
+        run(*nats_backup, "stream", "S~0", tmp_path / "archive")
     select("S.>")
     kept = len(KEYS) - fill(node, b"kept")["S~0"]
     node.api("STREAM.DELETE.S~0")
 
-    backup(node, "restore", "--stream", "S~0")
+    if tool == "levee":
+        backup(node, "restore", "--stream", "S~0")
+    else:
+        run(*nats_backup, "restore", "stream", tmp_path / "archive")
 
     assert node.api("CONSUMER.INFO.S.worker")["config"]["filter_subject"] == "S.>"
     fill(node, b"later")

@@ -7,6 +7,7 @@ use levee_protocol::api::response::RestoreBegun;
 use levee_protocol::api::{Adjust, ApiError, RestoreRequest};
 
 use crate::api::context::{ApiResult, Context};
+use crate::api::spanning;
 use crate::api::stream_create::{self, checked_config};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
@@ -22,6 +23,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if cx.stream_exists() {
         return Err(ApiError::restore_name_exists());
     }
+    let spanning = Box::pin(spanning::consumers_joined_by(cx, &config)).await?;
     // `Exists` means that an earlier caller missed the commit. If that restore has begun, it belongs to that
     // caller.
     let (MetaReply::Created(assignment) | MetaReply::Exists(assignment)) =
@@ -29,7 +31,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     else {
         return Err(ApiError::not_available());
     };
-    let Some(answer) = restore::begin(&cx.jetstream.server, assignment.group, cx.client).await else {
+    let Some(answer) =
+        restore::begin_joining(&cx.jetstream.server, assignment.group, cx.client, spanning).await
+    else {
         // A leader aborts an idle restore itself. Without a leader, the hidden stream would keep its name and
         // subjects reserved.
         if cx.jetstream.server.directory().leader(assignment.group).is_none() {

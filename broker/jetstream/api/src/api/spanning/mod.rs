@@ -23,15 +23,16 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use levee_broker_core::stream::Reply;
+use levee_copies::backup::restore::Spanning;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::{ConsumerReset, Done};
 use levee_protocol::api::{
-    ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest,
-    ConsumerResetRequest, Endpoint, Request, RetentionPolicy, SpanState, StreamConfig,
+    ApiError, ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest,
+    Endpoint, Request, RetentionPolicy, SpanState, StreamConfig,
 };
 use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::{AccountName, ConsumerName, NodeId, Seq};
+use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, Seq};
 use levee_protocol::topic::KeyRule;
 use levee_replica::stream::LeaderHandle;
 use levee_router::MessageRef;
@@ -270,18 +271,53 @@ pub(super) async fn check_key(cx: &Context<'_>, whole: &StreamConfig) -> Result<
     let changed = stream.filter(|stream| KeyRule::of(&stream.config) != KeyRule::of(whole));
     let Some(lowest) = changed.and_then(|stream| stream.partitions.first().copied()) else { return Ok(()) };
     let names: parts::Names = parts::call(cx.jetstream, lowest.group, &Operation::Names).await?;
+    let configs = configs_of(cx, lowest.group, names).await?;
+    match configs.iter().find(|(_, config)| config.check_spanning(whole).is_err()) {
+        Some((name, _)) => Err(ApiError::stream_invalid_config(format_args!(
+            "levee.key can not change while consumer {name} orders by it, because one of its keys would be in several partitions"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// The consumers of the stream that a restored partition joins, from the lowest partition that has any. Fails if other partitions
+/// exist and none responds.
+pub(super) async fn consumers_joined_by(
+    cx: &Context<'_>,
+    restored: &StreamConfig,
+) -> Result<Spanning, ApiError> {
+    let stream = restored.partition().and_then(|own| Partitioned::find(cx.jetstream, cx.account, own.stream));
+    let Some(mut stream) = stream else { return Ok(Spanning::new()) };
+    stream.partitions.retain(|one| {
+        cx.jetstream
+            .nodes
+            .meta()
+            .read(|meta| meta.stream_of_group(one.group).is_some_and(|other| !other.restoring))
+    });
+    let responses = stream.call_all::<parts::Names>(cx.jetstream, &Operation::Names).await;
+    if !responses.is_empty() && responses.iter().all(|(_, names)| names.is_err()) {
+        return Err(ApiError::not_available());
+    }
+    let found = stream.partitions.iter().zip(responses).find_map(|(one, (_, names))| {
+        names.ok().filter(|names| !names.parts.is_empty()).map(|names| (one.group, names))
+    });
+    match found {
+        Some((group, names)) => configs_of(cx, group, names).await,
+        None => Ok(Spanning::new()),
+    }
+}
+
+/// The configurations of a partition's parts, apart from those that are being deleted.
+async fn configs_of(cx: &Context<'_>, group: GroupId, names: parts::Names) -> Result<Spanning, ApiError> {
     let remaining = names.parts.into_iter().filter(|(_, state)| *state != SpanState::Deleting);
     let names: Vec<ConsumerName> = remaining.map(|(name, _)| name).collect();
+    let mut configs = Spanning::new();
     for names in names.chunks(parts::NAMES_MAX) {
-        let configs: Vec<(ConsumerName, ConsumerConfig)> =
-            parts::call(cx.jetstream, lowest.group, &Operation::Definitions(names.to_vec())).await?;
-        if let Some((name, _)) = configs.iter().find(|(_, config)| config.check_spanning(whole).is_err()) {
-            return Err(ApiError::stream_invalid_config(format_args!(
-                "levee.key can not change while consumer {name} orders by it, because one of its keys would be in several partitions"
-            )));
-        }
+        let chunk: Spanning =
+            parts::call(cx.jetstream, group, &Operation::Definitions(names.to_vec())).await?;
+        configs.extend(chunk);
     }
-    Ok(())
+    Ok(configs)
 }
 
 /// Whether the cluster has spanning consumers.
