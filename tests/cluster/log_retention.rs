@@ -103,6 +103,34 @@ async fn a_returning_server_receives_what_it_missed_from_a_new_leader_within_the
     Ok(())
 }
 
+#[tokio::test]
+async fn the_leader_reports_the_snapshot_of_a_replica_that_lacks_only_a_few_entries() -> Result<()> {
+    if !is_levee("the_leader_reports_the_snapshot_of_a_replica_that_lacks_only_a_few_entries")? {
+        return Ok(());
+    }
+    let mut cluster = start("catch_up_log_age: 1s, catch_up_snapshot_rate: 1MB").await?;
+    let client = cluster.client(0).await?;
+    create(&client, "FILE", json!({})).await?;
+    lead(&client, "FILE", "n1").await?;
+
+    cluster.stop(2).await?;
+    publish(&client, "FILE", 24).await?;
+    // A secure delete purges the log up to its message.
+    api_ok(&client, "STREAM.MSG.DELETE.FILE", &json!({ "seq": 48 })).await?;
+    for index in 0..2 {
+        cluster.node(index).logs("the log is purged", PATIENCE, "overwriting securely deleted").await?;
+    }
+    cluster.start(2)?;
+
+    wait_until("the leader reports the progress", PATIENCE, async || {
+        let index = cluster.index_of(&leader(&client, "FILE").await?)?;
+        let problemz = cluster.node(index).monitoring("/problemz").await?.to_string();
+        ensure!(problemz.contains("% of a snapshot"), "{problemz}");
+        Ok(Some(()))
+    })
+    .await
+}
+
 /// Waits until the value log of each running server is smaller than this.
 async fn values_shrink(cluster: &Cluster, mib: u64) -> Result<()> {
     for node in cluster.running().map(|index| cluster.node(index)) {

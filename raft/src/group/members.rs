@@ -191,12 +191,14 @@ impl Group {
     }
 }
 
-/// Whether a member is nearly caught up and has the entry that added it.
+/// Whether a member is nearly caught up and has the entry that added it. One that lacks a purged entry is not, however
+/// few entries it lacks, because it needs a snapshot.
 fn is_caught_up(metrics: &RaftMetrics<TypeConfig>, node: NodeId) -> bool {
     let members_since = metrics.membership_config.log_id().as_ref().map_or(0, |id| id.index);
     let matched = metrics.replication.as_ref().and_then(|matched| matched.get(&node)?.as_ref());
     matched.is_some_and(|matched| {
         let wanted = metrics.last_log_index.unwrap_or(0).saturating_sub(CAUGHT_UP_LAG_MAX);
-        matched.index >= members_since.max(wanted)
+        let purged = metrics.purged.as_ref().map_or(0, |id| id.index);
+        matched.index >= members_since.max(wanted).max(purged)
     })
 }
