@@ -1,5 +1,6 @@
 """A partitioned stream is one stream for its standbys and its backups."""
 
+import asyncio
 import collections
 import datetime
 import json
@@ -253,3 +254,35 @@ def test_a_restored_first_partition_does_not_set_the_consumers_of_the_others_bac
     assert node.api("CONSUMER.INFO.S.worker")["config"]["filter_subject"] == "S.>"
     fill(node, b"later")
     work(node, [b"kept"] * kept + each(b"later"))
+
+
+def test_a_partition_that_is_restored_before_the_first_drops_nothing_for_a_newer_consumer(servers, backup):
+    (node,) = servers.start()
+    node.create("S", retention="interest", metadata=split(3))
+
+    def add(name, subject):
+        config = {"durable_name": name, "ack_policy": "explicit", "filter_subject": subject}
+        node.api(f"CONSUMER.CREATE.S.{name}", stream_name="S", config=config)
+
+    add("older", "S.*.older")
+    for key in KEYS:
+        node.publish(f"S.{key}.older")
+    backup(node, "create")
+    add("worker", "S.*")
+    for partition in parts(2):
+        node.api(f"STREAM.DELETE.{partition}")
+    backup(node, "restore", "--stream", "S~1")
+
+    async def publish_and_read(client):
+        stream = client.jetstream(timeout=TIMEOUT)
+        # A partition may hold these for longer than a publisher waits.
+        publishes = [stream.publish(f"S.{key}", key.encode(), timeout=5) for key in KEYS]
+        restore = asyncio.to_thread(backup, node, "restore", "--stream", "S~0")
+        *acks, restored = await asyncio.gather(*publishes, restore, return_exceptions=True)
+        assert isinstance(restored, str), restored
+        unread = {key for key, ack in zip(KEYS, acks, strict=True) if not isinstance(ack, Exception)}
+        worker = await stream.pull_subscribe_bind("worker", "S")
+        while unread:
+            unread -= {message.data.decode() for message in await worker.fetch(1, TIMEOUT)}
+
+    node.with_nats(publish_and_read)
