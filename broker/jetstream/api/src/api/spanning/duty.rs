@@ -95,13 +95,14 @@ pub(super) fn propagate_later(led: &LeaderHandle, names: Vec<ConsumerName>) {
 impl SpanningDuty {
     /// A partition that was added later may lack consumers until it has stored its first message. The original ones cannot: a
     /// create is answered only when all that exist have it. A restored one has messages, and gets no consumers while the first
-    /// partition is missing.
+    /// partition is missing. It cannot be told from an added one later, so with interest retention, which drops what no consumer
+    /// wants, both are always held.
     fn hold_if_new(&self, replica: &Replica, leader: &Leader) {
         let own = replica.assignment();
         let stream = self.jetstream.upgrade().and_then(|jetstream| Partitioned::of(&jetstream, &own));
         let Some(stream) = stream.filter(|stream| stream.last_original < Some(own.group)) else { return };
         let is_empty = replica.read(|machine, _| machine.last_seq().0 < own.config.first_seq.max(1));
-        if is_empty || stream.first().is_none() {
+        if is_empty || stream.first().is_none() || own.config.retention == RetentionPolicy::Interest {
             leader.ingest.hold();
         }
     }
