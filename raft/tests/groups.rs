@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::future::join_all;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::record::BlockBuilder;
@@ -700,7 +701,12 @@ async fn a_broken_machine_stops_its_group_and_fails_all_proposals() {
 
     until("the group to stop", || group.status().stopped).await;
     until("it to lead no more", || (!group.leadership().borrow().leading).then_some(())).await;
-    assert!(matches!(put(&group, "late").await, Err(ProposeError::Stopped)));
+    // The status tells of the stop first. A proposal in between is queued, and fails with an unknown outcome.
+    until("proposals to be refused at once", || {
+        matches!(group.propose(INLINE, payload("late")).now_or_never(), Some(Err(ProposeError::Stopped)))
+            .then_some(())
+    })
+    .await;
     assert!(group.read_barrier().await.is_err());
 }
 
