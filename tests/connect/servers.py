@@ -14,6 +14,7 @@ import confluent_kafka
 import confluent_kafka.admin
 import psycopg
 import redis
+from drivers import offsets_of
 from harness import TIMEOUT, free_port
 
 KAFKA_JARS = Path(os.environ.get("LEVEE_BUILD_DIR", Path.home() / ".cache/levee")) / "kafka"
@@ -179,7 +180,7 @@ class Kafka(Server):
 
     def committed(self, group, topic):
         consumer = confluent_kafka.Consumer({**self.client, "group.id": group})
-        offset = consumer.committed([confluent_kafka.TopicPartition(topic, 0)], TIMEOUT)[0].offset
+        offset = offsets_of(consumer, [confluent_kafka.TopicPartition(topic, 0)])[0].offset
         consumer.close()
         return offset
 

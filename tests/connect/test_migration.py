@@ -10,7 +10,7 @@ import pytest
 from brokers import leader, until
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewPartitions
-from drivers import Kafka, pairs, result, take, values
+from drivers import Kafka, offsets_of, pairs, result, take, values
 from harness import LEVEE, TIMEOUT
 from nodes import Servers
 from servers import PASSWORD, unique
@@ -131,7 +131,7 @@ def commit(side, group, topic, offset, partition=0, metadata=""):
 def committed(side, group, topic, partition=0):
     """Asks through a consumer, because librdkafka's admin client crashes on NOT_COORDINATOR."""
     with side.consumer(group) as consumer:
-        (found,) = consumer.committed([TopicPartition(topic, partition)], TIMEOUT)
+        (found,) = offsets_of(consumer, [TopicPartition(topic, partition)])
     return found.offset, found.metadata or None
 
 

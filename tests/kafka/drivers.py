@@ -72,6 +72,20 @@ def take(consumer, count):
     return records
 
 
+def offsets_of(consumer, partitions):
+    """The commits of a consumer's group. librdkafka does not repeat this request if the coordinator has moved or is new."""
+
+    def answered():
+        try:
+            return consumer.committed(partitions, TIMEOUT)
+        except KafkaException as error:
+            if error.args[0].code() not in (KafkaError.NOT_COORDINATOR, KafkaError.COORDINATOR_NOT_AVAILABLE):
+                raise
+            return None
+
+    return until(answered)
+
+
 class Kafka:
     """confluent-kafka's clients for some servers."""
 
@@ -274,7 +288,7 @@ class JavaGroups:
         # librdkafka's admin client crashes if the coordinator moves during this request.
         with self.kafka.consumer(group) as consumer:
             partitions = consumer.list_topics(self.topic, TIMEOUT).topics[self.topic].partitions
-            found = consumer.committed([TopicPartition(self.topic, index) for index in partitions], TIMEOUT)
+            found = offsets_of(consumer, [TopicPartition(self.topic, index) for index in partitions])
         return sum(max(entry.offset, 0) for entry in found)
 
     def have_committed(self, count):
