@@ -147,11 +147,11 @@ pub(super) async fn expire(
             continue;
         };
         let (now, state) = (jetstream.server.clock().now(), SpanState::Deleting);
-        let _ = parts::propose(
-            led,
-            &StreamCommand::AdvanceConsumer { now, name: name.clone(), incarnation, state },
-        )
-        .await;
+        let command = StreamCommand::AdvanceConsumer { now, name: name.clone(), incarnation, state };
+        // A failed proposal may still commit, so the round looks at the consumer either way.
+        if let Err(error) = parts::propose(led, &command).await {
+            tracing::debug!("the expiry of consumer '{name}' may have failed: {}", error.description);
+        }
         expired.push(name);
     }
     expired
