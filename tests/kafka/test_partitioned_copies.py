@@ -5,10 +5,11 @@ import collections
 import datetime
 import json
 import os
+import signal
 
 import pytest
 from brokers import until
-from harness import TIMEOUT
+from harness import STEADY, TIMEOUT
 from nodes import run
 from sites import is_linked, site
 
@@ -55,6 +56,10 @@ def work(node, expected):
 
     assert sorted(node.with_nats(fetch)) == sorted(expected)
     assert node.api("CONSUMER.INFO.S.worker")["num_pending"] == 0
+
+
+def nats_backup(node, *arguments):
+    run(os.environ["LEVEE_NATS_CLI"], "-s", f"nats://127.0.0.1:{node.port}", "backup", *arguments)
 
 
 def each(*payloads):
@@ -230,7 +235,6 @@ def test_a_restored_first_partition_does_not_set_the_consumers_of_the_others_bac
     servers, backup, tmp_path, tool
 ):
     (node,) = servers.start()
-    nats_backup = [os.environ["LEVEE_NATS_CLI"], "-s", f"nats://127.0.0.1:{node.port}", "backup"]
     node.create("S", retention="interest", metadata=split(3))
 
     def select(subject):
@@ -241,7 +245,7 @@ def test_a_restored_first_partition_does_not_set_the_consumers_of_the_others_bac
     if tool == "levee":
         backup(node, "create")
     else:
-        run(*nats_backup, "stream", "S~0", tmp_path / "archive")
+        nats_backup(node, "stream", "S~0", tmp_path / "archive")
     select("S.>")
     kept = len(KEYS) - fill(node, b"kept")["S~0"]
     node.api("STREAM.DELETE.S~0")
@@ -249,15 +253,15 @@ def test_a_restored_first_partition_does_not_set_the_consumers_of_the_others_bac
     if tool == "levee":
         backup(node, "restore", "--stream", "S~0")
     else:
-        run(*nats_backup, "restore", "stream", tmp_path / "archive")
+        nats_backup(node, "restore", "stream", tmp_path / "archive")
 
     assert node.api("CONSUMER.INFO.S.worker")["config"]["filter_subject"] == "S.>"
     fill(node, b"later")
     work(node, [b"kept"] * kept + each(b"later"))
 
 
-def test_a_partition_that_is_restored_before_the_first_drops_nothing_for_a_newer_consumer(servers, backup):
-    (node,) = servers.start()
+def add_worker_after(node, back_up):
+    """Makes an interest stream with messages, whose backup lacks the consumer `worker`."""
     node.create("S", retention="interest", metadata=split(3))
 
     def add(name, subject):
@@ -267,22 +271,52 @@ def test_a_partition_that_is_restored_before_the_first_drops_nothing_for_a_newer
     add("older", "S.*.older")
     for key in KEYS:
         node.publish(f"S.{key}.older")
-    backup(node, "create")
+    back_up()
     add("worker", "S.*")
-    for partition in parts(2):
-        node.api(f"STREAM.DELETE.{partition}")
-    backup(node, "restore", "--stream", "S~1")
 
+
+def worker_gets_what_is_acked_during(node, action):
     async def publish_and_read(client):
         stream = client.jetstream(timeout=TIMEOUT)
         # A partition may hold these for longer than a publisher waits.
         publishes = [stream.publish(f"S.{key}", key.encode(), timeout=5) for key in KEYS]
-        restore = asyncio.to_thread(backup, node, "restore", "--stream", "S~0")
-        *acks, restored = await asyncio.gather(*publishes, restore, return_exceptions=True)
-        assert isinstance(restored, str), restored
+        acks, _ = await asyncio.gather(
+            asyncio.gather(*publishes, return_exceptions=True), asyncio.to_thread(action)
+        )
         unread = {key for key, ack in zip(KEYS, acks, strict=True) if not isinstance(ack, Exception)}
+        assert unread, acks
         worker = await stream.pull_subscribe_bind("worker", "S")
         while unread:
-            unread -= {message.data.decode() for message in await worker.fetch(1, TIMEOUT)}
+            (message,) = await worker.fetch(1, TIMEOUT)
+            await message.ack_sync(TIMEOUT)
+            unread.discard(message.data.decode())
 
     node.with_nats(publish_and_read)
+
+
+def test_a_partition_that_is_restored_before_the_first_drops_nothing_for_a_newer_consumer(servers, backup):
+    (node,) = servers.start()
+    add_worker_after(node, lambda: backup(node, "create"))
+    for partition in parts(2):
+        node.api(f"STREAM.DELETE.{partition}")
+    backup(node, "restore", "--stream", "S~1")
+
+    worker_gets_what_is_acked_during(node, lambda: backup(node, "restore", "--stream", "S~0"))
+
+
+@pytest.mark.slow
+def test_a_partition_that_is_restored_while_the_first_is_offline_drops_nothing(servers, tmp_path):
+    nodes = servers.start(3, levee=STEADY)
+    node, archive = nodes[0], tmp_path / "archive"
+    add_worker_after(node, lambda: nats_backup(node, "stream", "S~1", archive))
+    by_name = {one.name: one for one in nodes}
+    first = by_name[node.info("S~0")["cluster"]["leader"]]
+    other = next(one for one in nodes if one is not first)
+    node.api("STREAM.DELETE.S~1")
+    first.kill(signal.SIGTERM)
+    nats_backup(other, "restore", "stream", archive)
+    # Its next leader finds it with messages, like a partition that has long had its consumers.
+    restored = by_name[other.info("S~1")["cluster"]["leader"]]
+    restored.restart()
+
+    worker_gets_what_is_acked_during(restored, lambda: (first.start(), first.ready()))
