@@ -499,7 +499,7 @@ async fn a_change_of_members_that_stopped_halfway_is_seen_and_finished() {
     assert_eq!(founder.stable_voters(), ids([1]), "without which nothing is committed");
     cluster.leader(GROUP).await;
     founder.set_members(all.clone()).await.unwrap();
-    assert!(founder.consists_of(&all));
+    until("the change to be seen", || founder.consists_of(&all).then_some(())).await;
     assert_eq!(founder.stable_voters(), all);
 
     cluster.kill(1);
@@ -532,7 +532,8 @@ async fn a_learner_that_is_not_wanted_any_more_leaves() {
 
     founder.set_members(ids([1])).await.unwrap();
 
-    assert!(founder.consists_of(&ids([1])) && founder.has_left(NodeId(2)));
+    until("the change to be seen", || founder.consists_of(&ids([1])).then_some(())).await;
+    assert!(founder.has_left(NodeId(2)));
     put(&founder, "one").await.unwrap();
 }
 

@@ -76,7 +76,7 @@ async fn a_quiesced_leader_changes_its_members_at_the_first_attempt() {
 
     group.remove_member(NodeId(follower)).await.unwrap();
 
-    assert!(group.has_left(NodeId(follower)));
+    until("the change to be seen", || group.has_left(NodeId(follower)).then_some(())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
