@@ -86,6 +86,11 @@ class Node(Levee):
     def info(self, name):
         return self.api(f"STREAM.INFO.{name}")
 
+    def leader(self, name, nodes):
+        """Which of `nodes` leads a stream. This server needs no replica of it."""
+        leader = self.info(name)["cluster"]["leader"]
+        return next(node for node in nodes if node.name == leader)
+
     def update(self, name, **changes):
         return self.api(f"STREAM.UPDATE.{name}", **(self.info(name)["config"] | changes))
 

@@ -309,14 +309,13 @@ def test_a_partition_that_is_restored_while_the_first_is_offline_drops_nothing(s
     nodes = servers.start(3, levee=STEADY)
     node, archive = nodes[0], tmp_path / "archive"
     add_worker_after(node, lambda: nats_backup(node, "stream", "S~1", archive))
-    by_name = {one.name: one for one in nodes}
-    first = by_name[node.info("S~0")["cluster"]["leader"]]
+    first = node.leader("S~0", nodes)
     other = next(one for one in nodes if one is not first)
     node.api("STREAM.DELETE.S~1")
     first.kill(signal.SIGTERM)
     nats_backup(other, "restore", "stream", archive)
     # Its next leader finds it with messages, like a partition that has long had its consumers.
-    restored = by_name[other.info("S~1")["cluster"]["leader"]]
+    restored = other.leader("S~1", nodes)
     restored.restart()
 
     worker_gets_what_is_acked_during(restored, lambda: (first.start(), first.ready()))

@@ -210,7 +210,7 @@ def test_waiting_copies_that_would_now_go_elsewhere_are_reported(servers, change
     nodes = servers.start(3, kafka=None)
     copy = nodes[0].create("copy", metadata=split())["config"]
     config = nodes[0].create("in", republish={"src": "in.>", "dest": "copy.>"})["config"]
-    source = next(node for node in nodes if node.name == nodes[0].info("in")["cluster"]["leader"])
+    source = nodes[0].leader("in", nodes)
     down = next(node for node in nodes if node is not source)
     down.kill()
     fill(source, "in")

@@ -339,8 +339,7 @@ def test_a_trigger_delivers_from_every_partition(cluster, node, name):
 def test_a_partition_without_a_leader_stops_no_worker_and_catches_up_later(servers, name):
     nodes = servers.start(3, levee=STEADY)
     nodes[0].create(name, metadata=split())
-    by_name = {node.name: node for node in nodes}
-    first, second = (by_name[nodes[0].info(f"{name}~{index}")["cluster"]["leader"]] for index in range(2))
+    first, second = (nodes[0].leader(f"{name}~{index}", nodes) for index in range(2))
     assert first is not second
     for consumer in ("c", "gone"):
         first.api(**request(name, consumer))
