@@ -46,6 +46,10 @@ pub struct Promotion {
     #[prost(sint64, tag = "6")]
     #[serde(default, skip_serializing_if = "crate::api::stream_config::is_zero")]
     pub last_time: i64,
+    /// The stream had every write that its predecessor acknowledged, as after a switchover. Feature level 4.
+    #[prost(bool, tag = "7")]
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_lossless: bool,
 }
 
 impl Promotion {
@@ -86,6 +90,13 @@ impl Lineage {
     #[must_use]
     pub fn promoted_epoch(&self) -> u64 {
         self.rank().0.0
+    }
+
+    /// A value that changes whenever the stream may have lost acknowledged writes: the nonce of the last such fork, or else
+    /// the time of its creation.
+    #[must_use]
+    pub fn last_loss(&self) -> i64 {
+        self.promotions.iter().rfind(|promotion| !promotion.is_lossless).map_or(self.born, |fork| fork.at)
     }
 
     /// Whether a copy with this lineage stays writable when it meets `other`. Of two different lineages exactly one does.

@@ -39,7 +39,14 @@ pub(super) fn marked(saved: &Saved, at: i64, (replaced, now): (u64, i64)) -> Lin
     let age = u64::try_from(now.saturating_sub(lineage.born) / 1_000_000_000).unwrap_or(0);
     let epoch = lineage.epoch().max(replaced).max(1 + age).saturating_add(1);
     let (after_seq, messages) = (saved.last_seq, saved.messages);
-    lineage.promotions.push(Promotion { epoch, after_seq, messages, at, is_rollback: true, last_time: 0 });
+    lineage.promotions.push(Promotion {
+        epoch,
+        after_seq,
+        messages,
+        at,
+        is_rollback: true,
+        ..Promotion::default()
+    });
     lineage
 }
 

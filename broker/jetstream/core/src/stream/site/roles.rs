@@ -180,7 +180,15 @@ impl StreamMachine {
         // A restore, which promotes a standby, does not know the time of a last message that was removed.
         let is_recovery = is_rollback && self.role() != Role::Standby;
         let (at, last_time) = (self.clock.0, if is_recovery { self.messages.last_time.0 } else { 0 });
-        lineage.promotions.push(Promotion { epoch, after_seq, messages, at, is_rollback, last_time });
+        lineage.promotions.push(Promotion {
+            epoch,
+            after_seq,
+            messages,
+            at,
+            is_rollback,
+            last_time,
+            is_lossless: false,
+        });
         self.site.edit().lineage = Some(lineage);
     }
 
