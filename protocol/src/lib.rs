@@ -20,6 +20,7 @@
 //! | [`history`] | positions in a stream that survive its promotions, recoveries and restores |
 //! | [`graph`] | which streams feed which |
 //! | [`topic`] | partitions, and what else makes a stream a Kafka topic |
+//! | [`transaction`] | the transactions of producers, as one stream sees them |
 //! | [`reader`] | internal: the byte reader of all binary decoders |
 //! | [`archive`] | backups of streams, as nats-server writes and reads them |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -41,4 +42,5 @@ pub mod spelling;
 pub mod subject;
 pub mod time;
 pub mod topic;
+pub mod transaction;
 pub mod wire;

@@ -226,6 +226,7 @@ impl Model {
             }
             StreamCommand::PauseConsumer { .. }
             | StreamCommand::AdvanceConsumer { .. }
+            | StreamCommand::EndTransaction { .. }
             | StreamCommand::RaiseLevel { .. }
             | StreamCommand::UnconfirmedCopies { .. }
             | StreamCommand::Tier { .. } => Ok(Expected::Anything),

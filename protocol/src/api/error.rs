@@ -362,6 +362,11 @@ api_errors! {
     60112 409 producer_epoch_stale(epoch) "the producer has a later epoch than {epoch}" => PRODUCER_EPOCH_STALE;
     60118 400 needs_one_sequence(what, stream) "{what} needs one sequence, but each partition of stream {stream} has its own; name a partition, such as {stream}~0";
     60119 400 consumer_spans_partitions(consumer, stream) "consumer {consumer} spans all partitions; change or delete it through stream {stream}";
+    60120 409 transaction_ended() "the batch's transaction has ended" => TRANSACTION_ENDED;
+    60121 409 transaction_required() "the batch is not part of its producer's open transaction" => TRANSACTION_REQUIRED;
+    60122 400 transactions_refused(reason) "the stream takes no transactions: {reason}" => TRANSACTIONS_REFUSED;
+    60123 400 transaction_limit(limit) "the stream's open transactions would exceed {limit}" => TRANSACTION_LIMIT;
+    60124 409 transactions_open(what) "{what} must wait until the stream has no open transaction" => TRANSACTIONS_OPEN;
 }
 
 #[cfg(test)]
@@ -371,7 +376,7 @@ mod tests {
     #[test]
     fn numbers_are_unique_and_ascending() {
         assert!(ERRORS.windows(2).all(|pair| pair[0].err_code < pair[1].err_code));
-        assert_eq!(ERRORS.len(), 261);
+        assert_eq!(ERRORS.len(), 266);
     }
 
     #[test]

@@ -25,6 +25,7 @@ use crate::feed::Runs;
 use crate::ids::{ConsumerName, GroupId, Seq};
 use crate::record::Block;
 use crate::time::Timestamp;
+use crate::transaction::{TransactionId, Verdict};
 
 /// Persisted: never renumber, add at the end. Below 16 are versions of blocks.
 mod number {
@@ -52,6 +53,7 @@ mod number {
     pub(super) const COMPACT: u8 = 81;
     pub(super) const COPY_CONSUMER: u8 = 90;
     pub(super) const ADVANCE_CONSUMER: u8 = 91;
+    pub(super) const END_TRANSACTION: u8 = 92;
 }
 
 /// An encoded command, and how the log should keep it.
@@ -163,6 +165,10 @@ impl StreamCommand {
                     incarnation: *incarnation,
                     state: state.as_str().to_owned(),
                 },
+            ),
+            Self::EndTransaction { now, id, verdict } => framed(
+                number::END_TRANSACTION,
+                &EndTransactionBody { now: now.0, id: *id, is_commit: *verdict == Verdict::Commit },
             ),
             Self::Compact { now, runs } => {
                 framed(number::COMPACT, &CompactBody { now: now.0, runs: runs.clone() })
@@ -290,6 +296,11 @@ impl StreamCommand {
                 let unknown = || Undecodable(format!("unknown state of a consumer: {state}"));
                 let (name, state) = (consumer_name(&name)?, SpanState::parse(&state).ok_or_else(unknown)?);
                 Ok(Self::AdvanceConsumer { now: Timestamp(now), name, incarnation, state })
+            }
+            number::END_TRANSACTION => {
+                let EndTransactionBody { now, id, is_commit } = message(body)?;
+                let verdict = if is_commit { Verdict::Commit } else { Verdict::Abort };
+                Ok(Self::EndTransaction { now: Timestamp(now), id, verdict })
             }
             number::COMPACT => {
                 let CompactBody { now, runs } = message(body)?;
@@ -589,6 +600,16 @@ struct AdvanceConsumerBody {
     incarnation: u64,
     #[prost(string, tag = "4")]
     state: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+struct EndTransactionBody {
+    #[prost(sfixed64, tag = "1")]
+    now: i64,
+    #[prost(message, required, tag = "2")]
+    id: TransactionId,
+    #[prost(bool, tag = "3")]
+    is_commit: bool,
 }
 
 #[derive(Clone, PartialEq, Message)]

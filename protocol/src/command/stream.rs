@@ -11,6 +11,7 @@ use crate::feed::Runs;
 use crate::ids::{ConsumerName, GroupId, Seq};
 use crate::record::Block;
 use crate::time::Timestamp;
+use crate::transaction::{TransactionId, Verdict};
 
 /// One entry of a stream's log.
 #[derive(Clone, Debug, PartialEq)]
@@ -188,6 +189,15 @@ pub enum StreamCommand {
         /// Ignored if the consumer is there or beyond already.
         state: SpanState,
     },
+    /// Commit or abort a transaction, and refuse its later batches. Feature level 4.
+    EndTransaction {
+        /// The leader's time.
+        now: Timestamp,
+        /// The transaction, which need not be open.
+        id: TransactionId,
+        /// Its coordinator's decision.
+        verdict: Verdict,
+    },
 }
 
 impl StreamCommand {
@@ -213,6 +223,7 @@ impl StreamCommand {
             | Self::Site { now, .. }
             | Self::Tier { now, .. }
             | Self::Compact { now, .. }
+            | Self::EndTransaction { now, .. }
             | Self::CopyConsumer { now, .. }
             | Self::AdvanceConsumer { now, .. }
             | Self::UnconfirmedCopies { now, .. }

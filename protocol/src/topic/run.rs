@@ -8,7 +8,8 @@ use super::TIMED_HEADER_START;
 use crate::record::RecordFlags;
 use crate::wire::headers::HeaderBlock;
 
-/// The flags of the record whose payload is a [`RunClaim`].
+/// The flags of the record whose payload is a [`RunClaim`]. In a transaction, its header is a
+/// [`Ticket`](crate::transaction::Ticket).
 pub const RUN_CLAIM: RecordFlags = RecordFlags::CLAIM.and(RecordFlags::IN_BATCH);
 /// On the first record of a producer's batch. Claims are not stored, so standbys and backups learn of batches from this.
 const BATCH_HEADER: &str = "Kafka-Batch";

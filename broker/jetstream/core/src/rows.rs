@@ -67,13 +67,17 @@ pub enum RowKind {
     Producer = 50,
     /// Stream: the highest record time in a span of sequences. Key: the span's number, big endian. Feature level 3.
     TimeSpan = 51,
+    /// Stream: an open transaction. Key: its producer, epoch and number, big endian. Feature level 4.
+    Transaction = 52,
+    /// Stream: the latest ended transaction of a producer. Key: the producer's id, big endian. Feature level 4.
+    TransactionEnd = 53,
     /// Stream: progress of a consumer since its ledger was written. Key: its name, and the row's number. Feature level 4.
     ConsumerProgress = 56,
 }
 
 impl RowKind {
     /// Every kind, in order of their numbers.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 28] = [
         Self::State,
         Self::Subject,
         Self::Consumer,
@@ -99,6 +103,8 @@ impl RowKind {
         Self::TierObject,
         Self::Producer,
         Self::TimeSpan,
+        Self::Transaction,
+        Self::TransactionEnd,
         Self::ConsumerProgress,
     ];
 
@@ -217,7 +223,10 @@ mod tests {
 
         assert_eq!(
             numbers,
-            [1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32, 33, 34, 35, 36, 40, 41, 48, 49, 50, 51, 56]
+            [
+                1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 16, 17, 18, 32, 33, 34, 35, 36, 40, 41, 48, 49, 50, 51,
+                52, 53, 56
+            ]
         );
         assert_eq!(numbers.iter().collect::<BTreeSet<_>>().len(), numbers.len());
         for kind in RowKind::ALL {

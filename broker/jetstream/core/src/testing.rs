@@ -461,6 +461,7 @@ fn write_reply(reply: &Reply, out: &mut String) {
         Reply::Paused { until } => writeln!(out, "paused until {until}"),
         Reply::Reset { seq } => writeln!(out, "reset to {}", seq.0),
         Reply::Configured => writeln!(out, "configured"),
+        Reply::TransactionEnded(ended) => writeln!(out, "{:?} of {} records", ended.verdict, ended.count),
         Reply::TierEpoch(epoch) => writeln!(out, "tier epoch {epoch}"),
         Reply::Rejected(error) => {
             writeln!(out, "refused {}/{} {}", error.code, error.err_code, error.description)

@@ -304,6 +304,11 @@ fn bytes_of_stream_commands_are_pinned() {
         &StreamCommand::AdvanceConsumer { now, name: name(), incarnation: 7, state: SpanState::Active },
         "5b09080706050403020112016318072206616374697665",
     );
+    let id = TransactionId { producer: 1, epoch: 2, number: 3 };
+    pinned(
+        &StreamCommand::EndTransaction { now, id, verdict: Verdict::Commit },
+        "5c090807060504030201120d090100000000000000100218031801",
+    );
     pinned(&StreamCommand::Purge { now, request }, "110908070605040302011203612e3e18ac022001");
     pinned(
         &StreamCommand::DeleteConsumer { now, name: name(), incarnation: None },

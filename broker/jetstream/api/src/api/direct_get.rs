@@ -416,6 +416,7 @@ impl GetResponder<'_> {
                 UpTo::Seq(seq) => machine.last_seq().min(seq),
                 UpTo::Time(at) => machine.first_since(at, view)?.previous(),
             };
+            let up_to = up_to.min(machine.stable_seq());
             let search = machine.last_up_to(filters, up_to, MULTI_LAST_MAX);
             Ok((up_to, search.ok_or(DirectStatus::TooManyResults)?))
         })?;
@@ -445,7 +446,7 @@ impl GetResponder<'_> {
         if needs_second_read.get() {
             records = collected.read(replica, |machine, view| -> Result<_, Refused> {
                 if is_now {
-                    (up_to, seqs) = (machine.last_seq(), machine.last_per_subject(filters));
+                    (up_to, seqs) = (machine.stable_seq(), machine.last_stable_per_subject(filters, view)?);
                 }
                 seqs = replace_expired(machine, view, &seqs, now)?;
                 if seqs.is_empty() {

@@ -9,7 +9,9 @@ use levee_protocol::api::stream_config::ConsumerLimits;
 use levee_protocol::api::{ApiError, ConsumerConfig, NamesRequest, ResponseError, StreamConfig, call};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
-use levee_protocol::ids::{NodeId, StreamName};
+use levee_protocol::ids::{GroupId, NodeId, StreamName};
+use levee_protocol::transaction;
+use levee_replica::log;
 use levee_replica::stream::{members, remote_info};
 
 use crate::api::context::{ApiResult, Context};
@@ -46,6 +48,13 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     Box::pin(api::spanning::check_key(cx, &whole)).await?;
     for stream in named.iter().filter(|_| partitions.is_empty()).chain(&partitions) {
         check_consumers(cx, &stream.config.name, &config).await?;
+    }
+    let updated = named.iter().filter(|_| partitions.is_empty()).chain(&partitions);
+    let groups = losing_transactions(updated, &config);
+    let positions = Box::pin(log::positions(&cx.jetstream.host, &groups)).await;
+    if positions.values().any(|position| !position.transactions.is_empty()) {
+        // Each stream also postpones such a configuration, should a transaction open meanwhile.
+        return Err(ApiError::transactions_open("an update after which the stream takes no transactions"));
     }
     Box::pin(partitioned::keep_topic_id(cx)).await?;
     let turn =
@@ -86,6 +95,16 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     };
     let info = remote_info::decided(&cx.jetstream.host, &assignment).await?;
     Ok(cx.request.endpoint.success(&info))
+}
+
+/// The groups of those streams that take transactions now, and would not with `config`.
+fn losing_transactions<'a>(
+    streams: impl Iterator<Item = &'a StreamAssignment>,
+    config: &StreamConfig,
+) -> Vec<GroupId> {
+    let refuses = transaction::check(config).is_err();
+    let takes = |old: &StreamConfig| old.standby_of().is_none() && transaction::check(old).is_ok();
+    streams.filter(|stream| refuses && takes(&stream.config)).map(|stream| stream.group).collect()
 }
 
 /// The offline nodes that the stream needs for its added replicas.

@@ -10,6 +10,8 @@
 //! unexplained change (a late report, a skipped sequence) causes a recount, never a wrong count. The recount
 //! is skipped if all messages after the delivered position still exist, because the removed ones were then
 //! not in the count.
+//!
+//! Reads stop at the last stable sequence. The count includes the messages behind it, and an abort is a removal like any other.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -82,6 +84,8 @@ pub(crate) struct Backlog {
     examined: u64,
     /// Whether the search yielded before it found the next message.
     is_interrupted: bool,
+    /// Whether the last search could not go beyond the last stable sequence.
+    has_unstable: bool,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -220,7 +224,9 @@ impl Backlog {
         marks: &AckState,
     ) -> Result<Option<&Record>, ReadFailed> {
         self.read_to = self.read_to.max(marks.delivered.stream);
-        while self.ahead.is_empty() && self.read_to < reading.stream.last_seq() {
+        let stable = reading.stream.stable_seq();
+        self.has_unstable = stable < reading.stream.last_seq();
+        while self.ahead.is_empty() && self.read_to < stable {
             let appetite = usize::try_from(appetite).unwrap_or(usize::MAX).clamp(1, READ_RECORDS_MAX);
             match &marks.selection {
                 Some(chosen) if self.read_to < chosen.resume => self.read_chosen(appetite, reading, marks)?,
@@ -228,6 +234,11 @@ impl Backlog {
             }
         }
         Ok(self.ahead.front())
+    }
+
+    /// Whether messages may be waiting for the end of a transaction, as of the last `peek`.
+    pub(crate) fn is_held_back(&self) -> bool {
+        self.has_unstable && self.count > 0
     }
 
     /// Whether `peek` failed because it exhausted the scan budget. Clears the flag.
@@ -254,10 +265,13 @@ impl Backlog {
         self.count = self.count.saturating_sub(gone);
     }
 
-    /// Returns the stream's last sequence after `peek` found nothing. The caller advances the delivered
+    /// Returns the stream's last sequence after `peek` found nothing up to there. The caller advances the delivered
     /// position to it.
     pub(crate) fn take_rest(&mut self) -> Option<Seq> {
         debug_assert!(self.ahead.is_empty(), "messages would be skipped");
+        if self.has_unstable {
+            return None;
+        }
         self.count = 0;
         self.settled_early.clear();
         self.stamp.map(|stamp| stamp.last)
@@ -432,7 +446,7 @@ impl Backlog {
             (self.examined, self.is_interrupted) = (0, true);
         }
         let Some(first) = first? else {
-            self.read_to = stream.last_seq();
+            self.read_to = self.read_to.max(stream.stable_seq());
             return Ok(());
         };
         self.read_to = first.seq;
@@ -441,7 +455,7 @@ impl Backlog {
         if !marks.settled_early.contains(&first.seq) {
             self.ahead.push_back(first);
         }
-        if is_near && self.ahead.len() < appetite && self.read_to < stream.last_seq() {
+        if is_near && self.ahead.len() < appetite && self.read_to < stream.stable_seq() {
             self.scan(appetite, reading, marks)?;
         }
         Ok(())
@@ -455,7 +469,7 @@ impl Backlog {
         marks: &AckState,
     ) -> Result<(), ReadFailed> {
         let ReadContext { stream, view, .. } = reading;
-        let last = stream.last_seq();
+        let last = stream.stable_seq();
         let mut found = ScanBuffer::default();
         let room = appetite - self.ahead.len();
         let (mut misses, mut passed) = (0, 0);

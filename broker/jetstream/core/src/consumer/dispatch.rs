@@ -219,6 +219,12 @@ impl Dispatch {
         self.backlog.on_first_match(first);
     }
 
+    /// Whether the consumer must be polled again when the stream [releases](crate::stream::Event::Released) messages.
+    #[must_use]
+    pub fn is_held_back(&self) -> bool {
+        self.backlog.is_held_back()
+    }
+
     /// Frees the read-ahead buffer before the consumer goes idle. The records are read again later.
     pub fn release_read_ahead(&mut self) {
         self.backlog.release_read_ahead();

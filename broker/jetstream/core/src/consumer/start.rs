@@ -15,13 +15,13 @@ pub(crate) fn initial_ack_state(
     stream: &StreamMachine,
     view: &dyn MessageView,
 ) -> Result<AckState, ReadFailed> {
-    let last = stream.last_seq();
+    let last = stream.stable_seq();
     let after_last = last.next();
     let mut chosen = None;
     let first_wanted = match config.deliver_policy {
         DeliverPolicy::All => Seq::NONE,
         DeliverPolicy::New => after_last,
-        DeliverPolicy::Last => stream.last_matching(filters).unwrap_or(after_last),
+        DeliverPolicy::Last => stream.last_stable_matching(filters, view)?.unwrap_or(after_last),
         DeliverPolicy::ByStartSequence => Seq(config.opt_start_seq),
         DeliverPolicy::ByStartTime => match config.opt_start_time {
             Some(at) => stream.first_since(at, view)?,
@@ -30,7 +30,7 @@ pub(crate) fn initial_ack_state(
         // Only if all subjects match: a few messages among many are cheaper to list than to search for.
         DeliverPolicy::LastPerSubject if stream.wants_all(filters) && has_only_newest(stream) => Seq::NONE,
         DeliverPolicy::LastPerSubject => {
-            let seqs = stream.last_per_subject(filters);
+            let seqs = stream.last_stable_per_subject(filters, view)?;
             let first = seqs.first().copied().unwrap_or(after_last);
             if !seqs.is_empty() {
                 chosen = Some(InitialSelection { seqs: seqs.into(), resume: last });

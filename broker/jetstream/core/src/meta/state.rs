@@ -381,6 +381,8 @@ impl MetaMachine {
                 | RowKind::TierObject
                 | RowKind::Producer
                 | RowKind::TimeSpan
+                | RowKind::Transaction
+                | RowKind::TransactionEnd
                 | RowKind::SubjectPage => {
                     return Err(Undecodable(format!("{:?} row in the meta group", row.kind)));
                 }

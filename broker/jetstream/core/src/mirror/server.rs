@@ -25,24 +25,25 @@ const SKIPPED_BYTES_MAX: usize = 8 << 20;
 
 /// Builds the response to a fetch. `through` is less than `from` if there is nothing new, and less than the
 /// last sequence if there may be more; a scan can also end early without a match. Messages that have expired
-/// at `now` are omitted.
+/// at `now` are omitted. For these readers, the stream ends at its last stable sequence.
 pub fn respond_at(
     machine: &StreamMachine,
     view: &dyn MessageView,
     request: &FetchRequest,
     now: Timestamp,
 ) -> Result<FetchAnswer, ReadFailed> {
-    respond_within(machine, view, request, (now, 0))
+    respond_within(machine, view, request, machine.stable_seq(), (now, 0))
 }
 
 /// Like [`respond_at`], for a standby. It also gets messages that have expired and are not removed yet, because a longer
-/// `max_age` may still save them, and whole atomic batches, because it may be promoted after any response.
+/// `max_age` may still save them, and whole atomic batches, because it may be promoted after any response. The
+/// records of open transactions are among them.
 pub(crate) fn respond_to_standby(
     machine: &StreamMachine,
     view: &dyn MessageView,
     request: &FetchRequest,
 ) -> Result<FetchAnswer, ReadFailed> {
-    respond_within(machine, view, request, (Timestamp(0), WHOLE_BATCH_BYTES_MAX))
+    respond_within(machine, view, request, machine.last_seq(), (Timestamp(0), WHOLE_BATCH_BYTES_MAX))
 }
 
 /// Whether a stored message is part of an atomic batch, and not its last.
@@ -56,10 +57,11 @@ fn respond_within(
     machine: &StreamMachine,
     view: &dyn MessageView,
     request: &FetchRequest,
+    Seq(last_seq): Seq,
     (now, batch_bytes_max): (Timestamp, usize),
 ) -> Result<FetchAnswer, ReadFailed> {
     let filters: Filters = request.filters.iter().filter_map(|text| Filter::parse(text).ok()).collect();
-    let mut answer = empty_response(machine, 0);
+    let mut answer = FetchAnswer { last_seq, through: last_seq, ..empty_response(machine, 0) };
     let from = first_wanted(machine, view, request, &answer.identity)?;
     answer.from = from.0;
     answer.lineage = request.follows_epochs.then(|| machine.lineage());

@@ -18,6 +18,7 @@ use levee_protocol::time::Timestamp;
 
 use super::reads::Reads;
 use super::topic::{LogStart, TimeIndex};
+use super::transactions::Transactions;
 use super::view::ReadFailed;
 use crate::consumer::RemovedSubjects;
 use crate::rows::RowKind;
@@ -41,6 +42,8 @@ pub(crate) struct Messages {
     pub(crate) times: TimeIndex,
     pub(crate) deleted: DeletedSet,
     pub(crate) subjects: SubjectIndex,
+    /// The messages that are not committed yet.
+    pub(crate) transactions: Transactions,
     /// The oldest messages, whose contents are in the object store.
     pub(crate) tier: Manifest,
     /// Bloom filters of the subjects in ranges that searches have scanned.
@@ -84,6 +87,7 @@ impl Default for Messages {
             times: TimeIndex::default(),
             deleted: DeletedSet::default(),
             subjects: SubjectIndex::default(),
+            transactions: Transactions::default(),
             tier: Manifest::default(),
             bloom_filters: SubjectBloomFilters::default(),
             departures: RemovedSubjects::default(),

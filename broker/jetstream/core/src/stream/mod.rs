@@ -19,6 +19,7 @@
 //! | `site` | its role between sites: origin, standby or fenced |
 //! | [`tier`] | the manifest of messages in the object store, and when to upload |
 //! | [`topic`] | idempotent producers, record times and compaction |
+//! | `transactions` | open transactions, their end, and the last stable sequence |
 //! | [`restore`] | restore from an archive |
 //! | [`update`] | which configuration fields may change |
 //! | `query` | read-only queries |
@@ -65,6 +66,7 @@ mod state;
 mod subject_spans;
 pub mod tier;
 pub mod topic;
+mod transactions;
 pub mod update;
 pub mod view;
 
@@ -145,9 +147,13 @@ impl StreamMachine {
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
         let (last, history) = (self.messages.last, self.history_id());
+        let stable = self.stable_seq();
         let mut outcome = self.apply_rules(log_index, command, view)?;
         if self.history_id() != history {
             self.on_new_history(log_index, &mut outcome);
+        }
+        if stable.0 < last && self.stable_seq() > stable {
+            outcome.events.push(Event::Released);
         }
         self.note_erasures(command, &mut outcome);
         self.update_manifest(&mut outcome);
@@ -189,6 +195,9 @@ impl StreamMachine {
             (StreamCommand::Configure { revision, .. }, _) if *revision < self.revision => {
                 return Ok(Outcome::reply(Reply::None));
             }
+            (StreamCommand::Configure { revision, config, .. }, _) if self.postpones(config, *revision) => {
+                return Ok(Outcome::reply(Reply::Rejected(ApiError::transactions_open("the update"))));
+            }
             (StreamCommand::Configure { created, revision, config, .. }, _) => {
                 if self.missed_recovery(*revision) {
                     self.begin_rollback(self.messages.last);
@@ -218,6 +227,7 @@ impl StreamMachine {
             | StreamCommand::EraseMessage { .. }
             | StreamCommand::CopyConsumer { .. }
             | StreamCommand::AdvanceConsumer { .. }
+            | StreamCommand::EndTransaction { .. }
                 if settings.is_frozen =>
             {
                 Ok(Outcome::reply(Reply::Rejected(self.frozen_error())))
@@ -243,6 +253,9 @@ impl StreamMachine {
                 Ok(Outcome::reply(Reply::None))
             }
             StreamCommand::Compact { runs, .. } => self.compact(&settings, runs, view),
+            StreamCommand::EndTransaction { id, verdict, .. } => {
+                self.end_transaction(&settings, *id, *verdict, view)
+            }
             StreamCommand::Tick { .. } => self.tick(&settings, view),
             StreamCommand::CreateConsumer { name, config, action, default_max, .. } => {
                 let (action, default_max) = (*action, *default_max);
@@ -303,7 +316,8 @@ impl StreamMachine {
             // Messages left over by the last tick are due immediately.
             if due <= self.ticked { due } else { due.max(self.ticked.plus(TICK_INTERVAL)) }
         });
-        let shrinks = self.is_shrinking().then_some(Timestamp::ZERO);
+        let is_aborting = self.messages.transactions.has_aborted() && !settings.is_frozen;
+        let shrinks = (is_aborting || self.is_shrinking()).then_some(Timestamp::ZERO);
         let expired = self.expiries.next_due().filter(|_| !settings.ignores_time());
         let scheduled = self.schedules.next_due().filter(|_| !settings.ignores_time());
         let forgotten = self.window.empty_at(settings.duplicate_window);
@@ -411,7 +425,7 @@ impl StreamMachine {
         request: &PurgeRequest,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
-        let purge = match Purge::check(&settings.config, request) {
+        let purge = match Purge::check(&settings.config, &self.messages, request) {
             Ok(purge) => purge,
             Err(error) => return Ok(Outcome::reply(Reply::Rejected(error))),
         };
@@ -444,6 +458,9 @@ impl StreamMachine {
         self.window.expire(self.clock, settings.duplicate_window);
         let reads = Reads::stored_only(view);
         let mut removals = Removals::default();
+        if !settings.is_frozen {
+            self.remove_aborted(&reads, &mut removals)?;
+        }
         if !settings.ignores_time() {
             while !removals.is_chunk_full()
                 && let Some(due) = self.expiries.due(self.clock)

@@ -5,6 +5,7 @@ use levee_protocol::command::tier::ObjectId;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::record::summary::page::SummaryPage;
 use levee_protocol::time::Timestamp;
+use levee_protocol::transaction::Ended;
 
 use super::messages::Removals;
 
@@ -132,6 +133,8 @@ pub enum Reply {
     Configured,
     /// The tier's epoch that has begun.
     TierEpoch(u64),
+    /// The transaction has ended, now or before.
+    TransactionEnded(Ended),
     /// The command was rejected; nothing changed.
     Rejected(ApiError),
 }
@@ -207,4 +210,8 @@ pub enum Event {
     Configured,
     /// An object left the manifest, and may be deleted from the tier.
     ObjectDropped(ObjectId),
+    /// An open transaction was committed or aborted.
+    TransactionEnded,
+    /// The last stable sequence has passed messages that were held back.
+    Released,
 }

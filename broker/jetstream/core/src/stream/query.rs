@@ -226,8 +226,22 @@ impl StreamMachine {
         Ok(Seq(found))
     }
 
-    /// The first live message at or after `from` that matches one of `filters`; no filters match everything.
+    /// The first [readable](Self::is_readable) message at or after `from` that matches one of `filters`; no filters match
+    /// everything.
     pub fn next_match(
+        &self,
+        filters: &Filters,
+        from: Seq,
+        view: &dyn MessageView,
+    ) -> Result<Option<Record>, ReadFailed> {
+        let stable = self.stable_seq();
+        if from > stable {
+            return Ok(None);
+        }
+        Ok(self.next_live_match(filters, from, view)?.filter(|record| record.seq <= stable))
+    }
+
+    fn next_live_match(
         &self,
         filters: &Filters,
         from: Seq,

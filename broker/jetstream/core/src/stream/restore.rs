@@ -81,6 +81,7 @@ impl StreamMachine {
             | StreamCommand::Site { .. }
             | StreamCommand::Tier { .. }
             | StreamCommand::Compact { .. }
+            | StreamCommand::EndTransaction { .. }
             | StreamCommand::UnconfirmedCopies { .. }
             | StreamCommand::RestoreBegin { .. } => Ok(refused("the stream is being restored")),
         }

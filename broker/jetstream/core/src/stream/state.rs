@@ -169,6 +169,12 @@ struct StateValue {
     /// Feature level 3.
     #[prost(uint64, tag = "28")]
     log_start: u64,
+    /// Feature level 4.
+    #[prost(uint64, tag = "29")]
+    transactions_version: u64,
+    /// Feature level 4.
+    #[prost(sint64, tag = "30")]
+    committed_at: i64,
 }
 
 impl StreamMachine {
@@ -187,6 +193,7 @@ impl StreamMachine {
         self.consumers.dirty_rows(self.level, &mut rows);
         self.window.dirty_rows(&mut rows);
         self.producers.dirty_rows(&mut rows);
+        self.messages.transactions.dirty_rows(&mut rows);
         self.messages.times.dirty_rows(&mut rows);
         self.messages.deleted.dirty_rows(&mut rows);
         self.messages.exempt.dirty_rows(&mut rows);
@@ -215,6 +222,7 @@ impl StreamMachine {
         rows.extend(self.consumers.values().map(ledger_row));
         self.window.all_rows(&mut rows);
         self.producers.all_rows(&mut rows);
+        self.messages.transactions.all_rows(&mut rows);
         self.messages.times.all_rows(&mut rows);
         self.messages.deleted.all_rows(&mut rows);
         self.messages.exempt.all_rows(&mut rows);
@@ -250,6 +258,8 @@ impl StreamMachine {
         messages.first = state.first;
         messages.last = state.last;
         messages.log_start = LogStart::at(state.log_start);
+        messages.transactions.version = state.transactions_version;
+        messages.transactions.committed_at = Timestamp(state.committed_at);
         messages.count = state.count;
         messages.bytes = state.bytes;
         messages.first_time = Timestamp(state.first_time);
@@ -307,6 +317,8 @@ impl StreamMachine {
             restoring: self.restoring,
             restored_to: self.restored_to,
             revision: self.revision,
+            transactions_version: self.messages.transactions.version,
+            committed_at: self.messages.transactions.committed_at.0,
             log_start: if self.level >= FeatureLevel::V3 { self.messages.log_start.exact } else { 0 },
             unconfirmed_copies: self
                 .unconfirmed_copies
@@ -360,6 +372,8 @@ impl Loading {
             RowKind::Tier => machine.messages.tier.load_state(value)?,
             RowKind::TierObject => machine.messages.tier.load_object(value)?,
             RowKind::Producer => machine.producers.load_row(key, value)?,
+            RowKind::Transaction => machine.messages.transactions.load_row(value)?,
+            RowKind::TransactionEnd => machine.messages.transactions.load_end(value)?,
             RowKind::TimeSpan => machine.messages.times.load_row(key, value)?,
             RowKind::Dedup => {
                 self.window.insert(key.to_vec(), value.to_vec());

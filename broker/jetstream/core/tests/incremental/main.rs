@@ -5,4 +5,5 @@
 mod consumer_rules;
 mod ledger_rows;
 mod stream;
+mod transactions;
 mod usage;

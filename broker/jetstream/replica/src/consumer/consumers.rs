@@ -196,7 +196,9 @@ impl<H: Host> Consumers<H> {
                     }
                 }
                 Event::ConsumerDeleted { name, .. } => self.remove(name),
+                Event::Released => self.listeners.released(),
                 Event::Configured
+                | Event::TransactionEnded
                 | Event::Appended { .. }
                 | Event::Removed { .. }
                 | Event::ObjectDropped(_) => {}

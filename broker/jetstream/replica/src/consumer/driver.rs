@@ -681,6 +681,9 @@ impl<H: Host> Driver<H> {
             WakeOn::All => {
                 dispatch.start_listening();
                 consumers.listeners.listen(&self.name, self, dispatch.filters(), || self.has_ended());
+                if dispatch.is_held_back() {
+                    consumers.listeners.await_release(&self.name);
+                }
             }
             WakeOn::Removals | WakeOn::None => consumers.listeners.ignore(&self.name, || self.has_ended()),
         }

@@ -4,7 +4,7 @@
 //! A consumer with waiting clients is indexed by its filters. It is notified of the first matching message,
 //! and then not until it registers again. A consumer without a task is indexed by the sequences of its open
 //! messages, and is notified when one is removed. Notifications are collected while an entry is applied, and
-//! sent after the batch.
+//! sent after the batch. A consumer whose next message waits for the end of a transaction is also notified of the next release.
 //!
 //! A consumer registers while it reads the stream, when no entry can be applied. So it misses nothing, and no
 //! message matches between that read and its first notification.
@@ -24,7 +24,7 @@ pub(crate) struct Listeners<T> {
     table: Mutex<Table<T>>,
 }
 
-/// A notification: the listener, and the first matching message or `None` for a removal.
+/// A notification: the listener, and the first matching message or `None` for a removal or a release.
 pub(crate) type Notification<T> = (T, Option<Seq>);
 
 type ListenerId = u32;
@@ -36,6 +36,8 @@ struct Table<T> {
     by_filter: Trie<ListenerId>,
     unfiltered: BTreeSet<ListenerId>,
     by_open: BTreeSet<(Seq, ListenerId)>,
+    /// The listeners to notify of the next release. An entry that is out of date costs one needless wakeup.
+    held_back: BTreeSet<ListenerId>,
     /// The number of armed listeners with filters. While it is zero, no subjects are matched.
     armed: usize,
     notifications: Vec<Notification<T>>,
@@ -65,6 +67,7 @@ impl<T> Default for Table<T> {
             by_filter: Trie::new(),
             unfiltered: BTreeSet::new(),
             by_open: BTreeSet::new(),
+            held_back: BTreeSet::new(),
             armed: 0,
             notifications: Vec::new(),
         }
@@ -91,6 +94,13 @@ impl<T: Clone> Listeners<T> {
             table.index(place, filters);
         }
         table.set_armed(place, true);
+    }
+
+    /// Has a consumer that listens notified of the next release too.
+    pub(crate) fn await_release(&self, name: &ConsumerName) {
+        let mut table = self.table.lock();
+        let place = table.ids.get(name).copied();
+        table.held_back.extend(place);
     }
 
     /// Disarms a consumer's listener for new messages.
@@ -155,6 +165,15 @@ impl<T: Clone> Listeners<T> {
     /// Records the removal of a range of messages.
     pub(crate) fn removed(&self, first: Seq, last: Seq) {
         self.table.lock().removed(first, last);
+    }
+
+    /// Records that the last stable sequence has passed messages.
+    pub(crate) fn released(&self) {
+        let mut table = self.table.lock();
+        for place in std::mem::take(&mut table.held_back) {
+            let who = table.listener(place).filter(|it| it.is_armed).map(|it| (it.handle.clone(), None));
+            table.notifications.extend(who);
+        }
     }
 
     /// Takes the collected notifications.

@@ -8,6 +8,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RECORD_ROOM_BYTES};
 use levee_protocol::time::Timestamp;
 use levee_protocol::topic::{ProducerBatch, RUN_CLAIM, RunClaim};
+use levee_protocol::transaction::{NAME_BYTES_MAX, Ticket};
 use levee_router::{Inbound, MessageRef, RouteBatch};
 use levee_runtime::rng::Rng;
 use levee_runtime::{clock, tasks};
@@ -43,8 +44,10 @@ pub struct Run {
     pub producer: Option<ProducerBatch>,
     /// See [`RunClaim::follows_first`].
     pub follows_first: bool,
-    /// Whether core subscribers get the messages once they are stored.
+    /// Whether core subscribers get the messages once they are stored. They get those of a transaction after its commit.
     pub is_published: bool,
+    /// Makes the run part of its producer's transaction.
+    pub ticket: Option<Ticket>,
 }
 
 type Outcome = Result<Seq, ApiError>;
@@ -118,11 +121,21 @@ impl Log {
         assert!(!run.messages.items.is_empty(), "a run has messages");
         let (to, outcome) = oneshot::channel();
         let responder = Responder { to: Some(to), outcome: None, is_proposed: false, arrived: spans::now() };
-        match self.check_copies(&run) {
+        match self.check_ticket(&run).and_then(|()| self.check_copies(&run)) {
             Ok(()) => self.enqueue(run, responder),
             Err(error) => responder.respond(Err(error)),
         }
         outcome.map(|outcome| outcome.expect("a responder responds when it is dropped"))
+    }
+
+    fn check_ticket(&self, run: &Run) -> Result<(), ApiError> {
+        match &run.ticket {
+            Some(ticket) if ticket.name.len() > NAME_BYTES_MAX => Err(ApiError::transactions_refused(
+                format_args!("with a name of more than {NAME_BYTES_MAX} bytes"),
+            )),
+            Some(_) => self.check_transactional(),
+            None => Ok(()),
+        }
     }
 
     /// A retried run makes no copies, so one that was lost with a leader would stay lost.
@@ -180,8 +193,11 @@ impl Log {
     }
 
     async fn propose(&self, mut waiting: mpsc::Receiver<(Run, Responder)>, out: mpsc::Sender<InFlight>) {
-        let size = |Run { messages, .. }: &Run| {
-            CLAIM_BYTES + messages.chunk.len() + messages.items.len() * RECORD_ROOM_BYTES
+        let size = |Run { messages, ticket, .. }: &Run| {
+            CLAIM_BYTES
+                + ticket.as_ref().map_or(0, Ticket::encoded_len)
+                + messages.chunk.len()
+                + messages.items.len() * RECORD_ROOM_BYTES
         };
         let mut rng = Rng::new();
         while let Some(first) = waiting.recv().await
@@ -233,10 +249,11 @@ impl Log {
         let (memory, born) =
             (self.host.server.storage().buffer_pool(), self.replica.read(|machine, _| machine.born()));
         let (mut block, mut first_header) = (memory.builder(bytes), Vec::new());
-        for (Run { messages, producer, follows_first, .. }, _) in runs {
+        for (Run { messages, producer, follows_first, ticket, .. }, _) in runs {
             let count = u32::try_from(messages.items.len()).expect("the frontend bounds a run");
             let claim = RunClaim { count, producer: *producer, follows_first: *follows_first };
-            block.push_flagged(RUN_CLAIM, b"", b"", &claim.encode_to_vec());
+            let ticket = ticket.as_ref().map(Ticket::encode_to_vec).unwrap_or_default();
+            block.push_flagged(RUN_CLAIM, b"", &ticket, &claim.encode_to_vec());
             let mut unannounced = *producer;
             for item in &messages.items {
                 let (subject, mut header) = (messages.subject(item), messages.header(item));
@@ -303,13 +320,13 @@ impl Log {
     /// Passes the newly stored messages of a run to core subscribers. No stream captures them again.
     fn publish(
         &self,
-        Run { messages, is_published, .. }: &Run,
+        Run { messages, is_published, ticket, .. }: &Run,
         replies: &[PublishReply],
         route: &mut RouteBatch,
     ) {
         let stream = self.stream();
         for (item, reply) in messages.items.iter().zip(replies) {
-            if *is_published && matches!(reply, PublishReply::Stored { .. }) {
+            if *is_published && ticket.is_none() && matches!(reply, PublishReply::Stored { .. }) {
                 let (subject, header, payload) =
                     (messages.subject(item), messages.header(item), messages.payload(item));
                 route.send(&stream.account, subject, MessageRef { subject, header, payload, reply: b"" });

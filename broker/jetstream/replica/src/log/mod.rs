@@ -8,22 +8,28 @@
 //! | `append` | atomic runs of records, pipelined and in order |
 //! | `read` | reads from a sequence, and lookups by time |
 //! | `position` | where logs begin and end, also on other servers |
+//! | `transactions` | open transactions, and their end, also from other servers |
+//! | `committed` | the leader's task that passes committed records to core subscribers |
 //! | `compaction` | the leader's task for a compacted stream |
 
 mod append;
+mod committed;
 mod compaction;
 mod position;
 mod read;
+mod transactions;
 
 use std::sync::Arc;
 
+pub use levee_broker_core::stream::topic::ProducerState;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::GroupId;
 
 pub use self::append::Run;
-pub use self::position::{Position, positions, register_rpcs};
+pub use self::position::{Position, positions};
 pub use self::read::Page;
+pub use self::transactions::end_transaction;
 use crate::stream::duty::DutyRegistry;
 use crate::stream::{Leader, LeaderHandle, Replica, StreamHost};
 
@@ -31,6 +37,13 @@ use crate::stream::{Leader, LeaderHandle, Replica, StreamHost};
 pub fn register_duties(duties: &DutyRegistry) {
     duties.register(append::Appender::default);
     duties.register(compaction::CompactionDuty::default);
+    duties.register(committed::CommitPublisher::default);
+}
+
+/// Serves this module's requests from other servers.
+pub fn register_rpcs(host: &Arc<StreamHost>) {
+    position::register_rpcs(host);
+    transactions::register_rpcs(host);
 }
 
 /// A stream that this server leads. It stops working when that leadership ends.

@@ -12,6 +12,7 @@ use levee_protocol::api::site::Role;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::Lineage;
 use levee_protocol::ids::{GroupId, NodeId, Seq};
+use levee_protocol::transaction::OpenTransaction;
 use serde::{Deserialize, Serialize};
 
 use crate::log::Log;
@@ -33,9 +34,21 @@ pub struct Position {
     /// The last sequence that it has restored from an archive, or 0.
     #[serde(default)]
     pub restored_to: u64,
+    /// The first sequence that readers of committed messages may not see, unless they see all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_unstable: Option<Seq>,
+    /// The [summaries](OpenTransaction::summary) of its open transactions, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub transactions: Vec<OpenTransaction>,
 }
 
 impl Position {
+    /// The last sequence that readers of committed messages may see.
+    #[must_use]
+    pub fn stable(&self) -> Seq {
+        self.first_unstable.map_or(self.last, Seq::previous)
+    }
+
     /// `None` for a standby that has not reached its origin.
     fn of(machine: &StreamMachine) -> Option<Self> {
         let role = machine.role();
@@ -46,6 +59,8 @@ impl Position {
             role,
             lineage,
             restored_to: machine.restored_to(),
+            first_unstable: machine.has_unstable().then(|| machine.stable_seq().next()),
+            transactions: machine.open_transactions().map(OpenTransaction::summary).collect(),
         })
     }
 }
@@ -66,8 +81,7 @@ impl Rpc for PositionsRpc {
     type Response = Json<Vec<(GroupId, Position)>>;
 }
 
-/// Serves this module's requests from other servers.
-pub fn register_rpcs(host: &Arc<StreamHost>) {
+pub(super) fn register_rpcs(host: &Arc<StreamHost>) {
     host.nodes.peers().serve(PositionsRpc, host, |host, Json(groups)| async move {
         Json(groups.into_iter().filter_map(|group| Some((group, local(&host, group)?))).collect())
     });

@@ -19,6 +19,8 @@ pub struct Page {
     pub through: Seq,
     /// The log's last sequence at the time.
     pub last: Seq,
+    /// Its last stable sequence.
+    pub stable: Seq,
 }
 
 impl Log {
@@ -35,17 +37,37 @@ impl Log {
     }
 
     /// Visits the unexpired messages from a sequence on: at least one if there is any, and then as many as fit into
-    /// `bytes_max`. `visit` runs under the stream's lock. Fails only if it has visited none.
+    /// `bytes_max`. `visit` runs under the stream's lock. Fails only if it has visited none. Stops at the last stable sequence.
     pub async fn read(
         &self,
+        from: Seq,
+        bytes_max: usize,
+        visit: impl FnMut(Seq, RecordRef<'_>),
+    ) -> Result<Page, ApiError> {
+        self.read_to(StreamMachine::stable_seq, from, bytes_max, visit).await
+    }
+
+    /// Like [`read`](Self::read), but also visits the records of open transactions and the messages behind them.
+    pub async fn read_uncommitted(
+        &self,
+        from: Seq,
+        bytes_max: usize,
+        visit: impl FnMut(Seq, RecordRef<'_>),
+    ) -> Result<Page, ApiError> {
+        self.read_to(StreamMachine::last_seq, from, bytes_max, visit).await
+    }
+
+    async fn read_to(
+        &self,
+        end: fn(&StreamMachine) -> Seq,
         from: Seq,
         bytes_max: usize,
         mut visit: impl FnMut(Seq, RecordRef<'_>),
     ) -> Result<Page, ApiError> {
         let now = self.replica.now(self.host.server.clock());
         let page = |machine: &StreamMachine, view: &dyn MessageView| {
-            let (mut next, mut bytes) = (from, 0);
-            let scanned = machine.scan_live(from, view, &mut |seq, record| {
+            let (end, mut next, mut bytes) = (end(machine), from, 0);
+            let scanned = machine.scan_live((from, end), view, &mut |seq, record| {
                 bytes += record.framed_bytes();
                 if bytes > bytes_max && next > from {
                     return ControlFlow::Break(());
@@ -58,8 +80,8 @@ impl Log {
             });
             // The next read meets the same error.
             scanned.or_else(|error| if next > from { Ok(()) } else { Err(error) })?;
-            let last = machine.last_seq();
-            Ok(Page { through: machine.next_live(next).map_or(last, |unread| Seq(unread.0 - 1)), last })
+            let through = machine.next_live(next).map_or(end, |unread| end.min(unread.previous()));
+            Ok(Page { through, last: machine.last_seq(), stable: machine.stable_seq() })
         };
         with_tier(&self.replica, page).await
     }

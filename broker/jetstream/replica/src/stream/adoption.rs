@@ -14,7 +14,7 @@ use levee_broker_core::stream::Reply;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_meta::server::Server;
-use levee_protocol::api::RetentionPolicy;
+use levee_protocol::api::{RetentionPolicy, code};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::command::{MetaCommand, StreamCommand};
 use levee_protocol::ids::{GroupId, NodeId};
@@ -63,7 +63,7 @@ pub(super) async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, changed: A
         let follows = (adopted && noted) || Box::pin(configure(&server, &replica, &assignment)).await;
         // On an almost full disk, a stream may move away even though its log cannot record the revision.
         if !(follows || (adopted && replica.read(|machine, _| role::is_adopted(machine, &assignment)))) {
-            // Leadership is ending or the disk is full: retry while still the leader.
+            // Leadership is ending, the disk is full or a transaction is open: retry while still the leader.
             tokio::time::sleep(RETRY).await;
             continue;
         }
@@ -122,6 +122,9 @@ pub(super) fn record_recovery(
 
 /// Proposes the assigned level and configuration. False if it must be retried.
 async fn configure(server: &Server, replica: &Replica, assignment: &StreamAssignment) -> bool {
+    if replica.read(|machine, _| machine.postpones(&assignment.config, assignment.revision)) {
+        return false;
+    }
     let (level, retention, is_frozen) = replica.read(|machine, _| {
         (machine.level(), machine.config().map(|config| config.retention), machine.is_frozen())
     });
@@ -155,6 +158,9 @@ async fn configure(server: &Server, replica: &Replica, assignment: &StreamAssign
     // A reader whose registration fails repeats it with its next request, and gets the error then.
     let (reply, _) = join(replica.propose(&command), registered).await;
     if let Ok(Reply::Rejected(error)) = &reply {
+        if error.err_code == code::TRANSACTIONS_OPEN {
+            return false;
+        }
         tracing::error!(
             "stream '{}' rejected its assigned configuration: {}",
             assignment.config.name,

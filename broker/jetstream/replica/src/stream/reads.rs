@@ -1,4 +1,4 @@
-//! Single-message lookups, shared by message get and direct get.
+//! Single-message lookups, shared by message get and direct get. They see the stream up to its last stable sequence.
 
 use std::ops::ControlFlow;
 
@@ -43,7 +43,7 @@ pub fn filters(selector: &MessageSelector<'_>) -> Result<Option<Filter>, Invalid
 pub struct Lookup<'a> {
     selector: MessageSelector<'a>,
     now: Timestamp,
-    /// The last message that matches has expired, and the search continues below this sequence.
+    /// The last message that matches has expired or is not stable, and the search continues below this sequence.
     before: Option<Seq>,
 }
 
@@ -59,6 +59,12 @@ impl<'a> Lookup<'a> {
         machine: &StreamMachine,
         view: &dyn MessageView,
     ) -> Result<ControlFlow<Option<Record>>, LookupFailed> {
+        if let (None, MessageSelector::Last(filter)) = (self.before, self.selector)
+            && machine.has_unstable()
+            && machine.last_for(&Filter::parse(filter)?) > Some(machine.stable_seq())
+        {
+            self.before = Some(machine.stable_seq().next());
+        }
         if let (Some(before), MessageSelector::Last(filter)) = (self.before, self.selector) {
             let step = machine.last_unexpired_before(&Filter::parse(filter)?, before, self.now, view)?;
             return Ok(step.map_continue(|before| self.before = Some(before)));
@@ -126,7 +132,7 @@ pub fn replace_expired(
     Ok(unexpired)
 }
 
-/// Finds the message unless it was removed. It may have expired.
+/// Finds the message unless it was removed or is not stable. It may have expired.
 pub fn find(
     machine: &StreamMachine,
     view: &dyn MessageView,
@@ -135,11 +141,11 @@ pub fn find(
     let filter = filters(selector)?;
     let next = |from: Seq| machine.next_match(&Filters::from_iter(filter.clone()), from, view);
     Ok(match selector {
-        MessageSelector::Seq(seq) if machine.is_live(*seq) => view.record(*seq)?,
+        MessageSelector::Seq(seq) if machine.is_readable(*seq) => view.record(*seq)?,
         MessageSelector::Seq(_) => None,
         MessageSelector::Last(_) => match filter.as_ref().and_then(|filter| machine.last_for(filter)) {
-            Some(seq) => view.record(seq)?,
-            None => None,
+            Some(seq) if seq <= machine.stable_seq() => view.record(seq)?,
+            Some(_) | None => None,
         },
         MessageSelector::NextFrom(from, _) => next(*from)?,
         MessageSelector::NextAt(at, _) => next(machine.first_since(*at, view)?)?,

@@ -140,7 +140,7 @@ impl Producer {
         let produced = user.account.metrics.produced.clone();
         let verdict = user.server.jetstream.batch_check.check(&user.account.name, &stream, &messages);
         self.has_deferred |= verdict.is_some();
-        let run = Run { messages, producer, follows_first, is_published: true };
+        let run = Run { messages, producer, follows_first, is_published: true, ticket: None };
         let appended = match verdict {
             None => log.append(run).left_future(),
             Some(verdict) => append_after(verdict, log, run).right_future(),

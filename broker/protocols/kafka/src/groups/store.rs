@@ -88,7 +88,7 @@ pub(super) async fn load<T>(log: &Log, coordinator: &mut Coordinator<T>) -> Resu
                 skipped.push(seq);
             }
         });
-        let Page { through, last } = read.await?;
+        let Page { through, last, .. } = read.await?;
         if through >= last {
             break last;
         }

@@ -162,9 +162,18 @@ impl Limits {
 
     /// Whether the stream exceeds its stream-wide limits, as it does while a lowered limit is being enforced.
     pub(crate) fn are_exceeded(&self, messages: &Messages) -> bool {
+        let open = messages.transactions.totals();
+        let bytes = || messages.bytes.saturating_sub(open.bytes);
         self.discard == DiscardPolicy::Old
-            && (self.max_msgs.is_some_and(|max| messages.count > max)
-                || self.max_bytes.is_some_and(|max| messages.bytes > max))
+            && self.exceeded_by(messages.count.saturating_sub(open.count), bytes).is_some()
+    }
+
+    /// The name of a stream-wide limit that so many messages exceed.
+    pub(crate) fn exceeded_by(&self, count: u64, bytes: impl FnOnce() -> u64) -> Option<&'static str> {
+        if self.max_msgs.is_some_and(|max| count > max) {
+            return Some("max_msgs");
+        }
+        self.max_bytes.is_some_and(|max| bytes() > max).then_some("max_bytes")
     }
 
     /// Evicts the oldest messages to enforce the stream-wide limits and `max_age`. Whatever a command adds is
@@ -192,8 +201,10 @@ impl Limits {
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
         let bounded = self.discard == DiscardPolicy::Old;
-        let max_msgs = self.max_msgs.filter(|_| bounded).unwrap_or(u64::MAX);
-        let max_bytes = self.max_bytes.filter(|_| bounded).unwrap_or(u64::MAX);
+        // Records count from their commit on, since an abort could not bring back what they had evicted.
+        let open = messages.transactions.totals();
+        let max_msgs = self.max_msgs.filter(|_| bounded).unwrap_or(u64::MAX).saturating_add(open.count);
+        let max_bytes = self.max_bytes.filter(|_| bounded).unwrap_or(u64::MAX).saturating_add(open.bytes);
         let mut max_age = self.max_age;
         if let Some(age) = max_age
             && (messages.leaves_markers || !messages.exempt.is_empty())

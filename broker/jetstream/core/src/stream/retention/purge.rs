@@ -25,7 +25,11 @@ pub(crate) struct Purge {
 }
 
 impl Purge {
-    pub(crate) fn check(config: &StreamConfig, request: &PurgeRequest) -> Result<Self, ApiError> {
+    pub(crate) fn check(
+        config: &StreamConfig,
+        messages: &Messages,
+        request: &PurgeRequest,
+    ) -> Result<Self, ApiError> {
         if config.sealed {
             return Err(ApiError::stream_sealed());
         }
@@ -35,6 +39,10 @@ impl Purge {
         // A sequence above `SEQ_MAX` would leave no sequences to assign.
         if (request.seq > 0 && request.keep > 0) || request.seq > SEQ_MAX {
             return Err(ApiError::bad_request());
+        }
+        if request.keep > 0 && !messages.transactions.is_empty() {
+            // The newest messages may be aborted, and then fewer would be kept.
+            return Err(ApiError::transactions_open("a purge that keeps messages"));
         }
         let (filter, keep) = match request.filter.as_str() {
             "" => (Filter::everything(), request.keep),
@@ -100,7 +108,7 @@ impl StreamMachine {
     /// Splits a purge into chunks. `None` if it is short enough for one command, or will be rejected.
     #[must_use]
     pub fn chunked_purge(&self, request: &PurgeRequest) -> Option<ChunkedPurge> {
-        let Purge { filter, below, keep } = Purge::check(self.config()?, request).ok()?;
+        let Purge { filter, below, keep } = Purge::check(self.config()?, &self.messages, request).ok()?;
         if filter == Filter::everything() {
             return None;
         }

@@ -63,6 +63,7 @@ impl StreamMachine {
             first: _,
             last: _,
             deleted: _,
+            transactions: _,
             // Derived from the live messages.
             count: _,
             bytes: _,

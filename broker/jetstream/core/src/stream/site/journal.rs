@@ -129,7 +129,11 @@ impl StreamMachine {
                     }
                 }
                 Event::ConsumerDeleted { name, .. } => self.record_consumer(name),
-                Event::Appended { .. } | Event::Removed { .. } | Event::ObjectDropped(_) => {}
+                Event::Appended { .. }
+                | Event::Removed { .. }
+                | Event::ObjectDropped(_)
+                | Event::TransactionEnded
+                | Event::Released => {}
             }
             if matches!(event, Event::ConsumerDeleted { config, .. } if config.is_durable()) {
                 self.site.journal.names_version = self.site.journal.version;

@@ -109,7 +109,8 @@ impl Compactor {
         now: Timestamp,
     ) -> Result<(), ReadFailed> {
         let (mut bytes, mut buffer) = (0, Vec::new());
-        machine.scan_live(self.next, view, &mut |seq, record| {
+        let stable = machine.stable_seq();
+        machine.scan_live((self.next, stable), view, &mut |seq, record| {
             self.next_time = record.timestamp;
             if now.since(record.timestamp) < self.policy.lag
                 || bytes >= REMOVAL_CHUNK_BYTES
@@ -134,7 +135,11 @@ impl Compactor {
                 self.removals.push(older);
             }
             if key == record.subject
-                && machine.messages.subjects.get(key).is_some_and(|entry| entry.last > seq.0)
+                && machine
+                    .messages
+                    .subjects
+                    .get(key)
+                    .is_some_and(|entry| entry.last > seq.0 && entry.last <= stable.0)
             {
                 self.removals.push(seq.0);
             } else {

@@ -20,6 +20,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::RecordRef;
 
 pub use self::compaction::Compactor;
+pub use self::producers::ProducerState;
 pub(crate) use self::producers::Producers;
 pub(crate) use self::start::LogStart;
 pub use self::start::SteppedStart;
@@ -31,18 +32,19 @@ use super::{MessageView, ReadFailed, StreamMachine};
 const SCANNED_GAP_MAX: u64 = 256;
 
 impl StreamMachine {
-    /// Hot path: visits the live messages from a sequence on, until the visitor breaks. Fails if the store lacks one.
+    /// Hot path: visits the live messages of an inclusive range, until the visitor breaks. Fails if the store lacks one.
     pub fn scan_live(
         &self,
-        from: Seq,
+        (from, last): (Seq, Seq),
         view: &dyn MessageView,
         visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
-        let mut wanted = self.next_live(from);
+        let next_live = |from| self.next_live(from).filter(|seq| *seq <= last);
+        let mut wanted = next_live(from);
         while let Some(start) = wanted {
             view.scan(start, &mut |seq, record| {
                 if wanted == Some(seq) {
-                    wanted = visit(seq, record).continue_value().and_then(|()| self.next_live(seq.next()));
+                    wanted = visit(seq, record).continue_value().and_then(|()| next_live(seq.next()));
                 }
                 let is_near = wanted.is_some_and(|next| next > seq && next.0 - seq.0 <= SCANNED_GAP_MAX);
                 if is_near { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }

@@ -17,6 +17,7 @@ use crate::rows::{RowKind, StateRow, number_of_key};
 use crate::stream::messages::Removals;
 use crate::stream::reads::Reads;
 use crate::stream::state::Settings;
+use crate::stream::transactions::Transactions;
 use crate::stream::{PublishReply, ReadFailed, StreamMachine};
 
 /// As many as a producer may have in flight.
@@ -59,6 +60,19 @@ struct StoredBatch {
     is_copied: bool,
 }
 
+/// What a stream knows of an idempotent producer.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct ProducerState {
+    /// The producer.
+    pub id: u64,
+    /// The epoch of its last batch.
+    pub epoch: u32,
+    /// Its number for the last record of that batch.
+    pub last_sequence: u32,
+    /// When that batch was stored.
+    pub used_at: Timestamp,
+}
+
 /// The records at the start of a batch that the stream has already.
 #[derive(Clone, Copy)]
 struct Known {
@@ -67,10 +81,13 @@ struct Known {
 }
 
 impl Producer {
+    fn next_sequence(&self) -> u32 {
+        self.batches.last().map_or(0, |last| last.sequence.wrapping_add(last.count))
+    }
+
     /// How far `sequence` is beyond the next expected one.
     fn distance_to(&self, sequence: u32) -> u32 {
-        let next = self.batches.last().map_or(0, |last| last.sequence.wrapping_add(last.count));
-        sequence.wrapping_sub(next) & SEQUENCE_MASK
+        sequence.wrapping_sub(self.next_sequence()) & SEQUENCE_MASK
     }
 
     /// Whether a promotion, recovery or restore since its last batch may have lost later ones.
@@ -86,13 +103,12 @@ impl Producers {
         &self,
         claim: &RunClaim,
         lineage: Option<&Lineage>,
-        level: FeatureLevel,
+        allows_gaps: bool,
     ) -> Result<Option<Known>, ApiError> {
         let Some(batch) = claim.producer else { return Ok(None) };
         let producer = self.by_id.get(&batch.id);
         // The producer can not send lost batches again, and takes a refusal of the next one for a fatal error.
-        let may_skip =
-            || level >= FeatureLevel::V4 && producer.is_some_and(|known| known.may_be_behind(lineage));
+        let may_skip = || allows_gaps && producer.is_some_and(|known| known.may_be_behind(lineage));
         let Some(producer) = producer.filter(|known| known.epoch >= batch.epoch) else {
             return match batch.sequence {
                 1.. if claim.follows_first => Err(ApiError::not_available()),
@@ -129,6 +145,7 @@ impl Producers {
         ProducerBatch { id, epoch, .. }: ProducerBatch,
         stored: StoredBatch,
         now: Timestamp,
+        transactions: &Transactions,
     ) {
         let producer = self.by_id.entry(id).or_default();
         self.by_use.remove(&(producer.used_at, id));
@@ -140,13 +157,18 @@ impl Producers {
         (producer.epoch, producer.used_at) = (epoch, now.0);
         self.by_use.insert((now.0, id));
         self.dirty.insert(id);
-        while let Some((used_at, oldest)) = self.by_use.first().copied()
-            && (self.by_id.len() > PRODUCERS_MAX || now.since(Timestamp(used_at)) > IDLE_MAX)
-        {
-            self.by_use.pop_first();
+        while let Some((used_at, oldest)) = self.next_evicted(now, transactions) {
+            self.by_use.remove(&(used_at, oldest));
             self.by_id.remove(&oldest);
             self.dirty.insert(oldest);
         }
+    }
+
+    /// The entry of `by_use` to evict. A producer stays while it has an open transaction.
+    fn next_evicted(&self, now: Timestamp, transactions: &Transactions) -> Option<(i64, u64)> {
+        let is_due = |used_at| self.by_id.len() > PRODUCERS_MAX || now.since(Timestamp(used_at)) > IDLE_MAX;
+        let mut due = self.by_use.iter().copied().take_while(|(used_at, _)| is_due(*used_at));
+        due.find(|(_, id)| transactions.latest_of(*id).is_none())
     }
 
     /// Every batch, with the sequence of its first record.
@@ -206,6 +228,16 @@ impl Producers {
 }
 
 impl StreamMachine {
+    /// The idempotent producers that the stream knows.
+    pub fn producers(&self) -> impl Iterator<Item = ProducerState> {
+        self.producers.by_id.iter().map(|(id, producer)| ProducerState {
+            id: *id,
+            epoch: producer.epoch,
+            last_sequence: producer.next_sequence().wrapping_sub(1) & SEQUENCE_MASK,
+            used_at: Timestamp(producer.used_at),
+        })
+    }
+
     /// Applies the run whose claim is at `position`, and returns the position behind it. The reply to the claim is the outcome
     /// of the whole run, with the sequence of its first record.
     pub(in crate::stream) fn publish_run(
@@ -222,17 +254,27 @@ impl StreamMachine {
             return Ok(block.count());
         };
         let last = position + claim.count;
-        let outcome = match self.producers.check(&claim, self.recorded_lineage(), self.level) {
+        let checked = self.admit_ticket(settings, &claim, (block, position)).and_then(|ticket| {
+            // A transaction must not continue behind lost batches of its own.
+            let is_open = ticket.as_ref().is_some_and(|ticket| self.open_transaction(ticket.id).is_some());
+            let allows_gaps = self.level >= FeatureLevel::V4 && !is_open;
+            Ok((self.producers.check(&claim, self.recorded_lineage(), allows_gaps)?, ticket))
+        });
+        let outcome = match checked {
             Err(error) => PublishReply::Rejected(error),
-            Ok(Some(known)) if known.count == claim.count => {
+            Ok((Some(known), _)) if known.count == claim.count => {
                 PublishReply::Duplicate { seq: Seq(known.first_seq) }
             }
-            Ok(known) => {
+            Ok((known, ticket)) => {
                 let Known { first_seq, count } =
                     known.unwrap_or(Known { first_seq: self.messages.last + 1, count: 0 });
                 let first = position + 1 + count;
                 replies.resize(first as usize, PublishReply::Skipped);
+                let (next, bytes) = (self.messages.last + 1, self.messages.bytes);
                 self.publish_batch(settings, (block, first, last), reads, removals, replies)?;
+                if let Some(ticket) = ticket.filter(|_| self.messages.last >= next) {
+                    self.extend_transaction(ticket, next, self.messages.bytes.saturating_sub(bytes));
+                }
                 match &replies[last as usize] {
                     PublishReply::Stored { .. } => PublishReply::Stored { seq: Seq(first_seq), before: None },
                     refusal => refusal.clone(),
@@ -246,7 +288,7 @@ impl StreamMachine {
                 first_seq: seq.0,
                 is_copied: false,
             };
-            self.producers.record(batch, stored, self.clock);
+            self.producers.record(batch, stored, self.clock, &self.messages.transactions);
         }
         replies.resize(last as usize + 1, PublishReply::Skipped);
         replies[position as usize] = outcome;
@@ -275,7 +317,7 @@ impl StreamMachine {
         });
         if !is_old {
             let stored = StoredBatch { sequence: batch.sequence, count, first_seq, is_copied: true };
-            self.producers.record(batch, stored, self.clock);
+            self.producers.record(batch, stored, self.clock, &self.messages.transactions);
         }
     }
 }

@@ -109,7 +109,7 @@ impl Cursor {
             records.push_message(offset(seq), message, || key.select(subject, header));
             progress.sent += TrafficCount { msgs: 1, bytes: payload.len() as u64 };
         });
-        let Page { through, last } = read.await.map_err(|_| Code::KafkaStorageError)?;
+        let Page { through, last, .. } = read.await.map_err(|_| Code::KafkaStorageError)?;
         (self.next, self.position.last) = (through.next(), last);
         self.room = self.room.saturating_sub(progress.read_bytes - before);
         Ok(())

@@ -1,0 +1,235 @@
+//! Transactions, and the last stable sequence, at which all readers stop (decision 126). Feature level 4.
+//!
+//! A transaction's records are stored like any others. The stream lists their sequences until it ends: a commit drops that
+//! list, and an abort removes the records. Only a command ends a transaction, because the stream can not know whether the
+//! coordinator has decided.
+
+mod table;
+
+use levee_protocol::api::{ApiError, StreamConfig};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::Seq;
+use levee_protocol::record::Block;
+use levee_protocol::subject::Filter;
+use levee_protocol::topic::RunClaim;
+use levee_protocol::transaction::{self, Ended, OpenTransaction, SeqRange, Ticket, TransactionId, Verdict};
+use prost::Message as _;
+
+pub(crate) use self::table::Transactions;
+use super::messages::Removals;
+use super::reads::Reads;
+use super::state::Settings;
+use super::{Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
+
+/// Well below the number of producers that a stream keeps, which include those with an open transaction.
+const OPEN_MAX: usize = 4096;
+/// Of all open transactions. A batch needs a new range if another writer has stored a message since the one before.
+const RANGES_MAX: usize = 1 << 18;
+/// An abort checks after this many sequences whether it has removed a full chunk.
+const ABORT_STEP: u64 = 256;
+
+impl StreamMachine {
+    /// The last sequence that readers may see: the one before the first record of the oldest open transaction, or else the
+    /// stream's last.
+    #[inline]
+    #[must_use]
+    pub fn stable_seq(&self) -> Seq {
+        let last = self.messages.last;
+        Seq(self.messages.transactions.first_seq().map_or(last, |first| last.min(first.saturating_sub(1))))
+    }
+
+    /// Whether the message is live, and not behind an open transaction.
+    #[must_use]
+    pub fn is_readable(&self, seq: Seq) -> bool {
+        seq <= self.stable_seq() && self.is_live(seq)
+    }
+
+    /// Whether readers stop before the last sequence.
+    #[must_use]
+    pub fn has_unstable(&self) -> bool {
+        self.stable_seq() < self.last_seq()
+    }
+
+    /// The open transactions, oldest first.
+    pub fn open_transactions(&self) -> impl Iterator<Item = &OpenTransaction> {
+        self.messages.transactions.open()
+    }
+
+    /// The transaction, if it is open.
+    #[must_use]
+    pub fn open_transaction(&self, id: TransactionId) -> Option<&OpenTransaction> {
+        self.messages.transactions.get(id)
+    }
+
+    /// The ticket of a producer's latest transaction, if that takes batches of this epoch.
+    #[must_use]
+    pub fn open_ticket(&self, producer: u64, epoch: u32) -> Option<Ticket> {
+        let open = self.messages.transactions.latest_of(producer)?;
+        (open.id.epoch == epoch && !open.is_aborted).then(|| Ticket { id: open.id, name: open.name.clone() })
+    }
+
+    /// Fails if the stream's feature level or configuration allows no transactions.
+    pub fn check_transactional(&self) -> Result<(), ApiError> {
+        if self.level < FeatureLevel::V4 {
+            return Err(ApiError::transactions_refused(
+                "they need feature level 4; upgrade all servers, then run `levee upgrade finalize`",
+            ));
+        }
+        self.config().map_or(Ok(()), transaction::check)
+    }
+
+    /// Whether a configuration must wait for the end of the open transactions, because it would act on their records. A
+    /// change of the role or the history never waits, since no transaction can end without it.
+    #[must_use]
+    pub fn postpones(&self, config: &StreamConfig, revision: u64) -> bool {
+        !self.messages.transactions.is_empty()
+            && transaction::check(config).is_err()
+            && !(self.is_frozen() || config.standby_of().is_some() || self.missed_recovery(revision))
+    }
+
+    /// The newest readable message of every subject that matches one of `filters`, ascending.
+    pub fn last_stable_per_subject(
+        &self,
+        filters: &[Filter],
+        view: &dyn MessageView,
+    ) -> Result<Vec<Seq>, ReadFailed> {
+        let search = self.has_unstable().then(|| self.last_up_to(filters, self.stable_seq(), usize::MAX));
+        let Some(mut search) = search.flatten() else { return Ok(self.last_per_subject(filters)) };
+        while !search.is_complete() {
+            search.scan_step(self, view)?;
+        }
+        Ok(search.into_found())
+    }
+
+    /// The newest readable message that matches one of `filters`; no filters match everything.
+    pub(crate) fn last_stable_matching(
+        &self,
+        filters: &[Filter],
+        view: &dyn MessageView,
+    ) -> Result<Option<Seq>, ReadFailed> {
+        let stable = self.stable_seq();
+        match self.last_matching(filters) {
+            Some(last) if last > stable && self.wants_all(filters) => {
+                Ok(Some(Seq(self.messages.deleted.previous_outside(stable.0)))
+                    .filter(|seq| self.is_live(*seq)))
+            }
+            Some(last) if last > stable => Ok(self.last_stable_per_subject(filters, view)?.pop()),
+            last => Ok(last),
+        }
+    }
+
+    /// Checks the run whose claim is at `position` against its producer's transactions, and returns its ticket.
+    pub(super) fn admit_ticket(
+        &self,
+        settings: &Settings,
+        claim: &RunClaim,
+        (block, position): (&Block, u32),
+    ) -> Result<Option<Ticket>, ApiError> {
+        let (transactions, header) = (&self.messages.transactions, block.record(position).header);
+        if header.is_empty() {
+            let open = claim.producer.and_then(|batch| transactions.latest_of(batch.id));
+            let is_open = open.is_some_and(|open| !open.is_aborted);
+            return if is_open { Err(ApiError::transaction_required()) } else { Ok(None) };
+        }
+        let is_own = |Ticket { id, .. }: &Ticket| {
+            claim.producer.is_some_and(|batch| (batch.id, batch.epoch) == (id.producer, id.epoch))
+        };
+        let ticket = Ticket::decode(header).ok().filter(is_own).ok_or_else(ApiError::transaction_required)?;
+        self.check_transactional()?;
+        transactions.check_not_ended(ticket.id)?;
+        let totals = transactions.totals();
+        if totals.open >= OPEN_MAX && transactions.get(ticket.id).is_none() {
+            return Err(ApiError::transaction_limit(format_args!("{OPEN_MAX} transactions")));
+        }
+        if totals.ranges >= RANGES_MAX {
+            return Err(ApiError::transaction_limit(format_args!("{RANGES_MAX} interleaved batches")));
+        }
+        let records = (1..=claim.count).map(|at| block.record(position + at));
+        let bytes = || totals.bytes + records.map(|it| it.stored_bytes(self.messages.storage)).sum::<u64>();
+        // Open records evict nothing, so this keeps the stream within twice its limits.
+        match settings.limits.exceeded_by(totals.count + u64::from(claim.count), bytes) {
+            Some(limit) => Err(ApiError::transaction_limit(limit)),
+            None => Ok(Some(ticket)),
+        }
+    }
+
+    /// Adds the messages that were just stored, from `first` to the last, to a ticket's transaction.
+    pub(super) fn extend_transaction(&mut self, Ticket { id, name }: Ticket, first: u64, bytes: u64) {
+        let (last, transactions) = (self.messages.last, &mut self.messages.transactions);
+        let mut open = transactions.remove(id).unwrap_or_else(|| {
+            transactions.version += 1;
+            OpenTransaction { id, name, opened_at: self.clock.0, ..OpenTransaction::default() }
+        });
+        match open.ranges.last_mut() {
+            Some(range) if range.last + 1 == first => range.last = last,
+            _ => open.ranges.push(SeqRange { first, last }),
+        }
+        open.count += last + 1 - first;
+        open.bytes += bytes;
+        transactions.put(open);
+    }
+
+    pub(super) fn end_transaction(
+        &mut self,
+        settings: &Settings,
+        id: TransactionId,
+        verdict: Verdict,
+        view: &dyn MessageView,
+    ) -> Result<Outcome, ReadFailed> {
+        let transactions = &mut self.messages.transactions;
+        let (verdict, count) = match transactions.get(id) {
+            Some(open) if open.is_aborted => (Verdict::Abort, None),
+            Some(open) => (verdict, Some(open.count)),
+            None => (transactions.verdict_of(id).unwrap_or(verdict), None),
+        };
+        // Also if it is not open, because its first batch may still be on its way.
+        transactions.mark_ended(id, verdict, self.clock);
+        let reply = Reply::TransactionEnded(Ended { verdict, count: count.unwrap_or(0) });
+        if count.is_none() {
+            return Ok(Outcome::reply(reply));
+        }
+        transactions.version += 1;
+        match verdict {
+            Verdict::Commit => {
+                transactions.remove(id);
+                transactions.committed_at = self.clock;
+            }
+            Verdict::Abort => transactions.abort(id),
+        }
+        let (reads, mut removals) = (Reads::stored_only(view), Removals::default());
+        self.remove_aborted(&reads, &mut removals)?;
+        self.enforce(settings, &reads, &mut removals)?;
+        let mut outcome = Outcome::removed(removals, reply);
+        outcome.events.push(Event::TransactionEnded);
+        Ok(outcome)
+    }
+
+    /// Removes up to a chunk of aborted records, oldest first. A transaction holds back readers until its last one is gone.
+    pub(super) fn remove_aborted(
+        &mut self,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        if !self.messages.transactions.has_aborted() {
+            return Ok(());
+        }
+        while !removals.is_chunk_full()
+            && let Some(mut aborted) = self.messages.transactions.take_aborted()
+        {
+            let (before, mut done) = ((removals.count, removals.bytes), 0);
+            while let Some(range) = aborted.ranges.get_mut(done).filter(|_| !removals.is_chunk_full()) {
+                let last = range.last.min(range.first + ABORT_STEP - 1);
+                self.messages.remove_run((range.first, last), &mut |_, _| true, reads, removals)?;
+                range.first = last + 1;
+                done += usize::from(last == range.last);
+            }
+            aborted.ranges.drain(..done);
+            aborted.count = aborted.count.saturating_sub(removals.count - before.0);
+            aborted.bytes = aborted.bytes.saturating_sub(removals.bytes - before.1);
+            if !aborted.ranges.is_empty() {
+                self.messages.transactions.put(aborted);
+            }
+        }
+        self.messages.resolve_bounds(reads)
+    }
+}

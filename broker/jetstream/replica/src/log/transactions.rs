@@ -1,0 +1,130 @@
+//! The transactions of a log on its leader, and their end from any server (decision 126).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use levee_broker_core::stream::Reply;
+use levee_broker_core::stream::topic::ProducerState;
+use levee_cluster::kinds::Call;
+use levee_cluster::rpc::{Json, Rpc};
+use levee_protocol::api::ApiError;
+use levee_protocol::command::StreamCommand;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{GroupId, NodeId, Seq};
+use levee_protocol::transaction::{self, Ended, OpenTransaction, Ticket, TransactionId, Verdict};
+use serde::{Deserialize, Serialize};
+
+use crate::log::Log;
+use crate::stream::StreamHost;
+use crate::stream::write::Refused;
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Log {
+    /// The last sequence that readers of committed messages may see.
+    #[must_use]
+    pub fn stable_seq(&self) -> Seq {
+        self.replica.read(|machine, _| machine.stable_seq())
+    }
+
+    /// The ticket for a producer's next batch, if it has an open transaction in this epoch.
+    #[must_use]
+    pub fn open_ticket(&self, producer: u64, epoch: u32) -> Option<Ticket> {
+        self.replica.read(|machine, _| machine.open_ticket(producer, epoch))
+    }
+
+    /// Fails if the stream takes no transactional batches.
+    pub fn check_transactional(&self) -> Result<(), ApiError> {
+        // The assigned configuration may be waiting for the end of all transactions.
+        transaction::check(&self.stream().config)?;
+        self.replica.read(|machine, _| machine.check_transactional())
+    }
+
+    /// The [summaries](OpenTransaction::summary) of the open transactions, oldest first.
+    #[must_use]
+    pub fn open_transactions(&self) -> Vec<OpenTransaction> {
+        self.replica.read(|machine, _| machine.open_transactions().map(OpenTransaction::summary).collect())
+    }
+
+    /// The idempotent producers that the stream knows.
+    #[must_use]
+    pub fn producers(&self) -> Vec<ProducerState> {
+        self.replica.read(|machine, _| machine.producers().collect())
+    }
+
+    /// Commits or aborts a transaction, and refuses its later batches. After an error it must be repeated.
+    pub async fn end_transaction(&self, id: TransactionId, verdict: Verdict) -> Result<Ended, ApiError> {
+        // The coordinator may have reached the level before this log.
+        if self.replica.read(|machine, _| machine.level() < FeatureLevel::V4) {
+            return Err(ApiError::not_available());
+        }
+        let _write = self.leader.ingest.begin_direct().await.ok_or_else(ApiError::not_available)?;
+        // A producer commits only when all its batches are acknowledged.
+        let ranges = self.replica.read(|machine, _| {
+            let open = machine.open_transaction(id).filter(|_| verdict == Verdict::Commit);
+            open.map(|open| open.ranges.clone())
+        });
+        let now = self.replica.now(self.host.server.clock());
+        let reply = self.replica.propose(&StreamCommand::EndTransaction { now, id, verdict }).await;
+        let ended = match reply.map_err(|error| Refused::from(error).into_error())? {
+            Reply::TransactionEnded(ended) => ended,
+            Reply::Rejected(error) => return Err(error),
+            _ => return Err(ApiError::not_available()),
+        };
+        if let Some(ranges) = ranges.filter(|_| ended.count > 0) {
+            self.publish_committed(ranges);
+        }
+        Ok(ended)
+    }
+}
+
+/// One attempt at [`Log::end_transaction`] on a stream's leader. [`ApiError::stream_not_found`] means that it was deleted.
+pub async fn end_transaction(
+    host: &Arc<StreamHost>,
+    group: GroupId,
+    id: TransactionId,
+    verdict: Verdict,
+) -> Result<Ended, ApiError> {
+    let request = Json(EndRequest { group, id, verdict });
+    let response =
+        host.nodes.peers().call(leader_of(host, group).await?, EndRpc, request, CALL_TIMEOUT).await;
+    response.map_err(|_| ApiError::publish_outcome_unknown())?.0
+}
+
+async fn leader_of(host: &StreamHost, group: GroupId) -> Result<NodeId, ApiError> {
+    let exists = || host.nodes.meta().read(|meta| meta.stream_of_group(group).is_some());
+    if !exists() {
+        // This server may lag behind meta, and a commit that it dropped would tear the transaction.
+        Box::pin(levee_meta::resources::catch_up(&host.nodes)).await?;
+        if !exists() {
+            return Err(ApiError::stream_not_found());
+        }
+    }
+    let is_able =
+        |node: &NodeId| *node == host.nodes.node() || host.nodes.peers().supports(*node, FeatureLevel::V4);
+    host.server.directory().leader(group).filter(is_able).ok_or_else(ApiError::not_available)
+}
+
+struct EndRpc;
+
+impl Rpc for EndRpc {
+    const KIND: Call = Call::EndTransaction;
+    type Request = Json<EndRequest>;
+    type Response = Json<Result<Ended, ApiError>>;
+}
+
+#[derive(Serialize, Deserialize)]
+struct EndRequest {
+    group: GroupId,
+    id: TransactionId,
+    verdict: Verdict,
+}
+
+pub(super) fn register_rpcs(host: &Arc<StreamHost>) {
+    host.nodes.peers().serve(EndRpc, host, |host, Json(EndRequest { group, id, verdict })| async move {
+        Json(match Log::open(&host, group) {
+            Some(log) => log.end_transaction(id, verdict).await,
+            None => Err(ApiError::not_available()),
+        })
+    });
+}
