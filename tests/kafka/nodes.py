@@ -108,6 +108,21 @@ class Node(Levee):
         headers, payload = (base64.b64decode(message.get(part, "")) for part in ("hdrs", "data"))
         return message["subject"], headers.decode().split("\r\n")[1:-2], payload
 
+    def consumer(self, stream, name):
+        config = {"durable_name": name, "ack_policy": "none"}
+        return self.api(f"CONSUMER.CREATE.{stream}.{name}", stream_name=stream, config=config)
+
+    def pull(self, stream, consumer, count):
+        """The next messages of a consumer."""
+
+        async def fetch(client):
+            pulls, messages = await client.jetstream().pull_subscribe_bind(consumer, stream), []
+            while len(messages) < count:
+                messages += await pulls.fetch(min(count - len(messages), 1000), TIMEOUT)
+            return messages
+
+        return self.with_nats(fetch)
+
     def levee(self, *arguments, **options):
         return run(LEVEE, *arguments, "-s", f"nats://127.0.0.1:{self.port}", "--no-context", **options)
 

@@ -24,6 +24,7 @@ ACCOUNTS = """
         { user: only-kafka, password: pw, allowed_connection_types: [KAFKA] }
         { user: only-nats, password: pw, allowed_connection_types: [STANDARD] }
         { user: writer, password: pw, permissions { publish: ["kafka.*"] } }
+        { user: copier, password: pw, permissions { publish: ["kafka.*", "$KAFKA.transaction.copy.>"] } }
         { user: reader, password: pw, permissions {
             publish: ["$JS.API.CONSUMER.CREATE.orders.kafka", "$KAFKA.group.billing%2Eeu"]
             subscribe { deny: "kafka.orders.secret" } } }
@@ -273,3 +274,19 @@ def test_a_reload_closes_the_connections_of_removed_and_narrowed_users(servers):
     assert kept.exchange(METADATA)
     wire_login(node, "ann", KafkaError.SASL_AUTHENTICATION_FAILED)
     until(lambda: sum(node.samples("levee_kafka_connections")) == 1)
+
+
+def test_a_transactional_id_needs_a_permission_and_belongs_to_its_account(node, name):
+    ann, copier, bob = (login(node, user) for user in ("ann", "copier", "bob"))
+    ann.create(name)
+    with refused("TRANSACTIONAL_ID_AUTHORIZATION_FAILED"):
+        copier.producer(transactional_id="other-1").init_transactions(TIMEOUT)
+    producer = copier.producer(transactional_id="copy-1")
+    producer.init_transactions(TIMEOUT)
+    producer.begin_transaction()
+    producer.produce(name, "one")
+
+    bob.producer(transactional_id="copy-1").init_transactions(TIMEOUT)
+    producer.commit_transaction(TIMEOUT)
+
+    assert values(ann.read(name)) == [b"one"]

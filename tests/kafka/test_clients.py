@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from brokers import until
 from confluent_kafka.admin import OffsetSpec
-from drivers import GO_CLIENTS, JavaError, JavaGroups, pairs, refused, row, rows, take, values
+from drivers import GO_CLIENTS, JavaGroups, pairs, row, rows, take, values
 from followers import Followers
 from harness import TIMEOUT
 from kafka import KafkaConsumer, KafkaProducer
@@ -173,11 +173,3 @@ def test_every_client_reads_past_retention_compaction_and_a_final_gap(kafka, jav
 
         for (client, topic), reader in readers.items():
             assert next(reader) == (0, ends[topic], "last", "end"), (client, topic)
-
-
-def test_transactions_are_refused(kafka, java, name):
-    java("producer", **kafka.settings, transactional_id=name)
-    with pytest.raises(JavaError, match="TransactionalIdAuthorizationException"):
-        java("transact")
-    with refused("TRANSACTIONAL_ID_AUTHORIZATION_FAILED"):
-        kafka.producer(transactional_id=name).init_transactions(TIMEOUT)

@@ -5,7 +5,7 @@ import struct
 
 from brokers import until
 from harness import TIMEOUT
-from kafka.protocol.consumer import FetchRequest, FetchResponse
+from kafka.protocol.consumer import FetchRequest, FetchResponse, OffsetFetchRequest, OffsetFetchResponse
 from kafka.protocol.metadata import (
     FindCoordinatorRequest,
     FindCoordinatorResponse,
@@ -109,6 +109,16 @@ class Wire:
 
     def topic(self, topic):
         return self.metadata(topic).topics[0]
+
+    def stable_offset(self, group, topic):
+        """The error code and the offset that a group's reader of committed records gets for the first partition."""
+        topics = [OffsetFetchRequest.OffsetFetchRequestTopic(name=topic, partition_indexes=[0])]
+        request = OffsetFetchRequest[7](group_id=group, topics=topics, require_stable=True)
+        response = self.call(request, OffsetFetchResponse)
+        if response.error_code:
+            return response.error_code, -1
+        (partition,) = response.topics[0].partitions
+        return partition.error_code, partition.committed_offset
 
     def coordinator(self):
         return self.call(FindCoordinatorRequest[1](key="group", key_type=0), FindCoordinatorResponse)

@@ -10,9 +10,11 @@ import java.util.Map;
 import java.util.Queue;
 import java.util.concurrent.ConcurrentLinkedQueue;
 import java.util.concurrent.Future;
+import org.apache.kafka.clients.consumer.ConsumerGroupMetadata;
 import org.apache.kafka.clients.consumer.ConsumerRebalanceListener;
 import org.apache.kafka.clients.consumer.ConsumerRecord;
 import org.apache.kafka.clients.consumer.KafkaConsumer;
+import org.apache.kafka.clients.consumer.OffsetAndMetadata;
 import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.clients.producer.RecordMetadata;
@@ -83,6 +85,13 @@ public final class Driver {
                 sent.clear();
             }
             case "transact" -> producer.initTransactions();
+            case "begin" -> {
+                sent.clear();
+                producer.beginTransaction();
+            }
+            case "offset" -> sendOffset(words.get(0), words.get(1), Long.parseLong(words.get(2)));
+            case "commit" -> producer.commitTransaction();
+            case "abort" -> producer.abortTransaction();
             case "partitions" -> {
                 int count = Integer.parseInt(words.remove(0));
                 for (var key : words) {
@@ -111,6 +120,12 @@ public final class Driver {
             }
             default -> throw new IllegalArgumentException(command);
         }
+    }
+
+    /** Adds an offset of the first partition to the transaction, from outside the group. */
+    private void sendOffset(String group, String topic, long offset) {
+        var offsets = Map.of(new TopicPartition(topic, 0), new OffsetAndMetadata(offset));
+        producer.sendOffsetsToTransaction(offsets, new ConsumerGroupMetadata(group));
     }
 
     private void closeProducer() {
