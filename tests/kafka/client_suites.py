@@ -1,7 +1,8 @@
-"""franz-go's and librdkafka's own suites, against three servers of Kafka and of Levee: `deploy/test --kafka-suites`.
+"""franz-go's and librdkafka's own suites and Kafka's TransactionsTest, against three servers of Kafka and of Levee.
 
-Each test gets a process, because a failure can end it. The outcomes and logs stay in the build directory, so `-k "not apache"`
-compares with Kafka's last run. LEVEE_KAFKA_TESTS selects tests by a regular expression.
+Run them with `deploy/test --kafka-suites`. Each test gets a process, because a failure can end it. The outcomes and logs stay in
+the build directory, so `-k "not apache"` compares with Kafka's last run. LEVEE_KAFKA_TESTS selects tests by a regular
+expression.
 """
 
 import json
@@ -13,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from drivers import BUILD, Kafka
+from drivers import BUILD, Kafka, jvm
 from nodes import run
 from reference import apache_kafka
 
@@ -28,7 +29,7 @@ class FranzGo:
     def tests(self):
         return run(ROOT / "franz-go", "-test.list=^Test").split()
 
-    def command(self, test, bootstrap):
+    def command(self, test, bootstrap, _nodes):
         variables = {"KGO_SEEDS": bootstrap, "KGO_TEST_RECORDS": "20000", "KGO_TEST_MAX_TOPIC_PARTS": "7"}
         return [ROOT / "franz-go", "-test.v", f"-test.run=^{test}$", "-test.parallel=4"], variables
 
@@ -48,7 +49,7 @@ class Librdkafka:
         # The runner selects tests by their number, which a few share.
         return sorted({name[:4]: name for name in reversed(names)}.values())
 
-    def command(self, test, bootstrap):
+    def command(self, test, bootstrap, _nodes):
         config = ROOT / f"{test}.conf"
         config.write_text(f"bootstrap.servers={bootstrap}\n")
         variables = {"TESTS": test[:4], "RDKAFKA_TEST_CONF": config, "LD_LIBRARY_PATH": "../src:../src-cpp"}
@@ -58,7 +59,23 @@ class Librdkafka:
         return not re.search(rf"= Test {test[:4]}\w* PASSED", log)
 
 
-SUITES = pytest.mark.parametrize("suite", [FranzGo(), Librdkafka()], ids=lambda suite: suite.name)
+class Java:
+    """Its tests pause servers and have fixed topics, so they run one at a time."""
+
+    name, jobs, directory = "java", 1, ROOT
+    harness = (*jvm("suite"), "kafka.api.IntegrationTestHarness")
+
+    def tests(self):
+        return run(*self.harness).split()
+
+    def command(self, test, _bootstrap, nodes):
+        return [*self.harness, test, *(f"{node.kafka}:{node.process.pid}" for node in nodes)], {}
+
+    def is_skipped(self, _test, _log):
+        return False
+
+
+SUITES = pytest.mark.parametrize("suite", [FranzGo(), Librdkafka(), Java()], ids=lambda suite: suite.name)
 
 
 def outcomes(suite, server):
@@ -72,7 +89,7 @@ def run_suite(suite, server, nodes):
     logs.mkdir(exist_ok=True)
 
     def run_test(test):
-        (command, variables), log = suite.command(test, bootstrap), logs / test
+        (command, variables), log = suite.command(test, bootstrap, nodes), logs / test
         with log.open("w") as out:
             limited = ["timeout", str(SECONDS_MAX), *command]
             status = subprocess.call(
@@ -95,7 +112,12 @@ def run_suite(suite, server, nodes):
 
 @SUITES
 def test_apache_kafka_passes_most(suite):
-    with apache_kafka(3, num_partitions=4, group_initial_rebalance_delay_ms=3000) as brokers:
+    settings = {
+        "num_partitions": 4,
+        "group_initial_rebalance_delay_ms": 3000,
+        "transaction_abort_timed_out_transaction_cleanup_interval_ms": 200,
+    }
+    with apache_kafka(3, **settings) as brokers:
         counts = Counter(run_suite(suite, "kafka", brokers).values())
 
     assert counts["passed"] > 4 * counts["failed"]

@@ -28,6 +28,8 @@ class Broker(Server):
             "offsets_topic_replication_factor": len(controllers),
             "offsets_topic_num_partitions": 3,
             "transaction_state_log_num_partitions": 3,
+            "transaction_state_log_replication_factor": len(controllers),
+            "transaction_state_log_min_isr": len(controllers) // 2 + 1,
             "group_initial_rebalance_delay_ms": 0,
             **settings,
         }

@@ -73,7 +73,8 @@ def test_the_tool_for_groups(tool, kafka, name, protocol):
     assert kafka.committed(name) == {}
 
 
-def test_a_connect_worker_copies_a_file_and_continues_after_a_kill(kafka, name, tmp_path):
+@pytest.mark.parametrize("exactly_once", ["disabled", "enabled"])
+def test_a_connect_worker_copies_a_file_and_continues_after_a_kill(kafka, name, tmp_path, exactly_once):
     source, sink, file = (tmp_path / part for part in ("source", "sink", "worker.properties"))
     port, converter = free_port(), "org.apache.kafka.connect.storage.StringConverter"
     settings = kafka.settings | {
@@ -81,6 +82,7 @@ def test_a_connect_worker_copies_a_file_and_continues_after_a_kill(kafka, name, 
         "listeners": f"http://127.0.0.1:{port}",
         "key_converter": converter,
         "value_converter": converter,
+        "exactly_once_source_support": exactly_once,
         "plugin_discovery": "service_load",
         "offset_flush_interval_ms": 500,
         "scheduled_rebalance_max_delay_ms": 0,
@@ -101,8 +103,8 @@ def test_a_connect_worker_copies_a_file_and_continues_after_a_kill(kafka, name, 
         reading = {"connector.class": "FileStreamSource", "file": str(source), "topic": name}
         writing = {"connector.class": "FileStreamSink", "file": str(sink), "topics": name}
         until(lambda: rest("/connectors/in/config", reading))
-        until(lambda: rest("/connectors/out/config", writing))
-        until(lambda: kafka.committed("connect-out") == {0: 2})
+        until(lambda: rest(f"/connectors/{name}/config", writing))
+        until(lambda: kafka.committed(f"connect-{name}") == {0: 2})
         until(lambda: b'{"position":8}' in values(kafka.read(f"{name}-offset")))
 
     source.write_text("one\ntwo\nthree\n")
