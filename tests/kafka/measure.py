@@ -38,8 +38,8 @@ def tool(main, arguments):
     return run(*JAVA, f"org.apache.kafka.tools.{main}", *arguments.split(), timeout=900).splitlines()[-1]
 
 
-def produce(kafka, topic, records, payloads):
-    load = f"--topic {topic} --num-records {records} --payload-file {payloads} --throughput -1"
+def produce(kafka, topic, records, payloads, more=""):
+    load = f"--topic {topic} --num-records {records} --payload-file {payloads} --throughput -1 {more}"
     words = tool(
         "ProducerPerformance", f"{load} --producer-props acks=all bootstrap.servers={kafka.bootstrap}"
     ).split()
@@ -74,6 +74,9 @@ def test_rates(request, cluster, size, kafka, java, tmp_path):
         kafka.create(topic, 6, size)
         measure(f"produce, {topic}", produce, topic, records, payloads)
         measure(f"consume, {topic}", consume, topic, records)
+    kafka.create("transactional", 6, size)
+    commits = "--transactional-id measured --transaction-duration-ms 100"
+    measure("produce, a commit every 100 ms", produce, "transactional", RECORDS, payloads, commits)
     if "apache" in request.node.callspec.id:
         kafka.create("synced", 6, size, flush_messages=1)
         measure("produce, flush.messages=1", produce, "synced", RECORDS // 2, payloads)
