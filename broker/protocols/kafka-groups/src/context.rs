@@ -1,6 +1,7 @@
 //! The inputs that accompany a request, and the state that all groups of an account share.
 
 use kafka_protocol::ResponseError;
+use levee_protocol::transaction;
 use sha2::{Digest, Sha256};
 use uuid::Uuid;
 
@@ -30,6 +31,13 @@ impl Caller<'_> {
         require(self.access.may_use_group(id), ResponseError::GroupAuthorizationFailed)
     }
 
+    pub(crate) fn check_transaction(&self, cx: &Context, name: &str) -> Result<(), ResponseError> {
+        require((1..=transaction::NAME_BYTES_MAX).contains(&name.len()), ResponseError::InvalidRequest)?;
+        // Clients fail at once on this code, and retry most others.
+        let is_allowed = cx.format != Format::V3 && self.access.may_use_transaction(name);
+        require(is_allowed, ResponseError::TransactionalIdAuthorizationFailed)
+    }
+
     pub(crate) fn check_topic(&self, name: &str) -> Result<(), ResponseError> {
         require(self.access.may_read_topic(name), ResponseError::TopicAuthorizationFailed)
     }
@@ -41,6 +49,14 @@ pub trait Access {
     fn may_use_group(&self, group: &str) -> bool;
     /// Whether the user may subscribe to the topic and use its offsets.
     fn may_read_topic(&self, topic: &str) -> bool;
+    /// Whether the user may use and describe the transactional id.
+    fn may_use_transaction(&self, _name: &str) -> bool {
+        true
+    }
+    /// Whether the user may add the topic's partitions to a transaction.
+    fn may_write_topic(&self, _topic: &str) -> bool {
+        true
+    }
 }
 
 /// The topics of the account.
@@ -89,6 +105,9 @@ pub(crate) struct Context {
     pub(crate) ticket: Ticket,
     pub(crate) seed: u64,
     pub(crate) format: Format,
+    /// The last loss of the stream that holds the coordinator's state.
+    pub(crate) last_loss: i64,
+    pub(crate) transaction_timeout_ms_max: i32,
     pub(crate) memory_bytes: usize,
     pub(crate) offset_count: usize,
     /// The current group's size may have changed, or one of its deadlines may be earlier.
@@ -113,9 +132,14 @@ impl Context {
     /// Derives a member id for the current request. franz-go relies on a static member's id starting with its
     /// instance id and a dash.
     pub(crate) fn member_id(&self, prefix: &str) -> String {
+        format!("{}-{}", truncated(prefix), Uuid::from_bytes(self.unique("")))
+    }
+
+    /// Bytes that differ for each request, time and `purpose`.
+    pub(crate) fn unique(&self, purpose: &str) -> [u8; 16] {
         let input = [self.seed.to_be_bytes(), self.ticket.0.to_be_bytes(), self.now_ms.to_be_bytes()];
-        let hash = Sha256::digest(input.as_flattened());
-        format!("{}-{}", truncated(prefix), Uuid::from_bytes(std::array::from_fn(|at| hash[at])))
+        let hash = Sha256::new().chain_update(input.as_flattened()).chain_update(purpose).finalize();
+        std::array::from_fn(|at| hash[at])
     }
 
     pub(crate) fn admit_member(&self, members: usize) -> Result<(), ResponseError> {

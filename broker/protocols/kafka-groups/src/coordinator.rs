@@ -1,42 +1,59 @@
-//! The entry points, and the dispatch of requests to groups.
+//! The entry points, and the dispatch of requests to groups and transactions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::ResponseError;
 
 use crate::context::{Context, Ticket};
 use crate::group::Group;
-use crate::limits::{REPORTED_BYTES_MAX, REQUEST_ITEMS_MAX};
+use crate::limits::{REPORTED_BYTES_MAX, REQUEST_ITEMS_MAX, TRANSACTION_TIMEOUT_MS_MAX};
 use crate::messages::require;
+use crate::records::TRANSACTIONS_PREFIX;
 use crate::registry::Registry;
+use crate::transactions::{self, Transactions};
 use crate::{
-    Caller, Format, GroupSummary, LoadError, MemberSummary, Request, Response, Topics, Write, admin, offsets,
+    Caller, Decision, Format, GroupSummary, LoadError, MemberSummary, Request, Response, Topics, Write,
+    admin, offsets,
 };
 
-/// The group coordinator of one account. Each request comes with a token `T`, which returns with its response.
+/// The group and transaction coordinator of one account. Each request comes with a token `T`, which returns with its response.
 pub struct Coordinator<T> {
     registry: Registry,
-    /// Between calls of `take_effects`, at most one request per classic member stays here.
+    transactions: Transactions,
+    /// Between calls of `take_effects`, these stay here: one request per classic member, and those that wait for a transaction's end.
     tokens: BTreeMap<Ticket, T>,
 }
 
 impl<T> Coordinator<T> {
-    /// Creates a coordinator without groups. Member ids derive from `seed`, so use a new one each time.
+    /// Creates a coordinator without groups. Member and producer ids derive from `seed`, so use a new one each time.
     pub fn new(seed: u64) -> Self {
         let mut registry = Registry::default();
         registry.cx.seed = seed;
-        Self { registry, tokens: BTreeMap::new() }
+        registry.cx.transaction_timeout_ms_max = TRANSACTION_TIMEOUT_MS_MAX;
+        Self { registry, transactions: Transactions::default(), tokens: BTreeMap::new() }
     }
 
     /// Restores one stored message, before `start`. An error changes nothing, so loading can continue.
     pub fn load(&mut self, subject: &str, value: &[u8]) -> Result<(), LoadError> {
-        self.registry.load(subject, value).ok_or_else(|| LoadError { subject: subject.to_owned() })
+        let loaded = if subject.starts_with(TRANSACTIONS_PREFIX) {
+            self.transactions.load(subject, value)
+        } else {
+            self.registry.load(subject, value)
+        };
+        loaded.ok_or_else(|| LoadError { subject: subject.to_owned() })
+    }
+
+    /// Sets the [last loss](levee_protocol::feed::Lineage::last_loss) of the stream that is loaded, before `start`. It fences the
+    /// transactional producers from before it.
+    pub fn set_last_loss(&mut self, last_loss: i64) {
+        self.registry.cx.last_loss = last_loss;
     }
 
     /// Ends loading and gives every member a full session timeout. Times are milliseconds since the Unix epoch.
     pub fn start(&mut self, now_ms: i64) {
         self.registry.cx.now_ms = now_ms;
         self.registry.start();
+        self.transactions.start(&self.registry.cx);
     }
 
     /// Sets what may be stored from now on. Every format is loaded.
@@ -44,14 +61,19 @@ impl<T> Coordinator<T> {
         self.registry.cx.format = format;
     }
 
-    /// Handles a request. JoinGroup and SyncGroup may get their response from a later call.
+    /// Sets the longest timeout that a producer may ask for from now on.
+    pub fn set_transaction_timeout_max(&mut self, timeout_ms: i32) {
+        self.registry.cx.transaction_timeout_ms_max = timeout_ms;
+    }
+
+    /// Handles a request. JoinGroup, SyncGroup, InitProducerId and EndTxn may get their response from a later call.
     pub fn handle(&mut self, now_ms: i64, caller: &Caller, request: Request, token: T, topics: &dyn Topics) {
         let cx = &mut self.registry.cx;
         cx.now_ms = now_ms;
         cx.ticket.0 += 1;
         self.tokens.insert(cx.ticket, token);
         self.registry.follow_epochs(topics);
-        if let Err(error) = dispatch(&mut self.registry, caller, &request, topics) {
+        if let Err(error) = dispatch(&mut self.registry, &mut self.transactions, caller, &request, topics) {
             self.registry.cx.respond(request.refusal(caller.version, error));
         }
     }
@@ -61,6 +83,20 @@ impl<T> Coordinator<T> {
         self.registry.cx.now_ms = now_ms;
         self.registry.follow_epochs(topics);
         self.registry.tick(topics);
+        self.transactions.tick(&mut self.registry.cx);
+    }
+
+    /// Takes the decisions that belong to the next or the last [`take_effects`](Self::take_effects). Once those writes are committed,
+    /// the driver delivers each to its partitions until all have it. Only a new coordinator returns it again.
+    pub fn take_decisions(&mut self) -> Vec<Decision> {
+        self.transactions.take_decisions()
+    }
+
+    /// Reports that all partitions have applied a decision. A repeat changes nothing.
+    pub fn complete(&mut self, now_ms: i64, decision: &Decision, topics: &dyn Topics) {
+        self.registry.cx.now_ms = now_ms;
+        self.registry.follow_epochs(topics);
+        self.transactions.complete(&mut self.registry, decision);
     }
 
     /// Takes the effects of all calls since the last one. A group that changed several times is written once.
@@ -69,7 +105,9 @@ impl<T> Coordinator<T> {
         let responses = self.registry.cx.responses.drain(..).map(|(ticket, response)| {
             (self.tokens.remove(&ticket).expect("a request gets one response"), response)
         });
-        Effects { responses: responses.collect(), writes: self.registry.take_writes() }
+        let (responses, mut writes) = (responses.collect(), self.registry.take_writes());
+        writes.extend(self.transactions.take_writes());
+        Effects { writes, responses }
     }
 
     /// Drops the coordinator and returns the tokens that `take_effects` has not returned.
@@ -98,9 +136,10 @@ pub struct Effects<T> {
     pub responses: Vec<(T, Response)>,
 }
 
-/// On success the request has a response or is waiting in its group.
+/// On success the request has a response or is waiting.
 fn dispatch(
     registry: &mut Registry,
+    transactions: &mut Transactions,
     caller: &Caller,
     request: &Request,
     topics: &dyn Topics,
@@ -157,8 +196,11 @@ fn dispatch(
             registry
                 .update(&request.group_id, |group, cx| offsets::commit(group, cx, caller, request, topics))?
         }
-        Request::OffsetFetch(request) => offsets::fetch_response(request, caller.version, |request| {
-            offsets::fetch(find(&request.group_id)?, caller, request, topics)
+        Request::OffsetFetch(request) => offsets::fetch_response(request, caller.version, |asked| {
+            let id = asked.group_id.as_str();
+            let unstable =
+                if request.require_stable { transactions.unstable_offsets(id) } else { BTreeSet::new() };
+            offsets::fetch(find(id)?, &unstable, caller, asked, topics)
         }),
         Request::OffsetDelete(request) => {
             find(&request.group_id)?.ok_or(ResponseError::GroupIdNotFound)?;
@@ -179,6 +221,23 @@ fn dispatch(
             registry.get(id).ok_or(ResponseError::GroupIdNotFound)?;
             registry.update(id, Group::delete)
         }),
+        Request::InitProducerId(request) => return transactions.init(&mut registry.cx, caller, request),
+        Request::EndTxn(request) => return transactions.end(&mut registry.cx, caller, request, topics),
+        Request::AddPartitionsToTxn(request) => {
+            transactions.add_partitions(&registry.cx, caller, request, topics)?
+        }
+        Request::AddOffsetsToTxn(request) => transactions.add_offsets(&registry.cx, caller, request)?,
+        Request::TxnOffsetCommit(request) => {
+            transactions.commit_offsets(registry, caller, request, topics)?
+        }
+        Request::ListTransactions(request) => transactions.list(&registry.cx, caller, request),
+        Request::DescribeTransactions(request) => transactions::admin::describe_response(request, |name| {
+            transactions.describe(&registry.cx, caller, name)
+        }),
+        Request::Enlist(request) => {
+            Response::Enlist(transactions.enlist(&registry.cx, caller, request, topics))
+        }
+        Request::Resolve(request) => Response::Resolve(Ok(transactions.resolve(&registry.cx, request))),
     };
     registry.cx.reported_bytes += response.reported_bytes(caller.version);
     registry.cx.respond(response);

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::ConsumerGroupHeartbeatRequest;
+use prost::Message as _;
 use uuid::Uuid;
 
 use crate::classic::{Classic, payload};
@@ -11,7 +12,7 @@ use crate::consumer::{Consumer, JOIN, Rejection};
 use crate::context::Context;
 use crate::limits::{OFFSET_RETENTION_MS, SWEEP_INTERVAL_MS};
 use crate::messages::require;
-use crate::records::{GroupRecord, Offset, Phase, offset_subject};
+use crate::records::{GroupRecord, Offset, OffsetRecord, Phase, offset_subject};
 use crate::{Caller, Epoch, ReadIn, Response, Topics, Write};
 
 #[derive(Default)]
@@ -148,6 +149,12 @@ impl Group {
             cx.must_store |= self.had_members;
             *self = Self::new(&self.id, cx);
         }
+    }
+
+    pub(crate) fn store_offset(&mut self, cx: &mut Context, record: OffsetRecord) {
+        let subject = offset_subject(&self.id, &record.topic, record.partition);
+        cx.writes.push(Write { subject, value: Some(record.encode_to_vec().into()) });
+        self.insert_offset(cx, (record.topic, record.partition), record.offset);
     }
 
     pub(crate) fn insert_offset(&mut self, cx: &mut Context, key: OffsetKey, offset: Offset) {

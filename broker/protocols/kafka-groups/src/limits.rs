@@ -44,6 +44,25 @@ pub const REGEX_BYTES_MAX: usize = 4096;
 /// A compiled regular expression: INVALID_REGULAR_EXPRESSION.
 pub const REGEX_COMPILED_BYTES_MAX: usize = 256 << 10;
 
+/// Transactional ids per account: POLICY_VIOLATION.
+pub const TRANSACTIONAL_IDS_MAX: usize = 100_000;
+/// Their estimated memory at which new ids are refused: POLICY_VIOLATION.
+pub const TRANSACTIONS_ADMISSION_BYTES_MAX: usize = 96 << 20;
+/// Their estimated memory at which transactions cannot grow: POLICY_VIOLATION, or INVALID_COMMIT_OFFSET_SIZE for offsets.
+pub const TRANSACTIONS_MEMORY_BYTES_MAX: usize = 128 << 20;
+/// One transaction's stored partitions and offsets, with the same errors.
+pub const TRANSACTION_BYTES_MAX: usize = 512 << 10;
+/// The default of the longest transaction timeout, as in Kafka: INVALID_TRANSACTION_TIMEOUT.
+pub const TRANSACTION_TIMEOUT_MS_MAX: i32 = 900_000;
+/// A transactional id expires when it has been unused this long.
+pub const TRANSACTIONAL_ID_RETENTION_MS: i64 = 7 * 86_400_000;
+/// At the account's limit, an id that has been unused this long makes room for a new one.
+pub const TRANSACTIONAL_ID_EVICTION_MS: i64 = 900_000;
+/// How long a request waits for the partitions to end a transaction: CONCURRENT_TRANSACTIONS, which clients retry.
+pub const END_WAIT_MS: i64 = 2000;
+/// A transaction without offsets is stored as complete within this time.
+pub const COMPLETION_DELAY_MS: i64 = 1000;
+
 /// Session timeouts of classic members: INVALID_SESSION_TIMEOUT.
 pub const SESSION_TIMEOUTS_MS: RangeInclusive<i32> = 1000..=1_800_000;
 /// Longer rebalance timeouts are reduced to this.

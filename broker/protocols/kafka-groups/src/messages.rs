@@ -2,8 +2,10 @@
 
 use kafka_protocol::protocol::{Encodable as _, StrBytes};
 use kafka_protocol::{ResponseError, messages as wire};
+use levee_protocol::transaction::{TransactionId, Verdict};
 
-use crate::{admin, offsets};
+use crate::transactions::{self, contents, lifecycle};
+use crate::{Enlist, Resolve, admin, offsets};
 
 /// A decoded request. Fields that its version lacks must have their default values.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,6 +34,24 @@ pub enum Request {
     ListGroups(wire::ListGroupsRequest),
     /// Versions 0 to 2.
     DeleteGroups(wire::DeleteGroupsRequest),
+    /// Versions 0 to 5, with a transactional id.
+    InitProducerId(wire::InitProducerIdRequest),
+    /// Versions 0 to 3. Later ones are for Kafka's brokers.
+    AddPartitionsToTxn(wire::AddPartitionsToTxnRequest),
+    /// Versions 0 to 4.
+    AddOffsetsToTxn(wire::AddOffsetsToTxnRequest),
+    /// Versions 0 to 5.
+    TxnOffsetCommit(wire::TxnOffsetCommitRequest),
+    /// Versions 0 to 5.
+    EndTxn(wire::EndTxnRequest),
+    /// Versions 0 and 1.
+    ListTransactions(wire::ListTransactionsRequest),
+    /// Version 0.
+    DescribeTransactions(wire::DescribeTransactionsRequest),
+    /// From a partition's leader, before the first batch of a transaction.
+    Enlist(Enlist),
+    /// From a server. The response is `None` while the transaction is ongoing.
+    Resolve(Resolve),
 }
 
 impl Request {
@@ -67,7 +87,41 @@ impl Request {
             Self::ConsumerGroupDescribe(request) => admin::describe_consumer(request, |_| Err(error)),
             Self::DescribeGroups(request) => admin::describe_classic(request, version, |_| Err(error)),
             Self::DeleteGroups(request) => admin::delete(request, |_| Err(error)),
+            Self::InitProducerId(_) => lifecycle::init_refusal(version, error),
+            Self::AddPartitionsToTxn(request) => {
+                contents::partitions_response(request, version, |_, _| Err(error))
+            }
+            Self::AddOffsetsToTxn(_) => Response::AddOffsetsToTxn(
+                wire::AddOffsetsToTxnResponse::default()
+                    .with_error_code(lifecycle::code(error, version >= 2)),
+            ),
+            Self::TxnOffsetCommit(request) => contents::offsets_response(request, |_, _| Err(error)),
+            Self::EndTxn(_) => lifecycle::end_refusal(version, error),
+            Self::ListTransactions(_) => {
+                Response::ListTransactions(wire::ListTransactionsResponse::default().with_error_code(code))
+            }
+            Self::DescribeTransactions(request) => {
+                transactions::admin::describe_response(request, |_| Err(error))
+            }
+            Self::Enlist(_) => Response::Enlist(Err(error)),
+            Self::Resolve(_) => Response::Resolve(Err(error)),
         }
+    }
+
+    /// Whether it concerns a transaction. A coordinator that has been replaced must not respond to it.
+    pub fn is_transactional(&self) -> bool {
+        matches!(
+            self,
+            Self::InitProducerId(_)
+                | Self::AddPartitionsToTxn(_)
+                | Self::AddOffsetsToTxn(_)
+                | Self::TxnOffsetCommit(_)
+                | Self::EndTxn(_)
+                | Self::ListTransactions(_)
+                | Self::DescribeTransactions(_)
+                | Self::Enlist(_)
+                | Self::Resolve(_)
+        )
     }
 
     /// Whether its response can be far larger than it is.
@@ -78,6 +132,8 @@ impl Request {
                 | Self::DescribeGroups(_)
                 | Self::ConsumerGroupDescribe(_)
                 | Self::ListGroups(_)
+                | Self::ListTransactions(_)
+                | Self::DescribeTransactions(_)
         )
     }
 
@@ -108,6 +164,21 @@ impl Request {
             Self::DescribeGroups(request) => request.groups.len(),
             Self::ListGroups(request) => request.states_filter.len() + request.types_filter.len(),
             Self::DeleteGroups(request) => request.groups_names.len(),
+            Self::AddPartitionsToTxn(request) => {
+                request.v3_and_below_topics.iter().map(|topic| 1 + topic.partitions.len()).sum()
+            }
+            Self::TxnOffsetCommit(request) => {
+                request.topics.iter().map(|topic| 1 + topic.partitions.len()).sum()
+            }
+            Self::ListTransactions(request) => {
+                request.state_filters.len() + request.producer_id_filters.len()
+            }
+            Self::DescribeTransactions(request) => request.transactional_ids.len(),
+            Self::InitProducerId(_)
+            | Self::AddOffsetsToTxn(_)
+            | Self::EndTxn(_)
+            | Self::Enlist(_)
+            | Self::Resolve(_) => 0,
         }
     }
 }
@@ -128,6 +199,15 @@ pub enum Response {
     DescribeGroups(wire::DescribeGroupsResponse),
     ListGroups(wire::ListGroupsResponse),
     DeleteGroups(wire::DeleteGroupsResponse),
+    InitProducerId(wire::InitProducerIdResponse),
+    AddPartitionsToTxn(wire::AddPartitionsToTxnResponse),
+    AddOffsetsToTxn(wire::AddOffsetsToTxnResponse),
+    TxnOffsetCommit(wire::TxnOffsetCommitResponse),
+    EndTxn(wire::EndTxnResponse),
+    ListTransactions(wire::ListTransactionsResponse),
+    DescribeTransactions(wire::DescribeTransactionsResponse),
+    Enlist(Result<TransactionId, ResponseError>),
+    Resolve(Result<Option<Verdict>, ResponseError>),
 }
 
 impl Response {
@@ -138,6 +218,8 @@ impl Response {
             Self::DescribeGroups(response) => response.compute_size(version),
             Self::ConsumerGroupDescribe(response) => response.compute_size(version),
             Self::ListGroups(response) => response.compute_size(version),
+            Self::ListTransactions(response) => response.compute_size(version),
+            Self::DescribeTransactions(response) => response.compute_size(version),
             _ => Ok(0),
         };
         bytes.unwrap_or(0)

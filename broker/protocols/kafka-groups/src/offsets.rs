@@ -19,7 +19,6 @@ use kafka_protocol::messages::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest,
     OffsetFetchResponse,
 };
-use prost::Message;
 
 use crate::context::Context;
 use crate::group::Group;
@@ -27,8 +26,8 @@ use crate::limits::{
     ADMISSION_BYTES_MAX, MEMORY_BYTES_MAX, NAME_BYTES_MAX, OFFSET_METADATA_BYTES_MAX, OFFSETS_MAX,
 };
 use crate::messages::{error_code, require, text};
-use crate::records::{Offset, OffsetRecord, offset_subject};
-use crate::{Caller, Epoch, ReadIn, Response, Topic, Topics, Write};
+use crate::records::{Offset, OffsetRecord};
+use crate::{Caller, Epoch, ReadIn, Response, Topic, Topics};
 
 pub(crate) fn commit(
     group: &mut Group,
@@ -44,50 +43,58 @@ pub(crate) fn commit(
         _ => group.classic.check_commit(cx, request)?,
     }
     Ok(commit_response(request, |name, commit| {
-        let partition = commit.partition_index;
-        let topic = find_partition(caller, topics, name, partition)?;
-        let metadata = commit.committed_metadata.as_deref().unwrap_or_default();
-        require(metadata.len() <= OFFSET_METADATA_BYTES_MAX, ResponseError::OffsetMetadataTooLarge)?;
-        let key = (name.to_owned(), partition);
-        let fits = match group.offsets.get(&key) {
-            Some(old) => metadata.len() <= old.metadata.len() || cx.memory_bytes < MEMORY_BYTES_MAX,
-            None => cx.offset_count < OFFSETS_MAX && cx.memory_bytes < ADMISSION_BYTES_MAX,
-        };
-        require(fits, ResponseError::InvalidCommitOffsetSize)?;
-
-        // A consumer that survives a promotion may commit what it has read before it, and names that epoch.
-        let named = Some(commit.committed_leader_epoch).filter(|number| *number >= 0);
-        let known = match topics.log(name, partition) {
-            Some(log) => Some(ReadIn::of(log.lineage, named)),
-            None => topics.epoch(name, partition, named.unwrap_or(i32::MAX)).map(ReadIn::ending_in),
-        };
-        let ReadIn { last_fork, history, born } = known.unwrap_or_else(|| {
-            // A history that is too early repeats the records since its end, and never skips any.
-            let old = group.offsets.get(&key).filter(|old| old.belongs_to(topic));
-            let old = old.map(Offset::read_in).unwrap_or_default();
-            let born = old.born;
-            let other = named.filter(|number| *number != old.last_fork.number);
-            other.map_or(old, |number| ReadIn {
-                born,
-                ..ReadIn::ending_in(Epoch { number, ..Epoch::default() })
-            })
-        });
-        let offset = Offset {
-            offset: commit.committed_offset,
-            leader_epoch: commit.committed_leader_epoch,
-            metadata: metadata.to_owned(),
-            topic_id: topic.id.as_bytes().to_vec(),
-            last_fork,
-            history,
-            born,
-            committed_at_ms: cx.now_ms,
-        };
-        let record = OffsetRecord { group: group.id.clone(), topic: name.to_owned(), partition, offset };
-        let subject = offset_subject(&group.id, name, partition);
-        cx.writes.push(Write { subject, value: Some(record.encode_to_vec().into()) });
-        group.insert_offset(cx, key, record.offset);
+        let offset = checked(Some(&*group), cx, caller, topics, name, commit)?;
+        let (topic, partition) = (name.to_owned(), commit.partition_index);
+        let record = OffsetRecord { group: group.id.clone(), topic, partition, offset };
+        group.store_offset(cx, record);
         Ok(())
     }))
+}
+
+/// Checks the commit for one partition, and adds the history that it refers to.
+pub(crate) fn checked(
+    group: Option<&Group>,
+    cx: &Context,
+    caller: &Caller,
+    topics: &dyn Topics,
+    name: &str,
+    commit: &OffsetCommitRequestPartition,
+) -> Result<Offset, ResponseError> {
+    let partition = commit.partition_index;
+    let topic = find_partition(caller, topics, name, partition)?;
+    let metadata = commit.committed_metadata.as_deref().unwrap_or_default();
+    require(metadata.len() <= OFFSET_METADATA_BYTES_MAX, ResponseError::OffsetMetadataTooLarge)?;
+    let old = group.and_then(|group| group.offsets.get(&(name.to_owned(), partition)));
+    let fits = match old {
+        Some(old) => metadata.len() <= old.metadata.len() || cx.memory_bytes < MEMORY_BYTES_MAX,
+        None => cx.offset_count < OFFSETS_MAX && cx.memory_bytes < ADMISSION_BYTES_MAX,
+    };
+    require(fits, ResponseError::InvalidCommitOffsetSize)?;
+
+    // A consumer that survives a promotion may commit what it has read before it, and names that epoch.
+    let named = Some(commit.committed_leader_epoch).filter(|number| *number >= 0);
+    let known = match topics.log(name, partition) {
+        Some(log) => Some(ReadIn::of(log.lineage, named)),
+        None => topics.epoch(name, partition, named.unwrap_or(i32::MAX)).map(ReadIn::ending_in),
+    };
+    let ReadIn { last_fork, history, born } = known.unwrap_or_else(|| {
+        // A history that is too early repeats the records since its end, and never skips any.
+        let old = old.filter(|old| old.belongs_to(topic));
+        let old = old.map(Offset::read_in).unwrap_or_default();
+        let born = old.born;
+        let other = named.filter(|number| *number != old.last_fork.number);
+        other.map_or(old, |number| ReadIn { born, ..ReadIn::ending_in(Epoch { number, ..Epoch::default() }) })
+    });
+    Ok(Offset {
+        offset: commit.committed_offset,
+        leader_epoch: commit.committed_leader_epoch,
+        metadata: metadata.to_owned(),
+        topic_id: topic.id.as_bytes().to_vec(),
+        last_fork,
+        history,
+        born,
+        committed_at_ms: cx.now_ms,
+    })
 }
 
 pub(crate) fn commit_response(
@@ -109,8 +116,10 @@ pub(crate) fn commit_response(
 
 type Fetched = Result<Vec<OffsetFetchResponseTopics>, ResponseError>;
 
+/// The client must ask again for the partitions in `unstable`.
 pub(crate) fn fetch(
     group: Option<&Group>,
+    unstable: &BTreeSet<(&str, i32)>,
     caller: &Caller,
     request: &OffsetFetchRequestGroup,
     topics: &dyn Topics,
@@ -141,6 +150,9 @@ pub(crate) fn fetch(
     let fetched = wanted.into_iter().map(|(name, partitions)| {
         let (access, topic) = (caller.check_topic(name), topics.get(name));
         let partitions = partitions.into_iter().map(|partition| {
+            if access.is_ok() && unstable.contains(&(name, partition)) {
+                return no_offset(partition, ResponseError::UnstableOffsetCommit.code());
+            }
             // A topic can be missing briefly. Withholding its offset then would reset the consumer's position.
             let offset = group.and_then(|group| group.offsets.get(&(name.to_owned(), partition)));
             match offset.filter(|offset| access.is_ok() && topic.is_none_or(|topic| offset.belongs_to(topic)))

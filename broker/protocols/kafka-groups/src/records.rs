@@ -25,7 +25,8 @@ pub enum Format {
     /// A membership is uncompressed, and its members have one protocol.
     #[default]
     V3,
-    /// A large membership is compressed, and one of the consumer protocol may have classic members.
+    /// A large membership is compressed, and one of the consumer protocol may have classic members. Transactions
+    /// are stored.
     V4,
 }
 
@@ -60,7 +61,9 @@ impl Write {
 
 /// A stored message that the coordinator cannot use.
 #[derive(Debug, thiserror::Error)]
-#[error("{subject} does not hold a valid group or offset; it is corrupt or from a newer version")]
+#[error(
+    "{subject} does not hold a valid group, offset or transaction; it is corrupt or from a newer version"
+)]
 pub struct LoadError {
     /// The message's subject.
     pub subject: String,
@@ -69,6 +72,16 @@ pub struct LoadError {
 /// The subject of a group's membership, which is also the subject of the permission to use the group.
 pub fn group_subject(group: &str) -> String {
     format!("{GROUP_PREFIX}{}", token(group))
+}
+
+/// The subject of the permission to use a transactional id. Applications generate ids from a prefix and a dash, so each dash ends a
+/// token, and a wildcard can stand for the rest.
+pub fn transaction_subject(name: &str) -> String {
+    name.split('-').fold("$KAFKA.transaction".to_owned(), |subject, part| subject + "." + &token(part))
+}
+
+pub(crate) fn stored_transaction_subject(name: &str) -> String {
+    format!("{TRANSACTIONS_PREFIX}{}", token(name))
 }
 
 pub(crate) fn offset_subject(group: &str, topic: &str, partition: i32) -> String {
@@ -90,6 +103,8 @@ fn token(name: &str) -> String {
 pub(crate) const GROUP_PREFIX: &str = "$KAFKA.group.";
 /// No group has this token, because `~` is only followed by a hash.
 pub(crate) const EPOCHS_PREFIX: &str = "$KAFKA.offset.~epochs.";
+/// Among the offsets, because existing streams of groups capture no other subjects.
+pub(crate) const TRANSACTIONS_PREFIX: &str = "$KAFKA.offset.~transactions.";
 
 /// A member's number within a consumer group, from 1 to the member limit. It takes at most two stored bytes.
 pub(crate) type Slot = i32;
@@ -122,6 +137,12 @@ pub(crate) struct OffsetRecord {
     pub(crate) partition: i32,
     #[prost(message, required, tag = "4")]
     pub(crate) offset: Offset,
+}
+
+impl OffsetRecord {
+    pub(crate) fn key(&self) -> (&str, &str, i32) {
+        (&self.group, &self.topic, self.partition)
+    }
 }
 
 #[derive(Clone, Message, PartialEq)]

@@ -160,7 +160,7 @@ impl Classic {
         Ok(())
     }
 
-    fn keep_alive(
+    pub(crate) fn keep_alive(
         &mut self,
         cx: &Context,
         id: &str,

@@ -21,6 +21,10 @@ pub(crate) struct Driver {
     pub(crate) writes: usize,
     /// The number of writes after which the next one fails.
     pub(crate) crash_at: Option<usize>,
+    /// Of the stream of groups, for the next load.
+    pub(crate) last_loss: i64,
+    /// Those that the present coordinator has stored, and that are not delivered.
+    pub(crate) decisions: Vec<Decision>,
     pending: BTreeMap<u64, Response>,
     token: u64,
 }
@@ -40,6 +44,8 @@ impl Driver {
             format: Format::V4,
             writes: 0,
             crash_at: None,
+            last_loss: 0,
+            decisions: Vec::new(),
             pending: BTreeMap::new(),
             token: 0,
         }
@@ -77,7 +83,17 @@ impl Driver {
         for (subject, value) in &self.store {
             self.coordinator.load(subject, value).unwrap();
         }
+        self.decisions.clear();
+        self.coordinator.set_last_loss(self.last_loss);
         self.coordinator.start(self.now_ms);
+    }
+
+    /// Completes the decisions, and returns them.
+    pub(crate) fn deliver(&mut self) -> Vec<Decision> {
+        let decisions = std::mem::take(&mut self.decisions);
+        decisions.iter().for_each(|decision| self.coordinator.complete(self.now_ms, decision, &self.account));
+        self.apply();
+        decisions
     }
 
     /// The state and member count of the first group.
@@ -99,6 +115,7 @@ impl Driver {
                 None => self.store.remove(&subject),
             };
         }
+        self.decisions.extend(self.coordinator.take_decisions());
         for ((token, version), response) in effects.responses {
             encode(&response, version);
             let refusal = self.pending.remove(&token).unwrap();
@@ -113,7 +130,7 @@ pub(crate) struct Account {
     pub(crate) topics: BTreeMap<String, Topic>,
     /// Of all partitions.
     pub(crate) lineage: Lineage,
-    /// A group or topic that the user may not use.
+    /// A group, topic or transactional id that the user may not use.
     pub(crate) denied: Option<&'static str>,
     /// Whether the epochs of all topics are unknown.
     is_unreachable: bool,
@@ -182,6 +199,14 @@ impl Access for Account {
     fn may_read_topic(&self, topic: &str) -> bool {
         self.denied != Some(topic)
     }
+
+    fn may_use_transaction(&self, name: &str) -> bool {
+        self.denied != Some(name)
+    }
+
+    fn may_write_topic(&self, topic: &str) -> bool {
+        self.denied != Some(topic)
+    }
 }
 
 fn nearest_version(request: &Request, version: i16) -> i16 {
@@ -198,6 +223,11 @@ fn nearest_version(request: &Request, version: i16) -> i16 {
         Request::DescribeGroups(_) => 0..=5,
         Request::ListGroups(_) => 0..=5,
         Request::DeleteGroups(_) => 0..=2,
+        Request::InitProducerId(_) | Request::TxnOffsetCommit(_) | Request::EndTxn(_) => 0..=5,
+        Request::AddPartitionsToTxn(_) => 0..=3,
+        Request::AddOffsetsToTxn(_) => 0..=4,
+        Request::ListTransactions(_) => 0..=1,
+        Request::DescribeTransactions(_) | Request::Enlist(_) | Request::Resolve(_) => 0..=0,
     };
     version.clamp(*versions.start(), *versions.end())
 }
@@ -217,6 +247,14 @@ fn encode(response: &Response, version: i16) {
         Response::DescribeGroups(response) => response.encode(buffer, version),
         Response::ListGroups(response) => response.encode(buffer, version),
         Response::DeleteGroups(response) => response.encode(buffer, version),
+        Response::InitProducerId(response) => response.encode(buffer, version),
+        Response::AddPartitionsToTxn(response) => response.encode(buffer, version),
+        Response::AddOffsetsToTxn(response) => response.encode(buffer, version),
+        Response::TxnOffsetCommit(response) => response.encode(buffer, version),
+        Response::EndTxn(response) => response.encode(buffer, version),
+        Response::ListTransactions(response) => response.encode(buffer, version),
+        Response::DescribeTransactions(response) => response.encode(buffer, version),
+        Response::Enlist(_) | Response::Resolve(_) => Ok(()),
     };
     assert!(result.is_ok(), "version {version} cannot hold {response:?}");
 }

@@ -31,3 +31,4 @@ mod formats;
 mod mixed;
 mod offsets;
 mod simulation;
+mod transactions;
