@@ -32,6 +32,8 @@ pub struct Batch {
     pub producer_epoch: i16,
     /// The sequence of the first record, never negative for an idempotent producer.
     pub base_sequence: i32,
+    /// Whether it belongs to a transaction. It then has a producer id.
+    pub is_transactional: bool,
     base_timestamp: i64,
     count: usize,
     records: Bytes,
@@ -46,6 +48,7 @@ impl Batch {
             producer_id: header.producer_id,
             producer_epoch: header.producer_epoch,
             base_sequence: header.base_sequence,
+            is_transactional: header.attributes & TRANSACTIONAL != 0,
             base_timestamp: header.base_timestamp,
             count: header.count as usize,
             records: compression::decompress(header.attributes & CODEC_MASK, records.slice(HEADER_BYTES..))?,
@@ -100,7 +103,7 @@ impl Batch {
 fn check_producer_header(header: &BatchHeader) -> Result<(), BatchError> {
     if header.attributes & CONTROL != 0 {
         Err(BatchError::Control)
-    } else if header.attributes & TRANSACTIONAL != 0 {
+    } else if header.attributes & TRANSACTIONAL != 0 && header.producer_id < 0 {
         Err(BatchError::Transactional)
     } else if header.attributes & LOG_APPEND_TIME != 0 {
         Err(BatchError::LogAppendTime)
@@ -127,7 +130,7 @@ pub enum BatchError {
     Checksum,
     #[error("clients may not write control batches")]
     Control,
-    #[error("transactions are not supported")]
+    #[error("a transactional batch needs a producer id")]
     Transactional,
     #[error("producers may not set the timestamp type LogAppendTime")]
     LogAppendTime,
@@ -154,13 +157,13 @@ impl BatchError {
     pub fn code(&self) -> ResponseError {
         match self {
             Self::Length | Self::Checksum => ResponseError::CorruptMessage,
-            Self::Transactional => ResponseError::TransactionalIdAuthorizationFailed,
             Self::LogAppendTime => ResponseError::InvalidTimestamp,
             Self::UnknownCodec(_) => ResponseError::UnsupportedCompressionType,
             Self::TooLarge => ResponseError::MessageTooLarge,
             Self::NotOneBatch
             | Self::Magic(_)
             | Self::Control
+            | Self::Transactional
             | Self::Count
             | Self::NegativeSequence
             | Self::Decompression(_)

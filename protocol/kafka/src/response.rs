@@ -25,10 +25,14 @@ pub mod fetch;
 use std::error::Error;
 
 use bytes::{BufMut as _, Bytes};
-use kafka_protocol::messages::{ApiKey, ResponseHeader};
+use kafka_protocol::messages::api_versions_response::{FinalizedFeatureKey, SupportedFeatureKey};
+use kafka_protocol::messages::{ApiKey, ApiVersionsResponse, ResponseHeader};
 use kafka_protocol::protocol::{Encodable, HeaderVersion};
 
-use crate::request::Header;
+use crate::request::{self, Header};
+
+/// At level 2, clients that know KIP-890 use its protocol.
+const TRANSACTION_VERSION: (&str, i16) = ("transaction.version", 2);
 
 /// A response that its version cannot express.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -37,6 +41,23 @@ pub struct EncodeError {
     api_key: ApiKey,
     version: i16,
     reason: String,
+}
+
+/// The supported APIs and features.
+#[must_use]
+pub fn api_versions() -> ApiVersionsResponse {
+    let (name, level) = TRANSACTION_VERSION;
+    let supported =
+        SupportedFeatureKey::default().with_name(name.into()).with_min_version(1).with_max_version(level);
+    let finalized = FinalizedFeatureKey::default()
+        .with_name(name.into())
+        .with_min_version_level(level)
+        .with_max_version_level(level);
+    ApiVersionsResponse::default()
+        .with_api_keys(request::api_versions())
+        .with_supported_features(vec![supported])
+        .with_finalized_features_epoch(1)
+        .with_finalized_features(vec![finalized])
 }
 
 /// Encodes the response to the request with this header, including the length prefix, in one allocation.
@@ -61,7 +82,7 @@ fn frame<R: Encodable + HeaderVersion>(request: &Header, response: &R) -> Result
 
 #[cfg(test)]
 mod tests {
-    use kafka_protocol::messages::{ApiVersionsResponse, FetchResponse, HeartbeatResponse};
+    use kafka_protocol::messages::{FetchResponse, HeartbeatResponse};
 
     use super::*;
 
@@ -81,11 +102,12 @@ mod tests {
 
     #[test]
     fn the_header_of_api_versions_never_has_tagged_fields() {
-        let response = ApiVersionsResponse::default().with_error_code(35);
+        let response = api_versions().with_error_code(35);
 
         let frame = encode(&header(ApiKey::ApiVersions, 4), &response).expect("valid");
 
         assert_eq!(frame[4..10], [0, 0, 0, 7, 0, 35]);
+        assert!(encode(&header(ApiKey::ApiVersions, 0), &response).is_ok());
     }
 
     #[test]

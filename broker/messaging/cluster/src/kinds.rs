@@ -149,7 +149,7 @@ pub enum Call {
     /// Describes a consumer group that the peer coordinates, or resets its offsets. Feature level 4.
     ConsumerGroup = 172,
     /// A partition's leader asks the coordinator of a Kafka transaction. Feature level 4.
-    KafkaTransaction = 175,
+    TransactionCoordinator = 175,
     /// Commits or aborts a transaction in a stream that the peer leads. Feature level 4.
     EndTransaction = 176,
     /// Answered at once, to measure the round trip. Feature level 2.

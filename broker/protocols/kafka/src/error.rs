@@ -43,10 +43,36 @@ impl Refusal {
             }
             code::MESSAGE_EXCEEDS_MAXIMUM | code::HEADER_EXCEEDS_MAXIMUM => Code::MessageTooLarge,
             code::PRODUCER_OUT_OF_ORDER => Code::OutOfOrderSequenceNumber,
-            code::PRODUCER_EPOCH_STALE => Code::InvalidProducerEpoch,
+            // A transaction ends before its batches only if the coordinator has aborted it, and has fenced the epoch.
+            code::PRODUCER_EPOCH_STALE | code::TRANSACTION_ENDED => Code::InvalidProducerEpoch,
+            code::TRANSACTION_REQUIRED => Code::InvalidTxnState,
             _ => Code::InvalidRecord,
         };
         Self::new(code, &error.description)
+    }
+
+    /// The coordinator's refusal of a partition, with a code that producers expect of Produce.
+    pub(crate) fn of_enlistment(error: Code) -> Self {
+        let (code, why) = match error {
+            Code::ProducerFenced => (
+                Code::InvalidProducerEpoch,
+                "the transaction was aborted, or another producer has its transactional id",
+            ),
+            Code::InvalidTxnState => (error, "the partition was not added to an ongoing transaction"),
+            Code::PolicyViolation => (error, "the transaction or the account's transactions are too large"),
+            Code::InvalidProducerIdMapping
+            | Code::InvalidRequest
+            | Code::TransactionalIdAuthorizationFailed => {
+                return error.into();
+            }
+            _ => {
+                return Self::new(
+                    Code::NotEnoughReplicas,
+                    format_args!("the coordinator is not ready: {error}"),
+                );
+            }
+        };
+        Self::new(code, why)
     }
 }
 

@@ -46,6 +46,7 @@ impl Protocol for Kafka {
             let (server, tasks) =
                 (Server::new(jetstream, Arc::clone(settings), addresses), tasks::Scope::default());
             groups::serve_console(&server);
+            groups::transactions::serve_partitions(&server);
             tasks.spawn("Kafka coordinators", groups::supervise(Arc::clone(&server)));
             Handler { server, _tasks: tasks }
         })?;

@@ -1,5 +1,6 @@
 //! Kafka's protocol. A topic is a stream, a record is one ordinary message, and its offset is its sequence less one
-//! (decision 103). `levee-kafka-wire` has the wire format, and `levee-kafka-groups` the rules of consumer groups.
+//! (decision 103). `levee-kafka-wire` has the wire format, and `levee-kafka-groups` the rules of consumer groups and
+//! transactions.
 //!
 //! | module | contents |
 //! |---|---|
@@ -9,7 +10,7 @@
 //! | `user` | what a client may do |
 //! | `topics`, [`topic_config`] | topics as streams; their configs as a stream's settings |
 //! | `api` | the requests for records and topics |
-//! | `groups` | the coordinator of an account, its stream, and the lag of its groups |
+//! | `groups` | the coordinator of an account, its stream, the lag of its groups, and the ends of its transactions |
 //! | `error`, `monitoring`, `report` | Kafka's codes for the broker's errors; metrics and problems; topics and groups for `/jsz` |
 //! | [`import`] | what `levee migrate` stores for the records and offsets of another cluster |
 #![cfg_attr(test, allow(clippy::unwrap_used))]

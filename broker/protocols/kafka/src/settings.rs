@@ -2,16 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use levee_config::frontends::{Field, FrontendBlock, NamedListener, PortLogin, ReadBlock, require_equal};
 use levee_config::tls::Tls;
 use levee_config::{Config, ConfigError, ConnectionTypes, Listen, Problem};
+use levee_kafka_groups::limits::TRANSACTION_TIMEOUT_MS_MAX;
 use levee_protocol::topic::PARTITIONS_MAX;
 
 const DEFAULT_PORT: u16 = 9092;
 const REPLICAS_MAX: i64 = 5;
 const NAMED_LISTENERS_MAX: usize = 8;
 const LISTENER_NAME_BYTES_MAX: usize = 32;
+const TRANSACTION_TIMEOUTS: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(86_400);
 
 /// The settings of the Kafka port.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -25,6 +29,7 @@ pub struct Settings {
     pub(crate) default_partitions: i64,
     pub(crate) default_replicas: Option<i64>,
     pub(crate) cluster_id: Option<String>,
+    pub(crate) max_transaction_timeout: Duration,
 }
 
 impl Default for Settings {
@@ -37,6 +42,7 @@ impl Default for Settings {
             default_partitions: 1,
             default_replicas: None,
             cluster_id: None,
+            max_transaction_timeout: Duration::from_millis(TRANSACTION_TIMEOUT_MS_MAX as u64),
         }
     }
 }
@@ -144,6 +150,9 @@ impl FrontendBlock for Settings {
         if self.cluster_id.as_ref().is_some_and(|id| !(1..=255).contains(&id.len())) {
             return refuse(".cluster_id must have 1 to 255 bytes");
         }
+        if !TRANSACTION_TIMEOUTS.contains(&self.max_transaction_timeout) {
+            return refuse(".max_transaction_timeout must be from 1s to 24h");
+        }
         if self.named.len() > NAMED_LISTENERS_MAX {
             return refuse(&format!(" has more than {NAMED_LISTENERS_MAX} listeners"));
         }
@@ -184,6 +193,7 @@ impl ReadBlock for Settings {
             "default_partitions" => self.default_partitions = field.integer()?,
             "default_replicas" => self.default_replicas = Some(field.integer()?),
             "cluster_id" => self.cluster_id = Some(field.text()?),
+            "max_transaction_timeout" => self.max_transaction_timeout = field.duration()?,
             _ => self.first.read(field)?,
         }
         Ok(())

@@ -48,6 +48,28 @@ pub(crate) struct Readable {
     pub(crate) position: Position,
 }
 
+/// Whether a client reads the records of open transactions. None reads those of aborted ones.
+#[derive(Clone, Copy, Default, Eq, PartialEq)]
+pub(crate) enum Isolation {
+    #[default]
+    ReadUncommitted,
+    ReadCommitted,
+}
+
+impl Isolation {
+    pub(crate) fn of(level: i8) -> Self {
+        if level == 0 { Self::ReadUncommitted } else { Self::ReadCommitted }
+    }
+
+    /// The last sequence that the client may read.
+    pub(crate) fn last(self, position: &Position) -> Seq {
+        match self {
+            Self::ReadUncommitted => position.last,
+            Self::ReadCommitted => position.stable(),
+        }
+    }
+}
+
 impl Topic {
     pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
         self.partitions.iter().flatten().copied()
@@ -106,6 +128,14 @@ impl Server {
         let born =
             self.jetstream.nodes.meta().read(|meta| meta.partitioned(account, &stream)?.config.topic_born());
         Ok(Topic { name: name.to_owned(), stream, partitions, born })
+    }
+
+    pub(crate) fn group(&self, account: &AccountName, stream: &str, partition: i32) -> Option<GroupId> {
+        let directory = self.jetstream.server.directory();
+        match directory.partitions(account, stream) {
+            Some(all) => *all.groups.get(usize::try_from(partition).ok()?)?,
+            None => directory.group(account, stream).filter(|_| partition == 0),
+        }
     }
 
     pub(crate) fn topics(&self, account: &AccountName) -> Vec<Topic> {
@@ -174,11 +204,7 @@ impl User {
     }
 
     fn group(&self, stream: &str, partition: i32) -> Option<GroupId> {
-        let (directory, account) = (self.server.jetstream.server.directory(), &self.account.name);
-        match directory.partitions(account, stream) {
-            Some(all) => *all.groups.get(usize::try_from(partition).ok()?)?,
-            None => directory.group(account, stream).filter(|_| partition == 0),
-        }
+        self.server.group(&self.account.name, stream, partition)
     }
 
     /// `known_epoch` is the leader epoch in the client's metadata, or negative.

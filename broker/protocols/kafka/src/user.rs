@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_kafka_groups::{Access, group_subject};
+use levee_kafka_groups::{Access, group_subject, transaction_subject};
 use levee_kafka_wire::names::stream_of_topic;
 use levee_protocol::api::{Call, Endpoint, StreamConfig};
 use levee_protocol::ids::NodeId;
+use levee_protocol::transaction;
 use levee_router::ClientInfo;
 use levee_router::local_client::LocalUser;
 use levee_stream_handle::{Options, Streams};
@@ -61,17 +62,36 @@ impl User {
         self.require(Endpoint::ConsumerCreate, &[stream, CONSUMER])
     }
 
+    pub(crate) fn require_transaction(&self, name: &str) -> Result<(), Refusal> {
+        if !(1..=transaction::NAME_BYTES_MAX).contains(&name.len()) {
+            let rule = format_args!("a transactional id has 1 to {} bytes", transaction::NAME_BYTES_MAX);
+            return Err(Refusal::new(Code::InvalidRequest, rule));
+        }
+        if self.may_use_transaction(name) {
+            return Ok(());
+        }
+        Err(Refusal {
+            code: Code::TransactionalIdAuthorizationFailed,
+            ..forbidden(transaction_subject(name).as_bytes())
+        })
+    }
+
     /// Whether the user can do anything with a topic, and so may see its metadata.
     pub(crate) fn may_see(&self, stream: &str, config: &StreamConfig) -> bool {
+        self.require_fetch(stream).is_ok()
+            || self.require(Endpoint::StreamInfo, &[stream]).is_ok()
+            || self.may_produce(config)
+    }
+
+    /// Whether the user may publish to any subject of a stream.
+    fn may_produce(&self, config: &StreamConfig) -> bool {
         let Some(permissions) = &self.client.permissions else { return true };
         let allowed = permissions.grant().publish.allow.iter().map(|filter| filter.as_str());
         let mut produced = config.subjects.iter().map(String::as_str).chain(allowed).map(default_subject);
         let is_captured = |subject: &[u8]| {
             config.subjects.iter().any(|own| levee_protocol::subject::matches(own.as_bytes(), subject))
         };
-        self.require_fetch(stream).is_ok()
-            || self.require(Endpoint::StreamInfo, &[stream]).is_ok()
-            || produced.any(|subject| is_captured(subject.as_bytes()) && self.may_publish(subject.as_bytes()))
+        produced.any(|subject| is_captured(subject.as_bytes()) && self.may_publish(subject.as_bytes()))
     }
 
     /// Sends a management request in the user's name, for the audit advisories. The caller has checked the permission, which
@@ -115,6 +135,17 @@ impl Access for User {
 
     fn may_read_topic(&self, topic: &str) -> bool {
         stream_of_topic(topic).is_none_or(|stream| self.require_fetch(&stream).is_ok())
+    }
+
+    fn may_use_transaction(&self, name: &str) -> bool {
+        self.client.permissions.is_none() || self.may_publish(transaction_subject(name).as_bytes())
+    }
+
+    fn may_write_topic(&self, topic: &str) -> bool {
+        let config = || self.server.config(&self.server.topic(&self.account.name, topic)?);
+        // A topic that is missing or a standby has no subjects, and is refused for that.
+        self.client.permissions.is_none()
+            || config().ok().is_none_or(|config| config.subjects.is_empty() || self.may_produce(&config))
     }
 }
 

@@ -75,6 +75,9 @@ const ACL: [Field; 7] = [
     field("permission_type", I8),
 ];
 
+/// The partitions of a topic.
+const TOPIC: [Field; 2] = [field("name", Text), field("partitions", Array(&I32))];
+
 apis! {
     Produce(ProduceRequest), 3..=12, [
         field("transactional_id", Text),
@@ -233,7 +236,7 @@ apis! {
         ])),
         field("timeout_ms", I32),
     ];
-    InitProducerId(InitProducerIdRequest), 0..=4, [
+    InitProducerId(InitProducerIdRequest), 0..=5, [
         field("transactional_id", Text),
         field("transaction_timeout_ms", I32),
         field("producer_id", I64).since(3),
@@ -247,6 +250,51 @@ apis! {
                 field("partition", I32),
                 field("current_leader_epoch", I32),
                 field("leader_epoch", I32),
+            ])),
+        ])),
+    ];
+    AddPartitionsToTxn(AddPartitionsToTxnRequest), 0..=3, [
+        field("transactional_id", Text),
+        field("producer_id", I64),
+        field("producer_epoch", I16),
+        field("topics", Structs(&TOPIC)),
+    ];
+    AddOffsetsToTxn(AddOffsetsToTxnRequest), 0..=4, [
+        field("transactional_id", Text),
+        field("producer_id", I64),
+        field("producer_epoch", I16),
+        field("group_id", Text),
+    ];
+    EndTxn(EndTxnRequest), 0..=5, [
+        field("transactional_id", Text),
+        field("producer_id", I64),
+        field("producer_epoch", I16),
+        field("committed", BOOL),
+    ];
+    WriteTxnMarkers(WriteTxnMarkersRequest), 1..=1, [
+        field("markers", Structs(&[
+            field("producer_id", I64),
+            field("producer_epoch", I16),
+            field("transaction_result", BOOL),
+            field("topics", Structs(&TOPIC)),
+            field("coordinator_epoch", I32),
+        ])),
+    ];
+    TxnOffsetCommit(TxnOffsetCommitRequest), 0..=5, [
+        field("transactional_id", Text),
+        field("group_id", Text),
+        field("producer_id", I64),
+        field("producer_epoch", I16),
+        field("generation_id", I32).since(3),
+        field("member_id", Text).since(3),
+        field("group_instance_id", Text).since(3),
+        field("topics", Structs(&[
+            field("name", Text),
+            field("partitions", Structs(&[
+                field("partition_index", I32),
+                field("committed_offset", I64),
+                field("committed_leader_epoch", I32).since(2),
+                field("committed_metadata", Text),
             ])),
         ])),
     ];
@@ -310,6 +358,13 @@ apis! {
     DescribeCluster(DescribeClusterRequest), 0..=1, [
         field("include_cluster_authorized_operations", BOOL),
         field("endpoint_type", I8).since(1),
+    ];
+    DescribeProducers(DescribeProducersRequest), 0..=0, [field("topics", Structs(&TOPIC))];
+    DescribeTransactions(DescribeTransactionsRequest), 0..=0, [field("transactional_ids", Array(&Text))];
+    ListTransactions(ListTransactionsRequest), 0..=1, [
+        field("state_filters", Array(&Text)),
+        field("producer_id_filters", Array(&I64)),
+        field("duration_filter", I64).since(1),
     ];
     ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest), 0..=1, [
         field("group_id", Text),

@@ -160,7 +160,7 @@ fn unsupported_versions_keep_their_header_and_differ_from_unknown_keys() {
 
         assert_eq!(decode_body(api_key, version, b""), Err(DecodeError::UnsupportedVersion(header)));
     }
-    assert_eq!(decode_body(ApiKey::EndTxn, 0, b""), Err(DecodeError::UnknownKey(26)));
+    assert_eq!(decode_body(ApiKey::AlterReplicaLogDirs, 1, b""), Err(DecodeError::UnknownKey(34)));
 }
 
 #[test]

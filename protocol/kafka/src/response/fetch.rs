@@ -30,7 +30,9 @@ pub enum TopicKey {
 pub struct Bounds {
     /// The log start offset.
     pub start: i64,
-    /// The high watermark, which is also the last stable offset.
+    /// The last stable offset: where the oldest open transaction begins, or else `end`.
+    pub stable: i64,
+    /// The high watermark.
     pub end: i64,
 }
 
@@ -121,12 +123,13 @@ impl Encoder {
 
     fn partition(&mut self, fetched: &mut Fetched) {
         // With a watermark, librdkafka may report the end of the partition instead of the error.
-        let Bounds { start, end } = fetched.outcome.unwrap_or(Bounds { start: -1, end: -1 });
+        let Bounds { start, stable, end } =
+            fetched.outcome.unwrap_or(Bounds { start: -1, stable: -1, end: -1 });
         let (aborted_transactions, preferred_replica) = (0, -1);
         self.out.put_i32(fetched.partition);
         self.out.put_i16(fetched.outcome.err().map_or(0, |error| error.code()));
         self.out.put_i64(end);
-        self.out.put_i64(end);
+        self.out.put_i64(stable);
         if self.version >= 5 {
             self.out.put_i64(start);
         }
@@ -175,7 +178,8 @@ mod tests {
             let header = Header { api_key: ApiKey::Fetch, version, correlation_id: 7, client_id: "".into() };
             let session = i32::from(version >= 7);
             let topic = if version < TOPIC_IDS_SINCE { TopicKey::Name("t".into()) } else { TopicKey::Id(0) };
-            let (found, error) = (Ok(Bounds { start: 2, end: 9 }), ResponseError::OffsetOutOfRange);
+            let (found, error) =
+                (Ok(Bounds { start: 2, stable: 7, end: 9 }), ResponseError::OffsetOutOfRange);
             let parts = [(found, 3), (found, OWN_BUFFER_BYTES_MIN), (Err(error), 0)];
             let fetched: Vec<_> = (0..)
                 .zip(parts)
@@ -191,7 +195,7 @@ mod tests {
                     .with_partition_index(one.partition)
                     .with_records(Some(one.records.clone().into()));
                 match one.outcome {
-                    Ok(_) => data.with_log_start_offset(2).with_high_watermark(9).with_last_stable_offset(9),
+                    Ok(_) => data.with_log_start_offset(2).with_high_watermark(9).with_last_stable_offset(7),
                     Err(_) => data.with_error_code(error.code()).with_high_watermark(-1),
                 }
             });

@@ -8,6 +8,7 @@ mod log_dirs;
 mod metadata;
 mod offsets;
 pub(crate) mod produce;
+mod producers;
 
 use std::sync::Arc;
 
@@ -48,7 +49,11 @@ pub(crate) fn respond(
         Body::ListOffsets(request) => reply!(offsets::list(&user, version, request).await),
         Body::OffsetForLeaderEpoch(request) => reply!(offsets::for_leader_epoch(&user, request).await),
         Body::DeleteRecords(request) => reply!(offsets::delete_records(&user, request).await),
-        Body::InitProducerId(request) => reply!(produce::init_producer_id(&request)),
+        Body::InitProducerId(request) if request.transactional_id.is_none() => {
+            reply!(produce::init_producer_id())
+        }
+        Body::DescribeProducers(request) => reply!(producers::describe(&user, request)),
+        Body::WriteTxnMarkers(request) => reply!(producers::write_markers(&user, request).await),
         Body::Metadata(request) => reply!(metadata::metadata(&user, version, request).await),
         Body::DescribeCluster(request) => reply!(metadata::describe_cluster(&user, &request).await),
         Body::CreateTopics(request) => reply!(admin::create_topics(&user, request).await),
@@ -76,6 +81,13 @@ pub(crate) fn respond(
         Body::DescribeGroups(request) => group!(Group::DescribeGroups(request)),
         Body::ListGroups(request) => group!(Group::ListGroups(request)),
         Body::DeleteGroups(request) => group!(Group::DeleteGroups(request)),
+        Body::InitProducerId(request) => group!(Group::InitProducerId(request)),
+        Body::AddPartitionsToTxn(request) => group!(Group::AddPartitionsToTxn(request)),
+        Body::AddOffsetsToTxn(request) => group!(Group::AddOffsetsToTxn(request)),
+        Body::TxnOffsetCommit(request) => group!(Group::TxnOffsetCommit(request)),
+        Body::EndTxn(request) => group!(Group::EndTxn(request)),
+        Body::ListTransactions(request) => group!(Group::ListTransactions(request)),
+        Body::DescribeTransactions(request) => group!(Group::DescribeTransactions(request)),
         Body::SaslHandshake(_) => {
             reply!(SaslHandshakeResponse::default().with_error_code(Code::IllegalSaslState.code()))
         }

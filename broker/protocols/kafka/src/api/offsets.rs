@@ -23,7 +23,7 @@ use levee_replica::log::{Log, Position};
 
 use crate::error::{Code, Refusal};
 use crate::topic_config::items;
-use crate::topics::{Readable, end_of_epoch, leader_epoch, offset, seq, stream_name};
+use crate::topics::{Isolation, Readable, end_of_epoch, leader_epoch, offset, seq, stream_name};
 use crate::user::User;
 
 /// The special times of ListOffsets. The first also means the end in DeleteRecords.
@@ -40,11 +40,12 @@ async fn confirmed(log: &Log) -> Result<Position, Refusal> {
 
 pub(super) async fn list(user: &User, version: i16, request: ListOffsetsRequest) -> ListOffsetsResponse {
     let mut response = ListOffsetsResponse::default();
+    let isolation = Isolation::of(request.isolation_level);
     for topic in request.topics {
         let name = &topic.name;
         let partitions = stream::iter(topic.partitions).map(|asked| async move {
             let none = ListOffsetsPartitionResponse::default().with_partition_index(asked.partition_index);
-            match find(user, name, &asked).await {
+            match find(user, name, &asked, isolation).await {
                 Ok(Some((seq, time, epoch))) => none
                     .with_offset(offset(seq))
                     .with_timestamp(time)
@@ -66,15 +67,18 @@ async fn find(
     user: &User,
     topic: &str,
     asked: &ListOffsetsPartition,
+    isolation: Isolation,
 ) -> Result<Option<(Seq, i64, i32)>, Refusal> {
     let Readable { log, position } =
         user.readable(topic, asked.partition_index, asked.current_leader_epoch)?;
     let position = if asked.timestamp == EARLIEST { position } else { confirmed(&log).await? };
     let found = match asked.timestamp {
         EARLIEST => Some((log.start().reported, -1)),
-        LATEST => Some((position.last.next(), -1)),
+        LATEST => Some((isolation.last(&position).next(), -1)),
         time @ (HIGHEST_TIME | 0..) => {
-            log.find_time((time >= 0).then_some(time)).await.map_err(|_| Code::KafkaStorageError)?
+            let found =
+                log.find_time((time >= 0).then_some(time)).await.map_err(|_| Code::KafkaStorageError)?;
+            found.filter(|(seq, _)| *seq <= isolation.last(&position))
         }
         _ => return Err(Code::UnsupportedVersion.into()),
     };

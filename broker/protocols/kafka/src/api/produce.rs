@@ -8,11 +8,10 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt};
 use kafka_protocol::messages::produce_request::PartitionProduceData;
 use kafka_protocol::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
-use kafka_protocol::messages::{
-    InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse, TopicName,
-};
+use kafka_protocol::messages::{InitProducerIdResponse, ProduceRequest, ProduceResponse, TopicName};
 use kafka_protocol::protocol::StrBytes;
 use levee_jetstream::Verdict;
+use levee_kafka_groups::Enlist;
 use levee_kafka_wire::batch::{Batch, RECORD_BYTES_MAX, Record};
 use levee_kafka_wire::message::{self, write_header_block};
 use levee_kafka_wire::request::Header;
@@ -20,6 +19,7 @@ use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::ids::Seq;
 use levee_protocol::subject;
 use levee_protocol::topic::{Compaction, ProducerBatch};
+use levee_protocol::transaction::Ticket;
 use levee_replica::log::{Log, Run};
 use levee_router::closing::CloseReason;
 use levee_router::outbound::TrafficCount;
@@ -28,12 +28,13 @@ use levee_runtime::{clock, tasks};
 
 use crate::connection::{Closed, Reply};
 use crate::error::{Code, Refusal};
+use crate::groups::transactions;
 use crate::topic_config::MESSAGE_BYTES_DEFAULT;
 use crate::topics::{default_subject, offset, stream_name};
 use crate::user::{User, forbidden};
 
-pub(crate) const NO_TRANSACTIONS: &str =
-    "Levee does not support Kafka transactions; use an idempotent producer without transactional.id";
+/// From this version on, a producer does not add its partitions to the transaction itself (KIP-890).
+const ADDS_PARTITIONS_SINCE: i16 = 12;
 /// Of one batch, as messages with their subjects and headers.
 const RUN_BYTES_MAX: usize = 16 << 20;
 /// The decompressed bytes of one request. Its later batches are refused, and the producer sends them again.
@@ -50,7 +51,7 @@ const LAST_BATCHES_MAX: usize = 16_384;
 pub(crate) struct Producer {
     /// By stream and partition, the last batch of an idempotent producer.
     last_batches: HashMap<(String, i32), LastBatch>,
-    /// A batch is being checked, and is not queued in its log yet.
+    /// A batch waits for its check or for the coordinator, and is not queued in its log yet.
     has_deferred: bool,
 }
 
@@ -58,6 +59,14 @@ struct LastBatch {
     batch: ProducerBatch,
     arrived_at: u64,
     is_stored: Arc<AtomicBool>,
+}
+
+/// What the batches of one request share.
+struct RequestState<'a> {
+    transactional_id: Option<&'a str>,
+    version: i16,
+    decompressed: usize,
+    received: TrafficCount,
 }
 
 type Stored = BoxFuture<'static, Result<PartitionProduceResponse, Refusal>>;
@@ -70,37 +79,35 @@ impl Producer {
         header: &Header,
         request: ProduceRequest,
     ) -> (TrafficCount, impl Future<Output = Result<Reply, Closed>> + use<>) {
-        let (mut received, mut decompressed, mut topics) = (TrafficCount::default(), 0, Vec::new());
+        let transactional_id = request.transactional_id.as_ref().map(|name| name.as_str());
+        let mut state = RequestState {
+            transactional_id,
+            version: header.version,
+            decompressed: 0,
+            received: TrafficCount::default(),
+        };
+        let mut topics = Vec::new();
         let checked = match request.acks {
-            _ if request.transactional_id.is_some() => {
-                Err(Refusal::new(Code::TransactionalIdAuthorizationFailed, NO_TRANSACTIONS))
-            }
-            -1..=1 => Ok(()),
+            -1..=1 => transactional_id.map_or(Ok(()), |name| user.require_transaction(name)),
             _ => Err(Code::InvalidRequiredAcks.into()),
         };
         for topic in request.topic_data {
             let partitions = topic.partition_data.into_iter().map(|data| {
-                (
-                    data.index,
-                    checked.clone().and_then(|()| {
-                        self.append(&user, &topic.name, data, &mut decompressed, &mut received)
-                    }),
-                )
+                (data.index, checked.clone().and_then(|()| self.append(&user, &topic.name, data, &mut state)))
             });
             // The name and the header are copied, so that the frame's memory is free for the next one.
             topics.push((TopicName(topic.name.to_string().into()), partitions.collect()));
         }
         let header = (request.acks != 0).then(|| Header { client_id: StrBytes::default(), ..*header });
-        (received, respond(user, header, topics))
+        (state.received, respond(user, header, topics))
     }
 
     fn append(
         &mut self,
-        user: &User,
+        user: &Arc<User>,
         topic: &str,
         PartitionProduceData { index, records, .. }: PartitionProduceData,
-        decompressed: &mut usize,
-        received: &mut TrafficCount,
+        RequestState { transactional_id, version, decompressed, received }: &mut RequestState<'_>,
     ) -> Result<Stored, Refusal> {
         let busy = || Refusal::of_append(&ApiError::too_many_requests());
         let (stream, records) = (stream_name(topic)?, records.unwrap_or_default());
@@ -129,6 +136,26 @@ impl Producer {
         let batch = Batch::decode(records);
         *decompressed += batch.as_ref().map_or(RECORD_BYTES_MAX, Batch::record_bytes);
         let batch = batch.map_err(|error| Refusal::new(error.code(), error))?;
+        let (mut ticket, mut enlist) = (None, None);
+        if let Some(ProducerBatch { id, epoch, .. }) = producer.filter(|_| batch.is_transactional) {
+            let name = transactional_id.ok_or_else(|| {
+                Refusal::new(
+                    Code::TransactionalIdAuthorizationFailed,
+                    "a transactional batch needs a transactional id",
+                )
+            })?;
+            log.check_transactional().map_err(|error| Refusal::of_append(&error))?;
+            // The permission is for the name, so the producer's id alone must not do.
+            ticket = log.open_ticket(id, epoch).filter(|ticket| ticket.name == name);
+            enlist = ticket.is_none().then(|| Enlist {
+                name: name.to_owned(),
+                producer: id,
+                epoch,
+                topic: topic.to_owned(),
+                partition: index,
+                adds: *version >= ADDS_PARTITIONS_SINCE,
+            });
+        }
         let append_time = (config.topic_config("message.timestamp.type") == Some("LogAppendTime"))
             .then(|| user.server.jetstream.server.clock().now().millis());
         let messages = messages(user, config, &batch, append_time)?;
@@ -139,15 +166,16 @@ impl Producer {
         *received += TrafficCount { msgs: count, bytes: bytes as u64 };
         let produced = user.account.metrics.produced.clone();
         let verdict = user.server.jetstream.batch_check.check(&user.account.name, &stream, &messages);
-        self.has_deferred |= verdict.is_some();
-        let run = Run { messages, producer, follows_first, is_published: true, ticket: None };
-        let appended = match verdict {
-            None => log.append(run).left_future(),
-            Some(verdict) => append_after(verdict, log, run).right_future(),
+        let run = Run { messages, producer, follows_first, is_published: true, ticket };
+        let appended = if verdict.is_none() && enlist.is_none() {
+            append(&log, run).left_future()
+        } else {
+            self.has_deferred = true;
+            append_after(Arc::clone(user), verdict, enlist, log, run).right_future()
         };
         let stored = appended.map(move |outcome| {
             drop(reserved);
-            let first = outcome.map_err(|error| Refusal::of_append(&error))?;
+            let first = outcome?;
             if let Some(is_stored) = &is_stored {
                 is_stored.store(true, Ordering::Relaxed);
             }
@@ -185,13 +213,32 @@ impl Producer {
     }
 }
 
-/// Appends a run if it passes its check. A task does that, because the partitions of a request are awaited one by one.
-fn append_after(verdict: Verdict, log: Log, run: Run) -> impl Future<Output = Result<Seq, ApiError>> {
-    let task = tasks::spawn("checked Kafka batch", async move {
-        verdict.await?;
-        log.append(run).await
+fn append(log: &Log, run: Run) -> impl Future<Output = Result<Seq, Refusal>> + use<> {
+    log.append(run).map(|outcome| outcome.map_err(|error| Refusal::of_append(&error)))
+}
+
+/// Appends a run if it passes its check, and the coordinator names its transaction. A task does that, because the partitions of a
+/// request are awaited one by one.
+fn append_after(
+    user: Arc<User>,
+    verdict: Option<Verdict>,
+    enlist: Option<Enlist>,
+    log: Log,
+    mut run: Run,
+) -> impl Future<Output = Result<Seq, Refusal>> {
+    let task = tasks::spawn("deferred Kafka batch", async move {
+        if let Some(verdict) = verdict {
+            verdict.await.map_err(|error| Refusal::of_append(&error))?;
+        }
+        if let Some(request) = enlist {
+            let name = request.name.clone();
+            let id = transactions::enlist(&user.server, &user.account.name, request).await;
+            run.ticket = Some(Ticket { id: id.map_err(Refusal::of_enlistment)?, name });
+        }
+        append(&log, run).await
     });
-    task.map(|outcome| outcome.ok().flatten().unwrap_or_else(|| Err(ApiError::publish_outcome_unknown())))
+    let unknown = || Err(Refusal::of_append(&ApiError::publish_outcome_unknown()));
+    task.map(move |outcome| outcome.ok().flatten().unwrap_or_else(unknown))
 }
 
 /// The records of a batch as messages of a stream.
@@ -294,13 +341,7 @@ async fn respond(
     }
 }
 
-/// Ids are random, so servers and sites need no allocator.
-pub(super) fn init_producer_id(request: &InitProducerIdRequest) -> InitProducerIdResponse {
-    let response = InitProducerIdResponse::default();
-    match request.transactional_id {
-        Some(_) => {
-            response.with_error_code(Code::TransactionalIdAuthorizationFailed.code()).with_producer_epoch(-1)
-        }
-        None => response.with_producer_id(rand::random_range(1..=i64::MAX).into()),
-    }
+/// For a producer without a transactional id. Ids are random, so servers and sites need no allocator.
+pub(super) fn init_producer_id() -> InitProducerIdResponse {
+    InitProducerIdResponse::default().with_producer_id(rand::random_range(1..=i64::MAX).into())
 }

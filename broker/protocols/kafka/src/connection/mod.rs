@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt, OptionFuture};
 use futures::stream::{FuturesOrdered, StreamExt};
-use kafka_protocol::messages::{ApiKey, ApiVersionsResponse, ProduceRequest};
+use kafka_protocol::messages::{ApiKey, ProduceRequest};
 use kafka_protocol::protocol::{Encodable, HeaderVersion};
 use levee_auth::rate_limits::Turn;
 use levee_frontend::client::{Client, Event};
@@ -317,8 +317,7 @@ fn decode(frame: bytes::Bytes) -> Result<Decoded, Closed> {
         }
         Err(error) => return Err(Closed::because(CloseReason::ParseError, error)),
     };
-    let response =
-        ApiVersionsResponse::default().with_error_code(error).with_api_keys(request::api_versions());
+    let response = response::api_versions().with_error_code(error);
     Reply::new(&header, &response).map(|reply| Decoded::Answered(header, reply))
 }
 

@@ -10,13 +10,12 @@ use kafka_protocol::messages::offset_commit_request::{
 use kafka_protocol::protocol::StrBytes;
 use levee_cluster::kinds;
 use levee_cluster::rpc::{Json, Rpc};
-use levee_kafka_groups::Response;
+use levee_kafka_groups::{Request, Response};
 use levee_kafka_wire::report::{GroupRequest, GroupResponse};
 use levee_protocol::ids::AccountName;
-use tokio::sync::{mpsc, oneshot};
 
-use super::coordinator;
 use super::driver::Call;
+use super::{ask, coordinator};
 use crate::error::Code;
 use crate::server::Server;
 
@@ -40,8 +39,9 @@ async fn respond(server: &Arc<Server>, GroupRequest { account, name, reset }: Gr
     let account = AccountName::parse(&account).map_err(|error| error.to_string())?;
     let queue = coordinator(server, &server.account(&account)).ok_or(MOVING)?;
     if let Some((topic, offsets)) = reset {
-        let request = commit(&name, topic, &offsets);
-        let Response::OffsetCommit(response) = ask(&queue, |respond| Call::Commit(request, respond)).await?
+        let request = Request::OffsetCommit(commit(&name, topic, &offsets));
+        let Response::OffsetCommit(response) =
+            ask(&queue, |respond| Call::Checked(request, respond)).await.ok_or(MOVING)?
         else {
             return Err(MOVING.to_owned());
         };
@@ -50,17 +50,7 @@ async fn respond(server: &Arc<Server>, GroupRequest { account, name, reset }: Gr
             return Err(format!("the coordinator has refused the offsets: {code}"));
         }
     }
-    ask(&queue, |respond| Call::Describe(name, respond)).await
-}
-
-async fn ask<T>(
-    queue: &mpsc::Sender<Call>,
-    call: impl FnOnce(oneshot::Sender<T>) -> Call,
-) -> Result<T, String> {
-    let (respond, response) = oneshot::channel();
-    // A coordinator that has ended drops the call.
-    let _ = queue.send(call(respond)).await;
-    response.await.map_err(|_| MOVING.to_owned())
+    ask(&queue, |respond| Call::Describe(name, respond)).await.ok_or_else(|| MOVING.to_owned())
 }
 
 /// The commit of an admin client, which a group with members refuses.

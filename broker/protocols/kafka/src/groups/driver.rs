@@ -6,38 +6,46 @@ use std::time::Duration;
 
 use kafka_protocol::messages::OffsetCommitRequest;
 use kafka_protocol::protocol::Message as _;
-use levee_kafka_groups::{Access, Caller, Coordinator, Effects, Format, Request, Response};
+use levee_kafka_groups::{Access, Caller, Coordinator, Decision, Effects, Format, Request, Response};
 use levee_kafka_wire::report::GroupDetail;
 use levee_kafka_wire::request::Header;
 use levee_protocol::api::{ApiError, code};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::ids::Seq;
+use levee_protocol::ids::{AccountName, Seq};
 use levee_replica::log::Log;
-use levee_runtime::clock;
+use levee_runtime::{clock, tasks};
 use tokio::sync::{mpsc, oneshot};
 
 use super::catalog::Catalog;
-use super::{WAITING_MAX, lag, store};
+use super::{WAITING_MAX, lag, store, transactions};
 use crate::server::{Account, Server};
 use crate::user::User;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
+/// Most transactions end sooner, and are not checked for being orphans.
+const SUSPECT_AGE_MS: i64 = 2000;
 
 /// A request for the coordinator.
 pub(super) enum Call {
     /// From a Kafka client.
     Client { user: Arc<User>, header: Header, request: Request, respond: oneshot::Sender<Response> },
-    /// From the console, which has checked its user's permissions.
-    Commit(OffsetCommitRequest, oneshot::Sender<Response>),
+    /// From the console or a partition's leader, which has checked its user's permissions.
+    Checked(Request, oneshot::Sender<Response>),
     /// From the console, for the group with this id.
     Describe(String, oneshot::Sender<Option<GroupDetail>>),
+    /// All partitions have applied this decision.
+    Delivered(Decision),
 }
 
 impl Call {
     /// Whether it needs the present commits and ends of the partitions.
     fn reads_offsets(&self) -> bool {
         matches!(self, Self::Client { request: Request::OffsetFetch(_), .. } | Self::Describe(..))
+    }
+
+    fn is_transactional(&self) -> bool {
+        matches!(self, Self::Client { request, .. } | Self::Checked(request, _) if request.is_transactional())
     }
 }
 
@@ -53,8 +61,14 @@ impl Access for Unrestricted {
     }
 }
 
-pub(super) async fn run(server: Arc<Server>, account: Arc<Account>, log: Log, calls: mpsc::Receiver<Call>) {
-    if let Err(error) = coordinate(&server, &account, &log, calls).await
+pub(super) async fn run(
+    server: Arc<Server>,
+    account: Arc<Account>,
+    log: Log,
+    calls: mpsc::Receiver<Call>,
+    own: mpsc::WeakSender<Call>,
+) {
+    if let Err(error) = coordinate(&server, &account, &log, calls, &own).await
         && !matches!(
             error.err_code,
             code::NOT_AVAILABLE | code::PUBLISH_OUTCOME_UNKNOWN | code::STREAM_FENCED
@@ -66,10 +80,11 @@ pub(super) async fn run(server: Arc<Server>, account: Arc<Account>, log: Log, ca
 }
 
 async fn coordinate(
-    server: &Server,
+    server: &Arc<Server>,
     account: &Account,
     log: &Log,
     mut queue: mpsc::Receiver<Call>,
+    own: &mpsc::WeakSender<Call>,
 ) -> Result<(), ApiError> {
     let (mut catalog, mut calls) = (Catalog::default(), Vec::new());
     // A jump of the wall clock must not expire sessions.
@@ -77,6 +92,11 @@ async fn coordinate(
     let now_ms = || began_ms + began.elapsed().as_millis() as i64;
     let (mut coordinator, mut last) = load(log, now_ms).await?;
     let (mut lag_due, mut _metrics) = (began, Vec::new());
+    let (helpers, (suspects, lists)) = (tasks::Scope::default(), mpsc::channel(1));
+    helpers.spawn(
+        "orphaned Kafka transactions",
+        transactions::end_orphans(Arc::clone(server), account.name.clone(), lists),
+    );
     while store::is_writable(log) {
         let reads_offsets = calls.iter().any(Call::reads_offsets);
         if reads_offsets && !log.confirm().await {
@@ -92,6 +112,9 @@ async fn coordinate(
         }
         let level = server.jetstream.nodes.meta().read(|meta| meta.level());
         coordinator.set_format(if level < FeatureLevel::V4 { Format::V3 } else { Format::V4 });
+        coordinator
+            .set_transaction_timeout_max(server.settings.load().max_transaction_timeout.as_millis() as i32);
+        let has_transactions = calls.iter().any(Call::is_transactional);
         calls.drain(..).for_each(|call| handle(&mut coordinator, account, &catalog, now_ms(), call));
         coordinator.tick(now_ms(), &catalog);
         let Effects { writes, responses } = coordinator.take_effects();
@@ -99,6 +122,15 @@ async fn coordinate(
             store::commit(log, &writes).await?;
             last.0 += writes.len() as u64;
             account.failure.clear();
+        } else if has_transactions && !log.confirm().await {
+            // From outdated state, it could fence a producer, or take a new transaction for one that is committed or lost.
+            break;
+        }
+        for decision in coordinator.take_decisions() {
+            helpers.spawn(
+                "end of a Kafka transaction",
+                deliver(Arc::clone(server), account.name.clone(), decision, own.clone()),
+            );
         }
         // A client may have disconnected.
         responses.into_iter().for_each(|(respond, response)| drop(respond.send(response)));
@@ -107,16 +139,27 @@ async fn coordinate(
             let groups: Vec<_> = coordinator.summaries().into_iter().map(measure).collect();
             (lag_due, _metrics) = (clock::monotonic() + LAG_INTERVAL, lag::export(&account.name, &groups));
             *account.groups.report.lock() = groups;
+            // The previous list may still be waiting.
+            let _ = suspects.try_send(catalog.open_transactions(now_ms() - SUSPECT_AGE_MS));
         }
         let _ = tokio::time::timeout(TICK_INTERVAL, queue.recv_many(&mut calls, WAITING_MAX)).await;
     }
     Ok(())
 }
 
+async fn deliver(server: Arc<Server>, account: AccountName, decision: Decision, own: mpsc::WeakSender<Call>) {
+    transactions::deliver(&server, &account, &decision).await;
+    if let Some(queue) = own.upgrade() {
+        // The next coordinator delivers it again.
+        let _ = queue.send(Call::Delivered(decision)).await;
+    }
+}
+
 /// A started coordinator, and the last sequence that it knows.
 async fn load<T>(log: &Log, now_ms: impl Fn() -> i64) -> Result<(Coordinator<T>, Seq), ApiError> {
     let mut coordinator = Coordinator::new(rand::random());
     let last = store::load(log, &mut coordinator).await?;
+    coordinator.set_last_loss(log.position().ok_or_else(ApiError::not_available)?.lineage.last_loss());
     coordinator.start(now_ms());
     Ok((coordinator, last))
 }
@@ -138,11 +181,12 @@ fn handle(
             let caller = Caller { version, client_id: &client_id, client_host: &client_host, access: &*user };
             coordinator.handle(now_ms, &caller, request, respond, catalog);
         }
-        Call::Commit(request, respond) => {
+        Call::Checked(request, respond) => {
             let version = OffsetCommitRequest::VERSIONS.max;
             let caller = Caller { version, client_id: "", client_host: "", access: &Unrestricted };
-            coordinator.handle(now_ms, &caller, Request::OffsetCommit(request), respond, catalog);
+            coordinator.handle(now_ms, &caller, request, respond, catalog);
         }
+        Call::Delivered(decision) => coordinator.complete(now_ms, &decision, catalog),
         Call::Describe(id, respond) => {
             let found = coordinator.describe(&id);
             // The console may have stopped waiting.

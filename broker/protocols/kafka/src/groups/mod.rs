@@ -1,10 +1,11 @@
-//! Consumer groups. An account's coordinator runs on the leader of its stream of groups.
+//! Consumer groups and transactions. An account's coordinator runs on the leader of its stream of groups.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `driver` | the task around the coordinator's state machine |
 //! | `store` | the stream of groups |
 //! | `catalog` | the account's topics, as the coordinator sees them |
+//! | `transactions` | what passes between the coordinator and the partitions of a transaction |
 //! | `lag` | how far each group is behind |
 //! | `console` | the requests of the web console |
 
@@ -13,19 +14,22 @@ mod console;
 mod driver;
 mod lag;
 mod store;
+pub(crate) mod transactions;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use kafka_protocol::messages::find_coordinator_response::Coordinator;
 use kafka_protocol::messages::{
-    BrokerId, FindCoordinatorRequest, FindCoordinatorResponse, ListGroupsResponse,
+    BrokerId, FindCoordinatorRequest, FindCoordinatorResponse, ListGroupsResponse, ListTransactionsResponse,
 };
 use kafka_protocol::protocol::StrBytes;
 use levee_kafka_groups::{Access as _, Request, Response};
 use levee_kafka_wire::report;
 use levee_kafka_wire::request::Header;
+use levee_protocol::api::code;
 use levee_protocol::api::site::Role;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::AccountName;
 use levee_protocol::topic::GROUPS_STREAM;
 use levee_runtime::tasks;
@@ -35,7 +39,6 @@ use tokio::sync::{mpsc, oneshot};
 pub(crate) use self::console::serve_console;
 use self::driver::Call;
 pub use self::store::groups_stream;
-use crate::api::produce::NO_TRANSACTIONS;
 use crate::brokers::Broker;
 use crate::connection::{Closed, Reply};
 use crate::error::{Code, Refusal};
@@ -70,17 +73,23 @@ fn coordinator(server: &Arc<Server>, account: &Arc<Account>) -> Option<mpsc::Sen
     if running.as_ref().is_none_or(mpsc::Sender::is_closed) {
         *running = store::open(server, &account.name).map(|log| {
             let (queue, calls) = mpsc::channel(WAITING_MAX);
-            tasks::spawn(
-                "Kafka coordinator",
-                driver::run(Arc::clone(server), Arc::clone(account), log, calls),
-            );
+            let driver = driver::run(Arc::clone(server), Arc::clone(account), log, calls, queue.downgrade());
+            tasks::spawn("Kafka coordinator", driver);
             queue
         });
     }
     running.clone()
 }
 
-/// Starts the coordinators that no client asks for, because sessions expire and lag grows meanwhile. Runs until dropped.
+/// `None` if the coordinator ends first.
+async fn ask<T>(queue: &mpsc::Sender<Call>, call: impl FnOnce(oneshot::Sender<T>) -> Call) -> Option<T> {
+    let (respond, response) = oneshot::channel();
+    // A coordinator that has ended drops the call.
+    let _ = queue.send(call(respond)).await;
+    response.await.ok()
+}
+
+/// Starts the coordinators that no client asks for, because timeouts pass and lag grows meanwhile. Runs until dropped.
 pub(crate) async fn supervise(server: Arc<Server>) {
     let (mut generation, mut accounts) = (0, Vec::<AccountName>::new());
     loop {
@@ -105,21 +114,20 @@ pub(crate) async fn supervise(server: Arc<Server>) {
 
 pub(crate) async fn respond(user: Arc<User>, header: Header, request: Request) -> Result<Reply, Closed> {
     // A client asks every broker for its groups, and would take a list without the coordinator's for complete.
-    let is_list = matches!(request, Request::ListGroups(_));
+    let is_list = matches!(request, Request::ListGroups(_) | Request::ListTransactions(_));
     let refusal = request.refusal(
         header.version,
         if is_list { Code::CoordinatorLoadInProgress } else { Code::NotCoordinator },
     );
     let response = match coordinator(&user.server, &user.account) {
         Some(queue) => {
-            let (respond, response) = oneshot::channel();
-            // A coordinator that has ended drops the call.
-            let _ = queue.send(Call::Client { user, header: header.clone(), request, respond }).await;
-            response.await.unwrap_or(refusal)
+            let header = header.clone();
+            ask(&queue, |respond| Call::Client { user, header, request, respond }).await.unwrap_or(refusal)
         }
-        None if is_list && !store::is_leaderless(&user.server, &user.account.name) => {
-            Response::ListGroups(ListGroupsResponse::default())
-        }
+        None if is_list && !store::is_leaderless(&user.server, &user.account.name) => match request {
+            Request::ListGroups(_) => Response::ListGroups(ListGroupsResponse::default()),
+            _ => Response::ListTransactions(ListTransactionsResponse::default()),
+        },
         None => refusal,
     };
     match &response {
@@ -135,6 +143,14 @@ pub(crate) async fn respond(user: Arc<User>, header: Header, request: Request) -
         Response::DescribeGroups(response) => Reply::new(&header, response),
         Response::ListGroups(response) => Reply::new(&header, response),
         Response::DeleteGroups(response) => Reply::new(&header, response),
+        Response::InitProducerId(response) => Reply::new(&header, response),
+        Response::AddPartitionsToTxn(response) => Reply::new(&header, response),
+        Response::AddOffsetsToTxn(response) => Reply::new(&header, response),
+        Response::TxnOffsetCommit(response) => Reply::new(&header, response),
+        Response::EndTxn(response) => Reply::new(&header, response),
+        Response::ListTransactions(response) => Reply::new(&header, response),
+        Response::DescribeTransactions(response) => Reply::new(&header, response),
+        Response::Enlist(_) | Response::Resolve(_) => unreachable!("no client sends these requests"),
     }
 }
 
@@ -144,17 +160,19 @@ pub(crate) async fn find_coordinator(
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
     let keys = if version < 4 { vec![request.key] } else { request.coordinator_keys };
-    let found = match request.key_type {
-        GROUP if keys.iter().any(|group| user.may_use_group(group)) => {
-            locate(user).await.map_err(|why| Refusal::new(Code::CoordinatorNotAvailable, why))
-        }
-        // Clients fail at once on this code, and retry most others.
-        TRANSACTION => Err(Refusal::new(Code::TransactionalIdAuthorizationFailed, NO_TRANSACTIONS)),
+    let check = |key: &str| match request.key_type {
+        GROUP if user.may_use_group(key) => Ok(()),
+        GROUP => Err(Code::GroupAuthorizationFailed.into()),
+        TRANSACTION => user.require_transaction(key).and_then(|()| require_transactions(&user.server)),
         _ => Err(Code::InvalidRequest.into()),
     };
+    let found = if keys.iter().any(|key| check(key).is_ok()) {
+        locate(user).await.map_err(|why| Refusal::new(Code::CoordinatorNotAvailable, why))
+    } else {
+        Err(Code::CoordinatorNotAvailable.into())
+    };
     let mut coordinators = keys.into_iter().map(|key| {
-        let is_denied = request.key_type == GROUP && !user.may_use_group(&key);
-        let found = if is_denied { Err(Code::GroupAuthorizationFailed.into()) } else { found.clone() };
+        let found = check(&key).and_then(|()| found.clone());
         let (code, message) = Refusal::fields(&found);
         let Broker { id, host, port } =
             found.unwrap_or_else(|_| Broker { id: BrokerId(-1), host: StrBytes::default(), port: -1 });
@@ -178,6 +196,19 @@ pub(crate) async fn find_coordinator(
         .with_node_id(node_id)
         .with_host(host)
         .with_port(port)
+}
+
+fn require_transactions(server: &Server) -> Result<(), Refusal> {
+    let level = server
+        .jetstream
+        .nodes
+        .meta()
+        .read(|meta| meta.require_level("a Kafka transaction", FeatureLevel::V4));
+    level.map_err(|error| match error.err_code {
+        code::NOT_AVAILABLE => Refusal::new(Code::CoordinatorNotAvailable, error.description),
+        // Clients fail at once on this code, and retry most others.
+        _ => Refusal::new(Code::TransactionalIdAuthorizationFailed, error.description),
+    })
 }
 
 async fn locate(user: &User) -> Result<Broker, String> {

@@ -1,4 +1,4 @@
-//! The stream of an account's groups, which keeps one message per group and per committed offset.
+//! The stream of an account's groups, which keeps one message per group, committed offset and transactional id.
 
 use levee_kafka_groups::{Coordinator, Write};
 use levee_protocol::api::site::Role;

@@ -5,6 +5,7 @@ use levee_kafka_wire::message::Message;
 use levee_kafka_wire::response::fetch::{Bounds, TopicKey};
 use levee_protocol::api::site::Role;
 use levee_protocol::ids::Seq;
+use levee_protocol::record::RecordRef;
 use levee_protocol::topic::KeyRule;
 use levee_replica::log::{Log, Page, Position};
 use levee_router::outbound::TrafficCount;
@@ -14,7 +15,7 @@ use uuid::Uuid;
 use super::session::{Asked, Key};
 use super::size;
 use crate::error::{Code, Refusal};
-use crate::topics::{IdLookup, Readable, leader_epoch, offset, seq};
+use crate::topics::{IdLookup, Isolation, Readable, leader_epoch, offset, seq};
 use crate::user::User;
 
 /// One read holds the stream's lock.
@@ -25,6 +26,7 @@ const INLINE_COMPRESSION_BYTES_MAX: usize = 64 << 10;
 pub(super) struct Cursor {
     log: Log,
     position: Position,
+    isolation: Isolation,
     from: Seq,
     next: Seq,
     /// What the partition's limit leaves.
@@ -73,7 +75,7 @@ impl Cursor {
             return Err(if is_certain { Code::OffsetOutOfRange } else { Code::NotLeaderOrFollower }.into());
         }
         let room = size(asked.bytes_max).clamp(1, READ_BYTES_MAX);
-        Ok(Self { log, position, from, next: from, room, records: None })
+        Ok(Self { log, position, isolation: asked.isolation, from, next: from, room, records: None })
     }
 
     pub(super) fn log(&self) -> &Log {
@@ -82,19 +84,23 @@ impl Cursor {
 
     /// Whether it has read all that there is, and has no mere gap to report.
     pub(super) fn may_wait(&self) -> bool {
-        self.next > self.position.last && (self.records.is_some() || self.next == self.from)
+        self.is_at_end() && (self.records.is_some() || self.next == self.from)
+    }
+
+    fn is_at_end(&self) -> bool {
+        self.next > self.isolation.last(&self.position)
     }
 
     pub(super) async fn read(&mut self, user: &User, progress: &mut Progress) -> Result<(), Code> {
         let now = self.log.position().filter(|now| now.role == self.position.role && self.log.is_current());
         self.position = now.ok_or(Code::NotLeaderOrFollower)?;
         let room = self.room.min(progress.bytes_max.saturating_sub(progress.read_bytes));
-        if room == 0 || self.next > self.position.last {
+        if room == 0 || self.is_at_end() {
             return Ok(());
         }
         let (key, before) = (KeyRule::of(&self.log.stream().config), progress.read_bytes);
         let (Position { lineage, last, .. }, records) = (&self.position, &mut self.records);
-        let read = self.log.read(self.next, room, |seq, record| {
+        let visit = |seq: Seq, record: RecordRef<'_>| {
             progress.read_bytes += record.framed_bytes();
             if !user.may_receive(record.subject) {
                 return;
@@ -108,16 +114,21 @@ impl Cursor {
             let message = Message { subject, header, payload, stored_millis: record.timestamp.millis() };
             records.push_message(offset(seq), message, || key.select(subject, header));
             progress.sent += TrafficCount { msgs: 1, bytes: payload.len() as u64 };
-        });
-        let Page { through, last, .. } = read.await.map_err(|_| Code::KafkaStorageError)?;
+        };
+        let read = match self.isolation {
+            Isolation::ReadUncommitted => self.log.read_uncommitted(self.next, room, visit).await,
+            Isolation::ReadCommitted => self.log.read(self.next, room, visit).await,
+        };
+        let Page { through, last, stable } = read.map_err(|_| Code::KafkaStorageError)?;
         (self.next, self.position.last) = (through.next(), last);
+        self.position.first_unstable = (stable < last).then(|| stable.next());
         self.room = self.room.saturating_sub(progress.read_bytes - before);
         Ok(())
     }
 
     pub(super) fn bounds(&self) -> Bounds {
-        let end = self.position.last.next();
-        Bounds { start: offset(self.log.start().reported.min(end)), end: offset(end) }
+        let (stable, end) = (self.position.stable().next(), self.position.last.next());
+        Bounds { start: offset(self.log.start().reported.min(end)), stable: offset(stable), end: offset(end) }
     }
 
     /// The batches, which take the consumer to the first offset that was not read.

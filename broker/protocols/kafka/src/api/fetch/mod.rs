@@ -158,7 +158,7 @@ async fn finish(rows: Vec<Row>, version: i16, session: &mut Session, watches: &m
         };
         let is_news = session.report(&key, outcome.ok()) || !records.is_empty();
         match outcome {
-            Ok(bounds) if bounds.end == asked.offset => watches.mark_idle(&key, asked, bounds),
+            Ok(bounds) if asked.is_at_end(bounds) => watches.mark_idle(&key, asked, bounds),
             _ if records.is_empty() => session.mark_due(key.clone()),
             _ => served.push(key.clone()),
         }

@@ -12,6 +12,7 @@ use uuid::Uuid;
 
 use crate::error::Code;
 use crate::server::Account;
+use crate::topics::Isolation;
 
 /// The epochs of a full fetch. Both end the previous session.
 const WITHOUT_SESSION: i32 = -1;
@@ -31,6 +32,14 @@ pub(super) struct Asked {
     pub(super) offset: i64,
     pub(super) leader_epoch: i32,
     pub(super) bytes_max: i32,
+    pub(super) isolation: Isolation,
+}
+
+impl Asked {
+    /// Whether the client has read all that it may.
+    pub(super) fn is_at_end(self, bounds: Bounds) -> bool {
+        self.offset == if self.isolation == Isolation::ReadCommitted { bounds.stable } else { bounds.end }
+    }
 }
 
 /// The partitions of a fetch. It lasts for only that request, unless it has an id.
@@ -153,6 +162,7 @@ impl Session {
                     offset: asked.fetch_offset,
                     leader_epoch: asked.current_leader_epoch,
                     bytes_max: asked.partition_max_bytes,
+                    isolation: Isolation::of(request.isolation_level),
                 };
                 if !std::mem::replace(&mut partition.is_due, true) {
                     self.due.push_back(key);
