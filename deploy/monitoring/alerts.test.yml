@@ -472,6 +472,7 @@ tests:
       - {series: 'levee_problem{job="levee", instance="n1", kind="account_limit_reached", account="A"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="dead_letters_waiting", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="copies_waiting", account="A", stream="S"}', values: 1x6}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="transaction_blocking", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="partition_missing", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="partitions_differ", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_copies_dropped_total{job="levee", instance="n1"}', values: 0 0 3x4}
@@ -493,6 +494,7 @@ tests:
           - {labels: '{alertname="LeveeAccountLimitReached", job="levee", account="A"}', value: 1}
           - {labels: '{alertname="LeveeDeadLettersWaiting", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeCopiesWaiting", job="levee", account="A", stream="S"}', value: 1}
+          - {labels: '{alertname="LeveeTransactionBlocking", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveePartitionMissing", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveePartitionsDiffer", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeCopiesDropped", job="levee", instance="n1"}', value: 1}

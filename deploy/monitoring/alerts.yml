@@ -353,6 +353,14 @@ groups:
           summary: "The republished copies of stream {{ $labels.stream }} are not being stored."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveecopieswaiting
 
+      - alert: LeveeTransactionBlocking
+        expr: max by (job, account, stream) (levee_problem{kind="transaction_blocking"})
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "An open Kafka transaction holds back the readers of stream {{ $labels.stream }}."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetransactionblocking
+
       - alert: LeveeCopiesDropped
         expr: increase(levee_copies_dropped_total[10m]) > 0
         labels: {severity: critical}

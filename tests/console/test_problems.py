@@ -13,6 +13,7 @@ from pathlib import Path
 import aiohttp
 import harness
 import pytest
+from confluent_kafka import Producer
 from harness import TIMEOUT, basic, event, free_port, nats_cli, until
 from pages import region
 from playwright.async_api import expect
@@ -21,7 +22,7 @@ from sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
 JOBS = {"cluster": 3, "clocks": 3}
-JOBS |= dict.fromkeys(["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh"], 1)
+JOBS |= dict.fromkeys(["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka"], 1)
 
 
 @pytest.fixture(scope="module")
@@ -94,11 +95,12 @@ def test_the_manual_the_rules_and_these_tests_have_the_same_kinds():
     assert set(rows) == set("|".join(ruled).split("|")) == set(re.findall(r'(\w+)=f?"', calls))
 
 
-async def test_problems_are_shown_alike_and_end(scraped, tmp_path, page, sink):
+async def test_problems_are_shown_alike_and_end(scraped, tmp_path, page, sink, clock_ahead):
     """The scenarios run together, because each mostly waits for timeouts and scrapes."""
     async with asyncio.TaskGroup() as scenarios:
         scenarios.create_task(servers_that_fail_or_differ(scraped, tmp_path, page))
-        scenarios.create_task(a_wrong_clock(scraped, tmp_path))
+        scenarios.create_task(a_wrong_clock(scraped, clock_ahead))
+        scenarios.create_task(an_old_transaction(scraped, clock_ahead))
         scenarios.create_task(certificates_backups_limits_and_corruption(scraped, tmp_path))
         scenarios.create_task(an_object_store_that_fails_loses_objects_or_is_shared(scraped, tmp_path))
         scenarios.create_task(a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path))
@@ -156,12 +158,39 @@ async def servers_that_fail_or_differ(scraped, tmp_path, page):
     await watcher.sees_end("stream_degraded", "quorum_at_risk", "tier_settings_differ", "kafka_failing")
 
 
-async def a_wrong_clock(scraped, tmp_path):
+@pytest.fixture
+def clock_ahead(tmp_path):
+    """A launcher that sets a server's clock ten minutes ahead."""
+    library, source = tmp_path / "clock_ahead.so", Path(__file__).with_name("clock_ahead.c")
+    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+    return ["env", f"LD_PRELOAD={library}"]
+
+
+async def an_old_transaction(scraped, clock_ahead):
+    (watcher, node), port = scraped("kafka"), free_port()
+    node.configure([node], levee=f"kafka {{ listen: '127.0.0.1:{port}' }}")
+    await run(node)
+    await node.api.create_stream("orders", "orders.>")
+    settings = {"transactional.id": "billing", "transaction.timeout.ms": 900_000, "log_level": 2}
+    producer = Producer({"bootstrap.servers": f"127.0.0.1:{port}", **settings})
+    await asyncio.to_thread(producer.init_transactions, TIMEOUT)
+    producer.begin_transaction()
+    producer.produce("orders", b"open")
+    assert await asyncio.to_thread(producer.flush, TIMEOUT) == 0
+
+    node.kill()
+    node.launcher = clock_ahead
+    await run(node)
+    await watcher.sees(transaction_blocking="has been open for")
+
+    await asyncio.to_thread(producer.commit_transaction, TIMEOUT)
+    await watcher.sees_end("transaction_blocking")
+
+
+async def a_wrong_clock(scraped, clock_ahead):
     watcher, *nodes = scraped("clocks")
-    library, wrong = tmp_path / "clock_ahead.so", nodes[2]
-    build = ["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("clock_ahead.c")]
-    await asyncio.to_thread(subprocess.run, build, check=True)
-    wrong.launcher = ["env", f"LD_PRELOAD={library}"]
+    wrong = nodes[2]
+    wrong.launcher = clock_ahead
     await run(*nodes)
 
     await watcher.sees(clock_wrong="s ahead of those of most servers")

@@ -21,6 +21,7 @@ pub const STORAGE_LIMIT_REACHED: Kind = error("storage_limit_reached", "LeveeSto
 pub const ACCOUNT_LIMIT_REACHED: Kind = error("account_limit_reached", "LeveeAccountLimitReached");
 pub const DEAD_LETTERS_WAITING: Kind = warning("dead_letters_waiting", "LeveeDeadLettersWaiting");
 pub const COPIES_WAITING: Kind = warning("copies_waiting", "LeveeCopiesWaiting");
+pub const TRANSACTION_BLOCKING: Kind = warning("transaction_blocking", "LeveeTransactionBlocking");
 pub const CORRUPTION: Kind = error("corruption", "LeveeCorruptionUnresolved");
 pub const RESTORE_UNFINISHED: Kind = error("restore_unfinished", "LeveeRestoreUnfinished");
 pub const BACKUP_TOO_OLD: Kind = warning("backup_too_old", "LeveeBackupTooOld");

@@ -7,6 +7,7 @@ use levee_config::levee::Levee;
 use levee_protocol::api::StorageType;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId};
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_raft::{Group, GroupStatus, ReplicaStatus};
 use levee_replica::stream::{LeaderHandle, members};
 use levee_reports::problemz::{Affected, Problem, inferred, kinds};
@@ -23,6 +24,8 @@ const SILENCE_TOLERATED_MIN: Duration = Duration::from_secs(2);
 const SERVER_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// A disk or a limit with less than this share free gets a warning.
 const FREE_PERCENT_MIN: u64 = 10;
+/// Twice the default timeout of Kafka's producers, so that a crashed one is not reported.
+const TRANSACTION_AGE_MAX: Nanos = Nanos::from_secs(120);
 const CATCHING_UP: &str = "is catching up";
 
 /// The problems that this server knows of, in any order. May block on the disk.
@@ -43,6 +46,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
         add_followers(jetstream, config, led.replica.group(), &stream, &mut found);
         found.extend(waiting_dead_letters(&led, &stream));
         found.extend(waiting_copies(jetstream, &led, &stream));
+        found.extend(blocking_transaction(jetstream, &led, &stream));
         tier::add_stream(&jetstream.host, &led, &stream, &mut found);
         sites::add_stream(jetstream, &led, &stream, &mut found);
     }
@@ -217,6 +221,20 @@ fn waiting_copies(jetstream: &JetStream, led: &LeaderHandle, stream: &Affected) 
     let name = jetstream.server.directory().name(destination)?;
     let cause = format!("stream {name} has not confirmed the republished copies from sequence {from} on");
     Some(kinds::COPIES_WAITING.of(stream.clone(), cause))
+}
+
+/// Names the oldest open transaction of a stream, if readers have been waiting for it for long. A standby has its origin's.
+fn blocking_transaction(jetstream: &JetStream, led: &LeaderHandle, stream: &Affected) -> Option<Problem> {
+    let now = jetstream.server.clock().now();
+    let cause = led.replica.read(|machine, _| {
+        let oldest = machine.open_transactions().next().filter(|_| !machine.is_frozen())?;
+        let age = now.since(Timestamp(oldest.opened_at));
+        (age > TRANSACTION_AGE_MAX).then(|| {
+            let (name, first, seconds) = (&oldest.name, oldest.first_seq(), age.to_std().as_secs());
+            format!("transaction {name:?} has been open for {seconds} s, and holds back readers from sequence {first} on")
+        })
+    })?;
+    Some(kinds::TRANSACTION_BLOCKING.of(stream.clone(), cause))
 }
 
 /// The disk and the limits of streams.
