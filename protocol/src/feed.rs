@@ -17,6 +17,7 @@ mod cut;
 mod lineage;
 mod released;
 mod runs;
+mod transactions;
 
 use bytes::Bytes;
 use prost::Message;
@@ -26,6 +27,7 @@ pub use self::cut::{Cut, CutState, Erasures};
 pub use self::lineage::{Lineage, Promotion};
 pub use self::released::Epoch;
 pub use self::runs::Runs;
+pub use self::transactions::{TransactionSummary, TransactionTable};
 use crate::api::schedule::ScheduleMark;
 use crate::api::{ApiError, StreamConfig};
 use crate::archive::consumer::ArchivedConsumer;
@@ -77,7 +79,7 @@ pub struct StandbyPosition {
     /// The highest [`Cut::origin_removed`] that it has been sent.
     #[prost(uint64, tag = "12")]
     pub origin_removed: u64,
-    /// Whether it applies [`Cut::state`] and [`RemovedId::batch`], which needs feature level 4.
+    /// Whether it applies [`Cut::state`], [`Cut::transactions`] and [`RemovedId::batch`], which needs feature level 4.
     #[prost(bool, tag = "13")]
     pub takes_state: bool,
     /// See [`Progress::promotion_seq`].
@@ -128,6 +130,9 @@ pub struct Progress {
     /// Of a standby: the last sequence that a promotion keeps. If absent, `stored_seq`.
     #[prost(uint64, optional, tag = "16")]
     pub promotion_seq: Option<u64>,
+    /// Of a standby: the [`TransactionTable::version`] that a promotion keeps.
+    #[prost(uint64, tag = "17")]
+    pub transactions: u64,
 }
 
 /// One frame of the origin.
@@ -259,6 +264,9 @@ pub struct OriginState {
     /// Its home. The site is empty if the stream has never moved. Feature level 4.
     #[prost(message, optional, tag = "15")]
     pub home: Option<Home>,
+    /// It acknowledges nothing before the site of this standby has it. Feature level 4.
+    #[prost(bool, tag = "16")]
+    pub is_zero_loss: bool,
 }
 
 /// Where and when a stream was created. The consumers that its mirror and sources keep at their origins are named after that,
@@ -278,7 +286,7 @@ impl OriginState {
     #[must_use]
     pub fn new(lineage: Lineage, config: &StreamConfig) -> Self {
         let config = serde_json::to_vec(config).expect("a configuration is plain JSON").into();
-        Self { lineage, config, drained_seq: None, home: None }
+        Self { lineage, config, drained_seq: None, home: None, is_zero_loss: false }
     }
 }
 

@@ -57,6 +57,8 @@ pub enum EdgeKind {
     Mqtt,
     /// It holds the offsets of the Kafka groups that may consume the other.
     Offsets,
+    /// It holds the decisions on the other's Kafka transactions.
+    Transactions,
     /// The other is the first partition of the same stream.
     Partition,
 }
@@ -122,6 +124,14 @@ impl Graph {
             graph.add(one, other, EdgeKind::Mqtt);
         }
         graph
+    }
+
+    /// Records that a stream has taken part in transactions, which its configuration does not show. The graph must have the
+    /// stream of the Kafka groups.
+    pub fn add_transactions(&mut self, stream: &str) {
+        let edge = |kind| Edge { from: stream.to_owned(), to: GROUPS_STREAM.to_owned(), kind };
+        self.edges.remove(&edge(EdgeKind::Offsets));
+        self.edges.insert(edge(EdgeKind::Transactions));
     }
 
     /// All edges within the account and cluster.
@@ -209,7 +219,7 @@ impl Edge {
     pub const fn carries_messages(&self) -> bool {
         match self.kind {
             EdgeKind::Republish | EdgeKind::DeadLetter | EdgeKind::Trigger | EdgeKind::Reader(_) => true,
-            EdgeKind::Mqtt | EdgeKind::Offsets | EdgeKind::Partition => false,
+            EdgeKind::Mqtt | EdgeKind::Offsets | EdgeKind::Transactions | EdgeKind::Partition => false,
         }
     }
 }
@@ -224,6 +234,7 @@ impl fmt::Display for Edge {
             EdgeKind::Reader(_) => write!(out, "{to} copies from {from}"),
             EdgeKind::Mqtt => write!(out, "MQTT needs both {from} and {to}"),
             EdgeKind::Offsets => write!(out, "Kafka groups that consume {from} keep their offsets in {to}"),
+            EdgeKind::Transactions => write!(out, "the Kafka transactions of {from} are decided in {to}"),
             EdgeKind::Partition => write!(out, "{from} and {to} are partitions of one stream"),
         }
     }

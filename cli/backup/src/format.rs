@@ -376,11 +376,6 @@ pub(crate) fn within(runs: &Runs, first: u64, last: u64) -> Runs {
     runs.iter().map(|(from, to)| (from.max(first), to.min(last))).collect()
 }
 
-/// The number of sequences.
-pub(crate) fn count(runs: &Runs) -> u64 {
-    runs.iter().map(|(first, last)| last - first + 1).sum()
-}
-
 pub(crate) fn sequences(runs: &Runs) -> impl Iterator<Item = u64> + '_ {
     runs.iter().flat_map(|(first, last)| first..=last)
 }

@@ -331,7 +331,7 @@ impl Repository {
     pub(crate) async fn set_live(&self, segment: &mut Segment, live: Runs) -> Result<(), Error> {
         let is_large = live.encoded_len() > INLINE_RUNS_BYTES_MAX;
         segment.live_part = if is_large { Some(self.put_shared(&live).await?) } else { None };
-        segment.messages = format::count(&live);
+        segment.messages = live.count();
         segment.live = if is_large { Runs::default() } else { live };
         Ok(())
     }
@@ -343,16 +343,14 @@ impl Repository {
         compute(move || {
             let parsed = data.batches.into_iter().map(|batch| {
                 let block = Block::parse(batch.block).ok().filter(Block::is_timed)?;
-                (u64::from(block.count()) == format::count(&batch.seqs))
-                    .then_some(Batch { seqs: batch.seqs, block })
+                (u64::from(block.count()) == batch.seqs.count()).then_some(Batch { seqs: batch.seqs, block })
             });
             let batches: Vec<Batch> = parsed
                 .collect::<Option<_>>()
                 .ok_or_else(|| Error::damaged(&path, "has a malformed block"))?;
             let is_whole = {
                 let mut stored = batches.iter().flat_map(|batch| format::sequences(&batch.seqs));
-                format::count(&live) == messages
-                    && format::sequences(&live).all(|seq| stored.any(|has| has == seq))
+                live.count() == messages && format::sequences(&live).all(|seq| stored.any(|has| has == seq))
             };
             if is_whole { Ok((batches, live)) } else { Err(Error::damaged(&path, "lacks messages")) }
         })

@@ -1,6 +1,7 @@
 //! What a command may claim about the messages that an unplanned promotion keeps.
 
 use levee_protocol::api::site::{Replication, Role};
+use levee_protocol::topic::GROUPS_STREAM;
 use serde::Serialize;
 
 /// Whether messages that the origin has acknowledged are missing from a standby. The names are those of the JSON output.
@@ -38,6 +39,12 @@ impl AcknowledgedLoss {
         }
     }
 
+    /// Whether a promotion keeps open transactions. The stream decides that by the same rule.
+    #[must_use]
+    pub const fn is_lossless(self) -> bool {
+        matches!(self, Self::None | Self::NoneInZeroLossMode)
+    }
+
     /// For a table. Empty if the lag says all there is to say.
     #[must_use]
     pub const fn label(self) -> &'static str {
@@ -60,4 +67,30 @@ impl AcknowledgedLoss {
              since its last contact with {from}."
         )
     }
+}
+
+/// Which Kafka transactions a promotion in one account can tear, in sentences. Each stream comes with whether it keeps all
+/// acknowledged writes, and is a standby or has just been promoted.
+#[must_use]
+pub fn torn_transactions(streams: &[(Replication, bool)], from: &str) -> Vec<String> {
+    let mut notes = Vec::new();
+    for (stream, _) in streams.iter().filter(|(_, is_lossless)| !is_lossless) {
+        let summary =
+            if stream.role == Role::Origin { &stream.aborted_transactions } else { &stream.transactions };
+        notes.extend(summary.as_ref().map(|summary| format!("{}: {summary}.", stream.stream)));
+    }
+    if !notes.is_empty() {
+        notes.push(format!(
+            "A Kafka transaction that {from} committed after the earliest of these times can be torn: each partition has all of its \
+             records or none, and its offsets may be committed or not."
+        ));
+    } else if streams.iter().any(|(stream, _)| stream.transactions.is_some())
+        && !streams.iter().any(|(stream, is_lossless)| stream.stream == GROUPS_STREAM && *is_lossless)
+    {
+        notes.push(format!(
+            "{GROUPS_STREAM} may lack what {from} decided last. So recent Kafka transactions may lack their offsets, and one whose \
+             commit was not acknowledged can be torn."
+        ));
+    }
+    notes
 }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::site::{Conflict, ConflictKind, Replication};
 use levee_protocol::graph::{self, Edge, EdgeKind, Graph, Node, OutsideEdge, Reading, Trigger};
+use levee_protocol::topic::GROUPS_STREAM;
 
 use crate::SiteView;
 
@@ -60,7 +61,12 @@ impl Topology {
             config,
             dead_letters: state.survey.as_ref().map_or(&[], |survey| &survey.dead_letters),
         });
-        let graph = Graph::new(site, nodes, triggers);
+        let mut graph = Graph::new(site, nodes, triggers);
+        for (name, state) in streams.iter().filter(|_| streams.contains_key(GROUPS_STREAM)) {
+            if state.transactions.is_some() {
+                graph.add_transactions(name);
+            }
+        }
         Self { streams, unknown, graph, site: site.to_owned() }
     }
 

@@ -2,13 +2,14 @@
 //!
 //! This is an emergency, so a stream that can not be promoted stops no other, and nothing waits for the other site.
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use futures::StreamExt as _;
 use levee_failover::copies::is_standby_of;
-use levee_failover::loss::AcknowledgedLoss;
+use levee_failover::loss::{AcknowledgedLoss, torn_transactions};
 use levee_failover::promote::{Included, follows};
 use levee_failover::topology::Rank;
 use levee_protocol::api::call;
@@ -84,11 +85,19 @@ impl Promote {
         let is_zero_loss =
             has(AcknowledgedLoss::NoneInZeroLossMode) && !has(AcknowledgedLoss::PossibleInZeroLossMode);
         let (mut promoted, mut set_aside) = (Vec::new(), Vec::new());
+        let mut by_account: BTreeMap<&str, Vec<(Replication, bool)>> = BTreeMap::new();
         for wave in waves(standbys, |standby| standby.rank) {
             let results = options.for_each("Promoting", wave, async |standby| {
-                (standby.here, promote(&standby, options).await)
+                let outcome = promote(&standby, options).await;
+                (standby, outcome)
             });
-            for (here, (row, result)) in results.await {
+            for (Standby { here, state, loss, .. }, (row, result)) in results.await {
+                let planned = options.dry_run.then(|| (state.clone(), loss.is_lossless()));
+                let done = result.as_ref().map(|Promoted { replication, .. }| {
+                    let fork = replication.lineage.as_ref().and_then(|lineage| lineage.promotions.last());
+                    (replication.clone(), fork.is_some_and(|fork| fork.is_lossless))
+                });
+                by_account.entry(here.account()).or_default().extend(done.or(planned));
                 let late = result.as_ref().and_then(|promoted| promoted.replication.set_aside.clone());
                 set_aside.extend(late.map(|late| set_aside_note(here, row.stream.clone(), *late)));
                 report.streams.push(row);
@@ -96,6 +105,9 @@ impl Promote {
             }
         }
         report.notes.extend(futures::future::join_all(set_aside).await);
+        for (account, streams) in by_account {
+            report.note(account, torn_transactions(&streams, from));
+        }
         let is_zero_loss = is_zero_loss && report.streams.iter().all(|row| row.result != Outcome::Failed);
         report.notes.extend(is_zero_loss.then(|| AcknowledgedLoss::zero_loss_note(from)));
         report.notes.extend(notes(site, &promoted, options));

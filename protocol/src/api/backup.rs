@@ -27,7 +27,7 @@ use crate::api::StreamConfig;
 use crate::api::call::{self, ResponseError};
 use crate::api::schedule::ScheduleMark;
 use crate::api::site::IMPORT_SITE;
-use crate::feed::{ConsumerState, Lineage, RemovedId, Runs, SourcePosition};
+use crate::feed::{ConsumerState, Lineage, RemovedId, Runs, SourcePosition, TransactionSummary};
 use crate::ids::GroupId;
 
 /// Metadata of a standby that a restore is filling: the id of the backup, and how much of it the stream gets. Servers refuse
@@ -120,6 +120,9 @@ pub struct ReadRequest {
     /// For page 0: what the reader has.
     #[prost(message, optional, tag = "4")]
     pub base: Option<Base>,
+    /// Whether the reader stores [`CutHead::uncommitted`]. Otherwise it gets no cut that has such messages.
+    #[prost(bool, tag = "5")]
+    pub takes_uncommitted: bool,
 }
 
 /// The messages of a stream that a reader has from earlier cuts.
@@ -227,6 +230,12 @@ pub struct CutHead {
     /// The id of its last message, or empty. Absent in the backups of earlier releases.
     #[prost(string, optional, tag = "12")]
     pub last_msg_id: Option<String>,
+    /// Its messages that belong to open transactions. A restore leaves them out, unless a later cut has them committed.
+    #[prost(message, optional, tag = "13")]
+    pub uncommitted: Option<Runs>,
+    /// Absent if it has never had a transaction.
+    #[prost(message, optional, tag = "14")]
+    pub transactions: Option<TransactionSummary>,
 }
 
 /// What is left of a [`BaseRange`].

@@ -54,7 +54,7 @@ pub use self::config::{
 };
 use crate::api::StreamConfig;
 use crate::api::stream_config::is_zero;
-use crate::feed::{Home, Lineage};
+use crate::feed::{Home, Lineage, TransactionSummary};
 use crate::graph::Trigger;
 use crate::history::{History, Position};
 use crate::ids::GroupId;
@@ -229,6 +229,12 @@ pub struct Replication {
     /// What the stream's last promotion has set aside.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub set_aside: Option<Box<SetAside>>,
+    /// Its transactions. Absent if it has never had one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub transactions: Option<Box<TransactionSummary>>,
+    /// Those that it had when its present history began, if that may have lost writes and so aborted the open ones.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub aborted_transactions: Option<Box<TransactionSummary>>,
     /// A rejoined standby that still copies its own former messages locally.
     pub seeding: bool,
     /// The stream was restored from an archive. It has a lineage of its own then, but stands in for the archived stream.

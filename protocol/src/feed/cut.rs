@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
-use super::{Removals, Runs, SourcePosition};
+use super::{Removals, Runs, SourcePosition, TransactionTable};
 
 /// One past state of an origin. A standby reaches it by storing the messages up to `seq` and then applying `removals`.
 ///
@@ -27,6 +27,9 @@ pub struct Cut {
     /// How many messages the origin had removed when it sent this. The standby may get any of those as a gap. Feature level 4.
     #[prost(uint64, tag = "12")]
     pub origin_removed: u64,
+    /// Absent if the origin has never had a transaction. Feature level 4.
+    #[prost(message, optional, boxed, tag = "13")]
+    pub transactions: Option<Box<TransactionTable>>,
 }
 
 impl Cut {
@@ -44,6 +47,10 @@ impl Cut {
             acked: union(&self.acked, &next.acked),
             origin_removed: next.origin_removed,
             state: next.state.as_ref().map(|next| self.state.unwrap_or_default().followed_by(next)),
+            transactions: next
+                .transactions
+                .as_ref()
+                .map(|next| next.after(self.transactions.as_deref()).into()),
         }
     }
 }

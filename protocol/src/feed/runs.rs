@@ -21,6 +21,30 @@ impl Runs {
         })
     }
 
+    /// The number of sequences.
+    #[must_use]
+    pub fn count(&self) -> u64 {
+        self.iter().map(|(first, last)| last - first + 1).sum()
+    }
+
+    /// The sequences that are not in `other`.
+    #[must_use]
+    pub fn without(&self, other: &Self) -> Self {
+        let (mut left, mut other) = (Vec::new(), other.iter().peekable());
+        for (mut first, last) in self.iter() {
+            while let Some((from, to)) = other.peek().copied().filter(|(from, _)| *from <= last) {
+                left.extend((first < from).then(|| (first, from - 1)));
+                first = first.max(to + 1);
+                if to > last {
+                    break;
+                }
+                other.next();
+            }
+            left.push((first, last));
+        }
+        left.into_iter().collect()
+    }
+
     /// Whether there is no sequence in the set.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -61,6 +85,14 @@ mod tests {
 
             let expected: BTreeSet<u64> = pairs.iter().flat_map(|(first, last)| *first..=*last).collect();
             prop_assert!(runs.iter().flat_map(|(first, last)| first..=last).eq(expected));
+        }
+
+        #[test]
+        fn without_is_the_difference_of_sets(pairs in prop::array::uniform2(prop::collection::vec((0..60_u64, 0..60_u64), 0..8))) {
+            let set = |runs: &Runs| runs.iter().flat_map(|(first, last)| first..=last).collect::<BTreeSet<u64>>();
+            let [one, other] = pairs.map(Runs::from_iter);
+
+            prop_assert_eq!(set(&one.without(&other)), &set(&one) - &set(&other));
         }
 
         #[test]

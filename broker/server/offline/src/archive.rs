@@ -102,6 +102,11 @@ impl<'a> Output<'a> {
             let reason = "they are in the object store; give the server's configuration with --config";
             report.problems.push(Problem { sequences: Some(tiered), ..Problem::new(reason.to_owned()) });
         }
+        if let count @ 1.. = stream.machine.uncommitted().count() {
+            report
+                .notes
+                .push(format!("it is exported without its messages in open Kafka transactions: {count}"));
+        }
         report.problems.extend(walked.problems);
         report.exported = Some(Exported {
             directory: dir.display().to_string(),
@@ -167,7 +172,8 @@ fn write_archive(
     for consumer in consumers {
         writer.document(&consumer.name, time, &consumer.content);
     }
-    let walked = messages::walk(stream, progress, &mut |seq, record| {
+    let uncommitted: Vec<(u64, u64)> = stream.machine.uncommitted().iter().collect();
+    let walked = messages::walk(stream, &uncommitted, progress, &mut |seq, record| {
         writer.message(record.subject, record.timestamp.0, seq.0, record.header, record.payload);
         if writer.ready() >= WRITE_BYTES {
             file.write_all(&writer.take()).map_err(failed(path))?;

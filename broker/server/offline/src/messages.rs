@@ -40,14 +40,23 @@ pub(super) struct Walked {
     pub(super) problems: Vec<Problem>,
 }
 
-/// Visits the stream's messages, the tiered ones only if it has its tier. Fails only if the visitor does. `progress` receives bytes done and in all.
+/// Visits the stream's messages, the tiered ones only if it has its tier, and none of the ascending runs `left_out`. Fails only
+/// if the visitor does. `progress` receives bytes done and in all.
 pub(super) fn walk(
     stream: &StoredStream<'_>,
+    left_out: &[(u64, u64)],
     progress: &mut dyn FnMut(u64, u64),
     visit: &mut Visitor<'_>,
 ) -> Result<Walked, Error> {
-    let mut walk =
-        Walk { stream, progress, visit, next: 1, follows_problem: false, walked: Walked::default() };
+    let mut walk = Walk {
+        stream,
+        left_out,
+        progress,
+        visit,
+        next: 1,
+        follows_problem: false,
+        walked: Walked::default(),
+    };
     if let Some(tier) = stream.tier {
         walk.read_objects(tier)?;
     }
@@ -60,6 +69,7 @@ pub(super) fn walk(
 
 struct Walk<'a, 'v> {
     stream: &'a StoredStream<'a>,
+    left_out: &'a [(u64, u64)],
     progress: &'a mut dyn FnMut(u64, u64),
     visit: &'a mut Visitor<'v>,
     /// Every message below this sequence was visited or reported.
@@ -162,7 +172,9 @@ impl Walk<'_, '_> {
 
     fn found(&mut self, seq: Seq, record: RecordRef<'_>) -> Result<(), Error> {
         self.next = seq.0 + 1;
-        if self.stream.has_state && !self.stream.machine.is_live(seq) {
+        let run = self.left_out.get(self.left_out.partition_point(|(_, last)| *last < seq.0));
+        let is_left_out = run.is_some_and(|(first, _)| *first <= seq.0);
+        if is_left_out || (self.stream.has_state && !self.stream.machine.is_live(seq)) {
             return Ok(());
         }
         self.follows_problem = false;

@@ -97,6 +97,7 @@ impl Capture<'_> {
             cut: u64::from_le_bytes(random()),
             page: 0,
             base: base_of(&self.state.index, group),
+            takes_uncommitted: true,
         };
         let mut cut = Cut { api: self.api, stream: self.stream, request };
         let mut page = cut.next_page().await?;
@@ -238,7 +239,7 @@ async fn shrink(
         let Ok(at) = shrunk.binary_search_by_key(&index, |range| range.index as usize) else { continue };
         for segment in segments {
             let live = format::within(&shrunk[at].live, segment.first, segment.last);
-            if format::count(&live) < segment.messages {
+            if live.count() < segment.messages {
                 changes.push(repository.set_live(segment, live));
             }
         }
@@ -257,7 +258,7 @@ async fn upload(repository: &Repository, data: SegmentData) -> Result<Option<Seg
         batches.iter().try_fold(i64::MIN, |newest, one| Some(newest.max(newest_of(one)?)))
     });
     let newest = newest.await.ok_or_else(|| Error::malformed("a block of the cut is damaged"))?;
-    let (stored, data) = (format::count(&live), repository.put(data).await?);
+    let (stored, data) = (live.count(), repository.put(data).await?);
     let mut segment = Segment { data, first, last, stored, newest, ..Segment::default() };
     repository.set_live(&mut segment, live).await?;
     Ok(Some(segment))
@@ -266,7 +267,7 @@ async fn upload(repository: &Repository, data: SegmentData) -> Result<Option<Seg
 /// The latest time of these messages. `None` if they could not be restored.
 fn newest_of(messages: &Messages) -> Option<i64> {
     let block = Block::parse(messages.block.clone()).ok()?;
-    let is_whole = block.is_timed() && u64::from(block.count()) == format::count(&messages.seqs);
+    let is_whole = block.is_timed() && u64::from(block.count()) == messages.seqs.count();
     (0..block.count()).filter(|_| is_whole).map(|position| block.record(position).timestamp.0).max()
 }
 

@@ -101,7 +101,7 @@ impl<'a> Import<'a> {
         let download = downloads.buffered(CONCURRENT_DOWNLOADS).map(Ok).forward(sender);
         let import = async move {
             while let Some((piece, (batches, live))) = segments.next().await.transpose()? {
-                let live = format::within(&live, piece.from, piece.to);
+                let live = piece.among(&live);
                 let mut wanted = format::sequences(&live).peekable();
                 for batch in &batches {
                     for (seq, position) in format::sequences(&batch.seqs).zip(0..) {

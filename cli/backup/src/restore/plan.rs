@@ -489,12 +489,32 @@ impl Planner<'_> {
                 note(format!("zero-loss mode is off until you set it again for site {site}"));
             }
         }
+        notices.extend(transaction_notices(&plan, request.options.until.is_some()));
         // What was said of a mirror holds only if it is restored.
         plan.notices.retain(|(name, _)| !plan.settled.contains_key(name));
         plan.notices.extend(notices);
         plan.settled.extend(request.unreadable.into_iter().map(|(name, why)| (name, Err(why))));
         plan
     }
+}
+
+/// Which Kafka transactions the restore can tear.
+fn transaction_notices(plan: &Plan, is_point_in_time: bool) -> Vec<(String, String)> {
+    let summaries =
+        plan.steps.iter().filter_map(|(name, step)| Some((name, step.saved.cut.head.transactions.as_ref()?)));
+    let mut notices: Vec<_> = summaries.map(|(name, summary)| (name.clone(), summary.to_string())).collect();
+    if notices.is_empty() {
+        return notices;
+    }
+    if is_point_in_time {
+        let text = "a Kafka transaction that was open at that time is torn: its earlier records are restored if a backup shows its \
+                    commit. The groups' offsets may be of another moment";
+        return vec![(String::new(), text.to_owned())];
+    }
+    let text = "its streams were saved one after another, so a Kafka transaction that was committed meanwhile may be in only some of \
+                its partitions, with or without its offsets";
+    notices.push((String::new(), text.to_owned()));
+    notices
 }
 
 /// Whether the cluster has the stream with partitions and the backup without, or the reverse.

@@ -5,7 +5,7 @@
 //! repeat the purge or the overwrite that the operator wants to undo.
 
 use levee_protocol::api::backup::RESTORING_KEY;
-use levee_protocol::feed::Lineage;
+use levee_protocol::feed::{Lineage, Runs};
 use levee_protocol::time::Timestamp;
 use levee_protocol::topic::split_partition_name;
 use tokio::sync::OnceCell;
@@ -142,11 +142,12 @@ impl Point {
             last,
             replacing,
         };
-        let mut saved = combine(&cuts[state], &cuts[state..], &lineage, &backups)?;
+        let uncommitted = uncommitted(repository, &cuts, &lineage).await?;
+        let mut saved = combine(&cuts[state], &cuts[state..], (&lineage, &uncommitted), &backups)?;
         saved.count(repository).await?;
         // The base is pruned, or the stream went back beyond all backups. Each has only a part of the messages then.
         for start in 0..state {
-            let mut other = combine(&cuts[state], &cuts[start..], &lineage, &backups)?;
+            let mut other = combine(&cuts[state], &cuts[start..], (&lineage, &uncommitted), &backups)?;
             other.count(repository).await?;
             if other.messages > saved.messages {
                 saved = other;
@@ -217,17 +218,50 @@ impl Cut {
     }
 }
 
+/// The messages that belong to an open transaction in one of the cuts, and that no other has as committed.
+async fn uncommitted(repository: &Repository, cuts: &[Cut], lineage: &Lineage) -> Result<Runs, Error> {
+    let shared = |index: &StreamIndex, runs: &Runs| {
+        format::within(runs, 0, histories::shared_seq(&index.head, lineage))
+    };
+    let in_each: Vec<Runs> = cuts
+        .iter()
+        .map(|Cut { index, .. }| {
+            index.head.uncommitted.as_ref().map(|open| shared(index, open)).unwrap_or_default()
+        })
+        .collect();
+    let mut uncommitted: Runs = in_each.iter().flat_map(Runs::iter).collect();
+    for (Cut { index, .. }, open) in cuts.iter().zip(&in_each) {
+        for segment in &index.segments {
+            if !format::within(&uncommitted, segment.first, segment.last).is_empty() {
+                let committed = shared(index, &repository.live(segment).await?).without(open);
+                uncommitted = uncommitted.without(&committed);
+            }
+        }
+    }
+    Ok(uncommitted)
+}
+
 /// A stream with this lineage. Each of `cuts` adds the messages of its history that lie behind those of the one before.
-fn combine(state: &Cut, cuts: &[Cut], lineage: &Lineage, backups: &Backups) -> Result<Saved, Error> {
+fn combine(
+    state: &Cut,
+    cuts: &[Cut],
+    (lineage, uncommitted): (&Lineage, &Runs),
+    backups: &Backups,
+) -> Result<Saved, Error> {
     let (mut pieces, mut last_seq) = (Vec::new(), 0);
     for Cut { index, .. } in cuts {
         let (from, to) = (last_seq + 1, histories::shared_seq(&index.head, lineage));
         let added = index.segments.iter().filter(|segment| segment.first.max(from) <= segment.last.min(to));
-        pieces.extend(added.map(|segment| Piece { segment: segment.clone(), from, to }));
+        pieces.extend(added.map(|segment| {
+            let uncommitted = format::within(uncommitted, segment.first, segment.last);
+            Piece { segment: segment.clone(), from, to, uncommitted }
+        }));
         last_seq = to.max(last_seq);
     }
     let mut cut = StreamIndex { segments: Vec::new(), ..state.index.clone() };
     cut.head.lineage = lineage.clone();
+    // The messages end with the last cut.
+    cut.head.transactions = cuts.iter().rev().find_map(|cut| cut.index.head.transactions.clone());
     let mut config = cut.config()?;
     // A standby's configuration has its origin's name.
     config.name.clone_from(&state.name);

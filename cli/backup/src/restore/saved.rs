@@ -69,12 +69,14 @@ pub(super) struct Backups {
     pub(super) replacing: Option<usize>,
 }
 
-/// The live messages of a segment within a range of sequences.
+/// The live and committed messages of a segment within a range of sequences.
 #[derive(Clone)]
 pub(super) struct Piece {
     pub(super) segment: Segment,
     pub(super) from: u64,
     pub(super) to: u64,
+    /// Those that no backup shows as committed.
+    pub(super) uncommitted: Runs,
 }
 
 impl Saved {
@@ -147,7 +149,7 @@ impl Saved {
     pub(super) fn restrict(&mut self, first: u64, last: u64) {
         self.trim(first, last);
         self.live = format::within(&self.live, first, last);
-        self.messages = format::count(&self.live);
+        self.messages = self.live.count();
         self.expired = self.expired.min(self.messages);
     }
 
@@ -197,9 +199,7 @@ impl Saved {
         let inspected = async {
             let mut live = Vec::new();
             for piece in self.pieces.iter().filter(|_| is_aligned) {
-                live.extend(
-                    format::within(&repository.live(&piece.segment).await?, piece.from, piece.to).iter(),
-                );
+                live.extend(piece.among(&repository.live(&piece.segment).await?).iter());
             }
             self.live = live.into_iter().collect();
             if self.is_selected {
@@ -245,7 +245,7 @@ impl Saved {
                 continue;
             }
             let (batches, live) = repository.segment(&piece.segment).await?;
-            let live = format::within(&live, piece.from, piece.to);
+            let live = piece.among(&live);
             let mut wanted = format::sequences(&live).peekable();
             for batch in &batches {
                 for (seq, at) in format::sequences(&batch.seqs).zip(0..) {
@@ -262,11 +262,16 @@ impl Saved {
 }
 
 impl Piece {
+    /// Its sequences, given the live ones of its segment.
+    pub(super) fn among(&self, live: &Runs) -> Runs {
+        format::within(live, self.from, self.to).without(&self.uncommitted)
+    }
+
     async fn count(&self, repository: &Repository) -> Result<u64, Error> {
-        let Self { segment, from, to } = self;
-        if *from <= segment.first && segment.last <= *to {
+        let Self { segment, from, to, uncommitted } = self;
+        if *from <= segment.first && segment.last <= *to && uncommitted.is_empty() {
             return Ok(segment.messages);
         }
-        Ok(format::count(&format::within(&repository.live(segment).await?, *from, *to)))
+        Ok(self.among(&repository.live(segment).await?).count())
     }
 }

@@ -97,14 +97,21 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     Ok(cx.request.endpoint.success(&info))
 }
 
-/// The groups of those streams that take transactions now, and would not with `config`.
+/// The groups of those streams that take transactions now, and would not with `config`. A standby that becomes an ordinary
+/// mirror would never learn how its open ones end.
 fn losing_transactions<'a>(
     streams: impl Iterator<Item = &'a StreamAssignment>,
     config: &StreamConfig,
 ) -> Vec<GroupId> {
     let refuses = transaction::check(config).is_err();
+    let becomes_mirror = config.mirror.is_some() && config.standby_of().is_none();
     let takes = |old: &StreamConfig| old.standby_of().is_none() && transaction::check(old).is_ok();
-    streams.filter(|stream| refuses && takes(&stream.config)).map(|stream| stream.group).collect()
+    streams
+        .filter(|stream| {
+            (refuses && takes(&stream.config)) || (becomes_mirror && stream.config.standby_of().is_some())
+        })
+        .map(|stream| stream.group)
+        .collect()
 }
 
 /// The offline nodes that the stream needs for its added replicas.

@@ -65,18 +65,24 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
     // The cut must have everything that was acknowledged before the backup began.
     replica.group().read_barrier().await.map_err(|_| ApiError::not_available())?;
     let (stream, base) = (Arc::clone(&replica), request.base.clone());
+    let takes_uncommitted = request.takes_uncommitted;
     let begun = tasks::offload(move || {
         stream.read(|machine, view| {
             // A new stream has a leader a moment before it has a configuration.
-            machine.config()?;
+            machine.config().ok_or_else(ApiError::not_available)?;
+            if !takes_uncommitted && !machine.uncommitted().is_empty() {
+                return Err(ApiError::backup_cut_ended(
+                    "the stream has open Kafka transactions, which need a later release of `levee backup`",
+                ));
+            }
             let (cut, state) = (machine.backup_cut(base.as_ref(), view), machine.state());
             let unread = StreamState { first_seq: state.first_seq.max(cut.from), ..state };
             let cursor = ArchiveCursor::begin(&stream, &unread);
             cursor.follow_manifest(machine);
-            Some((cut.pages, cursor))
+            Ok((cut.pages, cursor))
         })
     });
-    let (head, cursor) = begun.await.ok().flatten().ok_or_else(ApiError::not_available)?;
+    let (head, cursor) = begun.await.map_err(|_| ApiError::not_available())??;
     let (sender, receiver) = mpsc::channel(PAGES_AHEAD);
     let (cuts, key, id) = (transfers.cuts.clone(), (replica.group_id(), request.reader.clone()), request.cut);
     cuts.0.lock().insert(key.clone(), OpenCut { id, next_page: 0, pages: Arc::new(receiver.into()) });

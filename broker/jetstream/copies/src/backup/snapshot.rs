@@ -13,7 +13,8 @@ use levee_meta::advisory::publish_one;
 use levee_protocol::api::advisory::{self, Advisory};
 use levee_protocol::api::{ApiError, SnapshotRequest, StreamConfig, StreamState};
 use levee_protocol::archive::{self, Writer, consumer::ArchivedConsumer};
-use levee_protocol::ids::AccountName;
+use levee_protocol::ids::{AccountName, Seq};
+use levee_protocol::record::RecordRef;
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_replica::stream::tier_reads::FetchFailed;
 use levee_replica::stream::{ArchiveReader, Replica, StreamHost};
@@ -21,7 +22,7 @@ use levee_router::{MessageRef, RouteBatch, Router};
 use levee_runtime::{clock, tasks};
 use levee_tier::Fetch;
 
-use crate::backup::cursor::ArchiveCursor;
+use crate::backup::cursor::{ArchiveCursor, MessageSink};
 use crate::backup::permits::{TransferPermit, WaitBudget};
 use crate::backup::{Backups, ENTRY_BYTES_MAX, TransferRegistration};
 
@@ -41,6 +42,8 @@ pub struct Snapshot {
     /// Its state.
     pub state: StreamState,
     consumers: Vec<(String, ArchivedConsumer)>,
+    /// The runs of messages that belong to open transactions. The format cannot mark them, so they become gaps.
+    uncommitted: Arc<[(u64, u64)]>,
     cursor: Arc<ArchiveCursor>,
     created: i64,
     /// The transfer permit.
@@ -72,8 +75,9 @@ impl Snapshot {
     /// Captures the stream's state and consumers. Fails if this node is at its snapshot limit.
     pub fn begin(backups: &Backups, replica: &Replica, request: &SnapshotRequest) -> Result<Self, ApiError> {
         let place = backups.transfers.acquire_snapshot_permit(&replica.assignment().account)?;
-        Ok(replica.read(|machine, _| {
-            let mut state = machine.state();
+        Ok(replica.read(|machine, view| {
+            let uncommitted = machine.uncommitted();
+            let mut state = machine.state_without(&uncommitted, view);
             let consumers: Vec<(String, ArchivedConsumer)> = machine
                 .consumers()
                 .filter(|(_, ledger)| !request.no_consumers && !ledger.config().direct)
@@ -90,6 +94,7 @@ impl Snapshot {
                 config: machine.config().cloned().unwrap_or_default(),
                 cursor,
                 state,
+                uncommitted: uncommitted.iter().collect(),
                 consumers,
                 created: backups.host.server.clock().now().0,
                 _permit: place,
@@ -119,6 +124,21 @@ impl Snapshot {
             writer.document(&format!("{}{name}", archive::CONSUMERS), self.created, &document);
         }
         Ok(writer)
+    }
+}
+
+/// Writes the messages that are in none of these ascending runs.
+struct Committed<'a> {
+    writer: &'a mut Writer,
+    uncommitted: &'a [(u64, u64)],
+}
+
+impl MessageSink for Committed<'_> {
+    fn add(&mut self, seq: Seq, record: RecordRef<'_>) {
+        let next = self.uncommitted.partition_point(|(_, last)| *last < seq.0);
+        if self.uncommitted.get(next).is_none_or(|(first, _)| seq.0 < *first) {
+            self.writer.add(seq, record);
+        }
     }
 }
 
@@ -212,8 +232,10 @@ impl Sending {
             let _fetch =
                 snapshot.fetch(replica).await.map_err(|error| SnapshotAborted::Failed(error.to_string()))?;
             let (replica, reading) = (Arc::clone(replica), Arc::clone(&snapshot.cursor));
+            let uncommitted = Arc::clone(&snapshot.uncommitted);
             let read = tasks::offload(move || {
-                let more = reading.slice(&replica, &mut writer);
+                let more = reading
+                    .slice(&replica, &mut Committed { writer: &mut writer, uncommitted: &uncommitted });
                 (writer, more)
             });
             let (read, more) = read.await.map_err(|error| SnapshotAborted::Failed(error.to_string()))?;

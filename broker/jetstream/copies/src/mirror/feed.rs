@@ -187,7 +187,8 @@ impl Feed {
     pub(crate) async fn confirm(&mut self, stored_seq: u64, seqs: StandbySeqs) {
         let progress = self.reader.progress(self.window_bytes(), stored_seq, String::new());
         let (confirmed_seq, promotion_seq) = (Some(seqs.confirmed), Some(seqs.kept));
-        self.send(Progress { confirmed_seq, promotion_seq, ..progress }.encode_to_vec()).await;
+        let transactions = seqs.transactions;
+        self.send(Progress { confirmed_seq, promotion_seq, transactions, ..progress }.encode_to_vec()).await;
     }
 
     async fn send(&mut self, frame: Vec<u8>) {

@@ -120,8 +120,12 @@ impl Follower {
             store(host, replica, update).await?;
             self.puller.lock().on_stored();
             let (stored, seqs, has_new_level) = replica.read(|machine, _| {
-                let kept = machine.promotion_point();
-                let seqs = standby::confirmed_seq(machine).map(|confirmed| StandbySeqs { kept, confirmed });
+                let (kept, transactions) = (machine.promotion_point(), machine.confirmed_transactions());
+                let seqs = standby::confirmed_seq(machine).map(|confirmed| StandbySeqs {
+                    kept,
+                    confirmed,
+                    transactions,
+                });
                 (machine.last_seq().0, seqs, machine.level() != level)
             });
             feed.confirm(stored, seqs.ok_or(None)?).await;

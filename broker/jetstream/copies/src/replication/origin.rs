@@ -267,7 +267,7 @@ async fn confirm(
     loop {
         let [kept, confirmed] =
             [report.promotion_seq, report.confirmed_seq].map(|seq| seq.unwrap_or(report.stored_seq));
-        feed.confirm(StandbySeqs { kept, confirmed });
+        feed.confirm(StandbySeqs { kept, confirmed, transactions: report.transactions });
         ingest.on_confirmed();
         if progress.changed().await.is_err() {
             return Ended::Closed;

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use levee_protocol::api::schedule::ScheduleMark;
+use levee_protocol::api::site::Role;
 use levee_protocol::api::{ApiError, StreamSource};
 use levee_protocol::feed::{Changes, ConsumerNames, OriginState, SourcePosition, StandbyPosition, Update};
 use levee_protocol::history::History;
@@ -139,6 +140,8 @@ impl ChangeTracker {
             changes.origin = Some(OriginState {
                 drained_seq,
                 home: machine.home_for_standby(),
+                // A standby passes its origin's configuration on, but delays no acknowledgement.
+                is_zero_loss: machine.role() != Role::Standby && config.sync_site() == Some(&self.site),
                 ..OriginState::new(machine.lineage(), config)
             });
             // For a standby that does not get them with each cut. Only now do they match the messages that it has.

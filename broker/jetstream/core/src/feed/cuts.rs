@@ -7,8 +7,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use levee_protocol::api::ApiError;
 use levee_protocol::api::site::Role;
-use levee_protocol::feed::{Changes, Cut, CutState, Removals, Runs, StandbyPosition, Update};
+use levee_protocol::feed::{
+    Changes, Cut, CutState, Removals, Runs, StandbyPosition, TransactionTable, Update,
+};
 
 use super::removals::RemovalTracker;
 use super::retained::{CopyBudget, Retained};
@@ -25,6 +28,8 @@ pub(super) struct Cuts {
     removed: u64,
     /// `None` if the cuts have no state.
     state: Option<SentState>,
+    /// `None` if the standby does not take them.
+    transactions: Option<SentTransactions>,
     pub(super) budget: Arc<CopyBudget>,
 }
 
@@ -50,6 +55,36 @@ impl SentState {
             carried.last_msg_id.clone_into(&mut self.last_msg_id);
         }
         CutState { sources, last_msg_id: self.last_msg_id.clone() }
+    }
+}
+
+/// The origin's open transactions at the last cut that it has picked.
+#[derive(Debug, Default)]
+struct SentTransactions {
+    /// The last sequence of that cut.
+    through: u64,
+    /// Without any ranges, since the standby has them.
+    table: Option<TransactionTable>,
+}
+
+impl SentTransactions {
+    fn are_current(&self, machine: &StreamMachine) -> bool {
+        let Some(table) = &self.table else { return machine.transactions_version() == 0 };
+        // The version counts neither further records, nor the end of a long abort.
+        let is_unchanged = || {
+            self.through == machine.last_seq().0 && table.open.len() == machine.open_transactions().count()
+        };
+        table.version == machine.transactions_version() && (table.open.is_empty() || is_unchanged())
+    }
+
+    /// Picks a new cut, and returns its table if that may differ from the last one.
+    fn pick(&mut self, machine: &StreamMachine) -> Option<TransactionTable> {
+        if self.are_current(machine) {
+            return None;
+        }
+        let since = std::mem::replace(&mut self.through, machine.last_seq().0);
+        self.table = machine.transaction_table(self.through);
+        machine.transaction_table(since)
     }
 }
 
@@ -85,8 +120,24 @@ impl Cuts {
             removed: 0,
             // A standby that is between cuts itself has no state that matches its messages.
             state: (position.takes_state && machine.role() != Role::Standby).then(SentState::default),
+            transactions: position.takes_state.then(SentTransactions::default),
             budget: Arc::default(),
         }
+    }
+
+    /// Whether the feed can go on now. A standby between two cuts does not know which of its records are committed, so its
+    /// own standbys wait until it is at one.
+    pub(super) fn may_advance(&mut self, machine: &StreamMachine) -> Result<bool, ApiError> {
+        if self.transactions.is_none() && machine.transactions_version() > 0 {
+            return Err(ApiError::replication_refused(
+                "the origin has Kafka transactions, for which the standby's site needs feature level 4",
+            ));
+        }
+        Ok(machine.transactions_known_through().is_none() || self.ahead().is_some())
+    }
+
+    fn lacks_transactions(&self, machine: &StreamMachine) -> bool {
+        self.transactions.as_ref().is_some_and(|sent| !sent.are_current(machine))
     }
 
     /// Whether the cuts carry the positions in the sources.
@@ -113,6 +164,7 @@ impl Cuts {
     pub(super) fn is_complete(&self, machine: &StreamMachine) -> bool {
         matches!((&self.target, &self.mode), (Target::Reached, Mode::Deferred { .. } | Mode::Held(None)))
             && !(self.removals.has_acked(machine) || self.removals.has_removed(machine))
+            && !self.lacks_transactions(machine)
     }
 
     /// Whether removals are waiting that did not fit into the last update.
@@ -134,7 +186,8 @@ impl Cuts {
         let (ahead, is_reached) = (self.ahead(), self.is_reached());
         let mut seq = ahead.as_ref().map_or_else(|| machine.last_seq().0, |(_, last)| *last);
         // An expired message stays on the standby until its delete marker follows, or a promotion writes that marker.
-        let is_due = is_due && !machine.has_pending_markers();
+        // The end of a transaction is due at once, because zero-loss mode waits for it.
+        let is_due = (is_due && !machine.has_pending_markers()) || self.lacks_transactions(machine);
         match &mut self.mode {
             Mode::Deferred { .. } if is_reached && through < from && !is_due => return,
             Mode::Deferred { erasures } => {
@@ -155,10 +208,15 @@ impl Cuts {
                 let origin_removed = machine.removed();
                 let continues = ahead.is_some() && !(has_gaps && origin_removed > self.removed);
                 let state = self.state.as_mut().map(|sent| sent.next(machine, ahead.is_none()));
-                let has_moved = state.as_ref().is_some_and(|state| !state.sources.is_empty());
+                let sent = self.transactions.as_mut().filter(|_| ahead.is_none());
+                let changed = sent.and_then(|sent| sent.pick(machine));
+                let has_moved =
+                    changed.is_some() || state.as_ref().is_some_and(|state| !state.sources.is_empty());
                 if has_moved || !((continues || is_plain) && removals.is_none() && acked.is_empty()) {
                     let removals = removals.unwrap_or_default();
-                    update.cut = Some(Cut { seq, removals, acked, origin_removed, state });
+                    let transactions =
+                        changed.or_else(|| self.transactions.as_ref()?.table.clone()).map(Box::new);
+                    update.cut = Some(Cut { seq, removals, acked, origin_removed, state, transactions });
                     self.removed = origin_removed;
                 }
             }

@@ -119,6 +119,11 @@ impl FeedSender {
         if !self.has_credit() {
             return Ok(Next::Wait(HEARTBEAT));
         }
+        if let Some((tracker, _)) = &mut self.standby
+            && !tracker.cuts.may_advance(machine)?
+        {
+            return Ok(Next::Wait(ChangeTracker::INTERVAL));
+        }
         self.request.count = self.counted_at.plus(HEARTBEAT) <= now;
         self.request.bytes_max = self.window_bytes.clamp(1, BYTES_MAX);
         let mut update = Update { number: self.number, ..Update::default() };

@@ -22,6 +22,7 @@
 //! | `cut` | the removals that a standby defers until it has the messages that caused them |
 //! | `point` | the latest state of its origin that a standby between two cuts can return to |
 //! | `late` | the messages beyond that state, from the promotion until another stream has them |
+//! | `transactions` | open transactions in a standby, a backup and a new history |
 //! | `erasures` | secure deletes, at an origin and at its standbys |
 //! | `journal` | recent changes of an origin, for its feeds |
 //! | `backup_cut` | what `levee backup` takes from a stream besides its messages |
@@ -37,6 +38,7 @@ mod late;
 mod point;
 mod roles;
 mod survey;
+mod transactions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,7 +47,7 @@ use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::command::Undecodable;
 use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::feed::{ConsumerState, Home, Lineage, Promotion, RemovedId};
+use levee_protocol::feed::{ConsumerState, Home, Lineage, Promotion, RemovedId, TransactionSummary};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -107,6 +109,12 @@ struct SiteState {
     /// What the last promotion has set aside, after what earlier ones have and no other stream has yet. Feature level 4.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     late: Vec<LateArrivals>,
+    /// Of a standby: its origin waits for it. Feature level 4.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_zero_loss: bool,
+    /// The transactions at the beginning of the present history, if that aborted the open ones. Feature level 4.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    aborted: Option<TransactionSummary>,
 }
 
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -333,6 +341,8 @@ impl StreamMachine {
             late_messages: self.messages.count_from(point + 1),
             has_caught_up: role == Role::Standby && state.has_caught_up,
             set_aside: self.set_aside_report().map(Box::new),
+            transactions: self.transaction_summary().map(Box::new),
+            aborted_transactions: state.aborted.clone().map(Box::new),
             is_drained: role == Role::Standby && state.drained_seq == Some(self.messages.last),
             unfenced_site: state.unfenced.as_ref().map(|origin| origin.site.clone()).unwrap_or_default(),
             origin_config: origin_config.cloned().map(Box::new),

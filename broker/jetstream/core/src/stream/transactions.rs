@@ -30,11 +30,11 @@ const ABORT_STEP: u64 = 256;
 
 impl StreamMachine {
     /// The last sequence that readers may see: the one before the first record of the oldest open transaction, or else the
-    /// stream's last.
+    /// stream's last. A standby also holds back what its table does not cover yet.
     #[inline]
     #[must_use]
     pub fn stable_seq(&self) -> Seq {
-        let last = self.messages.last;
+        let last = self.transactions_known_through().unwrap_or(self.messages.last);
         Seq(self.messages.transactions.first_seq().map_or(last, |first| last.min(first.saturating_sub(1))))
     }
 

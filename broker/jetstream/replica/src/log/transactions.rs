@@ -74,6 +74,8 @@ impl Log {
         if let Some(ranges) = ranges.filter(|_| ended.count > 0) {
             self.publish_committed(ranges);
         }
+        // Also after a repeat, because the first attempt may never have reached the standby.
+        self.leader.ingest.until_ends_confirmed(&self.replica).await?;
         Ok(ended)
     }
 }

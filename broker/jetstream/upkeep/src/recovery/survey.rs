@@ -91,6 +91,7 @@ pub(super) struct ReplicaState {
     /// The last sequence in the object store. 0 if it has no objects.
     pub(super) tiered_through: u64,
     pub(super) standbys: usize,
+    pub(super) has_transactions: bool,
 }
 
 /// Answered with the reason if the peer can't read its store.
@@ -176,6 +177,7 @@ fn survey(recovery: &Recovery) -> Result<Survey, Error> {
             contents: contents_of(&replica),
             tiered_through,
             standbys,
+            has_transactions: replica.read(|machine, _| machine.transactions_version() > 0),
             ..state_of(replica.group())
         };
         survey.replicas.insert(replica.group_id(), state);

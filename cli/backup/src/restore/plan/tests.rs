@@ -15,7 +15,7 @@ fn lineage(identity: &str) -> Lineage {
 fn saved(config: Value, live: &[(u64, u64)]) -> Saved {
     let (config, live): (StreamConfig, Runs) =
         (serde_json::from_value(config).unwrap(), live.iter().copied().collect());
-    let (last_seq, messages) = (live.iter().last().map_or(0, |(_, last)| last), crate::format::count(&live));
+    let (last_seq, messages) = (live.iter().last().map_or(0, |(_, last)| last), live.count());
     let mut saved =
         Saved { config, last_seq, messages, message_bytes: 1, live, is_selected: true, ..Saved::default() };
     (saved.cut.head.lineage, saved.cut.head.last_seq) = (lineage(&saved.config.name), last_seq);

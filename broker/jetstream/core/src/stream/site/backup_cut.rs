@@ -61,6 +61,8 @@ impl StreamMachine {
             sources: positions.filter(|position| position.seq > 0).collect(),
             schedules: self.schedule_mark(),
             last_msg_id: Some(self.carried().last_msg_id.to_owned()),
+            uncommitted: Some(self.uncommitted()).filter(|runs| !runs.is_empty()),
+            transactions: self.transaction_summary(),
         }
     }
 

@@ -63,6 +63,7 @@ impl StreamMachine {
             first: _,
             last: _,
             deleted: _,
+            // The open ones are sent with each cut (`transactions.rs`). The ended ones only refuse this site's late batches.
             transactions: _,
             // Derived from the live messages.
             count: _,
@@ -106,6 +107,7 @@ impl StreamMachine {
             // Sent in `OriginState` and `CutHead`.
             lineage: _,
             origin_config: _,
+            is_zero_loss: _,
             // Sent to a standby. A backup drops an erased message like any removed one.
             erasures: _,
             // Sent to a standby. A restored stream has its own, or that of the stream which it replaces.
@@ -119,6 +121,7 @@ impl StreamMachine {
             origin_removed: _,
             has_caught_up: _,
             has_cut_state: _,
+            aborted: _,
             late: _,
         } = state;
         Carried { window, producers, sources, last_msg_id }

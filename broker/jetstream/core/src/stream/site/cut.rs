@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use levee_protocol::api::{PublishIntent, RetentionPolicy, Rollup};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::feed::{Cut, CutState};
+use levee_protocol::feed::{Cut, CutState, TransactionTable};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Block;
 use levee_protocol::time::Timestamp;
@@ -29,7 +29,7 @@ use crate::stream::{ReadFailed, SEQ_MAX, StreamMachine};
 /// Field names are persisted.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(super) struct PendingCut {
-    seq: u64,
+    pub(super) seq: u64,
     /// The sequence before the first gap since the last cut. The message that stands in for a gap may not have arrived.
     pub(super) confirmed_seq: u64,
     /// The removal of all messages below this sequence is deferred too.
@@ -43,6 +43,9 @@ pub(super) struct PendingCut {
     /// Takes effect at the cut. Feature level 4.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     state: Option<CutState>,
+    /// Likewise. Feature level 4.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) transactions: Option<TransactionTable>,
 }
 
 /// The sequences whose removal is deferred.
@@ -115,6 +118,7 @@ impl StreamMachine {
                     point,
                     had_keys: false,
                     state: None,
+                    transactions: None,
                 }
             }
             (None, None) => return Ok(()),
@@ -123,6 +127,8 @@ impl StreamMachine {
             (cut.seq, cut.below) = (new.seq, cut.below.max(new.removals.below));
             let (earlier, next) = (cut.state.take().unwrap_or_default(), new.state.as_ref());
             cut.state = next.filter(|_| has_points).map(|next| earlier.followed_by(next));
+            let next = new.transactions.as_ref().filter(|_| has_points);
+            cut.transactions = next.map(|next| next.after(cut.transactions.as_ref()));
         }
         let runs = new.into_iter().flat_map(|new| new.removals.runs.iter());
         if last < cut.seq {
@@ -154,7 +160,8 @@ impl StreamMachine {
         }
         let first_run = self.live_runs(before + 1, last).next().filter(|(first, _)| *first == before + 1);
         let end = first_run.map_or(before, |(_, end)| end);
-        let confirms = if cut.point.is_some() { self.reach() != Reach::LastCut } else { end == last };
+        let confirms =
+            if cut.point.is_some() { self.reach().towards(cut) != Reach::LastCut } else { end == last };
         if confirms {
             cut.confirmed_seq = end;
         }
@@ -169,7 +176,9 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        let Some(point) = cut.point.filter(|_| self.reach() != Reach::LastMessage) else { return Ok(()) };
+        let Some(point) = cut.point.filter(|_| self.reach().towards(cut) != Reach::LastMessage) else {
+            return Ok(());
+        };
         let from = point.max(cut.confirmed_seq) + 1;
         let runs =
             std::iter::once((from, new.removals.below.saturating_sub(1))).chain(new.removals.runs.iter());
@@ -178,6 +187,9 @@ impl StreamMachine {
     }
 
     fn take_cut_state(&mut self, cut: PendingCut) {
+        if cut.transactions.is_some() || self.transactions_version() > 0 {
+            self.take_transactions(&cut.transactions.unwrap_or_default());
+        }
         let has_state = cut.state.is_some();
         match cut.state {
             Some(CutState { sources, last_msg_id }) => {

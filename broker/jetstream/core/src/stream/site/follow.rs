@@ -85,6 +85,10 @@ impl StreamMachine {
                     (promotion.is_rollback, promotion.last_time) = (false, 0);
                 }
             }
+            if self.level < FeatureLevel::V4 {
+                lineage.promotions.iter_mut().for_each(|promotion| promotion.is_lossless = false);
+            }
+            let is_zero_loss = origin.is_zero_loss && self.level >= FeatureLevel::V4;
             let mut home = origin.home.clone().filter(|_| self.level >= FeatureLevel::V4);
             // A restore names the home of a stream in this cluster, which may have no domain.
             if let Some(home) = home.as_mut().filter(|home| home.site.is_empty()) {
@@ -95,7 +99,7 @@ impl StreamMachine {
                     .clone_into(&mut home.site);
             }
             let state = self.site.edit();
-            (state.lineage, state.home) = (Some(lineage), home);
+            (state.lineage, state.home, state.is_zero_loss) = (Some(lineage), home, is_zero_loss);
             (state.origin_config, state.drained_seq) = (Some(Box::new(config)), origin.drained_seq);
             outcome = self.reconfigure(log_index, view)?;
         }

@@ -8,12 +8,13 @@ use std::ops::Range;
 use levee_protocol::api::{PublishIntent, StreamConfig};
 use levee_protocol::record::{Block, RecordRef};
 
+use super::cut::PendingCut;
 use crate::stream::StreamMachine;
 
 /// How far the point can move towards a cut.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Reach {
-    /// Not at all, because the positions in the sources are known only at cuts.
+    /// Not at all, because the positions in the sources, or the open transactions, are known only at cuts.
     LastCut,
     /// Up to the first message that was removed before it was sent, because a later one may have replaced it.
     FirstGap,
@@ -33,6 +34,10 @@ impl Reach {
             (true, false) => Self::LastMessage,
         }
     }
+
+    pub(super) const fn towards(self, cut: &PendingCut) -> Self {
+        if cut.transactions.is_some() { Self::LastCut } else { self }
+    }
 }
 
 impl StreamMachine {
@@ -43,9 +48,10 @@ impl StreamMachine {
     }
 
     pub(super) fn reach(&self) -> Reach {
-        let had_keys = self.site.state.cut.as_ref().is_some_and(|cut| cut.had_keys);
-        match self.site.state.origin_config.as_deref().map_or(Reach::LastCut, Reach::of) {
-            Reach::LastMessage if had_keys => Reach::FirstGap,
+        let reach = self.site.state.origin_config.as_deref().map_or(Reach::LastCut, Reach::of);
+        let Some(cut) = &self.site.state.cut else { return reach };
+        match reach.towards(cut) {
+            Reach::LastMessage if cut.had_keys => Reach::FirstGap,
             reach => reach,
         }
     }

@@ -13,6 +13,17 @@ use crate::meta::recovery::REVISION_GAP;
 use crate::mirror::pushed::delivers_to_reader;
 use crate::stream::{Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
 
+/// How a history continues the one before.
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Succession {
+    /// With every write that was acknowledged.
+    Lossless,
+    /// In another site, which may lack some.
+    Lossy,
+    /// From an earlier state.
+    Rollback,
+}
+
 impl StreamMachine {
     pub(in crate::stream) fn apply_site(
         &mut self,
@@ -87,7 +98,10 @@ impl StreamMachine {
             return Ok(Outcome::reply(Reply::None));
         };
         let stream = self.config().map(|config| config.name.clone()).unwrap_or_default();
-        self.begin_epoch(epoch.max(self.lineage().epoch()).saturating_add(1));
+        // A later epoch means that the other site has taken over, and may have acknowledged writes.
+        let own = self.lineage().epoch();
+        let succession = if epoch > own { Succession::Lossy } else { Succession::Lossless };
+        self.append_epoch(epoch.max(own).saturating_add(1), self.messages.last, succession);
         self.site.edit().unfenced = Some(RemoteStream { site, stream });
         self.reconfigure(log_index, view)
     }
@@ -158,23 +172,28 @@ impl StreamMachine {
             // displace a site that has taken over from the lost one.
             let is_restore = site.is_none() && lineage.promotions.last().is_some_and(|last| last.is_rollback);
             let state = self.site.edit();
+            let is_whole =
+                state.drained_seq == Some(self.messages.last) || (state.is_zero_loss && state.has_caught_up);
+            let succession = match (is_restore, is_whole && site.is_some()) {
+                (true, _) => Succession::Rollback,
+                (false, true) => Succession::Lossless,
+                (false, false) => Succession::Lossy,
+            };
             state.unfenced = origin
                 .map(|(site, mirror)| RemoteStream { site: site.to_owned(), stream: mirror.name.clone() });
             (state.lineage, state.origin_config, state.drained_seq) = (Some(lineage), None, None);
             state.origin_removed = None;
-            self.append_epoch(epoch, self.promotion_point(), is_restore);
+            self.append_epoch(epoch, self.promotion_point(), succession);
         }
         let state = self.site.edit();
-        (state.has_caught_up, state.has_cut_state) = (false, false);
+        (state.has_caught_up, state.has_cut_state, state.is_zero_loss) = (false, false, false);
         // Searches by time rely on ascending timestamps, and the other site's clock may be ahead.
         self.clock = self.clock.max(self.messages.last_time);
     }
 
-    fn begin_epoch(&mut self, epoch: u64) {
-        self.append_epoch(epoch, self.messages.last, false);
-    }
-
-    fn append_epoch(&mut self, epoch: u64, after_seq: u64, is_rollback: bool) {
+    fn append_epoch(&mut self, epoch: u64, after_seq: u64, succession: Succession) {
+        let is_rollback = succession == Succession::Rollback;
+        let is_lossless = succession == Succession::Lossless && self.level >= FeatureLevel::V4;
         let late = self.messages.count_from(self.promotion_point() + 1);
         let (mut lineage, messages) = (self.lineage(), self.messages.count - late);
         // A restore, which promotes a standby, does not know the time of a last message that was removed.
@@ -187,7 +206,7 @@ impl StreamMachine {
             at,
             is_rollback,
             last_time,
-            is_lossless: false,
+            is_lossless,
         });
         self.site.edit().lineage = Some(lineage);
     }
@@ -208,7 +227,7 @@ impl StreamMachine {
         if self.level < FeatureLevel::V3 || self.is_frozen() {
             return;
         }
-        self.append_epoch(self.lineage().epoch().saturating_add(1), after_seq, true);
+        self.append_epoch(self.lineage().epoch().saturating_add(1), after_seq, Succession::Rollback);
     }
 
     /// The stream's present history.
@@ -223,6 +242,7 @@ impl StreamMachine {
         if self.level < FeatureLevel::V4 {
             return;
         }
+        self.settle_transactions();
         let readers = self.consumers.iter().filter(|(_, ledger)| delivers_to_reader(ledger.config()));
         let names: Vec<ConsumerName> = readers.map(|(name, _)| name.clone()).collect();
         for name in names {
@@ -233,6 +253,8 @@ impl StreamMachine {
 
     /// A standby goes on as an ordinary mirror.
     fn forget_origin(&mut self) {
+        // No decision will reach it.
+        self.abort_transactions();
         self.site.reset(SiteState::default());
         self.site.deferred.clear();
         self.site.take_parked();

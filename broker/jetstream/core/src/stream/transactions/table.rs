@@ -134,7 +134,7 @@ impl Transactions {
         Some(if end.is_commit { Verdict::Commit } else { Verdict::Abort })
     }
 
-    pub(super) fn mark_ended(&mut self, id: TransactionId, verdict: Verdict, now: Timestamp) {
+    pub(crate) fn mark_ended(&mut self, id: TransactionId, verdict: Verdict, now: Timestamp) {
         if self.ends.get(&id.producer).is_some_and(|end| end.id >= id) {
             return;
         }

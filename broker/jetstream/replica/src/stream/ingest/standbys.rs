@@ -39,6 +39,8 @@ pub struct StandbySeqs {
     pub kept: u64,
     /// Up to this sequence it has each message, or the one that replaced it.
     pub confirmed: u64,
+    /// The version of the open transactions that a promotion keeps.
+    pub transactions: u64,
 }
 
 /// One open feed to a standby.
@@ -68,6 +70,11 @@ impl Standbys {
     /// Up to this sequence, a promotion of a standby in `site` loses nothing.
     pub(crate) fn confirmed_seq(&self, site: &str) -> u64 {
         self.0.lock().in_site(site).map(|standby| standby.seqs.confirmed).max().unwrap_or(0)
+    }
+
+    /// The same for the version of the open transactions.
+    pub(crate) fn confirmed_transactions(&self, site: &str) -> u64 {
+        self.0.lock().in_site(site).map(|standby| standby.seqs.transactions).max().unwrap_or(0)
     }
 
     /// Whether a standby in `site` is connected, or may be about to.

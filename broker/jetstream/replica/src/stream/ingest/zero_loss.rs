@@ -50,12 +50,7 @@ impl Ingest {
 
     /// Whether the messages up to `seq` are as safe as the stream's mode promises.
     pub fn is_confirmed(&self, replica: &Replica, seq: u64) -> bool {
-        let config = &replica.assignment().config;
-        match config.sync_site() {
-            Some(site) => seq <= self.standbys.confirmed_seq(site),
-            // A stream that has rejoined has lost the key, and may lose the messages.
-            None => config.standby_of().is_none() && !is_set_aside(config),
-        }
+        is_safe(replica, |site| seq <= self.standbys.confirmed_seq(site))
     }
 
     /// Waits until [`is_confirmed`](Self::is_confirmed), for the leader's own writes. Fails at once without a standby.
@@ -65,10 +60,26 @@ impl Ingest {
         seq: u64,
         deadline: Instant,
     ) -> Result<(), ApiError> {
+        self.until_safe(replica, deadline, |site| seq <= self.standbys.confirmed_seq(site)).await
+    }
+
+    /// The same for the ends of transactions that have been applied, which take no sequence.
+    pub(crate) async fn until_ends_confirmed(&self, replica: &Replica) -> Result<(), ApiError> {
+        let version = replica.read(|machine, _| machine.transactions_version());
+        let has_it = |site: &str| version <= self.standbys.confirmed_transactions(site);
+        self.until_safe(replica, monotonic() + CONFIRM_TIMEOUT, has_it).await
+    }
+
+    async fn until_safe(
+        &self,
+        replica: &Replica,
+        deadline: Instant,
+        has_it: impl Fn(&str) -> bool,
+    ) -> Result<(), ApiError> {
         loop {
             // Created before the check, so that a confirmation in between is not missed.
             let confirmed = self.confirmed.notified();
-            if self.is_confirmed(replica, seq) {
+            if is_safe(replica, &has_it) {
                 return Ok(());
             }
             let assignment = replica.assignment();
@@ -139,6 +150,13 @@ impl Ingest {
             answering.known.push_back((asked, if seq == 0 { outcome } else { Err(Refused::OutcomeUnknown) }));
         }
     }
+}
+
+/// Whether a write is as safe as the stream's mode promises. `has_it` tells whether a site has confirmed it.
+fn is_safe(replica: &Replica, has_it: impl Fn(&str) -> bool) -> bool {
+    let config = &replica.assignment().config;
+    // A stream that has rejoined has lost the key, and may lose the write.
+    config.sync_site().map_or_else(|| config.standby_of().is_none() && !is_set_aside(config), has_it)
 }
 
 /// Whether a rejoin has made this the stream of diverged messages. That ends its fence, but publishes that were routed by its

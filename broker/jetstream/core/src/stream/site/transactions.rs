@@ -1,0 +1,139 @@
+//! Open transactions in copies of a stream (decision 128). Feature level 4.
+//!
+//! A standby has its origin's table as of the last cut that it has reached. A history that may lack acknowledged writes begins
+//! by aborting all open transactions, because the rest of their records may be among those.
+
+use std::collections::BTreeSet;
+
+use levee_protocol::api::StreamState;
+use levee_protocol::feed::{Cut, Runs, TransactionSummary, TransactionTable};
+use levee_protocol::ids::Seq;
+use levee_protocol::time::Timestamp;
+use levee_protocol::transaction::{OpenTransaction, SeqRange, TransactionId, Verdict};
+
+use crate::feed::standby::time_of;
+use crate::stream::{MessageView, StreamMachine};
+
+impl StreamMachine {
+    /// Counts the transactions that have opened and ended. 0 if the stream has never had one.
+    #[must_use]
+    pub const fn transactions_version(&self) -> u64 {
+        self.messages.transactions.version
+    }
+
+    /// The version that a standby confirms. Until its feed has led it to a cut, its own may be that of another history.
+    #[must_use]
+    pub const fn confirmed_transactions(&self) -> u64 {
+        if self.site.state.has_caught_up { self.messages.transactions.version } else { 0 }
+    }
+
+    /// The table for a cut, without the ranges up to `since`. `None` if the stream has never had a transaction.
+    pub(crate) fn transaction_table(&self, since: u64) -> Option<TransactionTable> {
+        let later = |open: &OpenTransaction| {
+            let ranges = &open.ranges[open.ranges.partition_point(|range| range.last <= since)..];
+            let ranges = ranges.iter().map(|range| SeqRange { first: range.first.max(since + 1), ..*range });
+            OpenTransaction { ranges: ranges.collect(), name: open.name.clone(), ..*open }
+        };
+        let (version, committed_at) =
+            (self.messages.transactions.version, self.messages.transactions.committed_at.0);
+        let open = self.open_transactions().map(later).collect();
+        (version > 0).then_some(TransactionTable { version, committed_at, since, open })
+    }
+
+    /// Of a standby that has reached a cut.
+    pub(super) fn take_transactions(&mut self, table: &TransactionTable) {
+        let listed: BTreeSet<TransactionId> = table.open.iter().map(|open| open.id).collect();
+        let ended: Vec<TransactionId> =
+            self.open_transactions().map(|open| open.id).filter(|id| !listed.contains(id)).collect();
+        let transactions = &mut self.messages.transactions;
+        for id in ended {
+            transactions.remove(id);
+        }
+        (transactions.version, transactions.committed_at) = (table.version, Timestamp(table.committed_at));
+        self.continue_transactions(table, u64::MAX);
+    }
+
+    /// Adds the ranges of a table, up to `last_seq`.
+    fn continue_transactions(&mut self, table: &TransactionTable, last_seq: u64) {
+        let transactions = &mut self.messages.transactions;
+        for open in &table.open {
+            let known = transactions.get(open.id);
+            let mut open = table.continued(known, open);
+            open.ranges.retain_mut(|range| {
+                range.last = range.last.min(last_seq);
+                range.first <= range.last
+            });
+            if !open.ranges.is_empty() && known != Some(&open) {
+                transactions.put(open);
+            }
+        }
+    }
+
+    /// Of a standby that is on its way to a cut with transactions: the last sequence that its own table covers.
+    pub(crate) fn transactions_known_through(&self) -> Option<u64> {
+        self.site.state.cut.as_ref().filter(|cut| cut.transactions.is_some())?.point
+    }
+
+    /// The live messages that are not known to be committed. No copy that is made now may show them.
+    #[must_use]
+    pub fn uncommitted(&self) -> Runs {
+        let cut = self.site.state.cut.as_ref();
+        let pending = cut.and_then(|cut| cut.transactions.as_ref()).into_iter().flat_map(|table| &table.open);
+        let open = self.open_transactions().chain(pending).flat_map(|open| &open.ranges);
+        // The removals of such a cut are incomplete, so aborted records may still be here.
+        let unknown =
+            self.transactions_known_through().filter(|_| cut.is_some_and(|cut| cut.seq == Cut::OPEN));
+        let ranges =
+            open.map(|range| (range.first, range.last)).chain(unknown.map(|seq| (seq + 1, u64::MAX)));
+        ranges.flat_map(|(first, last)| self.live_runs(first, last)).collect()
+    }
+
+    /// The state of an archive that leaves out the [`uncommitted`](Self::uncommitted) messages.
+    #[must_use]
+    pub fn state_without(&self, uncommitted: &Runs, view: &dyn MessageView) -> StreamState {
+        let mut state = self.state();
+        if uncommitted.is_empty() {
+            return state;
+        }
+        let first = uncommitted.iter().fold(self.next_live(Seq(1)), |first, (from, to)| match first {
+            Some(first) if first.0 == from => self.next_live(Seq(to + 1)),
+            first => first,
+        });
+        state.messages = self.messages.count - uncommitted.count();
+        state.bytes = state.bytes.saturating_sub(self.messages.transactions.totals().bytes);
+        state.first_seq = first.unwrap_or_else(|| state.last_seq.next());
+        state.first_ts = first.and_then(|first| time_of(first, view)).unwrap_or_default();
+        state.num_deleted = state.last_seq.0 + 1 - state.first_seq.0 - state.messages;
+        state
+    }
+
+    /// `None` if the stream has never had a transaction.
+    pub(super) fn transaction_summary(&self) -> Option<TransactionSummary> {
+        (self.messages.transactions.version > 0).then(|| {
+            TransactionSummary::new(self.messages.transactions.committed_at.0, self.open_transactions())
+        })
+    }
+
+    /// Ends the open transactions of a stream that has begun a history, unless that has every acknowledged write.
+    pub(super) fn settle_transactions(&mut self) {
+        let Some(summary) = self.transaction_summary().filter(|_| !self.is_frozen()) else { return };
+        let fork = self.recorded_lineage().and_then(|lineage| lineage.promotions.last());
+        let is_lossless = fork.is_some_and(|fork| fork.is_lossless);
+        self.site.edit().aborted = (!is_lossless).then_some(summary);
+        if !is_lossless {
+            self.abort_transactions();
+        }
+    }
+
+    /// Ticks then remove their records. Those of a standby's pending cut are included.
+    pub(super) fn abort_transactions(&mut self) {
+        if let Some(table) = self.site.state.cut.as_ref().and_then(|cut| cut.transactions.clone()) {
+            self.continue_transactions(&table, self.messages.last);
+        }
+        let open: Vec<TransactionId> = self.open_transactions().map(|open| open.id).collect();
+        for id in open {
+            self.messages.transactions.mark_ended(id, Verdict::Abort, self.clock);
+            self.messages.transactions.abort(id);
+        }
+    }
+}

@@ -1,0 +1,190 @@
+"""Transactions across switchovers, promotions, backups and snapshots."""
+
+import json
+import os
+from datetime import UTC, datetime
+
+import pytest
+from brokers import until
+from confluent_kafka import KafkaException, TopicPartition
+from drivers import Kafka, values
+from harness import LEVEE, TIMEOUT
+from nodes import run
+from sites import site
+
+GROUPS = "$KAFKA_groups"
+FROM_EAST = ("--from", "east", "--all", "--yes")
+
+
+class Transaction:
+    """A producer with an open transaction. It reaches whichever site has the Kafka port of `node`."""
+
+    def __init__(self, node, name):
+        self.kafka = Kafka([node])
+        self.producer = self.kafka.producer(transactional_id=name, transaction_timeout_ms=600_000)
+        self.producer.init_transactions(TIMEOUT)
+        self.producer.begin_transaction()
+
+    def write(self, value, topic="orders", partitions=(0, 1)):
+        errors = []
+        self.producer.list_topics(topic, TIMEOUT)
+        for partition in partitions:
+            self.producer.produce(
+                topic, value, partition=partition, on_delivery=lambda error, _: errors.append(error)
+            )
+        assert self.producer.flush(TIMEOUT) == 0 and not any(errors), errors
+        return self
+
+    def consumed(self, offset):
+        with self.kafka.consumer("billing") as consumer:
+            offsets = [TopicPartition("orders", 0, offset)]
+            self.producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata(), TIMEOUT)
+        return self
+
+    def commit(self):
+        self.producer.commit_transaction(TIMEOUT)
+
+    def abort(self):
+        self.producer.abort_transaction(TIMEOUT)
+
+
+def committed(node, topic="orders"):
+    return sorted(values(Kafka([node]).read(topic)))
+
+
+def both(*written):
+    """What a reader gets of values that went to both partitions."""
+    return sorted(written * 2)
+
+
+def state(node, stream):
+    return node.request(f"$JS.API.LEVEE.SITE.INFO.{stream}")
+
+
+def catch_up(east, west):
+    def ends(node):
+        states = [state(node, stream) for stream in east.names()]
+        return [(one.get("last_seq"), one.get("messages"), one.get("transactions")) for one in states]
+
+    until(lambda: ends(west) == ends(east))
+
+
+def redirect_clients(old, new):
+    """Gives the Kafka port of a site that is down to the other, as a DNS change would."""
+    old.kill()
+    new.config.write_text(new.config.read_text().replace(f":{new.kafka}'", f":{old.kafka}'"))
+    old.config.write_text(old.config.read_text().replace(f":{old.kafka}'", f":{new.kafka}'"))
+    old.kafka, new.kafka = new.kafka, old.kafka
+    new.restart()
+
+
+def test_open_transactions_continue_after_a_switchover_and_a_zero_loss_promotion(servers):
+    east, west = servers.start_sites()
+    Kafka([east]).create("orders", 2)
+    Transaction(east, "early").write(b"early").commit()
+    kept = Transaction(east, "kept").write(b"kept 1")
+    site(west, "protect", *FROM_EAST)
+    dropped = Transaction(east, "dropped").write(b"dropped")
+    kept.write(b"kept 2").consumed(1)
+    catch_up(east, west)
+    assert committed(west) == both(b"early")
+    mirror = west.info("orders~0")["config"]
+    del mirror["metadata"]["levee.standby"]
+    assert "transaction" in west.refusal("STREAM.UPDATE.orders~0", **mirror)["description"]
+
+    refusal = site(west, "switchover", "--from", "east", "--stream", "orders", "--yes", expect=None)
+    assert f"are decided in {GROUPS}" in refusal and state(east, "orders~0")["role"] == "origin"
+    site(west, "switchover", *FROM_EAST)
+    redirect_clients(east, west)
+    dropped.abort()
+    assert committed(west) == both(b"early")
+    kept.write(b"kept 3").commit()
+
+    expected = both(b"early", b"kept 1", b"kept 2", b"kept 3")
+    assert committed(west) == expected and Kafka([west]).committed("billing") == {0: 1}
+
+    east.restart()
+    for stream in ("orders", GROUPS):
+        metadata = west.info(stream)["config"].get("metadata", {})
+        west.update(stream, metadata=metadata | {"levee.sync_site": "east"})
+    catch_up(west, east)
+    unfinished = Transaction(west, "unfinished").write(b"unfinished")
+    Transaction(west, "last").write(b"last").consumed(2).commit()
+    west.kill()
+    report = site(east, "promote", "--from", "west", "--all", "--yes")
+    redirect_clients(west, east)
+    unfinished.commit()
+
+    assert "transaction" not in report
+    assert committed(east) == sorted(expected + both(b"unfinished", b"last"))
+    assert Kafka([east]).committed("billing") == {0: 2}
+
+
+def test_an_asynchronous_promotion_aborts_open_transactions_and_names_them(servers):
+    east, west = servers.start_sites()
+    Kafka([east]).create("orders", 2)
+    Transaction(east, "early").write(b"early").commit()
+    site(west, "protect", *FROM_EAST)
+    halved = Transaction(east, "halved").write(b"first half")
+    Transaction(east, "behind").write(b"behind").commit()
+    catch_up(east, west)
+    west.kill()
+    halved.write(b"second half")
+    redirect_clients(east, west)
+
+    planned, report = (site(west, "promote", *FROM_EAST, *flags) for flags in (["--dry-run"], []))
+
+    for text in (planned, report):
+        assert text.count('and aborts 1 record of "halved"') == 2 and "can be torn" in text, text
+    with pytest.raises(KafkaException):
+        halved.commit()
+    Transaction(west, "halved").write(b"again").commit()
+    assert committed(west) == both(b"early", b"behind", b"again")
+
+    east.restart()
+    site(east, "rejoin", "--from", "west", "--all", "--yes")
+    until(lambda: committed(east) == committed(west))
+    diverged = [name for name in east.names("orders") if "DIVERGED" in name]
+    assert diverged
+    until(lambda: not any(east.count(name) for name in diverged))
+
+
+def test_no_copy_brings_back_the_records_of_an_open_transaction(servers, backup, tmp_path):
+    (node,) = servers.start()
+    nats = [os.environ["LEVEE_NATS_CLI"], "--no-context", "-s", f"nats://127.0.0.1:{node.port}", "backup"]
+    Kafka([node]).create("orders")
+    slow = Transaction(node, "slow").write(b"slow 1", partitions=[0])
+    dropped = Transaction(node, "dropped").write(b"dropped", partitions=[0])
+    Transaction(node, "quick").write(b"quick", partitions=[0]).commit()
+    first = json.loads(backup(node, "create", "--json"))["id"]
+    run(*nats, "stream", "orders", tmp_path / "snapshot")
+    slow.write(b"slow 2", partitions=[0]).commit()
+    dropped.abort()
+    moment = datetime.now(UTC).isoformat()
+    undecided = Transaction(node, "undecided").write(b"undecided", partitions=[0])
+    backup(node, "create")
+
+    report = backup(node, "restore", "--stream", "orders", "--overwrite")
+    assert 'aborts 1 record of "undecided"' in report
+    with pytest.raises(KafkaException):
+        undecided.commit()
+    assert committed(node) == [b"quick", b"slow 1", b"slow 2"]
+
+    report = backup(node, "restore", "--stream", "orders", "--overwrite", "--until", moment)
+    assert "open at that time is torn" in report
+    assert committed(node) == [b"quick", b"slow 1", b"slow 2"]
+
+    report = backup(node, "restore", "--overwrite", "--backup", first)
+    assert 'aborts 2 records of "slow", "dropped"' in report and "only some of its partitions" in report
+    assert committed(node) == [b"quick"]
+
+    node.api("STREAM.DELETE.orders")
+    run(*nats, "restore", "stream", tmp_path / "snapshot")
+    assert committed(node) == [b"quick"]
+
+    Transaction(node, "slow").write(b"unexported", partitions=[0])
+    node.kill()
+    exported = run(LEVEE, "store", "export", node.store, tmp_path / "export")
+    assert "open Kafka transactions: 1" in exported
+    saved = next((tmp_path / "export").glob("*/orders/backup.json"))
+    assert json.loads(saved.read_text())["state"]["messages"] == 1
