@@ -58,11 +58,17 @@ pub(crate) enum InjectedBug {
     StandbyIsNotAwaited,
     /// The object store acknowledges uploads that it does not keep.
     ObjectsAreLost,
+    /// Fetches do not stop at open transactions.
+    FetchesReadUncommitted,
+    /// One partition is told to abort whatever the coordinator has decided.
+    OnePartitionAborts,
+    /// Processors leave their offsets out of their transactions.
+    OffsetsAreNotSent,
 }
 
 impl InjectedBug {
     /// All variants.
-    pub(crate) const ALL: [Self; 26] = [
+    pub(crate) const ALL: [Self; 29] = [
         Self::None,
         Self::AckBeforeSync,
         Self::RetryWithoutId,
@@ -89,6 +95,9 @@ impl InjectedBug {
         Self::ChecksumsAreIgnored,
         Self::StandbyIsNotAwaited,
         Self::ObjectsAreLost,
+        Self::FetchesReadUncommitted,
+        Self::OnePartitionAborts,
+        Self::OffsetsAreNotSent,
     ];
 
     /// The features that a run needs to show the bug. It has no others.
@@ -100,7 +109,10 @@ impl InjectedBug {
             | Self::OneReplicaDiffers
             | Self::DiskForgetsBlocks
             | Self::ReadWithoutBarrier
-            | Self::ChecksumsAreIgnored => &[],
+            | Self::ChecksumsAreIgnored
+            | Self::FetchesReadUncommitted
+            | Self::OnePartitionAborts
+            | Self::OffsetsAreNotSent => &[],
             Self::LeaderReadsAlone => &[Feature::Gets],
             Self::AcksAreForgotten
             | Self::DeliveriesAreSkipped
@@ -160,6 +172,9 @@ impl InjectedBug {
             Self::ChecksumsAreIgnored => "checksums-are-ignored",
             Self::StandbyIsNotAwaited => "standby-is-not-awaited",
             Self::ObjectsAreLost => "objects-are-lost",
+            Self::FetchesReadUncommitted => "fetches-read-uncommitted",
+            Self::OnePartitionAborts => "one-partition-aborts",
+            Self::OffsetsAreNotSent => "offsets-are-not-sent",
         }
     }
 }

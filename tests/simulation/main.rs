@@ -26,6 +26,7 @@
 //! | [`inspection`] | the contents of all replicas at the end, and again after a power cut |
 //!
 //! In [`generated`] runs, the seed draws the streams and their edges too, and takes them through the site and backup commands.
+//! Runs of a third kind have Kafka [`transactions`].
 //!
 //! The tests named `the_oracle_notices_*` [inject a bug](injected_bug) that these checks must find. [`sites`] is a separate,
 //! much faster simulation of the replication protocol alone.
@@ -72,6 +73,7 @@ mod sites;
 mod streams;
 mod subscribers;
 mod trace;
+mod transactions;
 mod world;
 
 use injected_bug::InjectedBug;
@@ -107,6 +109,22 @@ const EXERCISED: &[&str] = &[
 const TOPOLOGIES: u64 = 32;
 const EXERCISED_BY_TOPOLOGIES: &[&str] =
     &["switchovers", "promotions", "rejoins", "recoveries", "restores", "deliveries over the leaf link"];
+/// The same for transactions, whose seeds take about three CPU seconds each.
+const PIPELINES: u64 = 10;
+const EXERCISED_BY_PIPELINES: &[&str] = &[
+    "commits",
+    "aborts",
+    "zombies",
+    "repeated requests",
+    "late requests",
+    "fetched records",
+    "delivered records",
+    "records for gets",
+    "records for core subscribers",
+    "switchovers",
+    "zero-loss promotions",
+    "lossy promotions",
+];
 
 #[test]
 fn seeds_keep_every_promise() {
@@ -116,6 +134,11 @@ fn seeds_keep_every_promise() {
 #[test]
 fn topologies_keep_exact_copies() {
     run_seeds("topologies_keep_exact_copies", Run::generated, TOPOLOGIES, EXERCISED_BY_TOPOLOGIES);
+}
+
+#[test]
+fn transactions_stay_whole() {
+    run_seeds("transactions_stay_whole", Run::transactional, PIPELINES, EXERCISED_BY_PIPELINES);
 }
 
 /// Runs the seeds that the environment selects, or else the first `seeds`.
@@ -185,7 +208,8 @@ fn the_same_seed_writes_the_same_trace() {
         .into_iter()
         .filter_map(|feature| (1..).find(|seed| Plan::draw(*seed, InjectedBug::None).has(feature)))
         .collect();
-    for run in seeds.into_iter().map(Run::of).chain([1, 2].map(Run::generated)) {
+    for run in seeds.into_iter().map(Run::of).chain([1, 2].map(Run::generated)).chain([Run::transactional(1)])
+    {
         let (seed, again) = (run.seed, |label| Run { keep_trace: true, label, ..run.clone() });
         let runs = [again("once"), again("again")];
 
@@ -379,6 +403,13 @@ fn the_oracle_notices_a_get_that_a_deposed_leader_answers() {
 fn the_checks_of_topologies_notice_duplicates_and_gaps() {
     must_notice_in(Run::generated, InjectedBug::RetryWithoutId, &["is stored twice"]);
     must_notice_in(Run::generated, InjectedBug::OriginForgets, &["it lacks", "never had"]);
+}
+
+#[test]
+fn the_oracle_notices_anomalies_of_transactions() {
+    must_notice_in(Run::transactional, InjectedBug::FetchesReadUncommitted, &["aborted read"]);
+    must_notice_in(Run::transactional, InjectedBug::OnePartitionAborts, &["torn transaction"]);
+    must_notice_in(Run::transactional, InjectedBug::OffsetsAreNotSent, &["repeats or skips input"]);
 }
 
 fn must_notice(injected_bug: InjectedBug, words: &[&str]) {

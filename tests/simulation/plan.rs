@@ -66,6 +66,8 @@ pub(crate) enum Feature {
     Scrub,
     /// The cluster loses its quorum at the end, and is recovered.
     Recovery,
+    /// A [pipeline](crate::transactions) takes the place of all other clients. Only [`Plan::transactional`] has it.
+    Transactions,
     /// There is a second site, with an [application](crate::failover). The remaining features belong to it.
     Sites,
     /// The west has three servers instead of one.
@@ -206,6 +208,36 @@ impl Plan {
             topology: Some(Topology::draw(seed)),
             ..Self::draw(seed, InjectedBug::None)
         }
+    }
+
+    /// The plan of a seed for Kafka transactions. It keeps the features of the servers, and has a second site more often.
+    pub(crate) fn transactional(seed: u64, injected_bug: InjectedBug) -> Self {
+        let mut plan = Self::draw(seed, injected_bug);
+        if injected_bug == InjectedBug::None {
+            let kept = [
+                Feature::Compression,
+                Feature::Tier,
+                Feature::Snapshots,
+                Feature::FourServers,
+                Feature::Balancing,
+            ];
+            plan.features.retain(|feature| kept.contains(feature));
+            let rng = &mut Rng::new(seed, "sites of the transactions");
+            if rng.percent(60) {
+                let optional =
+                    [(Feature::ClusteredWest, 35), (Feature::ZeroLoss, 50), (Feature::Promotions, 85)];
+                plan.features.insert(Feature::Sites);
+                plan.features.extend(
+                    optional.into_iter().filter(|(_, share)| rng.percent(*share)).map(|(feature, _)| feature),
+                );
+            }
+            plan.faults = FaultKind::draw(&plan.features, rng);
+        }
+        plan.features.insert(Feature::Transactions);
+        (plan.consumers, plan.attached) = (Vec::new(), Vec::new());
+        // A transaction takes a dozen requests, and few would finish between denser faults.
+        (plan.fault_phase, plan.fault_pause_ms) = (2 * plan.fault_phase, 2000 + plan.fault_pause_ms);
+        plan
     }
 
     pub(crate) fn topology(&self) -> &Topology {

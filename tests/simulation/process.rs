@@ -22,12 +22,34 @@ pub(crate) struct Run {
     pub(crate) seed: u64,
     /// The injected bug.
     pub(crate) injected_bug: InjectedBug,
-    /// Whether the seed [generates](crate::generated) the topology.
-    pub(crate) is_generated: bool,
+    /// What the seed draws.
+    pub(crate) kind: Kind,
     /// Part of its files' names.
     pub(crate) label: &'static str,
     /// Keep the trace even if all goes well.
     pub(crate) keep_trace: bool,
+}
+
+/// What a seed draws.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Kind {
+    /// Features and faults.
+    Features,
+    /// A [topology](crate::generated).
+    Topology,
+    /// The faults for [Kafka transactions](crate::transactions).
+    Transactions,
+}
+
+impl Kind {
+    /// The name used for its directory and in the environment.
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Features => "simulation",
+            Self::Topology => "topologies",
+            Self::Transactions => "transactions",
+        }
+    }
 }
 
 /// The result of a run.
@@ -42,12 +64,17 @@ pub(crate) enum Ended {
 impl Run {
     /// The run of a seed.
     pub(crate) fn of(seed: u64) -> Self {
-        Self { seed, injected_bug: InjectedBug::None, is_generated: false, label: "seed", keep_trace: false }
+        Self { seed, injected_bug: InjectedBug::None, kind: Kind::Features, label: "seed", keep_trace: false }
     }
 
     /// The run of a seed that generates its topology.
     pub(crate) fn generated(seed: u64) -> Self {
-        Self { is_generated: true, ..Self::of(seed) }
+        Self { kind: Kind::Topology, ..Self::of(seed) }
+    }
+
+    /// The run of a seed with Kafka transactions.
+    pub(crate) fn transactional(seed: u64) -> Self {
+        Self { kind: Kind::Transactions, ..Self::of(seed) }
     }
 
     /// The path of its trace.
@@ -57,7 +84,7 @@ impl Run {
 
     fn file(&self, ending: &str) -> PathBuf {
         Path::new(env!("CARGO_TARGET_TMPDIR"))
-            .join(if self.is_generated { "topologies" } else { "simulation" })
+            .join(self.kind.name())
             .join(format!("{}-{}.{ending}", self.label, self.seed))
     }
 
@@ -70,7 +97,7 @@ impl Run {
             .args(["--exact", "one_run", "--ignored", "--nocapture", "--test-threads=1"])
             .env("LEVEE_SIM_RUN", self.seed.to_string())
             .env("LEVEE_SIM_BUG", self.injected_bug.name())
-            .env("LEVEE_SIM_GENERATED", u8::from(self.is_generated).to_string())
+            .env("LEVEE_SIM_KIND", self.kind.name())
             .env("LEVEE_SIM_TRACE", self.trace_file())
             .env("LEVEE_SIM_RESULT", self.file("result"))
             .current_dir(self.file("files"))
@@ -155,7 +182,11 @@ pub(crate) fn one_run() {
     let file = |name| PathBuf::from(std::env::var_os(name).expect("the parent names its files"));
     entropy::seed(seed);
     assert!(entropy::is_ours(), "random bytes come from somewhere else; no run would repeat");
-    let plan = if number("LEVEE_SIM_GENERATED") == Some(1) { Plan::generate } else { Plan::draw };
+    let plan = match std::env::var("LEVEE_SIM_KIND").unwrap_or_default() {
+        name if name == Kind::Topology.name() => Plan::generate,
+        name if name == Kind::Transactions.name() => Plan::transactional,
+        _ => Plan::draw,
+    };
     // A fresh thread, whose random sequence is unused.
     let run = thread::spawn(move || run::run(seed, plan(seed, injected_bug), Path::new(".")));
     let Ok((trace, outcome)) = run.join() else { panic!("the run panicked") };

@@ -19,6 +19,7 @@ use crate::injected_bug::InjectedBug;
 use crate::partitions::Partitioned;
 use crate::plan::{Feature, Plan};
 use crate::streams::StreamKind;
+use crate::transactions::Pipeline;
 use crate::world::{Loss, PATIENCE, World, eventually, in_time};
 use crate::{
     atomic_batches, bit_rot, catch_up, clients, clock, consumer_resets, consumers, copies, counters,
@@ -62,6 +63,9 @@ async fn stages(world: &Arc<World>) -> Result<(), String> {
         return generated::run(world).await;
     }
     in_time("the start", bootstrap(world)).await?;
+    if plan.has(Feature::Transactions) {
+        return transactions(world).await;
+    }
     let (mut working, mut subscribing) = (JoinSet::new(), JoinSet::new());
     let application = plan.has(Feature::Sites).then(|| Application::new(world));
     if let Some(application) = &application {
@@ -120,6 +124,23 @@ async fn stages(world: &Arc<World>) -> Result<(), String> {
         in_time("the catch-up", catch_up::run(world)).await?;
     }
     Ok(())
+}
+
+async fn transactions(world: &Arc<World>) -> Result<(), String> {
+    let (mut working, mut subscribing) = (JoinSet::new(), JoinSet::new());
+    let started = Pipeline::start(world, &mut working, &mut subscribing);
+    let pipeline = in_time("the creation of topics", started).await?;
+    faults::inject(world).await;
+    world.trace.note(format_args!("everything has healed"));
+    world.close();
+    in_time("the clients' work", async { Ok(working.join_all().await) }).await?;
+    repair(world).await?;
+    pipeline.inspect().await?;
+
+    world.hosts.iter().for_each(|host| world.crash(host, Loss::AllBut(0)));
+    world.hosts.iter().for_each(|host| world.start(host));
+    repair(world).await?;
+    pipeline.inspect().await
 }
 
 /// Starts empty servers, and creates the streams and consumers.

@@ -12,16 +12,21 @@ use crate::host::Site;
 use crate::model::identity;
 use crate::publishing::{Answer, Publish, draw_timeout};
 use crate::rng::Rng;
+use crate::world::World;
 
 /// The subjects of each stream.
 pub(super) const SUBJECTS: u64 = 4;
 const PULL_EXPIRY: Duration = Duration::from_millis(500);
 
 /// A connection to each site.
-pub(super) struct Clients([Client; 2]);
+pub(crate) struct Clients([Client; 2]);
 
 impl Clients {
-    pub(super) fn at(&self, site: Site) -> &Client {
+    pub(crate) fn new(world: &Arc<World>) -> Self {
+        Self([Site::East, Site::West].map(|site| Client::of(world, site)))
+    }
+
+    pub(crate) fn at(&self, site: Site) -> &Client {
         &self.0[site as usize]
     }
 }
@@ -29,7 +34,7 @@ impl Clients {
 impl Application {
     pub(super) fn connect(&self) -> (Clients, Rng) {
         let rng = Rng::new(self.world.seed, &format!("application {}", self.world.next_id()));
-        (Clients([Site::East, Site::West].map(|site| Client::of(&self.world, site))), rng)
+        (Clients::new(&self.world), rng)
     }
 
     pub(super) async fn publisher(self: Arc<Self>, stream: &'static str) {

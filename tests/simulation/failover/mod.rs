@@ -20,6 +20,8 @@ use levee_protocol::time::Nanos;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
+pub(crate) use self::clients::Clients;
+pub(crate) use self::operator::{fence, synchronize};
 use crate::host::Site;
 use crate::injected_bug::InjectedBug;
 use crate::inspection::converged;

@@ -37,7 +37,7 @@ impl Application {
         for key in 0..if self.has(KEYS) { SUBJECTS } else { 0 } {
             self.store(&clients, KEYS, key, &mut rng).await;
         }
-        self.synchronize(&clients, Site::East).await;
+        synchronize(&clients, &self.streams, Site::East, self.is_synchronous()).await;
         Ok(())
     }
 
@@ -83,7 +83,7 @@ impl Application {
             };
             tokio::join!(burst, async {
                 tokio::time::sleep(Duration::from_millis(60)).await;
-                self.fence(clients, from).await;
+                fence(clients, &self.streams, from).await;
             });
         } else {
             self.world.trace.note(format_args!("the {} is cut off", from.name()));
@@ -122,31 +122,9 @@ impl Application {
             // The old site may have acknowledged values that are set aside now.
             self.history.lock().values.clear();
         }
-        self.synchronize(clients, from.other()).await;
+        synchronize(clients, &self.streams, from.other(), self.is_synchronous()).await;
         self.world.trace.count(if is_planned { "switchovers" } else { "promotions" });
         Ok(())
-    }
-
-    /// Fences the origins, and waits until their standbys have everything.
-    async fn fence(&self, clients: &Clients, origin: Site) {
-        let standbys = clients.at(origin.other());
-        for StreamConfig { name, .. } in &self.streams {
-            let standby = standbys.poll(&info(name), |standby| standby.lineage.is_some()).await;
-            let identity = standby.lineage.expect("it was awaited").identity;
-            let request = FenceRequest {
-                site: origin.other().name().to_owned(),
-                identity,
-                epoch: standby.epoch,
-                planned: true,
-            };
-            clients
-                .at(origin)
-                .poll(&call::site_fence(name, &request), |origin| origin.role == Role::Fenced)
-                .await;
-        }
-        for StreamConfig { name, .. } in &self.streams {
-            standbys.poll(&info(name), |standby| standby.is_drained).await;
-        }
     }
 
     /// Checks the promoted streams before clients overwrite the keys.
@@ -174,33 +152,56 @@ impl Application {
         }
         Ok(())
     }
+}
 
-    /// Turns zero-loss mode on if the run has it, and waits until the standbys have what their origins had then.
-    async fn synchronize(&self, clients: &Clients, site: Site) {
-        let (origins, standbys) = (clients.at(site), clients.at(site.other()));
-        for StreamConfig { name, .. } in &self.streams {
-            if self.is_synchronous() {
-                let mut config =
-                    origins.poll(&call::stream_info(name), |info| info.config.mirror.is_none()).await.config;
-                if config.metadata.insert(SYNC_SITE_KEY.to_owned(), site.other().name().to_owned()).is_none()
-                {
-                    origins.poll(&call::stream_update(&config), |_| true).await;
-                }
+/// Fences the origins, and waits until their standbys have everything.
+pub(crate) async fn fence(clients: &Clients, streams: &[StreamConfig], origin: Site) {
+    let standbys = clients.at(origin.other());
+    for StreamConfig { name, .. } in streams {
+        let standby = standbys.poll(&info(name), |standby| standby.lineage.is_some()).await;
+        let identity = standby.lineage.expect("it was awaited").identity;
+        let request = FenceRequest {
+            site: origin.other().name().to_owned(),
+            identity,
+            epoch: standby.epoch,
+            planned: true,
+        };
+        clients
+            .at(origin)
+            .poll(&call::site_fence(name, &request), |origin| origin.role == Role::Fenced)
+            .await;
+    }
+    for StreamConfig { name, .. } in streams {
+        standbys.poll(&info(name), |standby| standby.is_drained).await;
+    }
+}
+
+/// Turns zero-loss mode on if that is wanted, and waits until the standbys have what their origins had then.
+pub(crate) async fn synchronize(clients: &Clients, streams: &[StreamConfig], site: Site, is_zero_loss: bool) {
+    let (origins, standbys) = (clients.at(site), clients.at(site.other()));
+    for StreamConfig { name, .. } in streams {
+        if is_zero_loss {
+            let mut config =
+                origins.poll(&call::stream_info(name), |info| info.config.mirror.is_none()).await.config;
+            if config.metadata.insert(SYNC_SITE_KEY.to_owned(), site.other().name().to_owned()).is_none() {
+                origins.poll(&call::stream_update(&config), |_| true).await;
             }
-            let origin = origins
-                .poll(&info(name), |origin| {
-                    origin.role == Role::Origin && origin.sync_site.is_empty() != self.is_synchronous()
-                })
-                .await;
-            let has_caught_up = |standby: &Replication| {
-                standby.role == Role::Standby
-                    && !standby.seeding
-                    && standby.lineage == origin.lineage
-                    && standby.promotion_seq.unwrap_or(standby.last_seq) >= origin.last_seq
-                    && standby.consumers >= origin.consumers
-            };
-            standbys.poll(&info(name), has_caught_up).await;
         }
+        let origin = origins
+            .poll(&info(name), |origin| {
+                origin.role == Role::Origin && origin.sync_site.is_empty() != is_zero_loss
+            })
+            .await;
+        let committed_at = |stream: &Replication| stream.transactions.as_ref().map(|all| all.committed_at);
+        let has_caught_up = |standby: &Replication| {
+            standby.role == Role::Standby
+                && !standby.seeding
+                && standby.lineage == origin.lineage
+                && standby.promotion_seq.unwrap_or(standby.last_seq) >= origin.last_seq
+                && standby.consumers >= origin.consumers
+                && committed_at(standby) >= committed_at(&origin)
+        };
+        standbys.poll(&info(name), has_caught_up).await;
     }
 }
 
