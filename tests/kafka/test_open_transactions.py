@@ -1,0 +1,161 @@
+"""What a stream shows its other clients while a transaction is open, and what it does to that transaction's records."""
+
+import base64
+import json
+
+import pytest
+from brokers import until
+from confluent_kafka import KafkaException
+from drivers import Kafka
+from harness import TIMEOUT
+from nodes import http
+from test_transactions import Librdkafka, opened
+
+
+def writer(kafka, name, **settings):
+    return Librdkafka(kafka, None, name, transaction_timeout_ms=600_000, **settings)
+
+
+def on(subject, value):
+    return {"value": value, "headers": {"Nats-Subject": subject}}
+
+
+def send(writer, topic, records):
+    """Begins a transaction with records that are arguments of `Producer.produce`."""
+    writer.begin()
+    writer.producer.list_topics(topic, TIMEOUT)
+    for record in records:
+        writer.producer.produce(topic, **record)
+    assert writer.producer.flush(TIMEOUT) == 0
+    return writer
+
+
+def consumer(node, stream, name, **config):
+    config = {"durable_name": name, "ack_policy": "none", **config}
+    return node.api(f"CONSUMER.CREATE.{stream}.{name}", stream_name=stream, config=config)
+
+
+def pulled(node, stream, consumer, count):
+    return [message.data.decode() for message in node.pull(stream, consumer, count)]
+
+
+def test_gets_and_new_consumers_see_the_stream_as_of_its_last_stable_sequence(node, kafka, name):
+    def get(**request):
+        response = node.request(f"$JS.API.STREAM.MSG.GET.{name}", json.dumps(request).encode())
+        return base64.b64decode(response["message"]["data"]).decode() if "message" in response else None
+
+    def direct(**request):
+        async def collect(client):
+            inbox, found = await client.subscribe(client.new_inbox()), []
+            await client.publish(f"$JS.API.DIRECT.GET.{name}", json.dumps(request).encode(), inbox.subject)
+            while "Status" not in (message := await inbox.next_msg(TIMEOUT)).headers:
+                found.append(message.data.decode())
+            return found
+
+        return node.with_nats(collect)
+
+    a, b, c, everything = (f"{name}.{token}" for token in "abc>")
+    node.create(name, subjects=[name, everything], allow_direct=True, num_replicas=3)
+    for subject, value in ((a, b"a1"), (a, b"a2"), (b, b"b1")):
+        node.publish(subject, value)
+    transaction = send(writer(kafka, name), name, [on(a, "a3"), on(c, "c1")])
+    node.publish(b, b"b2")
+
+    assert [get(seq=seq) for seq in (3, 4, 6)] == ["b1", None, None]
+    assert [get(last_by_subj=subject) for subject in (a, b, c, everything)] == ["a2", "b1", None, "b1"]
+    assert get(seq=3, next_by_subj=a) is None
+    assert direct(seq=1, next_by_subj=everything, batch=10) == ["a1", "a2", "b1"]
+    assert direct(multi_last=[everything]) == ["a2", "b1"]
+    with http(node.gateway, f"/v1/streams/{name}/messages") as response:
+        assert [message["seq"] for message in json.load(response)["messages"]] == [1, 2, 3]
+    assert node.count(name) == 6
+    consumer(node, name, "new", deliver_policy="new")
+    consumer(node, name, "last", deliver_policy="last", filter_subject=a)
+    consumer(node, name, "each", deliver_policy="last_per_subject", filter_subject=everything)
+
+    transaction.commit()
+
+    assert pulled(node, name, "new", 3) == ["a3", "c1", "b2"]
+    assert pulled(node, name, "last", 2) == ["a2", "a3"]
+    assert pulled(node, name, "each", 5) == ["a2", "b1", "a3", "c1", "b2"]
+    assert direct(multi_last=[everything]) == ["a3", "c1", "b2"]
+
+
+def test_the_end_of_a_transaction_wakes_waiting_consumers(node, kafka, name):
+    wide = f"{name}-wide"
+    node.create(name, subjects=[name, f"{name}.>"])
+    kafka.create(wide, 3)
+    consumer(node, name, "all")
+    consumer(node, name, "filtered", filter_subject=f"{name}.a")
+    consumer(node, wide, "spanning")
+    first, second = writer(kafka, name), writer(kafka, wide)
+
+    async def scenario(client):
+        inboxes = []
+        for path in (f"{name}.all", f"{name}.filtered", f"{wide}.spanning"):
+            inboxes.append(await client.subscribe(client.new_inbox()))
+            await client.publish(f"$JS.API.CONSUMER.MSG.NEXT.{path}", b"100", inboxes[-1].subject)
+        await client.flush()
+
+        async def take(*counts):
+            return [
+                sorted([(await inbox.next_msg(TIMEOUT)).data.decode() for _ in range(count)])
+                for inbox, count in zip(inboxes, counts, strict=True)
+            ]
+
+        for transaction, value in ((first, "aborted"), (second, "committed")):
+            send(transaction, name, [on(f"{name}.b", "other"), on(f"{name}.a", value)])
+            transaction.send(wide, [(str(key), value) for key in range(9)])
+        second.commit()
+        first.abort()
+        assert await take(2, 1, 9) == [["committed", "other"], ["committed"], ["committed"] * 9]
+
+        send(first, name, [on(f"{name}.a", "last")]).send(wide, [("k", "last")])
+        first.commit()
+        assert await take(1, 1, 1) == [["last"]] * 3
+
+    node.with_nats(scenario)
+    for path in (f"{name}.all", f"{name}.filtered", f"{wide}.spanning"):
+        assert node.api(f"CONSUMER.INFO.{path}")["num_pending"] == 0
+
+
+def test_limits_updates_and_purges_do_not_act_on_open_records(node, kafka, name):
+    node.create(name, subjects=[name], max_msgs=3)
+    for value in (b"1", b"2", b"3"):
+        node.publish(name, value)
+    transaction = opened(writer(kafka, name), name, [("k", "open")] * 3)
+
+    keyed = node.info(name)["config"] | {"max_msgs_per_subject": 1}
+    assert node.refusal(f"STREAM.UPDATE.{name}", **keyed)["err_code"] == 60124
+    assert node.refusal(f"STREAM.PURGE.{name}", keep=1)["err_code"] == 60124
+    with pytest.raises(KafkaException):
+        transaction.send(name, [("k", "one too many")])
+    transaction.abort()
+
+    assert [record.value() for record in kafka.read(name)] == [b"1", b"2", b"3"]
+    # A new producer, because librdkafka does not reuse the sequence numbers of a refused batch.
+    opened(writer(kafka, name), name, [("k", "4")]).commit()
+    assert [record.value() for record in kafka.read(name)] == [b"2", b"3", b"4"]
+    node.api(f"STREAM.UPDATE.{name}", **keyed)
+    assert node.count(name) == 1
+
+
+def test_a_replica_that_joins_during_a_large_transaction_can_abort_it(servers, name):
+    cluster = servers.start(3)
+    kafka, node = Kafka(cluster), cluster[0]
+    node.create(name, subjects=[name])
+    consumer(node, name, "c")
+    # Several chunks of removals.
+    transaction = opened(writer(kafka, name), name, [("k", "x" * 4000)] * 2000)
+    node.publish(name, b"behind")
+
+    node.update(name, num_replicas=3)
+    until(lambda: [peer["current"] for peer in node.info(name)["cluster"].get("replicas", [])] == [True] * 2)
+    first = node.leader(name, cluster)
+    node.api(f"STREAM.LEADER.STEPDOWN.{name}")
+    until(lambda: node.info(name)["cluster"].get("leader") not in (None, first.name))
+    node.refusal(f"STREAM.MSG.GET.{name}", seq=1)
+    transaction.abort()
+
+    assert pulled(node, name, "c", 1) == ["behind"]
+    assert node.count(name) == 1
