@@ -290,3 +290,25 @@ def start(nodes):
         node.start()
     for node in nodes:
         node.ready()
+
+
+def test_a_deleted_topic_holds_up_no_transaction_and_a_lost_transaction_no_reader(servers, name):
+    (node,) = servers.start()
+    kafka, deleted = Kafka([node]), f"{name}-deleted"
+    kafka.create(name, 2)
+    kafka.create(deleted)
+    writer = opened(Librdkafka(kafka, None, name, transaction_timeout_ms=600_000), name, pairs(10))
+    writer.send(deleted, pairs(1))
+
+    node.api(f"STREAM.DELETE.{deleted}")
+    writer.commit()
+
+    until_committed(kafka, name, pairs(10))
+
+    opened(writer, name, pairs(10, 10))
+    kafka.produce(name, pairs(10, 20))
+    node.api("STREAM.DELETE.$KAFKA_groups")
+
+    with pytest.raises(KafkaException):
+        writer.commit()
+    until_committed(kafka, name, pairs(10) + pairs(10, 20))
