@@ -159,3 +159,20 @@ def test_a_replica_that_joins_during_a_large_transaction_can_abort_it(servers, n
 
     assert pulled(node, name, "c", 1) == ["behind"]
     assert node.count(name) == 1
+
+
+def test_open_records_stay_local_until_their_commit(node, kafka, name):
+    def tiered():
+        return node.info(name).get("tier", {}).get("last_seq", 0)
+
+    node.create(name, subjects=[name], metadata={"levee.local_retention": "10KB"})
+    large = [("k", "x" * 50_000)] * 4
+    kafka.produce(name, large[:1])
+    transaction = opened(writer(kafka, name), name, large)
+    kafka.produce(name, large)
+
+    assert until(tiered) == 1
+    transaction.commit()
+
+    until(lambda: tiered() >= 8)
+    assert len(kafka.read(name)) == 9
