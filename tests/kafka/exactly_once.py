@@ -72,7 +72,8 @@ class Count:
             found = Wire(leader(self.cluster, self.output)).fetch(self.output, max_bytes=1)
             return found.last_stable_offset < found.high_watermark
 
-        until(has_counted)
+        # This includes the start of a JVM.
+        until(has_counted, 5 * TIMEOUT)
         until(is_open)
 
     def run(self, command):

@@ -14,10 +14,12 @@ from nodes import run
 from wire import Wire, coordinator, leader
 
 FAILURES = (JavaError, KafkaException)
+PATIENT = {"transaction_timeout_ms": 600_000}
 
 
 class Librdkafka:
     def __init__(self, kafka, _java, name, **settings):
+        settings = PATIENT | settings
         self.kafka, self.producer = kafka, kafka.producer(transactional_id=name, **settings)
         self.producer.init_transactions(TIMEOUT)
 
@@ -48,7 +50,7 @@ class Librdkafka:
 class Java:
     def __init__(self, kafka, java, name, **settings):
         self.java = java
-        java("producer", **kafka.settings, transactional_id=name, **settings)
+        java("producer", **kafka.settings, transactional_id=name, **(PATIENT | settings))
         java("transact")
 
     def begin(self):
@@ -84,9 +86,7 @@ def contents(found):
     return sorted(row[2:] for row in found)
 
 
-def until_committed(kafka, topic, records):
-    """Partitions may learn of a commit after its response."""
-    until(lambda: len(kafka.read(topic)) >= len(records))
+def check_committed(kafka, topic, records):
     assert contents(rows(kafka.read(topic))) == sorted(records)
 
 
@@ -110,8 +110,8 @@ def test_readers_get_committed_records_of_all_partitions_and_no_others(kafka, ja
     # This leaves a gap at the end of each partition, which readers must get past.
     opened(writer, name, aborted).abort()
 
-    until_committed(kafka, name, first + plain + last)
-    until_committed(kafka, other, first)
+    check_committed(kafka, name, first + plain + last)
+    check_committed(kafka, other, first)
     assert java.read(kafka, name, isolation_level="read_committed") == rows(kafka.read(name))
 
 
@@ -124,7 +124,7 @@ def test_a_new_producer_fences_the_old_one_and_aborts_its_transaction(kafka, nam
     with pytest.raises(FAILURES, match=r"(?i)fenced"):
         old.commit()
     new.commit()
-    until_committed(kafka, name, pairs(10, 10))
+    check_committed(kafka, name, pairs(10, 10))
 
 
 def test_a_transaction_is_aborted_at_its_timeout_which_has_a_maximum(kafka, name, producer):
@@ -138,7 +138,7 @@ def test_a_transaction_is_aborted_at_its_timeout_which_has_a_maximum(kafka, name
         opened(late, name, [("k", "late")])
     kafka.produce(name, [("k", "behind")])
 
-    until_committed(kafka, name, [("k", "behind")])
+    until(lambda: kafka.read(name))
     with pytest.raises(FAILURES):
         late.commit()
     assert values(kafka.read(name)) == [b"behind"]
@@ -220,7 +220,7 @@ def test_a_stream_whose_rules_would_act_before_the_commit_refuses_with_the_reaso
 
     kafka.create(name)
     opened(writer, name, pairs(1)).commit()
-    until_committed(kafka, name, pairs(1))
+    check_committed(kafka, name, pairs(1))
 
 
 def test_kafkas_tool_lists_describes_and_aborts_transactions(kafka, java, name):
@@ -230,8 +230,8 @@ def test_kafkas_tool_lists_describes_and_aborts_transactions(kafka, java, name):
 
     stuck = f"{name}-stuck"
     kafka.create(name)
-    first = opened(Librdkafka(kafka, java, stuck, transaction_timeout_ms=600_000), name, [("k", "first")])
-    second = opened(Java(kafka, java, name, transaction_timeout_ms=600_000), name, [("k", "second")])
+    first = opened(Librdkafka(kafka, java, stuck), name, [("k", "first")])
+    second = opened(Java(kafka, java, name), name, [("k", "second")])
     kafka.produce(name, [("k", "behind")])
 
     (producer_id,) = re.findall(rf"^{name}\s+\d+\s+(\d+)\s+Ongoing", tool("list"), re.MULTILINE)
@@ -242,7 +242,7 @@ def test_kafkas_tool_lists_describes_and_aborts_transactions(kafka, java, name):
     tool(f"abort --topic {name} --partition 0 --start-offset 0")
     tool(f"forceTerminateTransaction --transactionalId {name}")
 
-    until_committed(kafka, name, [("k", "behind")])
+    assert values(until(lambda: kafka.read(name))) == [b"behind"]
     for writer in (first, second):
         with pytest.raises(FAILURES):
             writer.commit()
@@ -252,9 +252,7 @@ def test_open_transactions_survive_kills_of_a_leader_the_coordinator_and_all_ser
     cluster = servers.start(3)
     kafka, committed = Kafka(cluster), []
     kafka.create(name, 3)
-    writers = [
-        kind(kafka, java, kind.__name__, transaction_timeout_ms=600_000) for kind in (Librdkafka, Java)
-    ]
+    writers = [kind(kafka, java, kind.__name__) for kind in (Librdkafka, Java)]
     batches = (pairs(20, 20 * number) for number in itertools.count())
 
     def end_after_kills(victims, offset, aborting=None):
@@ -276,7 +274,7 @@ def test_open_transactions_survive_kills_of_a_leader_the_coordinator_and_all_ser
             else:
                 writer.commit()
                 committed.extend(records + more)
-        until_committed(kafka, name, committed)
+        check_committed(kafka, name, committed)
         expected = offset - 1 if aborting is Java else offset
         until(lambda: Wire(coordinator(cluster)).stable_offset(name, name) == (0, expected))
         start([node for node in cluster if not node.running])
@@ -298,13 +296,13 @@ def test_a_deleted_topic_holds_up_no_transaction_and_a_lost_transaction_no_reade
     kafka, deleted = Kafka([node]), f"{name}-deleted"
     kafka.create(name, 2)
     kafka.create(deleted)
-    writer = opened(Librdkafka(kafka, None, name, transaction_timeout_ms=600_000), name, pairs(10))
+    writer = opened(Librdkafka(kafka, None, name), name, pairs(10))
     writer.send(deleted, pairs(1))
 
     node.api(f"STREAM.DELETE.{deleted}")
     writer.commit()
 
-    until_committed(kafka, name, pairs(10))
+    check_committed(kafka, name, pairs(10))
 
     opened(writer, name, pairs(10, 10))
     kafka.produce(name, pairs(10, 20))
@@ -312,4 +310,5 @@ def test_a_deleted_topic_holds_up_no_transaction_and_a_lost_transaction_no_reade
 
     with pytest.raises(KafkaException):
         writer.commit()
-    until_committed(kafka, name, pairs(10) + pairs(10, 20))
+    until(lambda: len(kafka.read(name)) >= 20)
+    check_committed(kafka, name, pairs(10) + pairs(10, 20))

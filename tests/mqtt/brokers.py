@@ -16,11 +16,11 @@ MOSQUITTO = os.environ["LEVEE_MOSQUITTO"]
 NATS_SERVER = os.environ["LEVEE_NATS_SERVER"]
 
 
-def until(condition):
+def until(condition, timeout=TIMEOUT):
     """Polls until the condition returns something true, and returns that."""
-    deadline = time.monotonic() + TIMEOUT
+    deadline = time.monotonic() + timeout
     while not (result := condition()):
-        assert time.monotonic() < deadline, f"not within {TIMEOUT} s: {inspect.getsource(condition).strip()}"
+        assert time.monotonic() < deadline, f"not within {timeout} s: {inspect.getsource(condition).strip()}"
         time.sleep(0.03)
     return result
 
