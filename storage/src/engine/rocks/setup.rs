@@ -35,6 +35,9 @@ const RATE_PERIOD_US: i64 = 10_000;
 const RATE_FAIRNESS: i32 = 10;
 /// The number of 1 MiB writes that measure the disk's throughput, which takes some milliseconds.
 const PROBE_WRITES: usize = 2;
+/// The first nine bytes of a key identify its group, also in the redundant rows, which start with a table's number.
+/// The Rust binding has no setter for this option.
+const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.9";
 
 /// The options that decide what recovery finds. Verification and the real open must agree on them.
 pub(super) fn read_only_options() -> RocksOptions {
@@ -126,12 +129,11 @@ pub(super) fn families(options: &Options) -> Vec<ColumnFamilyDescriptor> {
         |table: Table| ColumnFamilyDescriptor::new(table.name(), family_options(table, options, &cache));
     let mut families = Vec::from(Table::ALL.map(table));
     families.push(ColumnFamilyDescriptor::new(POINTERS, places_options(options, &cache)));
-    families.push(ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, default_options(options)));
+    families.push(ColumnFamilyDescriptor::new(DEFAULT_COLUMN_FAMILY_NAME, append_options(options)));
     families
 }
 
-/// Options common to all column families. They suffice for RocksDB's mandatory default family, which holds only
-/// the redundant rows.
+/// Options common to all column families.
 fn default_options(options: &Options) -> RocksOptions {
     let mut family = RocksOptions::default();
     // One memtable of this size also triggers a flush of all. RocksDB preallocates a tenth more for a new log
@@ -142,8 +144,21 @@ fn default_options(options: &Options) -> RocksOptions {
     family
 }
 
+/// Options common to the column families that every append writes to. They suffice for RocksDB's mandatory default
+/// family, which holds only the redundant rows.
+///
+/// A group's next row belongs beside its last one. By default a memtable remembers only the position of the very last
+/// insert, so it searches its skip list from the top whenever groups alternate. These remember a position for each
+/// group, in about 250 bytes.
+fn append_options(options: &Options) -> RocksOptions {
+    default_options(options).get_options_from_string(INSERT_HINTS).expect("RocksDB has this option")
+}
+
 fn family_options(table: Table, options: &Options, cache: &Cache) -> RocksOptions {
-    let mut family = default_options(options);
+    let mut family = match table {
+        Table::Entries | Table::Blocks | Table::HardState => append_options(options),
+        Table::BlockIndex | Table::Kept | Table::State | Table::Node => default_options(options),
+    };
     let mut blocks = table_options(cache);
     match table {
         Table::Blocks => bulk_table(&mut family, &mut blocks, options),
@@ -225,4 +240,26 @@ fn universal(family: &mut RocksOptions, amplification_percent: i32) {
     family.set_universal_compaction_options(&universal);
     // Files small enough that a purged stream's files can be dropped whole.
     family.set_target_file_size_base(64 * MEBIBYTE as u64);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::rocks::database::{Database, family_names};
+
+    #[test]
+    fn the_families_of_an_append_have_insert_hints_and_keep_the_common_options() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options::default();
+
+        drop(Database::open(dir.path(), &options).unwrap());
+
+        let names = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().file_name());
+        let newest = names.filter(|name| name.to_string_lossy().starts_with("OPTIONS-")).max().unwrap();
+        let in_effect = std::fs::read_to_string(dir.path().join(newest)).unwrap();
+        let count = |option: &str| in_effect.lines().filter(|line| line.trim() == option).count();
+        assert_eq!(count(INSERT_HINTS), 4);
+        let memtable_size = format!("write_buffer_size={}", options.write_buffer_bytes / 3 * 2);
+        assert_eq!(count(&memtable_size), family_names().count());
+    }
 }
