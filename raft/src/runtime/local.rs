@@ -24,6 +24,8 @@ thread_local! {
     static IS_RUNNING: Cell<bool> = const { Cell::new(false) };
     /// The tasks that this thread has woken during its run.
     static WOKEN: RefCell<VecDeque<Arc<dyn Runnable>>> = const { RefCell::new(VecDeque::new()) };
+    /// The address of the task that this thread is polling, until that task wakes itself. Otherwise zero.
+    static POLLED: Cell<usize> = const { Cell::new(0) };
 }
 
 /// While this exists, the [`Hosted`] futures that this thread wakes wait for [`poll_woken`](Self::poll_woken).
@@ -85,7 +87,20 @@ where
     F: Future<Output: Send> + Send + 'static,
 {
     /// Polls the future if it is running. Returns whether it has finished.
+    ///
+    /// openraft's state machine worker wakes itself for every entry, because its stages are one task. tokio would
+    /// queue it behind all other tasks and wake another worker. So a task that wakes itself is polled again at once,
+    /// while its data is in the cache. If it does so again, it is scheduled as usual.
     fn poll(self: &Arc<Self>, stage: &mut Stage<F>) -> bool {
+        let outer = POLLED.replace(Arc::as_ptr(self).addr());
+        self.poll_future(stage);
+        if POLLED.replace(outer) == 0 {
+            self.poll_future(stage);
+        }
+        matches!(stage, Stage::Finished(_))
+    }
+
+    fn poll_future(self: &Arc<Self>, stage: &mut Stage<F>) {
         if let Stage::Running(future) = stage {
             let waker = Waker::from(Arc::clone(self));
             match catch_unwind(AssertUnwindSafe(|| future.as_mut().poll(&mut Context::from_waker(&waker)))) {
@@ -94,7 +109,6 @@ where
                 Err(panic) => *stage = Stage::Finished(Err(panic)),
             }
         }
-        matches!(stage, Stage::Finished(_))
     }
 }
 
@@ -126,6 +140,9 @@ where
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
+        if POLLED.get() == Arc::as_ptr(self).addr() {
+            return POLLED.set(0);
+        }
         if !IS_RUNNING.get() {
             return self.host.wake();
         }
@@ -225,6 +242,34 @@ mod tests {
         drop(run);
 
         assert_eq!(task.await.unwrap(), Ok(7));
+    }
+
+    #[test]
+    fn a_task_that_wakes_itself_is_polled_again_at_once_and_then_left_to_its_host() {
+        struct Host(AtomicUsize);
+
+        impl Wake for Host {
+            fn wake(self: Arc<Self>) {
+                self.0.fetch_add(1, Ordering::Relaxed);
+            }
+        }
+
+        for (waking_polls, expected) in [(0, (1, 0)), (1, (2, 0)), (usize::MAX, (2, 1))] {
+            let polls = Arc::new(AtomicUsize::new(0));
+            let counted = Arc::clone(&polls);
+            let mut task = Hosted::new(std::future::poll_fn(move |context| {
+                if counted.fetch_add(1, Ordering::Relaxed) < waking_polls {
+                    context.waker().wake_by_ref();
+                }
+                Poll::<()>::Pending
+            }));
+            let host = Arc::new(Host(AtomicUsize::new(0)));
+            let waker = Waker::from(Arc::clone(&host));
+
+            assert!(Pin::new(&mut task).poll(&mut Context::from_waker(&waker)).is_pending());
+
+            assert_eq!((polls.load(Ordering::Relaxed), host.0.load(Ordering::Relaxed)), expected);
+        }
     }
 
     #[tokio::test]
