@@ -12,10 +12,12 @@ use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId, Seq};
 use levee_protocol::transaction::{self, Ended, OpenTransaction, Ticket, TransactionId, Verdict};
+use levee_runtime::clock::monotonic;
 use serde::{Deserialize, Serialize};
 
 use crate::log::Log;
 use crate::stream::StreamHost;
+use crate::stream::ingest::CONFIRM_TIMEOUT;
 use crate::stream::write::Refused;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,6 +52,11 @@ impl Log {
     #[must_use]
     pub fn producers(&self) -> Vec<ProducerState> {
         self.replica.read(|machine, _| machine.producers().collect())
+    }
+
+    /// In zero-loss mode, waits until the standby has the messages up to `seq`. The log may have some whose append has failed.
+    pub async fn until_safe(&self, seq: Seq) -> Result<(), ApiError> {
+        self.leader.ingest.until_confirmed(&self.replica, seq.0, monotonic() + CONFIRM_TIMEOUT).await
     }
 
     /// Commits or aborts a transaction, and refuses its later batches. After an error it must be repeated.

@@ -126,7 +126,12 @@ async fn coordinate(
             // From outdated state, it could fence a producer, or take a new transaction for one that is committed or lost.
             break;
         }
-        for decision in coordinator.take_decisions() {
+        let decisions = coordinator.take_decisions();
+        if has_transactions || !decisions.is_empty() {
+            // A load also reads writes that the zero-loss standby has not confirmed. A promotion would undo those.
+            log.until_safe(last).await?;
+        }
+        for decision in decisions {
             helpers.spawn(
                 "end of a Kafka transaction",
                 deliver(Arc::clone(server), account.name.clone(), decision, own.clone()),
