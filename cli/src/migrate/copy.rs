@@ -187,7 +187,7 @@ impl<'a> StreamCopy<'a> {
         Ok(info.ok_or_else(|| Transient("the copy was deleted on the target".to_owned()))?)
     }
 
-    /// Returns whether the standby has reached the last sequence in `info`.
+    /// Returns whether the standby has reached the last readable sequence in `info`.
     async fn copy_messages(
         &mut self,
         feed: &mut Feed<'_>,
@@ -207,7 +207,7 @@ impl<'a> StreamCopy<'a> {
             let removals = Removals { below: first, ..Removals::default() };
             standby.change(info, Changes { removals: Some(removals), ..Changes::default() }).await?;
         }
-        let deadline = Instant::now() + TURN;
+        let (last, deadline) = (readable_seq(info), Instant::now() + TURN);
         let mut next = None;
         while standby.state.last_seq < last {
             let batch = match next.take() {
@@ -298,7 +298,7 @@ impl<'a> StreamCopy<'a> {
         depth: Depth,
         progress: &Progress,
     ) -> anyhow::Result<Reached> {
-        let last = info.state.last_seq.0;
+        let last = readable_seq(info);
         if depth >= Depth::Verify && self.verifier.through < last {
             let target = self.target_info().await?;
             self.verifier.advance(info, &target, Instant::now() + TURN, progress).await?;
@@ -313,6 +313,7 @@ impl<'a> StreamCopy<'a> {
     }
 
     async fn prepare_promotion(&mut self, feed: &mut Feed<'_>, info: &StreamInfo) -> anyhow::Result<()> {
+        ensure!(info.stable_seq.is_none(), Transient("a transaction is open".to_owned()));
         plan::check_promotion(&self.sides.target, &self.sides.options, &info.config).await?;
         let sources = sources::positions(&self.sides.source, info).await?;
         if !sources.is_empty() {
@@ -346,6 +347,11 @@ impl<'a> StreamCopy<'a> {
         self.target =
             Counts { messages: found.messages, last_seq: found.last_seq, consumers: found.consumers };
     }
+}
+
+/// Reads find nothing behind an open transaction, which must not be taken for a gap.
+fn readable_seq(info: &StreamInfo) -> u64 {
+    info.stable_seq.unwrap_or(info.state.last_seq).0
 }
 
 impl Source for Sides {

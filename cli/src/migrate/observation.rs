@@ -52,6 +52,9 @@ impl Observation {
         if info.state.last_seq != before.info.state.last_seq {
             return Some("it is receiving new messages".to_owned());
         }
+        if info.stable_seq.or(before.info.stable_seq).is_some() {
+            return Some("a transaction is open".to_owned());
+        }
         let names =
             |seen: &Self| seen.durable_consumers().map(|consumer| consumer.name.clone()).collect::<Vec<_>>();
         if names(self) != names(before) {

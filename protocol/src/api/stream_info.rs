@@ -45,6 +45,9 @@ pub struct StreamInfo {
     /// The size of its messages after compression, if that is on. An extension of Levee.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub compression: Option<CompressionInfo>,
+    /// The last sequence that readers get, if an open transaction holds back later ones. An extension of Levee.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stable_seq: Option<Seq>,
     /// When this information was collected.
     pub ts: Timestamp,
 }

@@ -42,15 +42,17 @@ const DELETED: u64 = u64::MAX;
 pub fn of(server: &Server, replica: &Replica) -> StreamInfo {
     let assignment = replica.assignment();
     let now = replica.now(server.clock());
-    let (config, created, state, tier) = replica.read(|machine, view| {
+    let (config, state, stable_seq, tier) = replica.read(|machine, view| {
         let config = machine.config().unwrap_or(&assignment.config).clone();
-        (config, assignment.created, machine.state(), machine.tier_info(now, view))
+        let stable_seq = machine.has_unstable().then(|| machine.stable_seq());
+        (config, machine.state(), stable_seq, machine.tier_info(now, view))
     });
     let mut info = StreamInfo {
         compression: replica.compression_info(&config),
         config,
-        created,
+        created: assignment.created,
         state,
+        stable_seq,
         tier,
         domain: server.nodes.domain().to_owned(),
         cluster: cluster_info(server, replica),
