@@ -13,8 +13,7 @@ use levee_meta::advisory::publish_one;
 use levee_protocol::api::advisory::{self, Advisory};
 use levee_protocol::api::{ApiError, SnapshotRequest, StreamConfig, StreamState};
 use levee_protocol::archive::{self, Writer, consumer::ArchivedConsumer};
-use levee_protocol::ids::{AccountName, Seq};
-use levee_protocol::record::RecordRef;
+use levee_protocol::ids::AccountName;
 use levee_protocol::wire::headers::HeaderBuilder;
 use levee_replica::stream::tier_reads::FetchFailed;
 use levee_replica::stream::{ArchiveReader, Replica, StreamHost};
@@ -22,7 +21,7 @@ use levee_router::{MessageRef, RouteBatch, Router};
 use levee_runtime::{clock, tasks};
 use levee_tier::Fetch;
 
-use crate::backup::cursor::{ArchiveCursor, MessageSink};
+use crate::backup::cursor::ArchiveCursor;
 use crate::backup::permits::{TransferPermit, WaitBudget};
 use crate::backup::{Backups, ENTRY_BYTES_MAX, TransferRegistration};
 
@@ -42,8 +41,6 @@ pub struct Snapshot {
     /// Its state.
     pub state: StreamState,
     consumers: Vec<(String, ArchivedConsumer)>,
-    /// The runs of messages that belong to open transactions. The format cannot mark them, so they become gaps.
-    uncommitted: Arc<[(u64, u64)]>,
     cursor: Arc<ArchiveCursor>,
     created: i64,
     /// The transfer permit.
@@ -72,12 +69,15 @@ enum SnapshotAborted {
 }
 
 impl Snapshot {
-    /// Captures the stream's state and consumers. Fails if this node is at its snapshot limit.
+    /// Captures the stream's state and consumers. Fails if this node is at its snapshot limit, or a transaction is open.
     pub fn begin(backups: &Backups, replica: &Replica, request: &SnapshotRequest) -> Result<Self, ApiError> {
         let place = backups.transfers.acquire_snapshot_permit(&replica.assignment().account)?;
-        Ok(replica.read(|machine, view| {
-            let uncommitted = machine.uncommitted();
-            let mut state = machine.state_without(&uncommitted, view);
+        replica.read(|machine, _| {
+            // The format cannot mark open records, and the client would not report that they are left out.
+            if machine.has_unstable() {
+                return Err(ApiError::transactions_open("a snapshot, unlike `levee backup create`,"));
+            }
+            let mut state = machine.state();
             let consumers: Vec<(String, ArchivedConsumer)> = machine
                 .consumers()
                 .filter(|(_, ledger)| !request.no_consumers && !ledger.config().direct)
@@ -90,16 +90,15 @@ impl Snapshot {
             state.consumer_count = consumers.len() as u64;
             let cursor = ArchiveCursor::begin(replica, &state);
             cursor.follow_manifest(machine);
-            Self {
+            Ok(Self {
                 config: machine.config().cloned().unwrap_or_default(),
                 cursor,
                 state,
-                uncommitted: uncommitted.iter().collect(),
                 consumers,
                 created: backups.host.server.clock().now().0,
                 _permit: place,
-            }
-        }))
+            })
+        })
     }
 
     /// Waits for the next message if it is tiered. A short outage of the object store does not abort the archive.
@@ -124,21 +123,6 @@ impl Snapshot {
             writer.document(&format!("{}{name}", archive::CONSUMERS), self.created, &document);
         }
         Ok(writer)
-    }
-}
-
-/// Writes the messages that are in none of these ascending runs.
-struct Committed<'a> {
-    writer: &'a mut Writer,
-    uncommitted: &'a [(u64, u64)],
-}
-
-impl MessageSink for Committed<'_> {
-    fn add(&mut self, seq: Seq, record: RecordRef<'_>) {
-        let next = self.uncommitted.partition_point(|(_, last)| *last < seq.0);
-        if self.uncommitted.get(next).is_none_or(|(first, _)| seq.0 < *first) {
-            self.writer.add(seq, record);
-        }
     }
 }
 
@@ -232,10 +216,8 @@ impl Sending {
             let _fetch =
                 snapshot.fetch(replica).await.map_err(|error| SnapshotAborted::Failed(error.to_string()))?;
             let (replica, reading) = (Arc::clone(replica), Arc::clone(&snapshot.cursor));
-            let uncommitted = Arc::clone(&snapshot.uncommitted);
             let read = tasks::offload(move || {
-                let more = reading
-                    .slice(&replica, &mut Committed { writer: &mut writer, uncommitted: &uncommitted });
+                let more = reading.slice(&replica, &mut writer);
                 (writer, more)
             });
             let (read, more) = read.await.map_err(|error| SnapshotAborted::Failed(error.to_string()))?;
