@@ -311,7 +311,7 @@ impl Run<'_> {
             let checkpoint = self.checkpoint_path(account, stream);
             let previous = self.previous.account(account).and_then(|known| known.stream(stream));
             let index = match (cuts.streams.get(*stream), checkpoints.get(checkpoint.as_str())) {
-                (Some(own), _) => self.repository.get(&own.index).await?,
+                (Some(own), _) => self.repository.index(&own.index).await?,
                 (None, Some(unfinished)) => unfinished.clone(),
                 (None, None) => self.base(previous.filter(|_| !self.options.full)).await?,
             };
@@ -348,14 +348,19 @@ impl Run<'_> {
             index => index?,
         };
         let (messages, bytes, config) = (index.head.messages, index.head.bytes, index.config()?);
-        let entry = StreamEntry { name, index: self.repository.put_shared(&index).await?, messages, bytes };
+        let entry = StreamEntry {
+            name,
+            index: self.repository.put_shared(&index.to_stored()).await?,
+            messages,
+            bytes,
+        };
         Ok(Some((entry, Node { config, dead_letters: index.dead_letters })))
     }
 
     /// The index of an earlier backup, or an empty one if that is of no use.
     async fn base(&self, entry: Option<&StreamEntry>) -> Result<StreamIndex, Error> {
         let Some(entry) = entry else { return Ok(StreamIndex::default()) };
-        match self.repository.get::<StreamIndex>(&entry.index).await {
+        match self.repository.index(&entry.index).await {
             Ok(index) if self.is_sound(&index) && !is_mostly_dead(&index.segments) => return Ok(index),
             Ok(_) => {}
             Err(error @ Error::Damaged { .. }) => {

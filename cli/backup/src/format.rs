@@ -18,6 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::backup::{BackedUpResource, CutHead, Messages};
 use levee_protocol::feed::{ConsumerState, RemovedId, Runs};
@@ -143,6 +144,9 @@ pub(crate) struct StreamIndex {
     /// The dead-letter subjects of its consumers.
     #[prost(string, repeated, tag = "6")]
     pub(crate) dead_letters: Vec<String>,
+    /// Only in the stored form, where it stands in for `head`. See [`Self::to_stored`].
+    #[prost(message, optional, boxed, tag = "7")]
+    pub(crate) guarded_head: Option<Box<CutHead>>,
 }
 
 /// Messages that were stored together, and which of them are left.
@@ -319,6 +323,20 @@ impl Part {
 }
 
 impl StreamIndex {
+    /// Earlier releases would restore open records as committed ones, so they get a head that makes them refuse this stream.
+    /// They read the configuration of each cut with another lineage, and print it if it is a string. They can still verify
+    /// and prune the backup, which a higher [`FORMAT`] would end for the whole repository.
+    pub(crate) fn to_stored(&self) -> Self {
+        let mut stored = self.clone();
+        if self.head.uncommitted.is_some() {
+            let config =
+                Bytes::from_static(br#""it has open Kafka transactions, which need a later release""#);
+            let refused = CutHead { config, ..CutHead::default() };
+            stored.guarded_head = Some(Box::new(std::mem::replace(&mut stored.head, refused)));
+        }
+        stored
+    }
+
     /// The parts that it refers to.
     pub(crate) fn parts(&self) -> impl Iterator<Item = &Part> {
         self.segments.iter().flat_map(Segment::parts).chain(&self.consumers).chain(&self.removed_ids)

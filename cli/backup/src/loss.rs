@@ -3,7 +3,7 @@
 
 use futures::StreamExt as _;
 
-use crate::format::{Manifest, StreamEntry, StreamIndex};
+use crate::format::{Manifest, StreamEntry};
 use crate::repository::CONCURRENT_REQUESTS;
 use crate::{Error, Repository};
 
@@ -77,7 +77,7 @@ fn selected(manifest: &Manifest, selects: impl Fn(&str, &str) -> bool) -> Vec<(&
 }
 
 async fn born(repository: &Repository, stream: &StreamEntry) -> Result<Option<i64>, Error> {
-    Ok(readable(repository.get::<StreamIndex>(&stream.index).await)?.map(|index| index.head.lineage.born))
+    Ok(readable(repository.index(&stream.index).await)?.map(|index| index.head.lineage.born))
 }
 
 /// Damage in another backup must not stop a restore.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, TryStreamExt as _};
 use serde::Serialize;
 
-use crate::format::{self, BACKUPS, Checkpoint, PARTS, Part, StreamIndex};
+use crate::format::{self, BACKUPS, Checkpoint, PARTS, Part};
 use crate::lock::{Lock, locked};
 use crate::repository::CONCURRENT_REQUESTS;
 use crate::{Error, Repository, loss};
@@ -127,7 +127,7 @@ async fn needed_parts(repository: &Repository, ids: &[String]) -> Result<HashSet
         let unread: Vec<&Part> =
             manifest.streams().map(|one| &one.index).filter(|part| needed.insert(part.path())).collect();
         let mut indexes = futures::stream::iter(unread)
-            .map(|part| repository.get::<StreamIndex>(part))
+            .map(|part| repository.index(part))
             .buffer_unordered(CONCURRENT_REQUESTS);
         while let Some(index) = indexes.try_next().await? {
             needed.extend(index.parts().map(Part::path));

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use prost::Message;
 
 use crate::format::{
-    self, BACKUPS, FORMAT, MARKER, Manifest, Marker, PARTS, PROGRESS, Part, Segment, SegmentData,
+    self, BACKUPS, FORMAT, MARKER, Manifest, Marker, PARTS, PROGRESS, Part, Segment, SegmentData, StreamIndex,
 };
 use crate::key::{EMPTY_OBJECT_BYTES, MAGIC, random_name};
 use crate::throttle::Throttle;
@@ -278,6 +278,15 @@ impl Repository {
     pub(crate) async fn get<T: Message + Default>(&self, part: &Part) -> Result<T, Error> {
         self.throttle.wait(part.bytes).await;
         self.read(&part.path()).await
+    }
+
+    /// Reads what [`StreamIndex::to_stored`] has made of an index.
+    pub(crate) async fn index(&self, part: &Part) -> Result<StreamIndex, Error> {
+        let mut index: StreamIndex = self.get(part).await?;
+        if let Some(head) = index.guarded_head.take() {
+            index.head = *head;
+        }
+        Ok(index)
     }
 
     /// Stores a part under a new name.

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use futures::StreamExt as _;
 use serde::Serialize;
 
-use crate::format::{List, Part, Segment, StreamEntry, StreamIndex};
+use crate::format::{List, Part, Segment, StreamEntry};
 use crate::{Error, NameTags, Omission, Progress, Repository};
 
 const CONCURRENT_SEGMENTS: usize = 4;
@@ -79,7 +79,7 @@ impl<'a> Verifier<'a> {
     }
 
     async fn stream(&mut self, entry: &StreamEntry, damage: &mut Vec<Error>) -> Result<(), Error> {
-        let Some(index) = keep_damage(self.repository.get::<StreamIndex>(&entry.index).await, damage)? else {
+        let Some(index) = keep_damage(self.repository.index(&entry.index).await, damage)? else {
             return Ok(());
         };
         self.lists(index.consumers.iter().chain(&index.removed_ids), damage).await?;

@@ -500,20 +500,30 @@ impl Planner<'_> {
 
 /// Which Kafka transactions the restore can tear.
 fn transaction_notices(plan: &Plan, is_point_in_time: bool) -> Vec<(String, String)> {
-    let summaries =
-        plan.steps.iter().filter_map(|(name, step)| Some((name, step.saved.cut.head.transactions.as_ref()?)));
-    let mut notices: Vec<_> = summaries.map(|(name, summary)| (name.clone(), summary.to_string())).collect();
-    if notices.is_empty() {
-        return notices;
+    let mut notices = Vec::new();
+    for (name, step) in &plan.steps {
+        let summary = step.saved.cut.head.transactions.as_ref().filter(|_| !is_point_in_time);
+        notices.extend(summary.map(|summary| (name.clone(), summary.to_string())));
+        // A standby that was catching up has more of them than its open transactions.
+        let count = step.saved.count_uncommitted();
+        if count > summary.map_or(0, |summary| summary.records) {
+            let text = format!("it lacks the messages that no backup shows as committed: {count}");
+            notices.push((name.clone(), text));
+        }
     }
-    if is_point_in_time {
-        let text = "a Kafka transaction that was open at that time is torn: its earlier records are restored if a backup shows its \
-                    commit. The groups' offsets may be of another moment";
-        return vec![(String::new(), text.to_owned())];
+    let text = if is_point_in_time {
+        "a Kafka transaction that was open at that time is torn: its earlier records are restored if a backup shows its commit. \
+         The groups' offsets may be of another moment"
+    } else if plan.steps.values().any(|step| !step.saved.cut.head.origin_site.is_empty()) {
+        "its standbys lagged by different times, so a recent Kafka transaction may be in only some of its partitions, with or \
+         without its offsets"
+    } else {
+        "its streams were saved one after another, so a Kafka transaction that was committed meanwhile may be in only some of \
+         its partitions, with or without its offsets"
+    };
+    if !notices.is_empty() || plan.steps.values().any(|step| step.saved.cut.head.transactions.is_some()) {
+        notices.push((String::new(), text.to_owned()));
     }
-    let text = "its streams were saved one after another, so a Kafka transaction that was committed meanwhile may be in only some of \
-                its partitions, with or without its offsets";
-    notices.push((String::new(), text.to_owned()));
     notices
 }
 

@@ -209,7 +209,7 @@ impl Cut {
         backup: usize,
         manifest: &Manifest,
     ) -> Result<Self, Error> {
-        let index = repository.get(&entry.index).await?;
+        let index = repository.index(&entry.index).await?;
         Ok(Self { name: entry.name.clone(), index, backup, id: manifest.id(), finished: manifest.finished })
     }
 

@@ -153,6 +153,11 @@ impl Saved {
         self.expired = self.expired.min(self.messages);
     }
 
+    /// The messages up to its last sequence that are left out, because no backup shows them as committed.
+    pub(super) fn count_uncommitted(&self) -> u64 {
+        self.pieces.iter().map(|piece| format::within(&piece.uncommitted, piece.from, piece.to).count()).sum()
+    }
+
     fn trim(&mut self, first: u64, last: u64) {
         self.last_seq = self.last_seq.min(last);
         self.pieces.retain_mut(|piece| {
