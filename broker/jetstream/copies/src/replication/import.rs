@@ -100,6 +100,7 @@ fn join(spanning: &Spanning, consumers: &mut [ConsumerState]) {
 fn check(replica: &Replica, update: &Update) -> Result<(), ApiError> {
     if !update.seeded.is_empty()
         || update.cut.is_some()
+        || update.changes.as_ref().is_some_and(|changes| changes.cut.is_some())
         || !update.removed_ids.is_sorted_by(|one, next| one.seq < next.seq)
     {
         return Err(ApiError::replication_refused("the update is malformed"));
