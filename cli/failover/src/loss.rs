@@ -73,20 +73,30 @@ impl AcknowledgedLoss {
 /// acknowledged writes, and is a standby or has just been promoted.
 #[must_use]
 pub fn torn_transactions(streams: &[(Replication, bool)], from: &str) -> Vec<String> {
-    let mut notes = Vec::new();
+    let (mut notes, mut has_unlisted) = (Vec::new(), false);
     for (stream, _) in streams.iter().filter(|(_, is_lossless)| !is_lossless) {
         let summary =
             if stream.role == Role::Origin { &stream.aborted_transactions } else { &stream.transactions };
         notes.extend(summary.as_ref().map(|summary| format!("{}: {summary}.", stream.stream)));
+        // It may lag behind its origin's first transaction.
+        has_unlisted |= summary.is_none() && stream.stream != GROUPS_STREAM;
+    }
+    if notes.is_empty() && streams.iter().all(|(stream, _)| stream.transactions.is_none()) {
+        return notes;
     }
     if !notes.is_empty() {
         notes.push(format!(
             "A Kafka transaction that {from} committed after the earliest of these times can be torn: each partition has all of its \
-             records or none, and its offsets may be committed or not."
+             records or none. Its offsets may be committed although its records are lost."
         ));
-    } else if streams.iter().any(|(stream, _)| stream.transactions.is_some())
-        && !streams.iter().any(|(stream, is_lossless)| stream.stream == GROUPS_STREAM && *is_lossless)
-    {
+    }
+    if has_unlisted {
+        notes.push(
+            "Some streams that may lack messages have no Kafka transaction here. Any that wrote to one of those can be torn."
+                .to_owned(),
+        );
+    }
+    if !streams.iter().any(|(stream, is_lossless)| stream.stream == GROUPS_STREAM && *is_lossless) {
         notes.push(format!(
             "{GROUPS_STREAM} may lack what {from} decided last. So recent Kafka transactions may lack their offsets, and one whose \
              commit was not acknowledged can be torn."
