@@ -103,9 +103,9 @@ impl<'a> Output<'a> {
             report.problems.push(Problem { sequences: Some(tiered), ..Problem::new(reason.to_owned()) });
         }
         if let count @ 1.. = stream.machine.uncommitted().count() {
-            report
-                .notes
-                .push(format!("it is exported without its messages in open Kafka transactions: {count}"));
+            report.notes.push(format!(
+                "it is exported without the messages that may belong to open Kafka transactions: {count}"
+            ));
         }
         report.problems.extend(walked.problems);
         report.exported = Some(Exported {

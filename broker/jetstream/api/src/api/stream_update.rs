@@ -52,7 +52,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let updated = named.iter().filter(|_| partitions.is_empty()).chain(&partitions);
     let groups = losing_transactions(updated, &config);
     let positions = Box::pin(log::positions(&cx.jetstream.host, &groups)).await;
-    if positions.values().any(|position| !position.transactions.is_empty()) {
+    if positions.values().any(|position| position.first_unstable.is_some()) {
         // Each stream also postpones such a configuration, should a transaction open meanwhile.
         return Err(ApiError::transactions_open("an update after which the stream takes no transactions"));
     }

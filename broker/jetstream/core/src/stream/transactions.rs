@@ -79,12 +79,12 @@ impl StreamMachine {
     }
 
     /// Whether a configuration must wait for the end of the open transactions, because it would act on their records. A
-    /// change of the role or the history never waits, since no transaction can end without it.
+    /// failover or a recovery never waits, since no transaction can end without it.
     #[must_use]
     pub fn postpones(&self, config: &StreamConfig, revision: u64) -> bool {
-        !self.messages.transactions.is_empty()
-            && transaction::check(config).is_err()
-            && !(self.is_frozen() || config.standby_of().is_some() || self.missed_recovery(revision))
+        let refuses =
+            || transaction::check(config).is_err() && !self.is_frozen() && config.standby_of().is_none();
+        self.has_unstable() && (refuses() || self.becomes_mirror(config)) && !self.missed_recovery(revision)
     }
 
     /// The newest readable message of every subject that matches one of `filters`, ascending.

@@ -89,9 +89,8 @@ impl StreamMachine {
         let erased = self.pending_erasures();
         self.remove_all(0, erased.into_iter().map(|seq| (seq, seq)), reads, removals)?;
         // Nor is what it may yet abort.
-        let uncommitted = self.uncommitted();
-        let uncommitted = uncommitted.iter().filter(|(_, last)| *last > point);
-        self.remove_all(0, uncommitted.map(|(first, last)| (first.max(point + 1), last)), reads, removals)?;
+        let uncommitted = self.late_uncommitted();
+        self.remove_all(0, uncommitted.iter(), reads, removals)?;
         let mut late = Removals::default();
         self.messages.remove_run((point + 1, last), &mut |_, _| true, reads, &mut late)?;
         self.messages.resolve_bounds(reads)?;

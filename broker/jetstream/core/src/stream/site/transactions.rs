@@ -5,14 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use levee_protocol::api::StreamState;
+use levee_protocol::api::StreamConfig;
+use levee_protocol::api::site::Role;
 use levee_protocol::feed::{Cut, Runs, TransactionSummary, TransactionTable};
-use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
 use levee_protocol::transaction::{OpenTransaction, SeqRange, TransactionId, Verdict};
 
-use crate::feed::standby::time_of;
-use crate::stream::{MessageView, StreamMachine};
+use crate::stream::StreamMachine;
 
 impl StreamMachine {
     /// Counts the transactions that have opened and ended. 0 if the stream has never had one.
@@ -74,37 +73,25 @@ impl StreamMachine {
         self.site.state.cut.as_ref().filter(|cut| cut.transactions.is_some())?.point
     }
 
-    /// The live messages that are not known to be committed. No copy that is made now may show them.
+    /// The live messages that no copy which is made now may show. Beyond its last cut, a standby may have only a part of a
+    /// committed transaction.
     #[must_use]
     pub fn uncommitted(&self) -> Runs {
-        let cut = self.site.state.cut.as_ref();
-        let pending = cut.and_then(|cut| cut.transactions.as_ref()).into_iter().flat_map(|table| &table.open);
-        let open = self.open_transactions().chain(pending).flat_map(|open| &open.ranges);
-        // The removals of such a cut are incomplete, so aborted records may still be here.
-        let unknown =
-            self.transactions_known_through().filter(|_| cut.is_some_and(|cut| cut.seq == Cut::OPEN));
-        let ranges =
-            open.map(|range| (range.first, range.last)).chain(unknown.map(|seq| (seq + 1, u64::MAX)));
-        ranges.flat_map(|(first, last)| self.live_runs(first, last)).collect()
+        let open =
+            self.open_transactions().flat_map(|open| &open.ranges).map(|range| (range.first, range.last));
+        let unknown = self.transactions_known_through().map(|seq| (seq + 1, self.messages.last));
+        open.chain(unknown).flat_map(|(first, last)| self.live_runs(first, last)).collect()
     }
 
-    /// The state of an archive that leaves out the [`uncommitted`](Self::uncommitted) messages.
-    #[must_use]
-    pub fn state_without(&self, uncommitted: &Runs, view: &dyn MessageView) -> StreamState {
-        let mut state = self.state();
-        if uncommitted.is_empty() {
-            return state;
-        }
-        let first = uncommitted.iter().fold(self.next_live(Seq(1)), |first, (from, to)| match first {
-            Some(first) if first.0 == from => self.next_live(Seq(to + 1)),
-            first => first,
-        });
-        state.messages = self.messages.count - uncommitted.count();
-        state.bytes = state.bytes.saturating_sub(self.messages.transactions.totals().bytes);
-        state.first_seq = first.unwrap_or_else(|| state.last_seq.next());
-        state.first_ts = first.and_then(|first| time_of(first, view)).unwrap_or_default();
-        state.num_deleted = state.last_seq.0 + 1 - state.first_seq.0 - state.messages;
-        state
+    /// The sequences beyond a standby's last cut that its origin has aborted, or may yet abort.
+    pub(super) fn late_uncommitted(&self) -> Runs {
+        let Some((cut, point)) = self.site.state.cut.as_ref().zip(self.transactions_known_through()) else {
+            return Runs::default();
+        };
+        let open = cut.transactions.iter().flat_map(|table| &table.open).flat_map(|open| &open.ranges);
+        // The removals of such a cut are incomplete, so aborted records may still be here.
+        let all = (cut.seq == Cut::OPEN).then_some((point + 1, self.messages.last));
+        open.map(|range| (range.first.max(point + 1), range.last)).chain(all).collect()
     }
 
     /// `None` if the stream has never had a transaction.
@@ -112,6 +99,14 @@ impl StreamMachine {
         (self.messages.transactions.version > 0).then(|| {
             TransactionSummary::new(self.messages.transactions.committed_at.0, self.open_transactions())
         })
+    }
+
+    /// Whether `config` makes this standby an ordinary mirror, which would never learn how its open transactions end.
+    pub(in crate::stream) fn becomes_mirror(&self, config: &StreamConfig) -> bool {
+        let has_same_origin = |old: &StreamConfig| old.name == config.name && old.mirror == config.mirror;
+        self.role() == Role::Standby
+            && config.standby_of().is_none()
+            && self.config().is_some_and(has_same_origin)
     }
 
     /// Ends the open transactions of a stream that has begun a history, unless that has every acknowledged write.
