@@ -11,7 +11,7 @@ use flate2::write::GzEncoder;
 use lz4_flex::frame::{BlockMode, BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 use zstd_safe::zstd_sys::ZSTD_ErrorCode;
 
-use super::header::{BatchHeader, HEADER_BYTES, LENGTH_END};
+use super::header::{BatchHeader, CONTROL, HEADER_BYTES, LENGTH_END};
 use super::{BatchError, RECORD_BYTES_MAX};
 use crate::reader::Reader;
 
@@ -48,7 +48,7 @@ impl Codec {
         }
     }
 
-    /// Compresses each of the batches.
+    /// Compresses each of the batches, except control batches, as in Kafka.
     ///
     /// # Panics
     ///
@@ -59,11 +59,15 @@ impl Codec {
         while let Some(mut length) = batches.get(LENGTH_END - size_of::<u32>()..LENGTH_END) {
             let (batch, rest) = batches.split_at(LENGTH_END + length.get_u32() as usize);
             let (mut header, start) = (BatchHeader::read(batch).expect("written by this crate"), out.len());
+            batches = rest;
+            if header.attributes & CONTROL != 0 {
+                out.extend_from_slice(batch);
+                continue;
+            }
             header.attributes |= self as i16;
             out.extend_from_slice(&[0; HEADER_BYTES]);
             self.compress(&batch[HEADER_BYTES..], &mut out).expect("compression into memory does not fail");
             header.write(&mut out[start..]);
-            batches = rest;
         }
         out
     }

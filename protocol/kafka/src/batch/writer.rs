@@ -83,6 +83,16 @@ impl BatchWriter {
         }
     }
 
+    /// Like [`extend_through`](Self::extend_through), for a gap at the end of the log. librdkafka advances only by records, and
+    /// would report the gap as lag. So a client that hides control records gets one at the last offset.
+    pub fn end_at(&mut self, offset: i64, leader_epoch: i32, fetch_version: i16) {
+        if fetch_version < HIDES_CONTROL_RECORDS_SINCE {
+            self.extend_through(offset, leader_epoch);
+        } else if offset > self.last_offset {
+            self.push_marker(offset, leader_epoch);
+        }
+    }
+
     /// The batch for a fetch that finds only these offsets without records. It has a control record, because an empty batch
     /// stalls KafkaJS and sends kafka-go back to offset 1.
     ///
@@ -92,11 +102,17 @@ impl BatchWriter {
     pub fn gap(offsets: RangeInclusive<i64>, leader_epoch: i32, fetch_version: i16) -> Vec<u8> {
         let (first, last) = offsets.into_inner();
         let base_offset = if fetch_version < HIDES_CONTROL_RECORDS_SINCE { first - 1 } else { last };
-        let mut writer = Self { leader_epoch, last_offset: base_offset, ..Self::with_capacity(0) };
-        writer.open_batch(COMMIT_MARKER.timestamp, TRANSACTIONAL | CONTROL);
-        COMMIT_MARKER.write(0, 0, &mut writer.out);
+        let mut writer = Self::with_capacity(0);
+        writer.push_marker(base_offset, leader_epoch);
         writer.extend_through(last.min(base_offset.saturating_add(i32::MAX.into())), leader_epoch);
         writer.into_vec()
+    }
+
+    /// Opens a control batch, which no record may follow.
+    fn push_marker(&mut self, offset: i64, leader_epoch: i32) {
+        (self.last_offset, self.leader_epoch) = (offset, leader_epoch);
+        self.open_batch(COMMIT_MARKER.timestamp, TRANSACTIONAL | CONTROL);
+        COMMIT_MARKER.write(0, 0, &mut self.out);
     }
 
     /// Makes the consumer continue at `offset + 1`, by an empty batch if the records end before `offset`.

@@ -133,11 +133,15 @@ impl Cursor {
 
     /// The batches, which take the consumer to the first offset that was not read.
     pub(super) async fn finish(self, version: i16) -> Vec<u8> {
-        let through = Seq(self.next.0 - 1);
+        let (through, is_at_end) = (Seq(self.next.0 - 1), self.is_at_end());
         let epoch = leader_epoch(self.position.lineage.epoch_of(through.0));
         match self.records {
             Some(mut records) => {
-                records.extend_through(offset(through), epoch);
+                if is_at_end {
+                    records.end_at(offset(through), epoch, version);
+                } else {
+                    records.extend_through(offset(through), epoch);
+                }
                 let stream = self.log.stream();
                 match stream
                     .config
