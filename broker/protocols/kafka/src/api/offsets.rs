@@ -74,7 +74,8 @@ async fn find(
     let position = if asked.timestamp == EARLIEST { position } else { confirmed(&log).await? };
     let found = match asked.timestamp {
         EARLIEST => Some((log.start().reported, -1)),
-        LATEST => Some((isolation.last(&position).next(), -1)),
+        // The start may have passed the first records of an open transaction.
+        LATEST => Some((isolation.last(&position).next().max(log.start().reported), -1)),
         time @ (HIGHEST_TIME | 0..) => {
             let found =
                 log.find_time((time >= 0).then_some(time)).await.map_err(|_| Code::KafkaStorageError)?;

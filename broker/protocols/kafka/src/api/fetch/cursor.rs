@@ -127,8 +127,10 @@ impl Cursor {
     }
 
     pub(super) fn bounds(&self) -> Bounds {
-        let (stable, end) = (self.position.stable().next(), self.position.last.next());
-        Bounds { start: offset(self.log.start().reported.min(end)), stable: offset(stable), end: offset(end) }
+        let end = self.position.last.next();
+        let start = self.log.start().reported.min(end);
+        let stable = self.position.stable().next().max(start);
+        Bounds { start: offset(start), stable: offset(stable), end: offset(end) }
     }
 
     /// The batches, which take the consumer to the first offset that was not read.
