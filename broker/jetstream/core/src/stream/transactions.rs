@@ -16,7 +16,7 @@ use levee_protocol::transaction::{self, Ended, OpenTransaction, SeqRange, Ticket
 use prost::Message as _;
 
 pub(crate) use self::table::Transactions;
-use super::messages::Removals;
+use super::messages::{Messages, Removals};
 use super::reads::Reads;
 use super::state::Settings;
 use super::{Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
@@ -27,6 +27,8 @@ const OPEN_MAX: usize = 4096;
 const RANGES_MAX: usize = 1 << 18;
 /// An abort checks after this many sequences whether it has removed a full chunk.
 const ABORT_STEP: u64 = 256;
+/// A chunk also ends when this many subjects have lost their last message, because each costs a read of its previous one.
+const ABORT_SUBJECTS_MAX: usize = 1024;
 
 impl StreamMachine {
     /// The last sequence that readers may see: the one before the first record of the oldest open transaction, or else the
@@ -213,11 +215,17 @@ impl StreamMachine {
         if !self.messages.transactions.has_aborted() {
             return Ok(());
         }
-        while !removals.is_chunk_full()
+        let subjects_max = self.messages.last_unknown.len() + ABORT_SUBJECTS_MAX;
+        let has_room = |messages: &Messages, removals: &Removals| {
+            !removals.is_chunk_full() && messages.last_unknown.len() < subjects_max
+        };
+        while has_room(&self.messages, removals)
             && let Some(mut aborted) = self.messages.transactions.take_aborted()
         {
             let (before, mut done) = ((removals.count, removals.bytes), 0);
-            while let Some(range) = aborted.ranges.get_mut(done).filter(|_| !removals.is_chunk_full()) {
+            while let Some(range) =
+                aborted.ranges.get_mut(done).filter(|_| has_room(&self.messages, removals))
+            {
                 let last = range.last.min(range.first + ABORT_STEP - 1);
                 self.messages.remove_run((range.first, last), &mut |_, _| true, reads, removals)?;
                 range.first = last + 1;

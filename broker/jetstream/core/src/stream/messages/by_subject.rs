@@ -1,5 +1,6 @@
 //! Removes messages by subject, and finds the oldest and newest ones that a subject has left.
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use foldhash::HashMap;
@@ -162,16 +163,27 @@ impl Messages {
     }
 
     /// Resolves the index state that this command's removals left unknown: the new last message of each
-    /// subject that lost its newest. All subjects share one backward search in growing chunks, because the
-    /// messages are usually near but may be arbitrarily far back.
+    /// subject that lost its newest. If that is also its first, it is read directly. The other subjects share
+    /// one backward search in growing chunks, because the messages are usually near but may be arbitrarily far back.
     pub(crate) fn resolve_bounds(&mut self, reads: &Reads<'_>) -> Result<(), ReadFailed> {
         // Per subject: its entry's position, and its newest message in the current chunk.
         let mut wanted: HashMap<Box<[u8]>, (u32, Option<IndexedMessage>)> = HashMap::default();
+        // In the order of their sequences, so that neighbors share a cached block.
+        let mut located = BTreeMap::new();
         for subject in std::mem::take(&mut self.last_unknown) {
             let entry = self.subjects.at(subject);
-            if entry.count > 0 && !self.is_live(entry.last) {
+            if entry.count == 0 || self.is_live(entry.last) {
+                continue;
+            }
+            if entry.count == 1 && entry.first_is_exact() {
+                located.insert(entry.first, subject);
+            } else {
                 wanted.insert(entry.subject().into(), (subject, None));
             }
+        }
+        for (seq, subject) in located {
+            let (_, bytes) = self.time_and_bytes(seq, reads)?;
+            self.subjects.found_last(subject, IndexedMessage { seq, bytes: indexed_bytes(bytes) });
         }
         let (mut last, mut portion) = (self.last, BACKWARD_SCAN_MIN);
         while !wanted.is_empty() {
@@ -215,10 +227,7 @@ impl Messages {
 
     /// An upper bound, at most `last`, for the newest remaining message of a subject that lost its last one.
     fn newest_upper_bound(&self, subject: u32, last: u64) -> u64 {
-        let entry = self.subjects.at(subject);
-        let is_only = entry.count == 1 && entry.first_is_exact();
-        let end = if is_only { entry.first } else { entry.last - 1 };
-        let before = self.deleted.previous_outside(last.min(end));
+        let before = self.deleted.previous_outside(last.min(self.subjects.at(subject).last - 1));
         self.deleted.previous_outside(self.subjects.below_gap(subject, before))
     }
 }
