@@ -123,7 +123,6 @@ impl StreamMachine {
     /// Checks the run whose claim is at `position` against its producer's transactions, and returns its ticket.
     pub(super) fn admit_ticket(
         &self,
-        settings: &Settings,
         claim: &RunClaim,
         (block, position): (&Block, u32),
     ) -> Result<Option<Ticket>, ApiError> {
@@ -139,8 +138,19 @@ impl StreamMachine {
         let ticket = Ticket::decode(header).ok().filter(is_own).ok_or_else(ApiError::transaction_required)?;
         self.check_transactional()?;
         transactions.check_not_ended(ticket.id)?;
-        let totals = transactions.totals();
-        if totals.open >= OPEN_MAX && transactions.get(ticket.id).is_none() {
+        Ok(Some(ticket))
+    }
+
+    /// Checks that a transaction has room for the new run whose claim is at `position`.
+    pub(super) fn check_transaction_limits(
+        &self,
+        settings: &Settings,
+        id: TransactionId,
+        claim: &RunClaim,
+        (block, position): (&Block, u32),
+    ) -> Result<(), ApiError> {
+        let totals = self.messages.transactions.totals();
+        if totals.open >= OPEN_MAX && self.open_transaction(id).is_none() {
             return Err(ApiError::transaction_limit(format_args!("{OPEN_MAX} transactions")));
         }
         if totals.ranges >= RANGES_MAX {
@@ -151,7 +161,7 @@ impl StreamMachine {
         // Open records evict nothing, so this keeps the stream within twice its limits.
         match settings.limits.exceeded_by(totals.count + u64::from(claim.count), bytes) {
             Some(limit) => Err(ApiError::transaction_limit(limit)),
-            None => Ok(Some(ticket)),
+            None => Ok(()),
         }
     }
 

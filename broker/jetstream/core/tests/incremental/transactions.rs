@@ -323,6 +323,8 @@ fn records_evict_older_messages_only_from_their_commit_on() {
 
     stream.append(id(1, 0, 0), &["s.a"; 3]).unwrap();
     assert_eq!(stream.append(id(2, 0, 0), &["s.a"]), Err(code::TRANSACTION_LIMIT));
+    stream.sequences.clear();
+    assert_eq!(stream.append(id(1, 0, 0), &["s.a"; 3]), Ok(()), "a retry needs no room");
     assert_eq!(stream.machine.next_tick(), None);
     stream.end(id(1, 0, 0), Verdict::Abort);
     assert_eq!(stream.live(), [1, 2, 3]);

@@ -254,11 +254,15 @@ impl StreamMachine {
             return Ok(block.count());
         };
         let last = position + claim.count;
-        let checked = self.admit_ticket(settings, &claim, (block, position)).and_then(|ticket| {
+        let checked = self.admit_ticket(&claim, (block, position)).and_then(|ticket| {
             // A transaction must not continue behind lost batches of its own.
             let is_open = ticket.as_ref().is_some_and(|ticket| self.open_transaction(ticket.id).is_some());
             let allows_gaps = self.level >= FeatureLevel::V4 && !is_open;
-            Ok((self.producers.check(&claim, self.recorded_lineage(), allows_gaps)?, ticket))
+            let known = self.producers.check(&claim, self.recorded_lineage(), allows_gaps)?;
+            if let (None, Some(ticket)) = (known, &ticket) {
+                self.check_transaction_limits(settings, ticket.id, &claim, (block, position))?;
+            }
+            Ok((known, ticket))
         });
         let outcome = match checked {
             Err(error) => PublishReply::Rejected(error),
