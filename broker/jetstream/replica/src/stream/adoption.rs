@@ -59,11 +59,15 @@ pub(super) async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, changed: A
             continue;
         }
         let noted = revision == assignment.revision && level >= assignment.level;
+        // Only the configuration waits for open transactions. A fence or a change of replicas must not.
+        let is_postponed =
+            replica.read(|machine, _| machine.postpones(&assignment.config, assignment.revision));
         // Rare paths are boxed, because every led stream has one of these futures, mostly idle.
-        let follows = (adopted && noted) || Box::pin(configure(&server, &replica, &assignment)).await;
+        let follows =
+            (adopted && noted) || is_postponed || Box::pin(configure(&server, &replica, &assignment)).await;
         // On an almost full disk, a stream may move away even though its log cannot record the revision.
         if !(follows || (adopted && replica.read(|machine, _| role::is_adopted(machine, &assignment)))) {
-            // Leadership is ending, the disk is full or a transaction is open: retry while still the leader.
+            // Leadership is ending, the disk is full or a transaction has just opened: retry while still the leader.
             tokio::time::sleep(RETRY).await;
             continue;
         }
@@ -91,7 +95,7 @@ pub(super) async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, changed: A
             }
             continue;
         }
-        if has_arrived && !Box::pin(report_move_complete(&server, &assignment)).await {
+        if is_postponed || (has_arrived && !Box::pin(report_move_complete(&server, &assignment)).await) {
             tokio::select! {
                 () = tokio::time::sleep(RETRY) => {}
                 () = changed.notified() => {}
@@ -122,9 +126,6 @@ pub(super) fn record_recovery(
 
 /// Proposes the assigned level and configuration. False if it must be retried.
 async fn configure(server: &Server, replica: &Replica, assignment: &StreamAssignment) -> bool {
-    if replica.read(|machine, _| machine.postpones(&assignment.config, assignment.revision)) {
-        return false;
-    }
     let (level, retention, is_frozen) = replica.read(|machine, _| {
         (machine.level(), machine.config().map(|config| config.retention), machine.is_frozen())
     });
