@@ -99,6 +99,11 @@ impl<T> Coordinator<T> {
         self.transactions.complete(&mut self.registry, decision);
     }
 
+    /// Whether the next [`take_effects`](Self::take_effects) stores the decision or the completion of a transaction.
+    pub fn has_ended_transaction(&self) -> bool {
+        self.transactions.has_unstored_end()
+    }
+
     /// Takes the effects of all calls since the last one. A group that changed several times is written once.
     pub fn take_effects(&mut self) -> Effects<T> {
         self.registry.cx.reported_bytes = 0;

@@ -48,6 +48,8 @@ pub struct Run {
     pub is_published: bool,
     /// Makes the run part of its producer's transaction.
     pub ticket: Option<Ticket>,
+    /// Whether it is stored even if the account or the server is at its storage limit. The caller bounds such runs.
+    pub is_free: bool,
 }
 
 type Outcome = Result<Seq, ApiError>;
@@ -230,7 +232,9 @@ impl Log {
         let writer = Writer::Runs(&self.leader.ingest);
         let composition = self.replica.read(|machine, _| writer.composition(machine))?;
         let block = self.block(runs, bytes, composition.as_deref(), rng);
-        let admitted = writer.admit(&self.host, &self.replica, Cost::Bytes(block.as_bytes().len()))?;
+        let is_free = runs.iter().all(|(run, _)| run.is_free);
+        let cost = if is_free { Cost::Free } else { Cost::Bytes(block.as_bytes().len()) };
+        let admitted = writer.admit(&self.host, &self.replica, cost)?;
         // Each run has a claim before its messages.
         let arrivals = runs
             .iter()

@@ -160,6 +160,13 @@ impl Transactions {
         take(&mut self.decisions)
     }
 
+    pub(crate) fn has_unstored_end(&self) -> bool {
+        self.dirty
+            .iter()
+            .filter_map(|name| self.records.get(name))
+            .any(|record| record.state().verdict().is_some())
+    }
+
     /// They must follow the offsets, so that a commit whose offsets are interrupted is completed again.
     pub(crate) fn take_writes(&mut self) -> impl Iterator<Item = Write> {
         take(&mut self.dirty).into_iter().map(|name| {

@@ -166,7 +166,7 @@ impl Producer {
         *received += TrafficCount { msgs: count, bytes: bytes as u64 };
         let produced = user.account.metrics.produced.clone();
         let verdict = user.server.jetstream.batch_check.check(&user.account.name, &stream, &messages);
-        let run = Run { messages, producer, follows_first, is_published: true, ticket };
+        let run = Run { messages, producer, follows_first, is_published: true, ticket, is_free: false };
         let appended = if verdict.is_none() && enlist.is_none() {
             append(&log, run).left_future()
         } else {

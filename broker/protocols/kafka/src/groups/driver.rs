@@ -117,9 +117,11 @@ async fn coordinate(
         let has_transactions = calls.iter().any(Call::is_transactional);
         calls.drain(..).for_each(|call| handle(&mut coordinator, account, &catalog, now_ms(), call));
         coordinator.tick(now_ms(), &catalog);
+        // In a full account, an open transaction would otherwise hold back its readers forever, and keep its space.
+        let is_free = coordinator.has_ended_transaction();
         let Effects { writes, responses } = coordinator.take_effects();
         if !writes.is_empty() {
-            store::commit(log, &writes).await?;
+            store::commit(log, &writes, is_free).await?;
             last.0 += writes.len() as u64;
             account.failure.clear();
         } else if has_transactions && !log.confirm().await {

@@ -104,8 +104,8 @@ pub(super) async fn load<T>(log: &Log, coordinator: &mut Coordinator<T>) -> Resu
     Ok(last)
 }
 
-/// Commits the writes in order.
-pub(super) async fn commit(log: &Log, writes: &[Write]) -> Result<(), ApiError> {
+/// Commits the writes in order. See [`Run::is_free`]; the coordinator's own limits bound its stream.
+pub(super) async fn commit(log: &Log, writes: &[Write], is_free: bool) -> Result<(), ApiError> {
     check_limits(&log.stream().config)?;
     let mut writes = writes.iter().peekable();
     while writes.peek().is_some() {
@@ -120,7 +120,8 @@ pub(super) async fn commit(log: &Log, writes: &[Write]) -> Result<(), ApiError> 
                 MessageRef { subject: subject.as_bytes(), header, payload, reply: b"" },
             ));
         }
-        log.append(Run { messages: Inbound { chunk: chunk.into(), items }, ..Run::default() }).await?;
+        log.append(Run { messages: Inbound { chunk: chunk.into(), items }, is_free, ..Run::default() })
+            .await?;
     }
     Ok(())
 }
