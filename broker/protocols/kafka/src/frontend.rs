@@ -48,6 +48,8 @@ impl Protocol for Kafka {
             groups::serve_console(&server);
             groups::transactions::serve_partitions(&server);
             tasks.spawn("Kafka coordinators", groups::supervise(Arc::clone(&server)));
+            tasks
+                .spawn("orphaned Kafka transactions", groups::transactions::end_orphans(Arc::clone(&server)));
             Handler { server, _tasks: tasks }
         })?;
         Some(Box::new(port.with_named_ports(&config, named_ports)?))

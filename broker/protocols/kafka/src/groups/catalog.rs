@@ -5,11 +5,9 @@ use std::collections::BTreeMap;
 use levee_kafka_groups as groups;
 use levee_protocol::api::site::Role;
 use levee_protocol::ids::AccountName;
-use levee_protocol::time::Timestamp;
 use levee_replica::log::Position;
 use uuid::Uuid;
 
-use super::transactions::Listed;
 use crate::server::Server;
 use crate::topics::{Positions, Topic, offset};
 
@@ -49,19 +47,6 @@ impl Catalog {
 
     fn knows(&self, topic: &Topic) -> bool {
         topic.groups().all(|group| self.positions.contains_key(&group))
-    }
-
-    /// The transactions that writable partitions have had open since before a time.
-    pub(super) fn open_transactions(&self, before_ms: i64) -> Listed {
-        let mut listed = Listed::new();
-        for (group, position) in self.positions.iter().filter(|(_, position)| position.role == Role::Origin) {
-            for open in &position.transactions {
-                if !open.is_aborted && Timestamp(open.opened_at).millis() < before_ms {
-                    listed.entry(open.id).or_insert_with(|| (open.name.clone(), Vec::new())).1.push(*group);
-                }
-            }
-        }
-        listed
     }
 
     pub(super) fn position(&self, topic: &str, partition: i32) -> Option<&Position> {

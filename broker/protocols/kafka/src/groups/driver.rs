@@ -23,8 +23,6 @@ use crate::user::User;
 
 const TICK_INTERVAL: Duration = Duration::from_millis(100);
 const LAG_INTERVAL: Duration = Duration::from_secs(5);
-/// Most transactions end sooner, and are not checked for being orphans.
-const SUSPECT_AGE_MS: i64 = 2000;
 
 /// A request for the coordinator.
 pub(super) enum Call {
@@ -92,11 +90,7 @@ async fn coordinate(
     let now_ms = || began_ms + began.elapsed().as_millis() as i64;
     let (mut coordinator, mut last) = load(log, now_ms).await?;
     let (mut lag_due, mut _metrics) = (began, Vec::new());
-    let (helpers, (suspects, lists)) = (tasks::Scope::default(), mpsc::channel(1));
-    helpers.spawn(
-        "orphaned Kafka transactions",
-        transactions::end_orphans(Arc::clone(server), account.name.clone(), lists),
-    );
+    let deliveries = tasks::Scope::default();
     while store::is_writable(log) {
         let reads_offsets = calls.iter().any(Call::reads_offsets);
         if reads_offsets && !log.confirm().await {
@@ -134,7 +128,7 @@ async fn coordinate(
             log.until_safe(last).await?;
         }
         for decision in decisions {
-            helpers.spawn(
+            deliveries.spawn(
                 "end of a Kafka transaction",
                 deliver(Arc::clone(server), account.name.clone(), decision, own.clone()),
             );
@@ -146,8 +140,6 @@ async fn coordinate(
             let groups: Vec<_> = coordinator.summaries().into_iter().map(measure).collect();
             (lag_due, _metrics) = (clock::monotonic() + LAG_INTERVAL, lag::export(&account.name, &groups));
             *account.groups.report.lock() = groups;
-            // The previous list may still be waiting.
-            let _ = suspects.try_send(catalog.open_transactions(now_ms() - SUSPECT_AGE_MS));
         }
         let _ = tokio::time::timeout(TICK_INTERVAL, queue.recv_many(&mut calls, WAITING_MAX)).await;
     }

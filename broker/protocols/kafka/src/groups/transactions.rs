@@ -10,14 +10,14 @@ use levee_cluster::kinds;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_kafka_groups::{Decision, Enlist, Request, Resolve, Response};
 use levee_protocol::ids::{AccountName, GroupId};
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::{GROUPS_STREAM, partition_name};
-use levee_protocol::transaction::{TransactionId, Verdict};
-use levee_replica::log;
+use levee_protocol::transaction::{OpenTransaction, TransactionId, Verdict};
+use levee_replica::log::{self, Log};
 use serde::{Deserialize, Serialize};
-use tokio::sync::mpsc;
 
 use super::driver::Call;
-use super::{ask, coordinator};
+use super::{ask, coordinator, store};
 use crate::error::Code;
 use crate::server::Server;
 use crate::topics::stream_name;
@@ -28,6 +28,9 @@ const RETRY_PAUSE_MIN: Duration = Duration::from_millis(20);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Of one transaction.
 const CONCURRENT_PARTITIONS: usize = 256;
+const ORPHAN_INTERVAL: Duration = Duration::from_secs(5);
+/// Most transactions end sooner, and are not checked for being orphans.
+const SUSPECT_AGE: Nanos = Nanos::from_secs(2);
 
 /// The names of these two travel between servers.
 #[derive(Deserialize, Serialize)]
@@ -174,25 +177,45 @@ async fn is_deleted(server: &Server, account: &AccountName, stream: &str, partit
 }
 
 /// Open transactions, each with its transactional id and the partitions that list it.
-pub(super) type Listed = BTreeMap<TransactionId, (String, Vec<GroupId>)>;
+type Suspects = BTreeMap<TransactionId, (String, Vec<GroupId>)>;
 
-/// Ends those of the listed transactions that the coordinator has lost, with a restore or a promotion of its own stream. Failures
-/// are left to the next list.
-pub(super) async fn end_orphans(
-    server: Arc<Server>,
-    account: AccountName,
-    mut lists: mpsc::Receiver<Listed>,
-) {
-    while let Some(listed) = lists.recv().await {
-        for (id, (name, groups)) in listed {
-            if let Ok(Some(verdict)) = resolve(&server, &account, Resolve { name, id, aborts: false }).await {
-                join_all(
-                    groups
-                        .iter()
-                        .map(|group| log::end_transaction(&server.jetstream.host, *group, id, verdict)),
-                )
-                .await;
-            }
+/// Ends the transactions of this server's partitions that their coordinator has lost, because its stream was restored, promoted or
+/// deleted. The partitions' leaders do this, since an account without that stream has no coordinator. Runs until dropped.
+pub(crate) async fn end_orphans(server: Arc<Server>) {
+    loop {
+        tokio::time::sleep(ORPHAN_INTERVAL).await;
+        let suspects = suspects(&server);
+        join_all(suspects.iter().map(|(account, suspects)| end_orphans_of(&server, account, suspects))).await;
+    }
+}
+
+fn suspects(server: &Server) -> BTreeMap<AccountName, Suspects> {
+    let (host, now) = (&server.jetstream.host, server.jetstream.server.clock().now());
+    let mut found = BTreeMap::<AccountName, Suspects>::new();
+    for replica in host.replicas().all() {
+        let stream = replica.assignment();
+        let Some(log) = Log::open(host, stream.group) else { continue };
+        let mut open = log.open_transactions();
+        open.retain(|open| !open.is_aborted && now.since(Timestamp(open.opened_at)) > SUSPECT_AGE);
+        if open.is_empty() || !store::is_writable(&log) {
+            continue;
+        }
+        let of_account = found.entry(stream.account.clone()).or_default();
+        for OpenTransaction { id, name, .. } in open {
+            of_account.entry(id).or_insert_with(|| (name, Vec::new())).1.push(stream.group);
+        }
+    }
+    found
+}
+
+/// Failures are left to the next round.
+async fn end_orphans_of(server: &Server, account: &AccountName, suspects: &Suspects) {
+    for (id, (name, groups)) in suspects {
+        let request = Resolve { name: name.clone(), id: *id, aborts: false };
+        let Ok(verdict) = resolve(server, account, request).await else { return };
+        if let Some(verdict) = verdict {
+            let end = |group: &GroupId| log::end_transaction(&server.jetstream.host, *group, *id, verdict);
+            join_all(groups.iter().map(end)).await;
         }
     }
 }
