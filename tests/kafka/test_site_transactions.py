@@ -1,13 +1,13 @@
-"""Transactions across switchovers, promotions, backups and snapshots."""
+"""Transactions across switchovers, promotions, recoveries, backups and migrations."""
 
 import json
-import os
+import signal
 from datetime import UTC, datetime
 
 import pytest
 from brokers import until
 from confluent_kafka import KafkaException, TopicPartition
-from drivers import Kafka, values
+from drivers import Kafka, refused, values
 from harness import LEVEE, TIMEOUT
 from nodes import run
 from sites import site
@@ -69,6 +69,13 @@ def catch_up(east, west):
     until(lambda: ends(west) == ends(east))
 
 
+def wait_for_site(node, other, *streams):
+    """Turns on zero-loss mode."""
+    for stream in streams:
+        metadata = node.info(stream)["config"].get("metadata", {})
+        node.update(stream, metadata=metadata | {"levee.sync_site": other})
+
+
 def redirect_clients(old, new):
     """Gives the Kafka port of a site that is down to the other, as a DNS change would."""
     old.kill()
@@ -81,16 +88,17 @@ def redirect_clients(old, new):
 def test_open_transactions_continue_after_a_switchover_and_a_zero_loss_promotion(servers):
     east, west = servers.start_sites()
     Kafka([east]).create("orders", 2)
+    Kafka([east]).create("audit")
     Transaction(east, "early").write(b"early").commit()
-    kept = Transaction(east, "kept").write(b"kept 1")
+    kept = Transaction(east, "kept").write(b"kept 1").write(b"kept", "audit", [0])
     site(west, "protect", *FROM_EAST)
     dropped = Transaction(east, "dropped").write(b"dropped")
     kept.write(b"kept 2").consumed(1)
     catch_up(east, west)
     assert committed(west) == both(b"early")
-    mirror = west.info("orders~0")["config"]
+    mirror = west.info("audit")["config"]
     del mirror["metadata"]["levee.standby"]
-    assert "transaction" in west.refusal("STREAM.UPDATE.orders~0", **mirror)["description"]
+    assert "transaction" in west.refusal("STREAM.UPDATE.audit", **mirror)["description"]
 
     refusal = site(west, "switchover", "--from", "east", "--stream", "orders", "--yes", expect=None)
     assert f"are decided in {GROUPS}" in refusal and state(east, "orders~0")["role"] == "origin"
@@ -104,9 +112,7 @@ def test_open_transactions_continue_after_a_switchover_and_a_zero_loss_promotion
     assert committed(west) == expected and Kafka([west]).committed("billing") == {0: 1}
 
     east.restart()
-    for stream in ("orders", GROUPS):
-        metadata = west.info(stream)["config"].get("metadata", {})
-        west.update(stream, metadata=metadata | {"levee.sync_site": "east"})
+    wait_for_site(west, "east", "orders", GROUPS)
     catch_up(west, east)
     unfinished = Transaction(west, "unfinished").write(b"unfinished")
     Transaction(west, "last").write(b"last").consumed(2).commit()
@@ -149,15 +155,73 @@ def test_an_asynchronous_promotion_aborts_open_transactions_and_names_them(serve
     until(lambda: not any(east.count(name) for name in diverged))
 
 
+@pytest.mark.slow
+def test_no_partition_commits_before_the_zero_loss_standby_has_the_decision(servers):
+    east, west = servers.start_sites()
+    Kafka([east]).create("orders", 2)
+    pending = Transaction(east, "pending").write(b"pending").consumed(1)
+    site(west, "protect", *FROM_EAST)
+    wait_for_site(east, "west", GROUPS)
+    catch_up(east, west)
+
+    west.process.send_signal(signal.SIGSTOP)
+    # Long enough for the coordinator to give up on its write, and to load that from its log.
+    with refused("_TIMED_OUT"):
+        pending.producer.commit_transaction(8)
+    assert committed(east) == []
+    west.process.send_signal(signal.SIGCONT)
+    pending.commit()
+
+    assert committed(east) == both(b"pending")
+
+
+@pytest.mark.slow
+def test_a_recovery_aborts_open_transactions_and_says_so(servers):
+    survivor, *lost = servers.start(3)
+    Kafka([survivor]).create("orders", 2, 3)
+    halved = Transaction(survivor, "halved").write(b"first half").consumed(1)
+    Transaction(survivor, "behind").write(b"behind").commit()
+
+    def has_all(stream):
+        return all(peer["current"] and not peer.get("lag") for peer in survivor.info(stream)["cluster"]["replicas"])
+
+    until(lambda: all(map(has_all, ["orders~0", "orders~1", GROUPS])))
+    for node in lost:
+        node.kill()
+
+    assert "aborts its open Kafka transactions" in survivor.levee("recover", "--yes")
+
+    until(lambda: committed(survivor) == both(b"behind"))
+    with pytest.raises(KafkaException):
+        halved.commit()
+    Transaction(survivor, "halved").write(b"again").commit()
+    assert committed(survivor) == both(b"behind", b"again") and Kafka([survivor]).committed("billing") == {}
+
+
+def test_a_migration_waits_for_an_open_transaction(servers):
+    (source,), (target,) = servers.start(), servers.start()
+    migrate = ("migrate", "--from", f"nats://127.0.0.1:{source.port}", "--stream", "orders", "--json")
+    cut_over = (*migrate, "--cutover", "--yes", "--idle", "0s")
+    Kafka([source]).create("orders")
+    Transaction(source, "early").write(b"early", partitions=[0]).commit()
+    slow = Transaction(source, "slow").write(b"slow", partitions=[0])
+    source.publish("kafka.orders", b"behind")
+
+    assert "a transaction is open" in target.levee(*cut_over, "--wait", "1s", expect=1)
+    slow.commit()
+    target.levee(*cut_over)
+
+    assert committed(target) == [b"behind", b"early", b"slow"]
+
+
 def test_no_copy_brings_back_the_records_of_an_open_transaction(servers, backup, tmp_path):
     (node,) = servers.start()
-    nats = [os.environ["LEVEE_NATS_CLI"], "--no-context", "-s", f"nats://127.0.0.1:{node.port}", "backup"]
     Kafka([node]).create("orders")
     slow = Transaction(node, "slow").write(b"slow 1", partitions=[0])
     dropped = Transaction(node, "dropped").write(b"dropped", partitions=[0])
     Transaction(node, "quick").write(b"quick", partitions=[0]).commit()
     first = json.loads(backup(node, "create", "--json"))["id"]
-    run(*nats, "stream", "orders", tmp_path / "snapshot")
+    assert node.refusal("STREAM.SNAPSHOT.orders", deliver_subject="archive")["err_code"] == 60124
     slow.write(b"slow 2", partitions=[0]).commit()
     dropped.abort()
     moment = datetime.now(UTC).isoformat()
@@ -176,10 +240,6 @@ def test_no_copy_brings_back_the_records_of_an_open_transaction(servers, backup,
 
     report = backup(node, "restore", "--overwrite", "--backup", first)
     assert 'aborts 2 records of "slow", "dropped"' in report and "only some of its partitions" in report
-    assert committed(node) == [b"quick"]
-
-    node.api("STREAM.DELETE.orders")
-    run(*nats, "restore", "stream", tmp_path / "snapshot")
     assert committed(node) == [b"quick"]
 
     Transaction(node, "slow").write(b"unexported", partitions=[0])

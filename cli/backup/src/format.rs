@@ -397,3 +397,24 @@ pub(crate) fn within(runs: &Runs, first: u64, last: u64) -> Runs {
 pub(crate) fn sequences(runs: &Runs) -> impl Iterator<Item = u64> + '_ {
     runs.iter().flat_map(|(first, last)| first..=last)
 }
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::feed::Lineage;
+
+    use super::*;
+
+    #[test]
+    fn only_a_stream_with_open_records_is_stored_so_that_earlier_releases_refuse_it() {
+        let (config, lineage) = (Bytes::from_static(b"{}"), Lineage::new("S", Timestamp(1)));
+        let mut index =
+            StreamIndex { head: CutHead { config, lineage, ..CutHead::default() }, ..StreamIndex::default() };
+        assert_eq!(index.to_stored(), index);
+
+        index.head.uncommitted = Some([(1, 2)].into_iter().collect());
+        let stored = index.to_stored();
+
+        assert!(stored.config().is_err_and(|error| error.to_string().contains("open Kafka transactions")));
+        assert_eq!((stored.head.lineage.born, stored.guarded_head), (0, Some(Box::new(index.head))));
+    }
+}

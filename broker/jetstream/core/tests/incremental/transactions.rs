@@ -1,5 +1,7 @@
 //! Transactions agree with a model that keeps the state of every record.
 
+mod standbys;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
