@@ -122,12 +122,11 @@ async fn coordinate(
             // From outdated state, it could fence a producer, or take a new transaction for one that is committed or lost.
             break;
         }
-        let decisions = coordinator.take_decisions();
-        if has_transactions || !decisions.is_empty() {
-            // A load also reads writes that the zero-loss standby has not confirmed. A promotion would undo those.
+        if has_transactions {
+            // A retry needs no write, but the zero-loss standby may never have confirmed that of the first attempt.
             log.until_safe(last).await?;
         }
-        for decision in decisions {
+        for decision in coordinator.take_decisions() {
             deliveries.spawn(
                 "end of a Kafka transaction",
                 deliver(Arc::clone(server), account.name.clone(), decision, own.clone()),
