@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 from brokers import until
 from confluent_kafka import KafkaException, TopicPartition
-from drivers import Kafka, refused, values
+from drivers import Kafka, values
 from harness import LEVEE, TIMEOUT
 from nodes import run
 from sites import site
@@ -112,7 +112,7 @@ def test_open_transactions_continue_after_a_switchover_and_a_zero_loss_promotion
     assert committed(west) == expected and Kafka([west]).committed("billing") == {0: 1}
 
     east.restart()
-    wait_for_site(west, "east", "orders", GROUPS)
+    wait_for_site(west, "east", "orders", "audit", GROUPS)
     catch_up(west, east)
     unfinished = Transaction(west, "unfinished").write(b"unfinished")
     Transaction(west, "last").write(b"last").consumed(2).commit()
@@ -133,22 +133,26 @@ def test_an_asynchronous_promotion_aborts_open_transactions_and_names_them(serve
     site(west, "protect", *FROM_EAST)
     halved = Transaction(east, "halved").write(b"first half")
     Transaction(east, "behind").write(b"behind").commit()
+    late = Transaction(east, "late").write(b"late", partitions=[0])
     catch_up(east, west)
     west.kill()
+    late.commit()
     halved.write(b"second half")
     redirect_clients(east, west)
 
     planned, report = (site(west, "promote", *FROM_EAST, *flags) for flags in (["--dry-run"], []))
 
     for text in (planned, report):
-        assert text.count('and aborts 1 record of "halved"') == 2 and "can be torn" in text, text
+        assert 'aborts 2 records of "halved", "late"' in text and 'aborts 1 record of "halved"' in text, text
+        assert "can be torn" in text, text
     with pytest.raises(KafkaException):
         halved.commit()
     Transaction(west, "halved").write(b"again").commit()
     assert committed(west) == both(b"early", b"behind", b"again")
 
     east.restart()
-    site(east, "rejoin", "--from", "west", "--all", "--yes")
+    report = site(east, "rejoin", "--from", "west", "--all", "--yes")
+    assert "orders~0: west has aborted" in report and "orders~1: west has aborted" not in report
     until(lambda: committed(east) == committed(west))
     diverged = [name for name in east.names("orders") if "DIVERGED" in name]
     assert diverged
@@ -156,19 +160,19 @@ def test_an_asynchronous_promotion_aborts_open_transactions_and_names_them(serve
 
 
 @pytest.mark.slow
-def test_no_partition_commits_before_the_zero_loss_standby_has_the_decision(servers):
+def test_no_partition_joins_a_transaction_before_the_zero_loss_standby_knows_of_it(servers):
     east, west = servers.start_sites()
     Kafka([east]).create("orders", 2)
-    pending = Transaction(east, "pending").write(b"pending").consumed(1)
+    pending = Transaction(east, "pending").write(b"pending", partitions=[0])
     site(west, "protect", *FROM_EAST)
     wait_for_site(east, "west", GROUPS)
     catch_up(east, west)
 
     west.process.send_signal(signal.SIGSTOP)
-    # Long enough for the coordinator to give up on its write, and to load that from its log.
-    with refused("_TIMED_OUT"):
-        pending.producer.commit_transaction(8)
-    assert committed(east) == []
+    pending.producer.produce("orders", b"pending", partition=1)
+    # The coordinator gives up on its write, and finds it in its log when the producer tries again.
+    until(lambda: "fail: zero-loss mode" in east.log.read_text())
+    assert pending.producer.flush(3) == 1
     west.process.send_signal(signal.SIGCONT)
     pending.commit()
 

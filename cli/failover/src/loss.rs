@@ -69,6 +69,21 @@ impl AcknowledgedLoss {
     }
 }
 
+/// A warning if `local` has committed transactions since `origin` took over from it and aborted the open ones. Their records
+/// have not diverged, so a rejoin does not keep them.
+#[must_use]
+pub fn dropped_commits(local: &Replication, origin: &Replication, from: &str) -> Option<String> {
+    let (own, aborted) = local.transactions.as_ref().zip(origin.aborted_transactions.as_ref())?;
+    (aborted.open > 0 && own.committed_at > aborted.committed_at && local.epoch < origin.epoch).then(|| {
+        format!(
+            "{}: {from} has aborted Kafka transactions that this site may have committed, such as {:?}. A rejoin deletes their \
+             records here; only a backup of this site from before it keeps them.",
+            local.stream,
+            aborted.names.first().map_or("", String::as_str)
+        )
+    })
+}
+
 /// Which Kafka transactions a promotion in one account can tear, in sentences. Each stream comes with whether it keeps all
 /// acknowledged writes, and is a standby or has just been promoted.
 #[must_use]
