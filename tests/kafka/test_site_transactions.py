@@ -112,10 +112,10 @@ def test_open_transactions_continue_after_a_switchover_and_a_zero_loss_promotion
     assert committed(west) == expected and Kafka([west]).committed("billing") == {0: 1}
 
     east.restart()
-    wait_for_site(west, "east", "orders", "audit", GROUPS)
     catch_up(west, east)
+    wait_for_site(west, "east", "orders", "audit", GROUPS)
     unfinished = Transaction(west, "unfinished").write(b"unfinished")
-    Transaction(west, "last").write(b"last").consumed(2).commit()
+    Transaction(west, "last").write(b"last").write(b"last", "audit", [0]).consumed(2).commit()
     west.kill()
     report = site(east, "promote", "--from", "west", "--all", "--yes")
     redirect_clients(west, east)
@@ -136,7 +136,7 @@ def test_an_asynchronous_promotion_aborts_open_transactions_and_names_them(serve
     late = Transaction(east, "late").write(b"late", partitions=[0])
     catch_up(east, west)
     west.kill()
-    late.commit()
+    late.write(b"diverged", partitions=[0]).commit()
     halved.write(b"second half")
     redirect_clients(east, west)
 
@@ -154,9 +154,10 @@ def test_an_asynchronous_promotion_aborts_open_transactions_and_names_them(serve
     report = site(east, "rejoin", "--from", "west", "--all", "--yes")
     assert "orders~0: west has aborted" in report and "orders~1: west has aborted" not in report
     until(lambda: committed(east) == committed(west))
-    diverged = [name for name in east.names("orders") if "DIVERGED" in name]
-    assert diverged
-    until(lambda: not any(east.count(name) for name in diverged))
+    until(lambda: east.count("orders~0_DIVERGED_1") == 1)
+    assert east.message("orders~0_DIVERGED_1", 5)[2] == b"diverged"
+    site(east, "switchover", "--from", "west", "--all", "--yes")
+    site(west, "switchover", *FROM_EAST)
 
 
 @pytest.mark.slow
@@ -211,6 +212,7 @@ def test_a_migration_waits_for_an_open_transaction(servers):
     slow = Transaction(source, "slow").write(b"slow", partitions=[0])
     source.publish("kafka.orders", b"behind")
 
+    target.levee(*migrate, "--once")
     assert "a transaction is open" in target.levee(*cut_over, "--wait", "1s", expect=1)
     slow.commit()
     target.levee(*cut_over)

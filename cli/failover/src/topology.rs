@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::StreamConfig;
-use levee_protocol::api::site::{Conflict, ConflictKind, Replication};
+use levee_protocol::api::site::{Conflict, ConflictKind, DIVERGED_FROM_KEY, Replication};
 use levee_protocol::graph::{self, Edge, EdgeKind, Graph, Node, OutsideEdge, Reading, Trigger};
 use levee_protocol::topic::GROUPS_STREAM;
 
@@ -62,9 +62,11 @@ impl Topology {
             dead_letters: state.survey.as_ref().map_or(&[], |survey| &survey.dead_letters),
         });
         let mut graph = Graph::new(site, nodes, triggers);
-        for (name, state) in streams.iter().filter(|_| streams.contains_key(GROUPS_STREAM)) {
-            if state.transactions.is_some() {
-                graph.add_transactions(name);
+        for (config, state) in configs.iter().filter(|_| streams.contains_key(GROUPS_STREAM)) {
+            // A former standby or origin keeps the record of its transactions, but takes part in no more.
+            let is_retired = config.mirror.is_some() || config.metadata.contains_key(DIVERGED_FROM_KEY);
+            if state.transactions.is_some() && !is_retired {
+                graph.add_transactions(&config.name);
             }
         }
         Self { streams, unknown, graph, site: site.to_owned() }
