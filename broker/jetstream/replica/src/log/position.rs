@@ -87,11 +87,16 @@ pub(super) fn register_rpcs(host: &Arc<StreamHost>) {
     });
 }
 
-/// A replica that has applied meta's latest revision also knows of every promotion.
+/// A replica that has applied meta's latest revision also knows of every promotion. So does a leader that postpones a
+/// configuration, and the transactions for which it waits could not commit without its position.
 fn local(host: &StreamHost, group: GroupId) -> Option<Position> {
     let replica = host.replica(group)?;
-    let revision = replica.assignment().revision;
-    replica.read(|machine, _| Position::of(machine).filter(|_| machine.revision() >= revision))
+    let (stream, is_leader) = (replica.assignment(), replica.leader().is_some());
+    replica.read(|machine, _| {
+        let is_current = machine.revision() >= stream.revision
+            || (is_leader && machine.postpones(&stream.config, stream.revision));
+        Position::of(machine).filter(|_| is_current)
+    })
 }
 
 /// The positions of logs, from local replicas, whose ends may lag, or else from their leaders. Unreachable ones are missing.
