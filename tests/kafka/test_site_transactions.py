@@ -194,7 +194,7 @@ def test_a_recovery_aborts_open_transactions_and_says_so(servers):
     for node in lost:
         node.kill()
 
-    assert "aborts its open Kafka transactions" in survivor.levee("recover", "--yes")
+    assert "aborts its open transactions" in survivor.levee("recover", "--yes")
 
     until(lambda: committed(survivor) == both(b"behind"))
     with pytest.raises(KafkaException):
@@ -251,6 +251,6 @@ def test_no_copy_brings_back_the_records_of_an_open_transaction(servers, backup,
     Transaction(node, "slow").write(b"unexported", partitions=[0])
     node.kill()
     exported = run(LEVEE, "store", "export", node.store, tmp_path / "export")
-    assert "open Kafka transactions: 1" in exported
+    assert "open transactions: 1" in exported
     saved = next((tmp_path / "export").glob("*/orders/backup.json"))
     assert json.loads(saved.read_text())["state"]["messages"] == 1

@@ -104,7 +104,7 @@ impl<'a> Output<'a> {
         }
         if let count @ 1.. = stream.machine.uncommitted().count() {
             report.notes.push(format!(
-                "it is exported without the messages that may belong to open Kafka transactions: {count}"
+                "it is exported without the messages that may belong to open transactions: {count}"
             ));
         }
         report.problems.extend(walked.problems);

@@ -72,7 +72,7 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
             machine.config().ok_or_else(ApiError::not_available)?;
             if !takes_uncommitted && !machine.uncommitted().is_empty() {
                 return Err(ApiError::backup_cut_ended(
-                    "the stream has open Kafka transactions, which need a later release of `levee backup`",
+                    "the stream has open transactions, which need a later release of `levee backup`",
                 ));
             }
             let (cut, state) = (machine.backup_cut(base.as_ref(), view), machine.state());

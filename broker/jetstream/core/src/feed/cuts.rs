@@ -130,7 +130,7 @@ impl Cuts {
     pub(super) fn may_advance(&mut self, machine: &StreamMachine) -> Result<bool, ApiError> {
         if self.transactions.is_none() && machine.transactions_version() > 0 {
             return Err(ApiError::replication_refused(
-                "the origin has Kafka transactions, for which the standby's site needs feature level 4",
+                "the origin has transactions, for which the standby's site needs feature level 4",
             ));
         }
         Ok(machine.transactions_known_through().is_none() || self.ahead().is_some())

@@ -70,7 +70,7 @@ fn of_stream(stream: &ListedStream, replica: Option<&ReplicaState>) -> Vec<Strin
         risks.push(format!("{name} may have later messages in the object store, which only the lost servers' stores can decrypt."));
     }
     if replica.has_transactions {
-        risks.push(format!("{name} aborts its open Kafka transactions. Those, and any that it has lost, may be committed in other streams."));
+        risks.push(format!("{name} aborts its open transactions. Those, and any that it has lost, may be committed in other streams."));
     }
     if replica.standbys > 0 {
         risks.push(format!("{name} has a standby in another site, which may hold the lost messages and then stops until it rejoins."));
