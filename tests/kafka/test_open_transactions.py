@@ -2,18 +2,19 @@
 
 import base64
 import json
+import signal
 
 import pytest
 from brokers import until
-from confluent_kafka import KafkaException
-from drivers import Kafka
+from confluent_kafka import KafkaException, TopicPartition
+from drivers import Kafka, refused, take, values
 from harness import TIMEOUT
 from nodes import http
 from test_transactions import Librdkafka, opened
 
 
-def writer(kafka, name, **settings):
-    return Librdkafka(kafka, None, name, transaction_timeout_ms=600_000, **settings)
+def writer(kafka, name):
+    return Librdkafka(kafka, None, name)
 
 
 def on(subject, value):
@@ -119,6 +120,57 @@ def test_the_end_of_a_transaction_wakes_waiting_consumers(node, kafka, name):
         assert node.api(f"CONSUMER.INFO.{path}")["num_pending"] == 0
 
 
+def test_a_trigger_delivers_only_committed_records(node, kafka, name):
+    def status():
+        return json.load(http(node.gateway, f"{path}/triggers/t"))["status"]
+
+    path, out = f"/v1/buses/{name}", f"{name}-out"
+    node.create(name)
+    node.create(out)
+    for resource, spec in [
+        ("", {"stream": name, "subject": f"{name}.{{type}}"}),
+        ("/triggers/t", {"sink": f"subject:{out}.x"}),
+    ]:
+        http(
+            node.gateway,
+            path + resource,
+            json.dumps(spec).encode(),
+            "PUT",
+            {"Content-Type": "application/json"},
+        )
+    node.publish(f"{name}.a", b"before")
+    first = send(writer(kafka, name), name, [on(f"{name}.a", "aborted")])
+    second = send(writer(kafka, out), name, [on(f"{name}.a", "committed")])
+    node.publish(f"{name}.a", b"behind")
+
+    second.commit()
+    until(lambda: node.count(out) == 1 and status()["lag"] == 3)
+    first.abort()
+    send(first, name, [on(f"{name}.a", "aborted")]).abort()
+
+    until(lambda: status()["lag"] == 0)
+    assert sorted(values(kafka.read(out))) == [b"before", b"behind", b"committed"]
+    http(node.gateway, f"{path}/triggers/t", method="DELETE")
+
+
+def test_a_reader_of_committed_records_has_no_lag_after_an_abort_or_a_purge(node, kafka, name):
+    kafka.create(name, compression_type="lz4")
+    transaction, partition = writer(kafka, name), TopicPartition(name, 0)
+    opened(transaction, name, [("k", "committed")] * 2).commit()
+    opened(transaction, name, [("k", "aborted")] * 3).abort()
+
+    with kafka.consumer(name) as reader:
+        reader.assign([TopicPartition(name, 0, 0)])
+        take(reader, 2)
+        until(lambda: reader.poll(0.05) is None and reader.position([partition])[0].offset == 5)
+
+        opened(transaction, name, [("k", "open")] * 3)
+        assert reader.get_watermark_offsets(partition, TIMEOUT) == (0, 5)
+        node.api(f"STREAM.PURGE.{name}", seq=8)
+        assert reader.get_watermark_offsets(partition, TIMEOUT) == (7, 7)
+    transaction.abort()
+
+
 def test_limits_updates_and_purges_do_not_act_on_open_records(node, kafka, name):
     node.create(name, subjects=[name], max_msgs=3)
     for value in (b"1", b"2", b"3"):
@@ -128,13 +180,16 @@ def test_limits_updates_and_purges_do_not_act_on_open_records(node, kafka, name)
     keyed = node.info(name)["config"] | {"max_msgs_per_subject": 1}
     assert node.refusal(f"STREAM.UPDATE.{name}", **keyed)["err_code"] == 60124
     assert node.refusal(f"STREAM.PURGE.{name}", keep=1)["err_code"] == 60124
-    with pytest.raises(KafkaException):
+    with refused("INVALID_RECORD"):
         transaction.send(name, [("k", "one too many")])
     transaction.abort()
 
     assert [record.value() for record in kafka.read(name)] == [b"1", b"2", b"3"]
-    # A new producer, because librdkafka does not reuse the sequence numbers of a refused batch.
-    opened(writer(kafka, name), name, [("k", "4")]).commit()
+    # As with Kafka, librdkafka skips the sequence numbers of a refused batch, and a second abort starts a new epoch.
+    with pytest.raises(KafkaException):
+        opened(transaction, name, [("k", "4")])
+    transaction.abort()
+    opened(transaction, name, [("k", "4")]).commit()
     assert [record.value() for record in kafka.read(name)] == [b"2", b"3", b"4"]
     node.api(f"STREAM.UPDATE.{name}", **keyed)
     assert node.count(name) == 1
@@ -159,6 +214,31 @@ def test_a_replica_that_joins_during_a_large_transaction_can_abort_it(servers, n
 
     assert pulled(node, name, "c", 1) == ["behind"]
     assert node.count(name) == 1
+
+
+@pytest.mark.slow
+def test_an_update_that_overtakes_a_transaction_delays_neither_its_commit_nor_new_replicas(servers):
+    cluster = servers.start(3, levee="failure_timeout: '10s'")
+    kafka = Kafka(cluster)
+    node = next(node for node in cluster if node.name == node.get("/jsz")["meta_cluster"]["leader"])
+    for name in ("a", "b", "c"):
+        config = node.create(name, subjects=[name])["config"]
+        if (leader := node.leader(name, cluster)) is not node:
+            break
+    transaction = opened(writer(kafka, name), name, [("k", "open")])
+
+    # The update gets no answer from the stream's leader, and so does not learn of the transaction.
+    leader.process.send_signal(signal.SIGSTOP)
+    node.refusal(f"STREAM.UPDATE.{name}", **config | {"allow_rollup_hdrs": True, "num_replicas": 2})
+    leader.process.send_signal(signal.SIGCONT)
+
+    until(lambda: [peer["current"] for peer in node.info(name)["cluster"].get("replicas", [])] == [True])
+    rollup = (name, b"rollup", {"Nats-Rollup": "all"})
+    assert node.request(*rollup)["error"]["err_code"] == 10111
+    transaction.commit()
+
+    assert values(kafka.read(name)) == [b"open"]
+    until(lambda: "error" not in node.request(*rollup))
 
 
 def test_open_records_stay_local_until_their_commit(node, kafka, name):

@@ -21,6 +21,7 @@ class Librdkafka:
     def __init__(self, kafka, _java, name, **settings):
         settings = PATIENT | settings
         self.kafka, self.producer = kafka, kafka.producer(transactional_id=name, **settings)
+        self.topics = set()
         self.producer.init_transactions(TIMEOUT)
 
     def begin(self):
@@ -28,7 +29,10 @@ class Librdkafka:
 
     def send(self, topic, records):
         errors = []
-        self.producer.list_topics(topic, TIMEOUT)
+        # This saves librdkafka's delay before a first lookup. It must not be repeated, since it can choose a killed server.
+        if topic not in self.topics:
+            self.producer.list_topics(topic, TIMEOUT)
+            self.topics.add(topic)
         for key, value in records:
             self.producer.produce(topic, value, key, on_delivery=lambda error, _: errors.append(error))
         assert self.producer.flush(TIMEOUT) == 0
@@ -223,6 +227,7 @@ def test_a_stream_whose_rules_would_act_before_the_commit_refuses_with_the_reaso
     check_committed(kafka, name, pairs(1))
 
 
+@pytest.mark.slow
 def test_kafkas_tool_lists_describes_and_aborts_transactions(kafka, java, name):
     def tool(arguments):
         main = "org.apache.kafka.tools.TransactionsCommand"
@@ -291,12 +296,12 @@ def start(nodes):
         node.ready()
 
 
-def test_a_deleted_topic_holds_up_no_transaction_and_a_lost_transaction_no_reader(servers, name):
+def test_a_deleted_topic_holds_up_no_transaction_and_a_lost_transaction_no_reader(servers, java, name):
     (node,) = servers.start()
     kafka, deleted = Kafka([node]), f"{name}-deleted"
     kafka.create(name, 2)
     kafka.create(deleted)
-    writer = opened(Librdkafka(kafka, None, name), name, pairs(10))
+    writer = opened(Java(kafka, java, name), name, pairs(10))
     writer.send(deleted, pairs(1))
 
     node.api(f"STREAM.DELETE.{deleted}")
@@ -308,7 +313,30 @@ def test_a_deleted_topic_holds_up_no_transaction_and_a_lost_transaction_no_reade
     kafka.produce(name, pairs(10, 20))
     node.api("STREAM.DELETE.$KAFKA_groups")
 
-    with pytest.raises(KafkaException):
+    # A Kafka consumer would create that stream again, and so start a coordinator.
+    until(lambda: node.count(name) == 20)
+    assert node.names("$KAFKA") == []
+    with pytest.raises(JavaError):
         writer.commit()
-    until(lambda: len(kafka.read(name)) >= 20)
     check_committed(kafka, name, pairs(10) + pairs(10, 20))
+
+
+def test_transactions_end_in_an_account_that_is_full(servers, name):
+    def account(size):
+        return f"accounts {{ A {{ jetstream {{ max_file: {size} }}, users [{{ user: a, password: pw }}] }} }}, no_auth_user: a"
+
+    (node,) = servers.start(top=account("10MB"))
+    kafka = Kafka([node])
+    kafka.create(name)
+    committed = opened(Librdkafka(kafka, None, name), name, [("k", "x" * 100_000)])
+    committed.send_offset(name, name, 1)
+    aborted = opened(Librdkafka(kafka, None, f"{name}-aborted"), name, [("k", "y" * 100_000)])
+    node.reload(top=account("150KB"))
+    until(lambda: "error" in node.request(f"kafka.{name}"))
+
+    committed.commit()
+    aborted.abort()
+
+    assert Wire(node).stable_offset(name, name) == (0, 1)
+    until(lambda: "error" not in node.request(f"kafka.{name}"))
+    assert [value for value in values(kafka.read(name)) if value] == [b"x" * 100_000]
