@@ -85,9 +85,18 @@ pub struct StandbyPosition {
     /// See [`Progress::promotion_seq`].
     #[prost(uint64, optional, tag = "16")]
     pub promotion_seq: Option<u64>,
+    /// The [`TransactionTable::committed_at`] of its last cut.
+    #[prost(sint64, tag = "17")]
+    pub committed_at: i64,
 }
 
 impl StandbyPosition {
+    /// See [`Lineage::before_missed_commits`].
+    #[must_use]
+    pub fn before_missed_commits(&self, origin: &Lineage) -> Option<u64> {
+        origin.before_missed_commits(self.lineage.as_ref()?, self.last_seq, self.committed_at)
+    }
+
     /// The state of its origin that it reflects. `None` if it has never reached one.
     #[must_use]
     pub fn position(&self) -> Option<Position> {

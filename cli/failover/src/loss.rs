@@ -69,19 +69,15 @@ impl AcknowledgedLoss {
     }
 }
 
-/// A warning if `local` has committed transactions since `origin` took over from it and aborted the open ones. Their records
-/// have not diverged, so a rejoin does not keep them.
+/// A warning if a rejoin sets aside more of `local` than `origin` lacks, to keep the records of transactions.
 #[must_use]
-pub fn dropped_commits(local: &Replication, origin: &Replication, from: &str) -> Option<String> {
-    let (own, aborted) = local.transactions.as_ref().zip(origin.aborted_transactions.as_ref())?;
-    (aborted.open > 0 && own.committed_at > aborted.committed_at && local.epoch < origin.epoch).then(|| {
-        format!(
-            "{}: {from} has aborted Kafka transactions that this site may have committed, such as {:?}. A rejoin deletes their \
-             records here; only a backup of this site from before it keeps them.",
-            local.stream,
-            aborted.names.first().map_or("", String::as_str)
-        )
-    })
+pub fn missed_commits(local: &Replication, origin: &Replication, from: &str) -> Option<String> {
+    let seq = local.before_missed_commits(origin)?;
+    Some(format!(
+        "{}: {from} may have aborted Kafka transactions that this site has committed. To keep their records, all messages after \
+         sequence {seq} count as diverged, including any that {from} has too.",
+        local.stream
+    ))
 }
 
 /// Which Kafka transactions a promotion in one account can tear, in sentences. Each stream comes with whether it keeps all

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use futures::StreamExt as _;
-use levee_failover::loss::dropped_commits;
+use levee_failover::loss::missed_commits;
 use levee_failover::rejoin::{Plan, Step};
 use levee_protocol::api::call;
 use levee_protocol::api::site::{RejoinRequest, Rejoined};
@@ -54,10 +54,10 @@ impl Rejoin {
         report.streams.extend(left_out.iter().map(|stream| Row::left_out(stream, here)));
         let mut standbys = Vec::new();
         let selected = here.streams.iter().filter(|(name, _)| partitions::covers(&names, name));
-        let dropped: Vec<String> = selected
-            .filter_map(|(name, local)| dropped_commits(local, there.streams.get(name)?, from))
+        let warnings: Vec<String> = selected
+            .filter_map(|(name, local)| missed_commits(local, there.streams.get(name)?, from))
             .collect();
-        report.note(here.account(), dropped.iter().cloned());
+        report.note(here.account(), warnings.iter().cloned());
 
         let apply = async |(name, step): (&str, Step), dry_run| match step {
             Step::Protect => create_standby(here, &there, name, None, dry_run, options).await,
@@ -78,7 +78,7 @@ impl Rejoin {
             let question =
                 format!("Make {} here follow {from}?", table::count(planned.len() as u64, "stream"));
             let mut plan = table::render(["ACCOUNT", "STREAM", "PLAN"], plan);
-            plan.extend(dropped.iter().flat_map(|warning| ["\n", warning.as_str(), "\n"]));
+            plan.extend(warnings.iter().flat_map(|warning| ["\n", warning.as_str(), "\n"]));
             options.confirm(&plan, &question)?;
             let plan_of = |name: &str| planned.binary_search_by(|row| row.stream.as_str().cmp(name)).ok();
             work.retain(|(name, _)| plan_of(name).is_some());

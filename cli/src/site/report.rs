@@ -271,7 +271,7 @@ impl Report {
         for row in self.streams.iter().filter(|row| !row.diverged_stream.is_empty()) {
             let messages = table::count(row.diverged_messages.unwrap_or(0), "message");
             let note = format!(
-                "{site} {verb} the {messages} that only it had in the stream {}, from sequence {} on.",
+                "{site} {verb} the {messages} that diverged in the stream {}, from sequence {} on.",
                 row.diverged_stream,
                 row.common_seq.unwrap_or(0) + 1
             );

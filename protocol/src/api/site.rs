@@ -266,6 +266,13 @@ impl Replication {
     pub fn position(&self) -> Option<Position> {
         Some(self.lineage.as_ref()?.position_of_copy(self.last_seq, self.messages, self.origin_removed))
     }
+
+    /// See [`Lineage::before_missed_commits`].
+    #[must_use]
+    pub fn before_missed_commits(&self, origin: &Self) -> Option<u64> {
+        let (own, committed_at) = (self.lineage.as_ref()?, self.transactions.as_ref()?.committed_at);
+        origin.lineage.as_ref()?.before_missed_commits(own, self.last_seq, committed_at)
+    }
 }
 
 /// The messages that a standby had received beyond the state to which it was promoted.

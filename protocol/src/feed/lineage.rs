@@ -50,6 +50,14 @@ pub struct Promotion {
     #[prost(bool, tag = "7")]
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_lossless: bool,
+    /// The first record of the transactions that were open, or 0. Feature level 4.
+    #[prost(uint64, tag = "8")]
+    #[serde(default, skip_serializing_if = "crate::api::stream_config::is_zero")]
+    pub open_from: u64,
+    /// If any were open: when the stream had last committed one. Otherwise 0. Feature level 4.
+    #[prost(sint64, tag = "9")]
+    #[serde(default, skip_serializing_if = "crate::api::stream_config::is_zero")]
+    pub committed_at: i64,
 }
 
 impl Promotion {
@@ -99,6 +107,16 @@ impl Lineage {
         self.promotions.iter().rfind(|promotion| !promotion.is_lossless).map_or(self.born, |fork| fork.at)
     }
 
+    /// The sequence after which a copy has diverged, if it may have committed a transaction that was still open at a fork which
+    /// it has not seen. A commit takes no sequence, so no position shows this. `committed_at` is the copy's last commit.
+    #[must_use]
+    pub fn before_missed_commits(&self, copy: &Self, last_seq: u64, committed_at: i64) -> Option<u64> {
+        let unseen = self.promotions[self.shared_with(copy)..].iter();
+        let missed = unseen
+            .filter(|fork| (1..=last_seq).contains(&fork.open_from) && fork.committed_at < committed_at);
+        missed.map(|fork| fork.open_from - 1).min()
+    }
+
     /// Whether a copy with this lineage stays writable when it meets `other`. Of two different lineages exactly one does.
     #[must_use]
     pub fn outranks(&self, other: &Self) -> bool {
@@ -139,6 +157,17 @@ mod tests {
         let promotion =
             |&(epoch, after_seq): &(u64, u64)| Promotion { epoch, after_seq, ..Promotion::default() };
         Lineage { promotions: promotions.iter().map(promotion).collect(), ..Lineage::default() }
+    }
+
+    #[test]
+    fn a_copy_diverges_before_the_open_records_of_a_fork_that_missed_its_last_commit() {
+        let (copy, mut promoted) = (lineage(&[]), lineage(&[(2, 10), (3, 12)]));
+        (promoted.promotions[0].open_from, promoted.promotions[0].committed_at) = (4, 100);
+
+        assert_eq!(promoted.before_missed_commits(&copy, 10, 101), Some(3));
+        assert_eq!(promoted.before_missed_commits(&copy, 10, 100), None);
+        assert_eq!(promoted.before_missed_commits(&copy, 3, 101), None);
+        assert_eq!(promoted.before_missed_commits(&promoted, 12, 101), None);
     }
 
     #[test]

@@ -39,12 +39,17 @@ pub(super) fn marked(saved: &Saved, at: i64, (replaced, now): (u64, i64)) -> Lin
     let age = u64::try_from(now.saturating_sub(lineage.born) / 1_000_000_000).unwrap_or(0);
     let epoch = lineage.epoch().max(replaced).max(1 + age).saturating_add(1);
     let (after_seq, messages) = (saved.last_seq, saved.messages);
+    let committed_at = saved.cut.head.transactions.as_ref().map_or(0, |summary| summary.committed_at);
+    let (open_from, committed_at) =
+        saved.uncommitted().iter().next().map_or((0, 0), |(first, _)| (first, committed_at));
     lineage.promotions.push(Promotion {
         epoch,
         after_seq,
         messages,
         at,
         is_rollback: true,
+        open_from,
+        committed_at,
         ..Promotion::default()
     });
     lineage

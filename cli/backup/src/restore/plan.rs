@@ -505,7 +505,7 @@ fn transaction_notices(plan: &Plan, is_point_in_time: bool) -> Vec<(String, Stri
         let summary = step.saved.cut.head.transactions.as_ref().filter(|_| !is_point_in_time);
         notices.extend(summary.map(|summary| (name.clone(), summary.to_string())));
         // A standby that was catching up has more of them than its open transactions.
-        let count = step.saved.count_uncommitted();
+        let count = step.saved.uncommitted().count();
         if count > summary.map_or(0, |summary| summary.records) {
             let text = format!("it lacks the messages that no backup shows as committed: {count}");
             notices.push((name.clone(), text));

@@ -154,8 +154,10 @@ impl Saved {
     }
 
     /// The messages up to its last sequence that are left out, because no backup shows them as committed.
-    pub(super) fn count_uncommitted(&self) -> u64 {
-        self.pieces.iter().map(|piece| format::within(&piece.uncommitted, piece.from, piece.to).count()).sum()
+    pub(super) fn uncommitted(&self) -> Runs {
+        let within = |piece: &Piece| format::within(&piece.uncommitted, piece.from, piece.to);
+        let in_each: Vec<Runs> = self.pieces.iter().map(within).collect();
+        in_each.iter().flat_map(Runs::iter).collect()
     }
 
     fn trim(&mut self, first: u64, last: u64) {

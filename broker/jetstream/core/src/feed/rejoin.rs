@@ -11,8 +11,8 @@ pub enum Rejoin {
     Done,
     /// The stream holds exactly what the other one had when it was promoted.
     InPlace,
-    /// The stream has messages that the other lacks, or has removed some that the other keeps. It is set aside as the
-    /// [seed](super::seed) of a new standby.
+    /// The stream has messages or commits that the other lacks, or has removed some that the other keeps. It is set aside
+    /// as the [seed](super::seed) of a new standby.
     Rebuild,
 }
 
@@ -42,6 +42,9 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
         ));
     }
     let common_seq = verdict.resume_after(local.last_seq);
+    if let Some(seq) = local.before_missed_commits(origin) {
+        return Ok((Rejoin::Rebuild, common_seq.min(seq)));
+    }
     if verdict != Verdict::Valid {
         return Ok((Rejoin::Rebuild, common_seq));
     }

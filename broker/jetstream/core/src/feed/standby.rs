@@ -31,6 +31,7 @@ pub fn position(machine: &StreamMachine, seeded: Runs) -> StandbyPosition {
         origin_removed: machine.origin_removed(),
         takes_state: machine.level() >= FeatureLevel::V4,
         promotion_seq: Some(machine.promotion_point()),
+        committed_at: machine.last_commit().0,
     }
 }
 
@@ -58,7 +59,10 @@ pub fn time_of(seq: Seq, view: &dyn MessageView) -> Option<Timestamp> {
 pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &StandbyPosition) -> bool {
     let lineage = origin.lineage();
     let is_valid = standby.position().is_some_and(|position| lineage.locate(&position) == Verdict::Valid)
-        && standby.lineage.as_ref().is_some_and(|followed| !lineage.is_behind(followed));
+        && standby.lineage.as_ref().is_some_and(|followed| !lineage.is_behind(followed))
+        && standby.before_missed_commits(&lineage).is_none();
+    let has_missed_commit = standby.committed_at > origin.last_commit().0
+        && standby.promotion_seq.is_some_and(|seq| seq > origin.stable_seq().0);
     let is_another = |MessageStamp { seq, at }| {
         if origin.is_live(Seq(seq)) {
             return time_of(Seq(seq), view).is_some_and(|time| time.0 != at);
@@ -70,6 +74,7 @@ pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &
         && is_valid
         && (standby.last_seq > origin.last_seq().0
             || standby.origin_removed > origin.removed()
+            || has_missed_commit
             || standby.newest.is_some_and(is_another))
 }
 
@@ -116,6 +121,12 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
             }
             Verdict::Valid => {}
         }
+    }
+    if let Some(seq) = standby.before_missed_commits(&lineage) {
+        return refuse(format!(
+            "this standby has diverged from its origin after sequence {seq}, because the origin has lost the commit of a \
+             transaction; run `levee site rejoin`"
+        ));
     }
     if last > origin.last_seq().0 {
         return refuse(format!(

@@ -11,6 +11,7 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Block;
 use levee_protocol::subject::Filter;
+use levee_protocol::time::Nanos;
 use levee_protocol::topic::RunClaim;
 use levee_protocol::transaction::{self, Ended, OpenTransaction, SeqRange, Ticket, TransactionId, Verdict};
 use prost::Message as _;
@@ -204,7 +205,8 @@ impl StreamMachine {
         match verdict {
             Verdict::Commit => {
                 transactions.remove(id);
-                transactions.committed_at = self.clock;
+                // Copies are compared by it, so it rises even while the clock stands still.
+                transactions.committed_at = self.clock.max(transactions.committed_at.plus(Nanos(1)));
             }
             Verdict::Abort => transactions.abort(id),
         }

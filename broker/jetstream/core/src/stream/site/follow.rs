@@ -86,7 +86,9 @@ impl StreamMachine {
                 }
             }
             if self.level < FeatureLevel::V4 {
-                lineage.promotions.iter_mut().for_each(|promotion| promotion.is_lossless = false);
+                for promotion in &mut lineage.promotions {
+                    (promotion.is_lossless, promotion.open_from, promotion.committed_at) = (false, 0, 0);
+                }
             }
             let is_zero_loss = origin.is_zero_loss && self.level >= FeatureLevel::V4;
             let mut home = origin.home.clone().filter(|_| self.level >= FeatureLevel::V4);

@@ -199,6 +199,9 @@ impl StreamMachine {
         // A restore, which promotes a standby, does not know the time of a last message that was removed.
         let is_recovery = is_rollback && self.role() != Role::Standby;
         let (at, last_time) = (self.clock.0, if is_recovery { self.messages.last_time.0 } else { 0 });
+        let oldest_open = self.open_transactions().find(|open| !open.is_aborted);
+        let (open_from, committed_at) =
+            oldest_open.map_or((0, 0), |open| (open.first_seq().0, self.last_commit().0));
         lineage.promotions.push(Promotion {
             epoch,
             after_seq,
@@ -207,6 +210,8 @@ impl StreamMachine {
             is_rollback,
             last_time,
             is_lossless,
+            open_from,
+            committed_at,
         });
         self.site.edit().lineage = Some(lineage);
     }

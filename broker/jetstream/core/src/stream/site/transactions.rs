@@ -20,6 +20,11 @@ impl StreamMachine {
         self.messages.transactions.version
     }
 
+    /// When the last transaction was committed, or 0. Each commit raises it.
+    pub(crate) const fn last_commit(&self) -> Timestamp {
+        self.messages.transactions.committed_at
+    }
+
     /// The version that a standby confirms. Until its feed has led it to a cut, its own may be that of another history.
     #[must_use]
     pub const fn confirmed_transactions(&self) -> u64 {
@@ -33,8 +38,7 @@ impl StreamMachine {
             let ranges = ranges.iter().map(|range| SeqRange { first: range.first.max(since + 1), ..*range });
             OpenTransaction { ranges: ranges.collect(), name: open.name.clone(), ..*open }
         };
-        let (version, committed_at) =
-            (self.messages.transactions.version, self.messages.transactions.committed_at.0);
+        let (version, committed_at) = (self.transactions_version(), self.last_commit().0);
         let open = self.open_transactions().map(later).collect();
         (version > 0).then_some(TransactionTable { version, committed_at, since, open })
     }
