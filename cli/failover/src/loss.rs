@@ -93,6 +93,14 @@ pub fn torn_transactions(streams: &[(Replication, bool)], from: &str) -> Vec<Str
         has_unlisted |= summary.is_none() && stream.stream != GROUPS_STREAM;
     }
     if notes.is_empty() && streams.iter().all(|(stream, _)| stream.transactions.is_none()) {
+        // The coordinator's standby may have the offsets of the first ones.
+        let has_coordinator = streams.iter().any(|(stream, _)| stream.stream == GROUPS_STREAM);
+        notes.extend((has_coordinator && has_unlisted).then(|| {
+            format!(
+                "No topic here has had a Kafka transaction. If {from} had begun to use them, their offsets may be committed \
+                 although their records are lost."
+            )
+        }));
         return notes;
     }
     if !notes.is_empty() {
