@@ -350,7 +350,7 @@ impl<'a> StreamCopy<'a> {
 }
 
 /// Reads find nothing behind an open transaction, which must not be taken for a gap.
-fn readable_seq(info: &StreamInfo) -> u64 {
+pub(super) fn readable_seq(info: &StreamInfo) -> u64 {
     info.stable_seq.unwrap_or(info.state.last_seq).0
 }
 

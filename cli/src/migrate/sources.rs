@@ -7,6 +7,7 @@ use levee_protocol::api::{StreamInfo, StreamSource, StreamSourceInfo, SubjectTra
 use levee_protocol::feed::SourcePosition;
 use levee_protocol::time::Nanos;
 
+use super::copy::readable_seq;
 use super::side::Side;
 
 /// An origin sends a heartbeat every second. After a longer silence, a lag of 0 may be out of date.
@@ -23,7 +24,7 @@ pub(super) async fn positions(source: &Side, info: &StreamInfo) -> anyhow::Resul
             state.lag == 0 && state.error.is_none() && (0..=CONTACT_MAX.0).contains(&state.active);
         // Only nats-server 2.15.1 and later report the sequence.
         let seq = if state.seq == 0 && has_caught_up && configured.is_near(&domain) {
-            source.stream_info(&configured.name).await?.map_or(0, |origin| origin.state.last_seq.0)
+            source.stream_info(&configured.name).await?.as_ref().map_or(0, readable_seq)
         } else {
             state.seq
         };
