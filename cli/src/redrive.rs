@@ -155,6 +155,8 @@ impl Run<'_> {
                 eprintln!("{seq} of {last}: {}", self.summary());
             }
         }
+        let is_blocked = self.stream.stable_seq.is_some_and(|stable| stable.0 < last) && next <= last;
+        ensure!(!is_blocked, "an open transaction holds back the later dead letters");
         Ok(())
     }
 
