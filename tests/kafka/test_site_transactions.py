@@ -1,6 +1,8 @@
 """Transactions across switchovers, promotions, recoveries, backups and migrations."""
 
+import base64
 import json
+import shutil
 import signal
 from datetime import UTC, datetime
 
@@ -59,6 +61,13 @@ def both(*written):
 
 def state(node, stream):
     return node.request(f"$JS.API.LEVEE.SITE.INFO.{stream}")
+
+
+def stored(node, stream):
+    """The payloads that a get finds in a stream."""
+    gets = (json.dumps({"seq": seq + 1}).encode() for seq in range(node.info(stream)["state"]["last_seq"]))
+    found = (node.request(f"$JS.API.STREAM.MSG.GET.{stream}", get).get("message") for get in gets)
+    return [base64.b64decode(message["data"]) for message in found if message]
 
 
 def catch_up(east, west):
@@ -152,12 +161,67 @@ def test_an_asynchronous_promotion_aborts_open_transactions_and_names_them(serve
 
     east.restart()
     report = site(east, "rejoin", "--from", "west", "--all", "--yes")
-    assert "orders~0: west has aborted" in report and "orders~1: west has aborted" not in report
+    assert "orders~0: west may have aborted" in report and "orders~1: west may have aborted" not in report
     until(lambda: committed(east) == committed(west))
-    until(lambda: east.count("orders~0_DIVERGED_1") == 1)
-    assert east.message("orders~0_DIVERGED_1", 5)[2] == b"diverged"
+    until(lambda: stored(east, "orders~0_DIVERGED_1") == [b"behind", b"late", b"diverged"])
     site(east, "switchover", "--from", "west", "--all", "--yes")
     site(west, "switchover", *FROM_EAST)
+
+
+@pytest.mark.parametrize(
+    "loss", ["promotion", "restore", pytest.param("older store", marks=pytest.mark.slow)]
+)
+def test_a_copy_keeps_a_commit_that_the_origin_has_lost_although_no_message_follows(servers, backup, loss):
+    east, west = servers.start_sites()
+    Kafka([east]).create("orders")
+    Transaction(east, "early").write(b"early", partitions=[0]).commit()
+    late = Transaction(east, "late").write(b"late", partitions=[0])
+    site(west, "protect", *FROM_EAST)
+    catch_up(east, west)
+    origin, copy, name = (west, east, "west") if loss == "promotion" else (east, west, "east")
+
+    if loss == "promotion":
+        west.kill()
+        late.commit()
+        east.kill()
+        west.restart()
+        site(west, "promote", *FROM_EAST)
+        east.restart()
+    elif loss == "restore":
+        backup(east, "create")
+        late.commit()
+        catch_up(east, west)
+        backup(east, "restore", "--stream", "orders", "--overwrite")
+    else:
+        older = servers.directory / "older"
+        east.kill()
+        shutil.copytree(east.store, older)
+        east.restart()
+        late.commit()
+        catch_up(east, west)
+        east.kill()
+        shutil.rmtree(east.store)
+        older.rename(east.store)
+        east.restart()
+    if copy is west:
+        until(lambda: "diverged" in json.dumps(state(west, "orders")))
+    until(lambda: origin.count("orders") == 1)
+    assert copy.count("orders") == 2
+
+    site(copy, "rejoin", "--from", name, "--stream", "orders", "--yes")
+
+    until(lambda: committed(copy) == [b"early"])
+    until(lambda: stored(copy, "orders_DIVERGED_1") == [b"late"])
+
+
+def test_a_promotion_warns_of_transactions_that_only_the_coordinators_standby_has(servers):
+    east, west = servers.start_sites()
+    Kafka([east]).create("orders")
+    Kafka([east]).commit("billing", "orders", {0: 0})
+    site(west, "protect", *FROM_EAST)
+    catch_up(east, west)
+
+    assert "offsets may be committed although" in site(west, "promote", *FROM_EAST, "--dry-run")
 
 
 @pytest.mark.slow
@@ -188,7 +252,9 @@ def test_a_recovery_aborts_open_transactions_and_says_so(servers):
     Transaction(survivor, "behind").write(b"behind").commit()
 
     def has_all(stream):
-        return all(peer["current"] and not peer.get("lag") for peer in survivor.info(stream)["cluster"]["replicas"])
+        return all(
+            peer["current"] and not peer.get("lag") for peer in survivor.info(stream)["cluster"]["replicas"]
+        )
 
     until(lambda: all(map(has_all, ["orders~0", "orders~1", GROUPS])))
     for node in lost:
@@ -218,6 +284,20 @@ def test_a_migration_waits_for_an_open_transaction(servers):
     target.levee(*cut_over)
 
     assert committed(target) == [b"behind", b"early", b"slow"]
+
+
+def test_a_redrive_does_not_report_success_behind_an_open_transaction(servers):
+    (node,) = servers.start()
+    Kafka([node]).create("orders")
+    node.create("jobs")
+    slow = Transaction(node, "slow").write(b"slow", partitions=[0])
+    node.publish("kafka.orders", b"job", {"Levee-Dead-Subject": "jobs.new"})
+
+    node.levee("redrive", "orders", expect=1)
+    slow.abort()
+    node.levee("redrive", "orders")
+
+    assert node.count("jobs") == 1
 
 
 def test_no_copy_brings_back_the_records_of_an_open_transaction(servers, backup, tmp_path):
