@@ -23,12 +23,6 @@ use crate::stream::write::Refused;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Log {
-    /// The last sequence that readers of committed messages may see.
-    #[must_use]
-    pub fn stable_seq(&self) -> Seq {
-        self.replica.read(|machine, _| machine.stable_seq())
-    }
-
     /// The ticket for a producer's next batch, if it has an open transaction in this epoch.
     #[must_use]
     pub fn open_ticket(&self, producer: u64, epoch: u32) -> Option<Ticket> {
