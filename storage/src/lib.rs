@@ -52,4 +52,6 @@ pub use version::{FORMAT_INITIAL, FORMAT_NEWEST};
 pub use write::batch::Batch;
 pub use write::caller::WriteClaim;
 pub use write::job::Done;
+#[doc(hidden)]
+pub use write::progress::WriteProgress;
 pub use write::space::SpaceClass;

@@ -24,7 +24,7 @@ use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::engine::memory::{MemEngine, MemoryDisk};
 use crate::engine::{DiskUsage, Durability, Engine, Scan, View};
 use crate::error::Error;
-use crate::format::DirectoryLock;
+use crate::format::{DirectoryLock, Probe};
 use crate::gc::reclaim::{DeadRange, ExportGuard, Reclaimer};
 use crate::log::entry_log::EntryLog;
 use crate::log::group::{Group, GroupEntry, Sync};
@@ -424,6 +424,11 @@ impl Storage {
             WriterMode::Thread { writer, .. } => Some(writer),
             WriterMode::Inline { .. } => None,
         }
+    }
+
+    /// `None` on an in-memory disk.
+    pub(crate) fn probe(&self) -> Option<Arc<Probe>> {
+        self.watchdog.as_ref().map(|watchdog| Arc::clone(&watchdog.probe))
     }
 
     pub(crate) fn engine(&self) -> &dyn Engine {

@@ -5,6 +5,7 @@ pub(crate) mod caller;
 pub(crate) mod flusher;
 pub(crate) mod health;
 pub(crate) mod job;
+pub(crate) mod progress;
 pub(crate) mod queue;
 pub(crate) mod space;
 pub(crate) mod watchdog;

@@ -15,6 +15,7 @@ use crate::write::batch::Batch;
 use crate::write::caller::{self, StallHook, Turns};
 use crate::write::health::Health;
 use crate::write::job::{Done, Job, Work};
+use crate::write::progress::WriteProgress;
 use crate::write::space::now;
 use crate::write::watchdog::Rounds;
 
@@ -42,6 +43,7 @@ struct QueueState {
     served: u64,
     closed: bool,
     turns: Turns,
+    progress: WriteProgress,
 }
 
 impl QueueState {
@@ -109,8 +111,20 @@ impl Queue {
 
     /// Releases reserved capacity.
     pub(crate) fn release(&self, bytes: usize) {
-        self.state.lock().bytes -= bytes;
+        self.finish(0, bytes);
+    }
+
+    /// Counts the oldest `jobs` as written, and releases their capacity.
+    pub(crate) fn finish(&self, jobs: usize, bytes: usize) {
+        let mut state = self.state.lock();
+        state.progress.finished += jobs as u64;
+        state.bytes -= bytes;
+        drop(state);
         self.capacity_freed.notify_all();
+    }
+
+    pub(crate) fn progress(&self) -> WriteProgress {
+        self.state.lock().progress
     }
 
     /// Queues a job whose capacity was reserved. Never blocks. The job fails if the storage is closed.
@@ -124,6 +138,7 @@ impl Queue {
             return;
         }
         state.jobs.push_back(job);
+        state.progress.queued += 1;
         let is_claimed = state.turns.is_claimed();
         drop(state);
         if !is_claimed {

@@ -47,14 +47,16 @@ impl Rounds {
 pub(crate) struct Watchdog {
     thread: Background<()>,
     hangs: Arc<AtomicBool>,
+    pub(crate) probe: Arc<Probe>,
 }
 
 impl Watchdog {
     pub(crate) fn start(probe: Probe, queue: Arc<Queue>) -> Result<Self, Error> {
         let hangs = Arc::new(AtomicBool::new(false));
-        let found = Arc::clone(&hangs);
+        let probe = Arc::new(probe);
+        let (found, own_probe) = (Arc::clone(&hangs), Arc::clone(&probe));
         let thread = Background::start("storage-watch", 1, move |ends: Receiver<()>| {
-            let mut watch = HangDetector::new(Arc::new(move || probe.write_and_sync()));
+            let mut watch = HangDetector::new(Arc::new(move || own_probe.write_and_sync()));
             while ends.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Disconnected) {
                 if watch.poll([queue.writing.count(), queue.flushing.count()]) {
                     found.store(true, Ordering::Release);
@@ -66,7 +68,7 @@ impl Watchdog {
                 }
             }
         })?;
-        Ok(Self { thread, hangs })
+        Ok(Self { thread, hangs, probe })
     }
 
     /// Stops the watchdog. Returns whether the disk is hung, and with it every thread that waits for it.

@@ -210,6 +210,7 @@ impl Writer {
                 batch.sync = true;
             }
             (Work::Barrier, _) => {}
+            (Work::Probe(probe), _) => probe.write_and_sync(),
             (Work::SyncValues, _) => self.engine.sync_values()?,
             (Work::Install { generation, applied, mark }, Some(group)) => {
                 // Built in a separate set, because it reads and may fail halfway.
@@ -267,6 +268,7 @@ impl Writer {
         self.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let result = result.map_err(|error| self.failed(error));
         batch.failpoints.reached();
+        let jobs = batch.outcomes.len();
         let room = batch.outcomes.iter().map(|outcome| outcome.bytes).sum();
         for outcome in batch.outcomes {
             let result = match (outcome.refused, &result) {
@@ -284,7 +286,7 @@ impl Writer {
         if batch.appends {
             failpoints::reached(Failpoint::AppendAcknowledged);
         }
-        self.queue.release(room);
+        self.queue.finish(jobs, room);
         if result.is_ok()
             && durability == Durability::Synced
             && let Err(error) = self.engine.advance_sync_mark()
