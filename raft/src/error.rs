@@ -47,7 +47,9 @@ pub enum Error {
         reason: String,
     },
     /// The node would pass the leadership on at once.
-    #[error("group {group}: node {node} cannot lead: its disk is full or its data is unreadable")]
+    #[error(
+        "group {group}: node {node} cannot lead: its disk is full or slow, its data is unreadable, or it has a broken link"
+    )]
     Impaired {
         /// The group.
         group: GroupId,

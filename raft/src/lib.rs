@@ -5,6 +5,7 @@ mod config;
 mod election;
 mod error;
 mod group;
+mod health;
 mod logging;
 mod machine;
 mod metrics;
@@ -33,6 +34,8 @@ pub use group::proposals::{Outcome, Proposal, ProposalCallback};
 pub use group::read_index::ReadIndex;
 pub use group::registry::{Groups, JoinMode};
 pub use group::{Group, GroupStatus, ReplicaStatus};
+#[doc(hidden)]
+pub use health::NodeHealth;
 pub use logging::is_debug_only_target;
 pub use machine::{CommittedEntry, ReplicatedMachine, Reply};
 pub use rebuild::{RebuildError, Remembered};

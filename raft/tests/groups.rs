@@ -577,7 +577,7 @@ async fn a_transfer_reaches_a_restarted_node_that_opens_the_group_late() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_transfer_target_is_unresponsive_is_soon_replaced() {
+async fn a_leader_whose_transfer_target_is_unresponsive_goes_on_serving() {
     let mut cluster = Cluster::new(3, quick());
     cluster.found(GROUP).await;
     let old = cluster.leader(GROUP).await;
@@ -587,11 +587,8 @@ async fn a_leader_whose_transfer_target_is_unresponsive_is_soon_replaced() {
 
     cluster.network.isolate(NodeId(silent));
     assert!(cluster.nodes[&old].group(GROUP).transfer(NodeId(silent)).await.is_err());
-    let given_up = Instant::now();
-    put_somewhere(&cluster, GROUP, "after").await;
 
-    assert!(given_up.elapsed() < quick().group_heartbeat, "its lease does not count");
-    assert_ne!(cluster.leader(GROUP).await, old);
+    put(&cluster.nodes[&old].group(GROUP), "after").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

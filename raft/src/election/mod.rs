@@ -10,7 +10,6 @@
 //! partitioned node cannot raise the term. Voters reject candidates while they still receive from the leader.
 
 mod defense;
-mod fitness;
 pub(crate) mod leadership;
 pub(crate) mod peers;
 pub(crate) mod schedule;
@@ -31,13 +30,13 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::config::Config;
-use crate::election::fitness::{CAMPAIGN_DEFERRAL, Impairments};
 use crate::election::peers::decode_heartbeat;
 use crate::election::schedule::{Candidate, PendingElection};
 use crate::election::state::{Election, LeaderLoss};
 use crate::election::suspects::Suspects;
 use crate::group::registry::Groups;
 use crate::group::{GroupCore, Stopping};
+use crate::health::leaders::CAMPAIGN_DEFERRAL;
 use crate::quiesce::instance::ServerMetrics;
 use crate::replication::messages::{Failure, Kind, response_frame};
 use crate::runtime::tasks::{poll_once, spawn};
@@ -53,20 +52,13 @@ const FULL_SCAN_EVERY: u32 = 20;
 const QUORUM_CHECK_EVERY: u32 = 5;
 /// The group id of node heartbeats, which belong to no group.
 const NO_GROUP: GroupId = GroupId(0);
-/// Disk shortage level in a node heartbeat response: the node proposes no messages. On the wire: never
-/// change.
-pub(crate) const PROPOSES_NONE: u8 = 1;
-/// The next shortage level: the node also rejects messages that other nodes proposed.
-pub(crate) const ACCEPTS_NONE: u8 = 2;
 
-/// Election triggers: groups whose state has changed, and other nodes that are short of disk space.
+/// The groups whose state has changed since the last round of the election loop.
 #[derive(Debug, Default)]
 pub(crate) struct ElectionTriggers {
     groups: Mutex<BTreeSet<GroupId>>,
-    /// The last shortage level that each such node reported.
-    full: Mutex<BTreeMap<NodeId, u8>>,
-    is_any_full: AtomicBool,
-    pub(crate) impairments: Impairments,
+    /// Set when a leader has resigned, which the next node heartbeat must report.
+    has_resigned: AtomicBool,
 }
 
 impl ElectionTriggers {
@@ -74,39 +66,17 @@ impl ElectionTriggers {
         self.groups.lock().insert(group);
     }
 
+    pub(crate) fn mark_resigned(&self, group: GroupId) {
+        self.mark(group);
+        self.has_resigned.store(true, Ordering::Release);
+    }
+
     fn take(&self) -> BTreeSet<GroupId> {
         std::mem::take(&mut self.groups.lock())
     }
 
-    /// Whether any other node is short of disk space. Called for every message block.
-    pub(crate) fn is_any_full(&self) -> bool {
-        self.is_any_full.load(Ordering::Relaxed)
-    }
-
-    /// Whether the node's shortage level is at least `shortage`.
-    pub(crate) fn is_full(&self, node: NodeId, shortage: u8) -> bool {
-        self.shortage(node) >= shortage
-    }
-
-    /// The shortage that the node reported last; 0 for none.
-    pub(crate) fn shortage(&self, node: NodeId) -> u8 {
-        self.full.lock().get(&node).copied().unwrap_or(0)
-    }
-
-    /// Records a node's response to a node heartbeat.
-    fn record_heartbeat_response(&self, node: NodeId, answer: &Frame) {
-        let report = if answer.kind == Kind::NodeHeartbeat as u8 { &answer.head[..] } else { &[] };
-        self.impairments.record(node, report);
-        let shortage = report.first().copied().filter(|shortage| *shortage > 0);
-        if shortage.is_none() && !self.is_any_full() {
-            return;
-        }
-        let mut full = self.full.lock();
-        match shortage {
-            Some(shortage) => full.insert(node, shortage),
-            None => full.remove(&node),
-        };
-        self.is_any_full.store(!full.is_empty(), Ordering::Relaxed);
+    fn take_resigned(&self) -> bool {
+        self.has_resigned.swap(false, Ordering::AcqRel)
     }
 }
 
@@ -125,12 +95,11 @@ pub(crate) async fn run(groups: Weak<Groups>) {
     loop {
         let Some(node) = groups.upgrade() else { return };
         let now = Instant::now();
-        node.peers.discount_stall();
+        let step = node.peers.discount_stall();
         let turned = node.peers.poll_changes();
         let marked = node.election_triggers.take();
         is_stale |= !marked.is_empty();
-        let is_alarmed =
-            node.election_triggers.impairments.take_resigned() || died || !turned.unresponsive.is_empty();
+        let is_alarmed = node.election_triggers.take_resigned() || died || !turned.unresponsive.is_empty();
         if is_alarmed || (is_stale && round.is_multiple_of(FULL_SCAN_EVERY)) {
             members = node.members();
             stopped = node.stopped();
@@ -141,6 +110,7 @@ pub(crate) async fn run(groups: Weak<Groups>) {
                 marked.iter().filter_map(|id| node.group(*id)).flat_map(|group| group.0.other_members()),
             );
         }
+        node.health.measure(&node.storage, &members, step);
         if now >= next_beat {
             next_beat = now + node.config.heartbeat;
             // This node may lead one of them again before the next scan.
@@ -212,12 +182,12 @@ impl Groups {
         let head = self.peers.encode_heartbeat(stopped);
         for member in members.iter().copied() {
             let answer = self.transport.call(member, Lane::Log, heartbeat_frame(head.clone()));
-            let (peers, triggers) = (Arc::clone(&self.peers), Arc::clone(&self.election_triggers));
-            let limit = self.config.append_timeout;
+            let (peers, health) = (Arc::clone(&self.peers), Arc::clone(&self.health));
+            let (sent_at, limit) = (Instant::now(), self.config.append_timeout);
             spawn("beat", async move {
                 if let Ok(Ok(answer)) = tokio::time::timeout(limit, answer).await {
                     peers.record_contact(member);
-                    triggers.record_heartbeat_response(member, &answer);
+                    health.record(member, sent_at, &answer);
                 }
             });
         }
@@ -237,8 +207,10 @@ impl Groups {
         for group in stopped.into_iter().filter_map(|id| self.group(id)) {
             group.0.mark_leader_lost(from);
         }
-        let mut response = heartbeat_frame(self.election_triggers.impairments.report(&self.storage));
-        response.payloads.extend(frame.payloads.first().map(|question| self.report_positions(question)));
+        let mut response = self.health.report(&self.storage);
+        if let Some(question) = frame.payloads.first() {
+            response.payloads = vec![self.report_positions(question)];
+        }
         response
     }
 
@@ -314,7 +286,7 @@ impl Groups {
                 None => candidate.on_leader_lost(loss, core.instance.server(voters).unwrap_or_default(), now),
             };
             vacancy.lease_released |= matches!(loss, LeaderLoss::Known(_)) && core.release_leader_lease();
-            let defers = || now - vacancy.since < CAMPAIGN_DEFERRAL && !group.is_fit_to_lead(core.node);
+            let defers = || now - vacancy.since < CAMPAIGN_DEFERRAL && core.defers_campaign();
             if now >= vacancy.due && core.protected_candidate(&self.suspects).is_none() && !defers() {
                 let leader = core.leadership.borrow().leader;
                 let died = leader.is_some_and(|leader| self.suspects.contains(leader));

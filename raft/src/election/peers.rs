@@ -106,15 +106,16 @@ impl Peers {
         self.failure_timeout.saturating_sub(self.since_contact(peer).saturating_sub(stall))
     }
 
-    /// Begins a round of the election loop. The time by which it is late does not count against any peer.
-    pub(crate) fn discount_stall(&self) {
+    /// Begins a round of the election loop. The time by which it is late does not count against any peer. Returns the
+    /// time since the last round without that.
+    pub(crate) fn discount_stall(&self) -> Duration {
         let span = u64::try_from(self.stall().as_millis()).unwrap_or(u64::MAX);
         let now = self.millis();
         for known in self.known.read().values() {
             let heard = known.contact_at.load(Ordering::Relaxed);
             known.contact_at.fetch_max(heard.saturating_add(span).min(now), Ordering::Relaxed);
         }
-        self.round_at.store(now, Ordering::Release);
+        self.since(self.round_at.swap(now, Ordering::AcqRel)).min(ROUND_MAX)
     }
 
     /// How overdue the next round of the election loop is.

@@ -10,8 +10,9 @@ pub(crate) mod queue;
 pub(crate) mod read_index;
 pub(crate) mod registry;
 pub(crate) mod reset;
+mod transfer;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -28,15 +29,15 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use crate::config::Config;
+use crate::election::ElectionTriggers;
 use crate::election::leadership::Leadership;
 use crate::election::peers::Peers;
-use crate::election::schedule::campaign_rank;
 use crate::election::state::Election;
-use crate::election::{ACCEPTS_NONE, ElectionTriggers, PROPOSES_NONE};
 use crate::error::{Error, ProposeError};
 use crate::group::proposals::{PendingProposals, Proposal, ProposalCallback};
 use crate::group::queue::GroupQueue;
 use crate::group::read_index::ReadIndex;
+use crate::health::{ACCEPTS_NONE, Health, PROPOSES_NONE};
 use crate::quiesce::instance::{Instance, ServerMetrics};
 use crate::runtime::tasks::poll_once;
 use crate::snapshot::receive::Transfer;
@@ -45,8 +46,7 @@ use crate::transport::ENTRY_BYTES_MAX;
 use crate::types::{Fatal, LeaderId, Membership, Proposed, Raft, is_quorum_of};
 
 /// Maximum lag, in entries, at which a member counts as caught up.
-const CAUGHT_UP_LAG_MAX: u64 = 128;
-const CONTACT_ATTEMPTS: u32 = 8;
+pub(crate) const CAUGHT_UP_LAG_MAX: u64 = 128;
 
 /// A handle to one group of this node. Clones are the same group.
 #[derive(Clone)]
@@ -76,6 +76,9 @@ pub(crate) struct GroupCore {
     pub(crate) election: Mutex<Election>,
     pub(crate) election_triggers: Arc<ElectionTriggers>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) health: Arc<Health>,
+    /// When this leader's last transfer to each node failed.
+    failed_transfers: Mutex<BTreeMap<NodeId, tokio::time::Instant>>,
     pub(crate) stopping: watch::Sender<Stopping>,
     /// Set until the first append or snapshot arrives from a leader that knows this node as a learner. Until
     /// then its empty log must not count in an election. Not part of `election`, because every append reads it first.
@@ -120,18 +123,6 @@ pub struct GroupStatus {
     pub stopped: Option<String>,
     /// Whether this replica is quiesced: it is idle and holds little memory until the next request.
     pub quiesced: bool,
-}
-
-impl GroupStatus {
-    fn successor(&self, group: GroupId, is_reachable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let may_lead =
-            |replica: &&ReplicaStatus| self.voters.contains(&replica.node) && is_reachable(replica.node);
-        let candidates: Vec<&ReplicaStatus> = self.replicas.iter().filter(may_lead).collect();
-        let least = candidates.iter().map(|replica| replica.lag).min()?;
-        let near = candidates.iter().filter(|replica| replica.lag <= least + CAUGHT_UP_LAG_MAX);
-        let near: BTreeSet<NodeId> = near.map(|replica| replica.node).collect();
-        near.iter().copied().find(|node| campaign_rank(&near, group, *node) == 0)
-    }
 }
 
 /// One member as its leader sees it.
@@ -338,68 +329,6 @@ impl Group {
         self.0.instance.server(leads).unwrap_or(false) && self.has_left(self.0.node)
     }
 
-    /// Chooses this leader's successor for when its node stops: a reachable voter that is nearly caught up.
-    /// The choice differs per group, so that one node's leaderships are spread over all other nodes.
-    #[must_use]
-    pub fn successor(&self, is_reachable: impl Fn(NodeId) -> bool) -> Option<NodeId> {
-        let status = self.status();
-        let fit = status.successor(self.0.id, |node| is_reachable(node) && self.is_fit_to_lead(node));
-        fit.or_else(|| status.successor(self.0.id, is_reachable))
-    }
-
-    /// Transfers leadership to another voter, and returns once that voter is known to lead.
-    pub fn transfer(&self, to: NodeId) -> BoxFuture<'_, Result<(), Error>> {
-        Box::pin(async move {
-            let mut leadership = self.leadership();
-            if leadership.borrow().leader == Some(to) {
-                return Ok(());
-            }
-            self.must_lead()?;
-            // The leader refuses writes until the other node campaigns, which a learner never does.
-            if !self.status().voters.contains(&to) {
-                return Err(Error::NotVoter { group: self.0.id, node: to });
-            }
-            if !self.is_fit_to_lead(to) {
-                return Err(Error::Impaired { group: self.0.id, node: to });
-            }
-            let raft = self.0.raft().await?;
-            let deadline = tokio::time::Instant::now() + self.0.config.quorum_lost_after;
-            self.contact(&raft, to).await?;
-            raft.trigger().transfer_leader(to).await.map_err(|fatal| self.stopped(&fatal))?;
-            let seen = leadership.wait_for(|now| now.leader == Some(to));
-            match tokio::time::timeout_at(deadline, seen).await {
-                Ok(Ok(_)) => Ok(()),
-                Ok(Err(_)) => Err(self.stopped(&Fatal::Stopped)),
-                Err(_) => {
-                    self.0.abandon_leadership();
-                    Err(Error::NoQuorum { group: self.0.id, attempted: "a leader transfer" })
-                }
-            }
-        })
-    }
-
-    /// Sends heartbeats until a follower responds to one, for at most half the time of a transfer. A restarted
-    /// follower accepts a transfer only after an append, and openraft sends none once the transfer has begun.
-    async fn contact(&self, raft: &Raft, follower: NodeId) -> Result<(), Error> {
-        let begun = tokio::time::Instant::now();
-        let interval = self.0.config.quorum_lost_after / 2 / CONTACT_ATTEMPTS;
-        for _ in 0..CONTACT_ATTEMPTS {
-            raft.trigger().heartbeat().await.map_err(|fatal| self.stopped(&fatal))?;
-            let wait = raft.wait(Some(interval));
-            let responded = wait.metrics(
-                |metrics| {
-                    let sent = metrics.heartbeat.as_ref().and_then(|acked| *acked.get(&follower)?);
-                    sent.is_some_and(|sent| sent.elapsed() <= begun.elapsed())
-                },
-                "a heartbeat's response",
-            );
-            if responded.await.is_ok() {
-                break;
-            }
-        }
-        Ok(())
-    }
-
     /// Handles another node's announcement that it leads the group as of `raft_term`. No member contacts a
     /// leader that was removed from the group, so it would otherwise consider itself the leader for another
     /// heartbeat interval.
@@ -570,10 +499,10 @@ impl GroupCore {
     /// Whether no quorum remains without the followers at this shortage level or worse. Ignores this node's
     /// own disk space.
     fn is_quorum_short_of_space(&self, shortage: u8) -> bool {
-        if !self.election_triggers.is_any_full() {
+        if !self.health.is_any_full() {
             return false;
         }
-        let is_full = |voter| self.election_triggers.is_full(voter, shortage);
+        let is_full = |voter| self.health.is_full(voter, shortage);
         // A follower that is merely unresponsive accepts the logged entries when it returns.
         let is_there = |voter| shortage == ACCEPTS_NONE || self.peers.is_alive(voter);
         let takes = |voter| voter == self.node || (is_there(voter) && !is_full(voter));
@@ -741,24 +670,5 @@ mod tests {
         network.isolate(asked.node());
 
         led(&left).await;
-    }
-
-    #[test]
-    fn the_successor_is_nearly_caught_up_and_differs_per_group() {
-        let replica =
-            |node, lag| ReplicaStatus { node: NodeId(node), matched: None, lag, since_contact: None };
-        let status = GroupStatus {
-            voters: [1, 2, 3, 4].map(NodeId).into(),
-            replicas: vec![replica(2, 3), replica(3, 0), replica(4, 2000), replica(5, 0)],
-            ..GroupStatus::default()
-        };
-        let successors = |is_reachable: fn(NodeId) -> bool| {
-            [16, 17, 18, 19].map(|group| status.successor(GroupId(group), is_reachable).map(|node| node.0))
-        };
-
-        assert_eq!(successors(|_| true), [Some(2), Some(3), Some(2), Some(3)]);
-        assert_eq!(successors(|node| node != NodeId(3)), [Some(2); 4]);
-        assert_eq!(successors(|node| node > NodeId(3)), [Some(4); 4], "better than no successor");
-        assert_eq!(successors(|_| false), [None; 4]);
     }
 }

@@ -23,6 +23,7 @@ use crate::group::proposals::PendingProposals;
 use crate::group::queue::GroupQueue;
 use crate::group::reset::{read_floor, stored_vote};
 use crate::group::{Group, GroupCore, Stopping};
+use crate::health::Health;
 use crate::machine::ReplicatedMachine;
 use crate::quiesce;
 use crate::quiesce::instance::{Instance, Opening};
@@ -70,6 +71,7 @@ pub struct Groups {
     pub(crate) dirty: Arc<DirtyGroups>,
     pub(crate) suspects: Arc<Suspects>,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) health: Arc<Health>,
     pub(crate) election_triggers: Arc<ElectionTriggers>,
     pub(crate) diverged_groups: Arc<GroupQueue>,
     pub(crate) rebuilds: Rebuilds,
@@ -107,6 +109,7 @@ impl Groups {
             dirty: Arc::new(DirtyGroups::new(config.checkpoint_after)),
             suspects: Arc::default(),
             peers: Arc::new(Peers::new(&config)),
+            health: Arc::new(Health::new(node, config.clone())),
             election_triggers: Arc::default(),
             diverged_groups: Arc::default(),
             rebuilds: Rebuilds::default(),
@@ -231,6 +234,8 @@ impl Groups {
             election: Mutex::new(Election::new(self.node, floor)),
             election_triggers: Arc::clone(&self.election_triggers),
             peers: Arc::clone(&self.peers),
+            health: Arc::clone(&self.health),
+            failed_transfers: Mutex::default(),
             stopping: watch::Sender::new(Stopping::No),
             awaiting_first_append: AtomicBool::new(unborn),
             is_volatile: volatile,

@@ -172,7 +172,7 @@ async fn repair_group(groups: Weak<Groups>, id: GroupId, wake: Arc<Notify>) {
         }
         if left == 0 {
             if clean_since.is_none() {
-                node.election_triggers.impairments.set_unreadable(id, false);
+                node.health.set_unreadable(id, false);
                 outdated_since.clear();
             }
             (retry, retry_at) = (RETRY_MIN, Instant::now() + RETRY_MIN);

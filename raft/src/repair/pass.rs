@@ -123,7 +123,7 @@ impl<'a> Pass<'a> {
     async fn repair(&mut self, Batch { mut cases, local }: Batch, members: Option<&BTreeSet<NodeId>>) {
         // A group that is not opened yet may be about to be removed.
         let Some(members) = members.filter(|_| !cases.is_empty() || !local.is_empty()) else { return };
-        self.node.election_triggers.impairments.set_unreadable(self.group, true);
+        self.node.health.set_unreadable(self.group, true);
         let all = cases.iter().chain(local.iter().map(|(case, _)| case)).map(|case| case.finding);
         self.publish(all.filter(|finding| finding.state == RepairState::Repairing), RepairOutcome::Found);
         self.rewrite(local, self.node.node()).await;
