@@ -199,10 +199,9 @@ async fn decommission_removed(nodes: &Nodes, group: &Group, uid: &str) {
     removed.retain(|node| was_removed(nodes.meta(), *node));
     for node in removed {
         if node == nodes.node() {
-            let is_other =
-                |other: &&NodeId| !was_removed(nodes.meta(), **other) && nodes.peers().is_connected(**other);
-            if let Some(to) = voters.iter().find(is_other)
-                && let Err(error) = group.transfer(*to).await
+            let is_other = |other| !was_removed(nodes.meta(), other) && nodes.peers().is_connected(other);
+            if let Some(to) = group.successor(is_other)
+                && let Err(error) = group.transfer(to).await
             {
                 tracing::warn!("this server was removed and can't transfer meta leadership yet: {error}");
             }

@@ -118,7 +118,8 @@ async fn successor(
         // The follower with most of the log takes over fastest.
         .max_by_key(|node| {
             let replica = status.replicas.iter().find(|replica| replica.node == *node);
-            (group.is_fit_to_lead(*node), by_tags == Some(*node), replica.and_then(|replica| replica.matched))
+            let fitness = (group.can_take_over(*node), group.is_fit_to_lead(*node));
+            (fitness, by_tags == Some(*node), replica.and_then(|replica| replica.matched))
         })
         .ok_or_else(|| ApiError::no_suitable_peers("no replacement peer connected"))
 }

@@ -20,7 +20,6 @@ use levee_replica::stream::LeaderHandle;
 use levee_runtime::clock;
 use levee_runtime::metric_names::{LEADERS_MISPLACED, STREAM_LEADERS};
 use levee_runtime::rng::Rng;
-use levee_storage::SpaceClass;
 
 use crate::balance::survey::Survey;
 use crate::balance::{Balancer, offer, transfer};
@@ -91,7 +90,7 @@ impl Peer {
 
 impl Driver {
     fn observe(&mut self, balancer: &Balancer) {
-        self.own.observe(self.now, balancer.host.server.storage().has_space(SpaceClass::Messages));
+        self.own.observe(self.now, !balancer.host.server.groups().is_impaired(balancer.host.nodes.node()));
         balancer.is_settled.store(self.own.is_settled(self.now), Ordering::Relaxed);
         balancer.pins.prune(&balancer.host);
 
@@ -127,8 +126,9 @@ impl Driver {
                 // A restart may fit between two steps.
                 peer.stability.observe(self.now, false);
             }
-            let is_healthy =
-                connection.is_some() && balancer.host.nodes.peers().silent_for(node) < SILENCE_MAX;
+            let is_healthy = connection.is_some()
+                && balancer.host.nodes.peers().silent_for(node) < SILENCE_MAX
+                && !balancer.host.server.groups().is_impaired(node);
             if peer.stability.observe(self.now, is_healthy) {
                 peer.declines_balance = false;
                 balancer.is_drained.store(false, Ordering::Relaxed);
@@ -191,11 +191,9 @@ impl Driver {
         if tenure < TAGS_TENURE_MIN || transfer::is_busy(balancer, &replica) {
             return None;
         }
-        let status = replica.group().status();
         let is_ready = |node: NodeId| {
             self.peers.get(&node).is_some_and(|peer| peer.is_settled && peer.retry_at <= self.now)
-                && transfer::is_current(&status, node)
-                && replica.group().is_fit_to_lead(node)
+                && replica.group().can_take_over(node)
         };
         let candidates = stream.candidates.iter().copied().filter(|(node, _)| is_ready(*node)).collect();
         Some(LedStream { candidates, may_balance: may_balance && tenure >= SETTLE_DELAY, ..*stream })

@@ -14,7 +14,6 @@ use levee_protocol::ids::{GroupId, NodeId};
 use levee_replica::stream::StreamHost;
 use levee_replica::stream::replicas::Replicas;
 use levee_runtime::clock;
-use levee_storage::SpaceClass;
 use parking_lot::Mutex;
 use prost::Message;
 use tokio::time::Instant;
@@ -108,7 +107,7 @@ fn accept(balancer: &Balancer, offer: &Offer) -> Acceptance {
     let mut incoming = balancer.incoming.0.lock();
     let is_fit = balancer.is_settled.load(Ordering::Relaxed)
         && !balancer.is_stopping.load(Ordering::SeqCst)
-        && balancer.host.server.storage().has_space(SpaceClass::Messages)
+        && !balancer.host.server.groups().is_impaired(balancer.host.nodes.node())
         && offer.peers.iter().all(|node| balancer.host.nodes.is_connected(NodeId(*node)));
     if !is_fit {
         return acceptance;

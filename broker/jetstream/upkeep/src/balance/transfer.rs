@@ -38,8 +38,7 @@ pub fn successor_by_tags(nodes: &Nodes, replica: &Replica) -> Option<NodeId> {
     }
     let (group, status) = (replica.group(), replica.group().status());
     let rank = |node| {
-        let can_lead =
-            is_current(&status, node) && group.is_fit_to_lead(node) && nodes.peers().is_connected(node);
+        let can_lead = group.can_take_over(node) && nodes.peers().is_connected(node);
         nodes.meta().read(|machine| machine.node(node).filter(|_| can_lead).map(|node| tags.rank(&node.tags)))
     };
     let best = status.voters.iter().filter_map(|node| rank(*node)).min()?;
