@@ -286,8 +286,12 @@ impl Groups {
                 None => candidate.on_leader_lost(loss, core.instance.server(voters).unwrap_or_default(), now),
             };
             vacancy.lease_released |= matches!(loss, LeaderLoss::Known(_)) && core.release_leader_lease();
+            if core.log.is_saving_vote() {
+                candidate.on_saving_vote(&mut vacancy, now);
+            }
             let defers = || now - vacancy.since < CAMPAIGN_DEFERRAL && core.defers_campaign();
-            if now >= vacancy.due && core.protected_candidate(&self.suspects).is_none() && !defers() {
+            let is_due = vacancy.is_due(loss, || core.quorum_disk_delay(), now);
+            if is_due && core.protected_candidate(&self.suspects).is_none() && !defers() {
                 let leader = core.leadership.borrow().leader;
                 let died = leader.is_some_and(|leader| self.suspects.contains(leader));
                 if matches!(loss, LeaderLoss::NoContact(_)) {
@@ -295,8 +299,10 @@ impl Groups {
                     core.release_leader_lease();
                 }
                 // A node that reaches no quorum may be the partitioned one. Without a pre-vote it would
-                // depose a healthy leader.
-                let is_certain = died && core.instance.server(|server| self.may_win(server)).unwrap_or(false);
+                // depose a healthy leader. So could a repeated campaign that waits behind the first for the disk.
+                let is_certain = died
+                    && vacancy.is_first_try()
+                    && core.instance.server(|server| self.may_win(server)).unwrap_or(false);
                 if core.campaign(if is_certain { CampaignKind::Vote } else { CampaignKind::PreVote }) {
                     candidate.on_campaign(&mut vacancy, now);
                 }

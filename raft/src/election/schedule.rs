@@ -12,16 +12,41 @@ use tokio::time::Instant;
 use crate::config::Config;
 use crate::election::state::LeaderLoss;
 
+/// The terms that an election may take before the wait after each further one doubles, and how often it does.
+const QUICK_TERMS: u32 = 2;
+const DOUBLINGS_MAX: u32 = 3;
+/// The syncs that another voter may need for its next step in an election: its own vote, and then a rival's.
+const SYNCS_PER_STEP: u32 = 2;
+
 /// A pending election in a group that has no leader, as far as this node knows.
 #[derive(Debug)]
 pub(super) struct PendingElection {
     raft_term: u64,
     tries: u32,
+    /// The terms that have begun without a leader since.
+    terms: u32,
     pub(super) since: Instant,
-    /// When this voter campaigns next.
-    pub(super) due: Instant,
+    /// When this voter campaigns next, if all disks are fast.
+    due: Instant,
     /// Whether this voter has released the last leader's lease and no longer rejects other candidates.
     pub(super) lease_released: bool,
+}
+
+impl PendingElection {
+    /// Whether it is this voter's turn. `disk_delay` is that of the other voters that a quorum needs. Once a campaign has
+    /// begun, they may be storing their votes, and a new one would void those.
+    pub(super) fn is_due(
+        &self,
+        loss: LeaderLoss,
+        disk_delay: impl FnOnce() -> Duration,
+        now: Instant,
+    ) -> bool {
+        now >= self.due && (loss != LeaderLoss::Unknown || now >= self.due + SYNCS_PER_STEP * disk_delay())
+    }
+
+    pub(super) fn is_first_try(&self) -> bool {
+        self.tries == 0
+    }
 }
 
 /// One voter in one term of a group.
@@ -41,7 +66,14 @@ impl Candidate<'_> {
         now: Instant,
     ) -> PendingElection {
         let due = now + self.delay(loss, voters);
-        PendingElection { raft_term: self.raft_term, tries: 0, since: now, due, lease_released: false }
+        PendingElection {
+            raft_term: self.raft_term,
+            tries: 0,
+            terms: 0,
+            since: now,
+            due,
+            lease_released: false,
+        }
     }
 
     /// The group still has no leader.
@@ -49,9 +81,17 @@ impl Candidate<'_> {
         if pending.raft_term == self.raft_term {
             return pending;
         }
-        // The term has changed, so another node is campaigning or just did. Give it time.
-        let due = now + self.backoff(pending.tries);
-        PendingElection { raft_term: self.raft_term, due, lease_released: false, ..pending }
+        // The term has changed, so another node is campaigning or just did. Give it time, and more if that has not been
+        // enough. Failed pre-votes begin no term, so a long partition does not delay the election after it.
+        let terms = pending.terms.saturating_add(1);
+        let due = now
+            + self.backoff(pending.tries) * 2_u32.pow(terms.saturating_sub(QUICK_TERMS).min(DOUBLINGS_MAX));
+        PendingElection { raft_term: self.raft_term, terms, due, lease_released: false, ..pending }
+    }
+
+    /// This voter's vote is waiting for its disk. openraft would start a campaign only afterwards, and so depose the winner.
+    pub(super) fn on_saving_vote(&self, pending: &mut PendingElection, now: Instant) {
+        pending.due = pending.due.max(now + self.config.candidate_stagger);
     }
 
     /// This voter has started a campaign.
@@ -159,5 +199,30 @@ mod tests {
         let pending = Candidate { raft_term: 6, ..candidate }.on_still_leaderless(pending, now);
         assert!(timeouts.contains(&(pending.due - now)) && !pending.lease_released);
         assert_eq!((pending.tries, pending.since), (1, began));
+    }
+
+    #[test]
+    fn the_wait_grows_with_the_terms_of_one_election_up_to_a_limit() {
+        let (config, now) = (Config::default(), Instant::now());
+        let candidate = |raft_term| Candidate { config: &config, group: GROUP, node: NodeId(1), raft_term };
+        let mut pending = candidate(5).on_leader_lost(LeaderLoss::Known(LEADER), voters(), now);
+
+        for (raft_term, factor) in (6..).zip([1, 1, 2, 4, 8, 8]) {
+            pending = candidate(raft_term).on_still_leaderless(pending, now);
+            assert_eq!(pending.due - now, candidate(raft_term).backoff(0) * factor);
+        }
+    }
+
+    #[test]
+    fn slow_disks_delay_only_a_campaign_that_could_void_votes() {
+        let (config, now, delay) = (Config::default(), Instant::now(), || Duration::from_secs(3));
+        let candidate = Candidate { config: &config, group: GROUP, node: NodeId(1), raft_term: 5 };
+        let mut pending = candidate.on_leader_lost(LeaderLoss::Known(LEADER), voters(), now);
+
+        assert!(pending.is_due(LeaderLoss::Known(LEADER), delay, now));
+        assert!(!pending.is_due(LeaderLoss::Unknown, delay, now + delay()));
+        assert!(pending.is_due(LeaderLoss::Unknown, delay, now + 2 * delay()));
+        candidate.on_saving_vote(&mut pending, now);
+        assert!(!pending.is_due(LeaderLoss::Known(LEADER), delay, now));
     }
 }

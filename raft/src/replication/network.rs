@@ -238,7 +238,10 @@ impl Link {
     async fn request_vote(&self, kind: Kind, request: VoteRequest) -> Result<VoteResponse, RpcError> {
         let head = codec::encode_vote_request(&request, self.network.suspects.any());
         let answer = self.call(Lane::Log, kind, head, Vec::new());
-        let head = self.await_response(answer, RPCTypes::Vote, self.network.config.election_max).await?;
+        // A vote is synced before its response, like an append. A pre-vote writes nothing.
+        let Config { election_max, append_timeout, .. } = *self.network.config;
+        let timeout = if kind == Kind::Vote { append_timeout.max(election_max) } else { election_max };
+        let head = self.await_response(answer, RPCTypes::Vote, timeout).await?;
         codec::decode_vote_response(&head).map_err(malformed)
     }
 }

@@ -7,6 +7,7 @@
 //! Hot path: one lock per append, no copy of payloads, one pass over a block for its checksum.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 
@@ -251,12 +252,25 @@ impl EntryLog {
         if let Err(error) = self.check_usable() {
             return done(Err(error));
         }
+        let group = Arc::clone(&self.group);
+        group.unsaved_votes.fetch_add(1, Ordering::Relaxed);
+        let done: Done = Box::new(move |result| {
+            done(result);
+            group.unsaved_votes.fetch_sub(1, Ordering::Relaxed);
+        });
         let mut log = self.group.log.write();
         log.vote = Some(vote.clone());
         let mark = log.first_mark.take();
         self.storage.queue().push(self.job(Work::Vote { vote, mark }, 0, Some(done)));
         drop(log);
         self.storage.kick();
+    }
+
+    /// Whether a vote is waiting for the disk.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_saving_vote(&self) -> bool {
+        self.group.unsaved_votes.load(Ordering::Relaxed) > 0
     }
 
     /// Whether appends are synced before they are reported.

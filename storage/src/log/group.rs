@@ -120,6 +120,8 @@ pub(crate) struct Group {
     pub(crate) import_bytes_min: AtomicU64,
     /// Whether a secure delete was applied since the group was opened. No checkpoint may have recorded it yet.
     pub(crate) has_erased: AtomicBool,
+    /// The votes that are queued and not synced yet.
+    pub(crate) unsaved_votes: AtomicU32,
     pub(crate) log: RwLock<LogState>,
     pub(crate) messages: Mutex<Weak<MessageStore>>,
 }
@@ -199,6 +201,7 @@ impl Group {
             importing: AtomicBool::new(false),
             import_bytes_min: AtomicU64::new(0),
             has_erased: AtomicBool::new(false),
+            unsaved_votes: AtomicU32::new(0),
             log: RwLock::new(log),
             messages: Mutex::new(Weak::new()),
         })
