@@ -34,6 +34,7 @@ use crate::election::leadership::Leadership;
 use crate::election::peers::Peers;
 use crate::election::state::Election;
 use crate::error::{Error, ProposeError};
+use crate::group::health::FollowerLag;
 use crate::group::proposals::{PendingProposals, Proposal, ProposalCallback};
 use crate::group::queue::GroupQueue;
 use crate::group::read_index::ReadIndex;
@@ -77,6 +78,7 @@ pub(crate) struct GroupCore {
     pub(crate) election_triggers: Arc<ElectionTriggers>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) health: Arc<Health>,
+    follower_lag: Mutex<FollowerLag>,
     /// When this leader's last transfer to each node failed.
     failed_transfers: Mutex<BTreeMap<NodeId, tokio::time::Instant>>,
     pub(crate) stopping: watch::Sender<Stopping>,

@@ -235,6 +235,7 @@ impl Groups {
             election_triggers: Arc::clone(&self.election_triggers),
             peers: Arc::clone(&self.peers),
             health: Arc::clone(&self.health),
+            follower_lag: Mutex::default(),
             failed_transfers: Mutex::default(),
             stopping: watch::Sender::new(Stopping::No),
             awaiting_first_append: AtomicBool::new(unborn),

@@ -23,9 +23,10 @@ pub(crate) enum Kind {
     SnapshotBegin = 5,
     /// A snapshot chunk, in the payload.
     SnapshotChunk = 6,
-    /// Completes and installs the snapshot. Response: the receiver's vote.
+    /// Completes and installs the snapshot. An optional payload has the leader's next index to apply.
+    /// Response: the receiver's vote.
     SnapshotEnd = 7,
-    /// A node heartbeat. Response: empty, or the node's disk shortage level and unreadable groups.
+    /// A node heartbeat. Response: the node's health, or its positions if a payload asks for them.
     NodeHeartbeat = 8,
     /// From a replica that has lost state. Response: the receiver's vote, last log id and voters.
     Survey = 9,

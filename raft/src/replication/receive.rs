@@ -121,7 +121,7 @@ impl Groups {
             Kind::SnapshotBegin => snapshot::begin(group, from, &frame, &self.snapshots),
             Kind::SnapshotChunk => snapshot::chunk(group, from, frame, &self.snapshots),
             Kind::SnapshotCompare => snapshot::compare(group, from, &frame.head),
-            Kind::SnapshotEnd => snapshot::end(group, from, &frame.head),
+            Kind::SnapshotEnd => snapshot::end(group, from, &frame),
             Kind::NodeHeartbeat | Kind::Survey | Kind::Copies | Kind::Failed => {
                 Err(Refused::UnknownKind(frame.kind))
             }

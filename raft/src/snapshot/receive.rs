@@ -174,13 +174,16 @@ fn run_comparison(group: &GroupCore, number: u64, mut writer: SnapshotWriter) ->
     Ok(Frame { payloads, ..response_frame(group.id, Kind::SnapshotCompare, head.freeze()) })
 }
 
-pub(crate) fn end(group: &Arc<GroupCore>, from: NodeId, head: &[u8]) -> Result<HandlerFuture, Refused> {
+pub(crate) fn end(group: &Arc<GroupCore>, from: NodeId, frame: &Frame) -> Result<HandlerFuture, Refused> {
     let mut current = group.transfer.lock();
-    continued(&mut current, from, head)?;
+    continued(&mut current, from, &frame.head)?;
     let Some(Transfer { vote, meta, writer: Some(mut writer), .. }) = current.take() else {
         return Err(Refused::NoTransfer);
     };
     drop(current);
+    if let Some(position) = frame.payloads.first() {
+        group.record_position_after_snapshot(Reader::new(position).number()?);
+    }
     // openraft drops a snapshot that this replica does not need.
     writer.stop_resuming();
     let (id, snapshot) = (group.id, Snapshot { meta, snapshot: SnapshotData::Incoming(Box::new(writer)) });

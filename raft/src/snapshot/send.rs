@@ -1,6 +1,7 @@
 //! The leader's side of a snapshot transfer: when to offer one, and sending it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -194,8 +195,11 @@ impl<'a> Sending<'a> {
                 acknowledged?;
             }
             if step.is_none() {
-                let installed =
-                    link.await_snapshot_response(self.call(Kind::SnapshotEnd, Vec::new())).await?;
+                let mut position = BytesMut::new();
+                position.put_number(network.applied.next.load(Ordering::Acquire));
+                let installed = link
+                    .await_snapshot_response(self.call(Kind::SnapshotEnd, vec![position.freeze()]))
+                    .await?;
                 return Ok(SnapshotResponse::new(codec::decode_vote(&installed.head).map_err(malformed)?));
             }
             let compared = link.await_snapshot_response(self.call(Kind::SnapshotCompare, Vec::new())).await?;
