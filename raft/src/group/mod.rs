@@ -14,8 +14,8 @@ mod transfer;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::ready;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -94,6 +94,8 @@ pub(crate) struct GroupCore {
     pub(crate) closing: Arc<AtomicBool>,
     /// The snapshot that is being received.
     pub(crate) transfer: Mutex<Option<Transfer>>,
+    /// The index after that snapshot, until it is installed or dropped. Readable while the transfer waits for the disk.
+    pub(crate) incoming_next: Mutex<Weak<u64>>,
     /// Resolves when the machine is dropped.
     pub(crate) machine_dropped: Mutex<Option<oneshot::Receiver<()>>>,
 }

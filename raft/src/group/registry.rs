@@ -244,6 +244,7 @@ impl Groups {
             diverged_groups: Arc::clone(&self.diverged_groups),
             closing: Arc::new(AtomicBool::new(false)),
             transfer: Mutex::new(None),
+            incoming_next: Mutex::default(),
             machine_dropped: Mutex::new(Some(when_gone)),
         });
         self.repairs.begin_opening(&core);

@@ -114,9 +114,10 @@ async fn survey(node: &Groups, groups: &[Group], before: &Known) -> Known {
         for peer in core.other_members() {
             let old = before.get(&(core.id, peer));
             let reported = answers.get(&peer).and_then(|answer| answer.get(&core.id)).copied();
+            let incoming = reported.filter(|at| at.next > at.end).map(|at| at.next);
             let reported = reported.or_else(|| old?.position);
             let matched = core.matched_next(peer);
-            let snapshot = core.snapshot_next(peer, matched);
+            let snapshot = core.snapshot_next(peer, matched).or(incoming);
             let position = match matched.max(snapshot) {
                 Some(next) => {
                     let reported = reported.unwrap_or_default();

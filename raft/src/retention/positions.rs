@@ -8,6 +8,8 @@
 //! question := group*
 //! answer   := (group | next index to apply | end of the log)*     of the groups that are open
 //! ```
+//!
+//! A member that is receiving a snapshot gives the index after that, which is beyond the end of its log.
 
 use std::collections::BTreeMap;
 
@@ -52,8 +54,9 @@ impl Groups {
         let mut answer = BytesMut::new();
         for group in asked.take(GROUPS_MAX).filter_map(|id| self.group(id)) {
             answer.put_number(group.id().0);
-            answer.put_number(group.applied_next());
-            answer.put_number(group.0.log.last().map_or(0, |last| last.index + 1));
+            let incoming_next = group.0.incoming_next.lock().upgrade().map_or(0, |next| *next);
+            answer.put_number(group.applied_next().max(incoming_next));
+            answer.put_number(group.0.log_end());
         }
         answer.freeze()
     }

@@ -29,6 +29,8 @@ pub(crate) struct Transfer {
     number: u64,
     vote: Vote,
     meta: SnapshotMeta,
+    /// The owner of [`GroupCore::incoming_next`].
+    next_index: Arc<u64>,
     next_chunk: u64,
     /// When it began or last advanced.
     active_at: Instant,
@@ -88,7 +90,9 @@ pub(crate) fn begin(
         (snapshots.last_transfer.fetch_add(1, Ordering::Relaxed) + 1, writer.is_by_difference());
     let progress = SnapshotProgress { total_bytes, ..SnapshotProgress::default() };
     let (active_at, writer) = (Instant::now(), Some(writer));
-    *transfer = Some(Transfer { number, vote, meta, next_chunk: 0, active_at, writer, progress });
+    let next_index = Arc::new(index + 1);
+    *group.incoming_next.lock() = Arc::downgrade(&next_index);
+    *transfer = Some(Transfer { number, vote, meta, next_index, next_chunk: 0, active_at, writer, progress });
     drop(transfer);
     spawn("watch a snapshot transfer", drop_if_abandoned(Arc::downgrade(group), number));
     respond(number, is_by_difference)
@@ -177,7 +181,7 @@ fn run_comparison(group: &GroupCore, number: u64, mut writer: SnapshotWriter) ->
 pub(crate) fn end(group: &Arc<GroupCore>, from: NodeId, frame: &Frame) -> Result<HandlerFuture, Refused> {
     let mut current = group.transfer.lock();
     continued(&mut current, from, &frame.head)?;
-    let Some(Transfer { vote, meta, writer: Some(mut writer), .. }) = current.take() else {
+    let Some(Transfer { vote, meta, next_index, writer: Some(mut writer), .. }) = current.take() else {
         return Err(Refused::NoTransfer);
     };
     drop(current);
@@ -188,7 +192,9 @@ pub(crate) fn end(group: &Arc<GroupCore>, from: NodeId, frame: &Frame) -> Result
     writer.stop_resuming();
     let (id, snapshot) = (group.id, Snapshot { meta, snapshot: SnapshotData::Incoming(Box::new(writer)) });
     Ok(respond_resumed(group, move |raft| async move {
-        match raft.install_full_snapshot(vote, snapshot).await {
+        let installed = raft.install_full_snapshot(vote, snapshot).await;
+        drop(next_index);
+        match installed {
             Ok(response) => {
                 response_frame(id, Kind::SnapshotEnd, Bytes::from(codec::encode_vote(&response.vote)))
             }
