@@ -137,7 +137,9 @@ impl LogStore {
         if from >= to {
             return Ok(Vec::new());
         }
-        self.log.read_past_corruption(from, to, bytes_max).map_err(io::Error::other)
+        let read = || self.log.read_past_corruption(from, to, bytes_max).map_err(io::Error::other);
+        // A worker that waits for the disk would hold up heartbeats and clients.
+        if self.log.is_cached(from) { read() } else { run_blocking(read) }
     }
 
     async fn wait_for_repair(&self, index: u64) {

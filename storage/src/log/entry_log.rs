@@ -107,6 +107,13 @@ impl EntryLog {
         self.read_with(from, to_exclusive, bytes_max, OnCorruptBlock::Fail)
     }
 
+    /// Whether the entries from `index` on are in memory, so that a read of them does not wait for the disk.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_cached(&self, index: u64) -> bool {
+        index >= self.group.log.read().tail_first()
+    }
+
     /// Like `read`, but the entry of a corrupt block has an empty payload, which no intact block has.
     pub fn read_past_corruption(
         &self,
