@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::disallowed_methods)]
 
 mod fast_path;
+mod impaired;
 mod rebuild;
 mod support;
 
