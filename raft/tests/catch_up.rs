@@ -213,3 +213,29 @@ async fn a_slow_but_responsive_follower_does_not_make_the_log_grow_forever() {
     cluster.network.set_delay(Duration::ZERO, Duration::ZERO);
     cluster.converged(GROUP, 1900).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn every_replica_keeps_the_log_behind_a_snapshot_and_its_receiver_keeps_up_only_with_that_log() {
+    let (second, append_entries) = (Duration::from_secs(1), 1);
+    let mut cluster = Cluster::new(3, Config { keep_lagging_for: second, append_entries, ..purging() });
+    cluster.found(GROUP).await;
+    let first = cluster.leader(GROUP).await;
+    let [leader, late, other] = [0, 1, 2].map(|offset| &cluster.nodes[&((first + offset - 1) % 3 + 1)]);
+    cluster.network.isolate(late.id);
+    put_many(&leader.group(GROUP), 100).await;
+    until("a purge", || leader.group(GROUP).status().purged).await;
+    late.groups.set_snapshot_rate(1000);
+    cluster.network.heal();
+    until("a snapshot", || late.group(GROUP).snapshot_progress()).await;
+    let snapshot_index = leader.group(GROUP).status().checkpointed;
+
+    put_many(&leader.group(GROUP), 200).await;
+    tokio::time::sleep(3 * second).await;
+
+    assert!(late.group(GROUP).snapshot_progress().is_some());
+    assert!(other.group(GROUP).status().purged <= snapshot_index);
+    cluster.network.set_delay(second / 20, second / 20);
+    until("it keeps up", || (late.group(GROUP).is_current() && late.group(GROUP).keeps_up()).then_some(()))
+        .await;
+    assert!(late.group(GROUP).status().last_index >= Some(300));
+}
