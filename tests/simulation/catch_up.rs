@@ -82,15 +82,7 @@ async fn diverge(world: &Arc<World>, client: &Client) -> Result<(Arc<Host>, Opti
 /// Publishes each message once, in a block of its own.
 async fn publish(client: &Client, numbers: Range<u8>) {
     for number in numbers {
-        let (headers, payload) = (format!("Nats-Msg-Id: {number}\r\n"), vec![number; MESSAGE_BYTES]);
-        loop {
-            let ack = client.request(STREAM.as_bytes(), &headers, &payload, REQUEST_TIMEOUT).await;
-            let ack = ack.map(|ack| String::from_utf8_lossy(&ack.payload).into_owned()).unwrap_or_default();
-            if ack.contains("\"seq\"") && !ack.contains("\"error\"") {
-                break;
-            }
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+        client.store(STREAM, &number.to_string(), &vec![number; MESSAGE_BYTES], REQUEST_TIMEOUT).await;
     }
 }
 

@@ -116,6 +116,19 @@ impl Client {
         async { response.await.ok()?.ok() }
     }
 
+    /// Publishes a message with an id until it is acknowledged. `timeout` is that of one attempt.
+    pub(crate) async fn store(&self, subject: &str, id: &str, payload: &[u8], timeout: Duration) {
+        let headers = format!("Nats-Msg-Id: {id}\r\n");
+        loop {
+            let ack = self.request(subject.as_bytes(), &headers, payload, timeout).await;
+            let ack = ack.map(|ack| String::from_utf8_lossy(&ack.payload).into_owned()).unwrap_or_default();
+            if ack.contains("\"seq\"") && !ack.contains("\"error\"") {
+                return;
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+
     /// Calls the API once. Without a response the error is "not available".
     pub(crate) async fn call<R>(&self, call: &Call<R>) -> Result<R, ApiError> {
         let response = self.request(call.target.subject().as_bytes(), "", &call.body, REQUEST_TIMEOUT).await;

@@ -26,7 +26,7 @@
 //! | [`inspection`] | the contents of all replicas at the end, and again after a power cut |
 //!
 //! In [`generated`] runs, the seed draws the streams and their edges too, and takes them through the site and backup commands.
-//! Runs of a third kind have Kafka [`transactions`].
+//! Runs of a third kind have Kafka [`transactions`], and those of a fourth check [`liveness`] while a fault stays.
 //!
 //! The tests named `the_oracle_notices_*` [inject a bug](injected_bug) that these checks must find. [`sites`] is a separate,
 //! much faster simulation of the replication protocol alone.
@@ -54,6 +54,7 @@ mod gets;
 mod host;
 mod injected_bug;
 mod inspection;
+mod liveness;
 mod maintenance;
 mod model;
 mod network;
@@ -139,6 +140,11 @@ fn topologies_keep_exact_copies() {
 #[test]
 fn transactions_stay_whole() {
     run_seeds("transactions_stay_whole", Run::transactional, PIPELINES, EXERCISED_BY_PIPELINES);
+}
+
+#[test]
+fn streams_serve_while_a_fault_stays() {
+    run_seeds("streams_serve_while_a_fault_stays", Run::lasting, 12, &["PubAcks during a fault"]);
 }
 
 /// Runs the seeds that the environment selects, or else the first `seeds`.

@@ -68,6 +68,8 @@ pub(crate) enum Feature {
     Recovery,
     /// A [pipeline](crate::transactions) takes the place of all other clients. Only [`Plan::transactional`] has it.
     Transactions,
+    /// The [liveness check](crate::liveness) takes the place of all clients and faults. Only [`Plan::lasting`] has it.
+    Liveness,
     /// There is a second site, with an [application](crate::failover). The remaining features belong to it.
     Sites,
     /// The west has three servers instead of one.
@@ -237,6 +239,17 @@ impl Plan {
         (plan.consumers, plan.attached) = (Vec::new(), Vec::new());
         // A transaction takes a dozen requests, and few would finish between denser faults.
         (plan.fault_phase, plan.fault_pause_ms) = (2 * plan.fault_phase, 2000 + plan.fault_pause_ms);
+        plan
+    }
+
+    /// The plan of a seed for one lasting fault. Its bounds hold for the default timeouts.
+    pub(crate) fn lasting(seed: u64, injected_bug: InjectedBug) -> Self {
+        let mut plan = Self::draw(seed, injected_bug);
+        plan.features.retain(|feature| *feature == Feature::FourServers);
+        plan.features.insert(Feature::Liveness);
+        (plan.faults, plan.consumers, plan.attached) = (Vec::new(), Vec::new(), Vec::new());
+        plan.stream = plan.draw_stream(&mut Rng::new(seed, "stream without features"));
+        plan.raft = Config { quiesce_after: plan.raft.quiesce_after, ..Config::default() };
         plan
     }
 

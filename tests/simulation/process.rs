@@ -39,6 +39,8 @@ pub(crate) enum Kind {
     Topology,
     /// The faults for [Kafka transactions](crate::transactions).
     Transactions,
+    /// One [lasting fault](crate::liveness).
+    Liveness,
 }
 
 impl Kind {
@@ -48,6 +50,7 @@ impl Kind {
             Self::Features => "simulation",
             Self::Topology => "topologies",
             Self::Transactions => "transactions",
+            Self::Liveness => "liveness",
         }
     }
 }
@@ -75,6 +78,11 @@ impl Run {
     /// The run of a seed with Kafka transactions.
     pub(crate) fn transactional(seed: u64) -> Self {
         Self { kind: Kind::Transactions, ..Self::of(seed) }
+    }
+
+    /// The run of a seed with one lasting fault.
+    pub(crate) fn lasting(seed: u64) -> Self {
+        Self { kind: Kind::Liveness, ..Self::of(seed) }
     }
 
     /// The path of its trace.
@@ -185,6 +193,7 @@ pub(crate) fn one_run() {
     let plan = match std::env::var("LEVEE_SIM_KIND").unwrap_or_default() {
         name if name == Kind::Topology.name() => Plan::generate,
         name if name == Kind::Transactions.name() => Plan::transactional,
+        name if name == Kind::Liveness.name() => Plan::lasting,
         _ => Plan::draw,
     };
     // A fresh thread, whose random sequence is unused.

@@ -23,7 +23,8 @@ use crate::transactions::Pipeline;
 use crate::world::{Loss, PATIENCE, World, eventually, in_time};
 use crate::{
     atomic_batches, bit_rot, catch_up, clients, clock, consumer_resets, consumers, copies, counters,
-    fast_batches, faults, generated, gets, inspection, maintenance, restores, schedules, subscribers,
+    fast_batches, faults, generated, gets, inspection, liveness, maintenance, restores, schedules,
+    subscribers,
 };
 
 /// How long consumers may take to finish, as long as they make progress.
@@ -63,6 +64,9 @@ async fn stages(world: &Arc<World>) -> Result<(), String> {
         return generated::run(world).await;
     }
     in_time("the start", bootstrap(world)).await?;
+    if plan.has(Feature::Liveness) {
+        return liveness::run(world).await;
+    }
     if plan.has(Feature::Transactions) {
         return transactions(world).await;
     }
