@@ -16,6 +16,7 @@ use levee_protocol::wire::encode;
 use levee_router::closing::CloseReason;
 use levee_router::outbound::{Delivery, TrafficCount};
 use levee_runtime::net::certificate::Certificate;
+use levee_runtime::net::refusals::ConnectionLimit;
 use levee_runtime::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
 use levee_runtime::net::tls;
 use levee_runtime::{clock, tasks};
@@ -126,6 +127,7 @@ impl ClientTlsAcceptor {
             return Err(Refusal::plaintext(stream, reason, "Secure Connection - TLS Required"));
         }
         if !self.rate_limiter.allows(settings.connection_rate_limit, clock::monotonic()) {
+            ConnectionLimit::TlsRate.count_refusal();
             let error = "Connection throttling is active. Please try again later.";
             return Err(Refusal::plaintext(stream, CloseReason::MaximumConnectionsExceeded, error));
         }

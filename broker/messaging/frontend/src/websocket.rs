@@ -11,6 +11,7 @@ use bytes::BytesMut;
 use http::StatusCode;
 use levee_config::{Origin, WebSocket};
 use levee_router::ConnectionKind;
+use levee_runtime::net::refusals::ConnectionLimit;
 use levee_runtime::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
 use levee_runtime::net::websocket::Compression;
 use levee_runtime::{clock, tasks};
@@ -127,6 +128,7 @@ impl Upgrades {
     pub fn accept(self: &Arc<Self>, sessions: &Arc<Sessions>, stream: TcpStream, remote: SocketAddr) {
         let others = Arc::strong_count(&self.handshakes) - 1;
         if others >= self.handshakes_max && !sessions.has_capacity_beside(others - self.handshakes_max) {
+            ConnectionLimit::Server.count_refusal();
             tracing::debug!("{remote} - websocket handshake error: {others} other handshakes are pending");
             return;
         }

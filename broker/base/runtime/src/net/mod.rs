@@ -6,6 +6,8 @@ pub mod admission;
 pub mod authorities;
 pub mod certificate;
 pub mod descriptors;
+#[doc(hidden)]
+pub mod refusals;
 pub mod tcp;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;

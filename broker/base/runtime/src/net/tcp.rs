@@ -18,6 +18,7 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::Instant;
 
 use crate::clock;
+use crate::net::refusals::ConnectionLimit;
 use crate::net::tls;
 use crate::net::websocket::{self, Compression};
 
@@ -104,7 +105,7 @@ impl TcpListener {
                 {
                     return (stream, canonical(remote));
                 }
-                Ok(_) => self.log_rejection(),
+                Ok(_) => self.report_rejection(),
                 Err(error) => {
                     // Usually too many open files: other connections must close first.
                     tracing::error!("accepting a connection to port {} failed: {error}", self.port());
@@ -123,7 +124,8 @@ impl TcpListener {
         self.local_addr().map_or(0, |address| address.port())
     }
 
-    fn log_rejection(&self) {
+    fn report_rejection(&self) {
+        ConnectionLimit::OpenFiles.count_refusal();
         let (now, mut logged) = (clock::monotonic(), self.rejection_logged.lock());
         if logged.is_none_or(|logged| now >= logged + REJECTION_LOG_INTERVAL) {
             *logged = Some(now);

@@ -13,6 +13,7 @@ use levee_router::ClientInfo;
 use levee_router::closing::CloseReason;
 use levee_router::outbound::TrafficCount;
 use levee_router::publisher::Publisher;
+use levee_runtime::net::refusals::ConnectionLimit;
 
 pub use self::http_reader::HttpReader;
 use self::quota::{ConnectionPermit, ConnectionQuota, Full};
@@ -48,7 +49,8 @@ impl Admission {
         sessions: &Sessions,
         identity: &Identity,
     ) -> Result<Self, Full> {
-        let permit = quota.take(&identity.account)?;
+        let permit =
+            quota.take(&identity.account).inspect_err(|_| ConnectionLimit::Account.count_refusal())?;
         let admission = Self::uncounted(sessions, identity);
         Ok(Self { permit, needs_turn: admission.is_limited(), ..admission })
     }

@@ -28,6 +28,7 @@ use levee_router::outbound::{COARSE_TICKS, Delivery, Outbound, TrafficCount};
 use levee_router::{ConnectionKind, Router};
 use levee_runtime::clock::{self, Clock};
 use levee_runtime::net::descriptors::{self, Descriptor};
+use levee_runtime::net::refusals::ConnectionLimit;
 use levee_runtime::net::tcp::{self, ReadHalf, TcpStream, WriteHalf};
 use levee_runtime::rng::Rng;
 use levee_runtime::tasks;
@@ -207,6 +208,9 @@ impl Sessions {
     /// Registers a client. Over `max_connections`, closes it with an error instead.
     pub(crate) fn admit(&self, handle: &Arc<SessionHandle>) -> bool {
         if !self.has_capacity_beside(0) {
+            let has_files = descriptors::has_room(self.sockets());
+            let limit = if has_files { ConnectionLimit::Server } else { ConnectionLimit::OpenFiles };
+            limit.count_refusal();
             tracing::warn!("{} - {TOO_MANY}", handle.label());
             close_with(handle, CloseReason::MaximumConnectionsExceeded, TOO_MANY);
             return false;
@@ -231,7 +235,11 @@ impl Sessions {
     /// Counts a socket that is no session against the file descriptors for connections. `None` if all are in use.
     #[must_use]
     pub fn descriptor(&self) -> Option<Descriptor> {
-        Descriptor::take(self.sockets())
+        let descriptor = Descriptor::take(self.sockets());
+        if descriptor.is_none() {
+            ConnectionLimit::OpenFiles.count_refusal();
+        }
+        descriptor
     }
 
     /// Like [`Self::descriptor`], for a connection to a webhook. Those have a small reserve.

@@ -17,6 +17,7 @@ use levee_runtime::metric_names::{
     SCRUB_CORRUPT_FILES, SCRUB_LAST_COMPLETED, SCRUB_MISMATCHES, SCRUB_PASSES, SCRUB_RUNNING, SLOW_CONSUMERS,
     SPANS_DROPPED, SPANS_EXPORTED, STALE_CONNECTIONS, STALLS, STORAGE_FAILED, STREAM_LEADERS, SUBSCRIPTIONS,
 };
+use levee_runtime::net::refusals::{self, ConnectionLimit};
 use metrics::{counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 
@@ -51,6 +52,7 @@ enum Kind {
 const FAMILIES: &[(&str, Kind, &str)] = &[
     (CONNECTIONS, Kind::Gauge, "Open client connections"),
     (CONNECTIONS_TOTAL, Kind::Counter, "Client connections since the start"),
+    (refusals::METRIC, Kind::OptionalCounter, "Connections that a limit refused"),
     (SUBSCRIPTIONS, Kind::Gauge, "Subscriptions of open connections"),
     (IN_MSGS, Kind::Counter, "Messages that clients published"),
     (IN_BYTES, Kind::Counter, "Bytes of messages that clients published"),
@@ -154,6 +156,9 @@ pub fn install() {
         }
         for reason in [REASON_TAGS, REASON_BALANCE] {
             counter!(LEADER_TRANSFERS, "reason" => reason).increment(0);
+        }
+        for limit in ConnectionLimit::ALL {
+            counter!(refusals::METRIC, "limit" => limit.label()).increment(0);
         }
         Some(installed)
     });
