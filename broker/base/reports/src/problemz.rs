@@ -5,7 +5,7 @@
 pub mod inferred;
 pub mod kinds;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -226,15 +226,35 @@ pub fn normalize(problems: &mut Vec<Problem>) {
 /// The problems of a cluster, from the reports of its servers.
 #[must_use]
 pub fn merge(reports: impl IntoIterator<Item = Problemz>) -> Vec<Problem> {
+    let reports = Vec::from_iter(reports);
+    // Without a meta leader, it may be an empty server that only has the name of an offline member.
+    let running: BTreeSet<String> = reports
+        .iter()
+        .filter(|report| report.meta_leader.is_some())
+        .map(|report| report.server_name.clone())
+        .collect();
     let (mut problems, mut has_meta_leader) = (Vec::new(), false);
-    for mut report in reports {
+    for report in reports {
         has_meta_leader |= report.meta_leader.is_some();
-        problems.append(&mut report.problems);
+        problems.extend(report.problems.into_iter().map(|problem| match &problem.affected.server {
+            Some(server) if problem.is(kinds::SERVER_OFFLINE) && running.contains(server) => {
+                Problem { since: problem.since, ..inferred::broken_link(&report.server_name, server) }
+            }
+            _ => problem,
+        }));
     }
     // A server that is cut off from the leader also reports itself as unhealthy.
     problems.retain(|problem| !(has_meta_leader && problem.is(kinds::NO_META_LEADER)));
     normalize(&mut problems);
     problems
+}
+
+/// The servers at the far end of a broken link. They run, even if a reader gets no response from them.
+#[doc(hidden)]
+#[must_use]
+pub fn behind_broken_links(problems: &[Problem]) -> BTreeSet<String> {
+    let links = problems.iter().filter(|problem| problem.is(kinds::SERVERS_PARTITIONED));
+    links.filter_map(|problem| problem.affected.server.clone()).collect()
 }
 
 /// The first `max` problems of each kind, so that thousands of one kind hide no other.
@@ -270,6 +290,20 @@ mod tests {
         ]);
 
         assert_eq!(merged, [offline(Some(Timestamp(7))), filling]);
+    }
+
+    #[test]
+    fn a_server_that_gave_its_list_is_not_offline() {
+        let offline = ["n2", "n3"].map(inferred::server_offline);
+        let of = |name: &str, problems: &[Problem]| Problemz {
+            server_name: name.to_owned(),
+            meta_leader: Some("n4".to_owned()),
+            ..report(problems)
+        };
+
+        let merged = merge([of("n1", &offline), of("n2", &[])]);
+
+        assert_eq!(merged, [inferred::server_offline("n3"), inferred::broken_link("n1", "n2")]);
     }
 
     #[test]

@@ -4,7 +4,8 @@
 use levee_protocol::api::{ClusterInfo, StreamConfig, StreamSourceInfo};
 
 use super::kinds::{
-    MIRROR_BROKEN, NO_META_LEADER, SERVER_OFFLINE, SERVER_UNHEALTHY, STREAM_DEGRADED, STREAM_UNAVAILABLE,
+    MIRROR_BROKEN, NO_META_LEADER, SERVER_OFFLINE, SERVER_UNHEALTHY, SERVERS_PARTITIONED, STREAM_DEGRADED,
+    STREAM_UNAVAILABLE,
 };
 use super::{Affected, Problem};
 use crate::healthz;
@@ -12,6 +13,14 @@ use crate::healthz;
 #[must_use]
 pub fn server_offline(name: &str) -> Problem {
     SERVER_OFFLINE.of(Affected::server(name), format!("server {name} is offline"))
+}
+
+/// The server `observer` does not reach `server`, although that runs.
+#[doc(hidden)]
+#[must_use]
+pub fn broken_link(observer: &str, server: &str) -> Problem {
+    SERVERS_PARTITIONED
+        .of(Affected::server(server), format!("server {server} runs, but its link with {observer} is broken"))
 }
 
 #[must_use]

@@ -41,8 +41,44 @@ pub const MIRROR_BROKEN: Kind = error("mirror_broken", "LeveeMirrorBroken");
 pub const REPLICATION_LAGGING: Kind = warning("replication_lagging", "LeveeReplicationLagging");
 pub const STREAM_FENCED: Kind = error("stream_fenced", "LeveeStreamFenced");
 
+#[doc(hidden)]
+pub const SERVERS_PARTITIONED: Kind = warning("servers_partitioned", "LeveeServersPartitioned");
+#[doc(hidden)]
+pub const LINK_SATURATED: Kind = warning("link_saturated", "LeveeLinkSaturated");
+#[doc(hidden)]
+pub const DISK_SLOW: Kind = warning("disk_slow", "LeveeDiskSlow");
+#[doc(hidden)]
+pub const DISK_OUTLIER: Kind = warning("disk_outlier", "LeveeDiskSlow");
+#[doc(hidden)]
+pub const CONNECTIONS_REFUSED: Kind = warning("connections_refused", "LeveeConnectionsRefused");
+#[doc(hidden)]
+pub const STREAM_TIME_AHEAD: Kind = warning("stream_time_ahead", "LeveeStreamTimeAhead");
+
+// The alerts of these compute the same condition from other metrics.
+#[doc(hidden)]
+pub const FSYNCS_SLOW: Kind = warning("fsyncs_slow", "LeveeSlowFsync");
+#[doc(hidden)]
+pub const COMMITS_SLOW: Kind = warning("commits_slow", "LeveeSlowCommits");
+#[doc(hidden)]
+pub const FREQUENT_ELECTIONS: Kind = warning("frequent_elections", "LeveeFrequentElections");
+#[doc(hidden)]
+pub const UPGRADE_UNFINISHED: Kind = warning("upgrade_unfinished", "LeveeUpgradeUnfinished");
+#[doc(hidden)]
+pub const CORRUPTION_FOUND: Kind = warning("corruption_found", "LeveeCorruptionFound");
+#[doc(hidden)]
+pub const CONSUMER_LAGGING: Kind = warning("consumer_lagging", "LeveeConsumerLagging");
+#[doc(hidden)]
+pub const COPIES_DROPPED: Kind = warning("copies_dropped", "LeveeCopiesDropped");
+#[doc(hidden)]
+pub const SLOW_CONSUMERS: Kind = warning("slow_consumers", "LeveeSlowConsumers");
+#[doc(hidden)]
+pub const METRICS_OMITTED: Kind = warning("metrics_omitted", "LeveeMetricsOmitted");
+#[doc(hidden)]
+pub const LEAF_LINKS_CUT_OFF: Kind = warning("leaf_links_cut_off", "LeveeLeafLinksCutOff");
+
 /// The warnings during which an operator must not stop another server.
-pub(super) const LOST_REDUNDANCY: [Kind; 3] = [SERVER_UNHEALTHY, QUORUM_AT_RISK, STREAM_DEGRADED];
+pub(super) const LOST_REDUNDANCY: [Kind; 5] =
+    [SERVER_UNHEALTHY, QUORUM_AT_RISK, STREAM_DEGRADED, SERVERS_PARTITIONED, DISK_OUTLIER];
 
 /// A kind that loses data or blocks clients.
 #[must_use]
@@ -50,6 +86,9 @@ pub const fn error(name: &'static str, runbook: &'static str) -> Kind {
     Kind { name, severity: Severity::Error, runbook }
 }
 
-const fn warning(name: &'static str, runbook: &'static str) -> Kind {
+/// A kind that can become an error.
+#[doc(hidden)]
+#[must_use]
+pub const fn warning(name: &'static str, runbook: &'static str) -> Kind {
     Kind { name, severity: Severity::Warning, runbook }
 }
