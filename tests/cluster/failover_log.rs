@@ -81,8 +81,9 @@ async fn restarts_a_cancelled_start_and_replacements_log_no_warning() -> Result<
     ensure!(log.contains("Initiating Shutdown") && !log.contains("Server is ready"), "{log}");
 
     // A start may warn of a small or a busy machine.
-    let is_of_machine =
-        |line: &str| line.contains("max_connections is") || line.contains("; accepting clients");
+    let is_of_machine = |line: &str| {
+        ["max_connections is", "; accepting clients", "problem disk_"].iter().any(|text| line.contains(text))
+    };
     for node in cluster.nodes() {
         let log = node.log();
         let mut lines = log.lines().filter(|line| !is_of_machine(line));

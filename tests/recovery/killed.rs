@@ -282,7 +282,9 @@ async fn a_kill_is_logged_as_a_warning_and_an_orderly_stop_is_not() -> Result<()
     }
     for (node, before) in cluster.nodes().iter().zip(logged) {
         let log = node.log();
-        let alarm = log[before..].lines().find(|line| line.contains("[ERR]") || line.contains("[WRN]"));
+        // The machine's disk may be nearly full, or slow.
+        let mut lines = log[before..].lines().filter(|line| !line.contains("problem disk_"));
+        let alarm = lines.find(|line| line.contains("[ERR]") || line.contains("[WRN]"));
         assert_eq!(alarm, None, "{}", node.name());
     }
     cluster.kill(2)?;

@@ -306,7 +306,16 @@ async fn expect_loss_alert(cluster: &Cluster, cause: &str) -> Result<()> {
     let line = format!("'COPY' may lack republished copies of stream 'SOURCE' from sequence 1 on: .*{cause}");
     cluster.node(0).logs("the loss is logged", PATIENCE, &line).await?;
     assert!(cluster.node(0).metric("levee_copies_dropped_total").await? >= 1.0);
-    Ok(())
+    wait_until("the loss is listed", PATIENCE, async || {
+        Ok(cluster
+            .node(0)
+            .monitoring("/problemz")
+            .await?
+            .to_string()
+            .contains("copies_dropped")
+            .then_some(()))
+    })
+    .await
 }
 
 #[tokio::test]

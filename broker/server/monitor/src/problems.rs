@@ -1,5 +1,9 @@
 //! The server's list of problems (decision 96). It is built anew from the components' state for each request, so a problem
-//! ends with its cause. Only the time at which each was first noticed is kept.
+//! ends with its cause. A background task adds the problems that need a history, and logs each start and end.
+
+mod log;
+mod readings;
+mod trends;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -12,14 +16,20 @@ use levee_protocol::time::Timestamp;
 use levee_reports::problemz::{self, Affected, Problem, Problemz, kinds};
 use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
+use self::log::ProblemLog;
+use self::readings::Readings;
+use self::trends::Trends;
 use super::Monitor;
 
 /// The server also looks for problems by itself, so that their start is known without a reader. Between two looks it waits
 /// for a multiple of the time that the first took, within bounds.
-const LOOK_INTERVAL_MIN: Duration = Duration::from_secs(5);
+const LOOK_INTERVAL_MIN: Duration = Duration::from_secs(3);
 const LOOK_INTERVAL_FACTOR: u32 = 500;
-const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(60);
+const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(8);
+/// Finding the lag of consumers reads messages, so it is done less often.
+const SURVEY_INTERVAL: Duration = Duration::from_secs(300);
 const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 86_400);
 
 /// What the list keeps between requests.
@@ -27,7 +37,38 @@ const CERTIFICATE_NOTICE: Duration = Duration::from_secs(14 * 86_400);
 pub(super) struct Tracker {
     /// When each current problem was first noticed, by its kind and what it affects.
     since: Mutex<BTreeMap<(String, Affected), Timestamp>>,
+    /// The latest result of [`Trends`].
+    of_trends: Mutex<Vec<Problem>>,
     frontends: OnceLock<Weak<[Box<dyn Frontend>]>>,
+}
+
+/// The state of the background task.
+struct Watch {
+    trends: Trends,
+    log: ProblemLog,
+    surveyed: Vec<Problem>,
+    surveyed_at: Instant,
+}
+
+impl Watch {
+    fn new(server: &str, now: Instant) -> Self {
+        Self {
+            trends: Trends::new(server, now),
+            log: ProblemLog::default(),
+            surveyed: Vec::new(),
+            surveyed_at: now,
+        }
+    }
+
+    /// May block on the disk.
+    fn check(&mut self, monitor: &Monitor, now: Instant) {
+        if now - self.surveyed_at >= SURVEY_INTERVAL {
+            (self.surveyed, self.surveyed_at) = (monitor.scraper.survey(monitor), now);
+        }
+        let of_trends = self.trends.update(&Readings::take(monitor), &self.surveyed, now);
+        *monitor.scraper.problems.of_trends.lock() = of_trends;
+        self.log.write(&monitor.problemz().problems, now);
+    }
 }
 
 impl Monitor {
@@ -57,11 +98,12 @@ impl Monitor {
     pub fn watch_problems(self: Arc<Self>, frontends: Weak<[Box<dyn Frontend>]>) -> impl Future<Output = ()> {
         self.scraper.problems.frontends.get_or_init(|| frontends);
         async move {
+            let watch = Arc::new(Mutex::new(Watch::new(&self.name, clock::monotonic())));
             let mut interval = LOOK_INTERVAL_MIN;
             loop {
                 tokio::time::sleep(interval).await;
-                let (monitor, began) = (Arc::clone(&self), clock::monotonic());
-                if let Err(error) = tasks::offload(move || drop(monitor.problemz())).await {
+                let (monitor, watch, began) = (Arc::clone(&self), Arc::clone(&watch), clock::monotonic());
+                if let Err(error) = tasks::offload(move || watch.lock().check(&monitor, began)).await {
                     tracing::debug!("the search for problems did not finish: {error}");
                 }
                 interval =
@@ -106,6 +148,7 @@ impl Monitor {
                 problem
             }));
         }
+        found.extend_from_slice(&self.scraper.problems.of_trends.lock());
         found
     }
 }

@@ -29,11 +29,13 @@ mod tiering;
 mod varz;
 
 use std::io::Write as _;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
 use flate2::Compression;
 use flate2::write::GzEncoder;
+use levee_reports::problemz::Problem;
 use levee_reports::varz::Varz;
 use levee_runtime::metric_scope;
 use parking_lot::Mutex;
@@ -51,6 +53,7 @@ const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 #[derive(Default)]
 pub struct Scraper {
     backlog_ages: Mutex<BacklogAges>,
+    is_scraped: AtomicBool,
     /// It is here because programs that embed a server construct a [`Monitor`] by its fields.
     pub(super) problems: Tracker,
 }
@@ -59,6 +62,7 @@ impl Scraper {
     /// All metrics of a node whose `/varz` document is `varz`. May block on the disk.
     pub(super) fn scrape(&self, monitor: &Monitor, varz: &Varz) -> String {
         let mut backlog_ages = self.backlog_ages.lock();
+        self.is_scraped.store(true, Ordering::Relaxed);
         let peers = &monitor.peers;
         recorder::observe(&monitor.sessions.totals(), peers.peers().len(), &peers.all_peers());
         let mut out = Exposition::after(recorder::render());
@@ -89,6 +93,18 @@ impl Scraper {
         replication::write(jetstream, &mut out);
         jsz::write(jetstream, varz, &samples, &mut out);
         out.into_text()
+    }
+
+    /// The conditions that the series of streams and consumers would show now. May block on the disk.
+    pub(super) fn survey(&self, monitor: &Monitor) -> Vec<Problem> {
+        let Some(jetstream) = &monitor.jetstream else { return Vec::new() };
+        let config = monitor.active_config.load_full();
+        let samples = Samples::take(jetstream, &config.config.levee, &mut self.backlog_ages.lock());
+        let mut found = problems::lagging_consumers(&samples);
+        if self.is_scraped.load(Ordering::Relaxed) {
+            found.extend(problems::omitted_series(&samples, &monitor.name));
+        }
+        found
     }
 }
 

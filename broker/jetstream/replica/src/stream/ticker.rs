@@ -26,20 +26,10 @@ const TICK_SPACING_STUCK: Duration = Duration::from_secs(1);
 const TICK_IDLE_MAX: Duration = Duration::from_secs(60);
 /// A stream clock that is at most this far ahead is treated as the wall clock.
 const AHEAD_MIN: Nanos = Nanos::from_secs(1);
-/// A warning is logged for a stream clock that is further ahead.
-const AHEAD_MAX: Nanos = Nanos::from_secs(60);
 
 /// Proposes a `Tick` whenever one is due, followed by scheduled messages and delete markers. Runs until
 /// dropped. `changed` signals that the next tick may be due sooner.
 pub async fn run(host: Arc<StreamHost>, replica: Arc<Replica>, clock: Clock, changed: Arc<Notify>) {
-    let ahead = clock.ahead();
-    if ahead > AHEAD_MAX {
-        tracing::warn!(
-            "the clock of stream '{}' is {} s ahead because a server's clock was wrong: until the wall clock catches up, new messages get the stream's time and expiry is slightly delayed",
-            replica.assignment().config.name,
-            ahead.to_std().as_secs()
-        );
-    }
     let mut route = host.server.router().batch();
     let mut rng = Rng::new();
     let mut has_more = false;

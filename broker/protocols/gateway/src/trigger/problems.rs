@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use levee_protocol::ids::ConsumerName;
 use levee_reports::problemz::{Affected, Kind, Problem, kinds};
@@ -12,6 +13,9 @@ use crate::gateway::Gateway;
 const SUSPENDED: Kind = kinds::error("trigger_suspended", "LeveeTriggerSuspended");
 const FAILING: Kind = kinds::error("trigger_failing", "LeveeTriggerFailing");
 const HOOK_SUSPENDED: Kind = kinds::error("hook_suspended", "LeveeHookSuspended");
+const DEAD_LETTERING: Kind = kinds::warning("trigger_dead_lettering", "LeveeTriggerDeadLettering");
+/// How long a dead letter is listed after its trigger has recovered.
+const DEAD_LETTER_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 
 pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
     // Copied, so that no stream is read under the lock of the dispatchers.
@@ -19,12 +23,17 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
         let running = gateway.triggers.running.lock();
         running.values().map(|one| (Arc::clone(&one.route.borrow()), Arc::clone(&one.progress))).collect()
     };
-    // A trigger has one problem, however many of its partitions report it.
+    // A trigger has one error and one warning at most, however many of its partitions report it.
     let mut reported = BTreeSet::new();
     let problems = running.iter().filter_map(|(route, progress)| {
-        let (kind, cause) = match progress.suspension() {
-            Some(reason) => (SUSPENDED, format!("is suspended: {reason}")),
-            None => (FAILING, obstacle(gateway, route).map(str::to_owned).or_else(|| progress.failing())?),
+        let (kind, cause) = if let Some(reason) = progress.suspension() {
+            (SUSPENDED, format!("is suspended: {reason}"))
+        } else if let Some(cause) = obstacle(gateway, route).map(str::to_owned).or_else(|| progress.failing())
+        {
+            (FAILING, cause)
+        } else {
+            let age = progress.since_dead_letter().filter(|age| *age < DEAD_LETTER_AGE_MAX)?;
+            (DEAD_LETTERING, format!("an event became a dead letter {} s ago", age.as_secs()))
         };
         let affected = Affected {
             account: Some(route.account.to_string()),
@@ -32,7 +41,9 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
             trigger: Some(route.name().to_owned()),
             ..Affected::default()
         };
-        reported.insert((route.account.clone(), route.consumer.clone())).then(|| kind.of(affected, cause))
+        reported
+            .insert((route.account.clone(), route.consumer.clone(), kind.severity))
+            .then(|| kind.of(affected, cause))
     });
     problems.chain(suspended_hooks(gateway)).collect()
 }

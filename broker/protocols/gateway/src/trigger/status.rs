@@ -78,6 +78,8 @@ pub(super) struct Progress {
     failures: AtomicU64,
     /// Whether an event has become a dead letter in that time.
     has_dead_letter: AtomicBool,
+    /// When the last event became a dead letter, in the clock's ticks; 0 if none has.
+    dead_letter_at: AtomicU64,
     pub(super) approval: Approvals,
     suspension: Mutex<Option<String>>,
     /// In the clock's ticks.
@@ -94,6 +96,7 @@ impl Progress {
             last_error: Mutex::default(),
             failures: AtomicU64::new(0),
             has_dead_letter: AtomicBool::new(false),
+            dead_letter_at: AtomicU64::new(0),
             approval: Approvals::default(),
             suspension: Mutex::default(),
             logged_at: AtomicU64::new(0),
@@ -132,6 +135,12 @@ impl Progress {
     pub(super) fn count_dead_letter(&self) {
         self.metrics.dead_lettered.increment(1);
         self.has_dead_letter.store(true, Ordering::Relaxed);
+        self.dead_letter_at.store(clock::ticks().max(1), Ordering::Relaxed);
+    }
+
+    pub(super) fn since_dead_letter(&self) -> Option<Duration> {
+        let at = self.dead_letter_at.load(Ordering::Relaxed);
+        (at > 0).then(|| clock::since(at))
     }
 
     /// An attempt has succeeded, or the trigger has changed.

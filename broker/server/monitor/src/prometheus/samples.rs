@@ -82,6 +82,15 @@ impl Samples {
         &self.streams[..self.reported_streams]
     }
 
+    /// The streams and the consumers without series of their own.
+    pub(super) fn omitted(&self) -> [(&'static str, u64); 2] {
+        let consumers: u64 = self.led_streams().map(|stream| stream.state.consumer_count).sum();
+        [
+            ("stream", (self.streams.len() - self.reported_streams) as u64),
+            ("consumer", consumers.saturating_sub(self.consumers.len() as u64)),
+        ]
+    }
+
     /// The streams that this server leads.
     pub(super) fn led_streams(&self) -> impl Iterator<Item = &StreamSample> {
         self.streams.iter().filter(|stream| stream.leader.is_some())

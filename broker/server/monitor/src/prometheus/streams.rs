@@ -89,15 +89,10 @@ fn write_totals(jetstream: &JetStream, samples: &Samples, out: &mut Exposition) 
         lags.iter().map(|(server, lag)| (Labels::new(&[("server", server.as_str())]), *lag as f64)),
     );
 
-    let consumers: u64 = samples.led_streams().map(|stream| stream.state.consumer_count).sum();
-    let omitted = [
-        ("stream", (samples.streams.len() - samples.reported_streams().len()) as u64),
-        ("consumer", consumers.saturating_sub(samples.consumers.len() as u64)),
-    ];
     out.gauges(
         "levee_metrics_omitted",
         "Streams and consumers without series of their own in this scrape",
-        omitted.map(|(kind, count)| (Labels::new(&[("kind", kind)]), count as f64)),
+        samples.omitted().map(|(kind, count)| (Labels::new(&[("kind", kind)]), count as f64)),
     );
 }
 
