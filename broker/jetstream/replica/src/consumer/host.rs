@@ -45,8 +45,9 @@ pub trait Host: Send + Sync + 'static {
     /// Records the reply subject of a pull request without reports, whose client is to pull again once there is a leader.
     fn track_pull(&self, reply: &[u8]);
 
-    /// Sends reports to the owners of pull requests, in one flush with what is staged.
-    fn report_pulls(&self, route: &mut RouteBatch, reports: &[Report]);
+    /// Sends reports to the owners of pull requests, in one flush with what is staged. Only requests that were submitted with
+    /// tracking have reports, so a host that tracks none needs no implementation.
+    fn report_pulls(&self, _route: &mut RouteBatch, _reports: &[Report]) {}
 
     /// Publishes an advisory about a consumer's message or priority group.
     fn advise(&self, route: &mut RouteBatch, stream: &str, consumer: &ConsumerName, advice: &Advisory);
@@ -58,7 +59,7 @@ pub trait Host: Send + Sync + 'static {
     fn on_deleted(&self, consumer: &ConsumerName);
 
     /// Reports, about once a second, that a part of a spanning consumer is inactive. Its other parts may be in use.
-    fn on_inactive_part(&self, consumer: &ConsumerName);
+    fn on_inactive_part(&self, _consumer: &ConsumerName) {}
 
     /// Reports that the acks with these reply subjects are applied, and are about to be confirmed.
     fn on_acks_applied(&self, _replies: &[Bytes]) {}
