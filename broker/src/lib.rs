@@ -1,7 +1,7 @@
 //! The Levee server: [`node::Node`] assembles one from the crates below this one, and [`monitor`] reports on it.
 //!
-//! A program that embeds a server depends on this crate. The paths that a release exported from here keep working.
-//! The re-exported crates also have public items that only Levee's own crates need; those may change.
+//! A program that embeds a server depends on this crate. What a release exported from here keeps its path and its signature.
+//! Items that are hidden from the documentation are for Levee's own crates, and may change.
 
 pub mod frontend;
 pub mod jetstream;

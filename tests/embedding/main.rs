@@ -1,8 +1,10 @@
 //! A program that embeds a server, written against the public items of commit 5e52818.
 #![allow(clippy::unwrap_used)]
 
+#[expect(dead_code, reason = "only its own program calls its `main`")]
+mod example;
 mod line;
-mod released_paths;
+mod older_releases;
 mod streams;
 
 use async_nats::jetstream::{self, stream};
@@ -57,5 +59,18 @@ async fn a_program_embeds_a_server_with_every_extension() {
     assert!(page.starts_with("HTTP/1.0 200"), "{page}");
 
     node.reload(config).unwrap().apply();
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_example_starts_a_server_that_stores_messages() {
+    let dir = tempfile::tempdir().unwrap();
+    let flags = ["-a", "127.0.0.1", "-p", "-1", "-js", "-sd", dir.path().to_str().unwrap()];
+
+    let node = example::start(flags.map(str::to_owned)).await.unwrap();
+
+    let streams = jetstream::new(async_nats::connect(node.addresses().client.to_string()).await.unwrap());
+    streams.create_stream("S").await.unwrap();
+    assert_eq!(streams.publish("S", "first".into()).await.unwrap().await.unwrap().sequence, 1);
     node.stop().await;
 }
