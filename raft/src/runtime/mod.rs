@@ -95,3 +95,13 @@ impl AsyncRuntime for Runtime {
         self.0.block_on(future)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_timers_and_channels_pass_the_suite_of_openraft() {
+        openraft::testing::runtime::Suite::<Runtime>::test_all();
+    }
+}

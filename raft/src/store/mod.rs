@@ -4,3 +4,5 @@ pub(crate) mod checkpoints;
 pub(crate) mod log_store;
 mod position;
 pub(crate) mod state_machine;
+#[cfg(test)]
+mod tests;
