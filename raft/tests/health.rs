@@ -56,7 +56,7 @@ async fn a_replica_is_current_once_it_has_applied_earlier_commits_and_stays_so_w
     assert_eq!(cluster.nodes[&late].payloads(GROUP).len(), 2000);
 
     until("all replicas to quiesce", || {
-        cluster.nodes.values().all(|node| node.group(GROUP).status().quiesced).then_some(())
+        cluster.nodes.values().all(|node| node.is_at_rest(GROUP)).then_some(())
     })
     .await;
     for node in cluster.nodes.values() {

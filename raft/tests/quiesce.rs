@@ -19,7 +19,7 @@ fn drowsy() -> Config {
 
 async fn rests(cluster: &Cluster) {
     until("all replicas to quiesce", || {
-        cluster.nodes.values().all(|node| node.group(GROUP).status().quiesced).then_some(())
+        cluster.nodes.values().all(|node| node.is_at_rest(GROUP)).then_some(())
     })
     .await;
 }
@@ -89,7 +89,7 @@ async fn new_groups_quiesce_despite_late_vote_requests() {
         cluster.found(*group).await;
     }
 
-    let all_rest = |node: &Node| groups.iter().all(|group| node.group(*group).status().quiesced);
+    let all_rest = |node: &Node| groups.iter().all(|group| node.is_at_rest(*group));
     until("all groups to quiesce", || cluster.nodes.values().all(all_rest).then_some(())).await;
 }
 
@@ -186,10 +186,7 @@ async fn a_quiesced_leader_stays_leader_while_its_heartbeats_arrive() {
     tokio::time::sleep(Duration::from_secs(3)).await;
 
     assert_eq!(seen(&cluster), before);
-    assert!(
-        cluster.nodes.values().all(|node| node.group(GROUP).status().quiesced),
-        "heartbeats resume no replica"
-    );
+    assert!(cluster.nodes.values().all(|node| node.is_at_rest(GROUP)), "heartbeats resume no replica");
     put(&cluster.nodes[&leader].group(GROUP), "after").await.unwrap();
 }
 

@@ -27,8 +27,10 @@ use crate::types::{AppendRequest, log_id};
 const IDLE_CHECKS: u32 = 4;
 
 /// A debug assertion of openraft forbids what a resumed leader does: to lead a second time in one term. This workspace
-/// builds its dependencies without debug assertions, but the debug build of a program that embeds Levee may not.
-const MAY_LEADERS_QUIESCE: bool = !cfg!(debug_assertions) || option_env!("LEVEE_WORKSPACE").is_some();
+/// builds openraft without debug assertions, except in `deploy/test --raft-assertions`. The debug build of a program that
+/// embeds Levee may have them.
+const MAY_LEADERS_QUIESCE: bool = !cfg!(debug_assertions)
+    || (option_env!("LEVEE_WORKSPACE").is_some() && option_env!("LEVEE_RAFT_ASSERTIONS").is_none());
 
 /// Quiesces idle groups until the node's groups are dropped.
 pub(crate) async fn run(groups: Weak<Groups>) {

@@ -60,7 +60,7 @@ async fn is_refused(cluster: &Cluster, number: u64) -> bool {
 async fn an_idle_leader_refills_a_follower_which_then_counts_again() {
     let (mut cluster, [leader, damaged, other]) = three().await;
     tokio::time::sleep(A_WHILE * 2).await;
-    assert!(cluster.nodes[&leader].group(GROUP).status().quiesced);
+    assert!(cluster.nodes[&leader].is_at_rest(GROUP));
 
     lose_rows(&cluster, damaged).await;
     prepare(&cluster, damaged).await.unwrap();

@@ -2,8 +2,9 @@
 #![allow(dead_code, unreachable_pub, reason = "each test binary uses its part")]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -140,6 +141,7 @@ impl Node {
         transport: Arc<dyn Transport>,
         config: Config,
     ) -> Self {
+        exit_if_openraft_panics();
         let groups = Groups::new(id, Arc::clone(&storage), transport, config);
         Self {
             id,
@@ -167,9 +169,33 @@ impl Node {
         self.groups.group(group).expect("the group is open")
     }
 
+    /// Whether the replica is quiesced. In the build with openraft's assertions a leader never is, and counts as at rest.
+    pub fn is_at_rest(&self, group: GroupId) -> bool {
+        let group = self.group(group);
+        group.status().quiesced
+            || (option_env!("LEVEE_RAFT_ASSERTIONS").is_some() && group.leadership().borrow().leading)
+    }
+
     pub fn payloads(&self, group: GroupId) -> Vec<Bytes> {
         self.items[&group].lock().values().cloned().collect()
     }
+}
+
+/// A failed assertion of openraft stops only one replica, and most tests would pass on the others.
+fn exit_if_openraft_panics() {
+    static HOOKED: Once = Once::new();
+    HOOKED.call_once(|| {
+        let print = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            let file = panic.location().map_or("", |location| location.file());
+            if file.contains("/openraft") || file.contains("/validit") {
+                // Captured output would be lost.
+                let _ = writeln!(std::io::stderr(), "{panic}");
+                std::process::exit(101);
+            }
+            print(panic);
+        }));
+    });
 }
 
 /// Nodes 1..=n on one local network.
