@@ -439,6 +439,24 @@ fn nothing_is_left_for_later() {
     demand_none(&findings.collect::<Vec<_>>());
 }
 
+fn drops_cause(line: &str) -> bool {
+    let dropped = line.split_once("|_|").or_else(|| line.split_once("Err(_)"));
+    dropped.is_some_and(|(_, rest)| rest.contains("ApiError::not_available()"))
+}
+
+#[test]
+fn an_unavailable_error_leaves_its_cause_in_the_log() {
+    assert!(drops_cause("proposed.map_err(|_| ApiError::not_available())?;"));
+    assert!(drops_cause("Ok(_) | Err(_) => Err(ApiError::not_available()),"));
+    let sources = product_sources();
+
+    let findings = sources
+        .iter()
+        .filter(|file| file.path.starts_with("broker/") && file.text.lines().any(drops_cause))
+        .map(|file| format!("{}: pass the error to `levee_meta::unavailable`", file.path));
+    demand_none(&findings.collect::<Vec<_>>());
+}
+
 /// The tests build the server with the `testing` features. So that it is the server that ships, they only add items.
 #[test]
 fn the_testing_features_replace_no_code() {

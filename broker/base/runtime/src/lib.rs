@@ -6,6 +6,8 @@
 
 pub mod blocking;
 pub mod clock;
+#[doc(hidden)]
+pub mod log_limiter;
 pub mod metric_names;
 pub mod metric_scope;
 pub mod names;

@@ -20,6 +20,8 @@ pub mod remote_request;
 pub mod resources;
 pub mod server;
 mod state;
+#[doc(hidden)]
+pub mod unavailable;
 
 pub use self::identity::Identity;
 #[cfg(feature = "testing")]

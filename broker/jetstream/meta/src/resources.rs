@@ -29,10 +29,12 @@ use serde::{Deserialize, Serialize};
 use crate::local_api::LocalApi;
 use crate::nodes::Nodes;
 use crate::server::Server;
+use crate::unavailable::{self, Failure as _, outcome_unknown_because};
 
 /// The limit on a whole operation, an election included.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const CHANGING: &str = "changing a resource";
 
 /// What the meta leader keeps for changing resources and copying them between sites.
 pub struct Resources {
@@ -100,8 +102,12 @@ async fn respond(
     let changed = match meta.propose(&MetaCommand::ChangeResource(change)).await {
         Ok(MetaReply::Rejected(error)) => Err(error),
         // The barrier makes the count include the change.
-        Ok(_) if group.read_barrier().await.is_ok() => Ok(group.applied_next()),
-        Ok(_) | Err(_) => Err(ApiError::not_available()),
+        Ok(_) => match group.read_barrier().await {
+            Ok(()) => Ok(group.applied_next()),
+            Err(error) => Err(outcome_unknown_because(CHANGING, error)),
+        },
+        Err(error) if error.is_outcome_unknown() => Err(outcome_unknown_because(CHANGING, error)),
+        Err(error) => Err(unavailable::failed(CHANGING, &error)),
     };
     Some(Json(changed))
 }
@@ -155,6 +161,7 @@ pub fn require_level(nodes: &Nodes) -> Result<(), ApiError> {
 async fn call_leader(nodes: &Nodes, request: Request) -> Result<(), ApiError> {
     let meta = nodes.meta();
     let deadline = clock::monotonic() + TIMEOUT;
+    let is_change = matches!(request, Request::Change(Some(_)));
     let call = async {
         let mut wait = meta.leader_wait(deadline);
         let applied = loop {
@@ -162,8 +169,8 @@ async fn call_leader(nodes: &Nodes, request: Request) -> Result<(), ApiError> {
                 match nodes.peers().call(leader, ResourcesRpc, Json(request.clone()), TIMEOUT).await {
                     Ok(Some(Json(applied))) => break applied?,
                     // The change may have been applied, so it is not sent again.
-                    Err(_) if matches!(request, Request::Change(Some(_))) => {
-                        return Err(ApiError::not_available());
+                    Err(error) if error.is_outcome_unknown() && is_change => {
+                        return Err(outcome_unknown_because(CHANGING, error));
                     }
                     Ok(None) | Err(_) => {}
                 }
@@ -180,5 +187,9 @@ async fn call_leader(nodes: &Nodes, request: Request) -> Result<(), ApiError> {
         }
         Ok(())
     };
-    tokio::time::timeout_at(deadline, call).await.unwrap_or_else(|_| Err(ApiError::not_available()))
+    match tokio::time::timeout_at(deadline, call).await {
+        Ok(outcome) => outcome,
+        Err(late) if is_change => Err(outcome_unknown_because(CHANGING, late)),
+        Err(late) => Err(unavailable::because("catching up with the meta leader", late)),
+    }
 }

@@ -6,7 +6,7 @@ use futures::future::{join_all, try_join_all};
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::meta::backups::may_back_up;
 use levee_copies::backup::cuts;
-use levee_meta::{advisory, resources};
+use levee_meta::{advisory, resources, unavailable};
 use levee_protocol::api::advisory::{Action, ClientInfo};
 use levee_protocol::api::backup::{
     Accounts, Contents, Put, PutRequest, RANGES_MAX, READER_BYTES_MAX, ReadRequest, ReplaceRequest, Report,
@@ -124,7 +124,8 @@ async fn replace(cx: &Context<'_>) -> ApiResult {
     let new = match meta.propose(&command).await {
         Ok(MetaReply::Partitions(new)) => new,
         Ok(MetaReply::Rejected(error)) => return Err(error),
-        Ok(_) | Err(_) => return Err(ApiError::not_available()),
+        Ok(_) => return Err(ApiError::not_available()),
+        Err(error) => return Err(cx.failed(&error)),
     };
     tracing::info!("a restore has replaced stream '{}' of account {}", cx.request.stream, cx.account);
     advisory::stream_action(server, cx.account, cx.request.stream, Action::Delete);
@@ -151,7 +152,9 @@ async fn accounts(cx: &Context<'_>) -> ApiResult {
 /// The cluster's uid, once the meta state here has all that was committed. A deposed leader would omit new streams.
 async fn settled_cluster(cx: &Context<'_>) -> Result<String, ApiError> {
     let meta = cx.jetstream.nodes.meta().group().ok_or_else(ApiError::not_available)?;
-    meta.read_barrier().await.map_err(|_| ApiError::not_available())?;
+    meta.read_barrier()
+        .await
+        .map_err(|error| unavailable::because("confirming the meta leader for a backup", error))?;
     cx.jetstream.nodes.cluster_uid().ok_or_else(ApiError::not_available)
 }
 

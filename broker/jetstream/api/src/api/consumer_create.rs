@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use levee_broker_core::consumer::Dispatch;
 use levee_broker_core::stream::Reply;
-use levee_meta::advisory;
+use levee_meta::{advisory, unavailable};
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::{
@@ -175,7 +175,7 @@ pub(super) fn admitted(
 /// retry would generate a new name and create a second consumer.
 fn not_created(given: Option<&ConsumerName>, error: &ProposeError) -> ApiError {
     match given {
-        Some(_) => ApiError::not_available(),
+        Some(name) => unavailable::failed(format_args!("creating consumer '{name}'"), error),
         None => non_idempotent_failure(error, "a consumer may have been created"),
     }
 }

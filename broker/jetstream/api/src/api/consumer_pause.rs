@@ -52,7 +52,8 @@ pub(super) async fn pause(
             }))
         }
         Ok(Reply::Rejected(error)) => Err(error),
-        Ok(_) | Err(_) => Err(ApiError::not_available()),
+        Ok(_) => Err(ApiError::not_available()),
+        Err(error) => Err(cx.failed(&error)),
     }
 }
 

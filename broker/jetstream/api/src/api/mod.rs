@@ -64,6 +64,7 @@ use levee_cluster::CallError;
 use levee_cluster::kinds::Forward;
 use levee_meta::advisory;
 use levee_meta::leader_wait::LeaderWait;
+use levee_meta::unavailable::outcome_unknown;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::endpoint::{Endpoint, Request, Scope};
 use levee_protocol::api::{ApiError, endpoint, envelope, level};
@@ -79,9 +80,10 @@ use tokio::time::Instant;
 pub(crate) use self::peer_call::register_rpcs;
 pub use self::request_limiter::RequestLimiter;
 use crate::JetStream;
-use crate::api::context::{ApiResult, Context, non_retryable};
+use crate::api::context::{ApiResult, Context};
 use crate::api::peer_call::call;
 use crate::api::sourcing::IdentityCheck;
+use crate::api::unavailable::{handler_outcome, is_non_idempotent, is_unavailable, peer_outcome};
 pub use crate::subsystem::context;
 
 /// How long a request waits for a leader before it fails. Clients wait five seconds.
@@ -316,12 +318,14 @@ async fn try_until_answered<'a, F: Future<Output = Option<ApiResult>>>(
     attempt: impl Fn(ExecutionPermit) -> F,
 ) -> Option<ApiResult> {
     let mut place = None;
+    // An attempt with an unknown outcome decides the error, whatever later attempts find.
+    let mut is_outcome_unknown = false;
     loop {
         // The semaphore is never closed.
         let turn = Arc::clone(turns).acquire_owned().await.ok();
         // No attempt starts after the client may have timed out and acted on that.
         if begun.elapsed() >= LEADER_TIMEOUT {
-            return Some(Err(ApiError::not_available()));
+            break;
         }
         // Most requests need no wait, so the first attempt has none, and the second follows it without a pause.
         let wait = place.is_some().then(&begin_wait);
@@ -329,15 +333,17 @@ async fn try_until_answered<'a, F: Future<Output = Option<ApiResult>>>(
         if !is_unavailable(&answer) {
             return Some(answer);
         }
+        is_outcome_unknown |= answer == Err(outcome_unknown());
         // Held until there is a response.
         place = place.or_else(|| leader_waits.try_acquire().ok());
         if place.is_none() {
-            return Some(answer);
+            break;
         }
         if let Some(mut wait) = wait {
             wait.next_attempt(LEADER_RETRY_INTERVAL).await;
         }
     }
+    Some(Err(if is_outcome_unknown { outcome_unknown() } else { ApiError::not_available() }))
 }
 
 /// Begins a wait for the leader that handles a request, which arrived at `begun`. It follows [`handler_node`].
@@ -370,10 +376,12 @@ async fn try_once(
     let Caller { account, client } = caller;
     let endpoint = request.endpoint;
     let answer = match handler_node(jetstream, account, &request) {
-        HandlerNode::Here => handle(&Context { jetstream, account, client, request, body }).await,
+        HandlerNode::Here => {
+            handler_outcome(&request, handle(&Context { jetstream, account, client, request, body }).await)
+        }
         HandlerNode::At(node) if hops > 0 => {
             let answer = relay_to_peer(jetstream, node, caller, subject, body, hops - 1, turn).await;
-            match peer_outcome(&request, answer) {
+            match peer_outcome(account, &request, answer) {
                 // It was counted there.
                 Ok(answer) => return Some(Ok(answer)),
                 unanswered => unanswered,
@@ -420,47 +428,6 @@ async fn relay_to_peer(
             return Err(CallError::Lost);
         }
     }
-}
-
-/// Converts the outcome of a peer RPC into a response or an error.
-fn peer_outcome(request: &Request<'_>, answer: Result<Bytes, CallError>) -> ApiResult {
-    match answer {
-        // An empty response means that the peer can't handle the request now.
-        Ok(answer) if !answer.is_empty() => Ok(answer.into()),
-        Err(CallError::Lost | CallError::Timeout) if is_non_idempotent(request) => {
-            Err(non_retryable("it may have been done"))
-        }
-        Ok(_) | Err(_) => Err(ApiError::not_available()),
-    }
-}
-
-/// Whether a request is not idempotent, and so must not be retried once executed. Removals and moves would
-/// report nothing left to do, a generated name would create a second consumer, a reset would redeliver what
-/// was delivered since, and two snapshots would arrive interleaved.
-fn is_non_idempotent(request: &Request<'_>) -> bool {
-    if request.endpoint == Endpoint::ConsumerCreate {
-        return request.consumer.is_empty();
-    }
-    matches!(
-        request.endpoint,
-        Endpoint::MessageDelete
-            | Endpoint::ConsumerDelete
-            | Endpoint::ConsumerReset
-            | Endpoint::StreamDelete
-            | Endpoint::StreamPurge
-            | Endpoint::StreamSnapshot
-            | Endpoint::StreamPeerRemove
-            | Endpoint::StreamPeerEvacuate
-            | Endpoint::StreamCancelMove
-            | Endpoint::ServerRemove
-            | Endpoint::AccountStreamMove
-            | Endpoint::AccountStreamCancelMove
-    )
-}
-
-/// Whether the request failed because there is no leader now.
-fn is_unavailable(answer: &ApiResult) -> bool {
-    matches!(answer, Err(error) if *error == ApiError::not_available())
 }
 
 enum HandlerNode {
@@ -749,6 +716,46 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_request_with_an_unknown_outcome_is_retried() {
+        let (turns, leader_waits, begun) =
+            (Arc::new(Semaphore::new(1)), Semaphore::new(1), clock::monotonic());
+        let wait = || LeaderWait::of_replica(None, begun + LEADER_TIMEOUT);
+        let next = std::cell::RefCell::new(Err(outcome_unknown()));
+        let attempt = |_| ready(Some(next.replace(Ok(Vec::new()))));
+
+        assert_eq!(
+            try_until_answered(&turns, &leader_waits, begun, wait, attempt).await,
+            Some(Ok(Vec::new()))
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_change_that_reached_a_leader_fails_with_an_unknown_outcome() {
+        let (silent, absent) = (NodeId(2), NodeId(3));
+        for (endpoint, first_leader, expected) in [
+            (Endpoint::ConsumerPause, silent, outcome_unknown()),
+            (Endpoint::ConsumerPause, absent, ApiError::not_available()),
+            (Endpoint::ConsumerInfo, silent, ApiError::not_available()),
+        ] {
+            let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
+            let stream = create(&jetstream.host, "S", first_leader);
+            jetstream.server.directory().adopt(stream.group, Some(&stream));
+            jetstream.server.directory().leads(stream.group, 1, first_leader);
+            jetstream.nodes.peers().meet_silent(silent, "n2", Bytes::new());
+            let (account, client) = (AccountName::global(), ClientInfo::default());
+            let subject = endpoint.target(&["S", "C"]).subject();
+
+            let (response, ()) =
+                tokio::join!(internal::exchange(&jetstream, (&account, &client), &subject, b""), async {
+                    tokio::time::sleep(LIVENESS_POLL_INTERVAL).await;
+                    jetstream.server.directory().leads(stream.group, 2, absent);
+                });
+
+            assert_eq!(String::from_utf8(response.unwrap()), String::from_utf8(endpoint.failure(&expected)));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn an_unresponsive_node_blocks_no_other_requests_and_is_abandoned_for_the_next_leader() {
         let jetstream = lonely(NodeId(1), &MemoryDisk::new(), &LocalNetwork::new(7));
         let (silent, next) = (NodeId(2), NodeId(3));
@@ -798,7 +805,7 @@ mod tests {
         let check = |endpoint, error: CallError, is_tried_again| {
             let request = Request { endpoint, stream: "S", consumer: "C", rest: "", account: "" };
             assert_eq!(
-                is_unavailable(&peer_outcome(&request, Err(error.clone()))),
+                is_unavailable(&peer_outcome(&AccountName::global(), &request, Err(error.clone()))),
                 is_tried_again,
                 "{endpoint:?}: {error}"
             );
@@ -820,7 +827,7 @@ mod tests {
             let endpoint = Endpoint::ConsumerCreate;
             let request = Request { endpoint, stream: "S", consumer, rest: "", account: "" };
             assert_eq!(
-                is_unavailable(&peer_outcome(&request, Err(CallError::Lost))),
+                is_unavailable(&peer_outcome(&AccountName::global(), &request, Err(CallError::Lost))),
                 is_tried_again,
                 "{consumer}"
             );

@@ -145,7 +145,7 @@ pub(super) async fn keep_topic_id(cx: &Context<'_>) -> Result<(), ApiError> {
     let position = log::positions(&cx.jetstream.host, &[group]).await.remove(&group);
     let born = position.map_or(created.0, |position| position.lineage.born);
     let pin = MetaCommand::PinTopicId { account: cx.account.clone(), name, born };
-    meta.propose(&pin).await.map(drop).map_err(|_| ApiError::not_available())
+    meta.propose(&pin).await.map(drop).map_err(|error| cx.failed(&error))
 }
 
 /// A plain stream that gets partitions is renamed, which its consumers and standbys would not survive.

@@ -88,7 +88,8 @@ pub(super) async fn evacuate_server(cx: &Context<'_>) -> ApiResult {
             tracing::info!("evacuating server {} on request", server.name);
             Ok(cx.request.endpoint.success(&Done::OK))
         }
-        Ok(_) | Err(_) => Err(ApiError::not_available()),
+        Ok(_) => Err(ApiError::not_available()),
+        Err(error) => Err(cx.failed(&error)),
     }
 }
 

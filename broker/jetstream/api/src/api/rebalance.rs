@@ -31,7 +31,8 @@ pub(super) async fn start_move(cx: &Context<'_>) -> ApiResult {
                 );
             }
             Ok(MetaReply::Rejected(error)) => return Err(error),
-            Ok(_) | Err(_) => return Err(ApiError::not_available()),
+            Ok(_) => return Err(ApiError::not_available()),
+            Err(error) => return Err(cx.failed(&error)),
         }
     }
     Ok(cx.request.endpoint.success(&Done::OK))

@@ -100,7 +100,8 @@ pub(super) async fn restart(
     match led.replica.propose(&command).await {
         Ok(Reply::Reset { .. }) => Ok(()),
         Ok(Reply::Rejected(error)) => Err(error),
-        Ok(_) | Err(_) => Err(ApiError::not_available()),
+        Ok(_) => Err(ApiError::not_available()),
+        Err(error) => Err(cx.failed(&error)),
     }
 }
 

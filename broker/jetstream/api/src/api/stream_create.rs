@@ -318,7 +318,7 @@ pub(super) async fn propose(
             Err(error)
         }
         Ok(decided) => Ok(decided),
-        Err(_) => Err(ApiError::not_available()),
+        Err(error) => Err(cx.failed(&error)),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use levee_broker_core::meta::{MetaReply, TooFewOnline};
 use levee_broker_core::stream::check_consumer_limits;
-use levee_meta::advisory;
+use levee_meta::{advisory, unavailable};
 use levee_protocol::api::advisory::{Action, Advisory};
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::stream_config::ConsumerLimits;
@@ -91,7 +91,8 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Ok(MetaReply::Rejected(error)) => {
             return Err(stream_create::name_offline_peers(error, offline.err()));
         }
-        Ok(_) | Err(_) => return Err(ApiError::not_available()),
+        Ok(_) => return Err(ApiError::not_available()),
+        Err(error) => return Err(cx.failed(&error)),
     };
     let info = remote_info::decided(&cx.jetstream.host, &assignment).await?;
     Ok(cx.request.endpoint.success(&info))
@@ -190,7 +191,9 @@ async fn check_consumers(cx: &Context<'_>, stream: &str, config: &StreamConfig) 
         let page = Box::pin(ask).await.ok_or_else(ApiError::not_available)??;
         let page = list.decode(&page).map_err(|error| match error {
             ResponseError::Api(error) => error,
-            ResponseError::Malformed(_) => ApiError::not_available(),
+            ResponseError::Malformed(error) => {
+                unavailable::because("listing the consumers of an updated stream", error)
+            }
         })?;
         let before = consumers.len();
         consumers.extend(page.consumers.into_iter().filter_map(|consumer| consumer.config));

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use levee_meta::unavailable::{self, Failure};
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::{AccountLimits, ApiError, Request, ServerLimits};
 use levee_protocol::ids::{AccountName, ConsumerName, StreamName};
@@ -68,6 +69,12 @@ impl Context<'_> {
         if self.stream_exists() { ApiError::not_available() } else { ApiError::stream_not_found() }
     }
 
+    /// The error for a failure after which the dispatcher retries the request.
+    #[track_caller]
+    pub(crate) fn failed(&self, failure: &impl Failure) -> ApiError {
+        unavailable::failed(describe(self.account, &self.request), failure)
+    }
+
     /// Whether the meta state has the requested stream. One that is being restored does not count.
     #[must_use]
     pub fn stream_exists(&self) -> bool {
@@ -80,17 +87,27 @@ impl Context<'_> {
     }
 }
 
+/// Names a request in the log.
+pub(crate) fn describe(account: &AccountName, request: &Request<'_>) -> String {
+    let (words, stream) = (request.endpoint.words(), request.stream.escape_debug());
+    let separator = if request.stream.is_empty() { "" } else { " > " };
+    format!("{words} for '{account}{separator}{stream}'")
+}
+
 /// The error for a failed removal. One that may have committed is not retried, unlike other requests: the
 /// retry would report that there is nothing to remove.
 #[must_use]
+#[track_caller]
 pub fn removal_failed(error: &ProposeError) -> ApiError {
     non_idempotent_failure(error, "it may have been removed")
 }
 
 /// The error for a failed request that is not idempotent. `outcome` says what may have happened.
 #[must_use]
+#[track_caller]
 pub fn non_idempotent_failure(error: &ProposeError, outcome: &str) -> ApiError {
-    if error.may_be_committed() { non_retryable(outcome) } else { ApiError::not_available() }
+    let retried = unavailable::failed("an API request", error);
+    if error.may_be_committed() { non_retryable(outcome) } else { retried }
 }
 
 /// An "unavailable" error that the dispatcher does not retry.

@@ -14,6 +14,7 @@ use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_config::LEVEE_VERSION;
 use levee_meta::nodes::Nodes;
+use levee_meta::unavailable;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::upgrade::{ServerBuild, UpgradeFinalized, UpgradeStatus};
 use levee_protocol::command::MetaCommand;
@@ -74,7 +75,7 @@ pub(crate) async fn finalize(nodes: &Nodes) -> Result<UpgradeFinalized, ApiError
             return Err(ApiError::upgrade_not_finalized(blockers.join("; ")));
         }
         let raised = nodes.meta().propose(&MetaCommand::RaiseLevel { level }).await;
-        raised.map_err(|_| ApiError::not_available())?;
+        raised.map_err(|error| unavailable::failed("raising the feature level", &error))?;
         tracing::info!("upgrade finalized: the feature level rises from {previous_level} to {level}");
         // Followers apply the entry a moment later, and the operator's next request may go to one of them.
         let wait = |node| nodes.peers().call(node, LevelAppliedRpc, Proto(level.0), APPLY_TIMEOUT);

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use levee_meta::unavailable;
 use levee_protocol::api::backup::{Messages, Page, ReadRequest};
 use levee_protocol::api::{ApiError, StreamState};
 use levee_protocol::ids::{GroupId, Seq};
@@ -63,7 +64,11 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
     let permit = transfers.acquire_snapshot_permit(&replica.assignment().account);
     let permit = permit.map_err(|error| ApiError::backup_cut_ended(error.description))?;
     // The cut must have everything that was acknowledged before the backup began.
-    replica.group().read_barrier().await.map_err(|_| ApiError::not_available())?;
+    replica
+        .group()
+        .read_barrier()
+        .await
+        .map_err(|error| unavailable::because("confirming a leader for a backup", error))?;
     let (stream, base) = (Arc::clone(&replica), request.base.clone());
     let takes_uncommitted = request.takes_uncommitted;
     let begun = tasks::offload(move || {
@@ -82,7 +87,8 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
             Ok((cut.pages, cursor))
         })
     });
-    let (head, cursor) = begun.await.map_err(|_| ApiError::not_available())??;
+    let (head, cursor) =
+        begun.await.map_err(|error| unavailable::because("reading a stream for a backup", error))??;
     let (sender, receiver) = mpsc::channel(PAGES_AHEAD);
     let (cuts, key, id) = (transfers.cuts.clone(), (replica.group_id(), request.reader.clone()), request.cut);
     cuts.0.lock().insert(key.clone(), OpenCut { id, next_page: 0, pages: Arc::new(receiver.into()) });

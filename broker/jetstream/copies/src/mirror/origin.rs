@@ -169,7 +169,7 @@ pub(crate) async fn track_reader(
         match replica.propose(&command).await {
             Ok(Reply::Rejected(error)) => return Err(error),
             Ok(_) => {}
-            Err(_) => return Err(ApiError::not_available()),
+            Err(error) => return Err(replica.failed("recording a reader's position", &error)),
         }
     }
     Ok(())

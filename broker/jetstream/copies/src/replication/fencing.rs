@@ -126,7 +126,7 @@ pub(super) async fn check_history(
         SiteCommand::RolledBack(epoch)
     };
     let command = StreamCommand::Site { now: replica.now(server.clock()), command };
-    replica.propose(&command).await.map_err(|_| ApiError::not_available())?;
+    replica.propose(&command).await.map_err(|error| replica.failed("recording a rollback", &error))?;
     let name = &replica.assignment().config.name;
     tracing::error!(
         "stream '{name}' has lost messages that its standby in site {site} has; a new epoch begins"
@@ -143,7 +143,7 @@ pub async fn accept(server: &Server, replica: &Replica, request: FenceRequest) -
     }
     let command = SiteCommand::Fence(Fence { site: site.clone(), identity, epoch, planned });
     let command = StreamCommand::Site { now: replica.now(server.clock()), command };
-    replica.propose(&command).await.map_err(|_| ApiError::not_available())?;
+    replica.propose(&command).await.map_err(|error| replica.failed("fencing", &error))?;
     if role != Role::Fenced && replica.read(|machine, _| machine.role()) == Role::Fenced {
         let name = &replica.assignment().config.name;
         tracing::warn!("stream '{name}' is fenced and refuses writes: site {site} takes over");

@@ -81,7 +81,11 @@ impl Mover<'_> {
         }
         let now = self.replica.now(self.replicator.host.server.clock());
         let release = StreamCommand::Site { now, command: SiteCommand::ReleaseLate(self.late.last_seq) };
-        self.replica.propose(&release).await.map(drop).map_err(|_| ApiError::not_available())
+        self.replica
+            .propose(&release)
+            .await
+            .map(drop)
+            .map_err(|error| self.replica.failed("releasing late messages", &error))
     }
 
     /// Creates the target if it does not exist.

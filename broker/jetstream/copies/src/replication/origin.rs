@@ -204,7 +204,7 @@ async fn register(
     })?;
     let Some(command) = command else { return Ok(()) };
     let command = StreamCommand::Site { now: replica.now(server.clock()), command };
-    replica.propose(&command).await.map(drop).map_err(|_| ApiError::not_available())
+    replica.propose(&command).await.map(drop).map_err(|error| replica.failed("adding a standby", &error))
 }
 
 async fn send_updates(server: &Server, led: &LeaderHandle, mut sender: FeedSender, ends: &Ends) -> Ended {

@@ -18,8 +18,10 @@ pub(super) async fn store(host: &StreamHost, replica: &Replica, mut update: Upda
     let messages = update.answer.messages().map_err(ApiError::replication_refused)?;
     if let Some(changes) = replica.read(|machine, _| standby::take_changes(machine, &mut update)) {
         let (now, command) = (replica.now(host.server.clock()), SiteCommand::Follow(changes));
-        if let Reply::Rejected(error) =
-            replica.propose(&StreamCommand::Site { now, command }).await.map_err(failed)?
+        if let Reply::Rejected(error) = replica
+            .propose(&StreamCommand::Site { now, command })
+            .await
+            .map_err(|error| failed(replica, &error))?
         {
             return Err(error);
         }
@@ -65,7 +67,7 @@ async fn store_messages(
         // A block without messages may complete a cut whose removals free a full standby.
         let cost = if messages.is_some() { Cost::Bytes(block.as_bytes().len()) } else { Cost::Free };
         let mut proposed = Writer::Replay.admit(host, replica, cost)?.propose(&block)?;
-        let (_, reply) = proposed.outcome().await.map_err(failed)?;
+        let (_, reply) = proposed.outcome().await.map_err(|error| failed(replica, &error))?;
         // A block whose claim is outdated changes nothing, and the next one starts from what the log has.
         if let Some(Reply::Publish(replies)) = reply.downcast_ref::<Reply>()
             && let Some(PublishReply::Rejected(error)) =
@@ -76,9 +78,9 @@ async fn store_messages(
     }
 }
 
-fn failed(error: ProposeError) -> ApiError {
+fn failed(replica: &Replica, error: &ProposeError) -> ApiError {
     match error {
         ProposeError::NoSpace => ApiError::insufficient_resources(),
-        _ => ApiError::not_available(),
+        _ => replica.failed("storing its origin's update", error),
     }
 }

@@ -25,6 +25,7 @@ use crate::nodes::Nodes;
 use crate::remote_request::request_at;
 use crate::resources::Resources;
 use crate::server::Server;
+use crate::unavailable;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Accounts that are copied at a time.
@@ -289,7 +290,8 @@ impl Round<'_> {
         match self.resources.server.nodes.meta().propose(&MetaCommand::ChangeResource(change)).await {
             Ok(MetaReply::ResourceChanged) => Ok(()),
             Ok(MetaReply::Rejected(error)) => Err(error),
-            Ok(_) | Err(_) => Err(ApiError::not_available()),
+            Ok(_) => Err(ApiError::not_available()),
+            Err(error) => Err(unavailable::failed("copying a resource from another site", &error)),
         }
     }
 }

@@ -7,6 +7,7 @@ use levee_broker_core::stream::Reply;
 use levee_broker_core::stream::topic::ProducerState;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
+use levee_meta::unavailable::{self, Failure as _};
 use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::feature_level::FeatureLevel;
@@ -91,7 +92,11 @@ pub async fn end_transaction(
     let request = Json(EndRequest { group, id, verdict });
     let response =
         host.nodes.peers().call(leader_of(host, group).await?, EndRpc, request, CALL_TIMEOUT).await;
-    response.map_err(|_| ApiError::publish_outcome_unknown())?.0
+    let Json(ended) = response.map_err(|error| {
+        let not_sent = unavailable::failed("ending a transaction", &error);
+        if error.is_outcome_unknown() { ApiError::publish_outcome_unknown() } else { not_sent }
+    })?;
+    ended
 }
 
 async fn leader_of(host: &StreamHost, group: GroupId) -> Result<NodeId, ApiError> {

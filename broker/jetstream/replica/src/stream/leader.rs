@@ -14,6 +14,8 @@ use std::time::Duration;
 use futures::future::OptionFuture;
 use levee_broker_core::stream::{Event, Reply};
 use levee_meta::server::Server;
+use levee_meta::unavailable;
+use levee_protocol::api::ApiError;
 use levee_protocol::api::StreamInfo;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
@@ -413,6 +415,18 @@ impl Replica {
     pub async fn propose(&self, command: &StreamCommand) -> Result<Reply, ProposeError> {
         let (_, reply) = self.group().propose(INLINE, command.encode().into_bytes()).await?;
         Ok(*reply.downcast::<Reply>().expect("a stream machine answers with a Reply"))
+    }
+
+    /// [`unavailable::failed`] for a proposal to this stream.
+    #[doc(hidden)]
+    #[track_caller]
+    #[must_use]
+    pub fn failed(&self, attempted: &str, error: &ProposeError) -> ApiError {
+        let stream = self.assignment();
+        unavailable::failed(
+            format_args!("stream '{} > {}': {attempted}", stream.account, stream.config.name),
+            error,
+        )
     }
 }
 

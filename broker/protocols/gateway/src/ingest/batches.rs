@@ -7,7 +7,7 @@ use http::StatusCode;
 use levee_events::codec::stored::Message;
 use levee_events::resource::SchemaMode;
 use levee_jetstream::{BatchRules, JetStream, Verdict};
-use levee_meta::Meta;
+use levee_meta::{Meta, unavailable};
 use levee_protocol::api::ApiError;
 use levee_protocol::ids::AccountName;
 use levee_protocol::subject;
@@ -45,7 +45,7 @@ impl BusSchemas {
         let (changes, this) = (self.meta.changes(), Arc::clone(self));
         tasks::offload(move || this.catalog.refresh(&this.meta))
             .await
-            .map_err(|_| ApiError::not_available())?;
+            .map_err(|error| unavailable::because("refreshing the gateway's catalog", error))?;
         *self.refreshed.lock() = Some(changes);
         Ok(())
     }

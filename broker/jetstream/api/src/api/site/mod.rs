@@ -126,7 +126,8 @@ async fn change_role(
     let assignment = match cx.jetstream.nodes.meta().propose(&command).await {
         Ok(MetaReply::Updated { assignment, .. } | MetaReply::Created(assignment)) => assignment,
         Ok(MetaReply::Rejected(error)) => return Err(error),
-        Ok(_) | Err(_) => return Err(ApiError::not_available()),
+        Ok(_) => return Err(ApiError::not_available()),
+        Err(error) => return Err(cx.failed(&error)),
     };
     advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, Action::Modify);
     remote_info::decided(&cx.jetstream.host, &assignment).await.map(drop)

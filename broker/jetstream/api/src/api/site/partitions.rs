@@ -97,7 +97,8 @@ async fn propose(cx: &Context<'_>, command: &MetaCommand) -> Result<Vec<StreamAs
     match cx.jetstream.nodes.meta().propose(command).await {
         Ok(MetaReply::Partitions(partitions)) => Ok(partitions),
         Ok(MetaReply::Rejected(error)) => Err(error),
-        Ok(_) | Err(_) => Err(ApiError::not_available()),
+        Ok(_) => Err(ApiError::not_available()),
+        Err(error) => Err(cx.failed(&error)),
     }
 }
 

@@ -99,6 +99,6 @@ pub(super) async fn protect(cx: &Context<'_>) -> ApiResult {
         stream_create::check_replicas(cx, rule.replicas)?;
     }
     let command = MetaCommand::SetProtectRule { account: cx.account.clone(), rule: rule.clone() };
-    cx.jetstream.nodes.meta().propose(&command).await.map_err(|_| ApiError::not_available())?;
+    cx.jetstream.nodes.meta().propose(&command).await.map_err(|error| cx.failed(&error))?;
     Ok(cx.request.endpoint.success(&rule))
 }

@@ -46,7 +46,7 @@ pub(super) async fn reclaim(cx: &Context<'_>) -> ApiResult {
         led.replica
             .propose(&StreamCommand::Site { now, command })
             .await
-            .map_err(|_| ApiError::not_available())?;
+            .map_err(|error| cx.failed(&error))?;
     }
     respond(cx, &led, &InfoRequest::default())
 }

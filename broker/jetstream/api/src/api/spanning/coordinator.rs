@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::join_all;
-use levee_meta::advisory;
+use levee_meta::{advisory, unavailable};
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::{ApiError, ConsumerConfig, SpanState};
 use levee_protocol::command::StreamCommand;
@@ -105,7 +105,7 @@ async fn complete(
 ) -> Result<(), ApiError> {
     let now = jetstream.server.clock().now();
     // A reset has changed the incarnation, and the next round reads the new one.
-    let retry = |_| ApiError::not_available();
+    let retry = |error: ApiError| unavailable::because("completing a change of a spanning consumer", error);
     match state {
         SpanState::Active => Ok(()),
         SpanState::Creating => {

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use levee_meta::unavailable;
 use levee_protocol::api::site::Role;
 use levee_protocol::api::{ApiError, RetentionPolicy, SpanState};
 use levee_protocol::ids::{ConsumerName, GroupId};
@@ -82,9 +83,13 @@ pub(super) async fn propagate(led: &LeaderHandle, name: &ConsumerName) -> Result
         due.changed.insert(name.clone());
         due.waiting.push((name.clone(), done));
     });
+    let failed = |cause: &str| {
+        unavailable::because(format_args!("copying consumer '{name}' to its partitions"), cause)
+    };
     match tokio::time::timeout(ROUND_TIMEOUT, outcome).await {
         Ok(Ok(outcome)) => outcome,
-        Ok(Err(_)) | Err(_) => Err(ApiError::not_available()),
+        Ok(Err(_)) => Err(failed("the leader stepped down")),
+        Err(_) => Err(failed("not all of them responded in time")),
     }
 }
 

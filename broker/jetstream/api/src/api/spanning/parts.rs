@@ -8,6 +8,7 @@ use levee_broker_core::consumer::CreateRequest;
 use levee_broker_core::stream::Reply;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
+use levee_meta::unavailable;
 use levee_protocol::api::advisory::ClientInfo;
 use levee_protocol::api::{
     ApiError, ConsumerConfig, ConsumerCreateAction, ConsumerCreateRequest, ConsumerInfo, Endpoint, Request,
@@ -183,7 +184,8 @@ pub(super) async fn call_once<T: DeserializeOwned>(
     let leader = jetstream.server.directory().leader(group).ok_or_else(ApiError::not_available)?;
     let request = Json((group, operation.clone()));
     let response = jetstream.nodes.peers().call(leader, PartsRpc, request, CALL_TIMEOUT).await;
-    let Json(outcome) = response.map_err(|_| ApiError::not_available())?;
+    let Json(outcome) =
+        response.map_err(|error| unavailable::failed("a request to the leader of a partition", &error))?;
     serde_json::from_value(outcome?).map_err(ApiError::stream_general)
 }
 
@@ -366,14 +368,15 @@ pub(super) fn check_writable(led: &LeaderHandle) -> Result<(), ApiError> {
 /// Returns once a quorum has confirmed this leader, so that its state is the latest.
 pub(super) async fn confirm(led: &LeaderHandle) -> Result<(), ApiError> {
     let confirmed = ReadIndex::default().confirm(led.replica.group()).await;
+    confirmed.map_err(|error| unavailable::because("confirming the leader of a partition", error))?;
     let is_current = led.replica.leader().is_some_and(|leader| Arc::ptr_eq(&leader, &led.leader));
-    if confirmed.is_ok() && is_current { check_writable(led) } else { Err(ApiError::not_available()) }
+    if is_current { check_writable(led) } else { Err(ApiError::not_available()) }
 }
 
 pub(super) async fn propose(led: &LeaderHandle, command: &StreamCommand) -> Result<(), ApiError> {
     match led.replica.propose(command).await {
         Ok(Reply::Rejected(error)) => Err(error),
         Ok(_) => Ok(()),
-        Err(_) => Err(ApiError::not_available()),
+        Err(error) => Err(led.replica.failed("changing a spanning consumer", &error)),
     }
 }

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures::future::BoxFuture;
 use levee_cluster::kinds::Forward;
+use levee_meta::unavailable;
 use levee_protocol::api::ApiError;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_runtime::tasks;
@@ -63,7 +64,9 @@ fn request_from_leader(host: &Arc<StreamHost>, group: GroupId) -> Option<BoxFutu
     Some(Box::pin(async move {
         let verdict = barrier_passed.await;
         drop(open);
-        verdict.unwrap_or_else(|_| Err(ApiError::not_available()))
+        verdict.unwrap_or_else(|_| {
+            Err(unavailable::because("confirming republished copies", "the barrier was dropped"))
+        })
     }))
 }
 
@@ -107,7 +110,11 @@ pub fn on_reply(pending_barriers: &PendingBarriers, mut frame: Bytes) {
     if frame.remaining() >= 8
         && let Some(notify) = pending_barriers.open.lock().remove(&frame.get_u64_le())
     {
-        let refusal = || serde_json::from_slice(&frame).unwrap_or_else(|_| ApiError::not_available());
+        let refusal = || {
+            serde_json::from_slice(&frame).unwrap_or_else(|error| {
+                unavailable::because("decoding the verdict on republished copies", error)
+            })
+        };
         // The waiter may have timed out.
         let _ = notify.send(if frame.is_empty() { Ok(()) } else { Err(refusal()) });
     }

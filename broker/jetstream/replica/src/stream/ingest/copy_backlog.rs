@@ -134,7 +134,11 @@ impl CopyBacklog {
         }
         let command =
             StreamCommand::UnconfirmedCopies { now: replica.now(host.server.clock()), destination, from };
-        replica.propose(&command).await.map(drop).map_err(|_| ApiError::not_available())
+        replica
+            .propose(&command)
+            .await
+            .map(drop)
+            .map_err(|error| replica.failed("recording unconfirmed copies", &error))
     }
 }
 

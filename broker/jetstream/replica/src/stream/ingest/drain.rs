@@ -12,6 +12,7 @@ use futures::future::join_all;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_meta::nodes::Nodes;
+use levee_meta::unavailable;
 use levee_protocol::api::ApiError;
 use levee_protocol::api::site::FenceRequest;
 use levee_protocol::feature_level::FeatureLevel;
@@ -215,7 +216,9 @@ async fn answer(host: Arc<StreamHost>, Proto(request): Proto<Request>) -> Option
     }
     republishing.begin_drain(fenced, monotonic() + LEASE);
     let flushed = async {
-        leader.ingest.barrier().await.map_err(|_| ApiError::not_available())?;
+        leader.ingest.barrier().await.map_err(|_| {
+            unavailable::because("draining a stream for a switchover", "its leader stepped down")
+        })?;
         while republishing.has_own_writes() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_broker_core::stream::{Composition, PublishReply};
 use levee_meta::directory::Directory;
+use levee_meta::unavailable;
 use levee_protocol::api::{ApiError, code};
 use levee_protocol::ids::{AccountName, GroupId, Seq};
 use levee_protocol::record::{Block, RecordFlags};
@@ -415,6 +416,8 @@ pub(super) fn verdict(host: &Arc<StreamHost>, group: GroupId) -> impl Future<Out
     let (barrier, deadline) = (barrier::request(host, group), monotonic() + VERDICT_TIMEOUT);
     async move {
         let barrier = barrier.ok_or_else(ApiError::not_available)?;
-        tokio::time::timeout_at(deadline, barrier).await.unwrap_or_else(|_| Err(ApiError::not_available()))
+        tokio::time::timeout_at(deadline, barrier)
+            .await
+            .unwrap_or_else(|error| Err(unavailable::because("confirming republished copies", error)))
     }
 }
