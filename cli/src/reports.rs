@@ -22,14 +22,16 @@ pub(crate) struct Responder {
 }
 
 /// The servers of the client's cluster, sorted by name. Waits until `timeout` only for a server that is connected to the
-/// others and does not respond.
+/// client's server and does not respond.
 pub(crate) async fn discover(client: &Client, timeout: Duration) -> anyhow::Result<Vec<Responder>> {
     let inbox = client.new_inbox();
     let mut responses = client.subscribe(inbox.clone()).await?;
     client.publish_with_reply("$SYS.REQ.SERVER.PING.VARZ", inbox, "".into()).await?;
     let (deadline, own) = (Instant::now() + timeout, client.server_info());
-    let (mut servers, mut expected) = (Vec::new(), 1);
-    while servers.len() < expected
+    let (mut servers, mut expected) = (Vec::new(), 1_usize);
+    // No server forwards the request around a broken link, so the routes of the client's server are the limit.
+    let mut reachable = usize::MAX;
+    while servers.len() < expected.min(reachable)
         && let Ok(Some(message)) = timeout_at(deadline, responses.next()).await
     {
         if message.status == Some(StatusCode::NO_RESPONDERS) {
@@ -45,6 +47,9 @@ pub(crate) async fn discover(client: &Client, timeout: Duration) -> anyhow::Resu
             let varz: Option<Varz> = data.clone().map(decode).transpose().context("malformed VARZ report")?;
             let varz = varz.unwrap_or_default();
             expected = expected.max(varz.remotes.saturating_add(1));
+            if server.id == own.server_id {
+                reachable = varz.remotes.saturating_add(1);
+            }
             servers.push(Responder {
                 id: server.id,
                 name: server.name,

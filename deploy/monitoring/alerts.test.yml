@@ -676,3 +676,24 @@ tests:
       - expr: *firing
         eval_time: 3m
         exp_samples: []
+
+  - name: impaired disks, links, ports and streams alert once each, unless that is brief
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="disk_slow", server="n1"}', values: 1x10}
+      - {series: 'levee_problem{job="levee", instance="n2", kind="disk_outlier", server="n1"}', values: 1x10}
+      - {series: 'levee_problem{job="levee", instance="n2", kind="disk_slow", server="n2"}', values: _x5 1 stale}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="servers_partitioned", server="n2"}', values: 1x10}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="servers_partitioned", account="A", stream="S"}', values: 1x10}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="link_saturated", server="n3"}', values: 1x10}
+      - {series: 'levee_problem{job="levee", instance="n3", kind="connections_refused", server="n3"}', values: 1x10}
+      - {series: 'levee_problem{job="levee", instance="n3", kind="stream_time_ahead", account="A", stream="S"}', values: 1x10}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="LeveeDiskSlow", job="levee", server="n1"}', value: 1}
+          - {labels: '{alertname="LeveeServersPartitioned", job="levee", instance="n1", server="n2"}', value: 1}
+          - {labels: '{alertname="LeveeLinkSaturated", job="levee", instance="n1", server="n3"}', value: 1}
+          - {labels: '{alertname="LeveeConnectionsRefused", job="levee", instance="n3"}', value: 1}
+          - {labels: '{alertname="LeveeStreamTimeAhead", job="levee"}', value: 1}

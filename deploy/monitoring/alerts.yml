@@ -1,7 +1,8 @@
 # Alerting rules for Levee. Each scrape job is one cluster. `promtool test rules alerts.test.yml` tests them.
 #
 # A rule on `levee_problem` fires for the problems that `levee status` and the console show. Its part with `unless ... levee_problems`
-# is for servers of earlier releases, which have no such list. The other rules watch rates, trends and connectors.
+# is for servers of earlier releases, which have no such list. The other rules watch connectors, or rates and trends, which the
+# servers also list with the thresholds that are shipped here.
 #
 # The links lead to the manual as the Debian package installs it. Replace their prefix if you serve it elsewhere.
 groups:
@@ -27,11 +28,20 @@ groups:
         expr: |
           levee_member_connected == 0
           and on (job, server) label_replace(levee_build_info, "server", "$1", "server_name", "(.*)")
+          or on (job, instance, server) max without (kind, severity) (levee_problem{kind="servers_partitioned", stream=""})
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "Server {{ $labels.instance }} is not connected to {{ $labels.server }}, although both run."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeserverspartitioned
+
+      - alert: LeveeLinkSaturated
+        expr: max by (job, instance, server) (levee_problem{kind="link_saturated"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Round trips between {{ $labels.instance }} and {{ $labels.server }} take half a second or longer."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveelinksaturated
 
       - alert: LeveeServerUnhealthy
         expr: |
@@ -137,6 +147,14 @@ groups:
           summary: "The clock of {{ $labels.instance }} differs from those of other servers by more than a minute."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclockwrong
 
+      - alert: LeveeStreamTimeAhead
+        expr: count by (job) (max by (job, account, stream) (levee_problem{kind="stream_time_ahead"}))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The time of at least {{ $value }} streams of cluster {{ $labels.job }} is ahead of the clocks."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamtimeahead
+
       - alert: LeveeCertificateExpiring
         expr: |
           levee_certificate_expiry_timestamp_seconds - time()
@@ -220,6 +238,14 @@ groups:
         annotations:
           summary: "Account {{ $labels.account }} has reached its storage limit, and its streams refuse publishes."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeaccountlimitreached
+
+      - alert: LeveeDiskSlow
+        expr: max by (job, server) (levee_problem{kind=~"disk_slow|disk_outlier"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Writes to the disk of {{ $labels.server }} take half a second or longer."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveediskslow
 
       - alert: LeveeSlowFsync
         expr: histogram_quantile(0.99, rate(levee_storage_fsync_seconds_bucket[5m])) > 0.1
@@ -328,6 +354,14 @@ groups:
 
   - name: levee-clients
     rules:
+      - alert: LeveeConnectionsRefused
+        expr: max by (job, instance) (levee_problem{kind="connections_refused"})
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Server {{ $labels.instance }} refuses connections at a limit."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeconnectionsrefused
+
       - alert: LeveeConsumerLagging
         expr: |
           max by (job, account, stream, consumer) (levee_consumer_lag_seconds unless levee_consumer_paused) > 900

@@ -282,8 +282,10 @@ async def test_the_overview_follows_a_cluster_without_resuming_its_streams(start
             "the meta group loses its quorum if one more voter fails",
             "stream S: n3 is offline",
         ]
-        # The machine's disk may be nearly full.
-        texts = [problem["text"] for problem in overview["problems"] if problem["kind"] != "disk_filling"]
+        # The machine's disk may be nearly full, or slow.
+        texts = [
+            problem["text"] for problem in overview["problems"] if not problem["kind"].startswith("disk_")
+        ]
         return of_streams == [["all replicas are offline"], ["n3 is offline"]] and texts == expected
 
     await until(has_problems)

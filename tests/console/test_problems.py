@@ -12,8 +12,10 @@ from pathlib import Path
 
 import aiohttp
 import harness
+import nats.errors
 import pytest
 from confluent_kafka import Producer
+from faults import Link, preloading
 from harness import TIMEOUT, basic, event, free_port, nats_cli, until
 from pages import region
 from playwright.async_api import expect
@@ -21,8 +23,10 @@ from servers import ACCOUNTS, Node, cluster_gateway
 from sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
-JOBS = {"cluster": 3, "clocks": 3}
-JOBS |= dict.fromkeys(["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka"], 1)
+JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3}
+JOBS |= dict.fromkeys(
+    ["server", "disk", "tier", "east", "west", "edge", "tenant", "mesh", "kafka", "crowded"], 1
+)
 
 
 @pytest.fixture(scope="module")
@@ -95,18 +99,176 @@ def test_the_manual_the_rules_and_these_tests_have_the_same_kinds():
     assert set(rows) == set("|".join(ruled).split("|")) == set(re.findall(r'(\w+)=f?"', calls))
 
 
+def test_every_alert_on_the_state_of_a_server_has_a_kind():
+    rules = (DEPLOY / "monitoring/alerts.yml").read_text().split("- alert: ")[1:]
+    computed = {rule.split()[0] for rule in rules if "levee_problem{" not in rule}
+    manual = (DEPLOY / "docs/monitoring.md").read_text()
+    kinds = dict(re.findall(r"^\| `(Levee\w+)` \| `(\w+)`", manual, re.MULTILINE))
+    sources = ["base/reports/src/problemz/kinds.rs", "protocols/gateway/src/trigger/problems.rs"]
+    defined = "".join((DEPLOY.parent / "broker" / source).read_text() for source in sources)
+
+    only_alerts = ("LeveeConnector", "LeveeMqttClientsRejected")
+    assert set(kinds) == {alert for alert in computed if not alert.startswith(only_alerts)}
+    assert [kind for kind in kinds.values() if f'("{kind}", ' not in defined] == []
+
+
 async def test_problems_are_shown_alike_and_end(scraped, tmp_path, page, sink, clock_ahead):
     """The scenarios run together, because each mostly waits for timeouts and scrapes."""
     async with asyncio.TaskGroup() as scenarios:
         scenarios.create_task(servers_that_fail_or_differ(scraped, tmp_path, page))
         scenarios.create_task(a_wrong_clock(scraped, clock_ahead))
-        scenarios.create_task(an_old_transaction(scraped, clock_ahead))
+        scenarios.create_task(an_old_transaction_and_a_corrected_clock(scraped, clock_ahead))
         scenarios.create_task(certificates_backups_limits_and_corruption(scraped, tmp_path))
         scenarios.create_task(an_object_store_that_fails_loses_objects_or_is_shared(scraped, tmp_path))
         scenarios.create_task(a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path))
         scenarios.create_task(a_full_account_dead_letters_and_a_hook(scraped))
         scenarios.create_task(an_unreachable_cluster(scraped, tmp_path))
         scenarios.create_task(triggers_mqtt_and_a_leaf_link(scraped, tmp_path, sink))
+
+
+async def test_impaired_servers_are_named_while_streams_work(scraped, tmp_path):
+    faults = preloading("faults", tmp_path)
+    async with asyncio.TaskGroup() as scenarios:
+        scenarios.create_task(a_slow_disk(scraped, faults, tmp_path / "slow-disk"))
+        scenarios.create_task(a_broken_and_a_saturated_link(scraped, faults))
+        scenarios.create_task(refused_and_slow_clients(scraped))
+
+
+async def leader_seen_by(node):
+    async with node.http.get(f"http://127.0.0.1:{node.monitoring}/jsz?streams=true") as response:
+        accounts = (await response.json()).get("account_details", [])
+    streams = (stream for account in accounts for stream in account.get("stream_detail", []))
+    return next((stream["cluster"].get("leader") for stream in streams if stream["name"] == "S"), None)
+
+
+async def run_with_stream_led_by(leader, nodes):
+    await run(*nodes)
+    await until(lambda: leader.knows(3))
+    await leader.api.create_stream("S", "s", num_replicas=3)
+
+    async def leads():
+        if await leader_seen_by(leader) == leader.name:
+            return True
+        await succeeds(leader, "STREAM.LEADER.STEPDOWN.S", {"placement": {"preferred": leader.name}})
+        return False
+
+    await until(leads)
+
+
+async def expect_service(nodes, leaders):
+    """Waits until one of `leaders` leads the stream, and a client of each server gets ten acks in a row."""
+
+    async def has_moved():
+        return await leader_seen_by(leaders[0]) in [leader.name for leader in leaders]
+
+    async def gets_acks(node):
+        client = await node.nats()
+        try:
+            # The timeout is shorter than one write to the slow disk.
+            return [await client.jetstream().publish("s", b"x", timeout=2) for _ in range(10)]
+        except nats.errors.Error:
+            return False
+        finally:
+            await client.close()
+
+    await until(has_moved)
+    for node in nodes:
+        await until(lambda node=node: gets_acks(node))
+    assert await has_moved()
+
+
+async def logs(node, text):
+    await until(lambda: text in node.log.read_text())
+
+
+async def a_slow_disk(scraped, faults, flag):
+    watcher, *nodes = scraped("slow")
+    slow = nodes[2]
+    slow.launcher = [*faults, f"SLOW_DISK_FLAG={flag}"]
+    await run_with_stream_led_by(slow, nodes)
+
+    flag.touch()
+    await expect_service(nodes, leaders=nodes[:2])
+    await watcher.sees(disk_slow="slow3: its disk is slow", disk_outlier="slow3: its disk is much slower")
+    assert (await watcher.status())[1] == 3
+    await logs(slow, "[WRN] problem disk_slow: server slow3")
+
+    flag.unlink()
+    await watcher.sees_end("disk_slow", "disk_outlier")
+    await logs(slow, "[INF] problem disk_slow has ended")
+
+
+async def a_broken_and_a_saturated_link(scraped, faults):
+    watcher, *nodes = scraped("link")
+    middle, near, far = nodes
+    async with Link(faults, near, far) as link:
+        await run_with_stream_led_by(far, nodes)
+        await middle.api.create_stream("ALONE", "alone", placement={"tags": ["az:3"]})
+
+        link.works.clear()
+        await expect_service(nodes, leaders=[middle])
+        await watcher.sees(servers_partitioned="link3 runs, but its link with link2 is broken")
+        await logs(near, "[WRN] problem servers_partitioned: server link3 runs, but its link with link2")
+
+        async def is_disconnected():
+            return 'levee_member_connected{server="link3"} 0' in await near.metrics()
+
+        await until(is_disconnected)
+        await asyncio.gather(
+            *(shows_no_outage(Watcher(watcher.prometheus, watcher.job, node)) for node in (middle, near))
+        )
+
+        link.works.set()
+        await watcher.sees_end("servers_partitioned")
+        await logs(near, "[INF] problem servers_partitioned has ended")
+
+        link.delay_seconds = 0.35
+        await watcher.sees(link_saturated="link3: its link with link2 is saturated")
+        await logs(near, "[WRN] problem link_saturated: server link3")
+        link.delay_seconds = 0
+        await watcher.sees_end("link_saturated")
+
+
+async def shows_no_outage(watcher):
+    async def names_only_the_link():
+        (printed, code), overview = await watcher.status(), await watcher.api.get("overview")
+        texts = (printed, json.dumps(overview["problems"]))
+        return (
+            code == 3
+            and "3 of 3 servers online" in printed
+            and all(server["online"] for server in overview["servers"])
+            and all("ALONE: a broken link cuts it off from the clients of link2" in text for text in texts)
+            and not any(word in text for text in texts for word in ("offline", "error"))
+        )
+
+    await watcher.until(names_only_the_link, "no outage")
+
+
+async def refused_and_slow_clients(scraped):
+    watcher, node = scraped("crowded")
+    node.configure([node], top="max_connections: 4, max_pending: 1MB")
+    await run(node)
+
+    clients = [await asyncio.open_connection("127.0.0.1", node.port) for _ in range(5)]
+    await logs(node, "[WRN] problem connections_refused: server crowded1")
+    for _, writer in clients:
+        writer.close()
+    await watcher.sees(connections_refused="at max_connections")
+
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+    writer.write(b"CONNECT {}\r\nSUB flood 1\r\nPING\r\n")
+    await reader.readuntil(b"PONG")
+    publisher = await node.nats()
+
+    async def is_closed():
+        await publisher.publish("flood", bytes(900_000))
+        return "levee_slow_consumers_total 1" in await node.metrics()
+
+    await until(is_closed)
+    await publisher.close()
+    writer.close()
+    await watcher.lists(slow_consumers="clients closed as slow in the last 10 minutes: 1")
+    assert (await watcher.status())[1] == 0
 
 
 async def servers_that_fail_or_differ(scraped, tmp_path, page):
@@ -161,12 +323,10 @@ async def servers_that_fail_or_differ(scraped, tmp_path, page):
 @pytest.fixture
 def clock_ahead(tmp_path):
     """A launcher that sets a server's clock ten minutes ahead."""
-    library, source = tmp_path / "clock_ahead.so", Path(__file__).with_name("clock_ahead.c")
-    subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
-    return ["env", f"LD_PRELOAD={library}"]
+    return preloading("clock_ahead", tmp_path)
 
 
-async def an_old_transaction(scraped, clock_ahead):
+async def an_old_transaction_and_a_corrected_clock(scraped, clock_ahead):
     (watcher, node), port = scraped("kafka"), free_port()
     node.configure([node], levee=f"kafka {{ listen: '127.0.0.1:{port}' }}")
     await run(node)
@@ -186,12 +346,29 @@ async def an_old_transaction(scraped, clock_ahead):
     await asyncio.to_thread(producer.commit_transaction, TIMEOUT)
     await watcher.sees_end("transaction_blocking")
 
+    node.kill()
+    node.launcher = []
+    await run(node)
+    await watcher.sees(stream_time_ahead="stream orders: its time is")
+    await logs(node, "[WRN] problem stream_time_ahead")
+
+    # As if the clock had caught up.
+    node.kill()
+    node.launcher = clock_ahead
+    await run(node)
+    await watcher.sees_end("stream_time_ahead")
+
 
 async def a_wrong_clock(scraped, clock_ahead):
     watcher, *nodes = scraped("clocks")
     wrong = nodes[2]
     wrong.launcher = clock_ahead
-    await run(*nodes)
+    nodes[0].start()
+    await logs(nodes[0], "Listening for route connections")
+    # A server lists its problems before it has any Raft group.
+    assert 'kind="no_meta_leader"' in await nodes[0].metrics()
+    await run(*nodes[1:])
+    await nodes[0].ready()
 
     await watcher.sees(clock_wrong="s ahead of those of most servers")
     printed, _ = await watcher.status("--json")
@@ -289,6 +466,7 @@ async def certificates_backups_limits_and_corruption(scraped, tmp_path):
     await until(lambda: node.log.read_text().count("Server is ready") == 2)
     await node.levee("scrub", "--no-context", expect=4)
     await watcher.sees(certificate_expired="late.pem expired", corruption="stream S: server1 is not intact")
+    await watcher.lists(corruption_found="checksum failures in the last 60 minutes")
 
     await node.levee("skip", "S", "--yes", "--no-context")
     await node.api.jetstream("STREAM.DELETE.M")
@@ -511,6 +689,7 @@ async def triggers_mqtt_and_a_leaf_link(scraped, tmp_path, sink):
     hub.start()
     try:
         await watcher.sees_end(*watcher.alerts)
+        await watcher.lists(trigger_dead_lettering="billing of bus orders: an event became a dead letter")
         metrics = (await node.metrics()).splitlines()
     finally:
         hub.kill()

@@ -105,6 +105,20 @@ class Watcher:
 
         await self.until(are_alike, texts)
 
+    async def lists(self, **texts):
+        """Like `sees`, without the alert: a rule on a rate misses what precedes its first scrape."""
+
+        async def are_listed():
+            overview, _ = await self.look()
+            return all(
+                any(one["kind"] == kind and text in one["text"] for one in overview)
+                for kind, text in texts.items()
+            )
+
+        await self.until(are_listed, texts)
+        printed, _ = await self.status()
+        assert all(text in printed for text in texts.values()), printed
+
     async def sees_end(self, *kinds, healthy=True):
         """Waits until none of the three places shows these kinds, and `levee status` gives this verdict."""
 

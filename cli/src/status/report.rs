@@ -134,15 +134,16 @@ fn stream_row(stream: &Stream, name: String) -> [String; 6] {
 }
 
 fn server_row(server: &Server) -> [String; 8] {
-    let if_online = |cell: String| if server.online { cell } else { NONE.to_owned() };
+    // A server behind a broken link is online, and has given no report.
+    let if_reported = |cell: String| if server.version.is_empty() { NONE.to_owned() } else { cell };
     [
         server.name.clone(),
         if server.online { "online" } else { "offline" }.to_owned(),
-        if_online(server.version.clone()),
-        if_online(server.uptime.clone()),
-        if_online(HumanCount(server.connections).to_string()),
-        if_online(HumanCount(server.leaders).to_string()),
+        if_reported(server.version.clone()),
+        if_reported(server.uptime.clone()),
+        if_reported(HumanCount(server.connections).to_string()),
+        if_reported(HumanCount(server.leaders).to_string()),
         HumanCount(server.replicas).to_string(),
-        if_online(HumanBytes(server.bytes).to_string()),
+        if_reported(HumanBytes(server.bytes).to_string()),
     ]
 }

@@ -68,23 +68,30 @@ type Streams = BTreeMap<(String, String), Stream>;
 impl Summary {
     pub(super) fn of(observations: &[Observation<'_>]) -> Self {
         let mut streams = streams(observations);
+        let mut details = problemz::merge(observations.iter().map(Observation::problemz));
+        // These run, but this command's server cannot forward its requests to them.
+        let mut cut_off = problemz::behind_broken_links(&details);
+        cut_off.retain(|name| observations.iter().all(|seen| seen.server.name != *name));
         let metas = || {
             observations.iter().filter_map(|seen| Some((&seen.server.name, seen.jsz.meta_cluster.as_ref()?)))
         };
-        let meta_leader =
-            metas().find(|(name, meta)| meta.leader.as_ref() == Some(*name)).map(|(name, _)| name.clone());
+        let meta_leader = metas().find_map(|(name, meta)| {
+            meta.leader.clone().filter(|leader| leader == name || cut_off.contains(leader))
+        });
         let members = metas()
             .flat_map(|(_, meta)| meta.voters.iter().chain(meta.replicas.iter().map(|peer| &peer.name)));
         let mut servers: BTreeMap<String, Server> =
             members.map(|name| (name.clone(), Server::offline(name, &streams))).collect();
         servers
             .extend(observations.iter().map(|seen| (seen.server.name.clone(), Server::of(seen, &streams))));
+        for name in &cut_off {
+            servers.insert(name.clone(), Server { online: true, ..Server::offline(name, &streams) });
+        }
 
-        // What did not respond to this command is unavailable, even if the servers have not noticed yet.
+        // What else did not respond to this command is unavailable, even if the servers have not noticed yet.
         let offline = servers.values().filter(|server| !server.online);
         let mut unseen: Vec<Problem> = offline.map(|server| inferred::server_offline(&server.name)).collect();
-        unseen.extend(streams.values().filter_map(Stream::outage));
-        let mut details = problemz::merge(observations.iter().map(Observation::problemz));
+        unseen.extend(streams.values().filter_map(|stream| stream.outage(&cut_off)));
         if meta_leader.is_none() && metas().next().is_some() {
             unseen.push(inferred::no_meta_leader());
         }
@@ -210,9 +217,11 @@ impl Stream {
     }
 
     /// Its problem if no server has reported itself as its leader.
-    fn outage(&self) -> Option<Problem> {
+    fn outage(&self, cut_off: &BTreeSet<String>) -> Option<Problem> {
         let stream = self.leader.is_none().then(|| Affected::stream(&self.account, &self.name))?;
-        Some(if self.messages.is_some() {
+        Some(if let Some(server) = self.replicas.intersection(cut_off).next() {
+            kinds::SERVERS_PARTITIONED.of(stream, format!("{server} may lead it behind a broken link"))
+        } else if self.messages.is_some() {
             inferred::no_leader(stream)
         } else {
             inferred::all_replicas_offline(stream)

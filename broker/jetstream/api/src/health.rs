@@ -2,6 +2,7 @@
 //! problems.
 
 mod list;
+mod machines;
 mod partitions;
 mod sites;
 mod tier;

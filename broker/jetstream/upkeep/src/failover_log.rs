@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_meta::nodes::Nodes;
 use levee_meta::server::Server;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_raft::Group;
@@ -36,7 +35,7 @@ pub async fn run(server: Arc<Server>, stop: tasks::Stop) {
             continue;
         }
         for (change, affected) in history.update(states(&server, meta_leader), clock::monotonic()) {
-            log(&server.nodes, &change, &affected);
+            log(&server, &change, &affected);
         }
     }
 }
@@ -163,15 +162,19 @@ impl Record {
     }
 }
 
-fn log(nodes: &Nodes, change: &Change, affected: &Affected) {
+fn log(server: &Server, change: &Change, affected: &Affected) {
+    let nodes = &server.nodes;
     let (groups, secs) = (names::groups(&affected.groups), affected.outage.as_secs_f64());
     match change {
         Change::QuorumLost { missing } => {
             let mut servers: Vec<String> = missing.iter().copied().map(names::server).collect();
             servers.sort_unstable();
             let servers = servers.join(" and ");
+            let health = nodes.meta().group().and_then(|_| server.groups().health(nodes.node()));
             if missing.iter().all(|node| nodes.peers().has_stopped(*node)) {
                 tracing::info!("quorum lost by the orderly stop of {servers}: {groups}");
+            } else if health.is_some_and(|own| missing.iter().all(|node| own.broken_links.contains(node))) {
+                tracing::warn!("cut off by the broken link with {servers}: {groups}");
             } else {
                 tracing::warn!("quorum lost without {servers}: {groups}");
             }

@@ -9,9 +9,10 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_raft::{Group, GroupStatus, ReplicaStatus};
-use levee_replica::stream::{LeaderHandle, members};
+use levee_replica::stream::LeaderHandle;
 use levee_reports::problemz::{Affected, Problem, inferred, kinds};
 
+use super::machines::{self, Connectivity};
 use super::{
     CheckedStream, DISK_FULL, HealthQuery, NO_LEADER, partitions, replica_failure, server_failure, sites,
     tier,
@@ -26,16 +27,20 @@ const SERVER_SILENCE_MAX: Duration = Duration::from_secs(10);
 const FREE_PERCENT_MIN: u64 = 10;
 /// Twice the default timeout of Kafka's producers, so that a crashed one is not reported.
 const TRANSACTION_AGE_MAX: Nanos = Nanos::from_secs(120);
+/// The same difference is tolerated between the clocks of servers.
+const TIME_AHEAD_MAX: Nanos = Nanos::from_secs(60);
 const CATCHING_UP: &str = "is catching up";
 
 /// The problems that this server knows of, in any order. May block on the disk.
 #[must_use]
 pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
-    let mut found = Vec::new();
-    add_cluster(jetstream, config, &mut found);
+    let (connectivity, mut found) = (Connectivity::of(jetstream), Vec::new());
+    machines::add_links(jetstream, &connectivity, &mut found);
+    machines::add_disks(jetstream, &mut found);
+    add_cluster(jetstream, config, &connectivity, &mut found);
     add_server(jetstream, &mut found);
     add_space(jetstream, &mut found);
-    add_replicas(jetstream, &mut found);
+    add_replicas(jetstream, &connectivity, &mut found);
     tier::add_server(&jetstream.host, &mut found);
     sites::add_server(jetstream, &mut found);
     for replica in jetstream.host.replicas().all() {
@@ -43,10 +48,11 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
         let Some(leader) = replica.leader().filter(|_| !assignment.restoring) else { continue };
         let (stream, led) = (affected(&assignment), LeaderHandle { replica, leader });
         found.extend(inferred::missing_replicas(&stream, assignment.replicas.len(), &assignment.config));
-        add_followers(jetstream, config, led.replica.group(), &stream, &mut found);
+        add_followers(jetstream, config, &connectivity, led.replica.group(), &stream, &mut found);
         found.extend(waiting_dead_letters(&led, &stream));
         found.extend(waiting_copies(jetstream, &led, &stream));
         found.extend(blocking_transaction(jetstream, &led, &stream));
+        found.extend(time_ahead(jetstream, &led, &stream));
         tier::add_stream(&jetstream.host, &led, &stream, &mut found);
         sites::add_stream(jetstream, &led, &stream, &mut found);
     }
@@ -86,22 +92,22 @@ fn affected(stream: &StreamAssignment) -> Affected {
 }
 
 /// What every server finds in the meta state.
-fn add_cluster(jetstream: &JetStream, config: &Levee, found: &mut Vec<Problem>) {
+fn add_cluster(
+    jetstream: &JetStream,
+    config: &Levee,
+    connectivity: &Connectivity<'_>,
+    found: &mut Vec<Problem>,
+) {
     let nodes = &jetstream.nodes;
     let is_online = |node: NodeId| {
         node == nodes.node()
+            || connectivity.is_behind_broken_link(node)
             || (nodes.is_connected(node) && nodes.peers().silent_for(node) < SERVER_SILENCE_MAX)
     };
     let last_backup = jetstream.nodes.meta().read(|meta| {
         let offline = meta.nodes().filter(|node| !is_online(node.id));
         found.extend(offline.map(|node| inferred::server_offline(&node.name)));
-        for stream in meta.all_streams().filter(|stream| !members::has_quorum(nodes, stream)) {
-            found.push(if members::may_be_led(nodes, stream) {
-                inferred::no_leader(affected(stream))
-            } else {
-                inferred::all_replicas_offline(affected(stream))
-            });
-        }
+        found.extend(meta.all_streams().filter_map(|stream| connectivity.missing_quorum(stream)));
         partitions::add(meta, found);
         meta.last_backup()
     });
@@ -143,7 +149,7 @@ fn add_server(jetstream: &JetStream, found: &mut Vec<Problem>) {
 }
 
 /// What `/healthz` finds in the local replicas, also while a failure of the server keeps it from looking.
-fn add_replicas(jetstream: &JetStream, found: &mut Vec<Problem>) {
+fn add_replicas(jetstream: &JetStream, connectivity: &Connectivity<'_>, found: &mut Vec<Problem>) {
     let (node, server) = (jetstream.nodes.node(), &jetstream.nodes.identity().name);
     let streams: Vec<CheckedStream> = jetstream.nodes.meta().read(|meta| {
         let here = meta.all_streams().filter(|stream| stream.replicas.contains(&node) && !stream.restoring);
@@ -152,9 +158,9 @@ fn add_replicas(jetstream: &JetStream, found: &mut Vec<Problem>) {
     for CheckedStream { group, account, name } in streams {
         let Some(failure) = replica_failure(jetstream, group) else { continue };
         let stream = Affected::stream(account.as_str(), &name);
-        if jetstream.host.replica(group).is_some_and(|replica| replica.group().leader_seen().is_none()) {
-            found.push(inferred::no_leader(stream.clone()));
-        }
+        let leaderless =
+            jetstream.host.replica(group).filter(|replica| replica.group().leader_seen().is_none());
+        found.extend(leaderless.map(|replica| connectivity.missing_leader(&replica.assignment())));
         if !failure.ends_with(NO_LEADER) {
             let kind = if is_corrupt(jetstream, group) { kinds::CORRUPTION } else { kinds::SERVER_UNHEALTHY };
             found.push(kind.of(stream.on(server), format!("{server} {failure}")));
@@ -165,6 +171,7 @@ fn add_replicas(jetstream: &JetStream, found: &mut Vec<Problem>) {
 fn add_followers(
     jetstream: &JetStream,
     config: &Levee,
+    connectivity: &Connectivity<'_>,
     group: &Group,
     stream: &Affected,
     found: &mut Vec<Problem>,
@@ -174,6 +181,8 @@ fn add_followers(
     let mut has_impaired_voter = false;
     for follower in status.replicas.iter().filter(|follower| follower.node != jetstream.nodes.node()) {
         let Some(state) = impairment(jetstream, config, group, follower) else { continue };
+        let state =
+            if connectivity.is_behind_broken_link(follower.node) { "is behind a broken link" } else { state };
         let votes = status.voters.contains(&follower.node);
         has_impaired_voter |= votes;
         let kind = if is_at_risk && votes { kinds::QUORUM_AT_RISK } else { kinds::STREAM_DEGRADED };
@@ -235,6 +244,16 @@ fn blocking_transaction(jetstream: &JetStream, led: &LeaderHandle, stream: &Affe
         })
     })?;
     Some(kinds::TRANSACTION_BLOCKING.of(stream.clone(), cause))
+}
+
+/// A stream's time never goes back, so it stays ahead after a clock that was ahead has been corrected.
+fn time_ahead(jetstream: &JetStream, led: &LeaderHandle, stream: &Affected) -> Option<Problem> {
+    let (time, ahead) = (led.replica.now(jetstream.server.clock()), led.leader.clock().ahead());
+    (ahead > TIME_AHEAD_MAX).then(|| {
+        let seconds = ahead.to_std().as_secs();
+        let cause = format!("its time is {seconds} s ahead of the clocks, so a new message is dated {time}");
+        kinds::STREAM_TIME_AHEAD.of(stream.clone(), cause)
+    })
 }
 
 /// The disk and the limits of streams.

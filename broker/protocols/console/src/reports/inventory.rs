@@ -225,13 +225,19 @@ fn add_unreported(monitor: &Monitor, inventory: &mut Inventory) {
 
 /// Gives each stream its problems. Those that no list covers are inferred from its report.
 fn add_problems(Lists { problems, servers }: Lists, inventory: &mut Inventory) {
+    let cut_off = problemz::behind_broken_links(&problems);
     for problem in problems {
         if let Some(stream) = problem.affected.stream_key().and_then(|key| inventory.get_mut(&key)) {
             stream.problems.push(problem);
         }
     }
     for stream in inventory.values_mut().filter(|stream| stream.partitions.is_empty()) {
+        // What is behind a broken link only seems to be down.
+        if stream.problems.iter().any(|problem| problem.is(kinds::SERVERS_PARTITIONED)) {
+            continue;
+        }
         let mut found = stream.unlisted_problems(&servers);
+        found.retain(|problem| problem.affected.server.as_ref().is_none_or(|name| !cut_off.contains(name)));
         stream.problems.append(&mut found);
     }
     inventory.values_mut().for_each(|stream| problemz::normalize(&mut stream.problems));

@@ -70,7 +70,7 @@ pub(crate) async fn get(
     }
     reports.push(own);
 
-    let servers = servers(&console.monitor, reports);
+    let servers = servers(&console.monitor, reports, &lists);
     let jetstream = console.monitor.jetstream.as_ref();
     let meta_leader = jetstream
         .and_then(|jetstream| Some(jetstream.nodes.name(jetstream.nodes.meta().group()?.leader_seen()?)));
@@ -89,11 +89,12 @@ pub(crate) async fn get(
 }
 
 /// The members of the cluster and the connected servers, sorted by name.
-fn servers(monitor: &Monitor, reports: Vec<ServerReport>) -> Vec<Server> {
+fn servers(monitor: &Monitor, reports: Vec<ServerReport>, lists: &Lists) -> Vec<Server> {
     let members = monitor.jetstream.iter().flat_map(|jetstream| {
         jetstream.nodes.meta().read(|meta| meta.nodes().map(|node| node.name.clone()).collect::<Vec<_>>())
     });
-    let offline = members.map(|name| Server { name, online: false, report: None });
+    let cut_off = problemz::behind_broken_links(&lists.problems);
+    let members = members.map(|name| Server { online: cut_off.contains(&name), name, report: None });
     let connected =
         monitor.peers.peers().into_iter().map(|peer| Server { name: peer.name, online: true, report: None });
     let reported = reports.into_iter().map(|report| Server {
@@ -103,7 +104,7 @@ fn servers(monitor: &Monitor, reports: Vec<ServerReport>) -> Vec<Server> {
     });
     // Later entries know more, and replace earlier ones.
     let mut by_name = BTreeMap::new();
-    by_name.extend(offline.chain(connected).chain(reported).map(|server| (server.name.clone(), server)));
+    by_name.extend(members.chain(connected).chain(reported).map(|server| (server.name.clone(), server)));
     by_name.into_values().collect()
 }
 

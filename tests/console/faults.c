@@ -1,0 +1,48 @@
+// With LD_PRELOAD, gives a server a slow disk or another path to a peer. Neither needs root.
+//
+// SLOW_DISK_FLAG          while this file exists, each synced write takes three seconds longer
+// DETOUR_FROM, DETOUR_TO  connections to the first port are made to the second
+
+#define _GNU_SOURCE
+#include <fcntl.h>
+#include <netinet/in.h>
+#include <stdlib.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+
+static void wait_for_disk(void) {
+    const char *flag = getenv("SLOW_DISK_FLAG");
+    if (flag && access(flag, F_OK) == 0) {
+        sleep(3);
+    }
+}
+
+int fsync(int file) {
+    wait_for_disk();
+    return syscall(SYS_fsync, file);
+}
+
+int fdatasync(int file) {
+    wait_for_disk();
+    return syscall(SYS_fdatasync, file);
+}
+
+ssize_t pwrite64(int file, const void *bytes, size_t count, off64_t offset) {
+    if (fcntl(file, F_GETFL) & O_DSYNC) {
+        wait_for_disk();
+    }
+    return syscall(SYS_pwrite64, file, bytes, count, offset);
+}
+
+int connect(int socket, const struct sockaddr *address, socklen_t length) {
+    const char *from = getenv("DETOUR_FROM"), *to = getenv("DETOUR_TO");
+    struct sockaddr_in detour;
+    if (from && to && address->sa_family == AF_INET) {
+        detour = *(const struct sockaddr_in *)address;
+        if (detour.sin_port == htons(atoi(from))) {
+            detour.sin_port = htons(atoi(to));
+            address = (const struct sockaddr *)&detour;
+        }
+    }
+    return syscall(SYS_connect, socket, address, length);
+}
