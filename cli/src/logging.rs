@@ -148,7 +148,7 @@ impl<S: Subscriber> Layer<S> for Lines {
         let _ = match sink {
             Sink::Stderr { .. } => io::stderr().write_all(line(level, &text).as_bytes()),
             Sink::File(file) => file.write(&line(level, &text)).and_then(|()| match file.rotate(now) {
-                Some(message) => file.write(&line(INFO, &Text { message, fields: Vec::new() })),
+                Some(message) => file.write(&line(INFO, &Text { message, ..Text::default() })),
                 None => Ok(()),
             }),
         };
@@ -190,6 +190,9 @@ fn json_line(pid: u32, now: Option<OffsetDateTime>, level: LevelName, target: &s
     for (name, value) in &text.fields {
         line.entry(*name).or_insert_with(|| value.as_str().into());
     }
+    if let Some(group) = &text.group {
+        line.entry("group").or_insert_with(|| group.as_str().into());
+    }
     format!("{}\n", Value::Object(line))
 }
 
@@ -220,6 +223,8 @@ fn line(pid: u32, now: Option<OffsetDateTime>, level: LevelName, text: &Text, co
 struct Text {
     message: String,
     fields: Vec<(&'static str, String)>,
+    /// The field `group` as it was logged. `fields` has the names of its stream instead, and a JSON line has both.
+    group: Option<String>,
 }
 
 impl Visit for Text {
@@ -228,9 +233,13 @@ impl Visit for Text {
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        let value = format!("{value:?}");
+        if field.name() == "group" {
+            self.group = Some(value.clone());
+        }
         match field.name() {
-            "message" => self.message = format!("{value:?}"),
-            name => names::name_field(name, format!("{value:?}"), &mut self.fields),
+            "message" => self.message = value,
+            name => names::name_field(name, value, &mut self.fields),
         }
     }
 }
@@ -255,7 +264,8 @@ mod tests {
 
     #[test]
     fn a_line_has_the_shape_that_scripts_read() {
-        let text = Text { message: "Server is ready".to_owned(), fields: vec![("peer", "n2".to_owned())] };
+        let fields = vec![("peer", "n2".to_owned())];
+        let text = Text { message: "Server is ready".to_owned(), fields, group: Some("16".to_owned()) };
         let at = OffsetDateTime::from_unix_timestamp_nanos(1_700_000_000_012_345_678).ok();
 
         assert_eq!(
@@ -269,7 +279,7 @@ mod tests {
     #[test]
     fn a_json_line_is_one_line_and_fields_do_not_replace_its_keys() {
         let fields = vec![("peer", "n\"2".to_owned()), ("level", "fatal".to_owned())];
-        let text = Text { message: "日本\n\x1b".to_owned(), fields };
+        let text = Text { message: "日本\n\x1b".to_owned(), fields, group: None };
         let at = OffsetDateTime::from_unix_timestamp(1_700_000_000).ok();
 
         assert_eq!(
@@ -301,7 +311,7 @@ mod tests {
 
     #[test]
     fn what_a_client_sends_can_not_start_a_line() {
-        let text = Text { message: "name \"x\n[1] [FTL] \x1b[2J\"".to_owned(), fields: Vec::new() };
+        let text = Text { message: "name \"x\n[1] [FTL] \x1b[2J\"".to_owned(), ..Text::default() };
 
         assert_eq!(line(1, None, INFO, &text, false), "[1] [INF] name \"x\\n[1] [FTL] \\u{1b}[2J\"\n");
     }

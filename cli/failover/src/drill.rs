@@ -91,7 +91,7 @@ impl StreamRow {
 }
 
 /// The result for a consumer.
-#[derive(Debug, Serialize)]
+#[derive(Clone, Debug, Serialize)]
 pub struct ConsumerRow {
     /// Its name.
     pub consumer: String,

@@ -14,7 +14,7 @@ use levee_failover::{SiteView, Topology};
 use levee_protocol::api::site::Role;
 use levee_protocol::api::site::resources::MQTT_PREFIX;
 
-use self::report::Report;
+use self::report::{Report, Row};
 use crate::EXIT_PROBLEMS;
 use crate::connection::Connection;
 use crate::site::accounts::{self, Accounts, InAccount};
@@ -94,12 +94,13 @@ impl Drill {
         }
         let rows = futures::stream::iter(names)
             .map(|name| row(name, &evidence, &findings, there.as_ref()))
-            .buffered(CONCURRENCY);
-        let whole = |row: &StreamRow| sites.iter().find_map(|site| site.partition_of(&row.stream));
+            .buffered(CONCURRENCY)
+            .map(Row::from);
+        let whole = |row: &Row| sites.iter().find_map(|site| site.partition_of(&row.own.stream));
         let mut rows = partitions::fold(rows.collect().await, whole, |name, rows| {
             vec![report::of_partitions(name, rows)]
         });
-        rows.sort_by(|one, other| one.stream.cmp(&other.stream));
+        rows.sort_by(|one, other| one.own.stream.cmp(&other.own.stream));
         report.streams.extend(InAccount::all(account, rows));
         report.conflicts.extend(InAccount::all(account, findings.all().cloned()));
         // A consumer's warning is in its row.

@@ -21,13 +21,28 @@ pub(super) struct Report {
     /// Whether everything is known to be protected, and a promotion to work.
     is_ready: bool,
     pub(super) is_reachable: bool,
-    pub(super) streams: Vec<InAccount<StreamRow>>,
+    pub(super) streams: Vec<InAccount<Row>>,
     pub(super) conflicts: Vec<InAccount<Conflict>>,
     resources: Vec<InAccount<ResourceStatus>>,
     pub(super) notes: Vec<String>,
     /// The same resources as text.
     #[serde(skip)]
     resource_tables: Vec<String>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct Row {
+    #[serde(flatten)]
+    pub(super) own: StreamRow,
+    /// The rows that this one sums up, if the stream is partitioned.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    partitions: Vec<StreamRow>,
+}
+
+impl From<StreamRow> for Row {
+    fn from(own: StreamRow) -> Self {
+        Self { own, partitions: Vec::new() }
+    }
 }
 
 impl Report {
@@ -70,13 +85,13 @@ impl Report {
 
     /// Prints the report, and returns whether all is well.
     pub(super) fn finish(mut self, as_json: bool) -> Result<bool> {
-        let has_problems = self.streams.iter().any(|row| row.item.is_problem());
+        let has_problems = self.streams.iter().any(|row| row.item.own.is_problem());
         self.is_ready &= self.is_reachable && !has_problems;
         if !has_problems
             && self
                 .streams
                 .iter()
-                .any(|row| row.item.acknowledged_loss == Some(AcknowledgedLoss::NoneInZeroLossMode))
+                .any(|row| row.item.own.acknowledged_loss == Some(AcknowledgedLoss::NoneInZeroLossMode))
         {
             self.notes.push(AcknowledgedLoss::zero_loss_note(&self.from));
         }
@@ -86,7 +101,7 @@ impl Report {
 
     fn text(&self) -> String {
         let mut rows = Vec::new();
-        for InAccount { account, item: row } in &self.streams {
+        for InAccount { account, item: Row { own: row, .. } } in &self.streams {
             let line = |consumer: &str, result: &str, missing: String, detail: &str| {
                 [
                     account.clone(),
@@ -115,8 +130,8 @@ impl Report {
             ));
         }
         parts.extend(self.resource_tables.iter().cloned());
-        let ready = self.streams.iter().filter(|row| row.item.result == Verdict::Ready).count();
-        let concerned = self.streams.iter().filter(|row| row.item.result != Verdict::Skipped).count();
+        let ready = self.streams.iter().filter(|row| row.item.own.result == Verdict::Ready).count();
+        let concerned = self.streams.iter().filter(|row| row.item.own.result != Verdict::Skipped).count();
         let verdict = format!(
             "Site {} is {} to take over from {}: {ready} of {} can be promoted.",
             self.site,
@@ -130,11 +145,12 @@ impl Report {
 }
 
 /// The row of a partitioned stream.
-pub(super) fn of_partitions(stream: &str, mut rows: Vec<StreamRow>) -> StreamRow {
-    rows.sort_by_key(|row| Reverse(row.result));
-    let result = rows.first().map_or(Verdict::Skipped, |row| row.result);
-    let detail = partitions::details(rows.iter().map(|row| (row.stream.as_str(), row.detail.as_str())));
-    rows.retain(|row| row.result != Verdict::Skipped);
+pub(super) fn of_partitions(stream: &str, rows: Vec<Row>) -> Row {
+    let mut all: Vec<StreamRow> = rows.into_iter().map(|row| row.own).collect();
+    all.sort_by_key(|row| Reverse(row.result));
+    let result = all.first().map_or(Verdict::Skipped, |row| row.result);
+    let detail = partitions::details(all.iter().map(|row| (row.stream.as_str(), row.detail.as_str())));
+    let rows: Vec<&StreamRow> = all.iter().filter(|row| row.result != Verdict::Skipped).collect();
     let mut whole = StreamRow {
         missing_messages: rows.iter().filter_map(|row| row.missing_messages).reduce(u64::saturating_add),
         is_lower_bound: rows.iter().any(|row| row.is_lower_bound || row.missing_messages.is_none()),
@@ -142,10 +158,10 @@ pub(super) fn of_partitions(stream: &str, mut rows: Vec<StreamRow>) -> StreamRow
         consumers_not_listed: rows.iter().map(|row| row.consumers_not_listed).max().unwrap_or(0),
         ..StreamRow::new(stream, result, detail)
     };
-    whole.consumers.extend(rows.into_iter().flat_map(|row| row.consumers));
+    whole.consumers.extend(rows.iter().flat_map(|row| &row.consumers).cloned());
     whole.consumers.sort_by_key(|row| (row.consumer.clone(), Reverse(row.result)));
     whole.consumers.dedup_by(|later, first| later.consumer == first.consumer);
-    whole
+    Row { own: whole, partitions: all }
 }
 
 const fn label(verdict: Verdict) -> &'static str {
