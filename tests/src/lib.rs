@@ -16,6 +16,7 @@ pub mod cluster;
 pub mod disk;
 pub mod files;
 pub mod history;
+pub mod kafka;
 pub mod mqtt;
 pub mod network;
 pub mod place;

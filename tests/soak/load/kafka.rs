@@ -3,23 +3,21 @@
 mod connection;
 
 use anyhow::Result;
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use kafka_protocol::ResponseError;
 use kafka_protocol::messages::fetch_request::{FetchPartition, FetchTopic};
 use kafka_protocol::messages::offset_commit_request::{
     OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
 use kafka_protocol::messages::offset_fetch_request::OffsetFetchRequestTopic;
-use kafka_protocol::messages::produce_request::{PartitionProduceData, TopicProduceData};
 use kafka_protocol::messages::{
     FetchRequest, GroupId, OffsetCommitRequest, OffsetFetchRequest, ProduceRequest, TopicName,
 };
-use kafka_protocol::records::{
-    Compression, Record, RecordBatchDecoder, RecordBatchEncoder, RecordEncodeOptions, TimestampType,
-};
+use kafka_protocol::records::{Record, RecordBatchDecoder};
+use levee_tests::kafka::{self, check};
 use levee_tests::sites::Side;
 
-use self::connection::{Connection, check};
+use self::connection::Connection;
 use super::Load;
 use super::writer::{ID_HEADER, Writer, payload};
 use crate::POLL_INTERVAL;
@@ -52,30 +50,15 @@ impl Producer {
     }
 
     fn request(&self, partition: i32, id: &str) -> Result<ProduceRequest> {
-        let (mut batch, key) = (BytesMut::new(), Some(Bytes::from(id.to_owned())));
+        let key = Some(Bytes::from(id.to_owned()));
         let record = Record {
-            transactional: false,
-            control: false,
-            delete_horizon: false,
-            partition_leader_epoch: -1,
             producer_id: self.id,
-            producer_epoch: 0,
-            timestamp_type: TimestampType::Creation,
-            offset: 0,
             sequence: self.sequence,
-            timestamp: 1,
             headers: [(ID_HEADER.into(), key.clone())].into(),
             key,
-            value: Some(payload(id)),
+            ..kafka::record(payload(id))
         };
-        RecordBatchEncoder::encode(
-            &mut batch,
-            [&record],
-            &RecordEncodeOptions { version: 2, compression: Compression::None },
-        )?;
-        let data = PartitionProduceData::default().with_index(partition).with_records(Some(batch.freeze()));
-        let data = TopicProduceData::default().with_name(topic()).with_partition_data(vec![data]);
-        Ok(ProduceRequest::default().with_acks(-1).with_topic_data(vec![data]))
+        kafka::produce_request(topic(), partition, &record)
     }
 }
 

@@ -3,16 +3,13 @@
 use std::net::SocketAddr;
 
 use anyhow::{Context as _, Result};
-use bytes::{BufMut as _, Bytes};
-use kafka_protocol::ResponseError;
 use kafka_protocol::messages::metadata_request::MetadataRequestTopic;
 use kafka_protocol::messages::{
-    FindCoordinatorRequest, MetadataRequest, RequestHeader, ResponseHeader, SaslAuthenticateRequest,
-    SaslHandshakeRequest,
+    FindCoordinatorRequest, MetadataRequest, SaslAuthenticateRequest, SaslHandshakeRequest,
 };
-use kafka_protocol::protocol::{Decodable as _, Encodable as _, HeaderVersion as _, Request, StrBytes};
+use kafka_protocol::protocol::{Request, StrBytes};
+use levee_tests::kafka::{self, check};
 use levee_tests::sites::Side;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use super::{GROUP, topic};
@@ -20,10 +17,6 @@ use crate::application::TOPIC;
 use crate::route::{KAFKA_PORT, Route};
 
 pub(super) struct Connection(TcpStream);
-
-pub(super) fn check(code: i16) -> Result<(), ResponseError> {
-    ResponseError::try_from_code(code).map_or(Ok(()), Err)
-}
 
 fn address(host: &str, port: i32) -> Result<SocketAddr> {
     Ok(SocketAddr::new(host.parse()?, port.try_into()?))
@@ -64,17 +57,6 @@ impl Connection {
     }
 
     pub(super) async fn call<R: Request>(&mut self, version: i16, request: R) -> Result<R::Response> {
-        let (mut body, mut frame) = (Vec::new(), Vec::new());
-        let header = RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version);
-        header.encode(&mut body, R::header_version(version))?;
-        request.encode(&mut body, version)?;
-        frame.put_u32(body.len().try_into()?);
-        frame.extend(body);
-        self.0.write_all(&frame).await?;
-        let mut response = vec![0; self.0.read_u32().await?.try_into()?];
-        self.0.read_exact(&mut response).await?;
-        let mut response = Bytes::from(response);
-        ResponseHeader::decode(&mut response, R::Response::header_version(version))?;
-        R::Response::decode(&mut response, version)
+        kafka::call(&mut self.0, version, &request).await
     }
 }
