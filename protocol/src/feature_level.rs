@@ -20,7 +20,7 @@ impl FeatureLevel {
     pub const V2: Self = Self(2);
     /// The third release (store format 4).
     pub const V3: Self = Self(3);
-    /// Everything added since the third release.
+    /// The fourth release (store format 5).
     pub const V4: Self = Self(4);
     /// The level at which this build starts a new cluster.
     pub const LATEST: Self = Self::V4;

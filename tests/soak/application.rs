@@ -221,7 +221,7 @@ impl Application {
         crate::load::find_coordinator(route).await
     }
 
-    /// Creates [`VISITS`] with two partitions. Its consumer needs feature level 4.
+    /// Creates [`VISITS`] with two partitions.
     pub(crate) async fn add_visits(&mut self, route: &Route) -> Result<()> {
         let config = json!({
             "name": VISITS.stream, "subjects": ["visits.*"], "num_replicas": 3, "max_msgs": MESSAGES_MAX,

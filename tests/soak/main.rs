@@ -89,7 +89,7 @@ async fn run(options: &Options) -> Result<()> {
 async fn soak(options: &Options, summary: &mut Vec<String>) -> Result<()> {
     let mut random = StdRng::seed_from_u64(options.seed);
     let mut schedule = Schedule::new(StdRng::from_rng(&mut random), options.faults.as_deref())?;
-    let release = options.upgrades.then(|| Release::THIRD.program()).transpose()?;
+    let release = options.upgrades.then(|| Release::LATEST.program()).transpose()?;
     let (application, route) = (Application::new(&mut random), Route::new());
     println!("times are seconds since {}", time::OffsetDateTime::now_utc());
     let sites = Deployment::start(&route, release.as_ref(), &mut random).await?;
@@ -106,7 +106,6 @@ async fn soak(options: &Options, summary: &mut Vec<String>) -> Result<()> {
         if options.upgrades {
             operator.upgrade().await?;
         }
-        operator.add_growing_stream().await?;
         let steady = operator.sites[Side::East].cluster.node(STEADY);
         let monitor = monitor.insert(Monitor::start(steady)?);
         disturb(&mut operator, &mut schedule, monitor, options.length).await?;

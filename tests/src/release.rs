@@ -5,6 +5,7 @@ use std::path::Path;
 use anyhow::{Context as _, Result};
 
 use crate::program::Program;
+use crate::upgrade::LATEST_LEVEL;
 
 /// `deploy/releases` lists the same commits.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -21,8 +22,20 @@ impl Release {
     pub const FIRST: Self = Self { commit: "a8c9b3d", version: "0.1.0", level: 1 };
     /// Has no Kafka port, compression or backups.
     pub const SECOND: Self = Self { commit: "5e52818", version: "0.2.0-dev", level: 2 };
-    /// The latest release.
+    /// Has no Kafka transactions, and treats each partition as a stream of its own.
     pub const THIRD: Self = Self { commit: "d180bf75", version: "0.3.0-dev", level: 3 };
+    /// The first with Kafka transactions.
+    pub const FOURTH: Self = Self { commit: "45c4bc61", version: "0.4.0-dev", level: 4 };
+    /// Oldest first.
+    pub const ALL: [Self; 4] = [Self::FIRST, Self::SECOND, Self::THIRD, Self::FOURTH];
+    /// The one that `deploy/releases` optimizes, for the soak.
+    pub const LATEST: Self = Self::ALL[Self::ALL.len() - 1];
+
+    /// Whether this build has added no feature level since, so that finalizing changes nothing.
+    #[must_use]
+    pub const fn has_latest_level(self) -> bool {
+        self.level == LATEST_LEVEL
+    }
 
     /// Its server.
     ///

@@ -1,10 +1,11 @@
 //! `levee upgrade`, run as an operator runs it.
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 use tokio::process::Command;
 
 use crate::program::Program;
+use crate::release::Release;
 use crate::tools::output;
 
 /// The newest feature level of this build.
@@ -28,6 +29,21 @@ pub async fn run(url: &str, arguments: &[&str]) -> Result<String> {
 pub async fn status(url: &str) -> Result<Value> {
     let printed = run(url, &["status", "--json"]).await?;
     serde_json::from_str(&printed).with_context(|| format!("upgrade status printed {printed}"))
+}
+
+/// Finalizes the upgrade from `release`.
+///
+/// # Errors
+/// When the command fails, or reports other levels than those of the release and of this build.
+pub async fn finalize(url: &str, release: Release) -> Result<()> {
+    let expected = if release.has_latest_level() {
+        format!("already at feature level {LATEST_LEVEL}")
+    } else {
+        format!("raised from {} to {LATEST_LEVEL}", release.level)
+    };
+    let printed = run(url, &["finalize"]).await?;
+    ensure!(printed.contains(&expected), "{printed}");
+    Ok(())
 }
 
 /// Waits until the next server may be restarted.

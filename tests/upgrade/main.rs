@@ -10,6 +10,7 @@ mod metadata;
 mod partitions;
 mod sites;
 mod tiering;
+mod transactions;
 
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::{api_ok, lead, read_all, read_replica, replicas_current};
@@ -88,6 +89,11 @@ async fn three_servers_of_the_third_release_are_upgraded_rolled_back_and_finaliz
     upgrade_roll_back_and_finalize(Release::THIRD).await
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn three_servers_of_the_fourth_release_are_upgraded_rolled_back_and_finalized() -> Result<()> {
+    upgrade_roll_back_and_finalize(Release::FOURTH).await
+}
+
 async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
     let (old, new) = (release.program()?, Program::subject()?);
     let mut cluster =
@@ -105,15 +111,19 @@ async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
 
     replace(&mut cluster, 1, &old).await?;
     exercise(&cluster, &load, "rolled-back").await?;
-    // The old server knows nothing of the new level, and must not be taken at its word.
-    for index in 0..3 {
-        finalize_is_refused(&cluster, index, &format!("server n2 still runs version {}", release.version))
-            .await?;
+    if release.has_latest_level() {
+        let status = upgrade::status(&cluster.node(0).url()).await?;
+        ensure!(status["servers"][1]["version"] == release.version, "{status}");
+    } else {
+        // The old server knows nothing of the new level, and must not be taken at its word.
+        let reason = format!("server n2 still runs version {}", release.version);
+        for index in 0..3 {
+            finalize_is_refused(&cluster, index, &reason).await?;
+        }
     }
 
     replace(&mut cluster, 1, &new).await?;
-    let printed = upgrade::run(&cluster.node(0).url(), &["finalize"]).await?;
-    ensure!(printed.contains(&format!("raised from {} to {LATEST_LEVEL}", release.level)), "{printed}");
+    upgrade::finalize(&cluster.node(0).url(), release).await?;
     for index in 0..3 {
         ensure!(
             level(&cluster, index).await? == LATEST_LEVEL,
@@ -122,12 +132,17 @@ async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
     }
     exercise(&cluster, &load, "finalized").await?;
 
-    cluster.stop(1).await?;
-    cluster.start_as(1, &old)?;
-    ensure!(!cluster.ended(1).await?.success(), "the release refuses a finalized store");
-    cluster.node(1).logs("the reason", PATIENCE, "format version").await?;
-    cluster.start_as(1, &new)?;
-    upgrade::wait_until_restart_is_safe(&cluster.node(1).url()).await?;
+    if release.has_latest_level() {
+        replace(&mut cluster, 1, &old).await?;
+        exercise(&cluster, &load, "rolled-back-again").await?;
+    } else {
+        cluster.stop(1).await?;
+        cluster.start_as(1, &old)?;
+        ensure!(!cluster.ended(1).await?.success(), "the release refuses a finalized store");
+        cluster.node(1).logs("the reason", PATIENCE, "format version").await?;
+        cluster.start_as(1, &new)?;
+        upgrade::wait_until_restart_is_safe(&cluster.node(1).url()).await?;
+    }
     ensure!(level(&cluster, 1).await? == LATEST_LEVEL);
 
     load.finish_and_verify(&cluster).await
@@ -135,10 +150,20 @@ async fn upgrade_roll_back_and_finalize(release: Release) -> Result<()> {
 
 #[tokio::test]
 async fn a_new_replica_installs_a_snapshot_of_the_other_release() -> Result<()> {
-    let (first, second, new) = (Release::FIRST.program()?, Release::SECOND.program()?, Program::subject()?);
-    let third = Release::THIRD.program()?;
-    let cases = [&first, &second, &third].map(|old| [(old, old, &new), (old, &new, old)]);
-    for (old, others, joining) in cases.into_iter().flatten() {
+    for release in [Release::FIRST, Release::SECOND, Release::THIRD] {
+        exchange_snapshots(release).await.context(release.version)?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn snapshots_pass_to_and_from_the_fourth_release() -> Result<()> {
+    exchange_snapshots(Release::FOURTH).await
+}
+
+async fn exchange_snapshots(release: Release) -> Result<()> {
+    let (old, new) = (release.program()?, Program::subject()?);
+    for (others, joining) in [(&old, &new), (&new, &old)] {
         let setup = Setup { nodes: 4, started: 3, program: Some(old.clone()), ..Setup::default() };
         let mut cluster = Cluster::with(setup).await?;
         let client = cluster.any_client().await?;
@@ -171,7 +196,7 @@ async fn a_new_replica_installs_a_snapshot_of_the_other_release() -> Result<()> 
 
 #[tokio::test]
 async fn no_release_with_a_lower_level_can_join_a_new_cluster() -> Result<()> {
-    for release in [Release::FIRST, Release::SECOND, Release::THIRD] {
+    for release in Release::ALL.into_iter().filter(|release| !release.has_latest_level()) {
         let mut cluster = Cluster::with(Setup { nodes: 3, started: 2, ..Setup::default() }).await?;
         upgrade::wait_until_restart_is_safe(&cluster.node(0).url()).await?;
 

@@ -2,15 +2,14 @@
 
 use std::cell::{Cell, RefCell};
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result};
 use async_nats::HeaderMap;
 use levee_tests::client::{api_ok, lead};
 use levee_tests::program::Program;
 use levee_tests::release::Release;
 use levee_tests::sites::{Overwrites, Plan, Route, Side, Sites, contents, equal_contents};
-use levee_tests::upgrade::{self, LATEST_LEVEL};
 use levee_tests::wait::{PATIENCE, wait_until};
-use levee_tests::{tools, workload};
+use levee_tests::{tools, upgrade, workload};
 use serde_json::json;
 use tokio::process::Command;
 
@@ -34,6 +33,11 @@ async fn standbys_keep_working_when_their_origins_are_upgraded_first() -> Result
 #[tokio::test(flavor = "multi_thread")]
 async fn standbys_of_the_third_release_keep_working() -> Result<()> {
     upgrade_both_sites(Release::THIRD, Side::West).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn standbys_of_the_fourth_release_keep_working() -> Result<()> {
+    upgrade_both_sites(Release::FOURTH, Side::West).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,11 +121,7 @@ async fn upgrade_both_sites(release: Release, first: Side) -> Result<()> {
                 load.switch_over_and_back(&mut sites, [&new, &old]).await.context(stage)?;
             }
             // The manual finalizes last, but the sites must also work at different levels.
-            let printed = upgrade::run(&side.of(&mut sites).url()?, &["finalize"]).await?;
-            ensure!(
-                printed.contains(&format!("raised from {} to {LATEST_LEVEL}", release.level)),
-                "{printed}"
-            );
+            upgrade::finalize(&side.of(&mut sites).url()?, release).await?;
             let stage = format!("with {} finalized", side.name());
             load.switch_over_and_back(&mut sites, [&old, &new]).await.context(stage)?;
         }

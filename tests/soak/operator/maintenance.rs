@@ -48,15 +48,11 @@ impl Operator {
 
     pub(crate) async fn extend_application(&mut self) -> Result<()> {
         self.application.extend(&self.route).await?;
+        self.application.add_visits(&self.route).await?;
         self.protect().await?;
         self.route.balancer().has_fallback = true;
         self.route.balancer().has_kafka = true;
         self.sites.run(Side::West, "site drill --from east --all-accounts").await.map(drop)
-    }
-
-    pub(crate) async fn add_growing_stream(&mut self) -> Result<()> {
-        self.application.add_visits(&self.route).await?;
-        self.protect().await
     }
 
     pub(super) async fn set_zero_loss(&mut self, is_on: bool) -> Result<()> {
