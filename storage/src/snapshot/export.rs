@@ -8,7 +8,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::record::Block;
 
 use super::chunks::{CHUNK_BYTES, ChunkWriter, refused};
-use super::parts::{Offer, Part, RowDigest, Section};
+use super::parts::{INDEX_PART_BYTES, Offer, Part, RECORDS_PART_BYTES, RowDigest, Section};
 use super::size::SnapshotSize;
 use super::{data_tables, is_intact};
 use crate::blocks::block_index::{TAG_DEAD, TAG_ROW, TAG_SPAN, TAG_SPAN_PART, TAG_SUMMARY, decode_row};
@@ -22,9 +22,6 @@ const CHUNKS_AHEAD: usize = 2;
 /// The bytes of rows and blocks that are offered between two comparisons. Bounds the time and the memory of one, and
 /// what a power failure loses of an import.
 const ROUND_BYTES: u64 = 16 << 20;
-/// The bytes of rows at which an offer is complete. Records are removed one by one, and one change resends the whole part.
-const RECORDS_PART_BYTES: usize = 256;
-const INDEX_PART_BYTES: usize = 4 << 10;
 
 /// What the reader of an export does next.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -214,6 +211,10 @@ impl Export<'_> {
         while let Some((key, value)) = cursor.next()? {
             check_row(space, section.table(), key, value)?;
             let seq = keys::trailing_number(key).unwrap_or(0);
+            // A large row is offered alone, so that it is not sent because of a small neighbor.
+            if value.len() >= part_bytes_max {
+                self.add_offer(open.take());
+            }
             let (part, digest) =
                 open.get_or_insert_with(|| (Part { section, first: seq, last: seq }, RowDigest::new()));
             part.last = seq;

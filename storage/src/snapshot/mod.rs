@@ -13,7 +13,7 @@
 //! | `parts` | offers and requests |
 //! | `size` | the space that an import needs |
 //! | `export`, `import` | the two ends of the stream |
-//! | `reuse` | finding offered rows and their blocks on the importer's disk |
+//! | `reuse`, `records` | finding offered rows and their blocks on the importer's disk |
 //! | `partial` | keeping or discarding an interrupted import |
 //! | `install` | the switch |
 
@@ -23,6 +23,7 @@ mod import;
 pub(crate) mod install;
 pub(crate) mod partial;
 mod parts;
+mod records;
 mod reuse;
 mod size;
 

@@ -14,6 +14,9 @@ use crate::engine::keys::{KeyRange, Keyspace, Table};
 const PART_BYTES: usize = 17;
 const DIGEST_BYTES: usize = 16;
 pub(super) const OFFER_BYTES: usize = PART_BYTES + DIGEST_BYTES;
+/// The bytes of rows at which an offer is complete. Records are removed one by one, and one change resends the whole part.
+pub(super) const RECORDS_PART_BYTES: usize = 256;
+pub(super) const INDEX_PART_BYTES: usize = 4 << 10;
 
 /// Rows whose keys end in a sequence. On the wire: never renumber, add at the end.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

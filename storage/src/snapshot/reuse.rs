@@ -14,6 +14,7 @@ use bytes::Bytes;
 use super::chunks::{CHUNK_BYTES, refused};
 use super::import::SnapshotWriter;
 use super::parts::{Offer, Part, RowDigest, Section};
+use super::records::BlockRecords;
 use crate::blocks::block_index::{TAG_ROW, decode_row};
 use crate::blocks::block_row::BlockRow;
 use crate::engine::keys::{self, Keyspace, Table};
@@ -100,9 +101,12 @@ impl SnapshotWriter {
     fn reuse_rows(&mut self) -> Result<Vec<Part>, Error> {
         let (space, mut set, mut lacking) = (self.space(), WriteSet::default(), Vec::new());
         let mut follows_lacking = false;
+        let (storage, current) = (Arc::clone(&self.storage), self.group.space());
+        let mut in_blocks = BlockRecords::new(storage.engine(), current);
         for offer in std::mem::take(&mut self.outstanding()?.offers) {
             let find = |source| Some((source, find_rows(self.storage.engine(), source, offer)?));
-            let Some((source, rows)) = self.sources().find_map(find) else {
+            let found = self.sources().find_map(find).or_else(|| Some((current, in_blocks.find(offer)?)));
+            let Some((source, rows)) = found else {
                 add_part(&mut lacking, offer.part, std::mem::replace(&mut follows_lacking, true));
                 continue;
             };

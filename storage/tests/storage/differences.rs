@@ -103,6 +103,60 @@ fn the_index_and_relocated_records_are_sent_only_where_they_differ() {
     assert!(tally.received_bytes < 40_000 && tally.reused_bytes > 1_000_000, "{tally:?}");
 }
 
+/// Publishes 20 blocks of 100 different messages of this size.
+pub(crate) fn publish_batches(stream: &mut Stream, bytes: usize) {
+    for _ in 0..20 {
+        let texts: Vec<String> = (1..=100).map(|at| format!("{:0bytes$}", stream.last_seq + at)).collect();
+        stream.publish(&texts.iter().map(String::as_str).collect::<Vec<_>>(), 1);
+    }
+    stream.checkpoint();
+}
+
+pub(crate) fn keep_every_fourth(stream: &Stream) {
+    (2..stream.last_seq).step_by(4).for_each(|seq| stream.remove(seq, seq + 2));
+    stream.checkpoint();
+}
+
+#[test]
+fn records_that_only_the_leader_has_relocated_are_taken_from_the_followers_blocks() {
+    // A part has one, two or five records.
+    for (bytes, has_seen_removals) in [(2000, false), (100, false), (20, true)] {
+        let [mut source, mut target] = [MemoryDisk::new(), MemoryDisk::new()].map(|disk| on(&disk));
+        publish_batches(&mut source, bytes);
+        publish_batches(&mut target, bytes);
+        keep_every_fourth(&source);
+        if has_seen_removals {
+            keep_every_fourth(&target);
+        }
+        source.clean();
+
+        let tally = catch_up(&source, &mut target);
+
+        assert!(
+            tally.received_bytes < 18_000 && tally.reused_bytes > 500 * bytes as u64,
+            "{bytes}: {tally:?}"
+        );
+    }
+}
+
+#[test]
+fn relocated_records_are_sent_if_the_followers_block_differs_or_is_corrupt_or_lost() {
+    let disk = MemoryDisk::new();
+    let (mut source, mut target) = (on(&MemoryDisk::new()), on(&disk));
+    for (stream, text) in [(&mut source, "committed"), (&mut target, "abandoned")] {
+        publish_batches(stream, 4096);
+        stream.publish(&[text; 4], 1);
+        stream.checkpoint();
+    }
+    assert!(disk.truncate_value(Table::Blocks, 4) && disk.lose_row(Table::Blocks, 6));
+    keep_every_fourth(&source);
+    source.clean();
+
+    let tally = catch_up(&source, &mut target);
+
+    assert_eq!((blocks(tally.received_bytes), blocks(tally.reused_bytes)), (2, 18));
+}
+
 #[test]
 fn blocks_that_were_never_committed_or_are_corrupt_or_lost_are_replaced() {
     let disk = MemoryDisk::new();

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use levee_protocol::ids::Seq;
 use levee_storage::{MemoryDisk, Options, Storage};
 
-use crate::differences::{blocks, catch_up, open, publish_large, transfer};
+use crate::differences::{
+    blocks, catch_up, keep_every_fourth, open, publish_batches, publish_large, transfer,
+};
 use crate::files::{self, kinds_containing, wait_until};
 use crate::stream::{Stream, append, inline};
 
@@ -51,6 +53,26 @@ fn kept_blocks_are_not_written_again_and_survive_cleaning_and_a_restart() {
     let target = open(&storage(dir.path()));
     assert!(target.scan(0) == source.scan(0));
     assert!(target.text(100) == source.text(100));
+}
+
+#[test]
+fn records_that_were_taken_from_blocks_survive_an_interruption_and_a_restart() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut source, mut target) = (leader(), open(&storage(dir.path())));
+    publish_batches(&mut source, 2000);
+    publish_batches(&mut target, 2000);
+    keep_every_fourth(&source);
+    source.clean();
+    drop(transfer(&source, &target, 2));
+    drop(target);
+    let mut target = open(&storage(dir.path()));
+    assert_eq!(target.scan(0).len(), 2000);
+
+    let tally = catch_up(&source, &mut target);
+
+    assert_eq!((blocks(tally.received_bytes), blocks(tally.resumed_bytes)), (0, 9));
+    drop(target);
+    assert!(open(&storage(dir.path())).scan(0) == source.scan(0));
 }
 
 #[test]
