@@ -39,14 +39,16 @@ pub struct Options {
     pub inline_write_bytes: usize,
     /// Where message blocks are stored. Default [`Payloads::ValueLog`].
     pub payloads: Payloads,
-    /// Maximum size of a value log segment. A segment is full at an eighth of the log's size, but at no less
-    /// than an eighth of this. Default 128 MiB; smaller reclaims space sooner, larger needs fewer open files.
+    /// Maximum size of a value log segment. A segment is full at an eighth of the log's size or a 64th of the
+    /// disk's, but at no less than an eighth of this. Default 128 MiB; smaller reclaims space sooner, larger
+    /// needs fewer open files.
     pub value_segment_bytes: u64,
     /// The size up to which a write-ahead log file is preallocated ahead of the writes, so that they overwrite the
     /// file instead of growing it. Default 16 MiB; 0 disables this.
     pub prepared_log_bytes: usize,
     /// Free disk space below which messages are refused. Default 256 MiB, never less than 64 MiB: queued and
     /// buffered writes and running compactions must still fit, or the storage fails until it is restarted.
+    /// Large value log segments raise it by the room to copy one.
     pub reserve_bytes: u64,
     /// Whether other servers can refill this store. If so, a store that cannot be opened or has lost synced
     /// writes is set aside and replaced. Default false, which refuses such a store.

@@ -22,6 +22,7 @@ use crate::blocks::row_cache::RowBudget;
 use crate::checksummed::strip_checksum;
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::engine::memory::{MemEngine, MemoryDisk};
+use crate::engine::rocks::RocksEngine;
 use crate::engine::{DiskUsage, Durability, Engine, Scan, View};
 use crate::error::Error;
 use crate::format::{DirectoryLock, Probe};
@@ -363,6 +364,13 @@ impl Storage {
     #[must_use]
     pub fn headroom_bytes(&self) -> u64 {
         self.space.headroom(self.engine.as_ref())
+    }
+
+    /// The bytes of removed messages that the value log frees if the disk fills. May block on the disk.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reclaimable_bytes(&self) -> u64 {
+        self.engine.rocks().map_or(0, RocksEngine::reclaimable_bytes)
     }
 
     /// Used and free disk space.

@@ -15,12 +15,16 @@ const MIB: usize = 1 << 20;
 
 /// A node whose store is on its own small disk, with one stream. `None` if the test is skipped.
 async fn start(test: &str) -> Result<Option<(SmallDisk, Cluster, Raw)>> {
+    start_with(test, 512).await
+}
+
+async fn start_with(test: &str, mebibytes: usize) -> Result<Option<(SmallDisk, Cluster, Raw)>> {
     if !Program::subject()?.is_levee() {
         let why = "nats-server disables JetStream when its disk is full, until it is restarted";
         skip::not_claimed(test, why);
         return Ok(None);
     }
-    let disk = match SmallDisk::mount(512) {
+    let disk = match SmallDisk::mount(mebibytes) {
         Ok(disk) => disk,
         Err(error) => return skip::missing(test, &format!("{error:#}")).map(|()| None),
     };
@@ -99,6 +103,66 @@ async fn a_purge_makes_room_on_a_disk_that_messages_filled() -> Result<()> {
 }
 
 #[tokio::test]
+async fn purging_a_fifth_of_each_file_makes_room_and_keeps_the_rest() -> Result<()> {
+    let test = "purging_a_fifth_of_each_file_makes_room_and_keeps_the_rest";
+    let Some((_disk, mut cluster, mut raw)) = start_with(test, 384).await? else { return Ok(()) };
+    let client = cluster.client(0).await?;
+    api_ok(&client, "STREAM.CREATE.SHORT", &json!({ "name": "SHORT" })).await?;
+    let payload = "x".repeat(MIB / 4);
+    let mut stored = 0;
+    for subject in ["full.a", "full.a", "full.a", "full.a", "SHORT"].iter().cycle() {
+        if raw.request_json(subject, &payload).await?.get("error").is_some() {
+            break;
+        }
+        stored += 1;
+    }
+    let problems = cluster.node(0).monitoring("/problemz").await?.to_string();
+    ensure!(problems.contains("MiB of removed messages can be reclaimed"), "{problems}");
+
+    api_ok(&client, "STREAM.PURGE.SHORT", &Value::Null).await?;
+
+    for _ in 0..stored / 5 * 3 / 4 {
+        publish_when_there_is_room(&mut raw, "SHORT", &payload).await?;
+    }
+    cluster.kill(0)?;
+    cluster.start(0)?;
+    let read = wait_until("the stream is back", PATIENCE, async || {
+        Ok(Some(read_all(&cluster.client(0).await?, "FULL").await?))
+    })
+    .await?;
+    assert_eq!(read.iter().filter(|message| message.body == payload).count(), stored - stored / 5);
+    Ok(())
+}
+
+#[tokio::test]
+async fn streams_of_different_retention_fill_85_percent_of_a_disk() -> Result<()> {
+    const DISK_MIB: usize = 4096;
+    let test = "streams_of_different_retention_fill_85_percent_of_a_disk";
+    let Some((_disk, cluster, mut raw)) = start_with(test, DISK_MIB).await? else { return Ok(()) };
+    let client = cluster.client(0).await?;
+    let streams = [("LONG", 70), ("MEDIUM", 12), ("SHORT", 3)]
+        .map(|(name, percent)| (name, (DISK_MIB * 4 * percent).div_ceil(100)));
+    for (name, messages) in streams {
+        api_ok(&client, &format!("STREAM.CREATE.{name}"), &json!({ "name": name, "max_msgs": messages }))
+            .await?;
+    }
+    let payload = "x".repeat(MIB / 4);
+
+    for _ in 0..streams[0].1 * 5 / 4 {
+        for (name, _) in streams {
+            publish_when_there_is_room(&mut raw, name, &payload).await?;
+        }
+    }
+
+    for (name, messages) in streams {
+        let info = api_ok(&client, &format!("STREAM.INFO.{name}"), &Value::Null).await?;
+        assert_eq!(info["state"]["messages"], messages);
+    }
+    ensure!(cluster.node(0).metric("levee_storage_reclaimable_bytes").await? > 0.0);
+    Ok(())
+}
+
+#[tokio::test]
 async fn small_messages_may_fill_more_than_half_of_the_space_above_the_reserve() -> Result<()> {
     let test = "small_messages_may_fill_more_than_half_of_the_space_above_the_reserve";
     let Some((_disk, _cluster, mut raw)) = start(test).await? else { return Ok(()) };
@@ -154,6 +218,15 @@ async fn a_leader_whose_disk_is_full_steps_down_and_is_reported_unhealthy() -> R
     })
     .await?;
     lead(&client, "FULL", full.name()).await
+}
+
+async fn publish_when_there_is_room(raw: &mut Raw, subject: &str, payload: &str) -> Result<()> {
+    wait_until("there is room", PATIENCE * 2, async || {
+        let ack = raw.request_json(subject, payload).await?;
+        ensure!(ack.get("error").is_none(), "{ack}");
+        Ok(Some(()))
+    })
+    .await
 }
 
 /// Publishes until rejected, which must happen below `most` bytes; then purges and waits for a publish to

@@ -10,7 +10,7 @@
 //! message.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -48,6 +48,8 @@ pub struct MessageStore {
     pub(crate) group: Arc<Group>,
     pub(crate) index: RwLock<Index>,
     pub(crate) cleaning: Mutex<()>,
+    /// Whether the last cleaning was short of disk space.
+    pub(crate) lacks_space: AtomicBool,
     pub(crate) spans: Mutex<SpanTable>,
     pub(crate) span_deletions: AtomicU64,
 }
@@ -62,6 +64,7 @@ impl MessageStore {
             span_deletions: AtomicU64::new(0),
             index: RwLock::new(index),
             cleaning: Mutex::new(()),
+            lacks_space: AtomicBool::new(false),
         }))
     }
 

@@ -123,10 +123,6 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.inner.clean_rows(is_quiet);
     }
 
-    fn clean_values(&self, is_quiet: bool, write: &mut Write<'_>) -> Result<(), Error> {
-        self.inner.clean_values(is_quiet, write)
-    }
-
     fn move_small_blocks(&self, write: &mut Write<'_>) -> Result<MoveProgress, Error> {
         self.inner.move_small_blocks(write)
     }
@@ -143,8 +139,8 @@ impl Engine for Encrypted<Arc<dyn Engine>> {
         self.inner.pin_values()
     }
 
-    fn free_some(&self) -> Result<bool, Error> {
-        self.inner.free_some()
+    fn cleaning_bytes(&self) -> u64 {
+        self.inner.cleaning_bytes()
     }
 
     fn suspect_neighbors(&self, key: &[u8]) {

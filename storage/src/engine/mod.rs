@@ -88,19 +88,8 @@ pub(crate) trait Engine: View + 'static {
     /// idle. May be slow.
     fn clean_rows(&self, _is_quiet: bool) {}
 
-    /// Reclaims the space of removed values in the value log, if there is one. Small amounts are reclaimed
-    /// only when the store is idle. Calls `write` with the necessary changes, which need a write of their
-    /// own.
-    fn clean_values(
-        &self,
-        _is_quiet: bool,
-        _write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        Ok(())
-    }
-
-    /// Moves a batch of small blocks to the value log, if there is one and a batch is due. Calls `write` like
-    /// `clean_values`, and must run on the same thread.
+    /// Moves a batch of small blocks to the value log, if there is one and a batch is due. Calls `write` with
+    /// changes that need a write of their own. Must run on the thread that cleans the value log.
     fn move_small_blocks(
         &self,
         _write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
@@ -113,8 +102,13 @@ pub(crate) trait Engine: View + 'static {
         0
     }
 
+    /// The temporary disk space that cleaning one segment of the value log may need.
+    fn cleaning_bytes(&self) -> u64 {
+        0
+    }
+
     /// Removes from all files the blocks that were deleted before the call, and the deleted rows in these
-    /// ranges of `kept`. Slow. Must run on the thread of `clean_values`.
+    /// ranges of `kept`. Slow. Must run on the thread that cleans the value log.
     fn wipe(&self, _relocated: &[KeyRange], _pause: &mut Pause<'_>) -> Result<(), Error> {
         Ok(())
     }
@@ -122,12 +116,6 @@ pub(crate) trait Engine: View + 'static {
     /// Keeps `wipe` from overwriting the values that are opened from now on, while the pin is held.
     fn pin_values(&self) -> Option<ValuePin> {
         None
-    }
-
-    /// Frees a little of the space of removed values, which may stall other I/O for some milliseconds.
-    /// Returns whether there is more to free.
-    fn free_some(&self) -> Result<bool, Error> {
-        Ok(false)
     }
 
     /// Makes the next `find_lost_values` verify the values that share a file with this corrupt block.

@@ -6,6 +6,7 @@
 //! below the purge floor are deleted, because the log above it may still have to be sent to a follower.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use parking_lot::RwLockWriteGuard;
@@ -22,7 +23,6 @@ use crate::gc::reclaim::DeadRange;
 use crate::gc::relocated;
 use crate::metrics;
 use crate::write::batch::Batch;
-use crate::write::space::SpaceClass;
 
 /// The bytes of blocks that one call may read and relocate, so that cleaning never stalls a stream for long.
 pub(super) const BYTES_PER_CALL: u64 = 8 << 20;
@@ -62,6 +62,7 @@ impl MessageStore {
         let mut report = CleanReport::default();
         {
             let _one_at_a_time = self.cleaning.lock();
+            self.lacks_space.store(false, Ordering::Relaxed);
             self.drop_dead(purged_index, &mut report)?;
             self.relocate_mostly_dead(purged_index, &mut report)?;
             self.index.write().raise_floors(self.storage.engine())?;
@@ -72,6 +73,13 @@ impl MessageStore {
             self.storage.caught_up()?;
         }
         Ok(report)
+    }
+
+    /// Whether the last `clean` left work undone for lack of disk space, and should be repeated after a pause.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn lacks_space(&self) -> bool {
+        self.lacks_space.load(Ordering::Relaxed)
     }
 
     /// Whether `clean` would find something to do.
@@ -152,7 +160,7 @@ impl MessageStore {
                 break;
             }
             match self.relocate_block(*first_seq, purged_index, Relocation::Optional, report) {
-                // Relocation needs space before it frees any. It is retried after the next checkpoint.
+                // Relocation needs space before it frees any.
                 Err(Error::DiskFull { .. }) => break,
                 // Continue with the other blocks. This one is retried when more of its messages are removed.
                 Err(error @ (Error::Corruption { .. } | Error::Engine(_))) => {
@@ -191,7 +199,8 @@ impl MessageStore {
         };
         let Some(row) = row else { return Ok(0) };
         let bytes = u64::from(row.plain_size);
-        self.storage.admit(SpaceClass::Messages, bytes)?;
+        let admitted = self.storage.space().admit_relocation(engine, bytes);
+        admitted.inspect_err(|_| self.lacks_space.store(true, Ordering::Relaxed))?;
         // Other streams may be cleaning too. Apply the same backpressure as to appends.
         self.storage.queue().reserve(0);
         // Read without the index lock, which would block the stream. No other thread drops this stream's

@@ -35,7 +35,7 @@ const REQUESTS_MAX: usize = 1024;
 
 /// The minimum interval between checks for work.
 pub(super) const INTERVAL: Duration = Duration::from_secs(2);
-/// Cleaning values, and cleaning small rows, may each take one part in this many of the time.
+/// Cleaning values, and cleaning small rows, may each take one part in this many of the time, while there is space.
 pub(super) const CLEANING_SHARE: u32 = 20;
 /// A store is idle if less than this was written since the last check.
 const IDLE_BYTES_MAX: u64 = 1 << 20;

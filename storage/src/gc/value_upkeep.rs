@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use crate::engine::rocks::RocksEngine;
 use crate::engine::{Engine, MoveProgress, WriteSet};
 use crate::error::Error;
-use crate::gc::reclaim::{CLEANING_SHARE, INTERVAL, WriteRate};
+use crate::gc::pressure::Pressure;
+use crate::gc::reclaim::{INTERVAL, WriteRate};
 use crate::gc::wipe_requests::WipeRequests;
 use crate::metrics;
 use crate::version::{self, FORMAT_SMALL_VALUES};
@@ -39,7 +40,16 @@ pub(super) struct ValueUpkeep<'a> {
     moves_small_blocks: bool,
     is_freeing: bool,
     next_move: Instant,
-    next_cleaning: Instant,
+    next_rate_check: Instant,
+    is_quiet: bool,
+    last_cleaning: Pass,
+}
+
+/// A finished cleaning pass.
+struct Pass {
+    ended: Instant,
+    worked: Duration,
+    removed_segments: usize,
 }
 
 impl<'a> ValueUpkeep<'a> {
@@ -49,7 +59,6 @@ impl<'a> ValueUpkeep<'a> {
         pace: WriteRate,
         ends: &'a Receiver<()>,
     ) -> Self {
-        let (next_move, next_cleaning) = (now(), now() + INTERVAL);
         Self {
             engine,
             queue,
@@ -57,8 +66,10 @@ impl<'a> ValueUpkeep<'a> {
             ends,
             moves_small_blocks: false,
             is_freeing: false,
-            next_move,
-            next_cleaning,
+            next_move: now(),
+            next_rate_check: now() + INTERVAL,
+            is_quiet: false,
+            last_cleaning: Pass { ended: now(), worked: Duration::ZERO, removed_segments: 0 },
         }
     }
 
@@ -66,7 +77,7 @@ impl<'a> ValueUpkeep<'a> {
     pub(super) fn run(mut self) {
         let mut next_wipe = now();
         loop {
-            let next = self.next_move.min(self.next_cleaning).saturating_duration_since(now());
+            let next = self.next_move.saturating_duration_since(now()).min(POLL_INTERVAL);
             if self.sleep(if self.is_freeing { next.min(STEP_PAUSE) } else { next }).is_err() {
                 return;
             }
@@ -130,18 +141,34 @@ impl<'a> ValueUpkeep<'a> {
     }
 
     fn clean_when_due(&mut self) {
-        let started = now();
-        if started >= self.next_cleaning {
-            let is_quiet = self.pace.is_idle();
-            if let Err(error) = self.engine.clean_values(is_quiet, &mut |set| self.write(set)) {
-                tracing::warn!(%error, "failed to reclaim the space of removed messages; will retry");
-            }
-            if let Some(rocks) = self.engine.rocks() {
-                rocks.poll_state_file();
-            }
-            self.next_cleaning = now() + INTERVAL.max(started.elapsed() * CLEANING_SHARE);
+        let Some(rocks) = self.engine.rocks() else { return };
+        self.free_some(rocks);
+        // Computed each time, so that a disk that fills ends a long pause.
+        let pressure = rocks.pressure().unwrap_or(Pressure::NONE);
+        let Pass { ended, worked, removed_segments } = self.last_cleaning;
+        // The next copies may need the space that is being freed.
+        if ended.elapsed() < pressure.pause(worked, removed_segments)
+            || (self.is_freeing && pressure.is_urgent())
+        {
+            return;
         }
-        self.is_freeing = self.engine.free_some().unwrap_or_else(|error| {
+        let started = now();
+        if started >= self.next_rate_check {
+            self.is_quiet = self.pace.is_idle();
+            self.next_rate_check = started + INTERVAL;
+            rocks.poll_state_file();
+        }
+        let removed_segments =
+            rocks.clean_values(self.is_quiet, &mut |set| self.write(set)).unwrap_or_else(|error| {
+                tracing::warn!(%error, "failed to reclaim the space of removed messages; will retry");
+                0
+            });
+        self.last_cleaning = Pass { ended: now(), worked: started.elapsed(), removed_segments };
+        self.free_some(rocks);
+    }
+
+    fn free_some(&mut self, rocks: &RocksEngine) {
+        self.is_freeing = rocks.free_some().unwrap_or_else(|error| {
             tracing::warn!(%error, "failed to free the space of removed value segments; will retry");
             false
         });

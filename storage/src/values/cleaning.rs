@@ -1,9 +1,9 @@
 //! Garbage collection of the value log.
 //!
 //! Nothing is counted when values are removed. Instead, a periodic pass counts the pointers in the database
-//! and deletes the segments that have none. Only when too much of the log (`GARBAGE_PERCENT_MAX`) would
-//! remain garbage are the live values of its emptiest segments copied to a new one. Pointers are updated
-//! through the writer, which skips values that were removed meanwhile. A stream that removes its oldest
+//! and deletes the segments that have none. Only when too much of the log (`GARBAGE_PERCENT_MAX`) or of the disk
+//! ([`Pressure`]) would remain garbage are the live values of its emptiest segments copied to a new one. Pointers are
+//! updated through the writer, which skips values that were removed meanwhile. A stream that removes its oldest
 //! messages first empties whole segments and copies nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,8 +13,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::buffer::ALIGNMENT;
 use super::segment::Segment;
 use super::{ValueLog, ValuePointer};
+use crate::gc::pressure::Pressure;
 
 /// The garbage, in full segments, below which copying is not worthwhile.
 const GARBAGE_SEGMENTS_MIN: u64 = 2;
@@ -24,49 +26,74 @@ const BUSY_GARBAGE_SEGMENTS_MIN: u64 = 4;
 /// Share of the log that may be garbage, in percent: beyond it, disk use would come near twice the live
 /// bytes.
 const GARBAGE_PERCENT_MAX: u64 = 40;
+/// A segment with a smaller share of garbage is never copied, which bounds the bytes written for each byte freed.
+const GARBAGE_PERCENT_MIN: u64 = 2;
+/// The garbage that even a small segment of copies has: its header and some padding.
+const OVERHEAD_BYTES: u64 = 4 * ALIGNMENT as u64;
+/// The most that a pass copies under pressure, in segments. A pass reads all pointers, so a larger one costs less for each
+/// byte, but it delays the other work of its thread.
+const PASS_SEGMENTS_MAX: u64 = 8;
 
 /// The bytes freed per step. Freeing a whole segment at once stalls fsyncs: for 80 to 300 ms on ext4 with
 /// `discard`, against 8 ms with steps of this size.
 pub(super) const FREED_BYTES: u64 = 8 << 20;
 
-/// Live bytes per sealed segment.
+/// Live bytes per segment.
 pub(crate) struct Census {
-    live: BTreeMap<u64, u64>,
+    segments: BTreeMap<u64, Counted>,
 }
 
 impl Census {
     pub(crate) fn count(&mut self, place: ValuePointer) {
-        if let Some(live) = self.live.get_mut(&place.segment) {
-            *live += u64::from(place.len);
+        // Values that were appended after the start are not part of `bytes`.
+        if let Some(segment) = self.segments.get_mut(&place.segment)
+            && (segment.is_sealed || place.offset < segment.bytes)
+        {
+            segment.live += u64::from(place.len);
         }
     }
 
     /// Exempts the segments below this number from cleaning.
     pub(crate) fn spare_below(&mut self, segment: u64) {
-        self.live.retain(|number, _| *number >= segment);
+        self.segments.retain(|number, _| *number >= segment);
     }
 
-    /// The live bytes in these segments.
-    pub(crate) fn live_in(&self, segments: &BTreeSet<u64>) -> u64 {
-        segments.iter().filter_map(|number| self.live.get(number)).sum()
+    /// The sealed segments without a live value.
+    pub(crate) fn dead(&self) -> impl Iterator<Item = u64> {
+        self.segments.values().filter(|segment| segment.is_dead()).map(|segment| segment.number)
     }
 
-    #[cfg(test)]
-    pub(super) fn counts(&self, segment: u64) -> bool {
-        self.live.contains_key(&segment)
+    /// The garbage that is worth copying for.
+    pub(crate) fn garbage(&self) -> u64 {
+        self.segments.values().filter(|segment| segment.is_wasteful()).map(Counted::garbage).sum()
+    }
+
+    /// The sealed segments with live values.
+    fn sealed(&self) -> impl Iterator<Item = &Counted> {
+        self.segments.values().filter(|segment| segment.is_sealed && !segment.is_dead())
     }
 }
 
-/// A segment that is no longer appended to, with its live bytes.
-struct Sealed {
+/// A segment as it was at the start of a census, with its live bytes.
+struct Counted {
     number: u64,
+    /// Whether it is no longer appended to.
+    is_sealed: bool,
     live: u64,
     bytes: u64,
 }
 
-impl Sealed {
+impl Counted {
     fn garbage(&self) -> u64 {
         self.bytes.saturating_sub(self.live)
+    }
+
+    fn is_dead(&self) -> bool {
+        self.is_sealed && self.live == 0
+    }
+
+    fn is_wasteful(&self) -> bool {
+        !self.is_dead() && self.garbage() > OVERHEAD_BYTES + self.bytes * GARBAGE_PERCENT_MIN / 100
     }
 }
 
@@ -79,24 +106,41 @@ impl ValueLog {
         }
     }
 
+    /// Like `seal_full`, for the active segments whose garbage is worth copying for.
+    pub(crate) fn seal_wasteful(&self, census: &Census) {
+        for appender in [&self.active, &self.volatile, &self.copies] {
+            appender.lock().take_if(|appender| {
+                let segment = appender.segment();
+                // A secure delete would miss the stale end of a sealed segment.
+                segment.bytes() == segment.file_bytes()
+                    && census.segments.get(&segment.number).is_some_and(Counted::is_wasteful)
+            });
+        }
+    }
+
     /// Starts a count of live bytes. Segments that are sealed now can only lose values.
     pub(crate) fn census(&self) -> Census {
         // Read before the appenders, so that a segment created in between is not mistaken for a sealed one.
         let segments = self.segments();
         let appended = [self.active.lock(), self.volatile.lock(), self.copies.lock()]
             .map(|appender| appender.as_ref().map(|appender| appender.segment().number));
-        let sealed = segments.keys().filter(|number| !appended.contains(&Some(**number)));
-        Census { live: sealed.map(|number| (*number, 0)).collect() }
-    }
-
-    /// Whether any segment has no live value.
-    pub(crate) fn has_dead(&self, census: &Census) -> bool {
-        census.live.values().any(|live| *live == 0)
+        let counted = segments.iter().map(|(&number, segment)| {
+            let is_sealed = !appended.contains(&Some(number));
+            (number, Counted { number, is_sealed, live: 0, bytes: segment.bytes() })
+        });
+        Census { segments: counted.collect() }
     }
 
     /// Removes the segments without a live value. The deletion of all pointers into them must be durable.
     pub(crate) fn remove_dead(&self, census: &Census) -> io::Result<()> {
-        census.live.iter().filter(|(_, live)| **live == 0).try_for_each(|(number, _)| self.remove(*number))
+        census.dead().try_for_each(|number| self.remove(number))
+    }
+
+    /// The bytes that removed segments and spares still take.
+    pub(crate) fn dead_file_bytes(&self) -> u64 {
+        let spares = self.spares.lock().bytes();
+        let removed = self.removed.lock();
+        spares + removed.iter().map(|(_, file)| file.metadata().map_or(0, |file| file.len())).sum::<u64>()
     }
 
     /// Frees some space of removed segments that have no readers left. Returns whether there is more to free.
@@ -115,42 +159,45 @@ impl ValueLog {
 
     /// Whether there is so much garbage that live values should be moved even under write load.
     pub(crate) fn has_much_garbage(&self, census: &Census) -> bool {
-        let garbage: u64 = self.sealed(census).map(|segment| segment.garbage()).sum();
+        let garbage: u64 = census.sealed().map(Counted::garbage).sum();
         garbage >= BUSY_GARBAGE_SEGMENTS_MIN * self.segment_bytes_max
     }
 
-    /// The segments of a census that still exist.
-    fn sealed(&self, census: &Census) -> impl Iterator<Item = Sealed> {
-        let segments = self.segments();
-        census.live.iter().filter_map(move |(number, live)| {
-            Some(Sealed { number: *number, live: *live, bytes: segments.get(number)?.bytes() })
-        })
-    }
-
-    /// Selects the emptiest segments for copying, if there is too much garbage. Their live values total about
-    /// one segment at most, so that copying is quick and needs little space. `room` lowers that limit, but
-    /// the first segment is always selected.
-    pub(crate) fn victims(&self, census: &Census, room: u64) -> BTreeSet<u64> {
-        let mut sealed: Vec<Sealed> = self.sealed(census).collect();
-        let mut all: u64 = sealed.iter().map(|segment| segment.bytes).sum();
-        let mut garbage: u64 = sealed.iter().map(Sealed::garbage).sum();
-        let mut victims = BTreeSet::new();
-        let mut survivors = 0;
-        if garbage < GARBAGE_SEGMENTS_MIN * self.segment_bytes() {
-            return victims;
+    /// Selects the emptiest segments for copying, if there is too much garbage. Their live values fit on the disk.
+    pub(crate) fn victims(&self, census: &Census, pressure: Pressure) -> BTreeSet<u64> {
+        let (segments, segment_bytes) = (self.segments(), self.segment_bytes());
+        let mut candidates: Vec<&Counted> = census.sealed().filter(|segment| segment.is_wasteful()).collect();
+        let mut survivors_max = segment_bytes;
+        if pressure.excess() > 0 {
+            // An export keeps the file of a removed segment, so copying that one would only take more space.
+            candidates.retain(|segment| {
+                segments.get(&segment.number).is_some_and(|file| Arc::strong_count(file) == 1)
+            });
+            survivors_max = (pressure.headroom / 4).clamp(segment_bytes, PASS_SEGMENTS_MAX * segment_bytes);
         }
-        sealed.sort_by_key(|segment| segment.live * 1000 / segment.bytes.max(1));
-        for segment in sealed {
+        candidates.retain(|segment| segment.live <= pressure.room);
+        candidates.sort_by_key(|segment| segment.live * 1000 / segment.bytes);
+        let mut excess = pressure.excess().max(self.excess(census));
+        let (mut victims, mut survivors) = (BTreeSet::new(), 0);
+        for segment in candidates {
             survivors += segment.live;
-            let enough = garbage * 100 <= all * GARBAGE_PERCENT_MAX;
-            if enough || (survivors > self.segment_bytes().min(room) && !victims.is_empty()) {
+            if excess == 0 || (survivors > survivors_max.min(pressure.room) && !victims.is_empty()) {
                 break;
             }
             victims.insert(segment.number);
-            garbage -= segment.garbage();
-            all -= segment.garbage();
+            excess = excess.saturating_sub(segment.garbage());
         }
         victims
+    }
+
+    /// The garbage that is too much on any disk.
+    fn excess(&self, census: &Census) -> u64 {
+        let all: u64 = census.sealed().map(|segment| segment.bytes).sum();
+        let garbage: u64 = census.sealed().map(Counted::garbage).sum();
+        if garbage < GARBAGE_SEGMENTS_MIN * self.segment_bytes() {
+            return 0;
+        }
+        garbage.saturating_sub((all - garbage) * GARBAGE_PERCENT_MAX / (100 - GARBAGE_PERCENT_MAX))
     }
 
     /// Durably copies values to the segment for survivors and returns the new pointers. `None` stands for a

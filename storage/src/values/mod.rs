@@ -42,6 +42,8 @@ pub(crate) use self::wipe::{LiveRanges, Usage, ValuePin};
 
 /// The target number of segments in a small log, and the ratio of the largest segment size to the smallest.
 const SEGMENTS_WANTED: u64 = 8;
+/// A disk holds at least this many segments, because the active ones and the room to copy one are lost to messages.
+const SEGMENTS_PER_DISK_MIN: u64 = 64;
 /// The size of one write of a paced append. A concurrent fsync waits for all of it.
 const PACED_BYTES: usize = 256 << 10;
 /// The pause between two such writes, in which the commits that have queued up get the disk.
@@ -86,8 +88,11 @@ pub(crate) struct ValueLog {
     dir: PathBuf,
     /// The upper bound of `segment_bytes`.
     segment_bytes_max: u64,
-    /// Size at which a segment is full now.
+    /// Size at which a segment is full now, if the disk is large enough.
     segment_bytes: AtomicU64,
+    disk_bytes: AtomicU64,
+    /// The size of the largest segment when one was last added or removed.
+    largest_bytes: AtomicU64,
     segments: RwLock<Segments>,
     /// The active segment. Only the writer appends to it.
     active: Mutex<Option<Appender>>,
@@ -151,6 +156,8 @@ impl ValueLog {
             dir: dir.to_path_buf(),
             segment_bytes_max,
             segment_bytes: AtomicU64::new(segment_bytes),
+            disk_bytes: AtomicU64::new(u64::MAX),
+            largest_bytes: AtomicU64::new(largest_of(&segments)),
             segments: RwLock::new(Arc::new(segments)),
             active: Mutex::new(None),
             volatile: Mutex::new(None),
@@ -260,7 +267,18 @@ impl ValueLog {
     /// The size at which a segment is full. It is a fraction of the log, so that the garbage in the active
     /// segment stays small relative to the live data.
     fn segment_bytes(&self) -> u64 {
-        self.segment_bytes.load(Ordering::Relaxed)
+        let share = self.disk_bytes.load(Ordering::Relaxed) / SEGMENTS_PER_DISK_MIN;
+        self.segment_bytes.load(Ordering::Relaxed).min(share.max(self.segment_bytes_max / SEGMENTS_WANTED))
+    }
+
+    /// Keeps new segments small relative to a disk of this size.
+    pub(crate) fn fit_to_disk(&self, bytes: u64) {
+        self.disk_bytes.store(bytes, Ordering::Relaxed);
+    }
+
+    /// About the size of the largest segment, once the active ones are full.
+    pub(crate) fn largest_segment_bytes(&self) -> u64 {
+        self.largest_bytes.load(Ordering::Relaxed).max(self.segment_bytes())
     }
 
     /// The current segments.
@@ -300,6 +318,7 @@ impl ValueLog {
     fn change_segments<T>(&self, change: impl FnOnce(&mut BTreeMap<u64, Arc<Segment>>) -> T) {
         let mut segments = self.segments.write();
         change(Arc::make_mut(&mut segments));
+        self.largest_bytes.store(largest_of(&segments), Ordering::Relaxed);
         self.segment_bytes.store(segment_bytes_for(&segments, self.segment_bytes_max), Ordering::Relaxed);
     }
 
@@ -316,6 +335,10 @@ impl ValueLog {
 
 fn bytes_of(segments: &BTreeMap<u64, Arc<Segment>>) -> u64 {
     segments.values().map(|segment| segment.bytes()).sum()
+}
+
+fn largest_of(segments: &BTreeMap<u64, Arc<Segment>>) -> u64 {
+    segments.values().map(|segment| segment.bytes()).max().unwrap_or(0)
 }
 
 /// The segment size for a log with these segments.

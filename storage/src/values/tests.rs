@@ -3,6 +3,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 
 use super::*;
+use crate::gc::pressure::Pressure;
 
 /// The maximum segment size. Logs as small as these use an eighth of it.
 const SEGMENT_BYTES: u64 = 512 << 10;
@@ -17,6 +18,10 @@ fn append(log: &ValueLog, number: u8, bytes: usize) -> ValuePointer {
 
 fn read(log: &ValueLog, place: ValuePointer) -> Option<Vec<u8>> {
     log.read(place).unwrap().map(|value| value.to_vec())
+}
+
+fn is_sealed(log: &ValueLog, place: ValuePointer) -> bool {
+    log.census().dead().any(|number| number == place.segment)
 }
 
 #[test]
@@ -79,7 +84,7 @@ fn segments_without_a_live_value_are_removed_except_the_active_one() {
 
     let mut census = log.census();
     census.count(live);
-    assert!(log.has_dead(&census));
+    assert!(census.dead().eq([dead.segment]));
     log.remove_dead(&census).unwrap();
 
     assert_eq!(read(&log, dead), None);
@@ -241,18 +246,21 @@ fn survivors_of_the_emptiest_segments_are_copied_when_most_of_the_log_is_garbage
         places.iter().take(live(segment)).for_each(|place| census.count(*place));
     }
 
-    let victims = log.victims(&census, u64::MAX);
+    let victims = log.victims(&census, Pressure::NONE);
     let copies = log.copy(&[rows[0][0], rows[1][0]]).unwrap();
 
     assert!(victims.is_subset(&BTreeSet::from([1, 2, 3, 4])) && victims.len() >= 2, "{victims:?}");
-    assert_eq!(census.live_in(&victims), victims.len() as u64 * 8192);
-    assert_eq!(log.victims(&census, 10_000).len(), 1, "only one segment's survivor fits");
+    assert_eq!(
+        log.victims(&census, Pressure { room: 10_000, ..Pressure::NONE }).len(),
+        1,
+        "only one segment's survivor fits"
+    );
     for (copy, number) in copies.iter().zip(0..) {
         let copy = copy.unwrap();
         assert!(copy.segment > rows[5][0].segment);
         assert_eq!(read(&log, copy), Some(value(number, 8192)));
     }
-    assert!(!log.census().counts(copies[0].unwrap().segment), "it is still appended to");
+    assert!(!is_sealed(&log, copies[0].unwrap()), "it is still appended to");
 }
 
 #[test]
@@ -271,23 +279,49 @@ fn segments_of_a_small_log_are_small_and_of_a_large_one_large() {
 
     // The log shrinks, so the active segment counts as full.
     let appended_to = append(&log, 2, 200_000);
-    let mut census = log.census();
-    log.remove_dead(&census).unwrap();
+    log.remove_dead(&log.census()).unwrap();
     log.seal_full();
-    census = log.census();
-    assert!(census.counts(appended_to.segment) && log.has_dead(&census));
+    assert!(is_sealed(&log, appended_to));
     assert!(append(&log, 3, 10).segment > appended_to.segment);
 }
 
 #[test]
-fn little_garbage_is_left_where_it_is() {
+fn little_garbage_is_copied_only_on_a_full_disk_and_only_if_that_frees_space() {
     let dir = tempfile::tempdir().unwrap();
     let log = ValueLog::open(dir.path(), SEGMENT_BYTES, Arc::default()).unwrap();
-    let places: Vec<ValuePointer> = (0..8).map(|number| append(&log, number, 80_000)).collect();
+    let live =
+        [200_000, 100_000, 1000].map(|dead| log.append(&[&value(1, 600_000), &value(2, dead)]).unwrap()[0]);
+    log.seal_full();
     let mut census = log.census();
-    places.iter().skip(2).for_each(|place| census.count(*place));
+    live.iter().for_each(|place| census.count(*place));
+    let full = Pressure { headroom: 0, garbage: census.garbage(), ..Pressure::NONE };
 
-    assert!(log.victims(&census, u64::MAX).is_empty());
+    assert!((300_000..320_000).contains(&full.garbage));
+    assert!(log.victims(&census, Pressure { headroom: 700_000, ..full }).is_empty());
+    assert!(log.victims(&census, Pressure { room: 599_999, ..full }).is_empty());
+    assert_eq!(log.victims(&census, full), BTreeSet::from([1]));
+    let _exported = log.segment(live[0]);
+    assert_eq!(log.victims(&census, full), BTreeSet::from([2]));
+    let _exported = log.segment(live[1]);
+    assert!(log.victims(&census, full).is_empty());
+}
+
+#[test]
+fn an_active_segment_is_sealed_for_its_garbage_but_not_with_a_stale_end_and_is_counted_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let (log, _, _) = with_spare(dir.path());
+    let dead = append(&log, 3, 30_000);
+    let census = log.census();
+    let later = append(&log, 4, 100);
+    log.seal_wasteful(&census);
+    assert!(!is_sealed(&log, dead));
+
+    log.drop_stale_bytes().unwrap();
+    log.seal_wasteful(&census);
+    log.remove_dead(&census).unwrap();
+
+    assert!(is_sealed(&log, dead) && later.segment == dead.segment);
+    assert_eq!(read(&log, later), Some(value(4, 100)));
 }
 
 #[test]
@@ -336,7 +370,7 @@ fn volatile_values_use_separate_segments_that_are_not_continued_after_a_restart(
     for (place, number, bytes) in [(volatile[0], 2, 10_001), (volatile[1], 3, 70_000), (later, 5, 5000)] {
         assert_eq!(read(&log, place), Some(value(number, bytes)));
     }
-    assert!(!log.census().counts(later.segment), "it is still appended to");
+    assert!(!is_sealed(&log, later), "it is still appended to");
     let mut census = log.census();
     census.count(kept);
     log.remove_dead(&census).unwrap();

@@ -12,6 +12,9 @@
 //! a block that no follower accepts, and a purge after it would never commit. If they fill at different
 //! rates, followers have time to signal their leader to stop proposing messages.
 //!
+//! Cleaning copies the live values of a segment before it frees any space, and may use all but a quarter of the reserve.
+//! Large segments raise the thresholds for messages, so that one always fits.
+//!
 //! A store of format 2 keeps the messages from small writes in RocksDB, which occasionally rewrites them all
 //! before it deletes their old files. If that fills the disk, it stalls all writes until there is space. So
 //! until they have moved to the value log, messages are also refused while such a compaction would not fit.
@@ -75,6 +78,8 @@ struct SpaceSample {
     free: u64,
     /// The temporary space that a full compaction of the messages from small writes may need.
     compaction_bytes: u64,
+    /// See [`cleaning_reserve`].
+    cleaning_reserve: u64,
     /// Bytes appended since the sample, which `free` does not reflect.
     appended: u64,
 }
@@ -82,6 +87,15 @@ struct SpaceSample {
 impl SpaceSample {
     fn left(&self) -> u64 {
         self.free.saturating_sub(self.appended)
+    }
+
+    fn take(&mut self, bytes: u64, reserve: u64) -> Result<(), Error> {
+        let free = self.left();
+        if free < reserve.saturating_add(bytes) {
+            return Err(Error::DiskFull { free, reserve });
+        }
+        self.appended += bytes;
+        Ok(())
     }
 }
 
@@ -96,11 +110,10 @@ impl SpaceGate {
     }
 
     /// Logs when refusing begins and ends, not every refusal.
-    fn log_transition(&self, admitted: bool, free: u64, merge: u64) {
+    fn log_transition(&self, admitted: bool, free: u64, reserve: u64, merge: u64) {
         if self.refusing.swap(!admitted, Ordering::Relaxed) != admitted {
             return;
         }
-        let reserve = self.reserve;
         if admitted {
             tracing::info!("disk has enough space again: {free} bytes free; accepting publishes");
         } else if merge == 0 {
@@ -120,11 +133,12 @@ impl SpaceGate {
         let look = self.sample(engine)?;
         let (free, merge) =
             (look.left(), if room == SpaceClass::Messages { look.compaction_bytes } else { 0 });
+        let kept = self.reserve_for(room, &look);
         drop(look);
-        let reserve = self.reserve_for(room).saturating_add(merge);
+        let reserve = kept.saturating_add(merge);
         let admitted = free >= reserve;
         if room == SpaceClass::Messages {
-            self.log_transition(admitted, free, merge);
+            self.log_transition(admitted, free, kept, merge);
         }
         if admitted { Ok(()) } else { Err(Error::DiskFull { free, reserve }) }
     }
@@ -135,13 +149,14 @@ impl SpaceGate {
             SpaceClass::Messages | SpaceClass::ProposedMessages => self.reserve / 2,
             SpaceClass::SmallEntries => self.reserve / 4,
         };
+        self.sample(engine)?.take(bytes, reserve)
+    }
+
+    /// Like `admit`, for relocated records. Their blocks are freed only by cleaning, so they must leave it its space.
+    pub(crate) fn admit_relocation(&self, engine: &dyn Engine, bytes: u64) -> Result<(), Error> {
         let mut look = self.sample(engine)?;
-        let free = look.left();
-        if free < reserve.saturating_add(bytes) {
-            return Err(Error::DiskFull { free, reserve });
-        }
-        look.appended += bytes;
-        Ok(())
+        let reserve = self.reserve / 2 + look.cleaning_reserve;
+        look.take(bytes, reserve)
     }
 
     /// Checks whether an import of about `bytes` fits in addition to the running ones. If so, the bytes are
@@ -150,8 +165,10 @@ impl SpaceGate {
         let mut imports = self.imports.lock();
         let room = SpaceClass::of_import(bytes);
         let others = if room == SpaceClass::Messages { imports.expected } else { 0 };
-        let needed = self.reserve_for(room).saturating_add(others).saturating_add(bytes);
-        let free = self.sample(engine)?.left();
+        let look = self.sample(engine)?;
+        let needed = self.reserve_for(room, &look).saturating_add(others).saturating_add(bytes);
+        let free = look.left();
+        drop(look);
         if free >= needed {
             imports.expected += bytes;
             return Ok(());
@@ -174,14 +191,15 @@ impl SpaceGate {
 
     /// The free space above the reserve; none if it cannot be measured.
     pub(crate) fn headroom(&self, engine: &dyn Engine) -> u64 {
-        engine.disk_free().unwrap_or(0).saturating_sub(self.reserve)
+        let cleaning = cleaning_reserve(self.reserve, engine.cleaning_bytes());
+        engine.disk_free().unwrap_or(0).saturating_sub(self.reserve).saturating_sub(cleaning)
     }
 
     /// The free space that the check before an append requires.
-    fn reserve_for(&self, room: SpaceClass) -> u64 {
+    fn reserve_for(&self, room: SpaceClass, look: &SpaceSample) -> u64 {
         match room {
-            SpaceClass::Messages => self.reserve,
-            SpaceClass::ProposedMessages => self.reserve / 8 * 5,
+            SpaceClass::Messages => self.reserve + look.cleaning_reserve,
+            SpaceClass::ProposedMessages => self.reserve / 8 * 5 + look.cleaning_reserve,
             SpaceClass::SmallEntries => self.reserve / 8 * 3,
         }
     }
@@ -192,10 +210,18 @@ impl SpaceGate {
         let is_recent = look.at.is_some_and(|at| at.elapsed() < SAMPLE_INTERVAL);
         if !is_recent || look.appended >= self.reserve / 4 {
             let (free, merge) = (engine.disk_free()?, engine.compaction_bytes());
-            *look = SpaceSample { at: Some(now()), free, compaction_bytes: merge, appended: 0 };
+            let cleaning_reserve = cleaning_reserve(self.reserve, engine.cleaning_bytes());
+            *look =
+                SpaceSample { at: Some(now()), free, compaction_bytes: merge, cleaning_reserve, appended: 0 };
         }
         Ok(look)
     }
+}
+
+/// The space that messages leave free in addition to `reserve`, so that a segment of this size can be copied. Three eighths
+/// of the reserve lie between a follower's last message and the limit for copies. Half of that is left to other writes.
+pub(crate) fn cleaning_reserve(reserve: u64, segment_bytes: u64) -> u64 {
+    segment_bytes.saturating_sub(reserve / 16 * 3)
 }
 
 /// The clock for intervals and timeouts. Nothing that is stored or replicated depends on it.
@@ -266,6 +292,22 @@ mod tests {
         gate.arrived(SMALL_IMPORT_BYTES);
         gate.arrived(large + 1);
         assert!(begins(2 * large));
+    }
+
+    #[test]
+    fn messages_leave_room_to_copy_a_segment_of_any_size_and_purges_need_no_more_space() {
+        for segment_bytes in [10, 500, 5000] {
+            let look = SpaceSample {
+                cleaning_reserve: cleaning_reserve(1000, segment_bytes),
+                ..SpaceSample::default()
+            };
+            let [leader, follower, purge] =
+                [SpaceClass::Messages, SpaceClass::ProposedMessages, SpaceClass::SmallEntries]
+                    .map(|class| gate().reserve_for(class, &look));
+
+            assert!(leader > follower && follower - segment_bytes > purge);
+            assert_eq!(purge, 375);
+        }
     }
 
     #[test]

@@ -91,9 +91,9 @@ fn mostly_dead_blocks_are_cleaned_only_if_their_live_records_fit() {
 
     disk.set_free(Some(100 << 20));
     settle();
-    assert_eq!(emptied(), 0);
+    assert_eq!((emptied(), stream.messages.lacks_space()), (0, true));
 
     disk.set_free(Some(200 << 20));
     settle();
-    assert_eq!(emptied(), 1);
+    assert_eq!((emptied(), stream.messages.lacks_space()), (1, false));
 }

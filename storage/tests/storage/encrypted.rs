@@ -9,6 +9,8 @@ mod failpoints;
 mod import_failpoints;
 #[path = "log_failpoints.rs"]
 mod log_failpoints;
+#[path = "pressure.rs"]
+mod pressure;
 #[path = "repair.rs"]
 mod repair;
 #[path = "shared_blocks.rs"]

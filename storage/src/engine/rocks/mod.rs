@@ -6,6 +6,7 @@
 //! `inline.rs` moves their blocks later.
 
 mod bulk;
+mod cleaning;
 mod cursor;
 mod database;
 mod inline;
@@ -24,7 +25,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -55,7 +56,7 @@ use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
 use crate::log::entry_row::has_valid_checksum;
 use crate::options::{Options, Payloads, RESERVE_BYTES_MIN};
-use crate::values::{Census, ValueLog, ValuePin, ValuePointer};
+use crate::values::{ValueLog, ValuePin, ValuePointer};
 
 const DATABASE_DIR: &str = "db";
 const VALUES_DIR: &str = "values";
@@ -66,10 +67,6 @@ pub(crate) const STORE_DIRS: [&str; 2] = [DATABASE_DIR, VALUES_DIR];
 pub(crate) const STORE_FILES: [&str; 3] = [MARK_FILE, state_file::FILE, crate::version::FILE];
 /// The column family of pointers into the value log, with the keys of `blocks`.
 const POINTERS: &str = "places";
-/// The bytes that cleaning copies between two writes.
-const COPY_BYTES: usize = 4 << 20;
-/// The maximum number of values per such write. Each pointer is looked up while other writes wait.
-const COPIES_MAX: usize = 1024;
 /// The size of one write of zeros to a write-ahead log file. With large writes, the kernel caches the file in large
 /// folios and counts a whole folio as written for every small overwrite.
 const FILLER_BYTES: usize = 4000;
@@ -95,6 +92,8 @@ pub(crate) struct RocksEngine {
     reserve_bytes: u64,
     /// Whether a block was removed since the last cleaning pass.
     removed: AtomicBool,
+    /// The garbage in the value log that is worth cleaning, as of the last pass.
+    garbage_bytes: AtomicU64,
     /// Ranges of small rows that were deleted, and may still take space.
     dead_rows: Mutex<Vec<(Table, KeyRange)>>,
     /// Held from appending values until their pointers are in the database, and during a salvage. Reentrant,
@@ -123,6 +122,7 @@ impl RocksEngine {
             .map_err(|error| refused(dir, error))?;
         let engine = Self::new(dir, options, db, values, Some(mark));
         engine.with_database(|_| engine.find_dangling_pointers()).map_err(|error| refused(dir, error))?;
+        engine.fit_segments()?;
         engine.save_state_file();
         Ok(engine)
     }
@@ -134,6 +134,7 @@ impl RocksEngine {
             options: options.clone(),
             reserve_bytes: options.reserve_bytes.max(RESERVE_BYTES_MIN),
             removed: AtomicBool::new(true),
+            garbage_bytes: AtomicU64::new(0),
             dead_rows: Mutex::default(),
             pointer_lock: ReentrantMutex::default(),
             salvages: Salvages::default(),
@@ -268,100 +269,6 @@ impl RocksEngine {
             Some(place) => Err(lost_value_error(key, place, "the file is missing")),
             None => Ok(None),
         }
-    }
-
-    /// Moves the live values out of the given segments. Values removed meanwhile stay removed.
-    fn move_survivors(
-        &self,
-        is_victim: impl Fn(u64) -> bool,
-        write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        let mut survivors: Vec<(Vec<u8>, ValuePointer)> = Vec::new();
-        let mut bytes = 0;
-        self.each_pointer(&mut |key, place| {
-            if is_victim(place.segment) {
-                bytes += place.len as usize;
-                survivors.push((key.to_vec(), place));
-                if bytes >= COPY_BYTES || survivors.len() >= COPIES_MAX {
-                    bytes = 0;
-                    return self.move_values(std::mem::take(&mut survivors), write);
-                }
-            }
-            Ok(())
-        })?;
-        self.move_values(survivors, write)
-    }
-
-    /// Removes empty segments, and moves the live values out of a few of the emptiest. Returns whether there
-    /// may be more to do.
-    fn clean_some(
-        &self,
-        is_quiet: bool,
-        write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
-    ) -> Result<bool, Error> {
-        {
-            let _nothing_in_between = self.pointer_lock.lock();
-            self.values.seal_full();
-        }
-        let census = self.count_values()?;
-        // Removal shrinks the log and thus the segment size, so an active segment may now count as full.
-        let removed = self.remove_dead(&census)?;
-        // Copying needs space before it frees any. It may use the reserve, because this is what lets the
-        // store accept messages again.
-        let room = self.disk_free()?.saturating_sub(self.reserve_bytes / 4);
-        let victims = self.values.victims(&census, room);
-        if victims.is_empty() {
-            return Ok(removed);
-        }
-        let is_worth_it = is_quiet || self.values.has_much_garbage(&census);
-        if !is_worth_it || census.live_in(&victims) > room {
-            return Ok(true);
-        }
-        self.move_survivors(|segment| victims.contains(&segment), write)?;
-        failpoints::reached(Failpoint::ValuesMoved);
-        self.remove_dead(&self.count_values()?)?;
-        Ok(true)
-    }
-
-    fn count_values(&self) -> Result<Census, Error> {
-        let mut census = self.values.census();
-        self.each_pointer(&mut |_, place| {
-            census.count(place);
-            Ok(())
-        })?;
-        // After the count, which may itself find that pointers are lost.
-        census.spare_below(self.db().held_segments());
-        Ok(census)
-    }
-
-    /// Removes the segments without a live value. Returns whether there were any.
-    fn remove_dead(&self, census: &Census) -> Result<bool, Error> {
-        if !self.values.has_dead(census) {
-            return Ok(false);
-        }
-        // The deletion of their pointers may not be durable yet, and a pointer must never dangle.
-        self.db().flush_wal(true)?;
-        failpoints::reached(Failpoint::SegmentsEmpty);
-        self.values.remove_dead(census).map_err(value_log)?;
-        failpoints::reached(Failpoint::SegmentsRemoved);
-        Ok(true)
-    }
-
-    fn move_values(
-        &self,
-        survivors: Vec<(Vec<u8>, ValuePointer)>,
-        write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        let places: Vec<ValuePointer> = survivors.iter().map(|(_, place)| *place).collect();
-        let copies = self.values.copy(&places).map_err(value_log)?;
-        failpoints::reached(Failpoint::ValuesCopied);
-        let mut set = WriteSet::default();
-        for ((key, from), to) in survivors.into_iter().zip(copies) {
-            if let Some(to) = to {
-                set.operations.push(Operation::Move { key, from, to });
-            }
-        }
-        if set.is_empty() { Ok(()) } else { write(set) }
     }
 }
 
@@ -499,24 +406,6 @@ impl Engine for RocksEngine {
         self.dead_rows.lock().extend(later);
     }
 
-    fn clean_values(
-        &self,
-        is_quiet: bool,
-        write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
-    ) -> Result<(), Error> {
-        let room = if is_quiet { 0 } else { self.disk_free()?.saturating_sub(2 * self.reserve_bytes) / 2 };
-        let is_shorter = self.values.fit_spares(room).map_err(value_log)?;
-        if !self.removed.swap(false, Ordering::Acquire) && !is_shorter {
-            return Ok(());
-        }
-        let cleaned = self.clean_some(is_quiet, write);
-        if !matches!(cleaned, Ok(false)) {
-            // There is more to do, or the pass failed and must be retried.
-            self.removed.store(true, Ordering::Release);
-        }
-        cleaned.map(drop)
-    }
-
     fn move_small_blocks(
         &self,
         write: &mut dyn FnMut(WriteSet) -> Result<(), Error>,
@@ -539,8 +428,8 @@ impl Engine for RocksEngine {
         Some(self.values.pins().pin())
     }
 
-    fn free_some(&self) -> Result<bool, Error> {
-        self.values.free_some().map_err(value_log)
+    fn cleaning_bytes(&self) -> u64 {
+        self.values.largest_segment_bytes()
     }
 
     fn suspect_neighbors(&self, key: &[u8]) {

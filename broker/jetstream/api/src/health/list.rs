@@ -137,8 +137,9 @@ fn is_corrupt(jetstream: &JetStream, group: GroupId) -> bool {
 
 /// What `/healthz` finds in the server itself.
 fn add_server(jetstream: &JetStream, found: &mut Vec<Problem>) {
-    let Some(failure) = server_failure(jetstream, &HealthQuery::default()) else { return };
+    let Some(mut failure) = server_failure(jetstream, &HealthQuery::default()) else { return };
     let kind = if failure == DISK_FULL {
+        failure = format!("{failure}; {}", reclaimable(jetstream));
         kinds::DISK_FULL
     } else if is_corrupt(jetstream, GroupId::META) {
         kinds::CORRUPTION
@@ -256,12 +257,23 @@ fn time_ahead(jetstream: &JetStream, led: &LeaderHandle, stream: &Affected) -> O
     })
 }
 
+/// Says whether waiting for the store's cleaning will free space.
+fn reclaimable(jetstream: &JetStream) -> String {
+    format!(
+        "{} MiB of removed messages can be reclaimed",
+        jetstream.server.storage().reclaimable_bytes() >> 20
+    )
+}
+
 /// The disk and the limits of streams.
 fn add_space(jetstream: &JetStream, found: &mut Vec<Problem>) {
     let name = &jetstream.nodes.identity().name;
     let is_low = |free: u64, size: u64| free < size / 100 * FREE_PERCENT_MIN;
     if jetstream.server.storage().disk_usage().is_ok_and(|disk| is_low(disk.free, disk.total)) {
-        let cause = format!("server {name} has less than {FREE_PERCENT_MIN}% of its disk free");
+        let cause = format!(
+            "server {name} has less than {FREE_PERCENT_MIN}% of its disk free; {}",
+            reclaimable(jetstream)
+        );
         found.push(kinds::DISK_FILLING.of(Affected::server(name), cause));
     }
     let replicas = jetstream.host.replicas().all();

@@ -4,8 +4,9 @@
 //! message.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use levee_broker_core::stream::{
     Change, Event, Loading, MessageView, ReadFailed, StreamMachine, SubjectSpans,
@@ -31,6 +32,8 @@ use crate::stream::{RELOADING, Replica};
 const INLINE_SCAN_MAX: u64 = 4096;
 /// A stream that has shrunk by more is checkpointed promptly, so that the space is reclaimed.
 const DEFERRABLE_SHRINKAGE_BYTES_MAX: u64 = 1 << 20;
+/// The pause before cleaning is retried on a full disk.
+const NO_SPACE_RETRY: Duration = Duration::from_millis(500);
 
 /// The replicated half of a stream.
 pub struct Machine {
@@ -60,23 +63,34 @@ impl Cleaner {
         !self.running.swap(true, Ordering::SeqCst)
     }
 
-    fn run(&self, messages: &Arc<MessageStore>) {
-        loop {
+    /// Holds the messages only during a pass, so that a replica can close while this waits for disk space.
+    async fn run(self: Arc<Self>, messages: Weak<MessageStore>) {
+        while let Some(messages) = messages.upgrade() {
             self.requested.store(false, Ordering::SeqCst);
-            let cleaned = loop {
-                match messages.clean(self.purged.load(Ordering::SeqCst)) {
-                    Ok(report) if report.more => {}
-                    other => break other,
-                }
-            };
-            if let Err(error) = cleaned {
-                tracing::warn!("cannot reclaim the space of removed messages yet: {error}");
+            let cleaner = Arc::clone(&self);
+            // A stream that refuses publishes has no next checkpoint, which would request another pass.
+            if matches!(tasks::offload(move || cleaner.pass(&messages)).await, Ok(true)) {
+                tokio::time::sleep(NO_SPACE_RETRY).await;
+                continue;
             }
             self.running.store(false, Ordering::SeqCst);
-            // A caller of `tell` in between saw `running` set and relies on this run.
+            // A caller of `request` in between saw `running` set and relies on this run.
             if !self.requested.load(Ordering::SeqCst) || self.running.swap(true, Ordering::SeqCst) {
                 return;
             }
+        }
+    }
+
+    /// Returns whether work is left for lack of disk space.
+    fn pass(&self, messages: &Arc<MessageStore>) -> bool {
+        loop {
+            match messages.clean(self.purged.load(Ordering::SeqCst)) {
+                Ok(report) if report.more => continue,
+                // The store logs a full disk once.
+                Ok(_) | Err(Error::DiskFull { .. }) => {}
+                Err(error) => tracing::warn!("cannot reclaim the space of removed messages yet: {error}"),
+            }
+            return messages.lacks_space();
         }
     }
 }
@@ -287,8 +301,8 @@ impl ReplicatedMachine for Machine {
             return;
         }
         if self.cleaner.request(index) {
-            let (cleaner, messages) = (Arc::clone(&self.cleaner), Arc::clone(&self.replica.messages));
-            tasks::spawn_blocking("clean stored messages", move || cleaner.run(&messages));
+            let (cleaner, messages) = (Arc::clone(&self.cleaner), Arc::downgrade(&self.replica.messages));
+            tasks::spawn("clean stored messages", cleaner.run(messages));
         }
     }
 

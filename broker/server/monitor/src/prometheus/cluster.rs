@@ -107,4 +107,9 @@ pub(super) fn write_storage(jetstream: &JetStream, config: &Config, out: &mut Ex
     );
     out.gauge("levee_storage_disk_size_bytes", "Size of the store's file system", disk.total as f64);
     out.gauge("levee_storage_used_bytes", "Size of the store's files", disk.used as f64);
+    out.gauge(
+        "levee_storage_reclaimable_bytes",
+        "Space of removed messages that the store frees when the disk fills",
+        jetstream.server.storage().reclaimable_bytes() as f64,
+    );
 }
