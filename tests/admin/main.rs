@@ -8,5 +8,6 @@ mod mistakes;
 mod package;
 mod server;
 mod status;
+mod summary;
 mod support;
 mod systemd;

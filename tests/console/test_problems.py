@@ -477,11 +477,11 @@ async def certificates_backups_limits_and_corruption(scraped, tmp_path):
 
 @pytest.fixture
 def small_disk(tmp_path):
-    if os.geteuid() != 0 and not os.environ.get("CI"):
-        pytest.skip("only root may mount a file system")
     disk = tmp_path / "disk"
     disk.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=400m", "levee-tests", disk], check=True)
+    mount = ["mount", "-t", "tmpfs", "-o", "size=400m", "levee-tests", disk]
+    if subprocess.run(mount, check=False).returncode != 0:
+        pytest.skip("a file system can not be mounted; run as root, with the right to mount")
     yield disk
     subprocess.run(["umount", "--lazy", disk], check=True)
 

@@ -26,7 +26,7 @@ async fn start_with(test: &str, mebibytes: usize) -> Result<Option<(SmallDisk, C
     }
     let disk = match SmallDisk::mount(mebibytes) {
         Ok(disk) => disk,
-        Err(error) => return skip::missing(test, &format!("{error:#}")).map(|()| None),
+        Err(error) => return skip::unprivileged(test, &format!("{error:#}")).map(|()| None),
     };
     let stores = vec![disk.path().join("store")];
     let cluster = Cluster::with(Setup { stores, ..Setup::default() }).await?;
@@ -186,7 +186,7 @@ async fn a_leader_whose_disk_is_full_steps_down_and_is_reported_unhealthy() -> R
     }
     let disk = match SmallDisk::mount(512) {
         Ok(disk) => disk,
-        Err(error) => return skip::missing(test, &format!("{error:#}")),
+        Err(error) => return skip::unprivileged(test, &format!("{error:#}")),
     };
     let stores = vec![disk.path().join("store")];
     let cluster = Cluster::with(Setup { nodes: 3, stores, ..Setup::default() }).await?;

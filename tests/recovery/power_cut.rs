@@ -117,7 +117,7 @@ fn disks_for(name: &str, nodes: usize) -> Result<Option<Vec<Disk>>> {
         skip::not_claimed(name, "nats-server acknowledges before it syncs, unless told otherwise");
         return Ok(None);
     }
-    disks(nodes).map(Some).or_else(|error| skip::missing(name, &format!("{error:#}")).map(|()| None))
+    disks(nodes).map(Some).or_else(|error| skip::unprivileged(name, &format!("{error:#}")).map(|()| None))
 }
 
 async fn survives(name: &str, nodes: usize, rounds: usize) -> Result<()> {
@@ -253,7 +253,7 @@ async fn count_lost(
 async fn a_stream_in_memory_shows_that_a_cut_loses_what_is_not_synced() -> Result<()> {
     const NAME: &str = "a_stream_in_memory_shows_that_a_cut_loses_what_is_not_synced";
     if let Err(error) = disks(1) {
-        return skip::missing(NAME, &format!("{error:#}"));
+        return skip::unprivileged(NAME, &format!("{error:#}"));
     }
     let (told, lost) = count_lost(1, None, "", StorageType::Memory).await?;
     println!("{lost} of {told} acknowledged messages in memory are lost");
@@ -273,7 +273,7 @@ async fn files_of_purged_messages_go_after_the_purge_is_on_the_disk() -> Result<
     }
     let disks = match disks(1) {
         Ok(disks) => disks,
-        Err(error) => return skip::missing(NAME, &format!("{error:#}")),
+        Err(error) => return skip::unprivileged(NAME, &format!("{error:#}")),
     };
     let mut site = Site::new(Setup::default(), disks).await?;
     let js = patient(site.cluster.client(0).await?);
@@ -363,7 +363,7 @@ async fn in_memory(name: &str, nodes: usize) -> Result<Option<Site>> {
     }
     let disks = match disks(nodes) {
         Ok(disks) => disks,
-        Err(error) => return skip::missing(name, &format!("{error:#}")).map(|()| None),
+        Err(error) => return skip::unprivileged(name, &format!("{error:#}")).map(|()| None),
     };
     let site = Site::new(Setup { nodes, ..Setup::default() }, disks).await?;
     let js = patient(site.cluster.client(0).await?);

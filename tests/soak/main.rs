@@ -39,7 +39,7 @@ async fn a_short_run_loses_nothing() -> Result<()> {
     if !network::is_within() {
         match network::unavailable() {
             None => return network::run_within(NAME),
-            Some(why) => skip::missing("the network and disk faults of the soak", &why)?,
+            Some(why) => skip::unprivileged("the network and disk faults of the soak", &why)?,
         }
     }
     let faults = Some("kill,switchover,zero-loss-promotion".to_owned());
@@ -52,7 +52,7 @@ async fn a_long_run_loses_nothing_and_leaks_nothing() -> Result<()> {
     if !network::is_within() {
         match network::unavailable() {
             None => return network::run_within_uncaptured("a_long_run_loses_nothing_and_leaks_nothing"),
-            Some(why) => println!("no network or disk faults in this run: {why}"),
+            Some(why) => skip::unprivileged("the network and disk faults of the soak", &why)?,
         }
     }
     let seed = variable("LEVEE_SOAK_SEED", rand::random())?;

@@ -45,11 +45,12 @@ pub fn unavailable() -> Option<String> {
 /// When the test fails there.
 pub fn run_within(test: &str) -> Result<()> {
     if let Some(why) = unavailable() {
-        return skip::missing(test, &why);
+        return skip::unprivileged(test, &why);
     }
     let done = command_within(test)?.output().context("unshare")?;
     let said = String::from_utf8_lossy(&done.stdout);
-    println!("{said}{}", String::from_utf8_lossy(&done.stderr));
+    // Indented, so that the summary of `deploy/test` does not count the test twice.
+    println!("{}{}", said.replace('\n', "\n  "), String::from_utf8_lossy(&done.stderr));
     ensure!(done.status.success(), "{test} failed within its network");
     ensure!(said.contains("1 passed"), "no test {test} ran within the network");
     Ok(())
@@ -60,7 +61,9 @@ pub fn run_within(test: &str) -> Result<()> {
 /// # Errors
 /// When the test fails there.
 pub fn run_within_uncaptured(test: &str) -> Result<()> {
-    ensure!(command_within(test)?.status().context("unshare")?.success(), "{test} failed within its network");
+    // The summary of `deploy/test` counts the results on standard output.
+    let status = command_within(test)?.stdout(std::io::stderr()).status().context("unshare")?;
+    ensure!(status.success(), "{test} failed within its network");
     Ok(())
 }
 

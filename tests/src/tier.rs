@@ -44,7 +44,8 @@ impl ObjectStore {
     pub fn s3(test: &str) -> Result<Option<Self>> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let Some(program) = tools::seaweedfs() else {
-            return skip::missing(test, "SeaweedFS is not installed").map(|()| None);
+            let remedy = "put micromamba, mamba, conda or SeaweedFS's `weed` on the PATH of deploy/test";
+            return skip::with_remedy(test, "SeaweedFS is not installed", remedy).map(|()| None);
         };
         let server = SeaweedFs::shared(&program)?;
         let prefix = format!("test-{}", COUNT.fetch_add(1, Ordering::Relaxed));

@@ -1,0 +1,99 @@
+"""Prints the closing summary of deploy/test, and fails if a test or a step did.
+
+The argument has a directory for each step, with some of these files:
+
+    name       what the step is called
+    outcome    its exit status and its seconds; absent if it was killed
+    junit.xml  the report of nextest or pytest
+    libtest    what Rust test programs printed
+    skips      a line for each skip of a Rust test: suite, test, reason and remedy, between tabs
+"""
+
+import os
+import re
+import sys
+from collections import defaultdict
+from dataclasses import dataclass, field
+from pathlib import Path
+from xml.etree import ElementTree
+
+
+@dataclass
+class Results:
+    passed: int = 0
+    failed: list[str] = field(default_factory=list)
+    # The reason and the remedy for each test.
+    skipped: dict[str, tuple[str, str]] = field(default_factory=dict)
+
+    def add_junit(self, report: str) -> None:
+        try:
+            cases = ElementTree.fromstring(report).iter("testcase")
+        except ElementTree.ParseError as error:
+            self.failed.append(f"its report is unreadable: {error}")
+            return
+        for case in cases:
+            test = f"{case.get('classname')} {case.get('name')}"
+            if case.find("failure") is not None or case.find("error") is not None:
+                # pytest reports a test again if its teardown fails too.
+                if test not in self.failed:
+                    self.failed.append(test)
+            elif (skip := case.find("skipped")) is None:
+                self.passed += 1
+            elif os.environ.get("CI") == "true":
+                self.failed.append(f"{test} can not run, and CI must run everything: {skip.get('message')}")
+            else:
+                reason, _, remedy = skip.get("message", "").partition("; ")
+                self.skipped[test] = (reason, remedy or "the test names none")
+
+    def add_libtest(self, output: str) -> None:
+        self.passed += sum(map(int, re.findall(r"^test result: \S+ (\d+) passed;", output, re.MULTILINE)))
+        for names in re.findall(r"^failures:\n((?:    .+\n)+)\ntest result: ", output, re.MULTILINE):
+            self.failed += [name.strip() for name in names.splitlines()]
+
+    def add_skips(self, lines: str) -> None:
+        """Rust's runners count these tests as passed, unless they went on and failed."""
+        failed = {test.split()[-1] for test in self.failed}
+        for line in lines.splitlines():
+            suite, name, reason, remedy = line.split("\t")
+            if name not in failed and f"{suite} {name}" not in self.skipped:
+                self.skipped[f"{suite} {name}"] = (reason, remedy)
+                # A program that crashed has printed no count.
+                self.passed = max(self.passed - 1, 0)
+
+
+def read(path: Path) -> str:
+    return path.read_text(errors="replace") if path.exists() else ""
+
+
+def main(steps: Path) -> int:
+    total = Results()
+    for step in sorted(steps.iterdir()):
+        name, results = read(step / "name").strip(), Results()
+        status, seconds = read(step / "outcome").split() or ("unknown", "?")
+        if report := read(step / "junit.xml"):
+            results.add_junit(report)
+        results.add_libtest(read(step / "libtest"))
+        results.add_skips(read(step / "skips"))
+        if status != "0" and not results.failed:
+            results.failed.append(f"exit status {status}")
+        outcome = (
+            "FAILED" if results.failed else "skipped" if results.skipped and not results.passed else "ok"
+        )
+        print(f"{outcome:7} {seconds:>5} s  {name}")
+        total.passed += results.passed
+        total.failed += [f"{name}: {test}" for test in results.failed]
+        total.skipped |= results.skipped
+
+    by_cause = defaultdict(list)
+    for test, cause in sorted(total.skipped.items()):
+        by_cause[cause].append(test)
+    for (reason, remedy), tests in by_cause.items():
+        print(f"\nSkipped: {reason}\nRemedy: {remedy}", *tests, sep="\n  ")
+    if total.failed:
+        print("\nFailed:", *total.failed, sep="\n  ")
+    print(f"\n{total.passed} passed, {len(total.failed)} failed, {len(total.skipped)} skipped")
+    return 1 if total.failed else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(Path(sys.argv[1])))

@@ -1,0 +1,70 @@
+//! The closing summary of `deploy/test`, on planted tests that pass, fail and skip.
+
+use anyhow::{Result, ensure};
+use levee_tests::place::Dir;
+use levee_tests::{skip, tools};
+use tokio::process::Command;
+
+const SCRIPT: &str = r#"
+. deploy/environment; . deploy/jobs; . deploy/suites
+step rust libtest "$RUST_TESTS" --ignored summary::planted
+python_suite python "$PYTHON_TESTS"
+step lint false
+summarize
+"#;
+
+const PYTHON_TESTS: &str = r#"
+import pytest
+def test_passes(): pass
+def test_fails(): assert False
+def test_skips(): pytest.skip("no snake; find one")
+"#;
+
+#[tokio::test]
+async fn failures_and_skips_are_named_and_counted_and_ci_allows_no_skip() -> Result<()> {
+    let Some(python) = tools::python() else { return skip::missing("the summary", "there is no pytest") };
+    let dir = Dir::new("summary")?;
+    let python_tests = dir.path().join("test_planted.py");
+    std::fs::write(&python_tests, PYTHON_TESTS)?;
+    let mut command = Command::new("bash");
+    command.args(["-uo", "pipefail", "-c", SCRIPT]).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+    command.env("RUST_TESTS", std::env::current_exe()?).env("PYTHON_TESTS", python_tests);
+    command.env("LEVEE_PYTHON", python).env("LEVEE_PLANTED", "1").env_remove("PYTEST_ADDOPTS");
+    let elsewhere = "
+Skipped: no crab
+Remedy: catch one
+  admin summary::planted_skip
+
+Skipped: no snake
+Remedy: find one
+  test_planted test_skips
+
+Failed:
+  rust: summary::planted_failure
+  python: test_planted test_fails
+  lint: exit status 1
+
+1 passed, 3 failed, 2 skipped
+";
+
+    for (ci, ending) in [("1", elsewhere), ("true", "\n1 passed, 5 failed, 0 skipped\n")] {
+        let output = command.env("CI", ci).output().await?;
+
+        let printed = String::from_utf8_lossy(&output.stdout);
+        ensure!(output.status.code() == Some(1) && printed.ends_with(ending), "{output:?}");
+    }
+    Ok(())
+}
+
+#[test]
+#[ignore = "started by the test above"]
+fn planted_failure() {
+    assert!(std::env::var_os("LEVEE_PLANTED").is_none());
+}
+
+#[test]
+#[ignore = "started by the test above"]
+fn planted_skip() -> Result<()> {
+    skip::with_remedy("one part", "no\ncrab", "catch one")?;
+    skip::with_remedy("another part", "no crab", "catch one")
+}
