@@ -8,20 +8,58 @@ use anyhow::{Context as _, Result, ensure};
 use async_nats::jetstream::AckKind;
 use async_nats::jetstream::consumer::pull;
 use async_nats::jetstream::stream::RetentionPolicy;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
 use levee_tests::client::read_all;
 use levee_tests::wait::{PATIENCE, wait_until};
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::dead_letters::{holds, homes, worker};
 use crate::fixture::{Ground, Home, settle, take_within};
 
 const LETTERS: u64 = 500;
+/// Each dead letter takes three requests, so no machine finishes the redrive before it is interrupted.
+const REQUEST_DELAY: Duration = Duration::from_millis(10);
 
 /// Starts a redrive, sends the signal once some dead letters are redriven, and waits for the process to exit.
 async fn interrupted(ground: &Ground, dead: &Home, signal: Signal) -> Result<Output> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let url = format!("nats://{}", listener.local_addr()?);
+    let mut redrive = std::pin::pin!(interrupted_at(ground, &url, dead, signal));
+    let mut relays = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            output = &mut redrive => return output,
+            accepted = listener.accept() => relays.push(relay_slowly(ground, accepted?.0)),
+            Some(_) = relays.next() => {}
+        }
+    }
+}
+
+async fn relay_slowly(ground: &Ground, mut client: TcpStream) -> Result<()> {
+    let mut server = TcpStream::connect(ground.cluster.node(0).address()).await?;
+    let (mut request, mut response) = (vec![0; 4096], vec![0; 4096]);
+    loop {
+        tokio::select! {
+            read = client.read(&mut request) => {
+                let length @ 1.. = read? else { return Ok(()) };
+                tokio::time::sleep(REQUEST_DELAY).await;
+                server.write_all(&request[..length]).await?;
+            }
+            read = server.read(&mut response) => {
+                let length @ 1.. = read? else { return Ok(()) };
+                client.write_all(&response[..length]).await?;
+            }
+        }
+    }
+}
+
+async fn interrupted_at(ground: &Ground, url: &str, dead: &Home, signal: Signal) -> Result<Output> {
     let before = dead.messages().await?;
     let child = tokio::process::Command::new(ground.cluster.program().path())
-        .args(["redrive", dead.name.as_str(), "--server", ground.cluster.node(0).url().as_str()])
+        .args(["redrive", dead.name.as_str(), "--server", url])
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
