@@ -84,6 +84,7 @@ impl ReadOnlyStore {
         encryption: Option<&Encryption>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Self, Error> {
+        rocks::check_library(dir)?;
         check_is_store(dir)?;
         let lock = lock_shared(dir)?;
         let mut damaged_files = Vec::new();

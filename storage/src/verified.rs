@@ -42,6 +42,7 @@ impl VerifiedStore {
         options: Options,
         inspect: impl FnOnce(&Arc<Storage>) -> Result<(), E>,
     ) -> Result<Self, E> {
+        rocks::check_library(dir)?;
         let lock = DirectoryLock::existing(dir)?;
         version::check_file(dir)?;
         let mut key = StoreKey::unlock(dir, options.encryption.as_ref())?;

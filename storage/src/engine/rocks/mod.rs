@@ -43,6 +43,7 @@ pub(crate) use self::salvage::start::{Damage, mend, only_copy};
 use self::salvage::{Salvages, start};
 pub(crate) use self::salvage::{ScrubPosition, open_best_effort};
 use self::scan::{Failed, Watched};
+pub(crate) use self::setup::check_library;
 pub(crate) use self::verify::{Verdict, close_gap, verify};
 pub(crate) use self::wal::Gap;
 use self::wipe::Wiped;

@@ -11,8 +11,9 @@ use rocksdb::{
 };
 use rustix::fs::OFlags;
 
-use super::POINTERS;
+use super::{POINTERS, refused};
 use crate::engine::keys::Table;
+use crate::error::Error;
 use crate::options::{Options, Payloads};
 use crate::values::AlignedBuffer;
 use crate::write::space::now;
@@ -38,6 +39,26 @@ const PROBE_WRITES: usize = 2;
 /// The first nine bytes of a key identify its group, also in the redundant rows, which start with a table's number.
 /// The Rust binding has no setter for this option.
 const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.9";
+/// The oldest RocksDB that is safe with these options, and an option that it introduced, because the C API does not tell
+/// the version. Before 9.2, insert hints with range deletes corrupt data. Before 9.6, a failed write can delete the manifest
+/// or duplicate log records. Before 9.10, a compaction can drop a key while a snapshot is open. `deploy/environment` has
+/// the version too.
+const OLDEST_LIBRARY: (&str, &str) = ("9.11", "track_and_verify_wals=false");
+
+/// Refuses to touch the store in `dir` with a RocksDB from `ROCKSDB_LIB_DIR` that is too old.
+pub(crate) fn check_library(dir: &Path) -> Result<(), Error> {
+    require_library(dir, OLDEST_LIBRARY)
+}
+
+fn require_library(dir: &Path, (version, option): (&str, &str)) -> Result<(), Error> {
+    RocksOptions::default().get_options_from_string(option).map(drop).map_err(|_| {
+        let reason = format!(
+            "this program is linked to a RocksDB before {version}, which can corrupt it; build with a newer one in \
+             ROCKSDB_LIB_DIR, or without that variable"
+        );
+        refused(dir, reason)
+    })
+}
 
 /// The options that decide what recovery finds. Verification and the real open must agree on them.
 pub(super) fn read_only_options() -> RocksOptions {
@@ -246,6 +267,16 @@ fn universal(family: &mut RocksOptions, amplification_percent: i32) {
 mod tests {
     use super::*;
     use crate::engine::rocks::database::{Database, family_names};
+
+    #[test]
+    fn a_library_that_lacks_an_option_of_the_required_version_is_refused() {
+        let dir = Path::new("store");
+
+        let refusal = require_library(dir, ("99.1", "option_of_the_future=false")).unwrap_err();
+
+        assert!(refusal.to_string().contains("a RocksDB before 99.1"), "{refusal}");
+        check_library(dir).unwrap();
+    }
 
     #[test]
     fn the_families_of_an_append_have_insert_hints_and_keep_the_common_options() {
