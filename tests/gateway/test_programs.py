@@ -15,8 +15,9 @@ ACCOUNTS = """accounts {
   A { jetstream: enabled, users: [{user: a, password: pw}] }
   B { jetstream: enabled, users: [{user: b, password: pw}] }
 }"""
-# One call of a built-in filter, which counts as one step, and takes minutes.
-SLOW = '.data = ("a" * 100000 | test("(a?){0,500}b"))'
+# One call of a built-in filter, which counts as one step. It tries 20,000 states at each of two million characters, which no
+# processor does in seconds.
+SLOW = '.data = ("a" * 2000000 | test("(?:a?){0,20000}b"))'
 
 
 def workers(node):
@@ -91,8 +92,13 @@ async def test_a_small_batch_can_not_grow_without_bound(node):
 
 
 @pytest.mark.slow
-async def test_runaway_programs_leave_workers_for_other_accounts(start):
-    node = await start(top=ACCOUNTS)
+async def test_runaway_programs_leave_workers_for_other_accounts(new_node):
+    node = new_node("n1")
+    # With many cores, there would be a worker for each of the forty.
+    node.launcher = ["taskset", "--cpu-list", ",".join(map(str, sorted(os.sched_getaffinity(0))[:4]))]
+    node.configure([node], top=ACCOUNTS)
+    node.start()
+    await node.ready()
     await node.create("/v1/buses/orders", {"transform": ".data = 1"}, basic("b"))
     for number in range(40):
         await node.create(f"/v1/buses/slow{number}", {"transform": SLOW}, basic("a"))
@@ -104,7 +110,7 @@ async def test_runaway_programs_leave_workers_for_other_accounts(start):
 
     # In one queue, these would have waited for all forty.
     assert not all(request.done() for request in slow)
-    assert len(workers(node)) <= max(4, os.cpu_count())
+    assert len(workers(node)) <= 4
     for request in slow:
         request.cancel()
 
