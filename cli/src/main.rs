@@ -11,6 +11,7 @@ mod check;
 mod connect;
 mod connection;
 mod dev;
+mod exit;
 mod help;
 mod log_file;
 mod logging;
@@ -164,6 +165,10 @@ fn main() -> ExitCode {
     if let Some(exit_code) = levee_gateway::run_if_worker() {
         return exit_code;
     }
+    exit::at_once(run_command())
+}
+
+fn run_command() -> ExitCode {
     let mut arguments = std::env::args();
     let program = arguments.next().unwrap_or_default();
     let program =

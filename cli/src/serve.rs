@@ -105,21 +105,9 @@ fn serve(name: Name, program: &str, flags: &Flags) -> anyhow::Result<()> {
         Ok(()) => tracing::info!("Server Exiting.."),
         Err(error) => tracing::error!(target: FATAL, "{error:#}"),
     }
-    exit_at_once(i32::from(done.is_err()))
-}
-
-/// Ends the process while its other threads run. The node has saved what matters, and a thread that is blocked on the disk must
-/// not delay the exit.
-///
-/// The runtime is not shut down, because a task that returns from a blocking section afterwards panics at its next timer. Exit
-/// handlers do not run either, because they destroy the storage engine's static objects while a thread may still use them.
-#[allow(unsafe_code, reason = "the standard library has no exit without handlers")]
-fn exit_at_once(status: i32) -> ! {
-    // SAFETY: this is the function's signature in POSIX, and it has no precondition.
-    unsafe extern "C" {
-        safe fn _exit(status: std::ffi::c_int) -> !;
-    }
-    _exit(status)
+    // The node has saved what matters, and a thread that is blocked on the disk must not delay the exit. The runtime is not
+    // shut down, because a task that returns from a blocking section afterwards panics at its next timer.
+    crate::exit::at_once(if done.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// `-t`. Startup warnings are errors here, as in nats-server.

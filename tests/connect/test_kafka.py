@@ -282,6 +282,18 @@ async def test_the_sink_keeps_the_order_of_each_key_through_kills(kafka, streams
         assert list(dict.fromkeys(int(record.value()) for record in own)) == list(range(key, total, keys))
 
 
+async def test_a_stop_runs_no_exit_handlers_beside_the_threads_that_used_openssl(kafka, streams, connect):
+    """That race crashes only some stops, so this asks the dynamic loader whether the handlers ran."""
+    await streams.add()
+    instance = connect(kafka_sink=sink(kafka, kafka.topic()), env={"LD_DEBUG": "files"})
+    await instance.reaches("running")
+
+    instance.stop()
+
+    running, _, stopping = instance.log.read_text().partition("stopping")
+    assert "calling init" in running and "calling fini" not in stopping
+
+
 @pytest.mark.slow
 async def test_both_report_an_outage_of_kafka_and_continue_after_it(kafka, streams, connect):
     await streams.add()
