@@ -106,6 +106,7 @@ impl ProgressBatch {
             return None;
         }
         self.events = 0;
+        self.omit_needless_deferrals();
         Some(ConsumerProgress {
             name: name.clone(),
             incarnation,
@@ -116,5 +117,18 @@ impl ProgressBatch {
             dead: std::mem::take(&mut self.dead),
             settled: std::mem::take(&mut self.settled),
         })
+    }
+
+    /// Omits the deferral of a message that this report also delivers before any later one. The ledger takes such a delivery for
+    /// that of a new message, so the message would stay deferred, and the next leader would deliver it again despite its ack.
+    fn omit_needless_deferrals(&mut self) {
+        let mut next_new = 0;
+        for run in &self.delivered {
+            let first = next_new.max(run.first_seq.0);
+            next_new = next_new.max(run.first_seq.0 + u64::from(run.count));
+            let [from, to] =
+                [first, next_new].map(|bound| self.deferred.partition_point(|seq| seq.0 < bound));
+            self.deferred.drain(from..to);
+        }
     }
 }

@@ -458,3 +458,29 @@ fn workers_that_fail_at_random_get_each_key_in_order_and_one_at_a_time() {
 
     assert_eq!(done, expected);
 }
+
+#[test]
+fn a_message_that_is_deferred_and_delivered_in_one_report_stays_acked_under_the_next_leader() {
+    for order in [[1, 2, 3], [3, 2, 1], [2, 1, 3], [1, 3, 2]] {
+        let mut world = World::keyed();
+        world.next(3);
+        assert_eq!(world.sent(), ["1/1", "2/1", "3/1"]);
+        world.next(3);
+        for seq in order {
+            world.ack(seq, AckKind::Ack);
+            world.run();
+        }
+        assert_eq!(world.sent(), order.map(|seq| format!("{}/1", seq + 3)));
+        assert_eq!(world.machine.consumer(&world.name).unwrap().ack_state().num_unacked(), 3);
+        for seq in 4..=6 {
+            world.ack(seq, AckKind::Ack);
+        }
+        world.commit();
+
+        world.lead();
+        world.next(3);
+
+        assert_eq!(world.sent(), [""; 0], "{order:?}");
+        assert_eq!(world.numbers(), [6, 6, 6, 6, 0, 0, 0]);
+    }
+}
