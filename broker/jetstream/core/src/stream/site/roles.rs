@@ -263,6 +263,7 @@ impl StreamMachine {
         self.site.reset(SiteState::default());
         self.site.deferred.clear();
         self.site.take_parked();
+        self.note_stranded();
         self.site.journal.restart();
     }
 

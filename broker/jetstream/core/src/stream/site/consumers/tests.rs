@@ -1,6 +1,6 @@
 //! Consumers and schedules across a promotion.
 
-use levee_protocol::api::site::{promoted_config, standby_config};
+use levee_protocol::api::site::{diverged_config, promoted_config, standby_config};
 use levee_protocol::api::{AckPolicy, StreamSource};
 use levee_protocol::command::progress::{DeadMessage, DeathCause, DeliveredRun, SettledRun, Settlement};
 use levee_protocol::command::site::SiteCommand;
@@ -312,4 +312,19 @@ fn a_promotion_fires_the_occurrences_that_the_origin_has_not() {
         assert_eq!(fire(&mut standby, at(promoted_at)), fires, "{has_message} {has_mark} {promoted_at}");
         assert!(!fire(&mut standby, at(promoted_at + 1)) && fire(&mut standby, at(300)));
     }
+}
+
+#[test]
+fn a_stream_that_is_set_aside_holds_no_messages_for_its_stranded_consumers() {
+    let origin = config(RetentionPolicy::Interest);
+    let mut promoted = standby_of(&stream(origin.clone(), FeatureLevel::V4), 0);
+    let unreadable = ConsumerState { name: "new".into(), document: "{}".into() };
+    follow(&mut promoted, Changes { consumers: vec![unreadable], ..Changes::default() });
+    promote(&mut promoted, at(1));
+    assert!(promoted.machine.consumers.has_stranded);
+
+    configure(&mut promoted, diverged_config(&origin, "S-diverged"), at(2));
+
+    promoted.checkpoint();
+    assert!(!promoted.machine.consumers.has_stranded && !promoted.loaded().consumers.has_stranded);
 }
