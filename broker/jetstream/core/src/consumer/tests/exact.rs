@@ -215,26 +215,79 @@ proptest! {
     ) {
         let mut world = World::empty(StreamConfig::default());
         world.consumer(explicit());
-        let mut seen = Vec::new();
-        let mut published = 0;
-        for (publish, fetch, commit) in batches {
+        let (mut published, mut acked) = (0, 0);
+        // The last round fetches all that is left.
+        for (publish, fetch, commit) in batches.into_iter().chain([(0, 1000, true)]) {
             for _ in 0..publish {
                 published += 1;
                 world.publish("c1.0", "x");
             }
-            for line in world.fetch(fetch) {
-                let Some(numbers) = line.strip_prefix("mine c1.0 1.") else { continue };
-                let seq: u64 = numbers.split('.').next().unwrap().parse().unwrap();
-                seen.push(seq);
+
+            let mut delivered = world.fetch(fetch);
+
+            delivered.retain(|line| line.starts_with("mine c1.0"));
+            let due = acked + 1..=u64::min(published, acked + fetch.unsigned_abs());
+            let line = |seq| format!("mine c1.0 1.{seq}.{seq}.{} x", published - seq);
+            prop_assert_eq!(delivered, Vec::from_iter(due.clone().map(line)));
+            for seq in due {
                 world.ack(seq, AckKind::Ack);
+                acked = seq;
             }
             if commit {
                 world.commit();
                 world.lead();
             }
+            // Beyond the ack wait, so that a lost ack shows as a redelivery.
+            world.pass(Nanos::from_secs(60));
         }
-        prop_assert_eq!(&seen, &(1..=seen.len() as u64).collect::<Vec<_>>());
-        prop_assert_eq!(world.info().num_pending, published - seen.len() as u64);
+        prop_assert_eq!(world.numbers(), [published, published, published, published, 0, 0, 0]);
+    }
+
+    /// `apply` checks the ledger's invariants after each commit.
+    #[test]
+    fn acks_in_any_order_leave_a_consumer_that_can_finish(
+        (choice, is_keyed, max_deliver) in (0_u8..15, any::<bool>(), 0_u8..3),
+        steps in prop::collection::vec((0_u8..14, 0_u64..10), 0..40),
+    ) {
+        let mut world = World::with_six_messages();
+        let mut config = ConsumerConfig { filter_subjects: filters(3), max_deliver: max_deliver.into(), ..policy(choice) };
+        if is_keyed && config.ack_policy == AckPolicy::Explicit {
+            config.metadata.insert("levee.key".into(), "token:2".into());
+        }
+        world.consumer(config);
+        world.now = world.now.plus(Nanos::from_secs(61));
+        let commit = |world: &mut World| {
+            world.commit();
+            let ledger = world.machine.consumer(&world.name).unwrap().clone();
+            while world.dispatch().committed(&ledger).is_some() {}
+            ledger.ack_state
+        };
+
+        for (step, seq) in steps {
+            let (now, name) = (world.now, world.name.clone());
+            match step {
+                0 | 1 => world.publish(&format!("c1.{}", seq % 3), "x"),
+                2 | 3 => drop(world.fetch(seq.cast_signed() + 1)),
+                4 | 5 => drop(world.ack(seq, AckKind::Ack)),
+                6 => drop(world.ack(seq, AckKind::Nak(Nanos::ZERO))),
+                7 => drop(world.ack(seq, AckKind::Terminate(b""))),
+                8 => drop(world.pass(Nanos::from_secs(1))),
+                9 => world.delete(seq),
+                10 => world.lead(),
+                11 => drop(world.apply(StreamCommand::ResetConsumer { now, name, seq: Seq(seq / 3) })),
+                _ => drop(commit(&mut world)),
+            }
+            world.run();
+        }
+        for _ in 0..world.machine.last_seq().0 {
+            world.fetch(100);
+            for seq in commit(&mut world).unacked.keys() {
+                world.ack(seq.0, AckKind::Ack);
+            }
+        }
+
+        let state = commit(&mut world);
+        prop_assert_eq!((state.num_unacked(), state.deferred.len(), world.info().num_pending), (0, 0, 0));
     }
 
     #[test]
