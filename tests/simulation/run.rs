@@ -36,6 +36,7 @@ const ORIGIN: &str = StreamKind::Origin.name();
 /// Executes a run, with its files in `directory`. Returns the trace, and either a summary or the first violation.
 pub(crate) fn run(seed: u64, plan: Plan, directory: &Path) -> (String, Result<String, String>) {
     clock::set_mode(clock::Mode::Virtual);
+    levee_broker_core::invariants::check_any_size();
     let world = World::new(seed, plan, directory);
     world.trace.capture_logs(&world.scheduler);
     // Servers survive the panic of a task, which a run must not.

@@ -76,6 +76,7 @@ impl Scheduler {
                 name.to_owned()
             })
             .on_thread_start(move || {
+                levee_broker_core::invariants::check_any_size();
                 starting.blocking_turn.wait();
                 clock::set_mode(Mode::VirtualInTasks);
             })

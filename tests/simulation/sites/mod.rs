@@ -35,6 +35,7 @@ enum InjectedBug {
 
 #[test]
 fn sites_converge_through_reordering_duplication_and_loss() {
+    levee_broker_core::invariants::check_any_size();
     let first = number("LEVEE_SIM_SEED").or_else(|| number("LEVEE_SIM_FIRST")).unwrap_or(1);
     let count =
         if number("LEVEE_SIM_SEED").is_some() { 1 } else { number("LEVEE_SIM_SEEDS").unwrap_or(SEEDS) };

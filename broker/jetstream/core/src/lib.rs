@@ -21,6 +21,8 @@
 pub mod balance;
 pub mod consumer;
 pub mod feed;
+#[doc(hidden)]
+pub mod invariants;
 pub mod meta;
 pub mod mirror;
 pub mod resource_copies;
@@ -31,6 +33,3 @@ pub mod testing;
 
 // A release exported it from here.
 pub use levee_protocol::permission;
-
-/// Debug assertions scan only collections of at most this many items, so that each takes constant time.
-const CHECKED_MAX: usize = 64;

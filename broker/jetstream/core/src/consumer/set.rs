@@ -14,10 +14,10 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::subject::{Filter, Filters, Trie};
 
-use crate::CHECKED_MAX;
 use crate::consumer::Ledger;
 use crate::consumer::ledger::Settled;
 use crate::consumer::rows::{LedgerRows, ProgressContext, StoredProgress};
+use crate::invariants::{Checked, may_scan, require};
 use crate::rows::StateRow;
 use crate::stream::retention::only_copies;
 
@@ -103,13 +103,7 @@ impl Consumers {
 
     /// The number of consumers for which [`only_copies`] holds.
     pub(crate) fn count_copies(&self, level: FeatureLevel) -> usize {
-        let count = self.direct + if level >= FeatureLevel::V2 { self.sourcing } else { 0 };
-        debug_assert!(
-            self.len() > CHECKED_MAX
-                || count == self.values().filter(|ledger| only_copies(&ledger.config, level)).count(),
-            "the counts agree with the consumers"
-        );
-        count
+        self.direct + if level >= FeatureLevel::V2 { self.sourcing } else { 0 }
     }
 
     /// The consumers without filters.
@@ -153,6 +147,33 @@ impl Consumers {
     pub(crate) fn loaded(&mut self, progress: StoredProgress) -> Result<(), Undecodable> {
         self.rows = LedgerRows::load(&mut self.ledgers, progress)?;
         Ok(())
+    }
+
+    /// Checks each ledger by itself, and the counts.
+    pub(crate) fn check(&self) -> Checked {
+        let (mut rebuilt, mut tracked) = (Self::default(), 0);
+        for (name, ledger) in &self.ledgers {
+            require(ledger.name == *name, "a consumer is kept under its name")?;
+            ledger.ack_state.check_positions()?;
+            tracked += ledger.ack_state.tracked();
+            if may_scan(tracked) {
+                ledger.ack_state.check_messages()?;
+            }
+            rebuilt.index(ledger);
+        }
+        let copies = self.values().filter(|ledger| only_copies(&ledger.config, FeatureLevel::LATEST)).count();
+        require(
+            (self.direct, self.filters, self.count_copies(FeatureLevel::LATEST))
+                == (rebuilt.direct, rebuilt.filters, copies),
+            "the counts agree with the consumers",
+        )?;
+        let unfiltered = self.iter().filter(|(_, ledger)| ledger.filters.is_empty()).map(|(name, _)| name);
+        require(
+            self.by_filter
+                .get()
+                .is_none_or(|index| index.filtered.len() == self.filters && unfiltered.eq(&index.unfiltered)),
+            "the index of filters has every consumer",
+        )
     }
 
     fn by_filter(&self) -> &ByFilter {
@@ -218,6 +239,8 @@ mod tests {
     use levee_protocol::time::Timestamp;
 
     use super::*;
+    use crate::invariants::assert_noticed;
+    use crate::stream::invariants::tests as planted;
     use crate::testing::Bench;
 
     const NOW: Timestamp = Timestamp(1);
@@ -256,5 +279,28 @@ mod tests {
         }
 
         assert_eq!(bench.machine.state().messages, 10 * 1000, "no consumer matches the other half");
+    }
+
+    #[test]
+    fn each_planted_fault_is_noticed() {
+        let one = || {
+            let mut consumers = Consumers::default();
+            consumers.insert(planted::name(), planted::valid().consumer(&planted::name()).unwrap().clone());
+            consumers
+        };
+
+        assert_noticed(
+            one,
+            Consumers::check,
+            &[
+                ("its name", |it| {
+                    it.get_mut(&planted::name()).unwrap().name = ConsumerName::parse("D").unwrap()
+                }),
+                ("counts", |it| it.direct += 1),
+                ("counts", |it| it.sourcing += 1),
+                ("counts", |it| it.filters += 1),
+                ("index of filters", |it| it.by_filter.set(Box::default()).unwrap()),
+            ],
+        );
     }
 }

@@ -11,7 +11,7 @@ use levee_protocol::command::progress::{DeadMessage, DeathCause};
 use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
 
-use crate::CHECKED_MAX;
+use crate::invariants::{Checked, require};
 
 /// Maximum number of exhausted messages tracked under limits retention. There they are only counted.
 pub(crate) const EXHAUSTED_MAX: usize = 4096;
@@ -335,10 +335,53 @@ impl AckState {
             "only a reset moves the delivered position back"
         );
         debug_assert!(self.floor >= floor, "only a reset lowers the ack floor");
-        debug_assert!(
-            self.unacked.len() > CHECKED_MAX || self.redelivered == self.count_redelivered(),
-            "the redelivery counter agrees with the unacked messages"
-        );
+    }
+
+    /// The number of messages that [`AckState::check_messages`] scans.
+    pub(crate) fn tracked(&self) -> usize {
+        self.unacked.len() + self.deferred.len() + self.dead.len()
+    }
+
+    /// Checks the order of the ack floor, the open messages, the delivered position and what lies ahead.
+    pub(crate) fn check_positions(&self) -> Checked {
+        let Self { floor, delivered, .. } = self;
+        require(
+            floor.stream <= delivered.stream && floor.consumer <= delivered.consumer,
+            "the ack floor is not above the delivered position",
+        )?;
+        require(
+            self.first_open().is_none_or(|seq| seq > floor.stream),
+            "no message up to the ack floor is open",
+        )?;
+        let last =
+            self.unacked.keys().next_back().max(self.deferred.last()).max(self.exhausted.keys().next_back());
+        require(
+            last <= Some(&delivered.stream),
+            "the delivered position covers the open and exhausted messages",
+        )?;
+        require(
+            self.settled_early.first().is_none_or(|seq| *seq > delivered.stream),
+            "early acks are for undelivered messages",
+        )?;
+        let is_ahead = |chosen: &InitialSelection| {
+            chosen.seqs.front() > Some(&delivered.stream) && chosen.seqs.back() <= Some(&chosen.resume)
+        };
+        require(self.selection.as_ref().is_none_or(is_ahead), "a selection has only undelivered messages")
+    }
+
+    /// Checks that each message is in one state.
+    pub(crate) fn check_messages(&self) -> Checked {
+        let mut open = self.unacked.keys().chain(&self.deferred);
+        require(
+            !open.any(|seq| self.exhausted.contains_key(seq))
+                && !self.deferred.iter().any(|seq| self.unacked.contains_key(seq)),
+            "a message is only one of deferred, unacked and exhausted",
+        )?;
+        require(self.dead.keys().all(|seq| self.unacked.contains_key(seq)), "a dead message is unacked")?;
+        require(
+            self.redelivered == self.count_redelivered(),
+            "the redelivery counter agrees with the unacked messages",
+        )
     }
 
     /// Recomputes the derived counter after decoding.
@@ -374,5 +417,44 @@ impl AckState {
     fn first_open(&self) -> Option<Seq> {
         let unacked = self.unacked.first_key_value().map(|(seq, _)| seq);
         unacked.into_iter().chain(self.deferred.first()).min().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::invariants::assert_noticed;
+    use crate::stream::invariants::tests::{acks, check, valid};
+
+    fn select(state: &mut AckState, seqs: &[u64]) {
+        state.selection =
+            Some(InitialSelection { seqs: seqs.iter().copied().map(Seq).collect(), resume: Seq(4) });
+    }
+
+    #[test]
+    fn each_planted_fault_is_noticed() {
+        const DEATH: DeadLetterReason =
+            DeadLetterReason { cause: DeathCause::Terminated, detail: String::new() };
+
+        assert_noticed(
+            valid,
+            check,
+            &[
+                ("not above", |it| acks(it).floor.stream = Seq(3)),
+                ("not above", |it| acks(it).floor.consumer = 3),
+                ("is open", |it| acks(it).floor.stream = Seq(1)),
+                ("covers", |it| acks(it).delivered.stream = Seq(1)),
+                ("covers", |it| acks(it).defer(Seq(4))),
+                ("covers", |it| acks(it).exhausted.extend([(Seq(4), 1)])),
+                ("early acks", |it| acks(it).settled_early.extend([Seq(2)])),
+                ("selection", |it| select(acks(it), &[])),
+                ("selection", |it| select(acks(it), &[2, 4])),
+                ("selection", |it| select(acks(it), &[4, 5])),
+                ("only one of", |it| acks(it).deferred.extend([Seq(2)])),
+                ("only one of", |it| acks(it).exhausted.extend([(Seq(2), 1)])),
+                ("dead message", |it| acks(it).dead.extend([(Seq(4), DEATH)])),
+                ("redelivery counter", |it| acks(it).redelivered = 1),
+            ],
+        );
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! | file | contents |
 //! |---|---|
-//! | [`state`](self) | the replicated state and its checkpoint rows |
+//! | [`state`](self) | the replicated state, its invariants and its checkpoint rows |
 //! | `streams` | create, update, delete; subject overlap |
 //! | `usage` | the number of streams and their reservations, by account and by node |
 //! | `partitions` | the same for a partitioned stream, and its record |
@@ -192,6 +192,7 @@ impl MetaMachine {
         {
             self.follow_partitioned_sources(account);
         }
+        debug_assert_eq!(self.check_invariants(), Ok(()), "after entry {log_index}");
         answer.unwrap_or_else(MetaReply::Rejected)
     }
 

@@ -37,6 +37,12 @@ impl Load {
         set.first().into_iter().for_each(|leader| less(|load| &mut load.leads, leader));
     }
 
+    /// The nodes that have any load, with their replicas and preferred leaderships.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (NodeId, u64, u64)> {
+        let all = self.replicas.iter().map(|(node, replicas)| (*node, *replicas, self.leads(*node)));
+        all.filter(|(_, replicas, leads)| replicas + leads > 0)
+    }
+
     fn replicas(&self, node: NodeId) -> u64 {
         self.replicas.get(&node).copied().unwrap_or(0)
     }

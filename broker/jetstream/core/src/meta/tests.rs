@@ -14,7 +14,7 @@ use super::*;
 
 const NOW: Timestamp = Timestamp(1_000_000_000);
 
-fn cluster(nodes: u64) -> MetaMachine {
+pub(super) fn cluster(nodes: u64) -> MetaMachine {
     let mut meta = MetaMachine::new();
     for id in 1..=nodes {
         assert_eq!(meta.apply(id, &register(id, &format!("n{id}"), "127.0.0.1:1")), MetaReply::Registered);
@@ -33,7 +33,7 @@ fn register(id: u64, name: &str, cluster_address: &str) -> MetaCommand {
     MetaCommand::RegisterNode { now: NOW, node }
 }
 
-fn config(name: &str, subjects: &[&str], num_replicas: i32) -> StreamConfig {
+pub(super) fn config(name: &str, subjects: &[&str], num_replicas: i32) -> StreamConfig {
     let subjects = subjects.iter().map(|subject| (*subject).to_owned()).collect();
     StreamConfig { name: name.into(), subjects, num_replicas, ..StreamConfig::default() }
 }
@@ -42,7 +42,7 @@ fn alive(nodes: &[u64]) -> Vec<NodeId> {
     nodes.iter().copied().map(NodeId).collect()
 }
 
-fn create(meta: &mut MetaMachine, config: &StreamConfig, nodes: &[u64]) -> MetaReply {
+pub(super) fn create(meta: &mut MetaMachine, config: &StreamConfig, nodes: &[u64]) -> MetaReply {
     let config = Box::new(config.clone());
     meta.apply(
         9,
@@ -689,6 +689,55 @@ fn a_move_whose_target_dies_gets_another_target() {
 }
 
 proptest! {
+    /// `apply` checks the invariants of the machine that runs.
+    #[test]
+    fn any_commands_leave_rows_that_load_as_a_valid_machine(
+        steps in prop::collection::vec((0_u8..18, 0_usize..5, 1_u64..7, 1_i32..4, 1_u32..4, 0_u8..3), 0..60),
+    ) {
+        let mut meta = cluster(4);
+        meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V3 });
+        for (step, stream, node, replicas, partitions, subject) in steps {
+            let (name, now) = (["A", "A", "A~0", "A~2", "B"][stream], NOW);
+            let mut config = config(name, &[&format!("s.{subject}")], replicas);
+            config.set_partition_count(partitions);
+            let up: Vec<u64> = meta.nodes().map(|node| node.id.0).filter(|id| *id != node).collect();
+            let one = meta.all_streams().nth(stream).cloned();
+            let holders = meta.all_streams().filter_map(|stream| {
+                let left = moves::holders(stream).iter().find(|holder| up.contains(&holder.0))?;
+                Some((stream.group, vec![*left]))
+            });
+            let recover = MetaCommand::Recover { now, lost: alive(&[node]), holders: holders.collect() };
+
+            match (step, one, meta.node(NodeId(node)).cloned()) {
+                (0..=2, ..) => update(&mut meta, &config, &up),
+                (3, ..) => restore(&mut meta, &config, &up),
+                (4, ..) => delete(&mut meta, name),
+                (5, ..) => remove(&mut meta, node, &up),
+                (6, ..) => meta.apply(9, &recover),
+                (7, ..) => meta.apply(9, &register(node + 4, &format!("n{node}"), "127.0.0.1:1")),
+                (8, ..) => meta.apply(9, &MetaCommand::FillUp { now, alive: alive(&up) }),
+                (9, ..) => meta.apply(9, &MetaCommand::RaiseLevel { level: FeatureLevel::V4 }),
+                (10, Some(one), _) => move_stream(&mut meta, &one.config.name, None, &up),
+                (11, Some(one), _) => cancel_move(&mut meta, &one.config.name),
+                (12, Some(StreamAssignment { group, replicas, .. }), _) => {
+                    meta.apply(9, &MetaCommand::EndMove { now, group, replicas })
+                }
+                (13, Some(StreamAssignment { group, .. }), _) => {
+                    meta.apply(9, &MetaCommand::EndRestore { now, group, complete: subject > 0 })
+                }
+                (14, _, Some(old)) => {
+                    let (lost, node) = (old.id, NodeRegistration { id: NodeId(node + 20), ..old });
+                    meta.apply(9, &MetaCommand::ReplaceNode { now, lost, node, alive: alive(&up) })
+                }
+                _ => create(&mut meta, &config, &up),
+            };
+        }
+
+        let loaded = MetaMachine::load(meta.all_rows().into_iter()).unwrap();
+        prop_assert_eq!(loaded.check_invariants(), Ok(()));
+        prop_assert_eq!(loaded.all_rows(), meta.all_rows());
+    }
+
     #[test]
     fn rows_rebuild_the_machine(steps in prop::collection::vec((0_u8..7, 0_usize..5, 1_i32..4), 0..40)) {
         let mut meta = cluster(5);

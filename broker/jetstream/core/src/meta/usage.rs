@@ -95,6 +95,17 @@ impl Totals {
         self.change(stream, -1);
     }
 
+    /// Whether they are equal, apart from the zeros that removals leave.
+    pub(super) fn agrees_with(&self, other: &Self) -> bool {
+        fn used<K>(totals: &BTreeMap<K, Total>) -> impl Iterator<Item = (&K, &Total)> {
+            totals.iter().filter(|(_, total)| **total != Total::default())
+        }
+        let [own, others] = [self, other].map(|totals| {
+            totals.accounts.iter().flat_map(|(account, tiers)| used(tiers).map(move |tier| (account, tier)))
+        });
+        own.eq(others) && used(&self.nodes).eq(used(&other.nodes))
+    }
+
     fn change(&mut self, stream: &StreamAssignment, count: i64) {
         let config = &stream.config;
         let tier = self.accounts.entry(stream.account.clone()).or_default().entry(config.replica_count());
@@ -110,7 +121,7 @@ impl Totals {
 }
 
 /// The sums are wider than a reservation, so that they never saturate and a removal undoes an addition exactly.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 struct Total {
     streams: i64,
     file: i128,

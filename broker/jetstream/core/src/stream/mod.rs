@@ -23,6 +23,7 @@
 //! | [`restore`] | restore from an archive |
 //! | [`update`] | which configuration fields may change |
 //! | `query` | read-only queries |
+//! | `invariants` | what holds after every command |
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -52,7 +53,7 @@ use crate::stream::retention::purge;
 
 mod consumers;
 pub(crate) mod index;
-mod invariants;
+pub(crate) mod invariants;
 mod messages;
 pub mod mirror;
 pub mod outcome;
@@ -162,7 +163,7 @@ impl StreamMachine {
             self.messages.last >= last || matches!(command, StreamCommand::RestoreBegin { .. }),
             "a sequence is never assigned twice"
         );
-        self.debug_assert_consistent(&outcome);
+        debug_assert_eq!(self.check_invariants(&outcome.changes), Ok(()), "after entry {log_index}");
         Ok(outcome)
     }
 

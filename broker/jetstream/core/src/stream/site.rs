@@ -26,6 +26,7 @@
 //! | `erasures` | secure deletes, at an origin and at its standbys |
 //! | `journal` | recent changes of an origin, for its feeds |
 //! | `backup_cut` | what `levee backup` takes from a stream besides its messages |
+//! | `invariants` | what each role implies for the rest of the state |
 
 mod backup_cut;
 mod carried;
@@ -33,6 +34,7 @@ mod consumers;
 mod cut;
 mod erasures;
 mod follow;
+mod invariants;
 pub(crate) mod journal;
 mod late;
 mod point;

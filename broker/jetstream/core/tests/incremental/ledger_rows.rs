@@ -128,6 +128,9 @@ fn report(stream: &mut Stream, consumer: &str, step: &Step, now: Timestamp) {
         settled: Vec::new(),
     };
     match *step {
+        // Keys need explicit acks, so no consumer has both.
+        Step::Defer(_) if consumer == NAMES[0] => return,
+        Step::Settle(.., Settlement::AckedAll) if consumer == NAMES[1] => return,
         Step::Deliver(count) => report.delivered.push(run(at.stream.next(), count, 1)),
         Step::Redeliver(seq) => report.delivered.push(run(Seq(seq), 1, 2)),
         Step::Settle(_, last, how @ Settlement::AckedAll) => {
@@ -147,6 +150,11 @@ fn report(stream: &mut Stream, consumer: &str, step: &Step, now: Timestamp) {
         }
         Step::Pass(ahead) => report.through = Seq(at.stream.0 + ahead),
         _ => panic!("{step:?} is no progress"),
+    }
+    match *step {
+        Step::Deliver(count) => stream.publish_through(at.stream.0 + u64::from(count)),
+        Step::Defer(ahead) | Step::Pass(ahead) => stream.publish_through(at.stream.0 + ahead),
+        _ => {}
     }
     stream.apply(&StreamCommand::Progress(Progress { now, consumers: vec![report] }));
 }
@@ -180,6 +188,7 @@ proptest! {
         level in prop_oneof![1 => Just(FeatureLevel::V3), 3 => Just(FeatureLevel::V4)],
         steps in prop::collection::vec((step(), 0..NAMES.len(), prop::bool::weighted(0.7)), 1..80),
     ) {
+        levee_broker_core::invariants::check_any_size();
         let mut stream = Stream::new(level, RetentionPolicy::Limits, MESSAGES);
         // It acks nothing, so interest retention removes no message.
         prop_assert_eq!(stream.put_consumer(durable("keeper"), 0), None);

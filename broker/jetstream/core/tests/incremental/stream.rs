@@ -26,12 +26,16 @@ impl Stream {
         let mut stream = Self::default();
         stream.apply(&StreamCommand::RaiseLevel { level });
         stream.configure(retention);
-        for first in (1..=messages).step_by(1000) {
-            let mut block = BlockBuilder::default();
-            (first..=messages).take(1000).for_each(|seq| block.push(format!("s.{seq}").as_bytes(), b"", b""));
-            stream.apply(&StreamCommand::Publish(block.finish(START)));
-        }
+        stream.publish_through(messages);
         stream
+    }
+
+    pub(crate) fn publish_through(&mut self, last: u64) {
+        for first in (self.machine.last_seq().0 + 1..=last).step_by(1000) {
+            let mut block = BlockBuilder::default();
+            (first..=last).take(1000).for_each(|seq| block.push(format!("s.{seq}").as_bytes(), b"", b""));
+            self.apply(&StreamCommand::Publish(block.finish(START)));
+        }
     }
 
     pub(crate) fn apply(&mut self, command: &StreamCommand) -> Reply {

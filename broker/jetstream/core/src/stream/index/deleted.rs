@@ -303,6 +303,11 @@ impl DeletedSet {
         })
     }
 
+    /// The number of its pages and runs.
+    pub(crate) fn rows(&self) -> usize {
+        self.pages.len() + self.runs.len()
+    }
+
     /// The approximate number of rows that `dirty_rows` would produce.
     pub(crate) fn unwritten_rows(&self) -> usize {
         self.dirty.len() + self.obsolete_rows.len()

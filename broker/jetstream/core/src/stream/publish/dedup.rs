@@ -13,6 +13,7 @@ use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
 use siphasher::sip128::{Hasher128, SipHasher13};
 
+use crate::invariants::{Checked, may_scan, require};
 use crate::rows::{RowKind, RowReader, StateRow, number_of_key};
 
 /// Ids per row.
@@ -55,9 +56,7 @@ impl DuplicateWindow {
         debug_assert!(self.find(MsgId(id)).is_none(), "a message id is stored once within the window");
         let ordinal = self.next();
         self.seen.push_back(Seen { id, seq, at });
-        let (seen, head) = (&self.seen, self.head);
-        self.table
-            .insert_unique(table_hash(id), ordinal, |ordinal| table_hash(seen[index(*ordinal, head)].id));
+        self.add_to_table(ordinal);
     }
 
     /// Evicts ids that are older than the window.
@@ -93,6 +92,8 @@ impl DuplicateWindow {
             }
             // A hash of a hash is that of no message id.
             self.seen[at].id = SipHasher13::new().hash(&id.to_le_bytes()).as_u128();
+            // A loaded window can not tell placeholders from ids, and all replicas must find the same.
+            self.add_to_table(ordinal);
             self.changed = Some(self.changed.map_or(ordinal, |first| first.min(ordinal)));
         }
     }
@@ -126,6 +127,28 @@ impl DuplicateWindow {
     /// The half-open range of ordinals in the window, which is stored in the state row.
     pub(crate) fn ordinals(&self) -> (u64, u64) {
         (self.head, self.next())
+    }
+
+    /// Checks the window of a stream that ends at `last`.
+    pub(crate) fn check(&self, last: Seq, clock: Timestamp) -> Checked {
+        require(
+            self.seen.back().is_none_or(|newest| newest.seq <= last && newest.at <= clock),
+            "the duplicate window is not ahead of the stream",
+        )?;
+        require(
+            self.table.len() == self.seen.len(),
+            "the duplicate window's table has one entry for each id",
+        )?;
+        require(
+            !may_scan(self.len()) || self.seen.iter().is_sorted_by(|a, b| a.seq <= b.seq && a.at <= b.at),
+            "the duplicate window is ordered by sequence and by time",
+        )
+    }
+
+    #[inline]
+    fn add_to_table(&mut self, ordinal: u64) {
+        let hash = |ordinal: &u64| table_hash(self.seen[index(*ordinal, self.head)].id);
+        self.table.insert_unique(hash(&ordinal), ordinal, hash);
     }
 
     fn next(&self) -> u64 {
@@ -204,11 +227,7 @@ impl DuplicateWindow {
         self.unwritten = next;
         let (seen, head) = (&self.seen, self.head);
         self.table.reserve(seen.len(), |ordinal| table_hash(seen[index(*ordinal, head)].id));
-        for (ordinal, entry) in (head..).zip(seen) {
-            self.table.insert_unique(table_hash(entry.id), ordinal, |ordinal| {
-                table_hash(seen[index(*ordinal, head)].id)
-            });
-        }
+        (head..next).for_each(|ordinal| self.add_to_table(ordinal));
         Ok(())
     }
 }
@@ -243,6 +262,7 @@ fn table_hash(id: u128) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::invariants::assert_noticed;
 
     #[test]
     fn the_hash_of_an_id_is_pinned() {
@@ -311,5 +331,27 @@ mod tests {
                 }
             }
         }
+    }
+
+    /// The ids "1" and up, each with its number as its sequence and time.
+    fn numbered(count: u64) -> DuplicateWindow {
+        let mut window = DuplicateWindow::default();
+        for seq in 1..=count {
+            window.insert(MsgId::of(&seq.to_string()), Seq(seq), Timestamp(seq.cast_signed()));
+        }
+        window
+    }
+
+    #[test]
+    fn each_planted_fault_is_noticed() {
+        assert_noticed::<DuplicateWindow>(
+            || numbered(3),
+            |it| it.check(Seq(3), Timestamp(3)),
+            &[
+                ("one entry", |it| it.table.clear()),
+                ("ordered", |it| it.seen[0].seq = Seq(3)),
+                ("ordered", |it| it.seen[0].at = Timestamp(3)),
+            ],
+        );
     }
 }

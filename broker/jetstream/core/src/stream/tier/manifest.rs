@@ -106,7 +106,7 @@ impl Manifest {
         (self.objects.len(), self.object_bytes, self.stale.len())
     }
 
-    pub(super) fn insert(&mut self, object: TierObject) {
+    pub(in crate::stream) fn insert(&mut self, object: TierObject) {
         self.dirty.insert(object.last.0);
         self.object_bytes += object.bytes;
         self.objects.insert(object.last.0, object);

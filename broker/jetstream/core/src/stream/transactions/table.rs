@@ -9,6 +9,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::transaction::{OpenTransaction, TransactionId, Verdict};
 use prost::Message;
 
+use crate::invariants::{Checked, may_scan, require};
 use crate::rows::{RowKind, StateRow};
 
 /// An end is kept to refuse the batches that it has overtaken, which are seconds late.
@@ -36,7 +37,7 @@ pub(crate) struct Transactions {
 }
 
 /// Sums over the open transactions. They include records that were removed otherwise.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(crate) struct Totals {
     pub(crate) open: usize,
     pub(crate) ranges: usize,
@@ -172,6 +173,34 @@ impl Transactions {
         Ok(())
     }
 
+    /// Checks the table of a stream that ends at `last`.
+    pub(crate) fn check(&self, last: u64) -> Checked {
+        require(self.ends.len() == self.ends_by_time.len(), "every end of a transaction expires")?;
+        if !may_scan(self.totals.ranges) {
+            return Ok(());
+        }
+        let (mut rebuilt, mut ranges) = (Self::default(), Vec::new());
+        for open in self.by_id.values() {
+            require(
+                !open.ranges.is_empty() && open.ranges.is_sorted_by_key(|range| range.first),
+                "an open transaction has records, in order",
+            )?;
+            ranges.extend(open.ranges.iter().map(|range| (range.first, range.last)));
+            rebuilt.insert(open.clone());
+        }
+        ranges.sort_unstable();
+        require(
+            ranges.iter().all(|(from, to)| from <= to && *to <= last),
+            "transactions are within the stream",
+        )?;
+        require(ranges.is_sorted_by(|a, b| a.1 < b.0), "a record is in at most one transaction")?;
+        require(
+            (self.totals, &self.by_first, &self.aborted)
+                == (rebuilt.totals, &rebuilt.by_first, &rebuilt.aborted),
+            "the totals and indexes agree with the open transactions",
+        )
+    }
+
     fn insert(&mut self, open: OpenTransaction) {
         let totals = &mut self.totals;
         (totals.open, totals.ranges) = (totals.open + 1, totals.ranges + open.ranges.len());
@@ -206,5 +235,42 @@ fn ids_of(producer: u64) -> RangeInclusive<TransactionId> {
         producer,
         epoch: u32::MAX,
         number: u64::MAX,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use levee_protocol::transaction::SeqRange;
+
+    use super::*;
+    use crate::invariants::assert_noticed;
+
+    fn open(producer: u64, seqs: &[u64]) -> OpenTransaction {
+        let ranges = seqs.iter().map(|&seq| SeqRange { first: seq, last: seq }).collect();
+        OpenTransaction { id: *ids_of(producer).start(), ranges, ..OpenTransaction::default() }
+    }
+
+    #[test]
+    fn each_planted_fault_is_noticed() {
+        let valid = || {
+            let mut table = Transactions::default();
+            table.put(open(1, &[1, 3]));
+            table.mark_ended(TransactionId::default(), Verdict::Commit, Timestamp(1));
+            table
+        };
+
+        assert_noticed(
+            valid,
+            |it| it.check(4),
+            &[
+                ("expires", |it| it.ends_by_time.clear()),
+                ("has records", |it| it.put(open(2, &[]))),
+                ("in order", |it| it.put(open(2, &[4, 2]))),
+                ("at most one", |it| it.put(open(2, &[2, 3]))),
+                ("totals", |it| it.totals.bytes += 1),
+                ("indexes", |it| it.by_first.clear()),
+                ("indexes", |it| it.aborted.extend([TransactionId::default()])),
+            ],
+        );
     }
 }
