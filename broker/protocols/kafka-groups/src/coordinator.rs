@@ -54,6 +54,7 @@ impl<T> Coordinator<T> {
         self.registry.cx.now_ms = now_ms;
         self.registry.start();
         self.transactions.start(&self.registry.cx);
+        debug_assert_eq!(self.transactions.check_invariants(), Ok(()));
     }
 
     /// Sets what may be stored from now on. Every format is loaded.
@@ -76,6 +77,7 @@ impl<T> Coordinator<T> {
         if let Err(error) = dispatch(&mut self.registry, &mut self.transactions, caller, &request, topics) {
             self.registry.cx.respond(request.refusal(caller.version, error));
         }
+        debug_assert_eq!(self.transactions.check_invariants(), Ok(()));
     }
 
     /// Runs the timers that are due. A large backlog is spread over several calls.
@@ -84,6 +86,7 @@ impl<T> Coordinator<T> {
         self.registry.follow_epochs(topics);
         self.registry.tick(topics);
         self.transactions.tick(&mut self.registry.cx);
+        debug_assert_eq!(self.transactions.check_invariants(), Ok(()));
     }
 
     /// Takes the decisions that belong to the next or the last [`take_effects`](Self::take_effects). Once those writes are committed,
@@ -97,6 +100,7 @@ impl<T> Coordinator<T> {
         self.registry.cx.now_ms = now_ms;
         self.registry.follow_epochs(topics);
         self.transactions.complete(&mut self.registry, decision);
+        debug_assert_eq!(self.transactions.check_invariants(), Ok(()));
     }
 
     /// Whether the next [`take_effects`](Self::take_effects) stores the decision or the completion of a transaction.

@@ -11,9 +11,11 @@
 //! | `lifecycle` | InitProducerId and EndTxn; what becomes of a transaction that a partition has open |
 //! | `contents` | adds partitions and offsets to a transaction |
 //! | `admin` | ListTransactions and DescribeTransactions |
+//! | `invariants` | what holds after every call of the coordinator |
 
 pub(crate) mod admin;
 pub(crate) mod contents;
+mod invariants;
 pub(crate) mod lifecycle;
 mod record;
 
@@ -215,8 +217,16 @@ impl Transactions {
     /// Changes an id that exists.
     fn update(&mut self, cx: &Context, name: &str, change: impl FnOnce(&mut TransactionRecord)) {
         let mut record = self.remove(name).expect("the caller has found it");
-        let was_ending = record.state().is_ending();
+        let (was_ending, before) = (record.state().is_ending(), (record.id, record.state()));
         change(&mut record);
+        debug_assert!(
+            !was_ending || (record.id, record.state()) == before,
+            "a decision stands until it is complete"
+        );
+        debug_assert!(
+            before.1 != State::Ongoing || (record.id == before.0 && !record.state().is_idle()),
+            "only a decision ends a transaction"
+        );
         record.updated_at_ms = cx.now_ms;
         if !was_ending {
             self.decisions.extend(record.decision());
