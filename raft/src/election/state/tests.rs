@@ -110,7 +110,10 @@ fn a_leader_that_goes_on_appending_is_lost_only_while_it_reports_that() {
         assert!(election.is_leader_lost(TERM));
     }
 
-    election.on_leader_request(TERM, 12_000, &config);
+    let doubted_until = 9900 + u64::try_from(config.quorum_lost_after.as_millis()).expect("it is short");
+    election.on_leader_request(TERM, doubted_until, &config);
+    assert!(election.is_leader_lost(TERM));
+    election.on_leader_request(TERM, doubted_until + 1, &config);
 
     assert!(election.is_settled(&seen));
 }
@@ -145,6 +148,7 @@ fn a_vote_floor_excludes_shorter_logs_until_the_own_log_reaches_it() {
     assert!(election.may_vote_for(None));
 
     election.on_joined(log_id(TERM, 10));
+    assert_eq!(election.vote_floor(), Some(log_id(TERM, 10)));
     assert!(election.on_leader_request(TERM, 200, &config).has_vote_floor && !election.is_settled(&seen));
     for last in [None, Some(log_id(TERM, 9)), Some(log_id(TERM - 1, 11))] {
         assert!(!election.may_vote_for(last.as_ref()) && !election.on_log_end(last), "{last:?}");
