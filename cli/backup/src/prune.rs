@@ -106,6 +106,7 @@ async fn select(repository: &Repository, options: &Options) -> Result<(Vec<Strin
         ids.extend(recent);
     }
     let (kept, mut removed): (_, Vec<String>) = all.into_iter().partition(|id| ids.binary_search(id).is_ok());
+    debug_assert!(kept == ids, "every backup that a rule selects is kept");
     // A rule removes no object that only has the name of a backup.
     let path = |id: &String| format!("{BACKUPS}/{id}");
     let expired: HashSet<String> =

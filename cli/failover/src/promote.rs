@@ -117,6 +117,10 @@ impl<'a> Plan<'a> {
     /// The rank of each stream. Lower ranks are promoted first, and equal ones at the same time.
     #[must_use]
     pub fn ranks(&self, topology: &Topology) -> BTreeMap<&'a str, Rank> {
+        debug_assert!(
+            self.left_out.iter().all(|out| self.streams.iter().all(|stream| stream.stream != out.stream)),
+            "no stream that is reported as left out is promoted"
+        );
         let depths = topology.depths(&self.names());
         depths.into_iter().map(|(name, depth)| (name, promotion_rank(self.here, name, depth))).collect()
     }

@@ -115,6 +115,10 @@ impl Capture<'_> {
         tally.expected = tally.expected.max(lacking);
         self.read_messages(cut, page, tally).await?;
         let index = &mut self.state.index;
+        debug_assert!(
+            index.segments.is_sorted_by(|a, b| a.last < b.first),
+            "a backup's segments are in order, and do not overlap"
+        );
         index.through = index.head.last_seq;
         Ok(index.messages() == index.head.messages)
     }

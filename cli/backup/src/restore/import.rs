@@ -193,6 +193,10 @@ impl<'a> Import<'a> {
         let block =
             if seqs.is_empty() { Bytes::new() } else { block.finish(Timestamp(0)).as_bytes().clone() };
         let (messages, from) = (seqs.len() as u64, self.state.last_seq + 1);
+        debug_assert!(
+            seqs.is_sorted_by(|a, b| a < b) && seqs.iter().all(|seq| (from..=through).contains(seq)),
+            "an update has each message once, in order and within its range"
+        );
         let answer = FetchAnswer { from, through, seqs, block, ..FetchAnswer::default() };
         let update = Update { answer, removed_ids: std::mem::take(&mut self.ids), ..Update::default() };
         self.send(&update).await?;

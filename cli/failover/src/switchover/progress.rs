@@ -204,6 +204,19 @@ impl<'a> Progress<'a> {
             let steps: Vec<_> =
                 members.into_iter().filter_map(|at| Some((at, self.members[at].begin(phase)?))).collect();
             if !steps.is_empty() {
+                debug_assert!(
+                    phase != Phase::Promote
+                        || self.members.iter().all(|member| matches!(
+                            member.state,
+                            State::Fenced | State::MaybePromoted | State::Promoted(_)
+                        )),
+                    "every origin is fenced before any standby is promoted"
+                );
+                debug_assert!(
+                    phase != Phase::Rejoin
+                        || self.members.iter().all(|member| member.state != State::CalledOff),
+                    "a switchover is called off for all streams or for none"
+                );
                 self.previous = Some(phase);
                 return Some(Wave { phase, steps });
             }

@@ -169,6 +169,10 @@ impl CursorState {
             read => read?,
         }
         let is_last = slice.next.is_none() && self.add_copies(end, &mut slice).is_continue();
+        debug_assert!(
+            !is_last || (self.copies.is_empty() && self.copied_bytes == 0),
+            "a complete archive has every message that was removed meanwhile"
+        );
         self.next = slice.next.unwrap_or(end);
         Ok(!is_last)
     }
@@ -228,6 +232,10 @@ impl CursorState {
     }
 
     fn add_copy(&mut self, seq: Seq, record: RecordRef<'_>) {
+        debug_assert!(
+            (self.next..=self.last).contains(&seq) && !self.copies.contains_key(&seq),
+            "only unread messages are copied, each once"
+        );
         self.copied_bytes += copy_bytes(record);
         self.copies.insert(seq, record.copied(seq));
     }

@@ -57,6 +57,7 @@ impl TransferPermits {
 impl Drop for TransferPermit {
     fn drop(&mut self) {
         let mut taken = self.permits.taken.lock();
+        debug_assert!(taken.contains(&self.account), "a permit is counted until it is dropped");
         if let Some(at) = taken.iter().position(|holder| *holder == self.account) {
             taken.swap_remove(at);
         }

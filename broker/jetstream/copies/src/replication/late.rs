@@ -125,6 +125,10 @@ impl Mover<'_> {
                 }
                 Err(error) => return Err(ApiError::stream_general(error)),
             };
+            debug_assert!(
+                answer.from == stored + 1 && (answer.from..=self.late.last_seq).contains(&answer.through),
+                "each import continues the one before, within the late arrivals"
+            );
             stored = self.import(answer, None).await?;
         }
         Ok(())

@@ -48,6 +48,10 @@ pub(super) async fn store(host: &StreamHost, replica: &Replica, mut update: Upda
             continue;
         }
         let part = part.map_err(|error| unreadable(&error))?;
+        debug_assert!(
+            part.answer.through <= update.answer.through,
+            "a seed supplies nothing beyond the origin's update"
+        );
         let messages = part.answer.messages().map_err(ApiError::stream_general)?;
         store_messages(host, replica, &part, messages.as_ref()).await?;
     }

@@ -130,6 +130,7 @@ impl Packer {
         if self.next_live().is_none_or(|first| seq < first) {
             return;
         }
+        debug_assert!(seq > self.last, "an object has each message once, in order");
         self.live.pop_if(|(_, last)| *last == seq.0);
         if seq != self.last.next() {
             self.end_block(0);

@@ -93,6 +93,10 @@ async fn delete_garbage(
             break;
         }
         let paths: Vec<String> = replica.read(|machine, _| {
+            debug_assert!(
+                machine.tier().objects().values().all(|object| step.iter().all(|(_, id)| *id != object.id)),
+                "no object in the manifest is deleted"
+            );
             step.iter().map(|(_, id)| object_path(machine.tier().directory(), *id)).collect()
         });
         Failpoint::TierDeleting.reached();

@@ -110,6 +110,7 @@ pub async fn promote(nodes: &Nodes, group: &Group, learner: NodeId) -> Result<()
 }
 
 async fn change(nodes: &Nodes, group: &Group, voters: BTreeSet<NodeId>) -> Result<(), ChangeFailed> {
+    debug_assert!(!voters.is_empty(), "the meta group keeps a voter");
     let mut names: Vec<String> = voters.iter().map(|node| nodes.name(*node)).collect();
     names.sort_unstable();
     let changed = tokio::time::timeout(CHANGE_TIMEOUT, group.choose_voters(voters)).await;

@@ -130,6 +130,15 @@ impl Coordinator<'_> {
         let mut blocked: BTreeMap<NodeId, Vec<(GroupId, u64)>> = BTreeMap::new();
         for group in groups {
             if let Verdict::Blocked { source, raft_term } = current.verdict(*group) {
+                debug_assert!(
+                    current
+                        .0
+                        .values()
+                        .filter_map(|survey| survey.replicas.get(group))
+                        .all(|replica| replica.raft_term < raft_term
+                            && replica.last <= current.0[&source].replicas[group].last),
+                    "a forced leader has the survivors' latest log, and a later term than all"
+                );
                 blocked.entry(source).or_default().push((*group, raft_term));
             }
         }

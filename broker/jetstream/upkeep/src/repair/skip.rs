@@ -52,6 +52,10 @@ pub fn skip<'a>(
             let lost = name_sequences(&response.lost);
             return Err(ApiError::skip_refused(format!("more is lost than was confirmed: {lost}")));
         }
+        debug_assert!(
+            plan.nodes.len() == if stopped { stream.replicas.len() } else { 1 },
+            "the leader proposes a removal, or else every replica records it"
+        );
         let order = Order { group: stream.group.0, lost: plan.lost, before: plan.stopped_at };
         let calls = plan
             .nodes

@@ -33,6 +33,7 @@ pub(super) enum Verdict {
 
 /// `quorum` is that of all the stream's replicas, including those that were not observed.
 pub(super) fn decide(observed: &[Observed], quorum: usize) -> Verdict {
+    debug_assert!(2 * quorum > observed.len(), "two quorums that disagree would have each other rebuilt");
     let is_in_quorum =
         |one: &&Observed| observed.iter().filter(|other| difference(one, other).is_none()).count() >= quorum;
     let agreeing: Vec<&Observed> = observed.iter().filter(is_in_quorum).collect();
@@ -62,6 +63,10 @@ fn difference(one: &Observed, other: &Observed) -> Option<u64> {
 
 /// The first sequence at which `later` cannot have come from `earlier`.
 fn contradiction(earlier: &Digest, later: &Digest) -> Option<u64> {
+    debug_assert!(
+        [earlier, later].iter().all(|digest| digest.messages.is_sorted_by(|a, b| a.seq < b.seq)),
+        "a digest lists each message once, in order"
+    );
     let is_in_earlier = |message: &MessageHash| {
         let found = earlier.messages.binary_search_by_key(&message.seq, |message| message.seq);
         found.is_ok_and(|at| earlier.messages[at].hash == message.hash)
