@@ -47,6 +47,24 @@ pub(crate) async fn levee(dir: &Path, arguments: &[&str]) -> Result<Finished> {
     })
 }
 
+/// Every command, such as `site status`, with its `--help`. That of `levee` itself has an empty name.
+pub(crate) async fn all_commands(dir: &Path) -> Result<Vec<(String, String)>> {
+    let (mut pending, mut all) = (vec![String::new()], Vec::new());
+    while let Some(command) = pending.pop() {
+        let words: Vec<&str> = command.split_whitespace().chain(["--help"]).collect();
+        let help = levee(dir, &words).await?.stdout;
+        let listed =
+            help.split("\n\n").filter(|section| section.starts_with("Commands")).flat_map(str::lines);
+        let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        for name in names.filter(|name| !matches!(*name, "" | "help")) {
+            pending.push(format!("{command} {name}").trim_start().to_owned());
+        }
+        all.push((command, help));
+    }
+    ensure!(all.len() > 40, "only {} commands were found", all.len());
+    Ok(all)
+}
+
 /// Makes `context` the selected context of the `nats` CLI for commands that run in `dir`.
 pub(crate) fn select_context(dir: &Path, context: &Value) -> Result<()> {
     std::fs::create_dir_all(dir.join("nats/context"))?;

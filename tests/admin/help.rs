@@ -5,17 +5,16 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::place::Dir;
 use serde_json::json;
 
-use crate::command::{create_stream, levee, select_context};
+use crate::command::{all_commands, create_stream, levee, select_context};
 
 #[tokio::test]
 async fn every_command_has_an_example_and_fits_a_terminal() -> Result<()> {
-    let (dir, mut commands, mut seen) = (Dir::new("help")?, vec![Vec::<String>::new()], 0);
+    let dir = Dir::new("help")?;
     let columns =
         std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok()).unwrap_or(80).max(80);
-    while let Some(command) = commands.pop() {
-        let words: Vec<&str> = command.iter().map(String::as_str).collect();
+    for (command, long) in all_commands(dir.path()).await? {
+        let words: Vec<&str> = command.split_whitespace().collect();
         let short = levee(dir.path(), &[&words[..], &["-h"]].concat()).await?.stdout;
-        let long = levee(dir.path(), &[&words[..], &["--help"]].concat()).await?.stdout;
 
         for help in [&short, &long] {
             ensure!(help.contains(&format!("\n  levee {}", words.join(" "))), "no example: {help}");
@@ -25,15 +24,7 @@ async fn every_command_has_an_example_and_fits_a_terminal() -> Result<()> {
             ensure!(!own.contains("--creds") && connection.contains("--creds"), "{long}");
             ensure!(short.contains("--server") && !short.contains("--creds"), "{short}");
         }
-        let listed =
-            short.split("\n\n").filter(|section| section.starts_with("Commands")).flat_map(str::lines);
-        let names = listed.filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
-        for name in names.filter(|name| !matches!(*name, "" | "help")) {
-            commands.push([&command[..], &[name.to_owned()]].concat());
-        }
-        seen += 1;
     }
-    ensure!(seen > 40, "only {seen} commands were found");
     Ok(())
 }
 
