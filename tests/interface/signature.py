@@ -95,7 +95,7 @@ class Scope:
     def bound(self, bound: Json) -> str:
         match tagged(bound):
             case "trait_bound", inner:
-                return "?" * (inner["modifier"] == "maybe") + self.trait(inner)
+                return ("?" if inner["modifier"] == "maybe" else "") + self.trait(inner)
             case "outlives", lifetime:
                 return self.name(lifetime)
             case "use", captured:
