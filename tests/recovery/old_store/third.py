@@ -45,10 +45,10 @@ class Site(second.Site):
         server = ["--no-context", "--server", f"nats://{user}:{user}@127.0.0.1:{self.port}"]
         subprocess.run([self.binary, *arguments, *server], cwd=self.dir, check=True)
 
-    def unpack(self) -> None:
+    def unpack(self, stored: str) -> None:
         for name in ("jetstream", "tier", "backups"):
             shutil.rmtree(self.dir / name)
-        subprocess.run(["tar", "-xmzf", HERE / "third.tar.gz", "-C", self.dir], check=True)
+        subprocess.run(["tar", "-xmzf", HERE / stored, "-C", self.dir], check=True)
 
 
 class Kafka:
@@ -90,15 +90,15 @@ def of_partition(fields: bytes) -> bytes:
     return struct.pack(">i", 1) + text(TOPIC) + struct.pack(">ii", 1, 0) + fields
 
 
-def batch(sequence: int) -> bytes:
-    """One record of the idempotent producer 7, with a key and a header."""
+def batch(sequence: int, producer: tuple[int, int] = (7, 0), attributes: int = 0) -> bytes:
+    """One record with a key and a header. `producer` is an id and an epoch."""
 
     def sized(data: bytes) -> bytes:
         return bytes([2 * len(data)]) + data
 
     header = sized(b"till") + sized(b"2")
     record = sized(bytes(3) + sized(b"key") + sized(f"sale {sequence}".encode()) + b"\2" + header)
-    covered = struct.pack(">hiqqqhii", 0, 0, 1000, 1000, 7, 0, sequence, 1) + record
+    covered = struct.pack(">hiqqqhii", attributes, 0, 1000, 1000, *producer, sequence, 1) + record
     return struct.pack(">qiibI", 0, len(covered) + 9, -1, 2, crc32c(covered)) + covered
 
 
@@ -221,6 +221,14 @@ def record_backup(west: Site, steps: list[Any]) -> None:
                 Recorder(shop, steps).get(stream, seq=sequence)
 
 
+def save(file: str, numbers: dict[str, int], parts: dict[str, list[Any]]) -> None:
+    """Writes one step on each line."""
+    lists = {name: ",\n".join(json.dumps(step) for step in steps) for name, steps in parts.items()}
+    fields = [f'"{name}": {number}' for name, number in numbers.items()]
+    fields += [f'"{name}": [\n{steps}\n]' for name, steps in lists.items()]
+    (HERE / file).write_text("{" + ",\n".join(fields) + "}\n")
+
+
 def main(binary: Path, work: Path) -> None:
     east, west = Site(binary, work, "east"), Site(binary, work, "west")
     east.configure(west)
@@ -229,14 +237,12 @@ def main(binary: Path, work: Path) -> None:
     acks, packet_id = write(east, west)
     archive("third.tar.gz", *(west.dir / name for name in ("jetstream", "tier", "backups")))
 
-    west.unpack()
+    west.unpack("third.tar.gz")
     names = ("opened", "kafka_reads", "kafka_writes", "promoted", "restored")
     parts: dict[str, list[Any]] = {name: [] for name in names}
     record_store(west, acks, parts)
     record_backup(west, parts["restored"])
-    lists = {name: ",\n".join(json.dumps(step) for step in steps) for name, steps in parts.items()}
-    fields = ",\n".join(f'"{name}": [\n{steps}\n]' for name, steps in lists.items())
-    (HERE / "third.json").write_text(f'{{"packet_id": {packet_id},\n{fields}}}\n')
+    save("third.json", {"packet_id": packet_id}, parts)
 
 
 if __name__ == "__main__":

@@ -78,28 +78,43 @@ async fn partitions_of_the_third_release_become_one_stream_when_the_upgrade_is_f
 async fn a_backup_of_the_third_release_is_restored() -> Result<()> {
     let test = "a_backup_of_the_third_release_is_restored";
     let Some(mut old) = OldStore::unpack(test, ARCHIVE, ANSWERS).await? else { return Ok(()) };
-    let dir = old.sites.west.cluster.node(0).store().to_owned();
-    for lost in ["jetstream", "tier"] {
-        std::fs::remove_dir_all(dir.join(lost))?;
-    }
-    std::fs::create_dir(dir.join("tier"))?;
-    std::fs::write(dir.join("key"), BACKUP_KEY)?;
+    lose_store(&old)?;
     old.restart().await?;
 
-    let [backups, key] = ["backups", "key"].map(|name| dir.join(name).display().to_string());
-    old.sites.west.levee(&["backup", "restore", "--from", &backups, "--key-file", &key]).await?.success()?;
+    restore(&old, &[]).await?;
 
     old.replay("restored").await
 }
 
-fn add_kafka_port(old: &mut OldStore) -> Result<Port> {
+/// Leaves only the backups.
+pub(super) fn lose_store(old: &OldStore) -> Result<()> {
+    let dir = old.sites.west.cluster.node(0).store();
+    for lost in ["jetstream", "tier"] {
+        std::fs::remove_dir_all(dir.join(lost))?;
+    }
+    Ok(std::fs::create_dir(dir.join("tier"))?)
+}
+
+/// Restores the latest backup, and returns the report.
+pub(super) async fn restore(old: &OldStore, flags: &[&str]) -> Result<String> {
+    let dir = old.sites.west.cluster.node(0).store();
+    let [backups, key] = ["backups", "key"].map(|name| dir.join(name).display().to_string());
+    std::fs::write(&key, BACKUP_KEY)?;
+    old.sites
+        .west
+        .levee(&[&["backup", "restore", "--from", &backups, "--key-file", &key], flags].concat())
+        .await?
+        .success()
+}
+
+pub(super) fn add_kafka_port(old: &mut OldStore) -> Result<Port> {
     let kafka = Port::take()?;
     let block = format!("levee {{\n  kafka {{ listen: \"{}\" }}\n", address(&kafka));
     old.sites.west.cluster.reword(0, &[("levee {\n", &block)])?;
     Ok(kafka)
 }
 
-async fn read_everything(old: &OldStore, kafka: &Port) -> Result<()> {
+pub(super) async fn read_everything(old: &OldStore, kafka: &Port) -> Result<()> {
     old.replay("opened").await?;
     wait_until("the topic and its group", PATIENCE, async || {
         replay_kafka(old, kafka, "kafka_reads").await.map(Some)
@@ -135,7 +150,7 @@ async fn max_msgs(old: &OldStore) -> Result<Vec<i64>> {
 }
 
 /// Sends the recorded frames to the Kafka port, and compares the responses byte for byte.
-async fn replay_kafka(old: &OldStore, port: &Port, part: &str) -> Result<()> {
+pub(super) async fn replay_kafka(old: &OldStore, port: &Port, part: &str) -> Result<()> {
     let mut socket = TcpStream::connect(address(port)).await?;
     for step in old.answers[part].as_array().context("no steps")? {
         let request: Vec<u8> = serde_json::from_value(step["request"].clone())?;
@@ -150,7 +165,7 @@ async fn replay_kafka(old: &OldStore, port: &Port, part: &str) -> Result<()> {
 }
 
 /// The hook has kept its dialect and its secret.
-async fn call_hook(old: &OldStore) -> Result<()> {
+pub(super) async fn call_hook(old: &OldStore) -> Result<()> {
     for (secret, expected) in [("wrong", 401), (HOOK_SECRET, 202)] {
         let headers = format!("X-Gitlab-Token: {secret}\r\nContent-Type: application/json\r\n");
         let body = r#"{"object_kind": "push"}"#;
@@ -162,7 +177,7 @@ async fn call_hook(old: &OldStore) -> Result<()> {
 }
 
 /// The session has the filter that was stored as a change.
-async fn reach_last_filter(old: &OldStore) -> Result<()> {
+pub(super) async fn reach_last_filter(old: &OldStore) -> Result<()> {
     const QOS_1: u8 = 0x02;
     let mut panel = Connection::open(address(&old.mqtt), "panel").await?;
     let mut switch = Connection::open(address(&old.mqtt), "switch").await?;
