@@ -512,7 +512,9 @@ async def an_object_store_that_fails_loses_objects_or_is_shared(scraped, tmp_pat
         return (await node.api.jetstream("STREAM.INFO.S"))["tier"]["last_seq"] >= 7
 
     await until(is_uploaded)
-    objects = {path: path.read_bytes() for path in tier.glob("*/*/*") if path.parent.name != "claims"}
+    # An upload in flight has a temporary name with a "#".
+    finished = [path for path in tier.glob("*/*/*") if "#" not in path.name]
+    objects = {path: path.read_bytes() for path in finished if path.parent.name != "claims"}
     for path in objects:
         path.unlink()
     await node.levee("scrub", "--no-context", expect=4)
