@@ -25,7 +25,7 @@ use crate::engine::memory::{MemEngine, MemoryDisk};
 use crate::engine::rocks::RocksEngine;
 use crate::engine::{DiskUsage, Durability, Engine, Scan, View};
 use crate::error::Error;
-use crate::format::{DirectoryLock, Probe};
+use crate::format::DirectoryLock;
 use crate::gc::reclaim::{DeadRange, ExportGuard, Reclaimer};
 use crate::log::entry_log::EntryLog;
 use crate::log::group::{Group, GroupEntry, Sync};
@@ -435,8 +435,8 @@ impl Storage {
     }
 
     /// `None` on an in-memory disk.
-    pub(crate) fn probe(&self) -> Option<Arc<Probe>> {
-        self.watchdog.as_ref().map(|watchdog| Arc::clone(&watchdog.probe))
+    pub(crate) fn watchdog(&self) -> Option<&Watchdog> {
+        self.watchdog.as_ref()
     }
 
     pub(crate) fn engine(&self) -> &dyn Engine {

@@ -27,9 +27,8 @@ const PROBE_SOON_AFTER: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub(super) struct DiskMonitor {
     now: Duration,
-    seen: WriteProgress,
-    /// Counts of queued writes that have not all finished, and when each was first seen.
-    waiting: VecDeque<(u64, Duration)>,
+    /// The writes of the store, and the probes.
+    backlogs: [Backlog; 2],
     /// The age of the oldest unfinished write at the last observation.
     age: Duration,
     idle_for: Duration,
@@ -43,17 +42,22 @@ pub(super) struct DiskMonitor {
 }
 
 impl DiskMonitor {
-    /// Takes the writer's progress, `step` after the last observation, and the delays that the peers report in ascending
-    /// order. Returns whether the disk needs a probe write.
-    pub(super) fn observe(&mut self, step: Duration, progress: WriteProgress, peers: &[Duration]) -> bool {
+    /// Takes the progress of the writes and the probes, `step` after the last observation, and the delays that the peers
+    /// report in ascending order. Returns whether the disk needs a probe.
+    pub(super) fn observe(
+        &mut self,
+        step: Duration,
+        progress: [WriteProgress; 2],
+        peers: &[Duration],
+    ) -> bool {
         self.now += step;
-        let before = std::mem::replace(&mut self.seen, progress);
-        if progress.queued > before.queued {
-            self.waiting.push_back((progress.queued, self.now));
+        let mut has_finished = false;
+        for (backlog, progress) in self.backlogs.iter_mut().zip(progress) {
+            has_finished |= backlog.advance(progress, self.now);
         }
-        self.waiting.retain(|(queued, _)| *queued > progress.finished);
-        let finished_in_time = progress.finished > before.finished && self.age < LATE;
-        self.age = self.waiting.front().map_or(Duration::ZERO, |(_, since)| self.now - *since);
+        let finished_in_time = has_finished && self.age < LATE;
+        let oldest = self.backlogs.iter().filter_map(|backlog| Some(backlog.waiting.front()?.1)).min();
+        self.age = oldest.map_or(Duration::ZERO, |since| self.now - since);
         if self.now - self.period_began >= PERIOD {
             (self.peaks, self.period_began) = ([self.peaks[1], Duration::ZERO], self.now);
         }
@@ -71,11 +75,15 @@ impl DiskMonitor {
             self.outlier.observe(is_late && stands_out, step, self.now);
         }
 
-        let is_idle = progress == before && self.waiting.is_empty();
+        let is_idle = !has_finished && oldest.is_none();
         self.idle_for = if is_idle { self.idle_for + step } else { Duration::ZERO };
         // Without the earlier probe, an idle peer would look faster than a busy one with the same disk.
         let is_any_late = self.delay() >= LATE || peers.last().is_some_and(|longest| *longest >= LATE);
-        self.idle_for >= if is_any_late { PROBE_SOON_AFTER } else { PROBE_AFTER }
+        let needs_probe = self.idle_for >= if is_any_late { PROBE_SOON_AFTER } else { PROBE_AFTER };
+        if needs_probe {
+            self.idle_for = Duration::ZERO;
+        }
+        needs_probe
     }
 
     /// The longest delay of the last few seconds.
@@ -91,6 +99,26 @@ impl DiskMonitor {
     /// Whether the disk is slow while those of most peers are not.
     pub(super) fn is_outlier(&self) -> bool {
         self.now < self.outlier.until
+    }
+}
+
+/// The unfinished writes of one series.
+#[derive(Debug, Default)]
+struct Backlog {
+    seen: WriteProgress,
+    /// Counts of queued writes that have not all finished, and when each was first seen.
+    waiting: VecDeque<(u64, Duration)>,
+}
+
+impl Backlog {
+    /// Returns whether any write has finished.
+    fn advance(&mut self, progress: WriteProgress, now: Duration) -> bool {
+        let before = std::mem::replace(&mut self.seen, progress);
+        if progress.queued > before.queued {
+            self.waiting.push_back((progress.queued, now));
+        }
+        self.waiting.retain(|(queued, _)| *queued > progress.finished);
+        progress.finished > before.finished
     }
 }
 
@@ -140,7 +168,9 @@ mod tests {
         fn run(&mut self, for_ms: u64, sync_ms: u64, peers_ms: [u64; 2]) -> (bool, bool) {
             let (step, peers) = (Duration::from_millis(STEP_MS), peers_ms.map(Duration::from_millis));
             for _ in 0..for_ms / STEP_MS {
-                let needs_probe = self.monitor.observe(step, self.progress, &peers);
+                let mut progress = [WriteProgress::default(); 2];
+                progress[usize::from(!self.is_loaded)] = self.progress;
+                let needs_probe = self.monitor.observe(step, progress, &peers);
                 self.progress.queued += u64::from(self.is_loaded || needs_probe);
                 let (last, took) = self.syncing.take().unwrap_or((self.progress.queued, 0));
                 if took >= sync_ms || last == self.progress.finished {

@@ -7,7 +7,6 @@ use levee_protocol::ids::GroupId;
 use crate::engine::keys::HardItem;
 use crate::engine::{Durability, Engine, WriteSet};
 use crate::error::Error;
-use crate::format::Probe;
 use crate::log::group::{Group, LogEntry, LogId, LostSuffix};
 use crate::write::batch::Batch;
 
@@ -69,8 +68,6 @@ pub(crate) enum Work {
     Rewrite(Replacements),
     /// A barrier, which completes when all earlier jobs are written.
     Barrier,
-    /// Waits for the disk, and leaves the store unchanged.
-    Probe(Arc<Probe>),
     /// Syncs the volatile values queued earlier. Used when there is no flusher thread.
     SyncValues,
     /// The import of `generation` becomes the group's data.

@@ -3,8 +3,9 @@
 
 use crate::storage::Storage;
 use crate::write::job::Work;
+use crate::write::watchdog::Watchdog;
 
-/// How far the writer has got. Writes finish in the order in which they were queued.
+/// How far a series of writes has got. They finish in the order in which they were queued.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct WriteProgress {
@@ -16,14 +17,17 @@ pub struct WriteProgress {
 
 #[doc(hidden)]
 impl Storage {
-    /// How far the writer has got. Never waits for the disk.
+    /// The progress of the writer, and that of the probes. Never waits for the disk.
     #[must_use]
-    pub fn write_progress(&self) -> WriteProgress {
-        self.queue().progress()
+    pub fn write_progress(&self) -> [WriteProgress; 2] {
+        [self.queue().progress(), self.watchdog().map(Watchdog::probes).unwrap_or_default()]
     }
 
-    /// Queues a small synced write that changes no data, so that an idle disk is measured too.
+    /// Starts a small synced write that changes no data, so that an idle disk is measured too. The last one must have finished.
     pub fn probe_disk(&self) {
-        self.push(None, self.probe().map_or(Work::Barrier, Work::Probe));
+        match self.watchdog() {
+            Some(watchdog) => watchdog.start_probe(),
+            None => self.push(None, Work::Barrier),
+        }
     }
 }

@@ -18,6 +18,7 @@ use std::time::Duration;
 use crate::background::Background;
 use crate::error::Error;
 use crate::format::Probe;
+use crate::write::progress::WriteProgress;
 use crate::write::queue::Queue;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -47,16 +48,18 @@ impl Rounds {
 pub(crate) struct Watchdog {
     thread: Background<()>,
     hangs: Arc<AtomicBool>,
-    pub(crate) probe: Arc<Probe>,
+    probe: ProbeFn,
+    /// The probes that measure an idle disk.
+    probes: Arc<Rounds>,
 }
 
 impl Watchdog {
     pub(crate) fn start(probe: Probe, queue: Arc<Queue>) -> Result<Self, Error> {
         let hangs = Arc::new(AtomicBool::new(false));
-        let probe = Arc::new(probe);
-        let (found, own_probe) = (Arc::clone(&hangs), Arc::clone(&probe));
+        let found = Arc::clone(&hangs);
+        let probe: ProbeFn = Arc::new(move || probe.write_and_sync());
+        let mut watch = HangDetector::new(Arc::clone(&probe));
         let thread = Background::start("storage-watch", 1, move |ends: Receiver<()>| {
-            let mut watch = HangDetector::new(Arc::new(move || own_probe.write_and_sync()));
             while ends.recv_timeout(POLL_INTERVAL) != Err(RecvTimeoutError::Disconnected) {
                 if watch.poll([queue.writing.count(), queue.flushing.count()]) {
                     found.store(true, Ordering::Release);
@@ -68,7 +71,21 @@ impl Watchdog {
                 }
             }
         })?;
-        Ok(Self { thread, hangs, probe })
+        Ok(Self { thread, hangs, probe, probes: Arc::default() })
+    }
+
+    /// Probes the disk on a thread of its own, so that no write of the store waits behind the probe.
+    pub(crate) fn start_probe(&self) {
+        let (probe, probes) = (Arc::clone(&self.probe), Arc::clone(&self.probes));
+        if let Err(error) = Builder::new().name("storage-probe".into()).spawn(move || probes.during(&*probe))
+        {
+            tracing::debug!("the disk is not probed: {error}");
+        }
+    }
+
+    pub(crate) fn probes(&self) -> WriteProgress {
+        let count = self.probes.count();
+        WriteProgress { queued: count.div_ceil(2), finished: count / 2 }
     }
 
     /// Stops the watchdog. Returns whether the disk is hung, and with it every thread that waits for it.

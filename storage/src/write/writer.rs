@@ -210,7 +210,6 @@ impl Writer {
                 batch.sync = true;
             }
             (Work::Barrier, _) => {}
-            (Work::Probe(probe), _) => probe.write_and_sync(),
             (Work::SyncValues, _) => self.engine.sync_values()?,
             (Work::Install { generation, applied, mark }, Some(group)) => {
                 // Built in a separate set, because it reads and may fail halfway.
