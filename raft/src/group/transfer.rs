@@ -40,16 +40,8 @@ impl Group {
             if leadership.borrow().leader == Some(to) {
                 return Ok(());
             }
-            self.must_lead()?;
-            // The leader refuses writes until the other node campaigns, which a learner never does.
-            if !self.status().voters.contains(&to) {
-                return Err(Error::NotVoter { group: core.id, node: to });
-            }
-            if !self.is_fit_to_lead(to) {
-                return Err(Error::Impaired { group: core.id, node: to });
-            }
+            self.prepare_transfer(to).await?;
             let raft = core.raft().await?;
-            self.prepare(&raft, to).await?;
             raft.trigger().transfer_leader(to).await.map_err(|fatal| self.stopped(&fatal))?;
             let delay = core.health.disk_delay(to).max(core.health.disk_delay(core.node));
             let seen = leadership.wait_for(|now| now.leader == Some(to));
@@ -64,10 +56,31 @@ impl Group {
         })
     }
 
+    /// The part of a [transfer](Self::transfer) that changes nothing. A caller that holds back its proposals during the
+    /// transfer calls this before, so that a target which is not ready costs no pause.
+    #[doc(hidden)]
+    pub fn prepare_transfer(&self, to: NodeId) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            if self.0.leadership.borrow().leader == Some(to) {
+                return Ok(());
+            }
+            self.must_lead()?;
+            // The leader refuses writes until the other node campaigns, which a learner never does.
+            if !self.status().voters.contains(&to) {
+                return Err(Error::NotVoter { group: self.0.id, node: to });
+            }
+            if !self.is_fit_to_lead(to) {
+                return Err(Error::Impaired { group: self.0.id, node: to });
+            }
+            let raft = self.0.raft().await?;
+            self.wait_until_ready(&raft, to).await
+        })
+    }
+
     /// Waits until a follower has responded to a new request, and has the entries that were in the log at the call. A
     /// restarted follower also needs that request: it accepts a transfer only after an append, and openraft sends none once
     /// the transfer has begun.
-    async fn prepare(&self, raft: &Raft, follower: NodeId) -> Result<(), Error> {
+    async fn wait_until_ready(&self, raft: &Raft, follower: NodeId) -> Result<(), Error> {
         let (core, begun, last_index) = (&self.0, Instant::now(), self.status().last_index);
         let is_ready = |metrics: &RaftMetrics<TypeConfig>| {
             let sent = metrics.heartbeat.as_ref().and_then(|acked| *acked.get(&follower)?);

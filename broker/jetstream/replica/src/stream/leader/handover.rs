@@ -34,6 +34,7 @@ impl Replica {
     /// Transfers leadership. The new leader continues from the delivery sequences in the log.
     pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), levee_raft::Error>> {
         Box::pin(async move {
+            self.group().prepare_transfer(to).await?;
             let leader = self.leader();
             if let Some(leader) = &leader {
                 leader.drop_served_pulls(self).await;
