@@ -47,7 +47,10 @@ impl Group {
     pub fn keeps_up(&self) -> bool {
         let core = &self.0;
         let (is_leading, log_end) = (core.leadership.borrow().leading, core.log_end());
-        is_leading || core.follower_lag.lock().keeps_up(log_end, core.peers.millis())
+        // The log includes the entries that wait for the disk.
+        let excess = core.health.disk_delay(core.node).checked_sub(BEHIND_MAX);
+        let is_synced = excess.is_none_or(|excess| excess <= core.quorum_disk_delay());
+        is_leading || (is_synced && core.follower_lag.lock().keeps_up(log_end, core.peers.millis()))
     }
 }
 

@@ -106,7 +106,11 @@ async fn a_follower_that_hangs_or_is_cut_off_from_all_moves_no_leader() {
     sleep(30 * SECOND).await;
     cluster.network.heal();
     cluster.nodes[&follower].disk.pause();
-    sleep(30 * SECOND).await;
+    sleep(5 * SECOND).await;
+    for _ in 0..25 {
+        assert!(!cluster.nodes[&follower].group(GROUP).keeps_up());
+        sleep(SECOND).await;
+    }
 
     assert_eq!(leadership(&cluster, leader), before);
 }
