@@ -225,4 +225,34 @@ mod tests {
         candidate.on_saving_vote(&mut pending, now);
         assert!(!pending.is_due(LeaderLoss::Known(LEADER), delay, now));
     }
+
+    #[test]
+    fn a_new_term_postpones_the_campaign_only_once() {
+        let (config, began) = (Config::default(), Instant::now());
+        let candidate = |raft_term| Candidate { config: &config, group: GROUP, node: NodeId(1), raft_term };
+        let pending = candidate(5).on_leader_lost(LeaderLoss::Known(LEADER), voters(), began);
+        let pending = candidate(6).on_still_leaderless(pending, began);
+        let due = pending.due;
+
+        assert_eq!(candidate(6).on_still_leaderless(pending, due).due, due);
+    }
+
+    #[test]
+    fn the_backoffs_of_voters_spread_over_the_election_timeouts() {
+        let config = Config::default();
+        let backoff =
+            |node| Candidate { config: &config, group: GROUP, node: NodeId(node), raft_term: 5 }.backoff(1);
+        let middle = (config.election_min + config.election_max) / 2;
+
+        let early = (1..=100).filter(|node| backoff(*node) < middle).count();
+
+        assert!((25..75).contains(&early), "{early} of 100");
+    }
+
+    #[test]
+    fn the_group_selects_the_voter_that_campaigns_first() {
+        let ranks = |group| [1, 2, 3].map(|node| campaign_rank(&voters(), GroupId(group), NodeId(node)));
+
+        assert_eq!([18, 19, 20].map(ranks), [[0, 1, 2], [2, 0, 1], [1, 2, 0]]);
+    }
 }
