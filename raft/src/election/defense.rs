@@ -9,10 +9,12 @@ use crate::group::GroupCore;
 use crate::group::registry::Groups;
 
 impl Groups {
-    /// Whether a node that shares a group with this one has been silent for the failure timeout.
+    /// Whether a node that shares a group with this one has been silent for the failure timeout, or is behind a broken link.
+    /// Frames may still arrive over a link that is broken in one direction.
     #[must_use]
     pub fn has_failed(&self, node: NodeId) -> bool {
         self.peers.has_failed(node)
+            || self.health(self.node()).is_some_and(|own| own.broken_links.contains(&node))
     }
 }
 
