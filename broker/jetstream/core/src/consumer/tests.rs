@@ -11,6 +11,7 @@ mod expired;
 mod flow;
 mod idle;
 mod keys;
+mod ledger;
 mod pending_scans;
 mod priority;
 mod pull;

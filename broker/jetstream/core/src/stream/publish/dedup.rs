@@ -196,7 +196,7 @@ impl DuplicateWindow {
 
     /// An empty window, ready to load its rows in key order.
     pub(crate) fn loading(head: u64) -> Self {
-        Self { head, unwritten: head, rows_from: head / PAGE, ..Self::default() }
+        Self { head, rows_from: head / PAGE, ..Self::default() }
     }
 
     /// Loads one row. It may contain ids that expired after it was written.
@@ -352,6 +352,50 @@ mod tests {
                 ("ordered", |it| it.seen[0].seq = Seq(3)),
                 ("ordered", |it| it.seen[0].at = Timestamp(3)),
             ],
+        );
+    }
+
+    #[test]
+    fn only_the_ids_of_lost_messages_are_evicted() {
+        let mut window = numbered(6);
+        window.expire(Timestamp(6), Nanos(5));
+
+        window.retain_from(3, |seq| seq == 4);
+
+        let found = (1..=6).filter_map(|seq| window.find(MsgId::of(&seq.to_string())));
+        assert_eq!(Vec::from_iter(found), [Seq(2), Seq(4)]);
+        assert_eq!((window.newest(), window.check(Seq(6), Timestamp(6))), (Timestamp(6), Ok(())));
+    }
+
+    #[test]
+    fn a_window_that_is_loaded_from_all_rows_deletes_exactly_those() {
+        let (mut window, mut rows, mut deleted) = (numbered(4 * PAGE), Vec::new(), Vec::new());
+        window.expire(Timestamp(600), Nanos(0));
+        window.all_rows(&mut rows);
+        let mut loaded = DuplicateWindow::loading(600);
+        for row in &rows {
+            loaded.load_row(&row.key, row.value.as_ref().unwrap()).unwrap();
+        }
+        loaded.loaded(4 * PAGE).unwrap();
+        assert_eq!(loaded.seen, window.seen);
+
+        loaded.expire(Timestamp(2000), Nanos(0));
+        loaded.dirty_rows(&mut deleted);
+
+        assert_eq!(deleted, Vec::from_iter(rows.iter().map(|row| StateRow::delete(row.kind, &row.key))));
+    }
+
+    #[test]
+    fn a_window_shrinks_only_below_a_quarter_and_keeps_room_to_double() {
+        let mut window = numbered(8192);
+        window.seen.shrink_to_fit();
+
+        window.expire(Timestamp(8192), Nanos(2048));
+        assert_eq!(window.seen.capacity(), 8192);
+
+        window.expire(Timestamp(8192), Nanos(2047));
+        assert!(
+            [window.seen.capacity(), window.table.capacity()].iter().all(|room| (4094..8192).contains(room))
         );
     }
 }
