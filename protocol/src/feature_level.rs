@@ -22,8 +22,10 @@ impl FeatureLevel {
     pub const V3: Self = Self(3);
     /// The fourth release (store format 5).
     pub const V4: Self = Self(4);
+    /// The fifth release (store format 6).
+    pub const V5: Self = Self(5);
     /// The level at which this build starts a new cluster.
-    pub const LATEST: Self = Self::V4;
+    pub const LATEST: Self = Self::V5;
 
     /// Whether this is the level that stored data leaves unrecorded, so that the first release can read it.
     #[must_use]

@@ -27,7 +27,7 @@ async fn partitioned_standbys_and_backups_of_the_third_release_keep_working() ->
     run(&old, &sites.east, &format!("backup create --to {repository}")).await?;
     run(&old, &sites.west, "site protect --from east --all").await?;
 
-    // West is at feature level 4 and east at level 3, and the stream grows in each of them.
+    // West is at the latest feature level and east at level 3, and the stream grows in each of them.
     finish_upgrade(&mut sites.west, &new).await?;
     sites.wait_for_link().await?;
     set_count(&sites.east, "UPDATE", 3).await?;

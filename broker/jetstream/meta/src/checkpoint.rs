@@ -45,6 +45,7 @@ pub fn require_store_format(storage: &Storage, level: FeatureLevel) -> Result<()
         FeatureLevel::V1 => Ok(()),
         FeatureLevel::V2 => storage.require_format(3),
         FeatureLevel::V3 => storage.require_format(4),
-        _ => storage.require_format(5),
+        FeatureLevel::V4 => storage.require_format(5),
+        _ => storage.require_format(6),
     }
 }
