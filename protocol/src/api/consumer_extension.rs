@@ -1,22 +1,16 @@
 //! Levee's consumer extensions, which NATS does not have. They are off by default and enabled in the
 //! consumer's metadata, so that any client can use them.
 //!
-//! | key | value | means |
-//! |---|---|---|
-//! | `levee.dead_letter` | a subject | what fails for the last time is published there before it is settled |
-//! | `levee.key` | `token:N` or `header:Name` | of the messages of one key, one is in flight at a time |
-//! | `levee.nak_delay_frees_slot` | `true` or `false` | a nak with a delay frees its place in `max_ack_pending` |
-//!
-//! A key that begins with `levee.` and is not in this table is refused: a typo must not lose messages.
+//! A key that begins with `levee.` and is not in the table of `options.rs` is refused: a typo must not lose messages.
 
 use crate::api::consumer_config::{AckPolicy, ConsumerConfig};
 use crate::api::error::ApiError;
+use crate::api::options::{KEEP_KEY, PREFIX, Scope, Values};
 use crate::api::stream_config::StreamConfig;
-use crate::{spelling, subject};
+use crate::subject;
 
-pub(super) const PREFIX: &str = "levee.";
 pub(super) const DEAD_LETTER: &str = "levee.dead_letter";
-const KEY: &str = "levee.key";
+pub(super) const KEY: &str = "levee.key";
 pub(super) const NAK_DELAY_FREES_SLOT: &str = "levee.nak_delay_frees_slot";
 
 /// The highest token position that a key may use.
@@ -61,9 +55,10 @@ impl ConsumerConfig {
                     "false" => {}
                     _ => return refuse(key, value, "it has to be true or false"),
                 },
+                KEEP_KEY if Values::FLAG.accepts(value) => {}
+                KEEP_KEY => return refuse(key, value, "it has to be true or false"),
                 _ => {
-                    let known = [DEAD_LETTER, KEY, NAK_DELAY_FREES_SLOT].map(|known| &known[PREFIX.len()..]);
-                    let advice = match spelling::closest(&key[PREFIX.len()..], known) {
+                    let advice = match Scope::Consumer.closest(&key[PREFIX.len()..]) {
                         Some(meant) => format!("did you mean {PREFIX}{meant}?"),
                         None => format!("other keys must not begin with {PREFIX}"),
                     };

@@ -12,7 +12,8 @@
 //! | [`envelope`] | the JSON around every answer, and how requests are read |
 //! | [`level`] | which API level a configuration needs, and the reserved metadata keys |
 //! | [`stream_config`], [`stream_check`] | a stream's configuration; its defaults and rules |
-//! | [`stream_metadata`] | the `levee.` keys of a stream, and mistyped ones |
+//! | `options`, `kept_options` | the table of `levee.` keys; which of them a request keeps |
+//! | [`stream_metadata`] | mistyped `levee.` keys of a stream |
 //! | [`stream_source`] | what a mirrored or sourced stream is called, and which messages are meant |
 //! | [`consumer_config`], [`consumer_check`] | a consumer's configuration; its defaults and rules |
 //! | [`consumer_extension`] | what Levee's consumers can do beyond NATS's, asked for in metadata |
@@ -57,9 +58,13 @@ pub mod envelope;
 pub mod error;
 pub mod fast_batch;
 mod json_syntax;
+#[doc(hidden)]
+pub mod kept_options;
 pub mod leader_tags;
 pub mod level;
 pub mod message;
+#[doc(hidden)]
+pub mod options;
 pub mod publish;
 pub mod pull;
 pub mod rebalance;

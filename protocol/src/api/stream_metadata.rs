@@ -2,30 +2,10 @@
 //!
 //! Only keys that a request adds are checked, and only before it is proposed: stored streams, archives and standbys may have any.
 
-use crate::api::backup::RESTORING_KEY;
-use crate::api::consumer_extension::{DEAD_LETTER, NAK_DELAY_FREES_SLOT, PREFIX};
-use crate::api::site::{DIVERGED_FROM_KEY, ORIGIN_LOSS_KEY, STANDBY_KEY, SYNC_SITE_KEY};
-use crate::api::{ApiError, StreamConfig, compression, leader_tags, republish, tiering};
+use crate::api::options::{INTERNAL, PREFIX, Scope};
+use crate::api::{ApiError, StreamConfig};
 use crate::spelling::closest;
-use crate::topic::{CONFIG_PREFIX, KEY_RULE_KEY, PARTITIONS_KEY, configs};
-
-/// The keys that users set.
-const OF_STREAMS: [&str; 8] = [
-    compression::KEY,
-    KEY_RULE_KEY,
-    leader_tags::KEY,
-    tiering::KEY,
-    PARTITIONS_KEY,
-    republish::KEY,
-    STANDBY_KEY,
-    SYNC_SITE_KEY,
-];
-/// The keys that servers and commands set. They are never suggested.
-const INTERNAL: [&str; 3] = [DIVERGED_FROM_KEY, ORIGIN_LOSS_KEY, RESTORING_KEY];
-const OF_CONSUMERS: [&str; 2] = [DEAD_LETTER, NAK_DELAY_FREES_SLOT];
-/// The topic configs that take effect from the metadata alone.
-const OF_COMPACTION: [&str; 3] =
-    ["levee.kafka.cleanup.policy", "levee.kafka.delete.retention.ms", "levee.kafka.min.compaction.lag.ms"];
+use crate::topic::{CONFIG_PREFIX, configs};
 
 /// The most keys that a warning names, and the most characters of each.
 const NAMED_MAX: usize = 5;
@@ -39,12 +19,12 @@ pub fn check_new_keys(config: &StreamConfig, old: Option<&StreamConfig>) -> Resu
     }
     let mut unknown = Vec::new();
     for key in config.metadata.keys().filter(|key| old.is_none_or(|old| !old.metadata.contains_key(*key))) {
-        if OF_STREAMS.contains(&key.as_str()) || INTERNAL.contains(&key.as_str()) {
+        if is_of_streams(key) || INTERNAL.contains(&key.as_str()) {
             continue;
         }
         match (name_after(key, '.'), name_after(key, '_').or_else(|| name_after(key, '-'))) {
             (Some(name), _) => match meant_by(name) {
-                Some(meant) if meant != key || OF_CONSUMERS.contains(&meant) => {
+                Some(meant) if meant != key || !is_of_streams(meant) => {
                     return Err(refusal(key, meant));
                 }
                 _ if is_topic_config(key) => {}
@@ -56,6 +36,14 @@ pub fn check_new_keys(config: &StreamConfig, old: Option<&StreamConfig>) -> Resu
         }
     }
     Ok((!unknown.is_empty()).then(|| warning(&unknown)))
+}
+
+fn keys(scope: Scope) -> impl Iterator<Item = &'static str> {
+    scope.options().iter().map(|option| option.key)
+}
+
+fn is_of_streams(key: &str) -> bool {
+    Scope::Stream.find(key).is_some()
 }
 
 fn is_topic_config(key: &str) -> bool {
@@ -77,20 +65,20 @@ fn meant_by(name: &str) -> Option<&'static str> {
     let is_near =
         |known: &str| known.len().abs_diff(dotted.len()) <= 1 && strsim::osa_distance(known, &dotted) <= 1;
     let is_config = |key: &&'static str| is_near(name_of(key)) || is_near(&key[CONFIG_PREFIX.len()..]);
-    OF_COMPACTION.into_iter().find(is_config).or_else(|| {
-        let known = || OF_STREAMS.into_iter().chain(OF_CONSUMERS);
+    keys(Scope::Stream).filter(|key| is_topic_config(key)).find(is_config).or_else(|| {
+        let known = || keys(Scope::Stream).chain(keys(Scope::Consumer)).filter(|key| !is_topic_config(key));
         let meant = closest(&name.replace(['-', '.'], "_"), known().map(name_of))?;
         known().find(|key| name_of(key) == meant).filter(|_| !dotted.starts_with(name_of(CONFIG_PREFIX)))
     })
 }
 
 fn refusal(key: &str, meant: &str) -> ApiError {
-    ApiError::stream_invalid_config(if OF_CONSUMERS.contains(&meant) {
-        format!("metadata {key:?} has no effect on a stream; set {meant:?} on a consumer")
-    } else {
+    ApiError::stream_invalid_config(if is_of_streams(meant) {
         format!(
             "metadata {key:?} is unknown; did you mean {meant:?}? Keys of your own should not begin with {PREFIX:?}"
         )
+    } else {
+        format!("metadata {key:?} has no effect on a stream; set {meant:?} on a consumer")
     })
 }
 
@@ -101,7 +89,7 @@ fn warning(unknown: &[&String]) -> String {
     format!(
         "unknown metadata has no effect: {}{more}; Levee's keys are {}",
         named.join(", "),
-        OF_STREAMS.join(", ")
+        keys(Scope::Stream).filter(|key| !is_topic_config(key)).collect::<Vec<_>>().join(", ")
     )
 }
 
@@ -156,7 +144,7 @@ mod tests {
             "io.levee.bus",
         ];
 
-        for key in OF_STREAMS.into_iter().chain(INTERNAL).chain(OF_COMPACTION).chain(others) {
+        for key in keys(Scope::Stream).chain(INTERNAL).chain(others) {
             assert_eq!(check_new_keys(&config(key), None), Ok(None), "{key}");
         }
     }
