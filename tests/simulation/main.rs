@@ -26,7 +26,8 @@
 //! | [`inspection`] | the contents of all replicas at the end, and again after a power cut |
 //!
 //! In [`generated`] runs, the seed draws the streams and their edges too, and takes them through the site and backup commands.
-//! Runs of a third kind have Kafka [`transactions`], and those of a fourth check [`liveness`] while a fault stays.
+//! Runs of a third kind have Kafka [`transactions`], and those of a fourth check [`liveness`] while a fault stays. A [`scripted`]
+//! run takes its steps from another program.
 //!
 //! The tests named `the_oracle_notices_*` [inject a bug](injected_bug) that these checks must find. [`sites`] is a separate,
 //! much faster simulation of the replication protocol alone.
@@ -70,6 +71,7 @@ mod rng;
 mod run;
 mod scheduler;
 mod schedules;
+mod scripted;
 mod sites;
 mod streams;
 mod subscribers;

@@ -70,6 +70,8 @@ pub(crate) enum Feature {
     Transactions,
     /// The [liveness check](crate::liveness) takes the place of all clients and faults. Only [`Plan::lasting`] has it.
     Liveness,
+    /// A [script](crate::scripted) takes the place of all clients and faults. Only [`Plan::scripted`] has it.
+    Script,
     /// There is a second site, with an [application](crate::failover). The remaining features belong to it.
     Sites,
     /// The west has three servers instead of one.
@@ -253,6 +255,17 @@ impl Plan {
         plan
     }
 
+    /// The plan for a script: two sites with the default settings.
+    pub(crate) fn scripted(seed: u64, injected_bug: InjectedBug) -> Self {
+        Self {
+            features: [Feature::Script, Feature::Sites].into(),
+            faults: Vec::new(),
+            network: Conditions { delay: (0, 0), link_delay: (2, 3), link_loss: 0 },
+            raft: Config::default(),
+            ..Self::draw(seed, injected_bug)
+        }
+    }
+
     pub(crate) fn topology(&self) -> &Topology {
         self.topology.as_ref().expect("the run is a generated one")
     }
@@ -330,6 +343,7 @@ impl Plan {
         }
         match site {
             Site::Leaf => 0,
+            Site::East if self.has(Feature::Script) => 1,
             Site::East => 3 + usize::from(self.has(Feature::FourServers)),
             Site::West if self.has(Feature::ClusteredWest) => 3,
             Site::West => usize::from(self.has(Feature::Sites)),

@@ -194,6 +194,7 @@ pub(crate) fn one_run() {
         name if name == Kind::Topology.name() => Plan::generate,
         name if name == Kind::Transactions.name() => Plan::transactional,
         name if name == Kind::Liveness.name() => Plan::lasting,
+        name if name == "scripted" => Plan::scripted,
         _ => Plan::draw,
     };
     // A fresh thread, whose random sequence is unused.

@@ -1,11 +1,15 @@
 //! One run: form the clusters, work during faults, converge and check everything; then check again after all servers
 //! lose power.
 
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::mem::ManuallyDrop;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures::future::LocalBoxFuture;
 use levee_protocol::api::call;
 use levee_protocol::time::Nanos;
 use tokio::task::JoinSet;
@@ -23,7 +27,7 @@ use crate::transactions::Pipeline;
 use crate::world::{Loss, PATIENCE, World, eventually, in_time};
 use crate::{
     atomic_batches, bit_rot, catch_up, clients, clock, consumer_resets, consumers, copies, counters,
-    fast_batches, faults, generated, gets, inspection, liveness, maintenance, restores, schedules,
+    fast_batches, faults, generated, gets, inspection, liveness, maintenance, restores, schedules, scripted,
     subscribers,
 };
 
@@ -62,7 +66,10 @@ async fn stages(world: &Arc<World>) -> Result<(), String> {
     let plan = &world.plan;
     world.trace.note(format_args!("{plan:?}"));
     if plan.topology.is_some() {
-        return generated::run(world).await;
+        return on_this_thread(Box::pin(generated::run(Arc::clone(world)))).await;
+    }
+    if plan.has(Feature::Script) {
+        return on_this_thread(Box::pin(scripted::run(Arc::clone(world)))).await;
     }
     in_time("the start", bootstrap(world)).await?;
     if plan.has(Feature::Liveness) {
@@ -129,6 +136,20 @@ async fn stages(world: &Arc<World>) -> Result<(), String> {
         in_time("the catch-up", catch_up::run(world)).await?;
     }
     Ok(())
+}
+
+type Stages = LocalBoxFuture<'static, Result<(), String>>;
+
+thread_local! {
+    /// The futures of `levee backup` are not `Send`, so the task refers to them here. All runtimes share this thread.
+    static STAGES: RefCell<Option<ManuallyDrop<Stages>>> = const { RefCell::new(None) };
+}
+
+fn on_this_thread(stages: Stages) -> impl Future<Output = Result<(), String>> + Send {
+    STAGES.set(Some(ManuallyDrop::new(stages)));
+    poll_fn(|context| {
+        STAGES.with_borrow_mut(|stages| stages.as_mut().expect("it is set").as_mut().poll(context))
+    })
 }
 
 async fn transactions(world: &Arc<World>) -> Result<(), String> {

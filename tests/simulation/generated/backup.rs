@@ -9,6 +9,7 @@ use levee_backup::{Cluster, Denials, Error, Key, Progress, Repository, Transport
 use levee_protocol::api::call;
 use levee_tier::Files;
 
+use crate::bucket::Bucket;
 use crate::connection::{Client, PAYLOAD_BYTES_MAX};
 use crate::host::Site;
 use crate::world::{PATIENCE, World};
@@ -20,7 +21,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) async fn create(world: &Arc<World>, site: Site) -> Result<(), String> {
     let options = create::Options { no_resources: true, ..create::Options::default() };
     let created = async {
-        let (repository, cluster) = open(world, site).await?;
+        let (repository, cluster) = open(world, site, &world.bucket, PATIENCE).await?;
         create::run(&repository, &cluster, &options, &**world).await
     };
     let summary = created.await.map_err(|error| format!("the backup fails: {error}"))?;
@@ -41,7 +42,7 @@ pub(super) async fn restore(world: &Arc<World>, site: Site, streams: Vec<String>
         ..restore::Options::default()
     };
     let restored = async {
-        let (repository, cluster) = open(world, site).await?;
+        let (repository, cluster) = open(world, site, &world.bucket, PATIENCE).await?;
         restore::run(&repository, &cluster, &options, &**world).await
     };
     let report = restored.await.map_err(|error| format!("the restore fails: {error}"))?;
@@ -52,11 +53,17 @@ pub(super) async fn restore(world: &Arc<World>, site: Site, streams: Vec<String>
     }
 }
 
-async fn open(world: &Arc<World>, site: Site) -> Result<(Repository, Cluster), Error> {
-    let (files, key) = (Files::with_store(Arc::new(world.bucket.clone())), Key::new(&[b'k'; 32])?);
-    let repository = Repository::with_files(files, world.bucket.to_string(), key, None).await?;
+/// The repository in `bucket`, and a site whose streams are left out after `wait`.
+pub(crate) async fn open(
+    world: &Arc<World>,
+    site: Site,
+    bucket: &Bucket,
+    wait: Duration,
+) -> Result<(Repository, Cluster), Error> {
+    let (files, key) = (Files::with_store(Arc::new(bucket.clone())), Key::new(&[b'k'; 32])?);
+    let repository = Repository::with_files(files, bucket.to_string(), key, None).await?;
     let (client, prefix) = (Arc::new(Client::of(world, site)), call::DEFAULT_PREFIX.to_owned());
-    Ok((repository, Cluster::over(client, prefix, Denials::default(), PATIENCE).await?))
+    Ok((repository, Cluster::over(client, prefix, Denials::default(), wait).await?))
 }
 
 impl Transport for Client {

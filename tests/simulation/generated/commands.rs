@@ -1,4 +1,4 @@
-//! The site commands with `--all`. They take their decisions from [`levee_failover`], as `levee site` does, and send the requests.
+//! The site commands. They take their decisions from [`levee_failover`], as `levee site` does, and send the requests.
 //! An error stands for an exit status other than 0.
 
 use std::collections::BTreeMap;
@@ -35,7 +35,7 @@ pub(super) enum Until {
 }
 
 /// Moves the origins to `site`.
-pub(super) async fn switchover(world: &Arc<World>, site: Site) -> Result<(), Failure> {
+pub(crate) async fn switchover(world: &Arc<World>, site: Site) -> Result<(), Failure> {
     let (near, far) = (Api::of(world, site), Api::of(world, site.other()));
     let (here, there) = (near.view().await?, far.view().await?);
     let mut plan = switchover::Plan::new(&here, &there, Selection::All);
@@ -92,10 +92,26 @@ pub(super) async fn promote(
     site: Site,
     claims: &mut BTreeMap<String, AcknowledgedLoss>,
 ) -> Result<(), Failure> {
+    let included = promote::Included { deleted: true, seeding: false };
+    promote_streams(world, site, Selection::All, included, claims).await
+}
+
+/// The same for some of them.
+pub(crate) async fn promote_streams(
+    world: &Arc<World>,
+    site: Site,
+    selection: Selection<'_>,
+    included: promote::Included,
+    claims: &mut BTreeMap<String, AcknowledgedLoss>,
+) -> Result<(), Failure> {
     let (near, from) = (Api::of(world, site), site.other().name());
     let here = near.view().await?;
-    let plan =
-        promote::Plan::new(&here, from, Selection::All, promote::Included { deleted: true, seeding: false });
+    let mut plan = promote::Plan::new(&here, from, selection, included);
+    if plan.needs_other_site()
+        && let Ok(there) = Api::of(world, site.other()).view().await
+    {
+        plan.refuse_taken_over(&there);
+    }
     let topology = near.topology(&here, from, plan.streams_to_read()).await;
     let (ranks, request) = (plan.ranks(&topology), PromoteRequest { from: from.to_owned(), planned: false });
     for standby in &plan.streams {
@@ -109,11 +125,15 @@ pub(super) async fn promote(
     require_all(&plan.left_out)
 }
 
-/// Makes the streams in `site` standbys, and creates those that are missing.
-pub(super) async fn rejoin(world: &Arc<World>, site: Site, until: Until) -> Result<(), Failure> {
+/// Makes streams in `site` standbys, and creates those that are missing. Returns the other site as it was before.
+pub(crate) async fn begin_rejoin(
+    world: &Arc<World>,
+    site: Site,
+    selection: Selection<'_>,
+) -> Result<SiteView, Failure> {
     let (near, far) = (Api::of(world, site), Api::of(world, site.other()));
     let (here, there) = (near.view().await?, far.view().await?);
-    let plan = rejoin::Plan::new(&here, &there, Selection::All);
+    let plan = rejoin::Plan::new(&here, &there, selection);
     let request = RejoinRequest { from: there.name().to_owned(), dry_run: false };
     let take = async |&(name, step): &(&str, rejoin::Step)| {
         if step == rejoin::Step::Rejoin {
@@ -126,8 +146,14 @@ pub(super) async fn rejoin(world: &Arc<World>, site: Site, until: Until) -> Resu
         }
         Ok(())
     };
-    try_join_all(plan.steps.iter().map(take)).await?;
+    join_all(plan.steps.iter().map(take)).await.into_iter().collect::<Result<(), Failure>>()?;
     require_all(&plan.left_out)?;
+    Ok(there)
+}
+
+/// The same for all streams, and waits for the standbys.
+pub(super) async fn rejoin(world: &Arc<World>, site: Site, until: Until) -> Result<(), Failure> {
+    let (near, there) = (Api::of(world, site), begin_rejoin(world, site, Selection::All).await?);
     let origins =
         there.streams.values().filter(|origin| world.plan.topology().node(&origin.stream).is_some());
     let wait = async |origin: &Replication| {
