@@ -76,6 +76,9 @@ pub(crate) const RESERVE_BYTES_MIN: u64 = 64 << 20;
 /// Smaller memtables would be flushed as soon as each table has allocated its first arena block.
 const WRITE_BUFFER_BYTES_MIN: usize = 4 << 20;
 
+/// Several times the entries that a cluster has in flight.
+const TAIL_BYTES_MAX: usize = 128 << 20;
+
 impl Options {
     /// The sum of the caches and memtables.
     #[must_use]
@@ -84,6 +87,7 @@ impl Options {
     }
 
     /// Scales the caches and memtables to this sum. The memtables only shrink, because larger ones make a restart slower.
+    /// Of what the tail would take beyond its limit, the read cache makes better use.
     #[must_use]
     pub fn with_cache_bytes(mut self, total: usize) -> Self {
         let scaled = |bytes: usize, to: usize, from: usize| {
@@ -97,6 +101,8 @@ impl Options {
         for bytes in self.caches() {
             *bytes = scaled(*bytes, total.saturating_sub(memtables), old_total - old_memtables);
         }
+        self.read_cache_bytes += self.tail_bytes.saturating_sub(TAIL_BYTES_MAX);
+        self.tail_bytes = self.tail_bytes.min(TAIL_BYTES_MAX);
         self
     }
 

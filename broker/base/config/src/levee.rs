@@ -22,6 +22,7 @@ pub use self::rate_limits::{Rate, RateLimit};
 pub use self::scrub::Scrub;
 use super::frontends::BlockReader;
 use super::grammar::{Entry, Problem};
+use super::memory::Memory;
 use super::options::{
     self, all_or_problems, block_of, boolean, duration, each, is_unknown, other, storage_size, text,
 };
@@ -35,7 +36,7 @@ pub struct Levee {
     /// How long a server may be silent before this one votes to replace it as a leader. Raise it for a cluster that spans
     /// distant sites. Default: 400 ms.
     pub failure_timeout: Duration,
-    /// The bytes of the store's caches and memtables. Lower it on a small device. Default: 184 MiB.
+    /// The bytes of the store's caches and memtables. Default: a share of the server's memory.
     pub cache_bytes: usize,
     /// The bytes of removed messages and other entries that this server's logs keep for replicas that are behind. Beyond it,
     /// those replicas get snapshots. Default: 1 GiB.
@@ -72,9 +73,9 @@ impl Default for Levee {
     fn default() -> Self {
         Self {
             balance_leaders: true,
-            // A test in `levee-node` keeps these equal to the defaults of Raft and of the store.
+            cache_bytes: Memory::of_process().caches(),
+            // A test in `levee-node` keeps these equal to the defaults of Raft.
             failure_timeout: Duration::from_millis(400),
-            cache_bytes: 184 << 20,
             catch_up_log_bytes: 1 << 30,
             catch_up_log_age: Duration::from_secs(30 * 60),
             catch_up_snapshot_rate: 64 << 20,

@@ -30,6 +30,8 @@ pub mod jwt;
 mod leafnodes;
 pub mod levee;
 mod log_format;
+#[doc(hidden)]
+pub mod memory;
 mod mqtt;
 mod open_ports;
 pub mod operator;

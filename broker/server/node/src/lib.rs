@@ -215,13 +215,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_has_the_defaults_of_raft_and_of_the_store() {
+    fn the_configuration_has_the_defaults_of_raft() {
         let levee = Config::default().levee;
 
         assert_eq!(levee.failure_timeout, levee_raft::Config::default().failure_timeout);
         assert_eq!(levee.catch_up_log_bytes, levee_raft::Config::default().keep_lagging_bytes);
         assert_eq!(levee.catch_up_log_age, levee_raft::Config::default().keep_lagging_for);
-        assert_eq!(levee.cache_bytes, levee_storage::Options::default().cache_bytes());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use levee_config::Config;
+use levee_config::memory::{self, Memory};
 use levee_jetstream::JetStream;
 use levee_meta::Meta;
 use levee_meta::bootstrap::Membership;
@@ -16,7 +17,12 @@ use super::{StartError, node_id};
 
 /// Locks and checks the store without writing to it. `None` without JetStream.
 pub(super) async fn verify(config: &Arc<Config>) -> Result<Option<VerifiedStore>, StartError> {
+    if let Err(ignored) = memory::stated_limit() {
+        tracing::warn!("{ignored}");
+    }
     let Some(dir) = data_dir(config) else { return Ok(None) };
+    let (memory, caches) = (Memory::of_process().bytes() >> 20, config.levee.cache_bytes >> 20);
+    tracing::info!("Memory: {memory} MiB, of which up to {caches} MiB are for the store's caches");
     let config = Arc::clone(config);
     let encryption = config.jetstream.as_ref().and_then(|jetstream| jetstream.encryption.clone());
     let sizes = Options::default().with_cache_bytes(config.levee.cache_bytes);

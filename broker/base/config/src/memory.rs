@@ -1,0 +1,135 @@
+//! The memory that this process may use, and its division among caches and queues.
+
+use std::path::Path;
+use std::sync::LazyLock;
+
+use crate::resources::memory_total;
+
+const MIB: usize = 1 << 20;
+/// nats-server's runtime reads this variable, so its deployments already state their memory in it.
+const VARIABLE: &str = "GOMEMLIMIT";
+
+/// A server's memory. Its parts leave more than half to indexes, connections and the entries that peers send.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Memory(usize);
+
+impl Memory {
+    /// The least of the machine's memory, the limits of this process's cgroups, and `GOMEMLIMIT`, as of the first call.
+    #[must_use]
+    pub fn of_process() -> Self {
+        static MEMORY: LazyLock<Memory> = LazyLock::new(|| {
+            let granted = cgroup_limit(&|path| std::fs::read_to_string(path).ok());
+            let least =
+                granted.into_iter().chain(stated_limit().ok().flatten()).fold(memory_total(), u64::min);
+            Memory(usize::try_from(least).unwrap_or(usize::MAX))
+        });
+        *MEMORY
+    }
+
+    /// All of it.
+    #[must_use]
+    pub fn bytes(self) -> usize {
+        self.0
+    }
+
+    /// The default size of the store's caches. Beyond the 184 MiB that a busy server needs, they grow more slowly, because
+    /// tables and memory streams need the page cache.
+    #[must_use]
+    pub fn caches(self) -> usize {
+        (self.0 / 6).min(184 * MIB).max(self.0 / 16).max(16 * MIB)
+    }
+
+    /// For the publishes of this server's clients that await their acks. More would only wait longer.
+    #[must_use]
+    pub fn unanswered_publishes(self) -> usize {
+        (self.0 / 16).clamp(4 * MIB, 128 * MIB)
+    }
+
+    /// For the blocks that this server's leaders have proposed. Every write of every stream waits behind them, so the most is
+    /// one round of the store's writer and the next.
+    #[must_use]
+    pub fn proposals(self) -> usize {
+        (self.0 / 64).clamp(2 * MIB, 16 * MIB)
+    }
+
+    /// For the messages that clients have not read yet.
+    #[must_use]
+    pub fn unread_messages(self) -> usize {
+        self.0 / 8
+    }
+}
+
+/// The limit in `GOMEMLIMIT`, or why it is ignored.
+pub fn stated_limit() -> Result<Option<u64>, String> {
+    parse_limit(&std::env::var_os(VARIABLE).unwrap_or_default().to_string_lossy())
+}
+
+fn parse_limit(text: &str) -> Result<Option<u64>, String> {
+    if matches!(text, "" | "off") {
+        return Ok(None);
+    }
+    let units = [("", 0), ("B", 0), ("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
+    let bytes =
+        |(unit, shift): (&str, u32)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(1 << shift);
+    let limit = units.into_iter().find_map(bytes);
+    limit
+        .map(Some)
+        .ok_or_else(|| format!("{VARIABLE}={text:?} is ignored: write a size such as 512MiB or 4GiB"))
+}
+
+/// The lowest limit of this process's cgroup and of those above it, in either version of cgroups. A container may see its own
+/// cgroup as the root.
+fn cgroup_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
+    let limit_of = |membership: &str| {
+        let (controllers, group) = membership.split_once(':')?.1.split_once(":/")?;
+        let (root, file) = match controllers {
+            "" => ("/sys/fs/cgroup", "memory.max"),
+            "memory" => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
+            _ => return None,
+        };
+        // An unlimited cgroup has `max` there.
+        let limit = |group| read(&Path::new(root).join(group).join(file))?.trim().parse::<u64>().ok();
+        Path::new(group).ancestors().filter_map(limit).min()
+    };
+    read(Path::new("/proc/self/cgroup"))?.lines().filter_map(limit_of).min()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_limit_of_a_container_a_service_or_its_slice_is_found() {
+        let limit = |membership: &str, file: &str| {
+            cgroup_limit(&|path| match path.strip_prefix("/sys/fs/cgroup") {
+                Ok(path) if path == Path::new(file) => Some("4096\n".to_owned()),
+                Ok(_) => Some("max\n".to_owned()),
+                Err(_) => Some(membership.to_owned()),
+            })
+        };
+
+        assert_eq!(limit("0::/\n", "memory.max"), Some(4096));
+        assert_eq!(limit("0::/a.slice/b.service\n", "a.slice/b.service/memory.max"), Some(4096));
+        assert_eq!(limit("0::/a.slice/b.service\n", "a.slice/memory.max"), Some(4096));
+        assert_eq!(limit("5:cpu:/\n4:memory:/docker/c\n0::/\n", "memory/memory.limit_in_bytes"), Some(4096));
+        assert_eq!(limit("0::/a.slice/b.service\n", "a.slice/c.service/memory.max"), None);
+    }
+
+    #[test]
+    fn the_variable_has_the_syntax_of_go() {
+        for text in ["1073741824", "1073741824B", "1024MiB", "1GiB"] {
+            assert_eq!(parse_limit(text), Ok(Some(1 << 30)));
+        }
+        assert_eq!(parse_limit("off"), Ok(None));
+        for text in ["1GB", "1.5GiB", "-1", "99999999TiB"] {
+            assert!(parse_limit(text).unwrap_err().contains(text));
+        }
+    }
+
+    #[test]
+    fn caches_grow_with_the_memory() {
+        let caches = [64, 512, 2048, 65_536].map(|mebibytes| Memory(mebibytes * MIB).caches() / MIB);
+
+        assert_eq!(caches, [16, 85, 184, 4096]);
+    }
+}
