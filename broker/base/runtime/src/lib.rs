@@ -5,6 +5,8 @@
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 pub mod blocking;
+#[doc(hidden)]
+pub mod budget;
 pub mod clock;
 #[doc(hidden)]
 pub mod log_limiter;

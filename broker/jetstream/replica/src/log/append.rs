@@ -30,8 +30,6 @@ const WAITING_MAX: usize = 16_384;
 const IN_FLIGHT_MAX: usize = 2;
 /// Committed blocks that wait for a standby in zero-loss mode.
 const UNCONFIRMED_MAX: usize = 256;
-/// A block takes no further run at this size.
-const BLOCK_BYTES: usize = 1 << 20;
 /// Room for a claim, and for the header that repeats it.
 const CLAIM_BYTES: usize = 160;
 
@@ -207,7 +205,8 @@ impl Log {
             && let Some(write) = self.leader.ingest.begin_direct().await
         {
             let (mut bytes, mut runs) = (size(&first.0), vec![first]);
-            while bytes < BLOCK_BYTES
+            let block_bytes = self.leader.ingest.in_flight.block_bytes();
+            while bytes < block_bytes
                 && let Ok(next) = waiting.try_recv()
             {
                 bytes += size(&next.0);

@@ -24,10 +24,12 @@ use arc_swap::ArcSwap;
 use futures::future::{BoxFuture, FutureExt};
 use levee_cluster::kinds::Forward;
 use levee_cluster::{Connection, Peers};
+use levee_config::memory::Memory;
 use levee_meta::directory::Directory;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_router::{Arrival, ClientInfo, Inbound, Resolved, Router, Sink, SinkId};
+use levee_runtime::budget::Budget;
 use levee_runtime::rng::Rng;
 use levee_runtime::{clock, tasks};
 use parking_lot::{Mutex, RwLock};
@@ -45,6 +47,8 @@ const STALLED_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A former leader that has missed a heartbeat by this much is not expected to send receipts.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(1500);
+/// A stream may have this much unanswered beside any flood, without pausing its publishers.
+const UNANSWERED_BYTES_MIN: usize = 64 << 10;
 
 /// The publishes of this node that no leader has answered yet.
 pub struct Forwarder {
@@ -55,6 +59,7 @@ pub struct Forwarder {
     /// Empty on a node without JetStream.
     host: Weak<StreamHost>,
     streams: RwLock<Streams>,
+    budget: Arc<Budget>,
     /// Starts at random, so that a receipt for an earlier process matches nothing.
     last_token: AtomicU64,
     /// Wakes the supervisor.
@@ -71,7 +76,6 @@ struct Streams {
     is_supervised: bool,
 }
 
-#[derive(Default)]
 struct Stream {
     pending: Mutex<Pending>,
     /// Notified when `pending` may no longer be full.
@@ -103,6 +107,7 @@ impl Forwarder {
             directory,
             host,
             streams: RwLock::default(),
+            budget: Budget::new(Memory::of_process().unanswered_publishes(), UNANSWERED_BYTES_MIN),
             last_token: AtomicU64::new(Rng::new().draw() >> 1),
             wake: Arc::default(),
             is_stopping: AtomicBool::new(false),
@@ -147,11 +152,11 @@ impl Forwarder {
     pub(crate) fn settle(&self, group: GroupId, fate: Fate, tokens: impl Iterator<Item = u64>) {
         let Some(stream) = self.find(group) else { return };
         let mut pending = stream.pending.lock();
-        let was_full = pending.is_full(false);
         tokens.for_each(|token| pending.settle(token, fate));
-        let is_holding = pending.is_holding();
+        let (is_holding, is_full) = (pending.is_holding(), pending.is_full(false));
         drop(pending);
-        if was_full {
+        // Whether it was full says nothing about waiting publishers, because other streams change its share.
+        if !is_full {
             stream.room.notify_waiters();
         }
         if is_holding {
@@ -248,7 +253,10 @@ impl Forwarder {
         if !std::mem::replace(&mut streams.is_supervised, true) {
             tasks::spawn("supervise publishes", supervise(Arc::downgrade(self), Arc::clone(&self.wake)));
         }
-        Arc::clone(streams.active.entry(group).or_default())
+        Arc::clone(streams.active.entry(group).or_insert_with(|| {
+            let pending = Mutex::new(Pending::with_share(self.budget.share()));
+            Arc::new(Stream { pending, room: Notify::new() })
+        }))
     }
 
     /// Moves one stream's batches on after its leader changed or time passed. True if some wait for a leader, or for
@@ -256,6 +264,8 @@ impl Forwarder {
     fn check(&self, group: GroupId, stream: &Stream) -> bool {
         let mut pending = stream.pending.lock();
         if pending.is_idle() {
+            // Another publisher's call may have emptied it.
+            stream.room.notify_waiters();
             return false;
         }
         let (had_unsent, now) = (pending.has_unsent(), clock::monotonic());

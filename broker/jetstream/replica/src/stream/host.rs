@@ -10,12 +10,14 @@ use levee_meta::server::Server;
 use levee_protocol::api::StorageType;
 use levee_protocol::ids::GroupId;
 use levee_raft::JoinMode;
+use levee_runtime::budget::Budget;
 use levee_tier::Tier;
 
 use crate::consumer::pulls::Pulls;
 use crate::stream::duty::DutyRegistry;
 use crate::stream::forwarder::Forwarder;
 use crate::stream::ingest::barrier::PendingBarriers;
+use crate::stream::ingest::in_flight;
 use crate::stream::machine::Machine;
 use crate::stream::probe::Probe;
 use crate::stream::replicas::Replicas;
@@ -30,6 +32,8 @@ pub struct StreamHost {
     pub server: Arc<Server>,
     replicas: Replicas,
     quota: Quota,
+    /// For the blocks that the leaders have in flight.
+    pub(super) proposals: Arc<Budget>,
     forwarder: Arc<Forwarder>,
     pulls: Arc<Pulls>,
     pending_barriers: PendingBarriers,
@@ -60,6 +64,7 @@ impl StreamHost {
             server,
             replicas: Replicas::default(),
             quota,
+            proposals: in_flight::budget(),
             pending_barriers: PendingBarriers::default(),
             tier_ownership: Arc::default(),
             duties: DutyRegistry::default(),

@@ -21,6 +21,7 @@ mod copy_backlog;
 pub(crate) mod deferred_acks;
 mod direct;
 pub mod drain;
+pub(super) mod in_flight;
 pub mod internal_publish;
 pub(crate) mod queue;
 pub(crate) mod release;
@@ -50,6 +51,7 @@ pub(crate) use self::admission::Admission;
 pub use self::admission::{take_forwarded, take_tracked};
 use self::copy_backlog::CopyBacklog;
 pub(crate) use self::direct::DirectWrite;
+use self::in_flight::InFlight;
 use self::republishing::Republishing;
 pub use self::zero_loss::CONFIRM_TIMEOUT;
 use self::zero_loss::Unconfirmed;
@@ -65,7 +67,7 @@ use crate::stream::{Replica, StreamHost};
 /// Most read chunks in a block that is acked on the apply path. With more, writing to clients would delay the
 /// next apply.
 const ANSWERED_AT_ONCE_MAX: usize = 4;
-/// Proposing pauses while more than this awaits its acks. Twice the in-flight limit, so that many proposals
+/// Proposing pauses while more than this awaits its acks. Twice the most in flight, so that many proposals
 /// completing together do not cause a pause.
 const UNANSWERED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Approximate overhead of a message in a composed block until it is acked.
@@ -83,6 +85,7 @@ pub struct Ingest {
     replica: Weak<Replica>,
     host: Weak<StreamHost>,
     queue: Mutex<Queue>,
+    pub(crate) in_flight: InFlight,
     /// Notified when there is something to propose or to ack.
     ready: Notify,
     /// Notified when the queue has capacity again.
@@ -169,6 +172,7 @@ impl Ingest {
             replica: Arc::downgrade(replica),
             host: Arc::downgrade(host),
             queue: Mutex::new(Queue::default()),
+            in_flight: InFlight::new(&host.proposals),
             ready: Notify::new(),
             room: Notify::new(),
             answering: Mutex::default(),
@@ -351,7 +355,9 @@ impl Ingest {
         let counts = matches!(&composition, Ok(Some(composition)) if composition.counts);
         // The next messages of a gapless batch depend on the outcome of those in flight.
         let waits = (counts && !queue.is_idle()) || composer.waits_for_outcome();
-        if waits || !queue.may_propose() {
+        // An idle queue goes on, because only its own blocks wake this task.
+        let has_room = queue.is_idle() || self.in_flight.has_room();
+        if waits || !has_room || !queue.may_propose() {
             return false;
         }
         let is_lone = queue.has_lone_publisher();
@@ -380,7 +386,7 @@ impl Ingest {
     /// Dequeues the batches for the next block.
     fn take(&self, queue: &mut Queue) -> Option<Vec<Arrived>> {
         let was_full = queue.is_full();
-        let taken = queue.take();
+        let taken = queue.take(self.in_flight.block_bytes());
         if was_full && !queue.is_full() {
             self.room.notify_waiters();
         }
@@ -629,7 +635,7 @@ impl Drop for Proposing<'_> {
 }
 
 /// The approximate size of the messages in a block.
-fn stored_bytes(batch: &Inbound) -> usize {
+pub(super) fn stored_bytes(batch: &Inbound) -> usize {
     let bytes = |item| batch.subject(item).len() + batch.header(item).len() + batch.payload(item).len();
     batch.items.iter().map(|item| RECORD_ROOM_BYTES + bytes(item)).sum()
 }
@@ -772,7 +778,7 @@ mod tests {
         for _ in 0..=ANSWERED_AT_ONCE_MAX {
             queue.push(&AccountName::global(), batch.clone(), Arrival::Client, Origin::Untracked);
         }
-        queue.take().unwrap()
+        queue.take(usize::MAX).unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -13,6 +13,7 @@
 //! | a drain refuses or awaits its copies | in the composer | it has none in streams | yes | yes | |
 //! | republished | by the composer | yes | yes | yes | |
 //! | waits for the zero-loss standby | in the ingest | in the appender | yes | | |
+//! | counted in the server's bytes in flight | yes | yes | yes | yes | |
 //! | publish and commit spans | yes | yes | | | |
 //!
 //! Every block is charged its [`Cost`] and compressed. Apply checks the role again on every replica.
@@ -185,8 +186,15 @@ impl Admitted<'_> {
             let (account, stream) = (replica.assignment().account.clone(), ingest.stream_name().to_owned());
             Box::new(TracedBlock { account, stream, block: block.clone(), arrivals, proposed })
         });
+        let counted = match writer {
+            Writer::Publishes(ingest)
+            | Writer::Runs(ingest)
+            | Writer::Internal(ingest, _)
+            | Writer::Leader(ingest) => Some(ingest.in_flight.count(block.as_bytes().len())),
+            Writer::Replay => None,
+        };
         let then = Box::new(move |outcome: levee_raft::Outcome| {
-            drop(charges);
+            drop((charges, counted));
             if let Some(traced) = traced {
                 traced.finish(&outcome);
             }

@@ -10,9 +10,11 @@ use std::time::Duration;
 use levee_cluster::Connection;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_router::Inbound;
+use levee_runtime::budget::Share;
 use tokio::time::Instant;
 
 use crate::stream::forward::receipt::{Fate, Ticket};
+use crate::stream::ingest::stored_bytes;
 
 /// How long publishes wait for a leader. Clients wait five seconds for an ack.
 const HOLD_MAX: Duration = Duration::from_secs(4);
@@ -20,7 +22,7 @@ const HOLD_MAX: Duration = Duration::from_secs(4);
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// A receipt that has not come after this long was dropped by an overflowing link.
 const RECEIPT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Publishers' sockets are not read while this much is pending.
+/// Publishers' sockets are not read while this much is pending, or the stream's share of the server's budget.
 const FULL: Size = Size { bytes: 32 << 20, messages: 100_000 };
 /// Publishes are refused while this much is held. Only publishers that ignore backpressure get here.
 const HELD_MAX: Size = Size { bytes: 4 * FULL.bytes, messages: 4 * FULL.messages };
@@ -47,6 +49,8 @@ pub struct Pending {
     retry_at: Option<Instant>,
     stall: Stall,
     size: Size,
+    /// Counts the batches of `size` by their messages, because many streams may share one chunk.
+    share: Share,
     held_size: Size,
     parked_size: Size,
 }
@@ -116,12 +120,16 @@ struct Size {
 }
 
 impl Pending {
+    pub(crate) fn with_share(share: Share) -> Self {
+        Self { share, ..Self::default() }
+    }
+
     /// Adds a batch behind all others. Returns it if too much is held already.
     pub fn push(&mut self, batch: Batch) -> Result<(), Batch> {
         if self.held_size.reaches(HELD_MAX) {
             return Err(batch);
         }
-        self.size.add(&batch);
+        self.count(&batch);
         self.held_size.add(&batch);
         self.held.push_back(batch);
         Ok(())
@@ -131,7 +139,7 @@ impl Pending {
     pub fn settle(&mut self, token: u64, fate: Fate) {
         let Some(batch) = self.sent.remove(&token) else { return };
         if fate == Fate::Answered {
-            self.size.remove(&batch);
+            self.discount(&batch);
             self.stall = Stall::None;
         } else {
             self.returned.insert(token, (batch, fate));
@@ -177,7 +185,7 @@ impl Pending {
         if is_expired && !self.held.is_empty() {
             self.stall = Stall::Expired(now);
             while let Some(batch) = self.pop_held() {
-                self.size.remove(&batch);
+                self.discount(&batch);
                 self.park_or_fail(batch, effects);
             }
         }
@@ -198,7 +206,7 @@ impl Pending {
             && now >= first.get().accepted_at + RECEIPT_TIMEOUT
         {
             let batch = first.remove();
-            self.size.remove(&batch);
+            self.discount(&batch);
             effects.fail(Batch { is_in_doubt: true, ..batch });
         }
     }
@@ -206,13 +214,13 @@ impl Pending {
     fn requeue(&mut self, now: Instant, effects: &mut impl Effects) {
         while let Some((_, (mut batch, fate))) = self.returned.pop_last() {
             if fate == Fate::Unknown {
-                self.size.remove(&batch);
+                self.discount(&batch);
                 batch.is_in_doubt = true;
                 effects.keep_resendable(&mut batch);
                 if batch.messages.items.is_empty() {
                     continue;
                 }
-                self.size.add(&batch);
+                self.count(&batch);
                 // A leader takes a while to notice that it has no quorum, and the client has been waiting meanwhile.
                 let since = now - (now - batch.accepted_at).min(HOLD_MAX / 2);
                 self.stall = match self.stall {
@@ -248,7 +256,7 @@ impl Pending {
                     self.sent.insert(ticket.token, batch);
                 }
                 Sent::Finished => {
-                    self.size.remove(&batch);
+                    self.discount(&batch);
                     self.stall = Stall::None;
                 }
                 Sent::Refused => {
@@ -281,11 +289,21 @@ impl Pending {
                 effects.keep_resendable(&mut batch);
             }
             if !batch.messages.items.is_empty() {
-                self.size.add(&batch);
+                self.count(&batch);
                 self.held_size.add(&batch);
                 self.held.push_front(batch);
             }
         }
+    }
+
+    fn count(&mut self, batch: &Batch) {
+        self.size.add(batch);
+        self.share.add(stored_bytes(&batch.messages));
+    }
+
+    fn discount(&mut self, batch: &Batch) {
+        self.size.remove(batch);
+        self.share.remove(stored_bytes(&batch.messages));
     }
 
     fn pop_held(&mut self) -> Option<Batch> {
@@ -322,7 +340,11 @@ impl Pending {
     /// Whether a publisher has to wait. The node itself waits only for held batches: streams that republish into each
     /// other would deadlock on what is in flight between them.
     pub fn is_full(&self, by_node: bool) -> bool {
-        if by_node { self.held_size } else { self.size }.reaches(FULL)
+        if by_node {
+            self.held_size.reaches(FULL)
+        } else {
+            self.size.reaches(FULL) || self.share.is_used_up()
+        }
     }
 }
 

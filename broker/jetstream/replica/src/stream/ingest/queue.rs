@@ -14,8 +14,6 @@ use crate::stream::forward::receipt::{Origin, Ticket};
 /// together. With four, three replicas took 500k to 700k messages of 128 B a second, with twelve 890k to
 /// 1.03M.
 const IN_FLIGHT_MAX: usize = 12;
-/// Limit on bytes in flight, because all streams of the node share the store's queue.
-const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Beyond this many in flight, a small block waits for more messages: each proposal has a fixed cost.
 const SMALL_IN_FLIGHT_MAX: usize = 2;
 /// A block of this size is no longer small.
@@ -23,14 +21,12 @@ const SMALL_MESSAGES: usize = 256;
 const SMALL_BYTES: usize = 128 * 1024;
 /// A larger chunk is from a pipelining publisher, whose next chunk should be read while this one is written.
 const LONE_BYTES_MAX: usize = 32 * 1024;
-/// A block is closed when it holds this many messages or bytes.
+/// A block is closed when it holds this many messages.
 const BLOCK_MESSAGES_MAX: usize = 2048;
-const BLOCK_BYTES_MAX: usize = 1024 * 1024;
 /// Publishers' sockets are not read while this much from local clients is queued.
 const QUEUE_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Forwarded publishes are rejected while this much of them is queued, as in nats-server: an object put sends
-/// all its chunks at once. The limit is per stream, so a leader of many flooded streams needs this much for
-/// each.
+/// Forwarded publishes are rejected while this much of them is queued, as in nats-server. Their senders' budgets
+/// normally keep them far below it.
 const FORWARDED_BYTES_MAX: usize = 128 * 1024 * 1024;
 const QUEUE_MESSAGES_MAX: usize = 100_000;
 
@@ -43,8 +39,8 @@ pub(crate) struct Queue {
     /// The forwarded share of `messages` and `bytes`.
     forwarded_messages: usize,
     forwarded_bytes: usize,
-    /// Messages and bytes of each proposal that is in flight.
-    in_flight: VecDeque<(usize, usize)>,
+    /// The number of messages in each proposal that is in flight.
+    in_flight: VecDeque<usize>,
     /// A publisher's task is building a block, which nothing may overtake.
     pub(crate) proposing: bool,
     /// The connection of the last local publisher, and whether it also sent the chunk before.
@@ -76,7 +72,7 @@ pub(crate) struct Arrived {
 impl Queue {
     /// The number of messages that wait, and of those in proposals that are in flight.
     pub(crate) fn depth(&self) -> (usize, usize) {
-        (self.messages, self.in_flight.iter().map(|(messages, _)| messages).sum())
+        (self.messages, self.in_flight.iter().sum())
     }
 
     /// Closes the queue and returns the batches that were not proposed.
@@ -163,11 +159,11 @@ impl Queue {
     }
 
     /// Dequeues batches up to the size of a block.
-    pub(crate) fn take(&mut self) -> Option<Vec<Arrived>> {
+    pub(crate) fn take(&mut self, block_bytes: usize) -> Option<Vec<Arrived>> {
         let (mut messages, mut bytes) = (0, 0);
         let mut taken = Vec::new();
         while messages < BLOCK_MESSAGES_MAX
-            && bytes < BLOCK_BYTES_MAX
+            && bytes < block_bytes
             && self.has_next()
             && let Some(arrived) = self.waiting.pop_front()
         {
@@ -184,7 +180,7 @@ impl Queue {
         if taken.is_empty() {
             return None;
         }
-        self.in_flight.push_back((messages, bytes));
+        self.in_flight.push_back(messages);
         Some(taken)
     }
 
@@ -261,11 +257,10 @@ impl Queue {
         let in_flight = self.in_flight.len();
         let is_small = self.messages < SMALL_MESSAGES && self.bytes < SMALL_BYTES;
         let has_room = if is_small {
-            let under_way = self.in_flight.iter().map(|(messages, _)| messages).sum();
+            let under_way = self.in_flight.iter().sum();
             in_flight < SMALL_IN_FLIGHT_MAX && self.messages >= under_way
         } else {
-            let under_way = self.in_flight.iter().map(|(_, bytes)| bytes).sum::<usize>();
-            in_flight < IN_FLIGHT_MAX && under_way < IN_FLIGHT_BYTES_MAX
+            in_flight < IN_FLIGHT_MAX
         };
         self.has_next() && !self.proposing && has_room
     }
@@ -284,7 +279,7 @@ mod tests {
             let batch = Inbound { chunk: vec![0; bytes].into(), items: vec![InboundItem::default()] };
             queue.push(&AccountName::parse("A").unwrap(), batch, Arrival::Client, Origin::Untracked);
             let is_alone = queue.note_publisher(client);
-            queue.take();
+            queue.take(usize::MAX);
             if is_finished {
                 queue.finish_proposal();
             }
@@ -329,14 +324,14 @@ mod tests {
         queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
         assert!(queue.is_full());
 
-        while queue.take().is_some() {}
+        while queue.take(usize::MAX).is_some() {}
         assert!(!queue.is_full_of_forwarded() && !queue.is_full());
         assert_eq!((queue.bytes, queue.forwarded_bytes), (0, 0));
 
         batch = Inbound { items: vec![InboundItem::default(); QUEUE_MESSAGES_MAX], ..Inbound::default() };
         queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
         assert!(queue.is_full() && !queue.is_full_of_forwarded());
-        while queue.take().is_some() {}
+        while queue.take(usize::MAX).is_some() {}
         queue.push(&account, batch, Arrival::Forwarded, Origin::Untracked);
         assert!(!queue.is_full() && queue.is_full_of_forwarded());
     }
@@ -362,7 +357,7 @@ mod tests {
         let mut passed = queue.barrier();
 
         // Both came back, one of them to be proposed again.
-        assert_eq!(queue.take().unwrap().len(), 2);
+        assert_eq!(queue.take(usize::MAX).unwrap().len(), 2);
         let (account, batch) = arrived();
         queue.put_back(account, batch);
         queue.mark_answered(2);
@@ -370,7 +365,7 @@ mod tests {
         let mut late = queue.barrier();
         assert!(passed.try_recv().is_err() && late.try_recv().is_err());
 
-        assert_eq!(queue.take().unwrap().len(), 1);
+        assert_eq!(queue.take(usize::MAX).unwrap().len(), 1);
         queue.mark_answered(1);
         assert_eq!((passed.try_recv(), late.try_recv()), (Ok(()), Ok(())));
     }
@@ -392,17 +387,17 @@ mod tests {
     #[test]
     fn a_pause_finishes_what_was_begun_and_begins_nothing() {
         let mut queue = queue(1);
-        assert!(queue.take().is_some());
+        assert!(queue.take(usize::MAX).is_some());
         let (account, batch) = arrived();
         queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
 
         queue.pauses += 1;
-        assert!(queue.take().is_none() && !queue.is_drained());
+        assert!(queue.take(usize::MAX).is_none() && !queue.is_drained());
         queue.put_back(account, batch);
         queue.finish_proposal();
         queue.mark_answered(1);
         assert!(!queue.is_drained());
-        assert_eq!(queue.take().unwrap().len(), 1, "only what was put back");
+        assert_eq!(queue.take(usize::MAX).unwrap().len(), 1, "only what was put back");
         queue.finish_proposal();
         queue.mark_answered(1);
 
@@ -423,7 +418,7 @@ mod tests {
     #[test]
     fn a_closed_queue_accepts_nothing() {
         let mut queue = queue(3);
-        assert!(queue.take().is_some());
+        assert!(queue.take(usize::MAX).is_some());
         let (account, batch) = arrived();
         queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
 
@@ -432,7 +427,7 @@ mod tests {
         queue.push(&account, batch.clone(), Arrival::Client, Origin::Untracked);
         queue.put_back(account, batch);
 
-        assert!(queue.is_empty() && queue.take().is_none());
+        assert!(queue.is_empty() && queue.take(usize::MAX).is_none());
         assert_eq!(queue.barrier().try_recv(), Ok(()));
     }
 }
