@@ -14,7 +14,8 @@
 //!
 //! The queue is bounded by `max_pending` bytes; beyond that the client is a slow consumer and is
 //! disconnected. A large message raises the bound by its own size (see [`Outbound::allow_large_message`]). Well
-//! before that, producers are briefly stalled (see [`Outbound::wait_for_drain`]).
+//! before that, producers are briefly stalled (see [`Outbound::wait_for_drain`]). Both happen earlier when the queues of
+//! many clients fill the server's budget.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice};
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use levee_runtime::budget::{Budget, Share};
 use levee_runtime::clock;
 use levee_runtime::net::tcp::WriteHalf;
 use parking_lot::Mutex;
@@ -37,6 +39,8 @@ pub struct Outbound {
     soft_mark: usize,
     write_deadline: Duration,
     pending: AtomicUsize,
+    /// Follows `pending` in steps, so that clients which keep up write to nothing shared.
+    share: Share,
     written: AtomicU64,
     ended: AtomicBool,
     stalled: AtomicBool,
@@ -113,7 +117,7 @@ pub enum Pressure {
     /// The backlog exceeds a CPU cache, and a brief pause keeps memory small. Not reported for a client that
     /// does not read.
     Soft,
-    /// The backlog exceeds three quarters of `max_pending`: NATS stalls fast producers here.
+    /// The backlog exceeds three quarters of `max_pending`, where NATS stalls fast producers, or its share of the budget.
     Hard,
     /// The client is gone; the flushed data is dropped.
     Gone,
@@ -129,6 +133,7 @@ impl Outbound {
             soft_mark: SOFT_MARK.min(max_pending / 4),
             write_deadline,
             pending: AtomicUsize::new(0),
+            share: Share::default(),
             written: AtomicU64::new(0),
             ended: AtomicBool::new(false),
             stalled: AtomicBool::new(false),
@@ -148,6 +153,20 @@ impl Outbound {
             wake: Notify::new(),
             drained: Notify::new(),
         }
+    }
+
+    /// A budget for the queues of a server's connections.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn budget(bytes: usize) -> Arc<Budget> {
+        Budget::new(bytes, SOFT_MARK)
+    }
+
+    /// Makes this one of the queues that share a budget.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn within(self, budget: &Arc<Budget>) -> Self {
+        Self { share: budget.share(), ..self }
     }
 
     /// The outbound side of an internal subscriber, which consumes with [`Outbound::take_queued`].
@@ -191,9 +210,10 @@ impl Outbound {
             state.delivered_at = COARSE_TICKS.load(Ordering::Relaxed);
         }
         let pending = self.pending.fetch_add(len, Ordering::SeqCst) + len;
+        self.count_in_budget(pending);
         // Only bytes that the socket does not accept at once count, so that a burst does not penalize a
         // client that reads.
-        if pending > self.pending_limit() && state.socket.is_none() {
+        if (pending > self.pending_limit() || self.must_make_room(pending - len)) && state.socket.is_none() {
             staged.clear();
             self.end_locked(&mut state, CloseReason::SlowConsumerPendingBytes, &[]);
             return Pressure::Gone;
@@ -221,13 +241,26 @@ impl Outbound {
         self.pressure()
     }
 
+    fn count_in_budget(&self, pending: usize) {
+        self.share.set(pending / BUDGET_STEP * BUDGET_STEP);
+    }
+
+    /// Whether stalling the producers has not kept the queues within their budget, and this is one of the long ones.
+    fn must_make_room(&self, backlog: usize) -> bool {
+        backlog > TOLERATED_BYTES + self.largest_message.load(Ordering::Relaxed) && self.share.is_overdrawn()
+    }
+
+    fn hard_mark(&self) -> usize {
+        (self.max_pending / 4 * 3).min(self.share.allowance())
+    }
+
     /// The destination's backpressure.
     #[must_use]
     pub fn pressure(&self) -> Pressure {
         let pending = self.pending.load(Ordering::Relaxed);
         if self.ended.load(Ordering::Relaxed) {
             Pressure::Gone
-        } else if pending > self.max_pending / 4 * 3 {
+        } else if pending > self.soft_mark && pending > self.hard_mark() {
             Pressure::Hard
         } else if pending > self.soft_mark && !self.lagging.load(Ordering::Relaxed) {
             Pressure::Soft
@@ -242,7 +275,12 @@ impl Outbound {
         let (timeout, mark) = match pressure {
             Pressure::None | Pressure::Gone => return,
             Pressure::Soft => (SOFT_STALL, self.soft_mark / 2),
-            Pressure::Hard => (HARD_STALL, self.max_pending / 4 * 3),
+            Pressure::Hard
+                if self.lagging.load(Ordering::Relaxed) && self.pending() <= self.max_pending / 4 * 3 =>
+            {
+                return;
+            }
+            Pressure::Hard => (HARD_STALL, self.hard_mark()),
         };
         let written = self.written.load(Ordering::Relaxed);
         let is_drained = self.drained_to(mark, timeout).await;
@@ -555,7 +593,8 @@ impl Outbound {
         if count == 0 {
             return;
         }
-        self.pending.fetch_sub(count, Ordering::SeqCst);
+        let pending = self.pending.fetch_sub(count, Ordering::SeqCst) - count;
+        self.count_in_budget(if self.ended.load(Ordering::Relaxed) { 0 } else { pending });
         self.written.fetch_add(count as u64, Ordering::Relaxed);
         if self.lagging.load(Ordering::Relaxed) {
             self.lagging.store(false, Ordering::Relaxed);
@@ -572,6 +611,7 @@ impl Outbound {
         }
         state.ended = Some(reason);
         self.ended.store(true, Ordering::SeqCst);
+        self.count_in_budget(0);
         let idle = state.socket.take().or_else(|| state.for_task.take());
         if reason.is_abrupt() {
             state.queue.clear();
@@ -670,6 +710,10 @@ const COALESCING_MISSES_MAX: u32 = 16;
 const COALESCING_PROBE_INTERVAL: u32 = 64;
 /// Above this, the backlog no longer fits CPU caches, and producers pause briefly.
 const SOFT_MARK: usize = 1 << 20;
+/// The precision with which queues count toward their budget.
+const BUDGET_STEP: usize = 256 << 10;
+/// The budget never disconnects a client with a shorter backlog.
+const TOLERATED_BYTES: usize = 4 << 20;
 /// How long a producer waits for a client that takes its messages, but slower than they come.
 const SOFT_STALL: Duration = Duration::from_millis(2);
 /// NATS stalls a producer for at most this long per read, for a client that is near its limit.
@@ -972,5 +1016,22 @@ mod tests {
         outbound.end(CloseReason::ClientClosed, &[]);
         outbound.wait_for_drain(Pressure::Hard).await;
         drop(client);
+    }
+
+    #[test]
+    fn many_stalled_clients_share_a_budget_and_only_long_queues_are_ended() {
+        let budget = Outbound::budget(16 << 20);
+        let client = || Outbound::without_socket(64 << 20).within(&budget);
+        let push =
+            |to: &Outbound| to.push(&mut vec![0; 512 << 10], TrafficCount::default(), Delivery::Direct);
+        let (stalled, reading) = ([(); 3].map(|()| client()), client());
+        let flood_until =
+            |pressure| (1..1000).find(|_| stalled.iter().map(push).max() >= Some(pressure)).unwrap();
+
+        assert_eq!(flood_until(Pressure::Hard), 9, "just over a quarter of the budget for each");
+        assert_eq!(flood_until(Pressure::Gone), 13, "just over twice the budget in all");
+
+        assert_eq!(stalled.iter().filter_map(Outbound::ended).count(), 1);
+        assert_eq!(push(&reading), Pressure::None);
     }
 }

@@ -87,7 +87,8 @@ impl Link {
         let (router, account) = (links.sessions.router(), terms.identity.account.clone());
         let end = Arc::new(terms.end(links));
         let max_pending = links.sessions.limits().max_pending;
-        let outbound = Arc::new(Outbound::new(Some(writer), max_pending, links.settings().write_deadline));
+        let outbound = Outbound::new(Some(writer), max_pending, links.settings().write_deadline);
+        let outbound = Arc::new(outbound.within(&links.sessions.unread));
         tasks::spawn("leaf link write", Arc::clone(&outbound).write_when_needed());
         let client = ClientInfo {
             name: terms.counterpart.name.clone(),

@@ -16,6 +16,7 @@ use levee_auth::users::AuthConfig;
 use levee_auth::{Authenticator, ExternalAuth, nkey};
 use levee_cluster::Peers;
 use levee_config::connection_limits::SessionLimits;
+use levee_config::memory::Memory;
 use levee_config::tls::Tls;
 use levee_protocol::api::call;
 use levee_protocol::ids::AccountName;
@@ -26,6 +27,7 @@ use levee_reports::system::Server;
 use levee_router::closing::CloseReason;
 use levee_router::outbound::{COARSE_TICKS, Delivery, Outbound, TrafficCount};
 use levee_router::{ConnectionKind, Router};
+use levee_runtime::budget::Budget;
 use levee_runtime::clock::{self, Clock};
 use levee_runtime::net::descriptors::{self, Descriptor};
 use levee_runtime::net::refusals::ConnectionLimit;
@@ -48,6 +50,8 @@ pub struct Sessions {
     /// The settings of the client port. WebSocket connections carry their own.
     listener: ArcSwap<ListenerConfig>,
     quota: ConnectionQuota,
+    /// For the messages that clients and leaf nodes have not read yet.
+    pub(crate) unread: Arc<Budget>,
     rate_limits: RateLimits,
     domain_prefix: Option<Box<[u8]>>,
     hashing: Arc<Hashing>,
@@ -121,6 +125,7 @@ impl Sessions {
         rate_limits.configure(&limits.rates);
         let sessions = Arc::new(Self {
             rate_limits,
+            unread: Outbound::budget(Memory::of_process().unread_messages().max(limits.max_pending)),
             router,
             clock,
             limits: ArcSwap::from_pointee(limits),
@@ -177,7 +182,8 @@ impl Sessions {
     pub(crate) fn new_handle(&self, writer: Option<WriteHalf>, remote: SocketAddr) -> Arc<SessionHandle> {
         let cid = self.next_cid.fetch_add(1, Ordering::Relaxed);
         let limits = self.limits.load();
-        let outbound = Arc::new(Outbound::new(writer, limits.max_pending, limits.write_deadline));
+        let outbound =
+            Arc::new(Outbound::new(writer, limits.max_pending, limits.write_deadline).within(&self.unread));
         let handle = SessionHandle::new(cid, Arc::clone(&outbound), remote, self.clock.now());
         // No PING before the session reads.
         handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);
