@@ -4,6 +4,8 @@
 mod background;
 mod blocks;
 mod checksummed;
+#[doc(hidden)]
+pub mod disk_waits;
 mod encryption;
 mod engine;
 mod error;

@@ -96,6 +96,7 @@ impl Groups {
         network: Arc<dyn Transport>,
         config: Config,
     ) -> Arc<Self> {
+        levee_storage::disk_waits::set_hook(|wait| run_blocking(wait));
         if let Some(wake_worker) = worker_waker() {
             storage.allow_caller_writes(Box::new(wake_worker));
         }

@@ -88,6 +88,7 @@ impl Health {
                 own.broken_links.insert(*member);
             }
         }
+        levee_storage::disk_waits::set_slow(own.disk_delay >= self.config.heartbeat);
         state.own = Arc::new(own);
         drop(state);
         if needs_probe {

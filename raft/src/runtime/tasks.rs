@@ -31,8 +31,8 @@ pub(crate) fn poll_once<T>(sending: impl Future<Output = T>) -> Option<T> {
 /// meanwhile.
 pub(crate) fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     local::release();
-    match Handle::current().runtime_flavor() {
-        RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),
+    match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),
     }
 }

@@ -10,6 +10,7 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::background::Background;
 use crate::blocks::block_row::BlockRow;
+use crate::disk_waits;
 use crate::engine::keys::Keyspace;
 use crate::error::Error;
 use crate::log::group::Group;
@@ -76,7 +77,7 @@ impl ReadAhead {
         let mut waited = false;
         while *block == Some((space, index)) {
             waited = true;
-            self.in_flight.done.wait(&mut block);
+            disk_waits::certain(|| self.in_flight.done.wait(&mut block));
         }
         waited
     }

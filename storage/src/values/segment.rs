@@ -32,6 +32,7 @@ use super::ValuePointer;
 use super::buffer::{ALIGNMENT, AlignedBuffer, read_aligned};
 use crate::blocks::buffer_pool::BufferPool;
 use crate::checksummed::{append_checksum, strip_checksum};
+use crate::disk_waits;
 
 const MAGIC: &[u8; 12] = b"levee values";
 const VERSION: u8 = 1;
@@ -164,7 +165,8 @@ impl Segment {
             && self.writes == WriteMode::Synced
             && let Some(direct) = self.direct.get_or_init(|| open_direct(&self.path).ok())
         {
-            match read_aligned(direct, place.offset, place.len as usize, &self.memory) {
+            match disk_waits::certain(|| read_aligned(direct, place.offset, place.len as usize, &self.memory))
+            {
                 Err(error) if is_refused(&error) => {}
                 read => return read,
             }
@@ -177,9 +179,17 @@ impl Segment {
     fn read_cached(&self, value: &mut [u8], offset: u64) -> io::Result<()> {
         let wanted = value.len();
         let mut pieces = [IoSliceMut::new(value)];
-        if preadv2(&self.file, &mut pieces, offset, ReadWriteFlags::NOWAIT) == Ok(wanted) {
-            return Ok(());
+        match preadv2(&self.file, &mut pieces, offset, ReadWriteFlags::NOWAIT) {
+            Ok(read) if read == wanted => Ok(()),
+            // This file system does not tell what it has cached.
+            Err(rustix::io::Errno::OPNOTSUPP) => {
+                disk_waits::possible(|| self.read_and_prefetch(value, offset))
+            }
+            Ok(_) | Err(_) => disk_waits::certain(|| self.read_and_prefetch(value, offset)),
         }
+    }
+
+    fn read_and_prefetch(&self, value: &mut [u8], offset: u64) -> io::Result<()> {
         // Only advice: without it the read below takes longer.
         let _ = fadvise(
             &self.file,

@@ -48,6 +48,7 @@ pub(crate) use self::verify::{Verdict, close_gap, verify};
 pub(crate) use self::wal::Gap;
 use self::wipe::Wiped;
 use crate::blocks::buffer_pool::BufferPool;
+use crate::disk_waits;
 use crate::engine::keys::{self, KeyRange, Keyspace, Table};
 use crate::engine::sync_mark::SyncMark;
 use crate::engine::{
@@ -498,7 +499,8 @@ impl RocksSnapshot<'_> {
 /// A snapshot cannot move to a salvaged database. It starts the salvage and fails, and its caller starts over.
 impl View for RocksSnapshot<'_> {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error> {
-        self.get(table, key).inspect_err(|error| _ = self.engine.recover(self.db, error))
+        disk_waits::possible(|| self.get(table, key))
+            .inspect_err(|error| _ = self.engine.recover(self.db, error))
     }
 
     fn scan<'a>(&'a self, table: Table, range: &KeyRange, how: Scan) -> Box<dyn Cursor + 'a> {

@@ -12,6 +12,7 @@ use self_cell::self_cell;
 use super::RocksEngine;
 use super::cursor::{BlocksCursor, ValueReader};
 use super::database::{Database, group_of};
+use crate::disk_waits;
 use crate::engine::keys::{KeyRange, Table};
 use crate::engine::{Cursor, Row, Scan};
 use crate::error::Error;
@@ -63,7 +64,8 @@ pub(super) struct Watched<'a> {
 
 impl Cursor for Watched<'_> {
     fn next(&mut self) -> Result<Option<Row<'_>>, Error> {
-        self.rows.next().inspect_err(|error| _ = self.engine.recover(self.db, error))
+        let rows = &mut self.rows;
+        disk_waits::possible(move || rows.next()).inspect_err(|error| _ = self.engine.recover(self.db, error))
     }
 }
 

@@ -32,6 +32,7 @@ pub(crate) use self::scrub::ScrubPosition;
 use self::tables::DamagedTable;
 use super::database::Database;
 use super::{FILLER_KEY, RocksEngine, redundant};
+use crate::disk_waits;
 use crate::error::Error;
 use crate::log::group::LogId;
 use crate::metrics;
@@ -76,7 +77,7 @@ impl RocksEngine {
     ) -> Result<T, Error> {
         for _ in 0..RETRIES_MAX {
             let db = self.db();
-            match access(&db) {
+            match disk_waits::possible(|| access(&db)) {
                 Err(error) if self.recover(&db, &error) => {}
                 result => return result,
             }
