@@ -129,6 +129,9 @@ pub(crate) async fn run(groups: Weak<Groups>) {
             node.on_peer_up(peer);
         }
         node.send_group_heartbeats(round);
+        if round.is_multiple_of(rounds(Duration::from_secs(1))) {
+            node.time_links(&members);
+        }
         let is_calm = !is_majority_lost && !members.iter().any(|member| node.peers.has_failed(*member));
         let calm_every = healthy_scan_every(&node.config);
         let (all_every, majority_every) =
@@ -181,13 +184,29 @@ impl Groups {
     fn send_node_heartbeats(&self, members: &BTreeSet<NodeId>, stopped: &[GroupId]) {
         let head = self.peers.encode_heartbeat(stopped);
         for member in members.iter().copied() {
-            let answer = self.transport.call(member, Lane::Log, heartbeat_frame(head.clone()));
+            let answer = self.transport.call_urgently(member, heartbeat_frame(head.clone()));
             let (peers, health) = (Arc::clone(&self.peers), Arc::clone(&self.health));
-            let (sent_at, limit) = (Instant::now(), self.config.append_timeout);
+            let limit = self.config.append_timeout;
             spawn("beat", async move {
                 if let Ok(Ok(answer)) = tokio::time::timeout(limit, answer).await {
                     peers.record_contact(member);
-                    health.record(member, sent_at, &answer);
+                    health.record(member, &answer);
+                }
+            });
+        }
+    }
+
+    /// Measures the round trip that entries have, with a heartbeat that queues behind them.
+    fn time_links(&self, members: &BTreeSet<NodeId>) {
+        for member in members.iter().copied() {
+            let answer =
+                self.transport.call(member, Lane::Log, heartbeat_frame(self.peers.encode_heartbeat(&[])));
+            let (health, sent_at, limit) =
+                (Arc::clone(&self.health), Instant::now(), self.config.append_timeout);
+            spawn("time a link", async move {
+                // A timeout is a long round trip too, unlike a lost connection.
+                if !matches!(tokio::time::timeout(limit, answer).await, Ok(Err(_))) {
+                    health.record_round_trip(member, sent_at);
                 }
             });
         }

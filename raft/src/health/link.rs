@@ -18,16 +18,23 @@ const SATURATED_AFTER: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct LinkMonitor {
     responded_at: Option<Instant>,
-    round_trip: Duration,
+    /// When the last round trip among the entries ended, and how long it took.
+    round_trip: Option<(Instant, Duration)>,
     long_since: Option<Instant>,
     /// Since when a third node has been reaching the peer.
     witnessed_since: Option<Instant>,
 }
 
 impl LinkMonitor {
-    pub(super) fn on_response(&mut self, sent_at: Instant, now: Instant) {
-        (self.responded_at, self.round_trip) = (Some(now), now - sent_at);
-        self.long_since = (self.round_trip >= LONG_ROUND_TRIP).then(|| self.long_since.unwrap_or(now));
+    pub(super) fn on_response(&mut self, now: Instant) {
+        self.responded_at = Some(now);
+    }
+
+    pub(super) fn on_round_trip(&mut self, sent_at: Instant, now: Instant) {
+        // A peer that answers no heartbeat is down or cut off.
+        let is_long = now - sent_at >= LONG_ROUND_TRIP && self.responded_at > Some(sent_at);
+        self.round_trip = Some((now, now - sent_at));
+        self.long_since = is_long.then(|| self.long_since.unwrap_or(now));
     }
 
     /// Records whether any third node reaches the peer.
@@ -50,8 +57,9 @@ impl LinkMonitor {
 
     /// The last round trip, while the link is saturated.
     pub(super) fn saturation(&self, now: Instant) -> Option<Duration> {
-        let responded_at = self.responded_at.filter(|at| now - *at < SATURATED_AFTER)?;
-        (responded_at - self.long_since? >= SATURATED_AFTER).then_some(self.round_trip)
+        self.responded_at.filter(|at| now - *at < SATURATED_AFTER)?;
+        let (ended_at, round_trip) = self.round_trip?;
+        (ended_at - self.long_since? >= SATURATED_AFTER).then_some(round_trip)
     }
 }
 
@@ -63,7 +71,7 @@ mod tests {
     fn a_link_is_broken_only_while_another_node_reaches_the_peer() {
         let (mut link, config, start) = (LinkMonitor::default(), Config::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
-        link.on_response(at(1), at(1));
+        link.on_response(at(1));
         link.set_witnessed(true, at(1) + config.heartbeat);
         assert!(!link.is_broken(at(3), &config) && link.is_broken(at(4), &config));
 
@@ -73,7 +81,7 @@ mod tests {
         link.set_witnessed(true, at(60));
         assert!(!link.is_broken(at(69), &config), "it may still be connecting");
         assert!(link.is_broken(at(70), &config));
-        link.on_response(at(71), at(71));
+        link.on_response(at(71));
         assert!(!link.is_broken(at(71), &config));
     }
 
@@ -82,7 +90,8 @@ mod tests {
         let (mut link, start) = (LinkMonitor::default(), Instant::now());
         let at = |second| start + Duration::from_secs(second);
         let mut respond = |sent, now| {
-            link.on_response(at(sent), at(now));
+            link.on_response(at(now));
+            link.on_round_trip(at(sent), at(now));
             link.saturation(at(now))
         };
 

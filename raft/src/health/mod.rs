@@ -103,13 +103,18 @@ impl Health {
         Report { shortage, unreadable, measured: Some(Arc::clone(&state.own)) }.encode()
     }
 
-    /// Records a peer's response to the node heartbeat that was sent at `sent_at`.
-    pub(crate) fn record(&self, node: NodeId, sent_at: Instant, response: &Frame) {
+    /// Records a peer's response to a node heartbeat.
+    pub(crate) fn record(&self, node: NodeId, response: &Frame) {
         let (report, mut state) = (Report::decode(response), self.state.lock());
         let peer = state.peers.entry(node).or_default();
-        peer.link.on_response(sent_at, Instant::now());
+        peer.link.on_response(Instant::now());
         peer.report = report;
         self.is_any_full.store(state.peers.values().any(|peer| peer.report.shortage > 0), Ordering::Relaxed);
+    }
+
+    /// Records the end of a request that was queued behind the entries for a peer at `sent_at`.
+    pub(crate) fn record_round_trip(&self, node: NodeId, sent_at: Instant) {
+        self.state.lock().peers.entry(node).or_default().link.on_round_trip(sent_at, Instant::now());
     }
 
     /// Whether any other node is short of disk space. Called for every message block.

@@ -218,7 +218,7 @@ impl Link {
             return true;
         }
         let head = self.network.peers.encode_heartbeat(&[]);
-        let answer = self.network.transport.call(self.target, Lane::Log, heartbeat_frame(head));
+        let answer = self.network.transport.call_urgently(self.target, heartbeat_frame(head));
         let limit = self.network.config.election_max;
         self.await_response(answer, RPCTypes::InstallSnapshot, limit).await.is_ok()
     }
@@ -237,7 +237,8 @@ impl Link {
 
     async fn request_vote(&self, kind: Kind, request: VoteRequest) -> Result<VoteResponse, RpcError> {
         let head = codec::encode_vote_request(&request, self.network.suspects.any());
-        let answer = self.call(Lane::Log, kind, head, Vec::new());
+        let frame = Frame { group: self.network.group, kind: kind as u8, head, payloads: Vec::new() };
+        let answer = self.network.transport.call_urgently(self.target, frame);
         // A vote is synced before its response, like an append. A pre-vote writes nothing.
         let Config { election_max, append_timeout, .. } = *self.network.config;
         let timeout = if kind == Kind::Vote { append_timeout.max(election_max) } else { election_max };

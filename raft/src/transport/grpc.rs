@@ -1,5 +1,5 @@
 //! The transport between processes: one bidirectional gRPC stream per peer and lane, dialed by the requesting
-//! side.
+//! side. Urgent calls have one more, because megabytes of entries may fill the buffers of the log's connection.
 //!
 //! A sender batches everything that is queued into one message, so the heartbeats of a thousand groups cost
 //! one write. Calls are queued while a connection is being established. If it fails, or breaks later, all of
@@ -74,16 +74,36 @@ struct Shared {
     addresses: Arc<dyn AddressBook>,
     memory: Arc<BufferPool>,
     receiver: OnceLock<Weak<dyn Receiver>>,
-    peers: Mutex<HashMap<(NodeId, Lane), Arc<Peer>>>,
+    peers: Mutex<HashMap<(NodeId, Purpose), Arc<Peer>>>,
     stopped: watch::Sender<bool>,
 }
 
-/// The outgoing connection to one peer, for one lane.
+/// What a connection carries.
+#[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
+enum Purpose {
+    Lane(Lane),
+    Urgent,
+}
+
+impl Purpose {
+    const LOG: Self = Self::Lane(Lane::Log);
+
+    /// The lane in the handshake. Every release accepts a second connection for the log, and no further lane.
+    fn lane(self) -> Lane {
+        match self {
+            Self::Lane(lane) => lane,
+            Self::Urgent => Lane::Log,
+        }
+    }
+}
+
+/// The outgoing connection to one peer, for one purpose.
 struct Peer {
     queue: mpsc::Sender<Outgoing>,
     queued_bytes: AtomicUsize,
     /// Whether calls may be queued: there is a connection, or one is being made.
     open: AtomicBool,
+    is_established: AtomicBool,
     /// Whether there were calls since the last attempt to connect.
     wanted: AtomicBool,
 }
@@ -176,10 +196,29 @@ impl Transport for GrpcTransport {
     }
 
     fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture {
-        let peer = self.0.peer(to, lane);
+        self.0.send(&self.0.peer(to, Purpose::Lane(lane)), frame)
+    }
+
+    fn call_urgently(&self, to: NodeId, frame: Frame) -> ResponseFuture {
+        let (urgent, log) = (self.0.peer(to, Purpose::Urgent), self.0.peer(to, Purpose::LOG));
+        // Each reconnects on its own schedule, and a peer is reachable with the first.
+        self.0.send(if urgent.is_established.load(Ordering::Acquire) { &urgent } else { &log }, frame)
+    }
+
+    fn stop(&self) {
+        self.0.stopped.send_replace(true);
+        self.0.peers.lock().clear();
+    }
+}
+
+fn refused(error: TransportError) -> ResponseFuture {
+    Box::pin(ready(Err(error)))
+}
+
+impl Shared {
+    fn send(&self, peer: &Peer, frame: Frame) -> ResponseFuture {
         let size = frame.size();
-        peer.wanted.store(true, Ordering::Relaxed);
-        if !peer.open.load(Ordering::Acquire) || *self.0.stopped.borrow() {
+        if !peer.open.load(Ordering::Acquire) || *self.stopped.borrow() {
             return refused(TransportError::Disconnected);
         }
         if peer.queued_bytes.load(Ordering::Relaxed) > QUEUE_BYTES {
@@ -194,33 +233,30 @@ impl Transport for GrpcTransport {
         Box::pin(async move { answered.await.unwrap_or(Err(TransportError::Disconnected)) })
     }
 
-    fn stop(&self) {
-        self.0.stopped.send_replace(true);
-        self.0.peers.lock().clear();
-    }
-}
-
-fn refused(error: TransportError) -> ResponseFuture {
-    Box::pin(ready(Err(error)))
-}
-
-impl Shared {
     /// Returns the connection to a peer, and starts dialing if there is none.
-    fn peer(self: &Arc<Self>, node: NodeId, lane: Lane) -> Arc<Peer> {
+    fn peer(self: &Arc<Self>, node: NodeId, purpose: Purpose) -> Arc<Peer> {
         let mut peers = self.peers.lock();
-        let peer = peers.entry((node, lane)).or_insert_with(|| {
+        let peer = peers.entry((node, purpose)).or_insert_with(|| {
             let (queue, queued) = mpsc::channel(QUEUE_FRAMES);
             let peer = Arc::new(Peer {
                 queue,
                 queued_bytes: AtomicUsize::new(0),
                 open: AtomicBool::new(true),
+                is_established: AtomicBool::new(false),
                 wanted: AtomicBool::new(true),
             });
-            let dialer =
-                Dialer { shared: Arc::clone(self), peer: Arc::clone(&peer), node, lane, first: None, queued };
+            let dialer = Dialer {
+                shared: Arc::clone(self),
+                peer: Arc::clone(&peer),
+                node,
+                purpose,
+                first: None,
+                queued,
+            };
             spawn("raft connection", dialer.run());
             peer
         });
+        peer.wanted.store(true, Ordering::Relaxed);
         Arc::clone(peer)
     }
 
@@ -246,7 +282,7 @@ struct Dialer {
     shared: Arc<Shared>,
     peer: Arc<Peer>,
     node: NodeId,
-    lane: Lane,
+    purpose: Purpose,
     /// The next frame to send, ahead of the queue.
     first: Option<Outgoing>,
     queued: mpsc::Receiver<Outgoing>,
@@ -271,7 +307,7 @@ impl Dialer {
             _ = stopped.wait_for(|stopped| *stopped) => {}
             () = self.keep_connected() => {}
         }
-        self.shared.peers.lock().remove(&(self.node, self.lane));
+        self.shared.peers.lock().remove(&(self.node, self.purpose));
         self.peer.open.store(false, Ordering::Release);
         self.fail_queued();
     }
@@ -288,15 +324,17 @@ impl Dialer {
             let error = match self.dial().await {
                 Ok((outbound, inbound)) => {
                     if !was_up || complained {
-                        tracing::debug!(peer = %self.node, lane = ?self.lane, "connected");
+                        tracing::debug!(peer = %self.node, lane = ?self.purpose.lane(), "connected");
                     }
                     (was_up, complained, backoff) = (true, false, BACKOFF_FIRST);
                     self.shared.report_transition(self.node, PeerTransition::Up);
+                    self.peer.is_established.store(true, Ordering::Release);
                     tokio::select! {
                         () = left_behind => {}
                         () = self.exchange(outbound, inbound) => {}
                     }
-                    tracing::debug!(peer = %self.node, lane = ?self.lane, "connection lost");
+                    self.peer.is_established.store(false, Ordering::Release);
+                    tracing::debug!(peer = %self.node, lane = ?self.purpose.lane(), "connection lost");
                     // Redial at once: the result distinguishes a dead process from a network fault.
                     self.fail_queued();
                     continue;
@@ -309,7 +347,7 @@ impl Dialer {
             match error {
                 DialError::Refused if was_up => {
                     was_up = false;
-                    if self.lane == Lane::Log {
+                    if self.purpose == Purpose::LOG {
                         self.shared.report_transition(self.node, PeerTransition::Died);
                     }
                 }
@@ -317,7 +355,7 @@ impl Dialer {
                 DialError::Rejected(_) if !self.peer.wanted.swap(false, Ordering::Relaxed) => return,
                 DialError::Rejected(status) => {
                     wait = BACKOFF_REFUSED;
-                    if !complained && status.code() != Code::NotFound {
+                    if !complained && self.purpose != Purpose::Urgent && status.code() != Code::NotFound {
                         complained = true;
                         tracing::warn!(peer = %self.node, "the peer refuses Raft connections of this node: {}", status.message());
                     }
@@ -356,7 +394,8 @@ impl Dialer {
         let (outbound, batches) = mpsc::channel(4);
         let Shared { node, format, .. } = *self.shared;
         let levels = LevelRange::SUPPORTED;
-        let hello = Hello { format, levels, cluster_uid, from: node, to: self.node, lane: self.lane };
+        let hello =
+            Hello { format, levels, cluster_uid, from: node, to: self.node, lane: self.purpose.lane() };
         let credentials = self.shared.addresses.credentials(&address);
         let request = hello
             .request(credentials, Body::new(Outbound::new(batches, None)))
@@ -570,7 +609,7 @@ impl RaftService {
         let receiver = self.0.receiver().ok_or_else(|| Status::unavailable("this node is starting"))?;
         // Dial back: this node needs the connection for its own requests, and to detect the end of the peer's
         // process.
-        self.0.peer(hello.from, Lane::Log);
+        self.0.peer(hello.from, Purpose::LOG);
         let (answers, batches) = mpsc::channel(4);
         let requests = wire::inbound(request.into_inner(), Arc::clone(&self.0.memory));
         let mut stopped = self.0.stopped.subscribe();
@@ -706,7 +745,7 @@ mod tests {
             let server = GrpcTransport::server().add_routes(services).serve_with_incoming(port);
             spawn("server", async move { server.await.unwrap() });
 
-            let peer = one.0.peer(NodeId(2), Lane::Log);
+            let peer = one.0.peer(NodeId(2), Purpose::LOG);
             peer.wanted.store(false, Ordering::Relaxed);
 
             while !one.0.peers.lock().is_empty() {
@@ -714,6 +753,48 @@ mod tests {
             }
             assert!(!peer.open.load(Ordering::Relaxed));
         }
+    }
+
+    /// Answers requests of kind 1, and no others.
+    struct Selective;
+
+    impl Receiver for Selective {
+        fn receive(&self, _: NodeId, frame: Frame) -> crate::transport::HandlerFuture {
+            if frame.kind == 1 { Box::pin(ready(frame)) } else { Box::pin(std::future::pending()) }
+        }
+
+        fn on_peer_transition(&self, _: NodeId, _: PeerTransition) {}
+    }
+
+    #[tokio::test]
+    async fn an_urgent_call_is_answered_while_the_log_s_connection_is_not_read() {
+        let port = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let [one, two] =
+            [(1, port.local_addr().unwrap().to_string()), (2, String::new())].map(|(node, peer)| {
+                GrpcTransport::new(
+                    NodeId(node),
+                    1,
+                    "c1".to_owned(),
+                    Arc::new(Everywhere(peer)),
+                    Arc::default(),
+                )
+            });
+        let receiver: Arc<dyn Receiver> = Arc::new(Selective);
+        two.start(Arc::downgrade(&receiver));
+        let server = GrpcTransport::server().add_routes(Routes::new(two.service())).serve_with_incoming(port);
+        spawn("server", async move { server.await.unwrap() });
+        let frame =
+            |kind| Frame { group: GroupId(16), kind, head: bytes::Bytes::new(), payloads: Vec::new() };
+        while !one.0.peer(NodeId(2), Purpose::Urgent).is_established.load(Ordering::Acquire) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+
+        for _ in 0..PENDING_RESPONSES_MAX + 2 * BATCH_FRAMES {
+            drop(one.call(NodeId(2), Lane::Log, frame(2)));
+        }
+        let urgent = one.call_urgently(NodeId(2), frame(1));
+
+        assert_eq!(tokio::time::timeout(Duration::from_secs(30), urgent).await, Ok(Ok(frame(1))));
     }
 
     fn violation(_: Request<()>) -> Result<Request<()>, Status> {

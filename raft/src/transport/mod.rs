@@ -97,6 +97,12 @@ pub trait Transport: Send + Sync + 'static {
     /// Sends a request. The order of calls per peer and lane is the order of delivery; it never blocks.
     fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture;
 
+    /// Sends a small request that elections depend on. It may overtake earlier calls.
+    #[doc(hidden)]
+    fn call_urgently(&self, to: NodeId, frame: Frame) -> ResponseFuture {
+        self.call(to, Lane::Log, frame)
+    }
+
     /// Drops all connections. Calls fail from now on.
     fn stop(&self);
 }
