@@ -31,7 +31,7 @@ use crate::rebuild::{Rebuilds, read_loss};
 use crate::repair::Repairs;
 use crate::replication::codec;
 use crate::replication::network::Network;
-use crate::replication::window::CatchUpWindows;
+use crate::replication::window::Windows;
 use crate::retention;
 use crate::runtime::tasks::{run_blocking, spawn, worker_waker};
 use crate::snapshot::Snapshots;
@@ -77,7 +77,7 @@ pub struct Groups {
     pub(crate) rebuilds: Rebuilds,
     pub(crate) repairs: Arc<Repairs>,
     pub(crate) snapshots: Arc<Snapshots>,
-    catch_up_windows: Arc<CatchUpWindows>,
+    windows: Arc<Windows>,
     /// Notified when a group has been opened.
     opened: Notify,
     pub(crate) this: Weak<Self>,
@@ -116,7 +116,7 @@ impl Groups {
             rebuilds: Rebuilds::default(),
             repairs: Arc::default(),
             snapshots: Arc::default(),
-            catch_up_windows: Arc::default(),
+            windows: Arc::default(),
             opened: Notify::new(),
             this: Weak::clone(this),
         });
@@ -217,7 +217,7 @@ impl Groups {
             is_volatile: volatile,
             rebuilding: Mutex::default(),
             sent_from: AtomicU64::new(0),
-            catch_up_windows: Arc::clone(&self.catch_up_windows),
+            windows: Arc::clone(&self.windows),
             snapshots: Arc::clone(&self.snapshots),
             snapshot_progress: Mutex::default(),
         };

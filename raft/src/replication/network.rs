@@ -26,7 +26,7 @@ use crate::quiesce::instance::ServerMetrics;
 use crate::replication::codec::{self, LEADER_QUIESCED, LeaderView, Malformed, Writer as _};
 use crate::replication::commits::CommitPiggyback;
 use crate::replication::messages::{Failure, Kind};
-use crate::replication::window::CatchUpWindows;
+use crate::replication::window::Windows;
 use crate::snapshot::send::Attempts;
 use crate::snapshot::{SnapshotProgress, Snapshots};
 use crate::store::state_machine::{Applied, Snapshot, SnapshotData};
@@ -55,7 +55,7 @@ pub(crate) struct Network {
     /// Entries before this index are about to be purged and are no longer sent. Otherwise openraft would
     /// retain them for as long as a follower that needs them responds.
     pub(crate) sent_from: AtomicU64,
-    pub(crate) catch_up_windows: Arc<CatchUpWindows>,
+    pub(crate) windows: Arc<Windows>,
     pub(crate) snapshots: Arc<Snapshots>,
     /// The snapshots that are being sent, by follower.
     pub(crate) snapshot_progress: Mutex<BTreeMap<NodeId, SnapshotProgress>>,
@@ -282,7 +282,7 @@ impl RaftNetworkV2<TypeConfig> for Link {
             let network = Arc::clone(&network);
             async move {
                 let checkpointed_next = network.applied.checkpointed_next.load(Ordering::Relaxed);
-                let permit = network.catch_up_windows.admit(target, &request, checkpointed_next).await;
+                let permit = network.windows.admit(target, &request, checkpointed_next).await;
                 (request, permit)
             }
         });
@@ -374,7 +374,7 @@ mod tests {
             is_volatile: false,
             rebuilding: Mutex::default(),
             sent_from: AtomicU64::new(0),
-            catch_up_windows: Arc::default(),
+            windows: Arc::default(),
             snapshots: Arc::default(),
             snapshot_progress: Mutex::default(),
         })

@@ -1,8 +1,8 @@
-//! Bounds the old entries in flight to a node that catches up from the log, across all groups.
+//! Bounds the entries in flight to a node, across all groups.
 //!
-//! They share a connection and the node's disk queue with new entries and heartbeats, which must not wait
-//! behind gigabytes. This is no rate limit: a catch-up has to outrun the writes, and a quorum may be waiting
-//! for it.
+//! A node that no quorum waits for would otherwise hold megabytes of every busy group in memory. Old entries, with which
+//! it catches up, have a window of their own, so that new ones do not wait behind gigabytes. This is no rate limit: a
+//! catch-up has to outrun the writes, and a quorum may be waiting for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,32 +14,34 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::types::{AppendRequest, Entry};
 
-const WINDOW_BYTES: u32 = 16 << 20;
+const OLD_BYTES: u32 = 16 << 20;
+/// More than one group has in flight, so that a replica which is stuck does not stop the others.
+const NEW_BYTES: u32 = 24 << 20;
+/// A smaller request with new entries is not counted, so quiet groups never wait for busy ones.
+const COUNTED_BYTES_MIN: usize = 32 << 10;
 
-/// The window of each other node.
+/// The windows of the other nodes, by node and by whether they are for old entries.
 #[derive(Debug, Default)]
-pub(crate) struct CatchUpWindows(Mutex<BTreeMap<NodeId, Arc<Semaphore>>>);
+pub(crate) struct Windows(Mutex<BTreeMap<(NodeId, bool), Arc<Semaphore>>>);
 
-impl CatchUpWindows {
-    /// Waits for capacity if the request holds only entries that the leader has checkpointed. The caller keeps
-    /// the permit until the response arrives.
+impl Windows {
+    /// Waits for capacity. Entries are old once the leader has checkpointed them. The caller keeps the permit until the
+    /// response arrives.
     pub(crate) async fn admit(
         &self,
         target: NodeId,
         request: &AppendRequest,
         checkpointed_next: u64,
     ) -> Option<OwnedSemaphorePermit> {
-        if request.entries.last()?.log_id.index >= checkpointed_next {
+        let is_old = request.entries.last()?.log_id.index < checkpointed_next;
+        let bytes: usize = request.entries.iter().map(payload_bytes).sum();
+        if !is_old && bytes < COUNTED_BYTES_MIN {
             return None;
         }
-        let bytes: usize = request.entries.iter().map(payload_bytes).sum();
-        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(WINDOW_BYTES);
-        self.of(target).acquire_many_owned(bytes).await.ok()
-    }
-
-    fn of(&self, target: NodeId) -> Arc<Semaphore> {
-        let mut windows = self.0.lock();
-        Arc::clone(windows.entry(target).or_insert_with(|| Arc::new(Semaphore::new(WINDOW_BYTES as usize))))
+        let size = if is_old { OLD_BYTES } else { NEW_BYTES };
+        let empty = || Arc::new(Semaphore::new(size as usize));
+        let window = Arc::clone(self.0.lock().entry((target, is_old)).or_insert_with(empty));
+        window.acquire_many_owned(u32::try_from(bytes).unwrap_or(size).min(size)).await.ok()
     }
 }
 
@@ -59,8 +61,8 @@ mod tests {
     use crate::types::{LeaderId, LogId, Proposed, Vote};
 
     #[test]
-    fn old_entries_wait_for_their_node_s_window_and_new_ones_do_not() {
-        let windows = CatchUpWindows::default();
+    fn old_and_new_entries_have_a_window_each_and_small_new_ones_pass() {
+        let windows = Windows::default();
         let admit = |node, index, bytes| {
             let payload = EntryPayload::Normal(Proposed { kind: INLINE, payload: vec![0; bytes].into() });
             let log_id = LogId::new(LeaderId { term: 1, node_id: NodeId(1) }, index);
@@ -73,6 +75,8 @@ mod tests {
 
         assert!(admit(2, 99, 1).is_none());
         assert!(admit(2, 100, 1).is_some() && admit(3, 99, 1).is_some());
+        let _flood = admit(2, 100, 30 << 20).flatten().unwrap();
+        assert!(admit(2, 100, 1 << 20).is_none() && admit(2, 100, 1).is_some());
         drop(oversized);
         assert!(admit(2, 99, 1).is_some());
     }
