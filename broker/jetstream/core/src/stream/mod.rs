@@ -184,6 +184,9 @@ impl StreamMachine {
                     self.messages.log_start = topic::LogStart::at(self.messages.first);
                     self.messages.times.is_enabled = true;
                 }
+                if self.level < FeatureLevel::V5 && *level >= FeatureLevel::V5 {
+                    self.messages.log_start.align_steps(self.clock);
+                }
                 self.level = self.level.max(*level);
                 self.dirty_level = true;
                 if self.config().is_some_and(|config| config.standby_of().is_some()) {

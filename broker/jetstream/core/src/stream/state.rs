@@ -16,7 +16,7 @@ use prost::Message;
 use super::StreamMachine;
 use super::mirror::Sources;
 use super::site::Site;
-use super::topic::{LogStart, Producers};
+use super::topic::{LogStart, Producers, StoredSteps};
 use crate::consumer::rows::{StoredProgress, ledger_row, name_of_key};
 use crate::consumer::{Consumers, Ledger};
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
@@ -175,6 +175,9 @@ struct StateValue {
     /// Feature level 4.
     #[prost(sint64, tag = "30")]
     committed_at: i64,
+    /// Feature level 5.
+    #[prost(message, optional, tag = "31")]
+    log_start_steps: Option<StoredSteps>,
 }
 
 impl StreamMachine {
@@ -257,7 +260,7 @@ impl StreamMachine {
         let messages = &mut self.messages;
         messages.first = state.first;
         messages.last = state.last;
-        messages.log_start = LogStart::at(state.log_start);
+        messages.log_start = LogStart::load(state.log_start, state.log_start_steps);
         messages.transactions.version = state.transactions_version;
         messages.transactions.committed_at = Timestamp(state.committed_at);
         messages.count = state.count;
@@ -320,6 +323,7 @@ impl StreamMachine {
             transactions_version: self.messages.transactions.version,
             committed_at: self.messages.transactions.committed_at.0,
             log_start: if self.level >= FeatureLevel::V3 { self.messages.log_start.exact } else { 0 },
+            log_start_steps: (self.level >= FeatureLevel::V5).then(|| self.messages.log_start.stored_steps()),
             unconfirmed_copies: self
                 .unconfirmed_copies
                 .iter()

@@ -4,6 +4,7 @@ use levee_protocol::api::site::Role;
 use levee_protocol::api::{RetentionPolicy, StreamConfig};
 use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
+use prost::Message;
 
 use crate::stream::StreamMachine;
 
@@ -13,7 +14,7 @@ const STEP_INTERVAL_MAX: Nanos = Nanos::from_secs(1800);
 /// Where a log starts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogStart {
-    /// See [`StreamMachine::log_start`]. Only this field is stored, so loading a stream takes both steps.
+    /// See [`StreamMachine::log_start`]. Below feature level 5 only this field is stored, so loading a stream takes both steps.
     pub(crate) exact: u64,
     /// The start at the last step, and at the one before it.
     steps: [u64; 2],
@@ -23,6 +24,22 @@ pub(crate) struct LogStart {
 impl LogStart {
     pub(crate) fn at(seq: u64) -> Self {
         Self { exact: seq, steps: [seq; 2], stepped_at: Timestamp::ZERO }
+    }
+
+    pub(crate) fn load(exact: u64, stored: Option<StoredSteps>) -> Self {
+        let Some(StoredSteps { reported, lowest, at }) = stored else { return Self::at(exact) };
+        Self { exact, steps: [reported, lowest], stepped_at: Timestamp(at) }
+    }
+
+    pub(crate) fn stored_steps(self) -> StoredSteps {
+        let [reported, lowest] = self.steps;
+        StoredSteps { reported, lowest, at: self.stepped_at.0 }
+    }
+
+    /// Gives all replicas the same steps, before they are first stored. Every start that one of them may have reported stays in range
+    /// until the next step.
+    pub(crate) fn align_steps(&mut self, now: Timestamp) {
+        (self.steps, self.stepped_at) = ([self.exact, 0], now);
     }
 
     /// Raises the start at once, unlike retention.
@@ -38,6 +55,17 @@ impl LogStart {
             Nanos(millis.saturating_mul(1_000_000).clamp(0, STEP_INTERVAL_MAX.0))
         })
     }
+}
+
+/// The steps in the state row. Fields are pinned: never renumber, add at the end.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct StoredSteps {
+    #[prost(uint64, tag = "1")]
+    reported: u64,
+    #[prost(uint64, tag = "2")]
+    lowest: u64,
+    #[prost(sint64, tag = "3")]
+    at: i64,
 }
 
 /// The start of a log for readers. The sequences between it and the first message are a gap.

@@ -149,6 +149,25 @@ fn readers_see_retention_move_the_start_in_steps_and_a_purge_at_once() {
 }
 
 #[test]
+fn from_level_5_on_replicas_agree_on_the_steps_and_a_restart_takes_none() {
+    let mut replicas = [(); 2].map(|()| stream(|config| config.max_msgs = 1));
+    for stream in &mut replicas {
+        (1..=3).for_each(|second| publish(stream, at(second), "s", "A: b"));
+    }
+    reload(&mut replicas[0]);
+
+    for stream in &mut replicas {
+        stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
+        publish(stream, at(4), "s", "A: b");
+        reload(stream);
+
+        let starts = [5, 1803].map(|second| stream.machine.stepped_start(at(second)));
+        assert_eq!(starts.map(|start| (start.lowest.0, start.reported.0)), [(1, 3), (3, 4)]);
+    }
+    assert_eq!(replicas[0].machine.all_rows(), replicas[1].machine.all_rows());
+}
+
+#[test]
 fn compaction_keeps_young_records_the_newest_of_each_key_and_those_without_one() {
     let mut stream = stream(|config| {
         config.metadata = [("levee.kafka.cleanup.policy".into(), "delete, compact".into())].into()
