@@ -186,6 +186,7 @@ impl StreamMachine {
                 }
                 if self.level < FeatureLevel::V5 && *level >= FeatureLevel::V5 {
                     self.messages.log_start.align_steps(self.clock);
+                    self.messages.transactions.holds.is_enabled = true;
                 }
                 self.level = self.level.max(*level);
                 self.dirty_level = true;
@@ -315,8 +316,7 @@ impl StreamMachine {
     #[must_use]
     pub fn next_tick(&self) -> Option<Timestamp> {
         let settings = self.settings.as_ref().filter(|_| !self.restoring)?;
-        let aged = settings.limits.max_age.filter(|_| self.messages.count > 0).map(|age| {
-            let due = self.messages.oldest_aging().plus(age);
+        let aged = settings.limits.max_age.and_then(|age| self.messages.next_aged_at(age)).map(|due| {
             // Messages left over by the last tick are due immediately.
             if due <= self.ticked { due } else { due.max(self.ticked.plus(TICK_INTERVAL)) }
         });

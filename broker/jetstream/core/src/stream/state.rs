@@ -178,6 +178,9 @@ struct StateValue {
     /// Feature level 5.
     #[prost(message, optional, tag = "31")]
     log_start_steps: Option<StoredSteps>,
+    /// Feature level 5.
+    #[prost(btree_map = "sint64, uint64", tag = "32")]
+    age_holds: BTreeMap<i64, u64>,
 }
 
 impl StreamMachine {
@@ -263,6 +266,7 @@ impl StreamMachine {
         messages.log_start = LogStart::load(state.log_start, state.log_start_steps);
         messages.transactions.version = state.transactions_version;
         messages.transactions.committed_at = Timestamp(state.committed_at);
+        messages.transactions.holds.by_end = state.age_holds;
         messages.count = state.count;
         messages.bytes = state.bytes;
         messages.first_time = Timestamp(state.first_time);
@@ -322,6 +326,7 @@ impl StreamMachine {
             revision: self.revision,
             transactions_version: self.messages.transactions.version,
             committed_at: self.messages.transactions.committed_at.0,
+            age_holds: self.messages.transactions.holds.by_end.clone(),
             log_start: if self.level >= FeatureLevel::V3 { self.messages.log_start.exact } else { 0 },
             log_start_steps: (self.level >= FeatureLevel::V5).then(|| self.messages.log_start.stored_steps()),
             unconfirmed_copies: self
@@ -401,6 +406,7 @@ impl Loading {
         machine.consumers.loaded(progress)?;
         machine.messages.subjects.load_pages(&subjects)?;
         machine.messages.times.is_enabled = machine.level >= FeatureLevel::V3;
+        machine.messages.transactions.holds.is_enabled = machine.level >= FeatureLevel::V5;
         let is_empty =
             machine.messages.subjects.len() == 0 && window.is_empty() && machine.consumers.is_empty();
         match state {

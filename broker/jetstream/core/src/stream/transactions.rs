@@ -4,6 +4,7 @@
 //! list, and an abort removes the records. Only a command ends a transaction, because the stream can not know whether the
 //! coordinator has decided.
 
+mod aging;
 mod table;
 
 use levee_protocol::api::{ApiError, StreamConfig};
@@ -202,6 +203,7 @@ impl StreamMachine {
             return Ok(Outcome::reply(reply));
         }
         transactions.version += 1;
+        transactions.hold_unstable(settings.limits.max_age, self.clock);
         match verdict {
             Verdict::Commit => {
                 transactions.remove(id);
@@ -227,6 +229,8 @@ impl StreamMachine {
         if !self.messages.transactions.has_aborted() {
             return Ok(());
         }
+        let max_age = self.settings.as_ref().and_then(|settings| settings.limits.max_age);
+        self.messages.transactions.hold_unstable(max_age, self.clock);
         let subjects_max = self.messages.last_unknown.len() + ABORT_SUBJECTS_MAX;
         let has_room = |messages: &Messages, removals: &Removals| {
             !removals.is_chunk_full() && messages.last_unknown.len() < subjects_max

@@ -114,6 +114,15 @@ impl Stream {
         self.apply(&StreamCommand::EndTransaction { now: self.now, id, verdict })
     }
 
+    /// Lets time pass, and applies a tick if the machine asks for one.
+    fn wait(&mut self, seconds: i64) {
+        self.now = self.now.plus(Nanos::from_secs(seconds));
+        if self.machine.next_tick().is_some_and(|due| due <= self.now) {
+            self.apply(&StreamCommand::Tick { now: self.now });
+        }
+        assert!(self.machine.next_tick().is_none_or(|due| due > self.now), "the ticker would spin");
+    }
+
     /// Checkpoints the machine, and replaces it by the one that its rows give.
     fn restart(&mut self) {
         for row in self.machine.dirty_rows() {
@@ -392,4 +401,56 @@ fn a_producer_with_an_open_transaction_is_not_evicted() {
     stream.append_with(id(3, 0, 0), b"", &["s.a"]).unwrap();
 
     assert_eq!(stream.machine.producers().map(|producer| producer.id).collect::<Vec<_>>(), [1, 3]);
+}
+
+fn aging(level: FeatureLevel) -> Stream {
+    Stream::new(
+        level,
+        StreamConfig { max_age: Nanos::from_secs(10), allow_msg_ttl: true, ..StreamConfig::default() },
+    )
+}
+
+#[test]
+fn from_level_5_on_nothing_ages_out_before_readers_have_had_time_to_get_it() {
+    let cases = [
+        (FeatureLevel::V4, Verdict::Commit, vec![]),
+        (FeatureLevel::V5, Verdict::Commit, vec![2, 3]),
+        (FeatureLevel::V5, Verdict::Abort, vec![3]),
+    ];
+    for (level, verdict, kept) in cases {
+        // A message that never expires makes the stream evict in another way.
+        for header in [&b""[..], &b"NATS/1.0\r\nNats-TTL: never\r\n\r\n"[..]] {
+            let (mut stream, mut block) = (aging(level), BlockBuilder::default());
+            block.push(b"s.b", header, b"x");
+            stream.apply(&StreamCommand::Publish(block.finish(stream.now)));
+            stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+            stream.publish("s.a");
+            stream.restart();
+            stream.wait(100);
+            assert_eq!(stream.machine.is_live(Seq(1)), !header.is_empty());
+
+            stream.end(id(1, 0, 0), verdict);
+            stream.restart();
+            stream.wait(5);
+
+            assert_eq!(stream.readable("s.a"), kept, "{level:?} {verdict:?}");
+            let last = stream.store.0[&Seq(3)].borrowed();
+            assert_eq!(stream.machine.is_expired(Seq(3), &last, stream.now), kept.is_empty());
+            stream.wait(5);
+            assert!(stream.readable("s.a").is_empty());
+        }
+    }
+}
+
+#[test]
+fn transactions_that_always_overlap_do_not_stop_aging() {
+    let mut stream = aging(FeatureLevel::V5);
+
+    for producer in 1..100 {
+        stream.append(id(producer, 0, 0), &["s.a"]).unwrap();
+        stream.end(id(producer - 1, 0, 0), Verdict::Commit);
+        stream.wait(1);
+
+        assert!(stream.live().len() <= 11, "{:?}", stream.live());
+    }
 }

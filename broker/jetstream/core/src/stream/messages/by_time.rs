@@ -22,9 +22,11 @@ impl Messages {
         self.exempt.insert(seq);
     }
 
-    /// A lower bound for the timestamps of messages that are subject to `max_age`.
-    pub(crate) fn oldest_aging(&self) -> Timestamp {
-        if self.exempt.is_empty() { self.first_time } else { self.aged_time }
+    /// A lower bound for the time at which `max_age` next removes a message. `None` if that takes another command.
+    pub(crate) fn next_aged_at(&self, age: Nanos) -> Option<Timestamp> {
+        let (seq, time) =
+            if self.exempt.is_empty() { (self.first, self.first_time) } else { (self.aged, self.aged_time) };
+        self.transactions.postponed(seq, time.plus(age)).filter(|_| self.count > 0)
     }
 
     /// Evicts one chunk of messages older than `age`, from the head up to the first younger one, skipping
@@ -38,11 +40,11 @@ impl Messages {
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
         self.read_first_time(reads)?;
-        if self.count == 0 || self.oldest_aging().plus(age) > now {
+        if self.next_aged_at(age).is_none_or(|due| due > now) {
             return Ok(());
         }
         let mut next = self.next_aging(self.aged);
-        let mut stays = None;
+        let (mut stays, held_from) = (None, self.transactions.held_from(now));
         if let Some(from) = next {
             reads.scan(from, &mut |seq, record| {
                 match next {
@@ -50,7 +52,7 @@ impl Messages {
                     Some(next) if seq == next => {}
                     _ => return ControlFlow::Break(()),
                 }
-                if record.timestamp.plus(age) > now || removals.is_chunk_full() {
+                if record.timestamp.plus(age) > now || seq >= held_from || removals.is_chunk_full() {
                     stays = Some(record.timestamp);
                     return ControlFlow::Break(());
                 }

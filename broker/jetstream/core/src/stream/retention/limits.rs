@@ -218,12 +218,15 @@ impl Limits {
             // Reads only the messages that remain.
             remove_all_but_newest(messages, max_msgs, reads, removals)?;
         }
+        let held_from = messages.transactions.held_from(now);
         let mut over = |messages: &Messages, removals: &Removals, first_time: Timestamp| {
             let is_portion = removals.is_chunk_full();
             let exceeds = |size: u64, max: u64, before: u64| size > max && (size > before || !is_portion);
             exceeds(messages.count, max_msgs, messages.count_before)
                 || exceeds(messages.bytes, max_bytes, messages.bytes_before)
-                || max_age.is_some_and(|age| first_time.plus(age) <= now) && !is_portion
+                || max_age.is_some_and(|age| first_time.plus(age) <= now)
+                    && messages.first < held_from
+                    && !is_portion
         };
         messages.evict_while(&mut over, reads, removals)
     }

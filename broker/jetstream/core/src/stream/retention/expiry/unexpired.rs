@@ -78,7 +78,7 @@ impl StreamMachine {
     /// Whether a tick at `now` has expired messages to remove.
     #[must_use]
     pub fn has_overdue(&self, now: Timestamp) -> bool {
-        let is_aged = |age| self.messages.count > 0 && self.messages.oldest_aging().plus(age) <= now;
+        let is_aged = |age| self.messages.next_aged_at(age).is_some_and(|due| due <= now);
         let is_due = self.next_ttl_slot().is_some_and(|due| due <= now);
         !self.restoring && (is_due || self.max_age().is_some_and(is_aged))
     }
@@ -101,7 +101,9 @@ impl StreamMachine {
     }
 
     fn is_past_max_age(&self, seq: u64, stored_at: Timestamp, now: Timestamp) -> bool {
-        self.max_age().is_some_and(|age| stored_at.plus(age) <= now) && !self.messages.exempt.contains(seq)
+        self.max_age().is_some_and(|age| stored_at.plus(age) <= now)
+            && !self.messages.exempt.contains(seq)
+            && seq < self.messages.transactions.held_from(now)
     }
 
     fn is_past_ttl(&self, seq: u64, record: &RecordRef<'_>, now: Timestamp) -> bool {
