@@ -102,7 +102,7 @@ pub struct StreamMachine {
     clock: Timestamp,
     /// The time of the last tick.
     ticked: Timestamp,
-    /// The last tick removed a full chunk, so more may be due. Not persisted: the next tick recomputes it.
+    /// The last tick removed a full chunk or a part of an abort, so more may be due. Not persisted: the next tick recomputes it.
     left_some_due: bool,
     messages: Messages,
     /// Messages with a per-message TTL.
@@ -334,7 +334,7 @@ impl StreamMachine {
         self.settings.as_ref().is_some_and(|settings| settings.limits.are_exceeded(&self.messages))
     }
 
-    /// Whether the last tick removed a full chunk, so that more may be due.
+    /// Whether the last tick removed a full chunk or a part of an abort, so that more may be due.
     #[must_use]
     pub fn left_some_due(&self) -> bool {
         self.left_some_due
@@ -477,7 +477,8 @@ impl StreamMachine {
         self.enforce(settings, &reads, &mut removals)?;
         self.expiries.sweep(&self.messages);
         self.schedules.sweep(&self.messages);
-        self.left_some_due = removals.is_chunk_full();
+        let is_aborting = self.messages.transactions.has_aborted() && !settings.is_frozen;
+        self.left_some_due = removals.is_chunk_full() || is_aborting;
         Ok(Outcome::removed(removals, Reply::None))
     }
 

@@ -454,3 +454,19 @@ fn transactions_that_always_overlap_do_not_stop_aging() {
         assert!(stream.live().len() <= 11, "{:?}", stream.live());
     }
 }
+
+#[test]
+fn an_abort_of_many_keys_asks_for_its_ticks_without_a_pause() {
+    let (mut stream, keys) = (plain(), (0..5000).map(|key| format!("s.{key}")).collect::<Vec<_>>());
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    stream.append_with(id(2, 0, 0), b"", &keys).unwrap();
+    stream.append(id(1, 0, 0), &keys).unwrap();
+
+    stream.end(id(1, 0, 0), Verdict::Abort);
+
+    assert!(stream.machine.has_unstable());
+    while stream.machine.has_unstable() {
+        stream.apply(&StreamCommand::Tick { now: stream.now });
+        assert_eq!(stream.machine.left_some_due(), stream.machine.has_unstable());
+    }
+}
