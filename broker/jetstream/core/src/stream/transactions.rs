@@ -26,7 +26,10 @@ use super::{Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
 /// Well below the number of producers that a stream keeps, which include those with an open transaction.
 const OPEN_MAX: usize = 4096;
 /// Of all open transactions. A batch needs a new range if another writer has stored a message since the one before.
-const RANGES_MAX: usize = 1 << 18;
+/// A new standby gets them in one update, of which they may take half.
+const RANGES_MAX: usize = 1 << 21;
+/// The same at feature level 4.
+const RANGES_MAX_V4: usize = 1 << 18;
 /// An abort checks after this many sequences whether it has removed a full chunk.
 const ABORT_STEP: u64 = 256;
 /// A chunk also ends when this many subjects have lost their last message, because each costs a read of its previous one.
@@ -155,8 +158,9 @@ impl StreamMachine {
         if totals.open >= OPEN_MAX && self.open_transaction(id).is_none() {
             return Err(ApiError::transaction_limit(format_args!("{OPEN_MAX} transactions")));
         }
-        if totals.ranges >= RANGES_MAX {
-            return Err(ApiError::transaction_limit(format_args!("{RANGES_MAX} interleaved batches")));
+        let ranges_max = if self.level >= FeatureLevel::V5 { RANGES_MAX } else { RANGES_MAX_V4 };
+        if totals.ranges >= ranges_max {
+            return Err(ApiError::transaction_limit(format_args!("{ranges_max} interleaved batches")));
         }
         let records = (1..=claim.count).map(|at| block.record(position + at));
         let bytes = || totals.bytes + records.map(|it| it.stored_bytes(self.messages.storage)).sum::<u64>();

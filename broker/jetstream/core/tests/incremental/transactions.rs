@@ -470,3 +470,14 @@ fn an_abort_of_many_keys_asks_for_its_ticks_without_a_pause() {
         assert_eq!(stream.machine.left_some_due(), stream.machine.has_unstable());
     }
 }
+
+#[test]
+fn level_5_takes_more_interleaved_batches() {
+    let mut stream = plain();
+    (0..1_u64 << 18).for_each(|batch| stream.append(id(batch % 2, 0, 0), &["s"]).unwrap());
+    assert_eq!(stream.append(id(0, 0, 0), &["s"]), Err(code::TRANSACTION_LIMIT));
+
+    stream.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
+
+    assert_eq!(stream.append(id(0, 0, 0), &["s"]), Ok(()));
+}
