@@ -135,7 +135,13 @@ impl StreamMachine {
         if header.is_empty() {
             let open = claim.producer.and_then(|batch| transactions.latest_of(batch.id));
             let is_open = open.is_some_and(|open| !open.is_aborted);
-            return if is_open { Err(ApiError::transaction_required()) } else { Ok(None) };
+            if is_open {
+                return Err(ApiError::transaction_required());
+            }
+            // An end does not say whether it has fenced its epoch, but a producer that is not fenced sends a ticket.
+            let batch = claim.producer.filter(|_| self.level >= FeatureLevel::V5);
+            let fenced = batch.filter(|batch| transactions.ended_epoch(batch.id) >= Some(batch.epoch));
+            return fenced.map_or(Ok(None), |batch| Err(ApiError::producer_epoch_stale(batch.epoch)));
         }
         let is_own = |Ticket { id, .. }: &Ticket| {
             claim.producer.is_some_and(|batch| (batch.id, batch.epoch) == (id.producer, id.epoch))

@@ -481,3 +481,17 @@ fn level_5_takes_more_interleaved_batches() {
 
     assert_eq!(stream.append(id(0, 0, 0), &["s"]), Ok(()));
 }
+
+#[test]
+fn from_level_5_on_a_fenced_producer_stores_nothing_without_a_ticket() {
+    for (level, expected) in [(FeatureLevel::V4, Ok(())), (FeatureLevel::V5, Err(code::PRODUCER_EPOCH_STALE))]
+    {
+        let mut stream = Stream::new(level, StreamConfig::default());
+        stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+
+        stream.end(id(1, 0, 0), Verdict::Abort);
+
+        assert_eq!(stream.append_with(id(1, 0, 0), b"", &["s.a"]), expected);
+        assert_eq!(stream.append_with(id(1, 1, 0), b"", &["s.a"]), Ok(()));
+    }
+}

@@ -79,7 +79,8 @@ impl Producer {
         header: &Header,
         request: ProduceRequest,
     ) -> (TrafficCount, impl Future<Output = Result<Reply, Closed>> + use<>) {
-        let transactional_id = request.transactional_id.as_ref().map(|name| name.as_str());
+        let transactional_id =
+            request.transactional_id.as_ref().map(|name| name.as_str()).filter(|name| !name.is_empty());
         let mut state = RequestState {
             transactional_id,
             version: header.version,
@@ -231,9 +232,15 @@ fn append_after(
             verdict.await.map_err(|error| Refusal::of_append(&error))?;
         }
         if let Some(request) = enlist {
-            let name = request.name.clone();
+            let (name, adds) = (request.name.clone(), request.adds);
             let id = transactions::enlist(&user.server, &user.account.name, request).await;
             run.ticket = Some(Ticket { id: id.map_err(Refusal::of_enlistment)?, name });
+            // Under KIP-890 each transaction has a new epoch, so even a producer that the stream does not know starts at 0.
+            if let Some(batch) = run.producer.filter(|batch| adds && batch.sequence > 0 && !run.follows_first)
+                && log.producers().iter().all(|known| known.id != batch.id)
+            {
+                return Err(Refusal::of_append(&ApiError::producer_out_of_order(batch.sequence)));
+            }
         }
         append(&log, run).await
     });

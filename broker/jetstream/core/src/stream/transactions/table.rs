@@ -131,6 +131,11 @@ impl Transactions {
         }
     }
 
+    /// The epoch of a producer's latest ended transaction.
+    pub(super) fn ended_epoch(&self, producer: u64) -> Option<u32> {
+        self.ends.get(&producer).map(|end| end.id.epoch)
+    }
+
     /// Known only for the latest ended transaction of a producer.
     pub(super) fn verdict_of(&self, id: TransactionId) -> Option<Verdict> {
         let end = self.ends.get(&id.producer).filter(|end| end.id == id)?;
