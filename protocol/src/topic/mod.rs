@@ -18,6 +18,8 @@ pub use self::partitions::{
     BORN_KEY, KEY_RULE_KEY, KeyRule, PARTITIONS_KEY, PARTITIONS_MAX, Partition, check,
     check_added_partitions, check_count, check_key, is_or_partition_of, partition_name, split_partition_name,
 };
+#[doc(hidden)]
+pub use self::run::FREE_RUN;
 pub use self::run::{ProducerBatch, RUN_CLAIM, RunClaim};
 pub use self::whole::whole_config;
 use crate::record::RecordRef;

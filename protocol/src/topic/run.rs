@@ -11,6 +11,9 @@ use crate::wire::headers::HeaderBlock;
 /// The flags of the record whose payload is a [`RunClaim`]. In a transaction, its header is a
 /// [`Ticket`](crate::transaction::Ticket).
 pub const RUN_CLAIM: RecordFlags = RecordFlags::CLAIM.and(RecordFlags::IN_BATCH);
+/// The subject of a claim whose run is stored even if the stream is full. Feature level 5.
+#[doc(hidden)]
+pub const FREE_RUN: &[u8] = b"free";
 /// On the first record of a producer's batch. Claims are not stored, so standbys and backups learn of batches from this.
 const BATCH_HEADER: &str = "Kafka-Batch";
 

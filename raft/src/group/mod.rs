@@ -176,7 +176,18 @@ impl Group {
     /// Like [`propose_then`](Self::propose_then). With a term, the entry is valid only in that term, as with
     /// [`propose_in`](Self::propose_in).
     pub fn propose_in_then(&self, raft_term: Option<u64>, kind: u8, payload: Bytes, then: ProposalCallback) {
-        if let Err((then, error)) = self.try_propose(raft_term, kind, payload, then) {
+        let room = if kind == BLOCK { SpaceClass::Messages } else { SpaceClass::SmallEntries };
+        if let Err((then, error)) = self.try_propose(raft_term, kind, room, payload, then) {
+            then(Err(error));
+        }
+    }
+
+    /// Like [`propose_in_then`](Self::propose_in_then), for a small block that a full disk takes as long as a follower would.
+    #[doc(hidden)]
+    pub fn propose_block_from_reserve(&self, raft_term: Option<u64>, payload: Bytes, then: ProposalCallback) {
+        if let Err((then, error)) =
+            self.try_propose(raft_term, BLOCK, SpaceClass::ProposedMessages, payload, then)
+        {
             then(Err(error));
         }
     }
@@ -185,6 +196,7 @@ impl Group {
         &self,
         raft_term: Option<u64>,
         kind: u8,
+        room: SpaceClass,
         payload: Bytes,
         then: ProposalCallback,
     ) -> Result<(), (ProposalCallback, ProposeError)> {
@@ -195,9 +207,9 @@ impl Group {
         if *core.quorum_lost.borrow() {
             return Err((then, ProposeError::NotLeader { leader: None }));
         }
-        let room = if kind == BLOCK { SpaceClass::Messages } else { SpaceClass::SmallEntries };
+        let shortage = if room == SpaceClass::Messages { PROPOSES_NONE } else { ACCEPTS_NONE };
         if core.storage.check_space(room).is_err()
-            || (kind == BLOCK && core.is_quorum_short_of_space(PROPOSES_NONE))
+            || (kind == BLOCK && core.is_quorum_short_of_space(shortage))
         {
             return Err((then, ProposeError::NoSpace));
         }

@@ -4,10 +4,11 @@
 use futures::future::FutureExt;
 use levee_broker_core::stream::{Composition, PublishReply};
 use levee_protocol::api::ApiError;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RECORD_ROOM_BYTES};
 use levee_protocol::time::Timestamp;
-use levee_protocol::topic::{ProducerBatch, RUN_CLAIM, RunClaim};
+use levee_protocol::topic::{FREE_RUN, ProducerBatch, RUN_CLAIM, RunClaim};
 use levee_protocol::transaction::{NAME_BYTES_MAX, Ticket};
 use levee_router::{Inbound, MessageRef, RouteBatch};
 use levee_runtime::rng::Rng;
@@ -46,7 +47,7 @@ pub struct Run {
     pub is_published: bool,
     /// Makes the run part of its producer's transaction.
     pub ticket: Option<Ticket>,
-    /// Whether it is stored even if the account or the server is at its storage limit. The caller bounds such runs.
+    /// Whether it is stored even if the account, the disk or, from feature level 5 on, the stream is full. The caller bounds such runs.
     pub is_free: bool,
 }
 
@@ -249,14 +250,15 @@ impl Log {
         composition: Option<&Composition>,
         rng: &mut Rng,
     ) -> Block {
-        let (memory, born) =
-            (self.host.server.storage().buffer_pool(), self.replica.read(|machine, _| machine.born()));
+        let memory = self.host.server.storage().buffer_pool();
+        let (born, level) = self.replica.read(|machine, _| (machine.born(), machine.level()));
         let (mut block, mut first_header) = (memory.builder(bytes), Vec::new());
-        for (Run { messages, producer, follows_first, ticket, .. }, _) in runs {
+        for (Run { messages, producer, follows_first, ticket, is_free, .. }, _) in runs {
             let count = u32::try_from(messages.items.len()).expect("the frontend bounds a run");
             let claim = RunClaim { count, producer: *producer, follows_first: *follows_first };
             let ticket = ticket.as_ref().map(Ticket::encode_to_vec).unwrap_or_default();
-            block.push_flagged(RUN_CLAIM, b"", &ticket, &claim.encode_to_vec());
+            let mark: &[u8] = if *is_free && level >= FeatureLevel::V5 { FREE_RUN } else { b"" };
+            block.push_flagged(RUN_CLAIM, mark, &ticket, &claim.encode_to_vec());
             let mut unannounced = *producer;
             for item in &messages.items {
                 let (subject, mut header) = (messages.subject(item), messages.header(item));

@@ -97,6 +97,7 @@ impl<'a> Writer<'a> {
             }
             Self::Leader(_) | Self::Replay => {}
         }
+        let uses_reserve = matches!((self, &cost), (Self::Runs(_), Cost::Free));
         let charge = match cost {
             Cost::Free => Charge::default(),
             Cost::Bytes(bytes) => usage::admit(host, &stream, bytes)?,
@@ -108,6 +109,7 @@ impl<'a> Writer<'a> {
             replica,
             charges: (charge, Charge::default()),
             arrivals: Vec::new(),
+            uses_reserve,
         })
     }
 }
@@ -120,6 +122,8 @@ pub struct Admitted<'a> {
     replica: &'a Replica,
     charges: (Charge, Charge),
     arrivals: Vec<(Timestamp, usize)>,
+    /// Free runs end transactions, which hold back readers and space, so a full disk must take them too.
+    uses_reserve: bool,
 }
 
 impl Admitted<'_> {
@@ -175,7 +179,7 @@ impl Admitted<'_> {
     /// Appends the block to the log, behind those of earlier calls. `then` runs on the apply path, in log order, or within
     /// this call if Raft refuses the block.
     pub(super) fn propose_then(self, block: &Block, then: impl FnOnce(levee_raft::Outcome) + Send + 'static) {
-        let Self { writer, replica, charges, arrivals, .. } = self;
+        let Self { writer, replica, charges, arrivals, uses_reserve, .. } = self;
         let (raft_term, traced_by) = match writer {
             Writer::Publishes(ingest) => (None, Some(ingest)),
             // Otherwise a run could overtake an earlier one that was lost with the term.
@@ -200,7 +204,12 @@ impl Admitted<'_> {
             }
             then(outcome);
         });
-        replica.group().propose_in_then(raft_term, BLOCK, replica.compressed(block.as_bytes()), then);
+        let payload = replica.compressed(block.as_bytes());
+        if uses_reserve {
+            replica.group().propose_block_from_reserve(raft_term, payload, then);
+        } else {
+            replica.group().propose_in_then(raft_term, BLOCK, payload, then);
+        }
     }
 }
 

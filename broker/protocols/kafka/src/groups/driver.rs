@@ -111,7 +111,7 @@ async fn coordinate(
         let has_transactions = calls.iter().any(Call::is_transactional);
         calls.drain(..).for_each(|call| handle(&mut coordinator, account, &catalog, now_ms(), call));
         coordinator.tick(now_ms(), &catalog);
-        // In a full account, an open transaction would otherwise hold back its readers forever, and keep its space.
+        // In a full account, stream or disk, an open transaction would otherwise hold back its readers forever, and keep its space.
         let is_free = coordinator.has_ended_transaction();
         let Effects { writes, responses } = coordinator.take_effects();
         if !writes.is_empty() {

@@ -65,6 +65,12 @@ impl Limits {
         Self { max_msgs: double(self.max_msgs), max_bytes: double(self.max_bytes), ..self }
     }
 
+    /// The same limits without `max_msgs` and `max_bytes`. `None` if those refuse no message anyway.
+    pub(crate) fn lifted(self) -> Option<Self> {
+        let refuses = self.discard == DiscardPolicy::New && self.max_msgs.or(self.max_bytes).is_some();
+        refuses.then_some(Self { max_msgs: None, max_bytes: None, ..self })
+    }
+
     /// Whether the subject index should track every message of each subject.
     pub(crate) fn keep_history(&self) -> bool {
         self.per_subject.is_some_and(|limit| (2..=HISTORY_MAX).contains(&limit))

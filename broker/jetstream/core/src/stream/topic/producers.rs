@@ -10,7 +10,7 @@ use levee_protocol::feed::Lineage;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_protocol::topic::{ProducerBatch, RunClaim};
+use levee_protocol::topic::{FREE_RUN, ProducerBatch, RunClaim};
 use prost::Message;
 
 use crate::rows::{RowKind, StateRow, number_of_key};
@@ -254,6 +254,13 @@ impl StreamMachine {
             return Ok(block.count());
         };
         let last = position + claim.count;
+        let is_free = self.level >= FeatureLevel::V5 && block.record(position).subject == FREE_RUN;
+        let lifted = settings
+            .limits
+            .lifted()
+            .filter(|_| is_free)
+            .map(|limits| Settings { limits, ..settings.clone() });
+        let settings = lifted.as_ref().unwrap_or(settings);
         let checked = self.admit_ticket(&claim, (block, position)).and_then(|ticket| {
             // A transaction must not continue behind lost batches of its own.
             let is_open = ticket.as_ref().is_some_and(|ticket| self.open_transaction(ticket.id).is_some());
