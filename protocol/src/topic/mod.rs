@@ -3,6 +3,8 @@
 
 mod compaction;
 pub mod configs;
+#[doc(hidden)]
+pub mod groups;
 mod partitions;
 mod run;
 mod sources;

@@ -1,5 +1,5 @@
 //! Hot path: brings this node's publishes to their streams' leaders, here or on a peer, and keeps them until a leader has
-//! answered them. Work is per read chunk: one lock, one entry and one receipt, and nothing per message.
+//! answered them. Work is per read chunk: one lock, one entry and one receipt, and one comparison per message.
 //!
 //! While a stream has no leader, its publishes are held in order, bounded in time and bytes. What a leader returns is sent
 //! to the next one. Of what was in flight when a leader was lost, messages with an id are resent and the others fail with
@@ -28,6 +28,7 @@ use levee_config::memory::Memory;
 use levee_meta::directory::Directory;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
+use levee_protocol::topic::{GROUPS_STREAM, groups};
 use levee_router::{Arrival, ClientInfo, Inbound, Resolved, Router, Sink, SinkId};
 use levee_runtime::budget::Budget;
 use levee_runtime::rng::Rng;
@@ -395,12 +396,34 @@ struct StreamSink {
     group: GroupId,
 }
 
+impl StreamSink {
+    /// Refuses the messages that would overwrite the state of the group coordinator.
+    #[cold]
+    fn accept_imports(&self, from: &ClientInfo, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
+        let (items, refused): (Vec<_>, Vec<_>) = batch.items.iter().copied().partition(|item| {
+            from.may_request() && groups::may_import(batch.subject(item), from.permissions.as_deref())
+        });
+        let refused = Inbound { chunk: batch.chunk.clone(), items: refused };
+        self.forwarder.answer_error(&from.account, self.group, &refused, &groups::refusal());
+        if items.is_empty() {
+            return None;
+        }
+        self.forwarder.publish(self.group, from, Inbound { items, ..batch })
+    }
+}
+
 impl Sink for StreamSink {
     fn id(&self) -> SinkId {
         SinkId::Stream(self.group)
     }
 
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
+        // The subjects come first, because the name costs a lock.
+        if batch.items.iter().any(|item| groups::is_state(batch.subject(item)))
+            && self.stream().as_deref() == Some(GROUPS_STREAM)
+        {
+            return self.accept_imports(from, batch);
+        }
         self.forwarder.publish(self.group, from, batch)
     }
 

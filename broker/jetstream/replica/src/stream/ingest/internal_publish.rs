@@ -15,6 +15,7 @@ use levee_meta::server::Server;
 use levee_protocol::api::{ApiError, PublishIntent, RetentionPolicy};
 use levee_protocol::ids::{AccountName, GroupId};
 use levee_protocol::record::{BlockBuilder, RecordFlags};
+use levee_protocol::topic::{GROUPS_STREAM, groups};
 use levee_router::{Inbound, InboundItem, MessageRef};
 use levee_runtime::clock::monotonic;
 use levee_runtime::rng::Rng;
@@ -130,6 +131,9 @@ async fn store(host: &StreamHost, group: GroupId, batch: &Inbound) -> Result<Pub
     let [item] = batch.items[..] else { return Err(NotStored::because("not one message")) };
     let (ingest, deadline) = (&leader.ingest, monotonic() + CONFIRM_TIMEOUT);
     let refused = |error: ApiError| NotStored(error.to_string());
+    if replica.assignment().config.name == GROUPS_STREAM {
+        return Err(refused(groups::refusal()));
+    }
     let last_seq = replica
         .read(|machine, _| machine.role_error().map_or_else(|| Ok(machine.last_seq()), Err))
         .map_err(refused)?;

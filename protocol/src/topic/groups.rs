@@ -1,0 +1,34 @@
+//! Who may publish to the stream of groups. Its coordinator, standbys and restores write it in other ways.
+
+use super::GROUPS_STREAM;
+use crate::api::{ApiError, Endpoint};
+use crate::permission::Permissions;
+
+/// Whether the coordinator keeps state under such a subject.
+#[inline]
+#[must_use]
+pub fn is_state(subject: &[u8]) -> bool {
+    subject.starts_with(b"$KAFKA.")
+}
+
+/// A migration publishes committed offsets. It needs a permission with which a user could replace all of the stream anyway.
+#[must_use]
+pub fn may_import(subject: &[u8], permissions: Option<&Permissions>) -> bool {
+    let is_offset = subject
+        .strip_prefix(b"$KAFKA.offset.")
+        .is_some_and(|rest| !rest.starts_with(b"~transactions.") && !rest.starts_with(b"~epochs."));
+    is_offset && permissions.is_none_or(|permissions| permissions.may_publish(import_permission().as_bytes()))
+}
+
+/// The error for any other publish.
+#[must_use]
+pub fn refusal() -> ApiError {
+    ApiError::stream_store_failed(format_args!(
+        "only the coordinator writes to {GROUPS_STREAM}; importing offsets needs the permission to publish to {}",
+        import_permission()
+    ))
+}
+
+fn import_permission() -> String {
+    Endpoint::StreamUpdate.target(&[GROUPS_STREAM]).subject()
+}
