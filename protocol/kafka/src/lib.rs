@@ -6,6 +6,8 @@ pub mod message;
 #[cfg(test)]
 mod mutation;
 pub mod names;
+#[doc(hidden)]
+pub mod permission;
 mod reader;
 pub mod report;
 pub mod request;

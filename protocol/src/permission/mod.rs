@@ -147,6 +147,14 @@ impl Permissions {
         self.publish_allow.as_ref().is_none_or(matches) && !matches(&self.publish_deny)
     }
 
+    /// For two subjects that stand for the same thing: whether one is allowed, and neither is denied.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_publish_either(&self, subjects: [&str; 2]) -> bool {
+        subjects.iter().any(|subject| self.may_publish(subject.as_bytes()))
+            && !subjects.iter().any(|subject| self.publish_deny.has_match(subject.as_bytes()))
+    }
+
     /// Whether a subscription to `filter` is allowed in queue group `queue` (empty for a plain subscription).
     ///
     /// If any allow entry for the filter names queue groups, only those groups may be joined. A plain

@@ -69,13 +69,13 @@ pub struct LoadError {
     pub subject: String,
 }
 
-/// The subject of a group's membership, which is also the subject of the permission to use the group.
+/// The subject of a group's membership, with a long name as its hash. A permission for it also counts for the use of the group.
 pub fn group_subject(group: &str) -> String {
     format!("{GROUP_PREFIX}{}", token(group))
 }
 
 /// The subject of the permission to use a transactional id. Applications generate ids from a prefix and a dash, so each dash ends a
-/// token, and a wildcard can stand for the rest.
+/// token, and a wildcard can stand for the rest. A long token is given as its hash, which a permission may name instead.
 pub fn transaction_subject(name: &str) -> String {
     name.split('-').fold("$KAFKA.transaction".to_owned(), |subject, part| subject + "." + &token(part))
 }

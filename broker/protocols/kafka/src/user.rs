@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use levee_kafka_groups::{Access, group_subject, transaction_subject};
 use levee_kafka_wire::names::stream_of_topic;
+use levee_kafka_wire::permission;
 use levee_protocol::api::{Call, Endpoint, StreamConfig};
 use levee_protocol::ids::NodeId;
 use levee_protocol::transaction;
@@ -72,7 +73,7 @@ impl User {
         }
         Err(Refusal {
             code: Code::TransactionalIdAuthorizationFailed,
-            ..forbidden(transaction_subject(name).as_bytes())
+            ..forbidden(permission::of_transaction(name).as_bytes())
         })
     }
 
@@ -130,7 +131,9 @@ impl User {
 
 impl Access for User {
     fn may_use_group(&self, group: &str) -> bool {
-        self.client.permissions.is_none() || self.may_publish(group_subject(group).as_bytes())
+        self.client.permissions.as_ref().is_none_or(|permissions| {
+            permissions.may_publish_either([&permission::of_group(group), &group_subject(group)])
+        })
     }
 
     fn may_read_topic(&self, topic: &str) -> bool {
@@ -138,7 +141,9 @@ impl Access for User {
     }
 
     fn may_use_transaction(&self, name: &str) -> bool {
-        self.client.permissions.is_none() || self.may_publish(transaction_subject(name).as_bytes())
+        self.client.permissions.as_ref().is_none_or(|permissions| {
+            permissions.may_publish_either([&permission::of_transaction(name), &transaction_subject(name)])
+        })
     }
 
     fn may_write_topic(&self, topic: &str) -> bool {

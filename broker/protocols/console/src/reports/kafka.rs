@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
+use levee_kafka_wire::permission;
 use levee_kafka_wire::report::{self, Group, Partition, Topic};
 use serde::Deserialize;
 
@@ -61,7 +62,8 @@ async fn visible(console: &Console, scope: &Scope) -> Result<report::Report, Pro
         let topics: BTreeSet<&String> = report.topics.iter().map(|topic| &topic.name).collect();
         report.groups.retain_mut(|group| {
             group.lag.retain(|topic, _| topics.contains(topic));
-            group.account == client.account().as_str() && client.may_publish(&group.subject)
+            group.account == client.account().as_str()
+                && client.may_publish_either([&permission::of_group(&group.name), &group.subject])
         });
     }
     Ok(report)

@@ -13,6 +13,7 @@ use levee_cluster::rpc::{self, Rpc};
 use levee_events::resource::Start;
 use levee_gateway::{Problem, Source};
 use levee_kafka_wire::names::stream_of_topic;
+use levee_kafka_wire::permission;
 use levee_kafka_wire::report::{GroupDetail, GroupPosition, GroupRequest, GroupResponse};
 use levee_protocol::api::Endpoint;
 use levee_protocol::feature_level::FeatureLevel;
@@ -64,7 +65,7 @@ pub(crate) async fn get(
     let request = GroupRequest { account: account.clone(), name: name.clone(), reset: None };
     let mut detail = ask(&console, request, matches!(scope, Scope::Server)).await?;
     if let Scope::Account(client) = &scope {
-        if !client.may_publish(&detail.group.subject) {
+        if !client.may_publish_either([&permission::of_group(&name), &detail.group.subject]) {
             return Err(not_found());
         }
         let shows =
@@ -89,7 +90,10 @@ pub(crate) async fn reset(
     client.require_api(Endpoint::ConsumerCreate, &[&stream, "kafka"])?;
     let request = GroupRequest { account: client.account().to_string(), name: group, reset: None };
     let detail = ask(&console, request.clone(), false).await?;
-    client.require(&detail.group.subject)?;
+    let subjects: [&str; 2] = [&permission::of_group(&request.name), &detail.group.subject];
+    if !client.may_publish_either(subjects) {
+        subjects.into_iter().try_for_each(|subject| client.require(subject))?;
+    }
     if !detail.members.is_empty() {
         return Err(Problem::new(StatusCode::CONFLICT, "the group has members; stop them first"));
     }
