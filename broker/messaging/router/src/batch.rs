@@ -42,6 +42,13 @@ impl RouteBatch {
         self.stage(account, to, message, Capture::Streams)
     }
 
+    /// Like [`Self::push`], for a message that a stream of `account` has stored without a publish. Only the streams of importing
+    /// accounts capture it.
+    #[doc(hidden)]
+    pub fn push_stored(&mut self, account: &AccountName, message: MessageRef<'_>) {
+        self.stage(account, message.subject, message, Capture::Importers);
+    }
+
     fn stage(
         &mut self,
         account: &AccountName,

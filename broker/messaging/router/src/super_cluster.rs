@@ -177,6 +177,11 @@ fn names_services(queues: &[&[u8]]) -> bool {
     queues.iter().any(|queue| *queue == SERVICE_QUEUE || queue.starts_with(EVERY_CLUSTER_QUEUE))
 }
 
+/// Whether a queue group stands for the streams of any importing account.
+pub(crate) fn is_importer_queue(queue: &[u8]) -> bool {
+    queue.starts_with(IMPORTER_QUEUE)
+}
+
 /// Whether a queue group stands for the streams of `importer`.
 pub(crate) fn is_queue_of_importer(queue: &[u8], importer: &AccountName) -> bool {
     queue.strip_prefix(IMPORTER_QUEUE) == Some(importer.as_str().as_bytes())

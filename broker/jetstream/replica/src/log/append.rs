@@ -300,6 +300,7 @@ impl Log {
                     }
                 }
             }
+            route.flush_streams();
             proposed.republish(&self.host, &self.replica, (&block, &replies), &mut route, &mut rng);
             route.flush();
             // This covers duplicates, whose first attempt may never have reached the standby.
@@ -316,13 +317,16 @@ impl Log {
             {
                 return;
             }
+            if let Some(capacity) = route.capacity() {
+                capacity.await;
+            }
             if route.pressure() {
                 route.wait_for_drain().await;
             }
         }
     }
 
-    /// Passes the newly stored messages of a run to core subscribers. No stream captures them again.
+    /// Passes the newly stored messages of a run to core subscribers, and to the streams of importing accounts.
     fn publish(
         &self,
         Run { messages, is_published, ticket, .. }: &Run,
@@ -334,7 +338,7 @@ impl Log {
             if *is_published && ticket.is_none() && matches!(reply, PublishReply::Stored { .. }) {
                 let (subject, header, payload) =
                     (messages.subject(item), messages.header(item), messages.payload(item));
-                route.send(&stream.account, subject, MessageRef { subject, header, payload, reply: b"" });
+                route.push_stored(&stream.account, MessageRef { subject, header, payload, reply: b"" });
             }
         }
     }

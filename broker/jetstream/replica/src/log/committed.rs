@@ -1,4 +1,4 @@
-//! Passes the records of committed transactions to core subscribers, in the order of the commits.
+//! Passes the records of committed transactions to core subscribers and importing accounts, in the order of the commits.
 //!
 //! They are read back from the log, because a transaction may be larger than memory, or have begun under another leader. Like
 //! any core message, a record arrives at most once: a change of the leader loses the ones that wait here.
@@ -66,13 +66,16 @@ impl Log {
                     for item in &messages.items {
                         let (subject, header, payload) =
                             (messages.subject(item), messages.header(item), messages.payload(item));
-                        route.send(
+                        route.push_stored(
                             &stream.account,
-                            subject,
                             MessageRef { subject, header, payload, reply: b"" },
                         );
                     }
+                    route.flush_streams();
                     route.flush();
+                    if let Some(capacity) = route.capacity() {
+                        capacity.await;
+                    }
                     if route.pressure() {
                         route.wait_for_drain().await;
                     }

@@ -39,6 +39,8 @@ pub(crate) enum Capture {
     #[default]
     All,
     Streams,
+    /// The streams of other accounts, for a message that its own account has stored already.
+    Importers,
     None,
 }
 
@@ -142,7 +144,8 @@ impl Stage {
             }
             _ => !self.crossing.is_secondary_copy,
         };
-        if !route.sinks.is_empty() && is_wanted && is_for_services() {
+        let is_stored = self.crossing.capture == Capture::Importers && table.name == *passage.from;
+        if !route.sinks.is_empty() && is_wanted && !is_stored && is_for_services() {
             let is_taken = self.sink_copy(route, MessageRef { header: passage.header, ..staged.message });
             copies += usize::from(is_taken && route.responders);
         }

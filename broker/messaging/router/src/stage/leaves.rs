@@ -5,6 +5,7 @@ use super::{MESSAGE_BYTES_USUAL, Recipients, SLOT_BYTES_USUAL, Stage, Staged, to
 use crate::leaf::encode;
 use crate::leaf::route::{LeafMembers, Via};
 use crate::route::{QueueGroup, Route};
+use crate::super_cluster::is_importer_queue;
 
 impl Stage {
     /// Picks among the members of a group that are behind links, by weight. A link of this node is noted in the group,
@@ -38,11 +39,13 @@ impl Stage {
     ) -> usize {
         let is_for_plain = !matches!(wanted, Recipients::Named { plain: false, .. });
         let is_for_services = self.crossing.capture != Capture::None && !self.crossing.is_secondary_copy;
+        let is_stored = self.crossing.capture == Capture::Importers;
         let mut copies = 0;
         for (at, leaf) in (0..).zip(&route.leaves) {
             let picked = route.queues.iter().filter(|group| group.picked_leaf == Some(at));
             let services =
                 leaf.cluster.iter().filter(|_| is_for_services).flat_map(|cluster| &cluster.services);
+            let services = services.filter(|service| !is_stored || is_importer_queue(&service.queue));
             let mut queues =
                 services.map(|service| &*service.queue).chain(picked.map(|group| &*group.name)).peekable();
             let is_wanted = (is_for_plain && leaf.is_plain) || queues.peek().is_some();

@@ -58,8 +58,8 @@ impl Stage {
         for &at in &route.sinks {
             match self.crossing.capture {
                 Capture::All => {}
-                Capture::Streams if self.is_stream(at) => {}
-                Capture::Streams | Capture::None => continue,
+                Capture::Streams | Capture::Importers if self.is_stream(at) => {}
+                Capture::Streams | Capture::Importers | Capture::None => continue,
             }
             let slot = &mut self.sinks[at as usize];
             let before = slot.copies.len();
