@@ -58,7 +58,8 @@ pub const TRANSACTION_TIMEOUT_MS_MAX: i32 = 900_000;
 pub const TRANSACTIONAL_ID_RETENTION_MS: i64 = 7 * 86_400_000;
 /// At the account's limit, an id that has been unused this long makes room for a new one.
 pub const TRANSACTIONAL_ID_EVICTION_MS: i64 = 900_000;
-/// How long a request waits for the partitions to end a transaction: CONCURRENT_TRANSACTIONS, which clients retry.
+/// How long a request waits for the partitions to end a transaction. EndTxn then succeeds, and InitProducerId gets
+/// CONCURRENT_TRANSACTIONS, which clients retry.
 pub const END_WAIT_MS: i64 = 2000;
 /// A transaction without offsets is stored as complete within this time.
 pub const COMPLETION_DELAY_MS: i64 = 1000;

@@ -30,6 +30,8 @@ pub use self::append::Run;
 pub use self::position::{Position, positions};
 pub use self::read::Page;
 pub use self::transactions::end_transaction;
+#[doc(hidden)]
+pub use self::transactions::unless_replaced;
 use crate::stream::duty::DutyRegistry;
 use crate::stream::{Leader, LeaderHandle, Replica, StreamHost};
 

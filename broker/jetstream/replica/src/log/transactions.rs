@@ -90,13 +90,41 @@ pub async fn end_transaction(
     verdict: Verdict,
 ) -> Result<Ended, ApiError> {
     let request = Json(EndRequest { group, id, verdict });
+    let leader = leader_of(host, group).await?;
+    let call = host.nodes.peers().call(leader, EndRpc, request, CALL_TIMEOUT);
     let response =
-        host.nodes.peers().call(leader_of(host, group).await?, EndRpc, request, CALL_TIMEOUT).await;
+        unless_replaced(host, group, leader, call).await.ok_or_else(ApiError::publish_outcome_unknown)?;
     let Json(ended) = response.map_err(|error| {
         let not_sent = unavailable::failed("ending a transaction", &error);
         if error.is_outcome_unknown() { ApiError::publish_outcome_unknown() } else { not_sent }
     })?;
     ended
+}
+
+/// Awaits a call to a stream's leader. `None` as soon as another server leads, because one that hangs would use up the timeout.
+#[doc(hidden)]
+pub async fn unless_replaced<T>(
+    host: &StreamHost,
+    group: GroupId,
+    leader: NodeId,
+    call: impl Future<Output = T>,
+) -> Option<T> {
+    let directory = host.server.directory();
+    let replaced = async {
+        loop {
+            let mut wait = directory.leader_wait(group, monotonic() + CALL_TIMEOUT);
+            if directory.ready_leader(group).is_some_and(|now| now != leader) {
+                break;
+            }
+            wait.next_attempt(CALL_TIMEOUT).await;
+        }
+    };
+    // Dropping the call leaves its outcome unknown, as a timeout does.
+    tokio::select! {
+        biased;
+        response = call => Some(response),
+        () = replaced => None,
+    }
 }
 
 async fn leader_of(host: &StreamHost, group: GroupId) -> Result<NodeId, ApiError> {

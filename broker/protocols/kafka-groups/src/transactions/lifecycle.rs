@@ -65,7 +65,7 @@ impl Transactions {
         let response =
             InitProducerIdResponse::default().with_producer_id(id.into()).with_producer_epoch(epoch as i16);
         let refusal = init_refusal(caller.version, ResponseError::ConcurrentTransactions);
-        self.respond_when_complete(cx, name, Response::InitProducerId(response), refusal);
+        self.respond_when_complete(cx, name, Response::InitProducerId(response), Some(refusal));
         Ok(())
     }
 
@@ -119,8 +119,8 @@ impl Transactions {
         if bumps {
             (response.producer_id, response.producer_epoch) = (id.into(), epoch as i16);
         }
-        let refusal = end_refusal(caller.version, ResponseError::ConcurrentTransactions);
-        self.respond_when_complete(cx, name, Response::EndTxn(response), refusal);
+        // The decision stands even if a partition is slow to get it. After an error, an application would write the records again.
+        self.respond_when_complete(cx, name, Response::EndTxn(response), None);
         Ok(())
     }
 

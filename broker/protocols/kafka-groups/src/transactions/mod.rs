@@ -76,8 +76,8 @@ pub(crate) struct Transactions {
 struct Waiting {
     ticket: Ticket,
     response: Response,
-    /// Makes the client ask again, before its own timeout.
-    refusal: Response,
+    /// Makes the client ask again, before its own timeout. Without it, the response is sent at the deadline.
+    refusal: Option<Response>,
     deadline_ms: i64,
 }
 
@@ -119,7 +119,8 @@ impl Transactions {
         let now_ms = cx.now_ms;
         self.waiting.retain(|_, all| {
             let overdue = all.extract_if(.., |waiting| waiting.deadline_ms <= now_ms);
-            cx.responses.extend(overdue.map(|waiting| (waiting.ticket, waiting.refusal)));
+            cx.responses
+                .extend(overdue.map(|waiting| (waiting.ticket, waiting.refusal.unwrap_or(waiting.response))));
             !all.is_empty()
         });
         if self.store_completed_at_ms <= now_ms {
@@ -236,7 +237,13 @@ impl Transactions {
     }
 
     /// Responds to the current request as soon as the id has no transaction that is ending.
-    fn respond_when_complete(&mut self, cx: &mut Context, name: &str, response: Response, refusal: Response) {
+    fn respond_when_complete(
+        &mut self,
+        cx: &mut Context,
+        name: &str,
+        response: Response,
+        refusal: Option<Response>,
+    ) {
         if self.records[name].state().is_ending() {
             let waiting =
                 Waiting { ticket: cx.ticket, response, refusal, deadline_ms: cx.after(END_WAIT_MS) };

@@ -118,14 +118,14 @@ fn ongoing(version: i16) -> (Driver, Producer, TransactionId) {
 }
 
 #[test]
-fn a_commit_is_answered_when_its_partitions_have_it_and_can_be_repeated_in_either_protocol() {
+fn a_commit_waits_a_while_for_its_partitions_and_can_be_repeated_in_either_protocol() {
     for version in 0..=NEW {
         let (mut driver, producer, id) = ongoing(version);
 
         let token = driver.send(end_request(producer, Verdict::Commit));
         assert!(!driver.responses.contains_key(&token));
         driver.advance(END_WAIT_MS);
-        assert_eq!(reply!(driver, EndTxn, token).error_code, ConcurrentTransactions.code());
+        assert_eq!(reply!(driver, EndTxn, token).error_code, 0, "the decision is stored");
         let partitions = vec![("t".to_owned(), 0)];
         assert_eq!(
             driver.decisions,

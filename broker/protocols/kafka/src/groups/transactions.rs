@@ -92,10 +92,12 @@ async fn answer(server: &Arc<Server>, account: &str, question: Question) -> Resu
 /// Asks the account's coordinator, on whichever server it runs.
 async fn call(server: &Server, account: &AccountName, question: Question) -> Result<Answer, Code> {
     let (directory, peers) = (server.jetstream.server.directory(), server.jetstream.nodes.peers());
-    let leader = directory.group(account, GROUPS_STREAM).and_then(|group| directory.ready_leader(group));
+    let group = directory.group(account, GROUPS_STREAM).ok_or(Code::NotCoordinator)?;
+    let leader = directory.ready_leader(group).ok_or(Code::NotCoordinator)?;
     let request = Json((account.as_str().to_owned(), question));
-    let answer = peers.call(leader.ok_or(Code::NotCoordinator)?, TransactionRpc, request, CALL_TIMEOUT).await;
-    answer.map(|Json(answer)| answer).map_err(|_| Code::NotCoordinator)
+    let call = peers.call(leader, TransactionRpc, request, CALL_TIMEOUT);
+    let answer = log::unless_replaced(&server.jetstream.host, group, leader, call).await;
+    answer.and_then(Result::ok).map(|Json(answer)| answer).ok_or(Code::NotCoordinator)
 }
 
 /// The transaction that a producer's batches for a partition belong to.
