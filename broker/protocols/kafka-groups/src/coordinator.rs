@@ -202,8 +202,10 @@ fn dispatch(
         Request::OffsetCommit(request) => {
             caller.check_group(&request.group_id)?;
             require(registry.has_capacity_for(&request.group_id), ResponseError::InvalidCommitOffsetSize)?;
-            registry
-                .update(&request.group_id, |group, cx| offsets::commit(group, cx, caller, request, topics))?
+            let response = registry
+                .update(&request.group_id, |group, cx| offsets::commit(group, cx, caller, request, topics))?;
+            transactions.drop_replaced(&registry.cx, &request.group_id, &response);
+            response
         }
         Request::OffsetFetch(request) => offsets::fetch_response(request, caller.version, |asked| {
             let id = asked.group_id.as_str();
@@ -212,9 +214,12 @@ fn dispatch(
             offsets::fetch(find(id)?, &unstable, caller, asked, topics)
         }),
         Request::OffsetDelete(request) => {
-            find(&request.group_id)?.ok_or(ResponseError::GroupIdNotFound)?;
-            registry
-                .update(&request.group_id, |group, cx| offsets::delete(group, cx, caller, request, topics))?
+            let exists = find(&request.group_id)?.is_some() || transactions.has_offsets(&request.group_id);
+            require(exists, ResponseError::GroupIdNotFound)?;
+            let response = registry
+                .update(&request.group_id, |group, cx| offsets::delete(group, cx, caller, request, topics))?;
+            transactions.drop_replaced(&registry.cx, &request.group_id, &response);
+            response
         }
         Request::ConsumerGroupDescribe(request) => admin::describe_consumer(request, |id| {
             let group = find(id)?.filter(|group| group.is_consumer).ok_or(ResponseError::GroupIdNotFound)?;
@@ -227,8 +232,13 @@ fn dispatch(
         }
         Request::DeleteGroups(request) => admin::delete(request, |id| {
             caller.check_group(id)?;
-            registry.get(id).ok_or(ResponseError::GroupIdNotFound)?;
-            registry.update(id, Group::delete)
+            require(
+                registry.get(id).is_some() || transactions.has_offsets(id),
+                ResponseError::GroupIdNotFound,
+            )?;
+            registry.update(id, Group::delete)?;
+            transactions.drop_offsets(&registry.cx, id, |_| true);
+            Ok(())
         }),
         Request::InitProducerId(request) => return transactions.init(&mut registry.cx, caller, request),
         Request::EndTxn(request) => return transactions.end(&mut registry.cx, caller, request, topics),

@@ -134,8 +134,9 @@ impl Transactions {
                 .with_committed_leader_epoch(commit.committed_leader_epoch)
                 .with_committed_metadata(commit.committed_metadata.clone());
             let offset = offsets::checked(group, cx, caller, topics, topic, &commit)?;
-            let pending =
+            let mut pending =
                 OffsetRecord { group: group_id.to_owned(), topic: topic.to_owned(), partition, offset };
+            self.order_last(&mut pending);
             let replaced = record.offsets.binary_search_by_key(&pending.key(), OffsetRecord::key);
             let freed = replaced.map_or(0, |at| stored_bytes(&record.offsets[at]));
             let growth = stored_bytes(&pending).saturating_sub(freed);

@@ -10,6 +10,7 @@
 //! | `record` | what is stored for an id, and its transitions |
 //! | `lifecycle` | InitProducerId and EndTxn; what becomes of a transaction that a partition has open |
 //! | `contents` | adds partitions and offsets to a transaction |
+//! | `pending` | the order between a transaction's offsets and other changes of their group |
 //! | `admin` | ListTransactions and DescribeTransactions |
 //! | `invariants` | what holds after every call of the coordinator |
 
@@ -17,6 +18,7 @@ pub(crate) mod admin;
 pub(crate) mod contents;
 mod invariants;
 pub(crate) mod lifecycle;
+mod pending;
 mod record;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -143,20 +145,13 @@ impl Transactions {
         // A repeat of the decision would overwrite offsets that were committed later.
         let unstored = if record.offsets.is_empty() { &mut self.completed } else { &mut self.dirty };
         unstored.insert(name.clone());
+        self.drop_earlier(&registry.cx, &record.offsets);
         for offset in take(&mut record.offsets) {
             registry.update(&offset.group.clone(), |group, cx| group.store_offset(cx, offset));
         }
         self.insert(record);
         let released = self.waiting.remove(name).into_iter().flatten();
         registry.cx.responses.extend(released.map(|waiting| (waiting.ticket, waiting.response)));
-    }
-
-    /// The partitions for which a transaction may still commit an offset of the group.
-    pub(crate) fn unstable_offsets(&self, group: &str) -> BTreeSet<(&str, i32)> {
-        let offsets =
-            self.pending.get(group).into_iter().flatten().flat_map(|name| &self.records[name].offsets);
-        let own = offsets.filter(|pending| pending.group == group);
-        own.map(|pending| (pending.topic.as_str(), pending.partition)).collect()
     }
 
     pub(crate) fn take_decisions(&mut self) -> Vec<Decision> {

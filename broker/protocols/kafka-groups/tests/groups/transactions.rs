@@ -1,4 +1,7 @@
 use kafka_protocol::messages::add_partitions_to_txn_request::AddPartitionsToTxnTopic;
+use kafka_protocol::messages::offset_delete_request::{
+    OffsetDeleteRequestPartition, OffsetDeleteRequestTopic,
+};
 use kafka_protocol::messages::offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopics};
 use kafka_protocol::messages::txn_offset_commit_request::{
     TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
@@ -185,6 +188,47 @@ fn offsets_are_unstable_until_the_end_and_only_a_commit_keeps_them() {
         assert_eq!((driver.stable_offset(0), driver.stable_offset(2)), (Err(UnstableOffsetCommit), Ok(3)));
         assert_eq!(driver.fetch(0), Ok(3));
         driver.end(producer, verdict).unwrap();
+        assert_eq!(driver.stable_offset(0), Ok(expected));
+    }
+}
+
+#[test]
+fn a_later_commit_or_deletion_wins_over_a_pending_offset() {
+    let partitions = vec![OffsetDeleteRequestPartition::default()];
+    let topic = OffsetDeleteRequestTopic::default().with_name(text("t")).with_partitions(partitions);
+    let deletion = OffsetDeleteRequest::default().with_group_id(text("g")).with_topics(vec![topic]);
+    for (later, expected) in [
+        (Request::OffsetCommit(commit([0], 20)), [20, 7]),
+        (Request::OffsetCommit(commit([0], 20).with_generation_id_or_member_epoch(9)), [7, 7]),
+        (Request::OffsetDelete(deletion), [-1, 7]),
+        (Request::DeleteGroups(DeleteGroupsRequest::default().with_groups_names(vec![text("g")])), [-1, -1]),
+    ] {
+        let (mut driver, producer, _) = ongoing(NEW);
+        driver.stage(offset_request(producer, 7)).unwrap();
+
+        driver.send(later);
+        driver.reload();
+        driver.end(producer, Verdict::Commit).unwrap();
+
+        assert_eq!([0, 1].map(|partition| driver.stable_offset(partition)), expected.map(Ok));
+    }
+}
+
+#[test]
+fn of_two_transactions_the_offset_that_was_sent_last_wins_if_it_commits() {
+    for (is_last, commits, expected) in [(true, true, 20), (true, false, 7), (false, true, 7)] {
+        let (mut driver, producer, _) = ongoing(NEW);
+        let other = call!(driver, InitProducerId, init_request("y", None)).producer_id;
+        let mut requests =
+            [offset_request((other.0, 0), 20).with_transactional_id(text("y")), offset_request(producer, 7)];
+        requests.rotate_left(usize::from(is_last));
+        requests.into_iter().for_each(|request| driver.stage(request).unwrap());
+
+        let end = EndTxnRequest::default().with_transactional_id(text("y")).with_producer_id(other);
+        driver.send(Request::EndTxn(end.with_committed(commits)));
+        driver.deliver();
+        driver.end(producer, Verdict::Commit).unwrap();
+
         assert_eq!(driver.stable_offset(0), Ok(expected));
     }
 }
