@@ -73,6 +73,11 @@ pub trait Topics {
     fn log(&self, _name: &str, _partition: i32) -> Option<PartitionLog<'_>> {
         None
     }
+    /// When the stream of a partition was created, if that is no standby and has been unreachable for longer than an election takes.
+    #[doc(hidden)]
+    fn creation_of_offline(&self, _name: &str, _partition: i32) -> Option<i64> {
+        None
+    }
     /// The partition's latest epoch whose number is at most `number_max`. `None` while the partition has no leader.
     fn epoch(&self, name: &str, partition: i32, number_max: i32) -> Option<Epoch> {
         Some(ReadIn::of(self.log(name, partition)?.lineage, Some(number_max)).last_fork)

@@ -1,6 +1,6 @@
 //! The entry points, and the dispatch of requests to groups and transactions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use kafka_protocol::ResponseError;
 
@@ -209,9 +209,8 @@ fn dispatch(
         }
         Request::OffsetFetch(request) => offsets::fetch_response(request, caller.version, |asked| {
             let id = asked.group_id.as_str();
-            let unstable =
-                if request.require_stable { transactions.unstable_offsets(id) } else { BTreeSet::new() };
-            offsets::fetch(find(id)?, &unstable, caller, asked, topics)
+            let unstable = request.require_stable.then(|| transactions.unstable_offsets(id));
+            offsets::fetch(find(id)?, unstable.as_ref(), &registry.epochs, caller, asked, topics)
         }),
         Request::OffsetDelete(request) => {
             let exists = find(&request.group_id)?.is_some() || transactions.has_offsets(&request.group_id);

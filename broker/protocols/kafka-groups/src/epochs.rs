@@ -31,6 +31,12 @@ impl Epochs {
         self.topics.insert(record.topic, record.epochs);
     }
 
+    /// The last history of a partition that any coordinator has seen.
+    pub(crate) fn last_seen(&self, topic: &str, partition: i32) -> Epoch {
+        let epoch = self.topics.get(topic).and_then(|epochs| epochs.get(usize::try_from(partition).ok()?));
+        epoch.copied().unwrap_or_default()
+    }
+
     /// Takes over the current epochs, and returns the topics that have a new one.
     pub(crate) fn update(&mut self, topics: &dyn Topics) -> BTreeSet<String> {
         if self.revision.replace(topics.revision()) == Some(topics.revision()) {

@@ -21,6 +21,7 @@ use kafka_protocol::messages::{
 };
 
 use crate::context::Context;
+use crate::epochs::Epochs;
 use crate::group::Group;
 use crate::limits::{
     ADMISSION_BYTES_MAX, MEMORY_BYTES_MAX, NAME_BYTES_MAX, OFFSET_METADATA_BYTES_MAX, OFFSETS_MAX,
@@ -116,10 +117,11 @@ pub(crate) fn commit_response(
 
 type Fetched = Result<Vec<OffsetFetchResponseTopics>, ResponseError>;
 
-/// The client must ask again for the partitions in `unstable`.
+/// The client must ask again for the partitions in `unstable`, which is given if it requires stable offsets.
 pub(crate) fn fetch(
     group: Option<&Group>,
-    unstable: &BTreeSet<(&str, i32)>,
+    unstable: Option<&BTreeSet<(&str, i32)>>,
+    epochs: &Epochs,
     caller: &Caller,
     request: &OffsetFetchRequestGroup,
     topics: &dyn Topics,
@@ -144,28 +146,45 @@ pub(crate) fn fetch(
         }
         wanted.retain(|name, _| caller.access.may_read_topic(name));
     }
-    // An offset that is missing, or not checked against its history, could make a consumer skip records.
-    require(wanted.keys().all(|name| topics.is_known(name)), ResponseError::CoordinatorLoadInProgress)?;
+    let has_members = group.is_some_and(|group| group.member_count() > 0);
+    // Other clients take an error of one partition for fatal.
+    let takes_partition_errors = unstable.is_some() || request.topics.is_none();
 
     let fetched = wanted.into_iter().map(|(name, partitions)| {
-        let (access, topic) = (caller.check_topic(name), topics.get(name));
+        let (access, topic, is_known) = (caller.check_topic(name), topics.get(name), topics.is_known(name));
         let partitions = partitions.into_iter().map(|partition| {
-            if access.is_ok() && unstable.contains(&(name, partition)) {
-                return no_offset(partition, ResponseError::UnstableOffsetCommit.code());
+            let withheld = || no_offset(partition, ResponseError::UnstableOffsetCommit.code());
+            if access.is_ok() && unstable.is_some_and(|unstable| unstable.contains(&(name, partition))) {
+                return Ok(withheld());
             }
             // A topic can be missing briefly. Withholding its offset then would reset the consumer's position.
             let offset = group.and_then(|group| group.offsets.get(&(name.to_owned(), partition)));
-            match offset.filter(|offset| access.is_ok() && topic.is_none_or(|topic| offset.belongs_to(topic)))
-            {
-                Some(offset) => offset.serve(topics, name, partition),
-                None => no_offset(partition, error_code(access)),
+            let offset =
+                offset.filter(|offset| access.is_ok() && topic.is_none_or(|topic| offset.belongs_to(topic)));
+            let Some(offset) = offset else { return Ok(no_offset(partition, error_code(access))) };
+            // An offset that is not checked against its history could make a consumer skip records.
+            let log = topics.log(name, partition);
+            if is_known || log.is_some_and(|log| topic.is_some() || log.lineage.born == offset.born) {
+                return Ok(offset.serve(topics, name, partition));
             }
+            // A consumer reads nothing until it has all its offsets. If this partition returns with another history, the members
+            // are removed, and ask again.
+            let created = topics.creation_of_offline(name, partition);
+            if has_members
+                && created == Some(offset.born)
+                && offset.last_fork == epochs.last_seen(name, partition)
+            {
+                return Ok(offset.serve(topics, name, partition));
+            }
+            (created.is_some() && takes_partition_errors)
+                .then(withheld)
+                .ok_or(ResponseError::CoordinatorLoadInProgress)
         });
-        OffsetFetchResponseTopics::default()
-            .with_name(text(name).into())
-            .with_partitions(partitions.collect())
+        let partitions: Result<Vec<_>, ResponseError> = partitions.collect();
+        partitions
+            .map(|all| OffsetFetchResponseTopics::default().with_name(text(name).into()).with_partitions(all))
     });
-    Ok(fetched.collect())
+    fetched.collect()
 }
 
 /// Runs `fetch` for each group. Versions before 8 have one group, in other structs.

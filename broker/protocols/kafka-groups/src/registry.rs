@@ -22,7 +22,7 @@ pub(crate) struct Registry {
     timers: BTreeSet<(i64, String)>,
     /// Groups whose stored membership is out of date.
     dirty: BTreeSet<String>,
-    epochs: Epochs,
+    pub(crate) epochs: Epochs,
 }
 
 impl Registry {

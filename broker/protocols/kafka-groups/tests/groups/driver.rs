@@ -134,6 +134,8 @@ pub(crate) struct Account {
     pub(crate) denied: Option<&'static str>,
     /// Whether the epochs of all topics are unknown.
     is_unreachable: bool,
+    /// Whether that has lasted for longer than an election.
+    pub(crate) is_offline: bool,
     revision: u64,
 }
 
@@ -180,6 +182,10 @@ impl Topics for Account {
 
     fn is_known(&self, _: &str) -> bool {
         !self.is_unreachable
+    }
+
+    fn creation_of_offline(&self, _: &str, _: i32) -> Option<i64> {
+        (self.is_unreachable && self.is_offline).then_some(self.lineage.born)
     }
 
     fn log(&self, _: &str, _: i32) -> Option<PartitionLog<'_>> {

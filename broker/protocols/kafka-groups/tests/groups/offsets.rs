@@ -151,6 +151,46 @@ fn no_offset_is_served_while_the_epochs_of_its_topic_are_unknown() {
 }
 
 #[test]
+fn members_get_the_offset_of_an_offline_partition_and_are_removed_if_it_returns_with_another_history() {
+    let mut driver = with_offset();
+    driver.account.is_offline = true;
+    driver.account.set_unreachable(true);
+    assert_eq!((driver.fetch(0), driver.fetch(1)), (Err(CoordinatorLoadInProgress.code()), Ok(-1)));
+
+    driver.heartbeat(full("a", 0, &[]));
+    assert_eq!(driver.fetch(0), Ok(7));
+
+    driver.account.end_epoch_at(5);
+    driver.account.set_unreachable(false);
+    assert_eq!((driver.fetch(0), driver.state().1), (Ok(5), 0));
+}
+
+#[test]
+fn an_offset_from_an_earlier_history_or_stream_of_an_offline_partition_is_withheld_and_named() {
+    for is_recreated in [false, true] {
+        let mut driver = with_offset();
+        if is_recreated {
+            driver.account.create_partitions_at(9);
+        } else {
+            driver.account.end_epoch_at(5);
+        }
+        driver.heartbeat(full("a", 0, &[]));
+
+        driver.account.is_offline = true;
+        driver.account.set_unreachable(true);
+        driver.reload();
+
+        assert_eq!(driver.fetch(0), Err(CoordinatorLoadInProgress.code()));
+        driver.version = 7;
+        let all = OffsetFetchRequest::default().with_group_id(text("g")).with_topics(None);
+        assert_eq!(
+            call!(driver, OffsetFetch, all).topics[0].partitions[0].error_code,
+            UnstableOffsetCommit.code()
+        );
+    }
+}
+
+#[test]
 fn an_offset_outlives_a_missing_topic_but_is_not_served_for_a_new_one() {
     let mut driver = with_offset();
 

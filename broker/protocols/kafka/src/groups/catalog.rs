@@ -1,25 +1,39 @@
 //! A snapshot of an account's topics, because the coordinator's state machine cannot wait for other servers.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use levee_kafka_groups as groups;
 use levee_protocol::api::site::Role;
-use levee_protocol::ids::AccountName;
+use levee_protocol::ids::{AccountName, GroupId};
 use levee_replica::log::Position;
+use levee_runtime::clock;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::server::Server;
-use crate::topics::{Positions, Topic, offset};
+use crate::topics::{Positions, Topic, offset, topic_id};
+
+/// A partition that is unreachable for less may only be electing a leader, or beginning a new history.
+const OFFLINE_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct Catalog {
-    /// The id is unknown while the first partition is unreachable.
+    /// The id can be unknown while the first partition is unreachable.
     topics: BTreeMap<String, (Topic, Option<Uuid>)>,
     positions: Positions,
+    /// The partitions without a position, except standbys.
+    unreachable: BTreeMap<GroupId, Unreachable>,
     /// Of the directory, when the snapshot was taken.
     generation: u64,
     revision: u64,
     is_complete: bool,
+}
+
+struct Unreachable {
+    since: Instant,
+    /// When its stream was created in this site.
+    created: i64,
 }
 
 impl Catalog {
@@ -28,16 +42,43 @@ impl Catalog {
         let topics = server.topics(account);
         self.positions = server.positions(topics.iter().flat_map(Topic::groups).collect()).await;
         self.is_complete = topics.iter().all(|topic| self.knows(topic));
+        self.unreachable = self.find_unreachable(server, &topics);
         let with_id = |topic: Topic| {
             let earlier = self
                 .topics
                 .get(&topic.name)
                 .filter(|(earlier, _)| earlier.groups().next() == topic.groups().next());
-            let id = topic.id(&self.positions).or_else(|| earlier?.1);
+            let id =
+                topic.id(&self.positions).or_else(|| earlier?.1).or_else(|| self.id_from_siblings(&topic));
             (topic.name.clone(), (topic, id))
         };
         self.topics = topics.into_iter().map(with_id).collect();
         self.revision += 1;
+    }
+
+    fn find_unreachable(&self, server: &Server, topics: &[Topic]) -> BTreeMap<GroupId, Unreachable> {
+        let missing =
+            topics.iter().flat_map(Topic::groups).filter(|group| !self.positions.contains_key(group));
+        let found = missing.filter_map(|group| {
+            let created = server.jetstream.nodes.meta().read(|meta| {
+                let stream = meta.stream_of_group(group)?;
+                stream.config.standby_of().is_none().then_some(stream.created.0)
+            })?;
+            let since = self.unreachable.get(&group).map_or_else(clock::monotonic, |known| known.since);
+            Some((group, Unreachable { since, created }))
+        });
+        found.collect()
+    }
+
+    /// Meta creates a topic's partitions a nanosecond apart. If the lineage of one began in the command that created the unreachable
+    /// first one, then so did that one's.
+    fn id_from_siblings(&self, topic: &Topic) -> Option<Uuid> {
+        let created = self.unreachable.get(&topic.group(0)?)?.created;
+        let born = |group: Option<GroupId>| Some(self.positions.get(&group?)?.lineage.born);
+        (created..)
+            .zip(&topic.partitions)
+            .any(|(at, group)| born(*group) == Some(at))
+            .then(|| topic_id(&topic.name, created))
     }
 
     /// Whether topics or their histories may have changed.
@@ -71,6 +112,11 @@ impl groups::Topics for Catalog {
 
     fn is_known(&self, name: &str) -> bool {
         self.is_complete || self.topics.get(name).is_none_or(|(topic, _)| self.knows(topic))
+    }
+
+    fn creation_of_offline(&self, name: &str, partition: i32) -> Option<i64> {
+        let found = self.unreachable.get(&self.topics.get(name)?.0.group(partition)?)?;
+        (found.since.elapsed() >= OFFLINE_AFTER).then_some(found.created)
     }
 
     fn log(&self, name: &str, partition: i32) -> Option<groups::PartitionLog<'_>> {
