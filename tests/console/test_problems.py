@@ -192,6 +192,9 @@ async def a_slow_disk(scraped, faults, flag):
     await watcher.sees(disk_slow="slow3: its disk is slow", disk_outlier="slow3: its disk is much slower")
     assert (await watcher.status())[1] == 3
     await logs(slow, "[WRN] problem disk_slow: server slow3")
+    for number in range(3):
+        created = await nodes[0].api.create_stream(f"SINGLE{number}", f"single{number}")
+        assert created["cluster"]["leader"] != slow.name
 
     flag.unlink()
     await watcher.sees_end("disk_slow", "disk_outlier")

@@ -295,6 +295,7 @@ pub(super) async fn propose(
     if is_full && !cx.jetstream.nodes.identity().has_cluster_name() {
         return Err(config.storage.exceeded());
     }
+    avoid_impaired(cx, &config, &mut alive);
     let offline = nodes_with_capacity(cx, &config, &cx.jetstream.nodes.members_except(&nodes));
     let offline =
         cx.jetstream.nodes.meta().read(|machine| machine.offline_for_create(&config, &alive, &offline));
@@ -319,6 +320,21 @@ pub(super) async fn propose(
         }
         Ok(decided) => Ok(decided),
         Err(error) => Err(cx.failed(&error)),
+    }
+}
+
+/// Keeps a single replica off impaired nodes if another can take it. Unlike a leader, it could not leave by itself.
+fn avoid_impaired(cx: &Context<'_>, config: &StreamConfig, nodes: &mut Vec<NodeId>) {
+    let (impaired, well): (Vec<NodeId>, Vec<NodeId>) =
+        nodes.iter().partition(|node| cx.jetstream.server.groups().is_impaired(**node));
+    if config.replica_count() > 1 || impaired.is_empty() {
+        return;
+    }
+    let well = nodes_with_capacity(cx, config, &well);
+    let needed =
+        cx.jetstream.nodes.meta().read(|machine| machine.offline_for_create(config, &well, &impaired));
+    if !well.is_empty() && needed.is_ok() {
+        *nodes = well;
     }
 }
 
