@@ -475,6 +475,7 @@ tests:
       - {series: 'levee_problem{job="levee", instance="n1", kind="transaction_blocking", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="partition_missing", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="partitions_differ", account="A", stream="S"}', values: 1x6}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="option_dropped", account="A", stream="S"}', values: 1x6}
       - {series: 'levee_copies_dropped_total{job="levee", instance="n1"}', values: 0 0 3x4}
       - {series: 'levee_problem{job="levee", instance="n1", kind="kafka_failing", account="A"}', values: 1x6}
       - {series: 'levee_problem{job="levee", instance="n1", kind="hook_suspended", account="A", hook="h"}', values: 1x6}
@@ -497,6 +498,7 @@ tests:
           - {labels: '{alertname="LeveeTransactionBlocking", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveePartitionMissing", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveePartitionsDiffer", job="levee", account="A", stream="S"}', value: 1}
+          - {labels: '{alertname="LeveeOptionDropped", job="levee", account="A", stream="S"}', value: 1}
           - {labels: '{alertname="LeveeCopiesDropped", job="levee", instance="n1"}', value: 1}
           - {labels: '{alertname="LeveeKafkaFailing", job="levee", account="A"}', value: 1}
           - {labels: '{alertname="LeveeHookSuspended", job="levee", account="A", hook="h"}', value: 1}

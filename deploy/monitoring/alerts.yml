@@ -112,6 +112,14 @@ groups:
           summary: "The partitions of stream {{ $labels.stream }} have different configurations."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveepartitionsdiffer
 
+      - alert: LeveeOptionDropped
+        expr: max by (job, account, stream) (levee_problem{kind="option_dropped"})
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "An update has dropped an option that protected the data of stream {{ $labels.stream }}."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeoptiondropped
+
       - alert: LeveeReplicaLagging
         expr: |
           max by (job, server) (levee_replica_lag_max_entries and on (job, instance, server) levee_member_connected == 1) > 1000

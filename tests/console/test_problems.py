@@ -459,6 +459,9 @@ async def certificates_backups_limits_and_corruption(scraped, tmp_path):
     # An archive has the limits of its time. `levee backup restore` would give the partition the present ones.
     await asyncio.to_thread(nats_cli, node, "backup", "restore", "stream", tmp_path / "archive")
     await watcher.sees(partitions_differ="the stream's configuration: P~1")
+    for metadata in (split | {"levee.republish": "confirmed"}, split):
+        await node.api.jetstream("STREAM.UPDATE.P", {"name": "P", "subjects": ["p"], "metadata": metadata})
+    await watcher.sees(option_dropped="levee option set P republish=confirmed")
     await node.api.jetstream("STREAM.DELETE.P")
 
     node.kill(signal.SIGTERM)

@@ -30,6 +30,7 @@ use crate::JetStream;
 use crate::api::spanning;
 use crate::api_stats::ApiStats;
 use crate::lanes::Lanes;
+use crate::options::{DroppedOptions, OptionLocks};
 use crate::subsystem::batch_check::BatchCheck;
 use crate::subsystem::endpoints::FrontendEndpoints;
 
@@ -71,6 +72,8 @@ impl JetStream {
                 rebuilds,
                 local_api,
                 lanes: Lanes::default(),
+                option_locks: OptionLocks::default(),
+                dropped_options: DroppedOptions::default(),
                 api_stats: ApiStats::default(),
                 frontend_endpoints: FrontendEndpoints::default(),
                 batch_check: BatchCheck::default(),

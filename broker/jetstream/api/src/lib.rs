@@ -20,6 +20,7 @@ mod assembly;
 pub mod health;
 mod lanes;
 mod leaf_interest;
+mod options;
 mod peer_frames;
 pub mod proxy;
 pub mod readiness;

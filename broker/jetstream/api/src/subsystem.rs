@@ -22,6 +22,7 @@ use self::batch_check::BatchCheck;
 use self::endpoints::FrontendEndpoints;
 use crate::api_stats::ApiStats;
 use crate::lanes::Lanes;
+use crate::options::{DroppedOptions, OptionLocks};
 
 /// The JetStream subsystem of a node: its streams, and the services around them.
 pub struct JetStream {
@@ -55,4 +56,8 @@ pub struct JetStream {
     pub batch_check: BatchCheck,
     /// Forwarded requests that may block on their stream.
     pub(crate) lanes: Lanes,
+    /// The order of the requests that write one configuration.
+    pub(crate) option_locks: OptionLocks,
+    /// The protections that requests have dropped.
+    pub(crate) dropped_options: DroppedOptions,
 }

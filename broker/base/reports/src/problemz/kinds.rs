@@ -46,6 +46,8 @@ pub const SERVERS_PARTITIONED: Kind = warning("servers_partitioned", "LeveeServe
 #[doc(hidden)]
 pub const LINK_SATURATED: Kind = warning("link_saturated", "LeveeLinkSaturated");
 #[doc(hidden)]
+pub const OPTION_DROPPED: Kind = warning("option_dropped", "LeveeOptionDropped");
+#[doc(hidden)]
 pub const DISK_SLOW: Kind = warning("disk_slow", "LeveeDiskSlow");
 #[doc(hidden)]
 pub const DISK_OUTLIER: Kind = warning("disk_outlier", "LeveeDiskSlow");

@@ -22,6 +22,7 @@ use levee_runtime::nuid;
 use tokio::time::Instant;
 
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
+use crate::api::option_change::OptionChange;
 use crate::api::{LEADER_TIMEOUT, consumer_info, consumer_tiers, sourcing, stream_create};
 
 /// Ephemeral consumers get a name of this many characters.
@@ -55,11 +56,13 @@ pub(super) fn generate_name() -> ConsumerName {
 pub(super) async fn create(
     cx: &Context<'_>,
     led: &LeaderHandle,
-    request: ConsumerCreateRequest,
+    mut request: ConsumerCreateRequest,
     (name, given): (&ConsumerName, Option<&ConsumerName>),
 ) -> Result<ConsumerInfo, ApiError> {
     let action = request.action;
+    let options = OptionChange::of_consumer(cx, (led, name), &mut request.config.metadata)?;
     let (mut config, tier) = validated(cx, led, name, request)?;
+    let guard = options.lock(cx).await?;
     // Of two concurrent creates of one consumer, the second must see the first's deliver subject. A generated
     // name can't conflict.
     let claim = match given {
@@ -77,7 +80,10 @@ pub(super) async fn create(
         default_max,
     };
     let decided = led.replica.propose(&command).await;
-    drop(claim);
+    drop((claim, guard));
+    if matches!(decided, Ok(Reply::Consumer(_))) {
+        options.report(cx, led.replica.group().id());
+    }
     let info =
         match decided {
             Ok(Reply::Consumer(consumer)) if consumer.created => {

@@ -24,6 +24,7 @@ mod get_pacing;
 pub(crate) mod internal;
 mod message;
 mod moves;
+mod option_change;
 mod partitioned;
 mod peer_call;
 mod peers;

@@ -23,6 +23,7 @@ use levee_upkeep::membership;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::api::context::{ApiResult, Context};
+use crate::api::option_change::OptionChange;
 use crate::api::partitioned;
 
 /// The error code of [`ApiError::no_suitable_peers`].
@@ -30,10 +31,11 @@ const NO_SUITABLE_PEERS: u16 = 10005;
 /// Most wildcard filters of a stream or consumer: each may be compared with all others, on every replica.
 const WILDCARDS_MAX: usize = 2000;
 
-/// Reads and checks the configuration in a create or update request.
-pub(super) fn requested_config(cx: &Context<'_>) -> Result<StreamConfig, ApiError> {
-    let request: StreamConfigRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
-    checked_config(cx, request.config, Adjust::from_pedantic(request.pedantic))
+/// Reads and checks the configuration in a create or update request, with the options that it keeps.
+pub(super) fn requested_config<'a>(cx: &Context<'a>) -> Result<(StreamConfig, OptionChange<'a>), ApiError> {
+    let mut request: StreamConfigRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let options = OptionChange::of_stream(cx, &mut request.config)?;
+    Ok((checked_config(cx, request.config, Adjust::from_pedantic(request.pedantic))?, options))
 }
 
 /// Validates a requested configuration.
@@ -347,9 +349,12 @@ pub(super) fn name_offline_peers(mut error: ApiError, cause: Option<TooFewOnline
 }
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let config = requested_config(cx)?;
+    let (config, options) = requested_config(cx)?;
     Box::pin(partitioned::keep_topic_id(cx)).await?;
-    let assignment = match propose(cx, config, false).await? {
+    let guard = options.lock(cx).await?;
+    let decided = propose(cx, config, false).await?;
+    drop(guard);
+    let assignment = match decided {
         MetaReply::Created(assignment) => {
             advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, Action::Create);
             assignment

@@ -18,7 +18,7 @@ use crate::api::context::{ApiResult, Context};
 use crate::api::{self, partitioned, stream_create};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let config = stream_create::requested_config(cx)?;
+    let (config, options) = stream_create::requested_config(cx)?;
     let ended_standby = check_standby(cx, &config)?;
     // An update through the name of a partition changes the whole stream.
     let (whole, partitions) = cx.jetstream.nodes.meta().read(|meta| {
@@ -57,6 +57,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::transactions_open("an update after which the stream takes no transactions"));
     }
     Box::pin(partitioned::keep_topic_id(cx)).await?;
+    let guard = options.lock(cx).await?;
     let turn =
         if reserves_more(cx, &whole) { stream_create::check_reservation(cx, &whole).await? } else { None };
     let leader = current(cx, &config, |current| current.group)
@@ -74,10 +75,11 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         leader,
     };
     let decided = cx.jetstream.nodes.meta().propose(&command).await;
-    drop(turn);
+    drop((turn, guard));
     let assignment = match decided {
         Ok(MetaReply::Updated { assignment, .. }) => {
             advisory::stream_action(&cx.jetstream.server, cx.account, cx.request.stream, Action::Modify);
+            options.report(cx, assignment.group);
             if let Some(site) = ended_standby {
                 report_ended_standby(cx, site, assignment.config.mirror.is_none());
             }
@@ -85,6 +87,9 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         }
         Ok(MetaReply::Exists(assignment)) => assignment,
         Ok(MetaReply::Partitions(partitions)) => {
+            if let Some(first) = partitions.first() {
+                options.report(cx, first.group);
+            }
             let info = Box::pin(partitioned::decided(cx, &partitions, Action::Modify)).await?;
             return Ok(cx.request.endpoint.success(&info));
         }

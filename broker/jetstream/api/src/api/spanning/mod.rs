@@ -29,7 +29,7 @@ use levee_protocol::api::response::{ConsumerReset, Done};
 use levee_protocol::api::site::IMPORT_SITE;
 use levee_protocol::api::{
     ApiError, ConsumerCreateAction, ConsumerCreateRequest, ConsumerPauseRequest, ConsumerResetRequest,
-    Endpoint, Request, RetentionPolicy, SpanState, StreamConfig,
+    Endpoint, Request, RetentionPolicy, SpanState, StreamConfig, kept_options,
 };
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::meta::StreamAssignment;
@@ -108,7 +108,10 @@ pub(super) async fn handle(cx: &Context<'_>, stream: &Partitioned) -> ApiResult 
 async fn create(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
     let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
     let given = request.bind(&cx.request)?;
-    request.config.check_spanning(&stream.config)?;
+    // Whether an empty value removes an option is for the parts to say.
+    let mut named = request.config.clone();
+    kept_options::remove_empty(&mut named.metadata);
+    named.check_spanning(&stream.config)?;
     request.config = request.config.for_part(SpanState::Creating, None);
     let name = given.clone().unwrap_or_else(consumer_create::generate_name);
     let check = Operation::Check(name.clone(), Box::new(request.clone()));

@@ -1,0 +1,90 @@
+//! Orders the requests that write the configuration of one stream or consumer.
+//!
+//! A request is proposed with the options that it has kept, so it would undo a change of them that commits first. Requests that
+//! change no option share the lock, because all instances of an application may start at once.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use levee_protocol::ids::{AccountName, ConsumerName};
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// More than the requests that a server has in flight.
+const SHARES: u32 = 1 << 24;
+
+/// An account, a stream, and perhaps one of its consumers.
+type Key = (AccountName, String, Option<ConsumerName>);
+
+/// The locks that requests hold or wait for.
+#[derive(Default)]
+pub(crate) struct OptionLocks(Mutex<BTreeMap<Key, Weak<Semaphore>>>);
+
+impl OptionLocks {
+    /// For a request that changes no option.
+    pub(crate) async fn shared(&self, key: Key) -> OptionsGuard<'_> {
+        self.acquire(key, 1).await
+    }
+
+    pub(crate) async fn exclusive(&self, key: Key) -> OptionsGuard<'_> {
+        self.acquire(key, SHARES).await
+    }
+
+    async fn acquire(&self, key: Key, shares: u32) -> OptionsGuard<'_> {
+        // Built first, so that a canceled wait also removes the entry.
+        let mut guard = OptionsGuard { locks: self, key, permit: None };
+        let lock = self.lock_of(&guard.key);
+        // The semaphore is never closed.
+        guard.permit = lock.acquire_many_owned(shares).await.ok();
+        guard
+    }
+
+    fn lock_of(&self, key: &Key) -> Arc<Semaphore> {
+        let mut locks = self.0.lock();
+        locks.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let lock = Arc::new(Semaphore::new(SHARES as usize));
+            locks.insert(key.clone(), Arc::downgrade(&lock));
+            lock
+        })
+    }
+}
+
+/// Releases its lock when it is dropped.
+pub(crate) struct OptionsGuard<'a> {
+    locks: &'a OptionLocks,
+    key: Key,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl Drop for OptionsGuard<'_> {
+    fn drop(&mut self) {
+        drop(self.permit.take());
+        let mut locks = self.locks.0.lock();
+        if locks.get(&self.key).is_some_and(|lock| lock.strong_count() == 0) {
+            locks.remove(&self.key);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_change_waits_only_for_the_requests_of_its_stream_and_no_entry_stays() {
+        let locks = OptionLocks::default();
+        let key = |stream: &str| (AccountName::global(), stream.to_owned(), None);
+
+        let shared = ["S", "S"].map(|stream| locks.shared(key(stream)).now_or_never().unwrap());
+        let mut change = Box::pin(locks.exclusive(key("S")));
+
+        assert!(change.as_mut().now_or_never().is_none());
+        assert!(locks.shared(key("S")).now_or_never().is_none(), "later requests do not overtake it");
+        assert!(locks.exclusive(key("T")).now_or_never().is_some());
+        drop(shared);
+        drop(change);
+        assert!(locks.0.lock().is_empty());
+    }
+}
