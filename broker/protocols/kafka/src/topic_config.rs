@@ -3,9 +3,12 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::api::StreamConfig;
+use levee_protocol::api::kept_options::{self, Metadata};
+use levee_protocol::api::options::{KEEP_KEY, PREFIX};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::time::Nanos;
 pub(crate) use levee_protocol::topic::configs::{KNOWN, Kind, items};
-use levee_protocol::topic::{CONFIG_PREFIX, KEY_RULE_KEY, PARTITIONS_KEY};
+use levee_protocol::topic::{self, CONFIG_PREFIX, KEY_RULE_KEY, PARTITIONS_KEY};
 
 /// Configs that are set, by Kafka's names.
 pub type Configs = BTreeMap<String, String>;
@@ -90,6 +93,26 @@ fn apply(stream: &mut StreamConfig, configs: &Configs) -> Result<(), String> {
         stream.duplicate_window = stream.duplicate_window.min(stream.max_age);
     }
     Ok(())
+}
+
+/// The request that gives a stream this configuration, and keeps later requests of NATS clients from dropping its configs.
+pub(crate) fn request(stream: &StreamConfig, stored: &Metadata, level: FeatureLevel) -> StreamConfig {
+    let (mut metadata, can_keep) = (stream.metadata.clone(), level >= FeatureLevel::V5);
+    if can_keep {
+        metadata.insert(KEEP_KEY.to_owned(), "true".to_owned());
+    }
+    for (key, value) in &mut metadata {
+        // An empty list is a valid config, but an empty value would remove its key. Readers trim the space.
+        if key.starts_with(CONFIG_PREFIX) && value.is_empty() {
+            value.push(' ');
+        }
+    }
+    kept_options::name_removals(&mut metadata, stored);
+    if can_keep {
+        // This server's copy of the other options may be stale, so the meta leader adds them.
+        metadata.retain(|key, _| !key.starts_with(PREFIX) || key == KEEP_KEY || topic::is_key(key));
+    }
+    StreamConfig { metadata, ..stream.clone() }
 }
 
 /// The `max_age` and `max_bytes` that a stream's metadata stands for.

@@ -12,7 +12,9 @@ use kafka_protocol::messages::{
     CreatePartitionsRequest, CreatePartitionsResponse, CreateTopicsRequest, CreateTopicsResponse,
     DeleteTopicsRequest, DeleteTopicsResponse,
 };
+use levee_protocol::api::kept_options::Metadata;
 use levee_protocol::api::{Endpoint, StreamConfig, call};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::topic::{PARTITIONS_KEY, PARTITIONS_MAX};
 use levee_runtime::clock;
 use tokio::time::Instant;
@@ -78,10 +80,15 @@ pub(super) async fn create(user: &User, name: &str, new: NewTopic) -> Result<Str
     let config = topic_config::new_stream(&stream, partitions, replicas as i32, &new.configs)
         .map_err(configs::invalid)?;
     if !new.is_dry_run {
-        user.call_until(&call::stream_create(&config), new.deadline).await?;
+        let request = topic_config::request(&config, &Metadata::new(), level(user));
+        user.call_until(&call::stream_create(&request), new.deadline).await?;
         report_message_bytes(user, name, &config, None);
     }
     Ok(config)
+}
+
+fn level(user: &User) -> FeatureLevel {
+    user.server.jetstream.nodes.meta().read(|meta| meta.level())
 }
 
 fn partition_count(count: i64, least: u32) -> Result<u32, Refusal> {
@@ -242,10 +249,12 @@ pub(super) async fn update(
         ));
     }
     let message_bytes = topic_config::unreachable_message_bytes(&config, user.max_payload);
+    let stored = config.metadata.clone();
     change(&mut config)?;
     levee_protocol::topic::check(&config).map_err(|error| configs::invalid(error.description))?;
     if !is_dry_run {
-        user.call_until(&call::stream_update(&config), deadline).await?;
+        let request = topic_config::request(&config, &stored, level(user));
+        user.call_until(&call::stream_update(&request), deadline).await?;
         report_message_bytes(user, topic, &config, message_bytes);
     }
     Ok(())
