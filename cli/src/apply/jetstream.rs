@@ -6,6 +6,7 @@ use levee_client::Client;
 use levee_events::Invalid;
 use levee_protocol::api::backup::RESTORING_KEY;
 use levee_protocol::api::envelope::metadata_value;
+use levee_protocol::api::kept_options::{self, Metadata};
 use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
 use levee_protocol::api::stream_check::DUPLICATE_WINDOW_DEFAULT;
 use levee_protocol::api::{
@@ -190,7 +191,10 @@ pub(super) async fn write(client: &Client, target: &Target, spec: &Value) -> any
         Target::Consumer { name, .. } => client.consumer_config(&stream, name).await?,
         _ => client.stream_config(&stream).await?,
     };
-    let config = merged(target, spec, existing.clone())?;
+    let mut config = merged(target, spec, existing.clone())?;
+    if let Some(existing) = &existing {
+        name_removals(&mut config, existing);
+    }
     let written = match (target, &existing) {
         (_, Some(existing)) if *existing == config => Ok(()),
         (Target::Consumer { name, .. }, _) => client.put_consumer(&stream, name, &config).await,
@@ -207,6 +211,18 @@ pub(super) async fn write(client: &Client, target: &Target, spec: &Value) -> any
     match written {
         Err(error) if error.api().is_some_and(ApiError::is_not_found) => bail!("its stream does not exist"),
         written => Ok(written?),
+    }
+}
+
+/// A file's metadata replaces all keys, also where the server would keep the options that it omits.
+fn name_removals(config: &mut Value, existing: &Value) {
+    let metadata_of = |config: &Value| -> Metadata {
+        serde_json::from_value(config["metadata"].clone()).unwrap_or_default()
+    };
+    let mut metadata = metadata_of(config);
+    kept_options::name_removals(&mut metadata, &metadata_of(existing));
+    if !metadata.is_empty() {
+        config["metadata"] = json!(metadata);
     }
 }
 
