@@ -14,7 +14,10 @@ const COMMON_CONNECTION_FLAGS: [&str; 2] = ["server", "context"];
 /// The headings of `levee --help`, and the commands under each.
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Commands to run servers", &["dev", "serve", "check", "certs"]),
-    ("Commands for streams and their data", &["apply", "export", "redrive", "tier", "connect", "migrate"]),
+    (
+        "Commands for streams and their data",
+        &["apply", "export", "option", "redrive", "tier", "connect", "migrate"],
+    ),
     ("Commands to operate a cluster", &["status", "server", "rebalance", "upgrade", "site", "backup"]),
     ("Commands to diagnose and repair", &["support", "scrub", "skip", "recover", "store"]),
     ("Commands about this program", &["version", "completions", "man-pages"]),
@@ -44,6 +47,10 @@ const EXAMPLES: &[&str] = &[
     "levee export > streams.yaml",
     "levee man-pages /usr/local/share/man/man1",
     "levee migrate --from nats://old:4222 --server nats://new:4222 --dry-run",
+    "levee option list ORDERS",
+    "levee option set ORDERS sync_site=west compression=zstd",
+    "levee option set ORDERS --consumer billing dead_letter=dead.billing",
+    "levee option unset ORDERS sync_site",
     "levee rebalance --dry-run",
     "levee recover --dry-run",
     "levee redrive DEAD_ORDERS --filter dead.orders.billing --dry-run",

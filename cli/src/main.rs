@@ -17,6 +17,7 @@ mod log_file;
 mod logging;
 mod manual;
 mod migrate;
+mod option;
 mod progress;
 mod protocols;
 mod rebalance;
@@ -95,6 +96,8 @@ enum Command {
     Rebalance(Box<rebalance::Rebalance>),
     /// Copy an account from a running nats-server, follow it, and cut over.
     Migrate(Box<migrate::Migrate>),
+    #[command(subcommand)]
+    Option(Box<option::Options>),
     Recover(Box<recover::Recover>),
     /// Publish dead letters back to the subjects they came from.
     Redrive(Box<redrive::Redrive>),
@@ -211,6 +214,7 @@ fn run_command() -> ExitCode {
         Some(Command::Rebalance(rebalance)) => rebalance.run(),
         Some(Command::Migrate(migrate)) => migrate.run(),
         Some(Command::Recover(recover)) => recover.run(),
+        Some(Command::Option(options)) => options.run(),
         Some(Command::Redrive(redrive)) => redrive.run(),
         Some(Command::Scrub(scrub)) => scrub.run(),
         Some(Command::Site(site)) => site.run(),

@@ -311,7 +311,7 @@ fn notes(site: &str, promoted: &[Promoted], options: &Options) -> Vec<String> {
     notes.push(format!("When {from} is back, run there: levee site rejoin --from {site} {selection}"));
     if promoted.iter().any(|promoted| promoted.left_zero_loss_mode) {
         notes.push(format!(
-            "After that, the stream metadata levee.sync_site={from} turns zero-loss mode on again."
+            "After that, `levee option set STREAM sync_site={from}` turns zero-loss mode on again."
         ));
     }
     notes

@@ -46,7 +46,10 @@ fn is_of_streams(key: &str) -> bool {
     Scope::Stream.find(key).is_some()
 }
 
-fn is_topic_config(key: &str) -> bool {
+/// Whether a key holds one of Kafka's topic configs.
+#[doc(hidden)]
+#[must_use]
+pub fn is_topic_config(key: &str) -> bool {
     key.strip_prefix(CONFIG_PREFIX)
         .is_some_and(|name| configs::KNOWN.iter().any(|(known, ..)| *known == name))
 }

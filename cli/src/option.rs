@@ -1,0 +1,283 @@
+//! `levee option`: shows and changes single options of a stream or a consumer.
+
+use std::fmt;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, bail, ensure};
+use levee_client::Client;
+use levee_protocol::api::kept_options::{self, Metadata, keeps, options_of};
+use levee_protocol::api::options::{
+    CLEANUP_POLICY_KEY, Definition, INTERNAL, KEEP_KEY, PREFIX, Scope, Values,
+};
+use levee_protocol::api::site::StatusRequest;
+use levee_protocol::api::stream_metadata::is_topic_config;
+use levee_protocol::api::{Endpoint, StreamConfig, call, leader_tags};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{ConsumerName, StreamName};
+use levee_protocol::topic::configs;
+use serde_json::{Value, json};
+
+use crate::connection::Connection;
+use crate::table::{self, NONE, print, printable};
+
+/// Show or change Levee's options of a stream or a consumer: list, set, unset.
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Options {
+    /// Show each option with its value and its meaning.
+    List {
+        /// Print JSON.
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        owner: Owner,
+    },
+    /// Set options, and leave the others as they are.
+    ///
+    /// It also sets keep_options, so that an application that updates the stream or consumer does not remove them.
+    Set {
+        #[command(flatten)]
+        owner: Owner,
+        /// Such as sync_site=west. `levee option list` shows the names.
+        #[arg(required = true, value_name = "NAME=VALUE")]
+        options: Vec<String>,
+    },
+    /// Remove options, and leave the others as they are.
+    ///
+    /// It also sets keep_options, unless you remove that.
+    Unset {
+        #[command(flatten)]
+        owner: Owner,
+        /// Such as sync_site.
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+    },
+}
+
+impl Options {
+    pub(crate) fn run(self) -> ExitCode {
+        match self {
+            Self::List { json, owner } => crate::run("option list", list(&owner, json)),
+            Self::Set { owner, options } => crate::run("option set", set(&owner, &options)),
+            Self::Unset { owner, names } => crate::run("option unset", unset(&owner, &names)),
+        }
+    }
+}
+
+// What has the options. A doc comment would replace the descriptions of the commands.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Owner {
+    /// The stream. That of a bucket is KV_ or OBJ_ and the bucket's name.
+    stream: String,
+    /// Use this consumer of the stream.
+    #[arg(long, value_name = "NAME")]
+    consumer: Option<String>,
+    #[command(flatten)]
+    connection: Connection,
+}
+
+impl Owner {
+    fn scope(&self) -> Scope {
+        if self.consumer.is_some() { Scope::Consumer } else { Scope::Stream }
+    }
+
+    async fn connect(&self) -> anyhow::Result<Client> {
+        StreamName::parse(&self.stream).with_context(|| format!("stream name {:?}", self.stream))?;
+        if let Some(name) = &self.consumer {
+            ConsumerName::parse(name).with_context(|| format!("consumer name {name:?}"))?;
+        }
+        self.connection.client("levee option").await
+    }
+
+    /// Its configuration, and the metadata in it.
+    async fn read(&self, client: &Client) -> anyhow::Result<(Value, Metadata)> {
+        let config = match &self.consumer {
+            Some(name) => client.consumer_config(&self.stream, name).await?,
+            None => client.stream_config(&self.stream).await?,
+        };
+        let config =
+            config.filter(Value::is_object).with_context(|| format!("there is no {self} in this account"))?;
+        let metadata: Option<Metadata> = serde_json::from_value(config["metadata"].clone())?;
+        Ok((config, metadata.unwrap_or_default()))
+    }
+
+    async fn write(&self, client: &Client, config: &Value) -> Result<(), levee_client::Error> {
+        let Some(name) = &self.consumer else { return client.update_stream(&self.stream, config).await };
+        // The action keeps the request from creating a consumer that was deleted meanwhile.
+        let request = json!({ "stream_name": self.stream, "config": config, "action": "update" });
+        let target = Endpoint::ConsumerCreate.target(&[self.stream.as_str(), name.as_str()]);
+        client.call(call::command(target, request.to_string().into_bytes())).await
+    }
+}
+
+impl fmt::Display for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.consumer {
+            Some(name) => write!(f, "consumer {name} of stream {}", self.stream),
+            None => write!(f, "stream {}", self.stream),
+        }
+    }
+}
+
+async fn list(owner: &Owner, as_json: bool) -> anyhow::Result<()> {
+    let (_, metadata) = owner.read(&owner.connect().await?).await?;
+    let (mut others, mut rows) = (options_of(&metadata), Vec::new());
+    for option in owner.scope().options() {
+        rows.push((option.name(), others.remove(option.key), Some(option.values.describe()), option.meaning));
+    }
+    for (key, value) in &others {
+        let meaning = match key.as_str() {
+            key if INTERNAL.contains(&key) => "The server maintains this.",
+            key if is_topic_config(key) => "A topic config, which Kafka's tools change.",
+            _ => "This version does not know it.",
+        };
+        rows.push((name_of(key), Some(value.clone()), None, meaning));
+    }
+    if as_json {
+        let mut options = Vec::new();
+        for (name, value, values, meaning) in rows {
+            let protects_data = owner.scope().find(&key_of(name)).is_some_and(|option| option.protects_data);
+            options.push(json!({
+                "name": name, "value": value, "values": values, "meaning": meaning, "protects_data": protects_data,
+            }));
+        }
+        print(&format!("{:#}\n", json!({ "options": options })));
+        return Ok(());
+    }
+    let cell = |text: Option<String>| text.unwrap_or_else(|| NONE.to_owned());
+    let rows = rows.into_iter().map(|(name, value, values, meaning)| {
+        [name.to_owned(), cell(value), cell(values), meaning.to_owned()]
+    });
+    print(&table::render(["OPTION", "VALUE", "TAKES", "MEANING"], rows));
+    if !keeps(&metadata) && !options_of(&metadata).is_empty() {
+        print("\nAn update that omits these options removes them. To prevent that, set keep_options=true.\n");
+    }
+    Ok(())
+}
+
+async fn set(owner: &Owner, options: &[String]) -> anyhow::Result<()> {
+    let mut changes = Metadata::new();
+    for word in options {
+        let (name, value) = word.split_once('=').with_context(|| {
+            format!("expected NAME=VALUE, not {word:?}; a consumer is named with --consumer")
+        })?;
+        let option = find(owner.scope(), name)?;
+        // An unset variable of the shell must not turn a protection off.
+        ensure!(!value.trim().is_empty(), "{name} has no value; `levee option unset` removes an option");
+        let normal = normalized(option.values, value);
+        ensure!(option.values.accepts(&normal), "{name} takes {}, not {value:?}", option.values.describe());
+        ensure!(changes.insert(option.key.to_owned(), normal).is_none(), "{name} is given twice");
+    }
+    change(owner, &owner.connect().await?, changes).await
+}
+
+/// Servers take words in any case and lists in any order, so a value that a log line quotes may have either.
+fn normalized(values: Values, value: &str) -> String {
+    if !matches!(values, Values::OneOf(_)) {
+        return value.trim().to_owned();
+    }
+    let mut words: Vec<&str> = configs::items(value).collect();
+    words.sort_unstable();
+    words.join(",").to_ascii_lowercase()
+}
+
+async fn unset(owner: &Owner, names: &[String]) -> anyhow::Result<()> {
+    let client = owner.connect().await?;
+    let (_, stored) = owner.read(&client).await?;
+    let mut changes = Metadata::new();
+    for name in names {
+        let key = key_of(name);
+        // A stored key that means nothing can be removed too.
+        if !stored.contains_key(&key) || INTERNAL.contains(&key.as_str()) || is_topic_config(&key) {
+            find(owner.scope(), name)?;
+        }
+        changes.insert(key, String::new());
+    }
+    change(owner, &client, changes).await
+}
+
+/// Sets the keys, and removes those with empty values.
+async fn change(owner: &Owner, client: &Client, mut changes: Metadata) -> anyhow::Result<()> {
+    let can_keep = can_keep(client).await?;
+    let (mut config, stored) = owner.read(client).await?;
+    let stream: Option<StreamConfig> =
+        serde_json::from_value(config.clone()).ok().filter(|_| owner.consumer.is_none());
+    if let Some(site) = stream.as_ref().and_then(StreamConfig::standby_of) {
+        ensure!(
+            changes.keys().all(|key| key == leader_tags::KEY),
+            "{owner} is a standby, and takes all options but leader_tags from its origin; change them in site {site}"
+        );
+    } else if !can_keep {
+        ensure!(!keeps(&changes), "keep_options needs feature level 5; run `levee upgrade finalize`");
+    } else if !keeps(&stored) {
+        changes.entry(KEEP_KEY.to_owned()).or_insert_with(|| "true".to_owned());
+    }
+    let mut request = stored.clone();
+    request.extend(changes.clone());
+    if can_keep && keeps(&request) {
+        // The server adds the other options, so a concurrent change of one of them is not undone.
+        request.retain(|key, _| !key.starts_with(PREFIX) || key == KEEP_KEY || changes.contains_key(key));
+    } else {
+        kept_options::remove_empty(&mut request);
+        kept_options::name_removals(&mut request, &stored);
+    }
+    config["metadata"] = json!(request);
+    owner.write(client, &config).await?;
+
+    for (key, value) in &changes {
+        let line = match (name_of(key), value.as_str()) {
+            (name, "") if stored.contains_key(key) => format!("Removed {name} from {owner}."),
+            (name, "") => format!("{name} is not set on {owner}."),
+            (name, value) => format!("Set {name}={value} on {owner}."),
+        };
+        print(&format!("{}\n", printable(&line)));
+    }
+    let has_limits =
+        stream.is_some_and(|stream| stream.max_age.0 > 0 || stream.max_bytes > 0 || stream.max_msgs > 0);
+    if has_limits && changes.get(CLEANUP_POLICY_KEY).is_some_and(|policy| policy == "compact") {
+        eprintln!(
+            "The stream's limits still remove old messages, even the last of a key. Change them with `nats stream edit`."
+        );
+    }
+    if !can_keep {
+        eprintln!(
+            "An update that omits an option still removes it. Set keep_options=true after `levee upgrade finalize`."
+        );
+    }
+    Ok(())
+}
+
+/// Whether every server keeps options. An older one would store the key, and drop what the request omits.
+async fn can_keep(client: &Client) -> anyhow::Result<bool> {
+    // Of the responses that any account gets, only this one has the level. The offset skips all streams.
+    let request = StatusRequest { offset: i32::MAX as usize, ..StatusRequest::default() };
+    let status =
+        client.call(call::site_status(&request)).await.context("can not read the cluster's feature level")?;
+    Ok(status.feature_level >= Some(FeatureLevel::V5))
+}
+
+/// The option with this name or key.
+fn find(scope: Scope, name: &str) -> anyhow::Result<&'static Definition> {
+    let key = key_of(name);
+    if let Some(option) = scope.find(&key) {
+        return Ok(option);
+    }
+    ensure!(
+        Scope::Consumer.find(&key).is_none(),
+        "{name} is an option of consumers; name one with --consumer"
+    );
+    ensure!(Scope::Stream.find(&key).is_none(), "{name} is an option of streams; leave out --consumer");
+    ensure!(!INTERNAL.contains(&key.as_str()), "{name} is not an option; the server maintains it");
+    ensure!(!is_topic_config(&key), "{name} is a topic config; change it with Kafka's tools");
+    match scope.closest(name_of(&key)) {
+        Some(meant) => bail!("there is no option {name:?}; did you mean {meant}?"),
+        None => bail!("there is no option {name:?}; `levee option list` shows all"),
+    }
+}
+
+fn name_of(key: &str) -> &str {
+    key.strip_prefix(PREFIX).unwrap_or(key)
+}
+
+fn key_of(name: &str) -> String {
+    format!("{PREFIX}{}", name_of(name))
+}
