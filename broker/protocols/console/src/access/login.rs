@@ -7,6 +7,8 @@ use axum::extract::{Request, State};
 use http::{HeaderMap, StatusCode};
 use levee_config::LEVEE_VERSION;
 use levee_gateway::Problem;
+use levee_protocol::api::options::{Definition, Scope, Values};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_runtime::clock;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -96,9 +98,29 @@ fn document(console: &Console, viewer: &Viewer) -> Value {
         "cluster": console.cluster_name(),
         "version": LEVEE_VERSION,
         "default_replicas": default_replicas(console),
+        "options": { "stream": options(console, Scope::Stream), "consumer": options(console, Scope::Consumer) },
         "client_port": monitor.addresses.client.port,
         "gateway": gateway.map(|gateway| json!({ "port": gateway.listen.port, "tls": gateway.tls.is_some() })),
     })
+}
+
+/// The options that the forms offer: those of the cluster's feature level, which a server without JetStream does not know.
+fn options(console: &Console, scope: Scope) -> Vec<Value> {
+    let jetstream = console.monitor.jetstream.as_ref();
+    let level =
+        jetstream.map_or(FeatureLevel::LATEST, |jetstream| jetstream.nodes.meta().read(|meta| meta.level()));
+    let describe = |option: &Definition| {
+        let choices = if let Values::OneOf(words) = option.values { Some(words) } else { None };
+        json!({
+            "key": option.key,
+            "label": option.label,
+            "values": option.values.describe(),
+            "choices": choices,
+            "meaning": option.meaning,
+            "protects_data": option.protects_data,
+        })
+    };
+    scope.options().iter().filter(|option| option.level <= level).map(describe).collect()
 }
 
 /// The replicas that the pages propose for a new stream: three, if the cluster has as many servers. Two would stop with either.
