@@ -6,6 +6,7 @@
 //! |---|---|
 //! | [`view`] | which streams a selection means, given their partitions |
 //! | [`copies`] | how two copies of a stream relate |
+//! | `contents` | whether they hold the same messages |
 //! | [`topology`] | which streams must move together, and their order |
 //! | [`protect`] | which streams get standbys |
 //! | [`drill`] | whether a promotion would work now |
@@ -15,6 +16,8 @@
 //! | [`rejoin`] | which streams become standbys |
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
+#[doc(hidden)]
+pub mod contents;
 pub mod copies;
 pub mod drill;
 pub mod loss;

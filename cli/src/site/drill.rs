@@ -20,6 +20,7 @@ use crate::connection::Connection;
 use crate::site::accounts::{self, Accounts, InAccount};
 use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings};
+use crate::site::contents::{self, Pair};
 use crate::site::loss::late_note;
 use crate::site::{CONCURRENCY, partitions, resources, site_name, stream_name, topology};
 
@@ -145,6 +146,11 @@ async fn gather<'a>(
             Ok(rejoins) => findings.merge(rejoins.without_transient()),
             Err(error) => findings.notes.push(format!("Whether {from} could rejoin is unknown: {error:#}")),
         }
+        // The row of any other says why it does not follow.
+        let follows =
+            |name: &&str| here.streams[*name].origins.first().is_some_and(|origin| origin.connected);
+        let pairs = names.iter().copied().filter(follows).map(|name| Pair { here, there, name });
+        contents::check(pairs, Failover::Unplanned, &mut findings).await;
     }
 
     let known = here.status.unprotected.iter().filter(|stream| stream.site == from);

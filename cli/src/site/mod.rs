@@ -7,6 +7,7 @@ mod accounts;
 mod api;
 mod catch_up;
 mod check;
+mod contents;
 mod drill;
 mod loss;
 mod partitions;

@@ -36,6 +36,8 @@
 mod accounts;
 mod check;
 mod config;
+#[doc(hidden)]
+pub mod inventory;
 pub mod resources;
 
 use std::collections::BTreeMap;
@@ -313,6 +315,16 @@ pub struct Lag {
     /// Why replication has stopped.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub error: String,
+}
+
+impl Lag {
+    /// Whether the origin refuses this standby until it rejoins. Only the text says that, in every release.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn needs_rejoin(&self) -> bool {
+        self.error.contains("levee site rejoin")
+            || OriginLoss::of_refusal(&self.error) == Some(OriginLoss::Recreated)
+    }
 }
 
 /// Gives every stream of a site a standby here, now and whenever one is created.

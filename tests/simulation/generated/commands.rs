@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
+use levee_failover::contents::Comparison;
 use levee_failover::copies::has_reached;
 use levee_failover::loss::AcknowledgedLoss;
 use levee_failover::switchover::{self, Account, Failure, Progress, Step};
@@ -47,6 +48,7 @@ pub(crate) async fn switchover(world: &Arc<World>, site: Site) -> Result<(), Fai
     let catch_up =
         async |name: &String| near.poll(name, |standby| has_reached(standby, &there.streams[name])).await;
     try_join_all(names.iter().map(catch_up)).await?;
+    try_join_all(names.iter().map(|name| compare((&near, &far), name, Comparison::difference))).await?;
     let check = |from: &str| CheckRequest { from: from.to_owned(), planned: true, ..CheckRequest::default() };
     require_none(
         near.call(call::site_check(&CheckRequest { promote: names.clone(), ..check(there.name()) }))
@@ -76,7 +78,10 @@ async fn take_step((near, far): (&Api, &Api), name: &str, step: Step) -> Result<
     match step {
         Step::ReadStandby => near.poll(name, |_| true).await,
         Step::Fence(request) => far.call(call::site_fence(name, &request)).await,
-        Step::AwaitDrained => near.poll(name, |standby| standby.is_drained).await,
+        Step::AwaitDrained => {
+            let drained = near.poll(name, |standby| standby.is_drained).await?;
+            compare((near, far), name, Comparison::final_difference).await.map(|()| drained)
+        }
         Step::Promote(request) => Ok(near.call(call::site_promote(name, &request)).await?.replication),
         Step::CallOff(request) => Ok(far.call(call::site_promote(name, &request)).await?.replication),
         Step::Rejoin { target, request, promoted } => {
@@ -84,6 +89,17 @@ async fn take_step((near, far): (&Api, &Api), name: &str, step: Step) -> Result<
             far.poll(name, |standby| has_reached(standby, &promoted)).await
         }
     }
+}
+
+async fn compare(
+    (near, far): (&Api, &Api),
+    name: &str,
+    difference: fn(&Comparison) -> Option<String>,
+) -> Result<(), Failure> {
+    let standby = near.call(call::site_inventory(name, None)).await?;
+    let origin = far.call(call::site_inventory(name, Some(&standby))).await?;
+    difference(&Comparison { standby, origin })
+        .map_or(Ok(()), |text| Err(failed(format!("{name} differs: {text}"))))
 }
 
 /// Promotes the standbys in `site`, and adds to `claims` what it says of each.

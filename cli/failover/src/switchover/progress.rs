@@ -104,7 +104,7 @@ pub enum Step {
     ReadStandby,
     /// `FENCE` there.
     Fence(FenceRequest),
-    /// `INFO` here, until the standby [is drained](Replication::is_drained).
+    /// `INFO` here, until the standby [is drained](Replication::is_drained). It fails if the two then differ in their contents.
     AwaitDrained,
     /// `PROMOTE` here.
     Promote(PromoteRequest),

@@ -66,7 +66,11 @@ async fn take(plan: &Plan<'_>, name: &str, step: Step) -> Result<(Replication, O
     let state = match step {
         Step::ReadStandby => here.info(name).await?,
         Step::Fence(request) => there.call(call::site_fence(name, &request)).await?,
-        Step::AwaitDrained => catch_up::poll(here, name, |state| state.is_drained).await?,
+        Step::AwaitDrained => {
+            let drained = catch_up::poll(here, name, |state| state.is_drained).await?;
+            plan.pair(name).require_equal().await?;
+            drained
+        }
         Step::Promote(request) => here.call(call::site_promote(name, &request)).await?.replication,
         Step::CallOff(request) => there.call(call::site_promote(name, &request)).await?.replication,
         Step::Rejoin { target, request, promoted } => {

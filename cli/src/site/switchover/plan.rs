@@ -5,10 +5,11 @@ use std::collections::BTreeSet;
 use anyhow::{Context as _, Result};
 use futures::TryStreamExt as _;
 use levee_failover::switchover;
-use levee_protocol::api::site::ConflictKind;
+use levee_protocol::api::site::{ConflictKind, Lag};
 
 use crate::site::api::Snapshot;
 use crate::site::check::{Failover, Findings, resource_blockers};
+use crate::site::contents::{self, Pair};
 use crate::site::report::{Outcome, Report, Row};
 use crate::site::{CONCURRENCY, Options, resources, topology};
 
@@ -45,6 +46,10 @@ impl<'a> Plan<'a> {
         self.streams.moves(self.here, stream)
     }
 
+    pub(super) fn pair<'b>(&'b self, name: &'b str) -> Pair<'b> {
+        Pair { here: self.here, there: &self.there, name }
+    }
+
     /// Everything that would make a later phase fail. The report has the failed streams, and the warnings.
     pub(super) async fn check(&self, stage: Stage, allow_split: bool, options: &Options) -> Result<Report> {
         let (here, site, from) = (self.here, self.here.name(), self.there.name());
@@ -65,9 +70,14 @@ impl<'a> Plan<'a> {
         if stage != Stage::BeforeFence {
             findings = findings.without_transient();
         }
-        if stage == Stage::DryRun {
-            self.streams.stuck(here).into_iter().for_each(|conflict| findings.add(conflict));
+        for conflict in self.streams.stuck(here) {
+            // Any other cause may pass while the command waits for the standby.
+            if stage == Stage::DryRun || here.streams[&conflict.stream].origins.iter().any(Lag::needs_rejoin)
+            {
+                findings.add(conflict);
+            }
         }
+        contents::check(names.iter().map(|name| self.pair(name)), Failover::Planned, &mut findings).await;
         for conflict in self.streams.splits(here, &self.there) {
             findings.add(if allow_split { conflict.warning() } else { conflict });
         }

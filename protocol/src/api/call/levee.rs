@@ -5,6 +5,7 @@ use crate::api::endpoint::Endpoint;
 use crate::api::rebalance::{RebalancePlan, RebalanceStatus, ReplicaMove};
 use crate::api::recovery::{RecoveryPlan, RecoveryRequest, RecoveryStatus};
 use crate::api::scrub::{ScrubRequest, ScrubStatus};
+use crate::api::site::inventory::{Inventory, InventoryRequest};
 use crate::api::site::resources::{MqttReplaced, ReplaceMqttRequest, ResourcePage, ResourcesRequest};
 use crate::api::site::{
     AccountList, CheckRequest, Checked, FenceRequest, ImportResponse, InfoRequest, LeaderNotice,
@@ -141,6 +142,15 @@ pub fn site_info(stream: &str, request: &InfoRequest) -> Call<Replication> {
     // An earlier release rejects the fields that it does not know.
     let body = if *request == InfoRequest::default() { Vec::new() } else { json(request) };
     typed(Endpoint::SiteInfo, &[stream], body)
+}
+
+/// The contents of a stream, in the ranges of an earlier inventory if one is given.
+#[doc(hidden)]
+#[must_use]
+pub fn site_inventory(stream: &str, like: Option<&Inventory>) -> Call<Inventory> {
+    let ends = like.iter().flat_map(|like| &like.ranges).map(|range| range.last).collect();
+    let request = InventoryRequest { inventory: Some(ends), after_seq: like.map_or(0, |like| like.last_seq) };
+    typed(Endpoint::SiteInfo, &[stream], json(&request))
 }
 
 /// Stops writes at an origin.

@@ -54,6 +54,7 @@ use crate::stream::retention::purge;
 mod consumers;
 pub(crate) mod index;
 pub(crate) mod invariants;
+mod inventory;
 mod messages;
 pub mod mirror;
 pub mod outcome;

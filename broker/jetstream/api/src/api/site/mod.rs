@@ -2,6 +2,7 @@
 
 mod accounts;
 mod check;
+mod inventory;
 mod partitions;
 mod promote;
 mod refresh;
@@ -43,7 +44,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         Endpoint::SitePromote => promote::handle(cx).await,
         Endpoint::SiteRejoin => rejoin::handle(cx).await,
         Endpoint::SiteRefresh => refresh::handle(cx).await,
-        Endpoint::SiteInfo => stream::info(cx),
+        Endpoint::SiteInfo => stream::info(cx).await,
         Endpoint::SiteFence => stream::fence(cx).await,
         Endpoint::SiteReclaim => stream::reclaim(cx).await,
         Endpoint::SiteLeader => stream::leader(cx),

@@ -1,6 +1,7 @@
 //! The site endpoints that a stream's leader answers.
 
 use levee_copies::replication::{self, RoleTasks, fencing, import};
+use levee_protocol::api::site::inventory::InventoryRequest;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, LeaderNotice};
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::StreamCommand;
@@ -11,11 +12,15 @@ use levee_runtime::blocking::run_blocking;
 use serde::de::IgnoredAny;
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::site::{body, require_link};
+use crate::api::site::{body, inventory, require_link};
 use crate::api::spanning;
 
-pub(super) fn info(cx: &Context<'_>) -> ApiResult {
-    respond(cx, &cx.local_leader()?, &body(cx)?)
+pub(super) async fn info(cx: &Context<'_>) -> ApiResult {
+    let led = cx.local_leader()?;
+    if let InventoryRequest { inventory: Some(ends), after_seq } = body(cx)? {
+        return inventory::respond(cx, &led.replica, ends, after_seq).await;
+    }
+    respond(cx, &led, &body(cx)?)
 }
 
 pub(super) async fn fence(cx: &Context<'_>) -> ApiResult {

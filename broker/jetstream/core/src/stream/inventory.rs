@@ -1,0 +1,52 @@
+//! The digests by which two sites compare their copies of a stream.
+
+use std::hash::Hasher as _;
+
+use levee_protocol::api::site::inventory::{Inventory, RANGES_MAX, RangeDigest};
+use levee_protocol::api::site::{Role, SURVEY_ITEMS_MAX};
+use levee_protocol::ids::Seq;
+use siphasher::sip::SipHasher13;
+
+use super::{MessageView, StreamMachine};
+use crate::feed::standby::time_of;
+
+impl StreamMachine {
+    /// An inventory whose ranges have only their ends: `ends`, or else those that divide the stream evenly. The caller fills in
+    /// each with [`Self::range_digest`], and can let commands be applied in between.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn blank_inventory(&self, mut ends: Vec<u64>, after_seq: u64) -> Inventory {
+        let last_seq = self.messages.last;
+        if ends.is_empty() {
+            let before = self.messages.first.saturating_sub(1).min(last_seq);
+            let width = (last_seq - before).div_ceil(RANGES_MAX as u64);
+            ends.extend((1..=RANGES_MAX as u64).map(|index| last_seq.min(before + index * width)));
+            ends.dedup();
+        }
+        let is_standby = self.role() == Role::Standby;
+        let own = self.consumers.iter().filter(|(_, ledger)| is_standby && ledger.config().is_durable());
+        Inventory {
+            last_seq,
+            messages: self.messages.count,
+            messages_after: self.messages.count_from(after_seq.saturating_add(1)),
+            promotion_seq: Some(self.promotion_point()),
+            ranges: ends.into_iter().map(|last| RangeDigest { last, ..RangeDigest::default() }).collect(),
+            own_consumers: own.take(SURVEY_ITEMS_MAX).map(|(name, _)| name.to_string()).collect(),
+            reached_limit: None,
+        }
+    }
+
+    /// Describes the live messages within `first..=last`. It takes one step for each run of them, and one read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn range_digest(&self, first: u64, last: u64, view: &dyn MessageView) -> RangeDigest {
+        let (mut hasher, mut messages, mut newest) = (SipHasher13::new(), 0, None);
+        for (from, to) in self.live_runs(first.min(self.messages.last + 1), last) {
+            hasher.write(&from.to_le_bytes());
+            hasher.write(&to.to_le_bytes());
+            (messages, newest) = (messages + to - from + 1, Some(to));
+        }
+        let newest = newest.and_then(|seq| time_of(Seq(seq), view)).map(|time| time.0);
+        RangeDigest { last, messages, digest: hasher.finish(), newest }
+    }
+}
