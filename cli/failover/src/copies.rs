@@ -17,6 +17,19 @@ pub fn is_other_stream(one: &Replication, other: &Replication) -> bool {
     one.lineage.is_some() && other.lineage.is_some() && !is_same_stream(one, other)
 }
 
+/// Whether clients would find other messages under one name, depending on the site. An ordinary mirror has its origin's, and
+/// nothing is published to the streams that keep diverged messages.
+pub(crate) fn is_name_clash(local: &Replication, remote: &Replication) -> bool {
+    is_other_stream(local, remote)
+        && local.role != Role::Mirror
+        && remote.role == Role::Origin
+        && !local.stream.contains("_DIVERGED_")
+}
+
+/// What to say of such a stream.
+pub(crate) const NAME_CLASH: &str = "this site has a different stream of that name; save what you need of it and delete it, or \
+    name only the other streams with --stream";
+
 /// Whether `one` stays writable when it meets `other`, a copy of the same stream.
 #[must_use]
 pub fn outranks(one: &Replication, other: &Replication) -> bool {

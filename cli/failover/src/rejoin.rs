@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use levee_protocol::api::site::{Replication, Role};
 
-use crate::copies::{is_same_stream, outranks};
+use crate::copies::{NAME_CLASH, is_name_clash, is_same_stream, outranks};
 use crate::view::expand;
 use crate::{LeftOut, LeftOutKind, Selection, SiteView};
 
@@ -66,7 +66,11 @@ impl<'a> Plan<'a> {
 }
 
 fn work(local: Option<&Replication>, remote: Option<&Replication>, from: &str) -> Work {
-    let Some(remote) = remote else { return Work::Impossible(format!("{from} has no such stream")) };
+    let Some(remote) = remote else {
+        let advice =
+            if local.is_some() { "; delete it here too, or keep it with `levee site promote`" } else { "" };
+        return Work::Impossible(format!("{from} has no such stream{advice}"));
+    };
     match (local, remote.role) {
         (_, Role::Standby) => Work::Impossible(format!("it has not been promoted in {from}")),
         (_, Role::Fenced) => Work::NotApplicable(format!("{from} has handed it over to {}", remote.site)),
@@ -79,10 +83,13 @@ fn work(local: Option<&Replication>, remote: Option<&Replication>, from: &str) -
             if local.is_restored && was_promoted {
                 return Work::Do(Step::Rejoin);
             }
+            if is_name_clash(local, remote) {
+                return Work::Impossible(NAME_CLASH.to_owned());
+            }
             Work::NotApplicable("this site has a different stream of that name".to_owned())
         }
         (Some(local), _) if outranks(local, remote) => {
-            Work::NotApplicable(format!("this site has the later epoch; rejoin {from} instead"))
+            Work::Impossible(format!("this site has the later epoch; rejoin {from} instead"))
         }
         (Some(_), _) => Work::Do(Step::Rejoin),
     }
@@ -103,7 +110,8 @@ mod tests {
         assert_eq!(work_of(stream(Role::Standby, "north", 1, "a")), Work::Do(Step::Rejoin));
         assert_eq!(work_of(stream(Role::Standby, "west", 2, "a")), Work::Do(Step::Rejoin));
         assert_eq!(work(None, Some(&promoted), "west"), Work::Do(Step::Protect));
-        assert!(matches!(work_of(stream(Role::Origin, "", 1, "b")), Work::NotApplicable(_)));
-        assert!(matches!(work_of(stream(Role::Origin, "", 3, "a")), Work::NotApplicable(_)));
+        assert!(matches!(work_of(stream(Role::Origin, "", 1, "b")), Work::Impossible(_)));
+        assert!(matches!(work_of(stream(Role::Mirror, "west", 1, "b")), Work::NotApplicable(_)));
+        assert!(matches!(work_of(stream(Role::Origin, "", 3, "a")), Work::Impossible(_)));
     }
 }

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use levee_protocol::api::site::{Conflict, ConflictKind, OriginLoss, Replication, Role};
 
 pub use self::progress::{Account, Failure, Member, Phase, Progress, State, Step, Wave};
-use crate::copies::{has_moved, is_other_stream, is_same_stream, is_standby_of, outranks};
+use crate::copies::{
+    NAME_CLASH, has_moved, is_name_clash, is_other_stream, is_same_stream, is_standby_of, outranks,
+};
 use crate::{LeftOut, LeftOutKind, Selection, SiteView, Topology};
 
 /// The streams that a switchover moves.
@@ -152,8 +154,8 @@ fn work(local: Option<&Replication>, remote: Option<&Replication>, site: &str, f
     }
     match (local.role, remote.role) {
         (Role::Standby, _) if local.site != from => unprotected(),
-        (Role::Standby, _) if is_other_stream(local, remote) => Work::NotApplicable(format!(
-            "{}, and the new stream stays there",
+        (Role::Standby, _) if is_other_stream(local, remote) => Work::Impossible(format!(
+            "{}; run `levee site rejoin --from {from}` to follow the new stream",
             OriginLoss::Recreated.describe(from)
         )),
         (Role::Standby, Role::Fenced) if remote.site != site => {
@@ -161,6 +163,7 @@ fn work(local: Option<&Replication>, remote: Option<&Replication>, site: &str, f
         }
         (Role::Standby, Role::Standby) => Work::Impossible(format!("it is a standby in {from} too")),
         (Role::Standby, _) => Work::Everything,
+        _ if is_name_clash(local, remote) => Work::Impossible(NAME_CLASH.to_owned()),
         _ if !is_same_stream(local, remote) => unprotected(),
         (Role::Fenced, _) => {
             Work::Impossible(format!("it is fenced here; run `levee site rejoin --from {}`", local.site))
@@ -195,7 +198,7 @@ mod tests {
     fn an_unrelated_or_newer_stream_in_the_other_site_is_not_demoted() {
         let promoted = stream(Role::Origin, "", 2, "a");
 
-        assert!(matches!(work_of(&promoted, &stream(Role::Origin, "", 1, "b")), Work::NotApplicable(_)));
+        assert!(matches!(work_of(&promoted, &stream(Role::Origin, "", 1, "b")), Work::Impossible(_)));
         assert!(matches!(work_of(&promoted, &stream(Role::Origin, "", 3, "a")), Work::Impossible(_)));
     }
 }
