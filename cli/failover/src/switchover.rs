@@ -4,7 +4,8 @@ mod progress;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use levee_protocol::api::site::{Conflict, ConflictKind, OriginLoss, Replication, Role};
+use levee_protocol::api::backup::staged_name;
+use levee_protocol::api::site::{Conflict, ConflictKind, IMPORT_SITE, OriginLoss, Replication, Role};
 
 pub use self::progress::{Account, Failure, Member, Phase, Progress, State, Step, Wave};
 use crate::copies::{
@@ -46,7 +47,13 @@ impl Plan {
         let origins =
             there.streams.values().filter(|stream| stream.role != Role::Standby || has_moved(stream));
         for name in selection.among(followers.chain(origins), &[here, there]) {
-            match work(here.streams.get(name), there.streams.get(name), site, from) {
+            let mut left = work(here.streams.get(name), there.streams.get(name), site, from);
+            if left == Work::Everything
+                && let Some(reason) = restore_of(name, there).or_else(|| restore_of(name, here))
+            {
+                left = Work::Impossible(reason);
+            }
+            match left {
                 Work::Everything => drop(plan.standbys.insert(name.to_owned(), 0)),
                 Work::Rejoin => plan.promoted.push(name.to_owned()),
                 Work::Nothing => {
@@ -143,6 +150,18 @@ impl Plan {
 #[must_use]
 pub fn swapped(site: &str, from: &str) -> String {
     format!("origin in {site}, standby in {from}")
+}
+
+/// Describes the restore that is about to replace a stream in this site, and would undo its new role.
+fn restore_of(name: &str, site: &SiteView) -> Option<String> {
+    let staged = staged_name(site.whole_name(name));
+    let mut copies = site.streams.get(&staged).into_iter().chain(site.partitions(&staged));
+    copies.any(|copy| is_standby_of(copy, IMPORT_SITE)).then(|| {
+        format!(
+            "a restore in {} is about to replace it; let that finish, or delete the stream {staged} there",
+            site.name()
+        )
+    })
 }
 
 fn work(local: Option<&Replication>, remote: Option<&Replication>, site: &str, from: &str) -> Work {

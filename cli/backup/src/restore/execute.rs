@@ -12,11 +12,12 @@ use std::collections::BTreeMap;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::api::backup::ReplaceRequest;
+use levee_protocol::api::site::InfoRequest;
 use levee_protocol::api::{ApiError, RetentionPolicy, call, code};
 use levee_protocol::feed::{Changes, ConsumerState};
 
 use super::import::Import;
-use super::plan::{Step, unchanged_because_of};
+use super::plan::{Step, check_role, unchanged_because_of};
 use super::stream::{Filled, unreserved};
 use super::{Account, Outcome, Outcomes, Report, Run, keep, readers};
 use crate::cluster::Api;
@@ -83,6 +84,7 @@ impl Run<'_> {
         let (account, replaces) = (work.account, |step: &Step| step.replaces);
         let rehearsal = async |_: &str, step: &Step| {
             self.rehearse(&account.api, step).await?;
+            self.check_role_again(&account.api, step).await?;
             readers::of_replaced(&account.api, &step.saved.config, self.progress).await
         };
         let readers = work.each(replaces, rehearsal).await?;
@@ -96,6 +98,13 @@ impl Run<'_> {
             }
         }
         Ok(readers)
+    }
+
+    /// Another site may have taken the stream over since the plan was made.
+    async fn check_role_again(&self, api: &Api, step: &Step) -> Result<(), Error> {
+        let Some(name) = &step.predecessor else { return Ok(()) };
+        let old = api.find(call::site_info(name, &InfoRequest::default())).await?;
+        old.map_or(Ok(()), |old| check_role(&old, self.options)).map_err(Error::Refused)
     }
 
     /// Reads all parts, and creates and deletes an empty stream like the restored one, since the API has no dry run.
@@ -151,6 +160,7 @@ impl Run<'_> {
                 let mut import = Import::new(self, api, &step.saved, &step.standby);
                 import.change(Changes { consumers, ..Changes::default() }).await?;
             }
+            self.check_role_again(api, step).await?;
             Ok(group)
         };
         let mut requests = BTreeMap::<&str, ReplaceRequest>::new();

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::backup::{BackedUpResource, staged_name};
-use levee_protocol::api::site::{IMPORT_SITE, Role};
+use levee_protocol::api::site::{IMPORT_SITE, Replication, Role};
 use levee_protocol::feed::{Home, Lineage};
 use levee_protocol::ids::StreamName;
 use levee_protocol::subject::Trie;
@@ -69,6 +69,8 @@ pub(super) struct Step {
     pub(super) home: Option<Home>,
     /// It takes the place of what is called [`Saved::unit`].
     pub(super) replaces: bool,
+    /// One of the streams or partitions that it replaces. They all have the same role.
+    pub(super) predecessor: Option<String>,
     /// The standby that is filled: the stream itself, or the one that is staged for it.
     pub(super) standby: String,
     /// An earlier run has created that.
@@ -153,6 +155,17 @@ pub(super) fn unchanged_because_of(cause: &str) -> String {
     format!(
         "it is unchanged, because stream {cause} cannot be restored; to go on without that, name the others with --stream"
     )
+}
+
+/// Refuses to replace a stream that has yielded to another site. As an origin again, it would accept writes beside that site's.
+pub(super) fn check_role(old: &Replication, options: &Options) -> Result<(), String> {
+    if matches!(old.role, Role::Fenced | Role::Standby) && old.site != IMPORT_SITE && !options.promote {
+        return Err(format!(
+            "its origin is in site {} now; restore it there, or pass --promote if that site is gone",
+            old.site
+        ));
+    }
+    Ok(())
 }
 
 impl Planner<'_> {
@@ -271,26 +284,11 @@ impl Planner<'_> {
             return refuse(format!("it is unchanged, because its partition {name} cannot be restored"));
         }
         for old in target.named(saved.unit()) {
-            match &old.state {
-                Err(why) => {
-                    return refuse(format!(
-                        "{} does not respond, so delete it first: {why}",
-                        old.config.name
-                    ));
-                }
-                // As an origin again, it would accept writes beside the stream in that site.
-                Ok(old)
-                    if matches!(old.role, Role::Fenced | Role::Standby)
-                        && old.site != IMPORT_SITE
-                        && !options.promote =>
-                {
-                    return refuse(format!(
-                        "its origin is in site {} now; restore it there, or pass --promote if that site is gone",
-                        old.site
-                    ));
-                }
-                Ok(_) => {}
-            }
+            let state = old
+                .state
+                .as_ref()
+                .map_err(|why| format!("{} does not respond, so delete it first: {why}", old.config.name));
+            state.and_then(|state| check_role(state, options)).map_err(Obstacle::Refused)?;
         }
         Ok(())
     }
@@ -321,9 +319,11 @@ impl Planner<'_> {
         let lineage = begun.unwrap_or_else(|| histories::marked(&saved, self.request.time, epochs));
         let reads_afar = saved.config.origins().any(|origin| !origin.is_near(&self.target.domain));
         let home = self.target.home_for(&name, &lineage).filter(|_| reads_afar);
-        self.plan
-            .steps
-            .insert(name.clone(), Step { saved, lineage, home, replaces, standby: name, is_begun });
+        let predecessor = self.target.named(saved.unit()).next().map(|old| old.config.name.clone());
+        self.plan.steps.insert(
+            name.clone(),
+            Step { saved, lineage, home, replaces, predecessor, standby: name, is_begun },
+        );
     }
 
     fn refuse(&mut self, name: &str, why: String) {

@@ -1,4 +1,3 @@
-use levee_protocol::api::site::Replication;
 use levee_protocol::api::{AccountInfo, AccountLimits};
 use levee_protocol::feed::{Promotion, Runs, SourcePosition};
 use serde_json::{Value, json};
