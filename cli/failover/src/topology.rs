@@ -3,8 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use levee_protocol::api::StreamConfig;
-use levee_protocol::api::site::{Conflict, ConflictKind, DIVERGED_FROM_KEY, Replication};
+use levee_protocol::api::site::{Conflict, ConflictKind, DIVERGED_FROM_KEY, Replication, Role};
+use levee_protocol::api::{RetentionPolicy, StreamConfig};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::graph::{self, Edge, EdgeKind, Graph, Node, OutsideEdge, Reading, Trigger};
 use levee_protocol::topic::GROUPS_STREAM;
 
@@ -130,6 +131,45 @@ impl Topology {
                     here.name()
                 );
                 conflicts.push(Conflict::new(to, ConflictKind::Configuration, reason).warning());
+            }
+        }
+        conflicts.extend(self.readers_across_link(moving, here));
+        conflicts
+    }
+
+    /// The streams of `here` that would go on reading the old site's copy of a stream that has moved to them.
+    fn readers_across_link(&self, moving: &BTreeSet<&str>, here: &SiteView) -> Vec<Conflict> {
+        let (site, mut conflicts) = (&self.site, Vec::new());
+        for reader in here.streams.values() {
+            let remedy = match reader.role {
+                Role::Standby | Role::Fenced => continue,
+                Role::Mirror => "create that mirror again without `external`",
+                Role::Origin if here.status.feature_level >= Some(FeatureLevel::V5) => {
+                    "remove `external` from that source, which keeps its position"
+                }
+                Role::Origin => {
+                    "replace that source's `external` with the `opt_start_seq` of its next message"
+                }
+            };
+            for origin in reader
+                .origins
+                .iter()
+                .filter(|origin| origin.site == *site && moving.contains(origin.stream.as_str()))
+            {
+                let config =
+                    self.streams.get(&origin.stream).and_then(|stream| stream.origin_config.as_deref());
+                let then = match config.map(|config| config.retention) {
+                    Some(RetentionPolicy::WorkQueue) => {
+                        "; then delete its former consumer, and purge what it has copied"
+                    }
+                    Some(RetentionPolicy::Interest) => "; then delete its former consumer",
+                    Some(RetentionPolicy::Limits) | None => "",
+                };
+                let reason = format!(
+                    "{} copies it from {site}, and gets messages only while {site} is up; after the failover, {remedy}{then}",
+                    reader.stream
+                );
+                conflicts.push(Conflict::new(&origin.stream, ConflictKind::Split, reason).warning());
             }
         }
         conflicts

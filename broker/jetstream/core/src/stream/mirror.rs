@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
 use levee_protocol::api::stream_source::sourced;
-use levee_protocol::api::{ApiError, PublishIntent, Ttl};
+use levee_protocol::api::{ApiError, PublishIntent, StreamSource, Ttl};
 use levee_protocol::command::{OriginClaim, Undecodable};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Lineage, SourcePosition};
@@ -179,6 +179,34 @@ impl Sources {
             if let Some((seq, identity)) = sourced(key, value).filter(|(seq, _)| *seq <= SEQ_MAX) {
                 self.origins.insert(key.clone(), Origin::labeled(identity, 0, seq));
                 self.dirty.insert(key.clone());
+            }
+        }
+    }
+
+    /// Keeps the position of each source that an update only points at another site. The position names its stream, so the
+    /// source starts over if it finds an unrelated one there. Feature level 5.
+    pub(super) fn keep_redirected(&mut self, before: &Settings, settings: &Settings) {
+        let only_in = |one: &Settings, other: &Settings| -> Vec<(String, StreamSource)> {
+            let in_sites = one
+                .config
+                .sources
+                .iter()
+                .filter(|source| source.external.is_none() || source.site().is_some());
+            let unplaced =
+                in_sites.map(|source| (source.key(), StreamSource { external: None, ..source.clone() }));
+            unplaced.filter(|(key, _)| !other.sources.contains(key)).collect()
+        };
+        let removed = only_in(before, settings);
+        for (key, added) in only_in(settings, before) {
+            let former = removed.iter().find(|(_, source)| *source == added);
+            let Some(position) = former.and_then(|(former, _)| self.origins.get(former)).cloned() else {
+                continue;
+            };
+            // It may return to an unrelated stream that it has read before.
+            let is_other = self.origins.get(&key).is_some_and(|known| known.identity != position.identity);
+            if !position.identity.is_empty() && !is_other {
+                self.origins.insert(key.clone(), position);
+                self.dirty.insert(key);
             }
         }
     }

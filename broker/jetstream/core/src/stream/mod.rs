@@ -383,6 +383,9 @@ impl StreamMachine {
             let store = (&mut self.messages, &reads, &mut removals);
             retention::interest_begins(&self.consumers, store)?;
         }
+        if self.level >= FeatureLevel::V5 {
+            self.sources.keep_redirected(&before, &settings);
+        }
         self.rescan_copied(&before, &settings, view)?;
         settings.limits.enforce_all_subjects(&mut self.messages, &reads, &mut removals)?;
         // Build the history only now, because there may have been far more messages than the limit keeps.
