@@ -3,6 +3,7 @@
 mod capture;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
 
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::api::backup::{BackedUpResource, Contents, Report, ResourcesRequest};
@@ -43,6 +44,7 @@ struct Run<'a> {
     previous: Manifest,
     /// The paths of the checkpoints that earlier runs have left.
     checkpoints: BTreeSet<String>,
+    has_given_up_standby: AtomicBool,
 }
 
 /// What this run has of one account.
@@ -72,7 +74,10 @@ pub async fn run(
         repository.list_parts().await?;
         let checkpoints = repository.checkpoints().await?;
         let previous = latest(repository, progress).await?;
-        Run { repository, cluster, options, progress, previous, checkpoints }.back_up(lock).await
+        let has_given_up_standby = AtomicBool::new(false);
+        Run { repository, cluster, options, progress, previous, checkpoints, has_given_up_standby }
+            .back_up(lock)
+            .await
     })
     .await?;
     if manifest.left_out.is_empty() {
@@ -317,7 +322,10 @@ impl Run<'_> {
             };
             let (repository, progress, state) =
                 (self.repository, self.progress, Checkpoint { index, is_full: self.options.full });
-            match self.store(Capture { repository, api, progress, stream, checkpoint, state }).await {
+            let has_given_up_standby = &self.has_given_up_standby;
+            let capture =
+                Capture { repository, api, progress, stream, checkpoint, state, has_given_up_standby };
+            match self.store(capture).await {
                 Err(error) if error.ends_command() => Err(error),
                 captured => Ok(((*stream).to_owned(), captured)),
             }

@@ -1,5 +1,6 @@
 //! Why a command, or its work on one stream, fails.
 
+use levee_protocol::api::backup::STANDBY_BEHIND;
 use levee_protocol::api::{ApiError, ResponseError, code};
 
 /// A failure. The texts have no secrets.
@@ -66,6 +67,12 @@ impl Error {
             || error.api().is_some_and(ApiError::is_transient)
             // After these, the step starts over.
             || self.has_code(&[code::RESOURCE_CHANGED, code::BACKUP_CUT_ENDED, code::IMPORT_PARTS_MISSING])
+    }
+
+    /// Whether a standby has deferred its cut.
+    pub(crate) fn is_standby_behind(&self) -> bool {
+        let Self::Cluster(error) = self else { return false };
+        error.api().is_some_and(|error| error.description.starts_with(STANDBY_BEHIND))
     }
 
     /// Whether the other streams would fail too.

@@ -37,6 +37,10 @@ pub const RESTORING_KEY: &str = "levee.restoring";
 pub const RANGES_MAX: usize = 16_384;
 /// The longest [`ReadRequest::reader`].
 pub const READER_BYTES_MAX: usize = 64;
+/// Begins the description of the error with which a standby defers a cut. A reader that then repeats its
+/// [`ReadRequest::cut`] waits for the same state of the origin, and not for a later one.
+#[doc(hidden)]
+pub const STANDBY_BEHIND: &str = "the standby has not caught up with its origin";
 const STAGED_PREFIX: &str = "RESTORING_";
 /// The first byte of a response that is a [`Page`]. An error is JSON.
 const PAGE_MARK: u8 = 0;

@@ -5,6 +5,7 @@
 //! a leader change or a kill.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -39,6 +40,8 @@ pub(super) struct Capture<'a> {
     pub(super) checkpoint: String,
     /// The index so far.
     pub(super) state: Checkpoint,
+    /// Set once the run has waited in vain for a standby. With the link down, it must not wait as long for each of the others.
+    pub(super) has_given_up_standby: &'a AtomicBool,
 }
 
 /// What has happened since the capture began.
@@ -60,10 +63,15 @@ struct Cut<'a> {
 impl Capture<'_> {
     pub(super) async fn run(mut self) -> Result<StreamIndex, Error> {
         let (api, mut tally, mut cuts) = (self.api, Tally::default(), 0);
-        let mut retries = api.retries();
+        let (mut retries, mut id) = (api.retries(), u64::from_le_bytes(random()));
         let result = loop {
             let before = self.state.index.through;
-            let error = match self.read_cut(&mut tally).await {
+            let read = self.read_cut(id, &mut tally).await;
+            let is_behind = read.as_ref().is_err_and(Error::is_standby_behind);
+            if !is_behind {
+                id = u64::from_le_bytes(random());
+            }
+            let error = match read {
                 Ok(true) => break Ok(()),
                 Ok(false) if before > 0 => {
                     self.progress
@@ -72,6 +80,9 @@ impl Capture<'_> {
                     continue;
                 }
                 Ok(false) => Error::malformed("the cut does not have the messages that it counts"),
+                Err(error) if is_behind && self.has_given_up_standby.load(Ordering::Relaxed) => {
+                    break Err(error);
+                }
                 Err(error) => error,
             };
             if self.state.index.through > before && cuts < CUTS_MAX {
@@ -79,6 +90,7 @@ impl Capture<'_> {
                 retries.reset();
             }
             if let Err(error) = retries.pause(error).await {
+                self.has_given_up_standby.fetch_or(is_behind, Ordering::Relaxed);
                 break Err(error);
             }
         };
@@ -89,12 +101,12 @@ impl Capture<'_> {
     }
 
     /// False if the base and the cut do not add up to the stream.
-    async fn read_cut(&mut self, tally: &mut Tally) -> Result<bool, Error> {
+    async fn read_cut(&mut self, id: u64, tally: &mut Tally) -> Result<bool, Error> {
         let (repository, group) =
             (self.repository, self.state.index.segments.len().div_ceil(RANGES_MAX).max(1));
         let request = ReadRequest {
             reader: repository.reader(),
-            cut: u64::from_le_bytes(random()),
+            cut: id,
             page: 0,
             base: base_of(&self.state.index, group),
             takes_uncommitted: true,

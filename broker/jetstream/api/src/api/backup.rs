@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use futures::future::{join_all, try_join_all};
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::meta::backups::may_back_up;
-use levee_copies::backup::cuts;
+use levee_copies::backup::{cuts, standby};
 use levee_meta::{advisory, resources, unavailable};
 use levee_protocol::api::advisory::{Action, ClientInfo};
 use levee_protocol::api::backup::{
@@ -164,11 +164,12 @@ async fn read(cx: &Context<'_>) -> ApiResult {
             && request.base.as_ref().is_none_or(|base| base.ranges.len() <= RANGES_MAX)
     };
     let request = ReadRequest::decode(cx.body).ok().filter(is_bounded).ok_or_else(ApiError::bad_request)?;
-    let replica = cx.local_leader()?.replica;
+    let (led, transfers) = (cx.local_leader()?, &cx.jetstream.backups.transfers);
     if request.page == 0 {
+        Box::pin(standby::catch_up(&cx.jetstream.server, transfers, &led, request.cut)).await?;
         tracing::debug!("a backup reads stream '{}' of account {}", cx.request.stream, cx.account);
     }
-    cuts::read(&cx.jetstream.backups.transfers, replica, request).await
+    cuts::read(transfers, led.replica, request).await
 }
 
 async fn in_account(cx: &Context<'_>) -> ApiResult {

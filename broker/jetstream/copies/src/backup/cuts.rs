@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::backup::Transfers;
 use crate::backup::cursor::{ArchiveCursor, MessageSink};
+use crate::backup::{Transfers, standby};
 
 /// A page of messages is closed at this size.
 const PAGE_BYTES: usize = 1 << 20;
@@ -75,6 +75,7 @@ async fn begin(transfers: &Transfers, replica: Arc<Replica>, request: &ReadReque
         stream.read(|machine, view| {
             // A new stream has a leader a moment before it has a configuration.
             machine.config().ok_or_else(ApiError::not_available)?;
+            standby::check_whole(machine)?;
             if !takes_uncommitted && !machine.uncommitted().is_empty() {
                 return Err(ApiError::backup_cut_ended(
                     "the stream has open transactions, which need a later release of `levee backup`",

@@ -21,6 +21,7 @@ mod permits;
 pub mod restore;
 pub(crate) mod room;
 pub mod snapshot;
+pub mod standby;
 mod tiered;
 
 use std::collections::{HashMap, VecDeque};
@@ -79,6 +80,7 @@ pub struct Transfers {
     /// form.
     restore_permits: Arc<TransferPermits>,
     cuts: cuts::Cuts,
+    awaited: standby::Awaited,
 }
 
 /// The queue of a client's messages to one transfer.
