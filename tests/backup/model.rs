@@ -294,6 +294,15 @@ impl World {
         for name in names.iter().filter(|_| !is_whole) {
             words = format!("{words} --stream {name}");
         }
+        // The model has sets of ids, so it accepts that a source repeats messages, and nothing else.
+        let plan = self.backups.ok(&format!("{words} --dry-run")).await?;
+        for question in plan["questions"].as_array().into_iter().flatten() {
+            ensure!(
+                point.messages.is_none() && question["reason"].to_string().contains("its source"),
+                "{plan}"
+            );
+        }
+        words += " --yes";
         let kill_after =
             self.rng.random_bool(0.3).then(|| Duration::from_millis(self.rng.random_range(20..400)));
         println!("{words}, first killed after {kill_after:?}");

@@ -5,6 +5,7 @@
 mod gaps;
 mod mirrors;
 mod room;
+mod sources;
 #[cfg(test)]
 mod tests;
 
@@ -110,6 +111,7 @@ pub(super) fn plan(saved: Vec<Saved>, target: &Target, request: Request<'_>) -> 
     planner.align_mirrors(&mut saved);
     let going_back = saved.iter().filter(|(_, one)| planner.goes_back(one));
     planner.plan.ends = going_back.map(|(name, one)| (name.clone(), one.last_seq)).collect();
+    let histories = saved.iter().map(|(name, one)| (name.clone(), one.cut.head.lineage.history())).collect();
     saved.retain(|_, one| one.is_selected);
     let node = |one: &Saved| Node { config: one.config.clone(), dead_letters: one.cut.dead_letters.clone() };
     let nodes = saved.iter().map(|(name, one)| (name.clone(), node(one))).collect();
@@ -130,6 +132,8 @@ pub(super) fn plan(saved: Vec<Saved>, target: &Target, request: Request<'_>) -> 
     planner.check_capacity();
     planner.check_consumer_limits();
     planner.check_kept_mirrors();
+    planner.check_kept_sources();
+    planner.check_forked_origins(&histories);
     planner.check_cycles();
     planner.check_lacking_partitions();
     planner.check_early_ends();
@@ -308,6 +312,7 @@ impl Planner<'_> {
         }
         saved.config = live.of_partition(own.index);
         saved.raised.clear();
+        saved.changed.clear();
         Ok(())
     }
 

@@ -159,6 +159,7 @@ impl Point {
             saved.cut.head.origin_site.clone_from(&head.origin_site);
         }
         saved.end_at_time(repository, until).await?;
+        cuts[state + 1..].iter().try_for_each(|cut| saved.note_changes(&cut.index))?;
         if saved.messages > 0 {
             for cut in &cuts {
                 saved.raise_limits(&cut.index.config()?);

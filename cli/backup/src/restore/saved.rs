@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 
 use levee_protocol::api::publish::Ttl;
+use levee_protocol::api::site::{SYNC_SITE_KEY, localized};
 use levee_protocol::api::{PublishIntent, RetentionPolicy, StreamConfig};
-use levee_protocol::feed::{Lineage, Runs};
+use levee_protocol::feed::{Lineage, Runs, SourcePosition};
 use levee_protocol::record::RecordRef;
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_protocol::topic::CONFIG_PREFIX;
-use serde_json::Value;
+use levee_protocol::topic::{CONFIG_PREFIX, KEY_RULE_KEY};
+use serde_json::{Value, json};
 
 use crate::format::{self, List, Segment, StreamIndex};
 use crate::{Error, Repository};
@@ -40,6 +41,10 @@ pub(super) struct Saved {
     pub(super) backups: Backups,
     /// The limits that it has from another backup than its state, because they are higher there.
     pub(super) raised: BTreeSet<&'static str>,
+    /// The settings that a later backup has otherwise than its state.
+    pub(super) changed: BTreeSet<String>,
+    /// Its positions in its sources in the later backups.
+    pub(super) later_sources: Vec<SourcePosition>,
     /// Otherwise it is only the origin of a stream that is selected.
     pub(super) is_selected: bool,
     /// It is a partition, and its stream is selected as a whole.
@@ -120,6 +125,7 @@ impl Saved {
         self.cut.head.origin_site.clear();
         self.cut.head.lineage = Lineage::new(&self.config.name, Timestamp(time));
         (self.is_copy, self.expired) = (true, 0);
+        self.changed.clear();
         self.raised.retain(|limit| !matches!(*limit, "max_age" | "retention"));
     }
 
@@ -143,6 +149,31 @@ impl Saved {
         }
         let changed = before.into_iter().zip(limits(config)).filter(|(old, new)| old != new);
         self.raised.extend(changed.map(|((name, _), _)| name));
+    }
+
+    /// Notes how a later backup differs, apart from the settings that a failover changes, and the partition count, whose history
+    /// is known.
+    pub(super) fn note_changes(&mut self, later: &StreamIndex) -> Result<(), Error> {
+        let (first, next) = (self.cut.config()?, later.config()?);
+        // The rule for keys comes with the first partitions, and is restored with them.
+        let is_split = first.partition().is_none() && next.partition().is_some();
+        let settings = |config: StreamConfig| {
+            let mut config = localized(config.whole().shown(), &first);
+            config.set_partition_count(1);
+            config.subjects.sort();
+            let mut metadata = std::mem::take(&mut config.metadata);
+            metadata.retain(|key, _| {
+                !key.starts_with('_') && key != SYNC_SITE_KEY && !(is_split && key == KEY_RULE_KEY)
+            });
+            let mut fields = json!(config).as_object().cloned().unwrap_or_default();
+            fields.extend(metadata.into_iter().map(|(key, value)| (format!("metadata {key}"), value.into())));
+            fields
+        };
+        let (old, new) = (settings(first.clone()), settings(next));
+        self.changed
+            .extend(old.keys().chain(new.keys()).filter(|key| old.get(*key) != new.get(*key)).cloned());
+        self.later_sources.extend(later.head.sources.iter().cloned());
+        Ok(())
     }
 
     /// Keeps only the messages within a range of sequences. It needs [`Self::live`].

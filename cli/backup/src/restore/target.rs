@@ -88,7 +88,7 @@ impl Target {
             let is_related = origins.contains(config.name.as_str())
                 || config.restoring_from().is_some()
                 || config.name.rsplit_once(REST_INFIX).is_some_and(|(mirror, _)| is_selected(mirror))
-                || config.mirror.as_ref().and_then(|origin| api.near(origin)).is_some_and(is_selected);
+                || config.near_origins(&api.domain).any(is_selected);
             // Only a namesake is worth the wait for a leader.
             is_selected(&config.name) || (is_related && !offline.contains(&config.name))
         };

@@ -56,7 +56,7 @@ impl Planner<'_> {
 
     /// Asks if the backups do not show the state that the operator has chosen.
     pub(super) fn check_states(&mut self) {
-        let mut questions = BTreeSet::new();
+        let (mut questions, mut notices) = (BTreeSet::new(), BTreeSet::new());
         for Step { saved, replaces, .. } in self.plan.steps.values() {
             if *replaces && saved.backups.is_outdated {
                 let text = format!(
@@ -64,6 +64,22 @@ impl Planner<'_> {
                     saved.backups.id
                 );
                 questions.insert((saved.config.name.clone(), text));
+            }
+            let changed: Vec<&str> = saved
+                .changed
+                .iter()
+                .map(String::as_str)
+                .filter(|name| !saved.raised.contains(name))
+                .collect();
+            if !changed.is_empty() {
+                let text = format!(
+                    "its configuration differs between the backups around that time ({}), and none shows when it changed; it gets \
+                     that of backup {}, so update it afterwards if the change came first",
+                    changed.join(", "),
+                    saved.backups.id
+                );
+                let list = if *replaces { &mut questions } else { &mut notices };
+                list.insert((saved.unit().to_owned(), text));
             }
             for limit in &saved.raised {
                 let text = format!(
@@ -74,5 +90,6 @@ impl Planner<'_> {
             }
         }
         self.plan.questions.extend(questions);
+        self.plan.notices.extend(notices);
     }
 }
