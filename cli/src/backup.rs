@@ -123,7 +123,7 @@ pub(crate) struct Restore {
     /// Delete the streams that exist before their replacements are filled, if there is no room for both.
     #[arg(long, requires = "overwrite")]
     delete_first: bool,
-    /// Accept the questions of the plan without being asked.
+    /// Accept the plan and its warnings without being asked.
     #[arg(long, short)]
     yes: bool,
     /// Only show the plan.
@@ -292,6 +292,10 @@ impl levee_backup::Progress for Bar {
         if !plan.plan.is_empty() {
             self.progress.note(&report::planned(plan));
         }
+    }
+
+    fn can_ask(&self) -> bool {
+        self.progress.can_ask()
     }
 
     fn ask(&self) -> bool {

@@ -96,9 +96,11 @@ impl Progress {
 
     /// Asks about the notes. False if they were not shown, or there is no terminal.
     pub(crate) fn ask(&self, question: &str) -> bool {
-        self.visibility == Visibility::Shown
-            && std::io::stdin().is_terminal()
-            && self.bar.suspend(|| ask(question)).unwrap_or(false)
+        self.can_ask() && self.bar.suspend(|| ask(question)).unwrap_or(false)
+    }
+
+    pub(crate) fn can_ask(&self) -> bool {
+        self.visibility == Visibility::Shown && std::io::stdin().is_terminal()
     }
 
     /// Removes the bar and ends the plain lines. Notes are still printed.

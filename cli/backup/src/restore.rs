@@ -3,11 +3,12 @@
 //! | step | modules |
 //! |---|---|
 //! | read what the backups have | `point`, `histories`, `partitions`, `saved` |
-//! | read what the cluster has | `target` |
+//! | read what the cluster has | `target`, `discards` |
 //! | decide, without I/O | `plan` |
 //! | carry it out, once all accounts are planned | `execute`, `stream`, `import`, `readers`, `resources` |
 //! | sum up | `report` |
 
+mod discards;
 mod execute;
 mod histories;
 mod import;
@@ -85,6 +86,8 @@ struct Account {
     name: String,
     api: Api,
     plan: Plan,
+    /// How many live messages the replacement of each stream deletes.
+    discarded: BTreeMap<String, u64>,
     resources: Vec<BackedUpResource>,
 }
 
@@ -113,7 +116,10 @@ pub async fn run(
         return Ok(planned);
     }
     progress.show(&planned);
-    if !(planned.questions.is_empty() || options.yes || progress.ask()) {
+    // In a script, `--overwrite` itself accepts the loss of live messages.
+    let confirms_loss = progress.can_ask() && planned.plan.iter().any(|stream| stream.discarded > 0);
+    let needs_consent = confirms_loss || !planned.questions.is_empty();
+    if needs_consent && !(options.yes || progress.ask()) {
         return Ok(planned.declined());
     }
     if let Some(account) = accounts.iter().find(|account| !account.plan.steps.is_empty()) {
@@ -197,7 +203,8 @@ impl Run<'_> {
             let text = "the backup could not read its gateway resources, so they go back to an earlier one";
             plan.questions.push((String::new(), text.to_owned()));
         }
-        Ok(Account { name: name.to_owned(), api, plan, resources })
+        let discarded = discards::count(&api, &target, &plan).await?;
+        Ok(Account { name: name.to_owned(), api, plan, discarded, resources })
     }
 
     /// The accounts of the backup that are to be restored. Fails if the options name something else.

@@ -103,9 +103,10 @@ pub(super) fn planned(report: &Report) -> String {
             HumanCount(stream.messages).to_string(),
             HumanCount(stream.expired).to_string(),
             stream.backup.clone(),
+            if stream.discarded == 0 { String::new() } else { count(stream.discarded, "live message") },
         ]
     });
-    let header = ["ACCOUNT", "STREAM", "PLAN", "MESSAGES", "EXPIRED", "BACKUP"];
+    let header = ["ACCOUNT", "STREAM", "PLAN", "MESSAGES", "EXPIRED", "BACKUP", "DISCARDS"];
     let table = if report.plan.is_empty() {
         "No stream to restore.\n".to_owned()
     } else {

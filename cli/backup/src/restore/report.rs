@@ -44,6 +44,8 @@ pub struct Planned {
     pub messages: u64,
     /// The further ones that are past their age or their TTL, and expire at once.
     pub expired: u64,
+    /// The messages of the stream that it replaces which it will lack.
+    pub discarded: u64,
     /// The id of the backup that gives its state.
     pub backup: String,
 }
@@ -93,7 +95,7 @@ pub enum Outcome {
 }
 
 impl Report {
-    pub(super) fn add_plan(&mut self, Account { name: account, plan, .. }: &Account) {
+    pub(super) fn add_plan(&mut self, Account { name: account, plan, discarded, .. }: &Account) {
         let mut units: BTreeMap<&str, Planned> = BTreeMap::new();
         for Step { saved, replaces, is_begun, .. } in plan.steps.values() {
             let planned = units.entry(saved.unit()).or_insert_with(|| Planned {
@@ -107,6 +109,7 @@ impl Report {
                 },
                 messages: 0,
                 expired: 0,
+                discarded: discarded.get(saved.unit()).copied().unwrap_or(0),
                 backup: saved.backups.id.clone(),
             });
             planned.messages += saved.messages - saved.expired;
@@ -163,13 +166,20 @@ impl Report {
         self.plan.is_empty() && self.streams.is_empty() && self.left_out.is_empty()
     }
 
-    /// The result of a plan whose questions the operator has not accepted.
+    /// The result of a plan that the operator has not accepted.
     pub(super) fn declined(mut self) -> Self {
         let declined = self.questions.iter().map(|question| Omission {
             reason: format!("nothing was changed: {}; pass --yes to accept that", question.reason),
             ..question.clone()
         });
         self.left_out.extend(declined);
+        if self.questions.is_empty() {
+            self.left_out.push(Omission::new(
+                "",
+                "",
+                "nothing was changed, because the plan was not confirmed",
+            ));
+        }
         self.notices.clear();
         self
     }
