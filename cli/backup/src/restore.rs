@@ -5,9 +5,10 @@
 //! | read what the backups have | `point`, `histories`, `partitions`, `saved` |
 //! | read what the cluster has | `target`, `discards` |
 //! | decide, without I/O | `plan` |
-//! | carry it out, once all accounts are planned | `execute`, `stream`, `import`, `readers`, `resources` |
+//! | carry it out, once all accounts are planned | `execute`, `stream`, `import`, `bucket`, `readers`, `resources` |
 //! | sum up | `report` |
 
+mod bucket;
 mod discards;
 mod execute;
 mod histories;
@@ -30,6 +31,7 @@ use levee_protocol::ids::StreamName;
 use levee_protocol::time::Timestamp;
 use levee_protocol::topic::{partition_name, split_partition_name};
 
+use self::bucket::Renaming;
 use self::plan::{Plan, Request};
 use self::point::Point;
 pub use self::report::{Action, Outcome, Planned, Report, Restored};
@@ -344,7 +346,11 @@ impl Run<'_> {
             saved.config.partition().filter(|own| self.selects_whole(own.stream)).map(|own| own.index);
         saved.is_part_of_whole = index.is_some();
         if let Some(other) = self.options.rename.as_ref().filter(|_| saved.is_selected) {
+            saved.bucket = Renaming::of(&saved.config, other);
             saved.make_copy(other, index, self.point.time());
+            if let Some(Ok(bucket)) = &saved.bucket {
+                bucket.configure(&mut saved.config, saved.messages);
+            }
         }
         saved
     }

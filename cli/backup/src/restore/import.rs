@@ -100,13 +100,14 @@ impl<'a> Import<'a> {
         let (sender, mut segments) = mpsc::channel(0);
         let download = downloads.buffered(CONCURRENT_DOWNLOADS).map(Ok).forward(sender);
         let import = async move {
+            let mut renamed = Vec::new();
             while let Some((piece, (batches, live))) = segments.next().await.transpose()? {
                 let live = piece.among(&live);
                 let mut wanted = format::sequences(&live).peekable();
                 for batch in &batches {
                     for (seq, position) in format::sequences(&batch.seqs).zip(0..) {
                         if wanted.next_if_eq(&seq).is_some() {
-                            self.add(seq, batch.block.record(position)).await?;
+                            self.add_renamed(seq, batch.block.record(position), &mut renamed).await?;
                         }
                     }
                 }
@@ -125,9 +126,25 @@ impl<'a> Import<'a> {
             let mut consumers = self.run.repository.get::<List>(part).await?.consumers;
             let active = consumers.extract_if(.., |one| saved.is_copy && !is_passive(one));
             left_out.extend(active.map(|one| one.name));
+            if let Some(Ok(bucket)) = &saved.bucket {
+                consumers.iter_mut().for_each(|consumer| bucket.consumer(consumer));
+            }
             self.change(Changes { consumers, ..Changes::default() }).await?;
         }
         Ok(left_out)
+    }
+
+    /// `subject` is a buffer.
+    async fn add_renamed(
+        &mut self,
+        seq: u64,
+        record: RecordRef<'_>,
+        subject: &mut Vec<u8>,
+    ) -> Result<(), Error> {
+        let Some(Ok(bucket)) = &self.saved.bucket else { return self.add(seq, record).await };
+        let payload = bucket.message(record.subject, record.payload, subject);
+        let payload = payload.as_deref().unwrap_or(record.payload);
+        self.add(seq, RecordRef { subject: subject.as_slice(), payload, ..record }).await
     }
 
     async fn add(&mut self, seq: u64, record: RecordRef<'_>) -> Result<(), Error> {

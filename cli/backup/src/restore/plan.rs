@@ -490,6 +490,11 @@ impl Planner<'_> {
                     saved.backups.id
                 ));
             }
+            if let Some(Err(prefix)) = saved.bucket {
+                note(format!(
+                    "clients cannot open the copy as a bucket, because its name does not begin with {prefix}"
+                ));
+            }
             if let Some(site) = saved.config.sync_site() {
                 note(format!("zero-loss mode is off until you set it again for site {site}"));
             }

@@ -11,6 +11,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::topic::{CONFIG_PREFIX, KEY_RULE_KEY};
 use serde_json::{Value, json};
 
+use super::bucket::Renaming;
 use crate::format::{self, List, Segment, StreamIndex};
 use crate::{Error, Repository};
 
@@ -51,6 +52,8 @@ pub(super) struct Saved {
     pub(super) is_part_of_whole: bool,
     /// It gets another name, and does nothing by itself.
     pub(super) is_copy: bool,
+    /// Of the copy of a bucket: how it is renamed, or the prefix that its name lacks for that.
+    pub(super) bucket: Option<Result<Renaming, &'static str>>,
     /// Why its parts cannot be read.
     pub(super) damage: Option<String>,
 }
