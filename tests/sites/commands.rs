@@ -1,8 +1,10 @@
 //! The commands `levee site status | protect | switchover | promote | rejoin | drill`.
 
 mod accounts;
+mod backups;
 mod conflicts;
 mod drill;
+mod guards;
 mod readers;
 mod unit;
 
