@@ -13,6 +13,7 @@ use levee_tests::tier::ObjectStore;
 use levee_tests::wait::{PATIENCE, wait_until};
 use rand::RngCore as _;
 use serde_json::{Value, json};
+use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
 pub(crate) const KEY: &str = "the key of these tests, which is long enough";
@@ -77,11 +78,26 @@ impl Backups {
     pub(crate) fn spawn(&self, words: &str) -> Result<Child> {
         let mut command = Command::new(Program::subject()?.path());
         command.arg("backup").args(words.split(' ')).arg("--json").env_clear();
+        self.start(command.stdin(Stdio::null()))
+    }
+
+    /// Runs a command at a terminal, and types a line there. Returns its exit code and what it has printed.
+    pub(crate) async fn at_terminal(&self, words: &str, typed: &str) -> Result<(Option<i32>, String)> {
+        let mut command = Command::new("script");
+        command.args(["-qec", &format!(r#""$LEVEE" backup {words}"#), "/dev/null"]).env_clear();
+        let mut child = self.start(command.env("LEVEE", Program::subject()?.path()).stdin(Stdio::piped()))?;
+        let mut keyboard = child.stdin.take().context("no input")?;
+        keyboard.write_all(format!("{typed}\n").as_bytes()).await?;
+        let output = tokio::time::timeout(PATIENCE, child.wait_with_output()).await??;
+        Ok((output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned()))
+    }
+
+    fn start(&self, command: &mut Command) -> Result<Child> {
         command
             .envs(self.store.backup_variables())
             .env("LEVEE_BACKUP_KEY", self.key)
             .env("NATS_URL", &self.servers);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command.kill_on_drop(true).spawn()?)
     }
 

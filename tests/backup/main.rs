@@ -1,5 +1,6 @@
 //! `levee backup`, with a real S3 server (SeaweedFS) and with a directory.
 
+mod buckets;
 mod disaster;
 mod fixture;
 mod format;

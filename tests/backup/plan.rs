@@ -265,3 +265,77 @@ async fn what_the_backups_lack_of_a_stream_is_named_and_is_not_deleted_without_a
     assert_eq!(bodies(&client, "EXCLUDED").await?, ["in no backup"]);
     Ok(())
 }
+
+#[tokio::test]
+async fn the_plan_counts_the_live_messages_that_it_discards_and_asks_before_a_source_repeats() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    let store = async |bodies: &[&str]| {
+        for body in bodies {
+            publish(&client, "S.a", body, *body).await?;
+        }
+        anyhow::Ok(())
+    };
+    create(&client, "S", json!({})).await?;
+    create(&client, "READER", json!({ "sources": [{ "name": "S" }] })).await?;
+    store(&["1", "2"]).await?;
+    backups.create().await?;
+    store(&["3", "4", "5"]).await?;
+    holds(&client, "READER", 5).await?;
+    for seq in [1, 4] {
+        stream(&client, "MSG.DELETE", "S", json!({ "seq": seq, "no_erase": true })).await?;
+    }
+
+    assert_eq!(backups.ok("restore --overwrite --stream S").await?["plan"][0]["discarded"], 2);
+    assert_eq!(backups.ok("restore --overwrite --stream S --dry-run").await?["plan"][0]["discarded"], 0);
+
+    stream(&client, "DELETE", "S", Value::Null).await?;
+    create(&client, "S", json!({})).await?;
+    store(&["new"]).await?;
+    holds(&client, "READER", 6).await?;
+    let report = backups.fails("restore --overwrite --stream S", PROBLEMS, "restore READER with it").await?;
+    assert_eq!(report["plan"][0]["discarded"], 1);
+    assert_eq!(bodies(&client, "S").await?, ["new"]);
+    backups.ok("restore --overwrite --stream S --stream READER").await?;
+    store(&["next"]).await?;
+    holds(&client, "READER", 3).await?;
+    assert_eq!(bodies(&client, "READER").await?, ["1", "2", "next"]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_restore_to_a_time_names_the_settings_that_changed_between_its_backups() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    backups.create().await?;
+    let wider = json!({ "name": "S", "subjects": ["S.>", "refunds"], "metadata": { "team": "billing" } });
+    stream(&client, "UPDATE", "S", wider).await?;
+    publish(&client, "refunds", "1", "one").await?;
+    let time = messages(&client, "S").await?[0]["time"].as_str().context("no time")?.to_owned();
+    backups.create().await?;
+    let restore = format!("restore --until {time} --stream S");
+
+    backups.fails(&format!("{restore} --overwrite"), PROBLEMS, "(metadata team, subjects)").await?;
+
+    assert_eq!(publish(&client, "refunds", "2", "two").await?["seq"], 2);
+    assert_eq!(backups.ok(&format!("{restore} --as COPY")).await?["notices"], json!([]));
+    stream(&client, "DELETE", "S", Value::Null).await?;
+    let report = backups.ok(&restore).await?;
+    ensure!(report["notices"].to_string().contains("its configuration differs"), "{report}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn at_a_terminal_live_messages_are_discarded_only_after_a_yes() -> Result<()> {
+    let (_cluster, client, backups) = single().await?;
+    create(&client, "S", json!({})).await?;
+    backups.create().await?;
+    publish(&client, "S.a", "1", "later").await?;
+
+    for (typed, expected, messages) in [("n", PROBLEMS, 1), ("y", 0, 0)] {
+        let (code, text) = backups.at_terminal("restore --overwrite", typed).await?;
+
+        ensure!(code == Some(expected) && text.contains("1 live message"), "{code:?}: {text}");
+        holds(&client, "S", messages).await?;
+    }
+    Ok(())
+}
