@@ -61,8 +61,13 @@ impl DistinguishedName {
                 _ => value.push(byte),
             }
         }
-        part.push(Attribute { kind: kind?, value: value.take()? });
-        parts.push(part);
+        let value = value.take()?;
+        // nats-server ignores a comma at the end.
+        let ends_with_comma = kind.is_none() && value.is_empty() && part.is_empty() && !parts.is_empty();
+        if !ends_with_comma {
+            part.push(Attribute { kind: kind?, value });
+            parts.push(part);
+        }
         parts.reverse();
         Some(Self(parts))
     }
@@ -281,8 +286,17 @@ mod tests {
     }
 
     #[test]
+    fn a_comma_at_the_end_is_ignored_unless_it_is_escaped() {
+        assert_eq!(user("CN=a,O=b,"), user("CN=a,O=b"));
+        assert_eq!(user("CN=a,O=b, "), user("CN=a,O=b"));
+        assert_ne!(user("CN=a,O=b\\,"), user("CN=a,O=b"));
+    }
+
+    #[test]
     fn other_names_of_users_are_not_distinguished_ones() {
-        for text in ["", "ann", "ann@example.com", "CN=a,", "CN=a,b", "CN=\\", "CN=\\zz", "CN=\\C3"] {
+        for text in
+            ["", "ann", "ann@example.com", ",", "CN=a,,", "CN=a+", "CN=a,b", "CN=\\", "CN=\\zz", "CN=\\C3"]
+        {
             assert_eq!(DistinguishedName::parse(text), None, "{text}");
         }
     }
