@@ -34,7 +34,7 @@ const WITHOUT_EFFECT: &[(&str, &str)] = &[
 const REFUSED: &[(&str, &str)] = &[
     ("%", "ocsp: true, ocsp_cache: true, proxies: {}, proxy_protocol: true"),
     ("cluster { % }", "permissions: {}, accounts: [A]"),
-    ("jetstream { % }", "tpm: {}, strict: false"),
+    ("jetstream { % }", "tpm: {}"),
     ("authorization { % }", "proxy_required: true"),
     ("accounts { A { % } }", "msg_trace: {}, trace_dest: a"),
     ("leafnodes { remotes: [{ % }] }", "proxy: {}"),

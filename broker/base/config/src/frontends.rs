@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 pub use self::read::{BlockReader, Field, ReadBlock};
 use crate::grammar::{Position, Problem};
+use crate::later::LaterOptions;
 use crate::reload::check_tls_reload;
 pub use crate::reload::{require_equal, require_same_text};
 use crate::tls::Tls;
@@ -119,20 +120,25 @@ impl FrontendPort<'_> {
 
 /// The blocks whose types this crate does not know.
 #[derive(Clone, Debug, Default)]
-pub struct FrontendBlocks(Vec<Arc<dyn AnyBlock>>);
+pub struct FrontendBlocks {
+    blocks: Vec<Arc<dyn AnyBlock>>,
+    pub(crate) later: LaterOptions,
+}
 
 impl FrontendBlocks {
     /// Adds a block, in place of an earlier one with its key.
     pub fn insert<B: FrontendBlock>(&mut self, block: B) {
-        self.0.retain(|known| known.port().key != B::KEY);
-        self.0.push(Arc::new(block));
-        self.0.sort_by_key(|block| block.port().key);
+        self.blocks.retain(|known| known.port().key != B::KEY);
+        self.blocks.push(Arc::new(block));
+        self.blocks.sort_by_key(|block| block.port().key);
     }
 }
 
 impl PartialEq for FrontendBlocks {
     fn eq(&self, other: &Self) -> bool {
-        self.0.len() == other.0.len() && self.0.iter().zip(&other.0).all(|(one, other)| one.equals(&**other))
+        self.later == other.later
+            && self.blocks.len() == other.blocks.len()
+            && self.blocks.iter().zip(&other.blocks).all(|(one, other)| one.equals(&**other))
     }
 }
 
@@ -151,7 +157,7 @@ impl Config {
     }
 
     fn frontend_blocks(&self) -> impl Iterator<Item = &dyn AnyBlock> {
-        released::blocks(self).chain(self.frontends.0.iter().map(|block| &**block))
+        released::blocks(self).chain(self.frontends.blocks.iter().map(|block| &**block))
     }
 
     fn frontend_block(&self, key: &str) -> Option<&dyn AnyBlock> {

@@ -27,6 +27,8 @@ pub mod flags;
 pub mod frontends;
 pub mod grammar;
 pub mod jwt;
+#[doc(hidden)]
+pub mod later;
 mod leafnodes;
 pub mod levee;
 mod log_format;

@@ -10,6 +10,7 @@ mod values;
 use std::time::Duration;
 
 use levee_protocol::api::ServerLimits;
+use levee_protocol::api::envelope::Strictness;
 use levee_protocol::time::Nanos;
 
 use self::values::{at_least_one, limit, name, small};
@@ -368,8 +369,9 @@ fn jetstream(draft: &mut Draft, entry: &Entry) -> Result<(), Vec<Problem>> {
                 }
                 Err(problems) => return Err(problems),
             },
-            "strict" => boolean(entry).and_then(|strict| {
-                if strict { Ok(()) } else { Err(not_supported("jetstream.strict: false", entry)) }
+            "strict" => boolean(entry).map(|strict| {
+                draft.config.later_mut().strictness =
+                    if strict { Strictness::Strict } else { Strictness::Lenient };
             }),
             _ => {
                 other(&mut draft.config, entry, key, JETSTREAM_NO_EFFECT, JETSTREAM_UNSUPPORTED, "jetstream.")

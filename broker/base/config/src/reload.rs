@@ -165,6 +165,7 @@ impl Config {
             ("tls", self.tls != new.tls),
             ("websocket", self.websocket != new.websocket),
             ("jetstream.limits", limits(self) != limits(new)),
+            ("jetstream.strict", self.later().strictness != new.later().strictness),
             ("cluster", self.cluster != new.cluster),
             ("gateway", self.cluster_gateway != new.cluster_gateway),
             ("leafnodes", self.leafnodes != new.leafnodes),

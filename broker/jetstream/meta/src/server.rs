@@ -9,6 +9,7 @@ use levee_config::Config;
 use levee_config::account::Accounts;
 use levee_config::stream_limits::{BatchLimits, Limits};
 use levee_protocol::api::ServerLimits;
+use levee_protocol::api::envelope::Strictness;
 use levee_raft::Groups;
 use levee_router::Router;
 use levee_runtime::clock::Clock;
@@ -36,6 +37,7 @@ pub struct Server {
     limits: Limits,
     /// `jetstream { limits }`, as of the last reload.
     stream_limits: ArcSwap<(ServerLimits, BatchLimits)>,
+    strictness: ArcSwap<Strictness>,
     permits: Permits,
 }
 
@@ -52,6 +54,7 @@ impl Server {
         nodes.peers().set_clock(clock.clone());
         Arc::new(Self {
             links: Links::new(nodes.domain(), &nodes.identity().name, nodes.peers()),
+            strictness: ArcSwap::default(),
             stream_limits: ArcSwap::from_pointee((nodes.identity().limits, limits.batches)),
             nodes: Arc::new(nodes),
             clock,
@@ -156,6 +159,19 @@ impl Server {
     #[must_use]
     pub fn batch_limits(&self) -> BatchLimits {
         self.stream_limits.load().1
+    }
+
+    /// How this server treats unknown fields in the API requests that nats-server has too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn strictness(&self) -> Strictness {
+        **self.strictness.load()
+    }
+
+    /// Applies `jetstream { strict }`.
+    #[doc(hidden)]
+    pub fn set_strictness(&self, config: &Config) {
+        self.strictness.store(Arc::new(config.later().strictness));
     }
 
     /// Applies the reloaded limits other than storage.

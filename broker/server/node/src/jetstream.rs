@@ -116,6 +116,7 @@ pub fn start(parts: Parts<'_>) -> Result<Arc<JetStream>, StartError> {
         quota,
         Limits::of(config),
     );
+    jetstream.server.set_strictness(config);
     if let Some(tier) = tier {
         tracing::info!("tiered streams keep their older messages in {}", tier.location());
         jetstream.host.attach_tier(tier);

@@ -7,7 +7,7 @@ use levee_broker_core::consumer::Dispatch;
 use levee_broker_core::stream::Reply;
 use levee_meta::{advisory, unavailable};
 use levee_protocol::api::advisory::Action;
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::{
     Adjust, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, SequenceInfo,
 };
@@ -36,7 +36,7 @@ const DRIVER_POLL_INTERVAL: Duration = Duration::from_millis(1);
 const DRIVER_POLL_INTERVAL_MAX: Duration = Duration::from_millis(32);
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let led = cx.local_leader()?;
     let given = request.bind(&cx.request)?;
     let given = sourcing::adapt(&led, &mut request.config, given)?;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::{ConsumerList, ConsumerNames, LIST_PAGE, NAMES_PAGE};
 use levee_protocol::api::{ApiError, ConsumerInfo, NamesRequest};
 use levee_protocol::ids::ConsumerName;
@@ -60,7 +60,7 @@ pub(super) fn infos(cx: &Context<'_>) -> ApiResult {
 }
 
 fn requested(cx: &Context<'_>) -> Result<(usize, LeaderHandle, Vec<ConsumerName>), ApiError> {
-    let request: NamesRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: NamesRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let led = cx.local_leader()?;
     // Direct consumers serve mirrors and sources, and are not listed.
     let names: Vec<ConsumerName> = led.replica.read(|machine, _| {

@@ -1,7 +1,7 @@
 //! `$JS.API.CONSUMER.PAUSE.*`: an empty request resumes.
 
 use levee_broker_core::stream::Reply;
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::ConsumerPaused;
 use levee_protocol::api::{ApiError, ConsumerPauseRequest};
 use levee_protocol::command::StreamCommand;
@@ -13,7 +13,7 @@ use crate::api::context::{ApiResult, Context};
 use crate::api::spanning;
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let request: ConsumerPauseRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: ConsumerPauseRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let led = cx.local_leader()?;
     let name = cx.consumer()?;
     spanning::refuse_part(&led, &name)?;

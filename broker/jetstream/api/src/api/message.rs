@@ -1,7 +1,7 @@
 //! `$JS.API.STREAM.MSG.GET.*` and `$JS.API.STREAM.MSG.DELETE.*`: single messages, through the leader.
 
 use levee_broker_core::stream::{ReadFailed, Reply};
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::{Done, MessageFound};
 use levee_protocol::api::{ApiError, GetRequest, MessageDeleteRequest, StoredMessage};
 use levee_protocol::command::StreamCommand;
@@ -18,7 +18,7 @@ use crate::api::tiered_get::TierWait;
 const INLINE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
-    let request: GetRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: GetRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let selector = request.selector()?;
     let led = cx.local_leader()?;
     if !read_queue::barrier(cx.jetstream, &led).await {
@@ -64,7 +64,7 @@ pub(super) async fn delete(cx: &Context<'_>) -> ApiResult {
     if envelope::is_empty_request(cx.body) {
         return Err(ApiError::bad_request());
     }
-    let request: MessageDeleteRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: MessageDeleteRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let led = cx.local_leader()?;
     let (now, seq) = (cx.jetstream.server.clock().now(), Seq(request.seq));
     // Clients ask for the overwrite by default, so level 1 keeps deleting without it instead of refusing.

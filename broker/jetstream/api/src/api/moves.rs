@@ -4,7 +4,7 @@
 use levee_broker_core::meta::MetaReply;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::{ApiError, MoveRequest};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::ids::{AccountName, NodeId, StreamName};
@@ -13,7 +13,7 @@ use levee_replica::stream::remote_info;
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
 
 pub(super) async fn begin(cx: &Context<'_>) -> ApiResult {
-    let request: MoveRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: MoveRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let (account, name) = stream(cx)?;
     let command = MetaCommand::MoveStream {
         now: cx.jetstream.server.clock().now(),

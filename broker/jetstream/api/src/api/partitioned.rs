@@ -6,7 +6,7 @@ use futures::future::{join_all, try_join_all};
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::endpoint::Scope;
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::{Purged, StreamDescribed};
 use levee_protocol::api::site::{Replication, Role};
 use levee_protocol::api::{ApiError, Endpoint, PurgeRequest, StreamConfig, StreamInfo, StreamInfoRequest};
@@ -34,7 +34,7 @@ pub(super) fn addressed(cx: &Context<'_>) -> Vec<StreamAssignment> {
 pub(super) async fn handle(cx: &Context<'_>, partitions: Vec<StreamAssignment>) -> ApiResult {
     let (endpoint, refusal) = (cx.request.endpoint, ApiError::stream_is_partitioned(cx.request.stream));
     if endpoint == Endpoint::StreamInfo {
-        let request: StreamInfoRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+        let request: StreamInfoRequest = envelope::parse_request(cx.body, cx.strictness())?;
         if request.deleted_details || !request.subjects_filter.is_empty() {
             return Err(refusal);
         }
@@ -48,7 +48,7 @@ pub(super) async fn handle(cx: &Context<'_>, partitions: Vec<StreamAssignment>) 
     if endpoint != Endpoint::StreamPurge {
         return Err(refusal);
     }
-    let request: PurgeRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: PurgeRequest = envelope::parse_request(cx.body, cx.strictness())?;
     if request.seq > 0 || request.keep > 0 {
         return Err(refusal);
     }

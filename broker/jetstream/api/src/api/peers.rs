@@ -4,7 +4,7 @@
 
 use levee_broker_core::meta::MetaReply;
 use levee_meta::advisory;
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::Done;
 use levee_protocol::api::{ApiError, PeerRequest, ServerPeerRequest};
 use levee_protocol::command::MetaCommand;
@@ -94,12 +94,12 @@ pub(super) async fn evacuate_server(cx: &Context<'_>) -> ApiResult {
 }
 
 fn was_lost(cx: &Context<'_>) -> bool {
-    let request = envelope::parse_request::<ServerPeerRequest>(cx.body, Strictness::Strict);
+    let request = envelope::parse_request::<ServerPeerRequest>(cx.body, cx.strictness());
     request.is_ok_and(|request| recovery::was_lost(&cx.jetstream.server, &request.peer))
 }
 
 fn requested_peer(cx: &Context<'_>) -> Result<String, ApiError> {
-    let request: PeerRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: PeerRequest = envelope::parse_request(cx.body, cx.strictness())?;
     if request.peer.is_empty() { Err(ApiError::bad_request()) } else { Ok(request.peer) }
 }
 
@@ -108,7 +108,7 @@ fn requested_server(cx: &Context<'_>) -> Result<NodeRegistration, ApiError> {
     if envelope::is_empty_request(cx.body) {
         return Err(ApiError::bad_request());
     }
-    let request: ServerPeerRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: ServerPeerRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let is_meant = |node: &&NodeRegistration| match request.peer_id.as_str() {
         "" => node.name == request.peer,
         id => peer_id(node.id) == id,

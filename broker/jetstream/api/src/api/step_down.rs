@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::Done;
 use levee_protocol::api::{ApiError, Placement, StepDownRequest};
 use levee_protocol::ids::NodeId;
@@ -75,7 +75,7 @@ fn is_placed(cx: &Context<'_>, Placement { cluster, tags, .. }: &Placement, node
 
 /// The requested placement of the next leader.
 fn placement(cx: &Context<'_>) -> Result<Placement, ApiError> {
-    let request: StepDownRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: StepDownRequest = envelope::parse_request(cx.body, cx.strictness())?;
     Ok(request.placement.unwrap_or_default())
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::{SUBJECTS_PAGE, StreamDescribed};
 use levee_protocol::api::{
     ApiError, ClusterInfo, Endpoint, PeerInfo, StreamAlternate, StreamInfo, StreamInfoRequest,
@@ -27,7 +27,7 @@ pub(super) const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 const DELETED_DETAILS_MAX: usize = 1_000_000;
 
 pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
-    let request: StreamInfoRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: StreamInfoRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let led = cx.local_leader()?;
     let from = usize::try_from(request.offset).unwrap_or(0);
     let permits = &cx.jetstream.server.permits().listings;
@@ -63,7 +63,7 @@ pub(super) async fn without_quorum(cx: &Context<'_>) -> Option<Vec<u8>> {
     if cx.request.endpoint != Endpoint::StreamInfo {
         return None;
     }
-    let request: StreamInfoRequest = envelope::parse_request(cx.body, Strictness::Strict).ok()?;
+    let request: StreamInfoRequest = envelope::parse_request(cx.body, cx.strictness()).ok()?;
     if request.deleted_details || !request.subjects_filter.is_empty() {
         return None;
     }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::{LIST_PAGE, NAMES_PAGE, StreamList, StreamNames};
 use levee_protocol::api::{ApiError, NamesRequest};
 use levee_protocol::command::meta::StreamAssignment;
@@ -66,7 +66,7 @@ pub(super) async fn infos(cx: &Context<'_>) -> ApiResult {
 
 /// The request, and the account's streams that match the requested subject, sorted by name.
 fn requested(cx: &Context<'_>) -> Result<(NamesRequest, Vec<StreamAssignment>), ApiError> {
-    let request: NamesRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: NamesRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let wanted = Filter::parse(&request.subject);
     let has_subject = |stream: &StreamAssignment| {
         if request.subject.is_empty() {

@@ -1,7 +1,7 @@
 //! `$JS.API.STREAM.PURGE.*`
 
 use levee_broker_core::stream::{ReadFailed, Reply};
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::Purged;
 use levee_protocol::api::{ApiError, PurgeRequest};
 use levee_protocol::command::StreamCommand;
@@ -11,7 +11,7 @@ use levee_runtime::blocking::run_blocking;
 use crate::api::context::{ApiResult, Context, non_retryable, removal_failed};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
-    let request: PurgeRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: PurgeRequest = envelope::parse_request(cx.body, cx.strictness())?;
     if request.seq > 0 && request.keep > 0 {
         return Err(ApiError::bad_request());
     }

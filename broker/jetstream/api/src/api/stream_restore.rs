@@ -2,7 +2,7 @@
 
 use levee_broker_core::meta::MetaReply;
 use levee_copies::backup::restore;
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::RestoreBegun;
 use levee_protocol::api::{Adjust, ApiError, RestoreRequest};
 
@@ -14,7 +14,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     if envelope::is_empty_request(cx.body) {
         return Err(ApiError::bad_request());
     }
-    let request: RestoreRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: RestoreRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let mut config = request.config;
     if config.name.is_empty() {
         cx.request.stream.clone_into(&mut config.name);

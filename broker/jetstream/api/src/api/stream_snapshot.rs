@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use levee_copies::backup::snapshot::{self, Receiver, Snapshot};
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::SnapshotBegun;
 use levee_protocol::api::{ApiError, SnapshotRequest};
 use levee_protocol::subject::Subject;
@@ -16,7 +16,7 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::bad_request());
     }
     let led = cx.local_leader()?;
-    let request: SnapshotRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: SnapshotRequest = envelope::parse_request(cx.body, cx.strictness())?;
     if Subject::parse(&request.deliver_subject).is_err() {
         return Err(ApiError::deliver_subject_not_valid());
     }

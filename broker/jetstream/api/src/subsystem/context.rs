@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use levee_meta::unavailable::{self, Failure};
 use levee_protocol::api::advisory::ClientInfo;
+use levee_protocol::api::envelope::Strictness;
 use levee_protocol::api::{AccountLimits, ApiError, Request, ServerLimits};
 use levee_protocol::ids::{AccountName, ConsumerName, StreamName};
 use levee_raft::ProposeError;
@@ -40,6 +41,11 @@ impl Context<'_> {
     pub fn limits(&self, replicas: usize) -> ServerLimits {
         let own = self.jetstream.server.accounts().stream_limits(self.account, replicas).unwrap_or_default();
         own.within(&self.jetstream.server.server_limits())
+    }
+
+    /// How unknown fields in the body are treated.
+    pub(crate) fn strictness(&self) -> Strictness {
+        self.jetstream.server.strictness()
     }
 
     /// The stream name in the request. An invalid name is reported as not found.

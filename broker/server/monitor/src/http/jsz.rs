@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use levee_config::SyncInterval;
 use levee_config::account::Accounts;
 use levee_config::stream_limits::BatchLimits;
+use levee_protocol::api::envelope::Strictness;
 use levee_protocol::api::stream_check::consumers_max;
 use levee_protocol::api::{AccountLimits, ApiStats, StorageType};
 use levee_protocol::ids::AccountName;
@@ -140,7 +141,7 @@ pub(super) fn config(server: &ServerFacts, facts: &JetStreamFacts) -> Config {
         sync_always,
         domain: jetstream.and_then(|jetstream| jetstream.domain.clone()),
         unique_tag: jetstream.and_then(|jetstream| jetstream.unique_tag.clone()),
-        strict: true,
+        strict: server.config.later().strictness == Strictness::Strict,
     }
 }
 

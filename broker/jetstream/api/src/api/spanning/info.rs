@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::api::consumer_span::MISSING_KEY;
-use levee_protocol::api::envelope::{self, Strictness};
+use levee_protocol::api::envelope;
 use levee_protocol::api::response::{ConsumerList, ConsumerNames, NAMES_PAGE};
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerInfo, NamesRequest, SpanState, StreamInfo};
 use levee_protocol::ids::ConsumerName;
@@ -74,7 +74,7 @@ pub(in crate::api) async fn count_once(cx: &Context<'_>, info: &mut StreamInfo) 
 
 /// The offset of a request, and all names. They come from the first partition, or else from any other.
 async fn requested(cx: &Context<'_>, stream: &Partitioned) -> Result<(usize, Vec<ConsumerName>), ApiError> {
-    let request: NamesRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: NamesRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let mut found: Option<Names> = None;
     if let Some(first) = stream.first() {
         found = parts::call(cx.jetstream, first, &Operation::Names).await.ok();

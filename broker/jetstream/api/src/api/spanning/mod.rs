@@ -106,7 +106,7 @@ pub(super) async fn handle(cx: &Context<'_>, stream: &Partitioned) -> ApiResult 
 
 /// Every partition checks the request first, because it may have consumers of its own that conflict with it.
 async fn create(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
-    let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let mut request: ConsumerCreateRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let given = request.bind(&cx.request)?;
     // Whether an empty value removes an option is for the parts to say.
     let mut named = request.config.clone();
@@ -178,7 +178,7 @@ async fn delete(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
 }
 
 async fn pause(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
-    let request: ConsumerPauseRequest = envelope::parse_request(cx.body, Strictness::Strict)?;
+    let request: ConsumerPauseRequest = envelope::parse_request(cx.body, cx.strictness())?;
     let (led, name) = (definitions(cx, stream)?, cx.consumer()?);
     incarnation(&led, &name)?;
     let response = consumer_pause::pause(cx, &led, &name, &request).await;

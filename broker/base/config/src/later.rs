@@ -1,0 +1,28 @@
+//! The options that have no field in [`Config`]. Programs build that struct and its blocks by their fields, so they cannot grow.
+
+use levee_protocol::api::envelope::Strictness;
+
+use crate::Config;
+
+/// Kept in [`Config::frontends`], which has private fields.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[non_exhaustive]
+pub struct LaterOptions {
+    /// `jetstream { strict }`: whether API requests with unknown fields are refused. Default: they are. Set it equally on all
+    /// nodes, because the leader that handles a request decides.
+    pub strictness: Strictness,
+}
+
+impl Config {
+    /// The options that have no field here.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn later(&self) -> &LaterOptions {
+        &self.frontends.later
+    }
+
+    pub(crate) fn later_mut(&mut self) -> &mut LaterOptions {
+        &mut self.frontends.later
+    }
+}
