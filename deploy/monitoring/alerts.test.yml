@@ -666,6 +666,21 @@ tests:
         eval_time: 6m
         exp_samples: []
 
+  - name: a missing domain and an ineffective setting alert at once
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="domain_missing", severity="warning", server="n1"}', values: 1 1 stale}
+      - {series: 'levee_problem{job="levee", instance="n1", kind="setting_ineffective", severity="warning", stream="S"}', values: 1 1 stale}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - {labels: '{alertname="LeveeDomainMissing", job="levee", instance="n1", server="n1"}', value: 1}
+          - {labels: '{alertname="LeveeSettingIneffective", job="levee", instance="n1", stream="S"}', value: 1}
+      - expr: *firing
+        eval_time: 3m
+        exp_samples: []
+
   - name: a shadowed bucket alerts at once
     interval: 1m
     input_series:

@@ -585,6 +585,20 @@ groups:
           summary: "Server {{ $labels.instance }} reports that messages between clusters are lost."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveeclustergatewaydown
 
+      - alert: LeveeDomainMissing
+        expr: max without (kind, severity) (levee_problem{kind="domain_missing"})
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.server }} is in a super-cluster, and its JetStream has no domain."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveedomainmissing
+
+      - alert: LeveeSettingIneffective
+        expr: max without (kind, severity) (levee_problem{kind="setting_ineffective"})
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has a key or a permission that can never match."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveesettingineffective
+
       - alert: LeveeBucketShadowed
         expr: max without (kind, severity) (levee_problem{kind="bucket_shadowed"})
         labels: {severity: warning}

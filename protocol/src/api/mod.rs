@@ -60,6 +60,8 @@ pub mod fast_batch;
 mod json_syntax;
 #[doc(hidden)]
 pub mod kept_options;
+#[doc(hidden)]
+pub mod key_token;
 pub mod leader_tags;
 pub mod level;
 pub mod message;

@@ -5,7 +5,7 @@
 use crate::api::options::{INTERNAL, PREFIX, Scope};
 use crate::api::{ApiError, StreamConfig};
 use crate::spelling::closest;
-use crate::topic::{CONFIG_PREFIX, configs};
+use crate::topic::{CONFIG_PREFIX, KEY_RULE_KEY, configs};
 
 /// The most keys that a warning names, and the most characters of each.
 const NAMED_MAX: usize = 5;
@@ -16,6 +16,11 @@ pub fn check_new_keys(config: &StreamConfig, old: Option<&StreamConfig>) -> Resu
     // A standby has the metadata of its origin, which may run another release or be a backup.
     if config.standby_of().is_some() {
         return Ok(None);
+    }
+    if old.is_none_or(|old| old.metadata.get(KEY_RULE_KEY) != config.metadata.get(KEY_RULE_KEY))
+        && let Some(reason) = super::key_token::of_stream(config)
+    {
+        return Err(ApiError::stream_invalid_config(reason));
     }
     let mut unknown = Vec::new();
     for key in config.metadata.keys().filter(|key| old.is_none_or(|old| !old.metadata.contains_key(*key))) {

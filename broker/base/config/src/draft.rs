@@ -129,6 +129,8 @@ impl Draft {
         }
         config.cluster = self.cluster.finish()?;
         config.validate()?;
+        config.notes.extend(config.missing_domain());
+        config.warnings.extend(config.unexpanded_permissions());
         Ok(config)
     }
 }

@@ -26,6 +26,7 @@ mod encryption;
 pub mod flags;
 pub mod frontends;
 pub mod grammar;
+mod hazards;
 pub mod jwt;
 #[doc(hidden)]
 pub mod later;

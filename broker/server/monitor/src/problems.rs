@@ -128,6 +128,9 @@ impl Monitor {
         if let Some(jetstream) = &self.jetstream {
             found.append(&mut health::list(jetstream, &active.config.levee));
         }
+        found.extend(active.config.missing_domain().map(|cause| kinds::DOMAIN_MISSING.of(server(), cause)));
+        let permission = active.config.unexpanded_permissions().pop_first();
+        found.extend(permission.map(|cause| kinds::SETTING_INEFFECTIVE.of(server(), cause)));
         if let Some(fault) = self.peers.clock_fault() {
             found.push(kinds::CLOCK_WRONG.of(server(), format!("its clock {fault}")));
         }

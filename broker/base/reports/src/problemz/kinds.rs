@@ -44,6 +44,10 @@ pub const STREAM_FENCED: Kind = error("stream_fenced", "LeveeStreamFenced");
 #[doc(hidden)]
 pub const SERVERS_PARTITIONED: Kind = warning("servers_partitioned", "LeveeServersPartitioned");
 #[doc(hidden)]
+pub const DOMAIN_MISSING: Kind = warning("domain_missing", "LeveeDomainMissing");
+#[doc(hidden)]
+pub const SETTING_INEFFECTIVE: Kind = warning("setting_ineffective", "LeveeSettingIneffective");
+#[doc(hidden)]
 pub const LINK_SATURATED: Kind = warning("link_saturated", "LeveeLinkSaturated");
 #[doc(hidden)]
 pub const OPTION_DROPPED: Kind = warning("option_dropped", "LeveeOptionDropped");

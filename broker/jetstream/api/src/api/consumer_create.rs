@@ -9,7 +9,7 @@ use levee_meta::{advisory, unavailable};
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::envelope;
 use levee_protocol::api::{
-    Adjust, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, SequenceInfo,
+    Adjust, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, SequenceInfo, key_token,
 };
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::ConsumerName;
@@ -142,6 +142,12 @@ pub(super) fn validated(
     stream_create::check_partial_overlap(cx, &config.filter_subjects)?;
     led.replica.read(|machine, _| {
         let existing = machine.consumer(name).map(|ledger| ledger.config());
+        // The key of an existing consumer cannot change, and its application must still be able to start.
+        if existing.is_none()
+            && let Some(reason) = key_token::of_consumer(&config, &stream)
+        {
+            return Err(ApiError::consumer_extension_invalid(reason));
+        }
         config.inherit_max_ack_pending(existing, &stream, &limits, adjust)
     })?;
     // Its default depends on whether there is a durable consumer of this name, which apply knows.

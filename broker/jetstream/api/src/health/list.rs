@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use levee_config::format_duration;
 use levee_config::levee::Levee;
-use levee_protocol::api::StorageType;
+use levee_protocol::api::{StorageType, key_token};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -50,6 +50,7 @@ pub fn list(jetstream: &JetStream, config: &Levee) -> Vec<Problem> {
         let (stream, led) = (affected(&assignment), LeaderHandle { replica, leader });
         found.extend(inferred::missing_replicas(&stream, assignment.replicas.len(), &assignment.config));
         add_followers(jetstream, config, &connectivity, led.replica.group(), &stream, &mut found);
+        found.extend(impossible_key(&led, &stream));
         found.extend(waiting_dead_letters(&led, &stream));
         found.extend(waiting_copies(jetstream, &led, &stream));
         found.extend(blocking_transaction(jetstream, &led, &stream));
@@ -210,6 +211,22 @@ fn progress(group: &Group, follower: &ReplicaStatus) -> String {
         ),
         None => format!(": {} log entries behind", follower.lag),
     }
+}
+
+/// Names the first key of a stream or its consumers that no subject has. The subjects may have changed since it was set.
+fn impossible_key(led: &LeaderHandle, stream: &Affected) -> Option<Problem> {
+    let cause = led.replica.read(|machine, _| {
+        let config = machine.config()?;
+        key_token::of_stream(config).or_else(|| {
+            machine.consumers().find_map(|(name, ledger)| {
+                Some(format!(
+                    "consumer {name} orders nothing: {}",
+                    key_token::of_consumer(ledger.config(), config)?
+                ))
+            })
+        })
+    })?;
+    Some(kinds::SETTING_INEFFECTIVE.of(stream.clone(), cause))
 }
 
 /// Names the first consumer of a stream whose dead letters are refused.

@@ -1,0 +1,54 @@
+//! Settings that releases have accepted, although they cannot do what their author expects. A server still starts with them.
+
+use std::collections::BTreeSet;
+
+use levee_protocol::subject::Filter;
+
+use crate::{Config, ConfigError};
+
+impl Config {
+    /// A warning if applications may take this cluster's JetStream for that of the whole super-cluster.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn missing_domain(&self) -> Option<String> {
+        let name = &self.cluster_gateway.as_ref()?.name;
+        self.jetstream.as_ref()?.domain.is_none().then(|| {
+            format!(
+                "cluster {name} has a gateway and no JetStream domain: unlike on nats-server, each cluster has its own streams \
+                 and buckets, so clients in two clusters can create the same bucket and take the same lock; set `domain` in \
+                 `jetstream {{}}`, and name it in the clients of other clusters"
+            )
+        })
+    }
+
+    /// A warning for each subject in users' permissions that has a function. Only JWT templates expand those.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unexpanded_permissions(&self) -> BTreeSet<String> {
+        let mut found = BTreeSet::new();
+        for (login, account) in self.logins() {
+            let Some(grant) = &login.permissions else { continue };
+            let subscribed = grant.subscribe.allow.iter().chain(&grant.subscribe.deny);
+            let subscribed = subscribed.flat_map(|one| std::iter::once(&one.filter).chain(&one.queue));
+            let filters = grant.publish.allow.iter().chain(&grant.publish.deny).chain(subscribed);
+            found.extend(filters.map(Filter::as_str).filter(|filter| has_function(filter)).map(|filter| {
+                format!(
+                    "the permission {filter:?} in account {account} has no effect: functions are not expanded in a user's \
+                     permissions; write the value, or a wildcard"
+                )
+            }));
+        }
+        found
+    }
+
+    /// Refuses a reload that adds such a permission.
+    pub(crate) fn check_added_permissions(&self, new: &Self) -> Result<(), ConfigError> {
+        let known = self.unexpanded_permissions();
+        let added = new.unexpanded_permissions().into_iter().find(|warning| !known.contains(warning));
+        added.map_or(Ok(()), |warning| Err(ConfigError::Invalid(warning)))
+    }
+}
+
+fn has_function(subject: &str) -> bool {
+    subject.split_once("{{").is_some_and(|(_, rest)| rest.contains(")}}"))
+}
