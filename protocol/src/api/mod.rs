@@ -50,6 +50,8 @@ pub mod consumer_conflict;
 pub mod consumer_extension;
 pub mod consumer_info;
 pub mod consumer_request;
+#[doc(hidden)]
+pub mod consumer_return;
 pub mod consumer_span;
 mod decimal;
 pub mod duration_text;

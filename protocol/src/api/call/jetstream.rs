@@ -3,6 +3,7 @@
 use serde::Deserialize;
 
 use super::{Call, command, decode, json, typed};
+use crate::api::consumer_return::{Original, ReturnRequest, Returned};
 use crate::api::endpoint::Endpoint;
 use crate::api::recovery::{RescueRequest, Rescued};
 use crate::api::response::{
@@ -191,6 +192,13 @@ pub fn consumer_pause(stream: &str, consumer: &str, until: Option<Timestamp>) ->
 pub fn consumer_reset(stream: &str, consumer: &str, seq: u64) -> Call<ConsumerInfo> {
     let body = if seq == 0 { Vec::new() } else { json(&ConsumerResetRequest { seq }) };
     typed(Endpoint::ConsumerReset, &[stream, consumer], body)
+}
+
+/// Returns one settled message to a consumer. Only Levee has this form of a reset.
+#[doc(hidden)]
+#[must_use]
+pub fn consumer_return(stream: &str, consumer: &str, seq: Original) -> Call<Returned> {
+    typed(Endpoint::ConsumerReset, &[stream, consumer], json(&ReturnRequest { seq }))
 }
 
 /// Transfers the meta group's leadership.

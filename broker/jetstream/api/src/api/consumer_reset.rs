@@ -1,17 +1,22 @@
-//! `$JS.API.CONSUMER.RESET.*`: an empty request goes back to the ack floor.
+//! `$JS.API.CONSUMER.RESET.*`: an empty request goes back to the ack floor. Another form returns one message.
 
 use levee_broker_core::stream::Reply;
+use levee_protocol::api::consumer_return::{Original, ReturnRequest, Returned};
 use levee_protocol::api::envelope::{self, Strictness};
 use levee_protocol::api::response::ConsumerReset;
-use levee_protocol::api::{AckPolicy, ApiError, ConsumerResetRequest};
+use levee_protocol::api::{AckPolicy, ApiError, ConsumerResetRequest, MessageSelector};
 use levee_protocol::command::StreamCommand;
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_replica::consumer::sourcing::show_lineage;
 
-use crate::api::consumer_info;
 use crate::api::context::{ApiResult, Context, non_idempotent_failure, non_retryable};
+use crate::api::{consumer_info, message};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    if let Ok(ReturnRequest { seq }) = serde_json::from_slice(cx.body) {
+        return return_one(cx, seq).await;
+    }
     let request: ConsumerResetRequest = envelope::parse_request(cx.body, Strictness::Lenient)?;
     let led = cx.local_leader()?;
     let name = cx.consumer()?;
@@ -31,6 +36,28 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         led.replica.read(|machine, _| show_lineage(config, machine));
     }
     Ok(cx.request.endpoint.success(&ConsumerReset { info, reset_seq }))
+}
+
+async fn return_one(cx: &Context<'_>, original: Original) -> ApiResult {
+    let (led, name) = (cx.local_leader()?, cx.consumer()?);
+    cx.jetstream
+        .nodes
+        .meta()
+        .read(|meta| meta.require_level("returning a message to one consumer", FeatureLevel::V5))?;
+    let record = message::find(cx, MessageSelector::Seq(original.only)).await?;
+    if record.timestamp != original.time {
+        return Err(ApiError::no_message_found());
+    }
+    let now = led.replica.now(cx.jetstream.server.clock());
+    let command = led.replica.read(|machine, _| machine.return_command(&name, &record, now))?;
+    let duplicate = match led.replica.propose(&command).await {
+        Ok(Reply::Reset { .. }) => false,
+        Ok(Reply::None) => true,
+        Ok(Reply::Rejected(error)) => return Err(error),
+        Ok(_) => return Err(ApiError::not_available()),
+        Err(error) => return Err(non_idempotent_failure(&error, "the message may have been returned")),
+    };
+    Ok(cx.request.endpoint.success(&Returned { duplicate }))
 }
 
 #[cfg(test)]

@@ -3,9 +3,10 @@
 use levee_broker_core::stream::{ReadFailed, Reply};
 use levee_protocol::api::envelope;
 use levee_protocol::api::response::{Done, MessageFound};
-use levee_protocol::api::{ApiError, GetRequest, MessageDeleteRequest, StoredMessage};
+use levee_protocol::api::{ApiError, GetRequest, MessageDeleteRequest, MessageSelector, StoredMessage};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::Seq;
+use levee_protocol::record::Record;
 use levee_replica::stream::reads::{LookupFailed, check_not_fenced};
 use levee_runtime::blocking::run_blocking;
 
@@ -19,7 +20,18 @@ const INLINE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
     let request: GetRequest = envelope::parse_request(cx.body, cx.strictness())?;
-    let selector = request.selector()?;
+    let record = find(cx, request.selector()?).await?;
+    let mut message = StoredMessage::new(record.seq, record.borrowed());
+    if request.no_hdr {
+        message.header.clear();
+    }
+    let is_large = message.payload.len() > INLINE_BYTES_MAX;
+    let encode = || cx.request.endpoint.success(&MessageFound { message });
+    Ok(if is_large { run_blocking(encode) } else { encode() })
+}
+
+/// Reads a message on the confirmed leader, from the object store if need be.
+pub(super) async fn find(cx: &Context<'_>, selector: MessageSelector<'_>) -> Result<Record, ApiError> {
     let led = cx.local_leader()?;
     if !read_queue::barrier(cx.jetstream, &led).await {
         return Err(ApiError::not_available());
@@ -36,7 +48,7 @@ pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
             found = look();
         }
     }
-    let record = found
+    found
         .map_err(|error| match error {
             // An invalid filter matches no subject.
             LookupFailed::Filter(_) => ApiError::no_message_found(),
@@ -50,14 +62,7 @@ pub(super) async fn get(cx: &Context<'_>) -> ApiResult {
                 ApiError::stream_general(error)
             }
         })?
-        .ok_or_else(ApiError::no_message_found)?;
-    let mut message = StoredMessage::new(record.seq, record.borrowed());
-    if request.no_hdr {
-        message.header.clear();
-    }
-    let is_large = message.payload.len() > INLINE_BYTES_MAX;
-    let encode = || cx.request.endpoint.success(&MessageFound { message });
-    Ok(if is_large { run_blocking(encode) } else { encode() })
+        .ok_or_else(ApiError::no_message_found)
 }
 
 pub(super) async fn delete(cx: &Context<'_>) -> ApiResult {

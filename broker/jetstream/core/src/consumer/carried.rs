@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use levee_protocol::api::ConsumerConfig;
 use levee_protocol::archive::consumer::{ArchivedConsumer, ConsumerState};
 use levee_protocol::command::progress::{DeadMessage, DeathCause};
+use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -38,6 +39,9 @@ pub(crate) struct Identity {
     dead: BTreeMap<u64, (u32, String)>,
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     settled_early: BTreeSet<Seq>,
+    /// The open messages that were returned, with their marks.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    returned: BTreeMap<u64, u64>,
 }
 
 /// The document for a consumer.
@@ -65,11 +69,12 @@ impl Identity {
             through: marks.inherited_ids.map(|ids| ids.through),
             dead: dead.collect(),
             settled_early: marks.settled_early.clone(),
+            returned: marks.returned.iter().map(|(seq, mark)| (seq.0, *mark)).collect(),
         }
     }
 
     /// Gives the identity to a consumer that was restored in a stream that ends at `last`.
-    pub(crate) fn restore(self, ledger: &mut Ledger, last: Seq) {
+    pub(crate) fn restore(self, ledger: &mut Ledger, last: Seq, level: FeatureLevel) {
         ledger.created = Timestamp(self.created);
         let marks = &mut ledger.ack_state;
         let through = self.through.map_or(last, |through| through.min(last));
@@ -77,6 +82,20 @@ impl Identity {
         let undelivered = marks.delivered.stream.next()..=last;
         marks.settled_early =
             self.settled_early.into_iter().filter(|seq| undelivered.contains(seq)).collect();
+        for (seq, mark) in
+            self.returned.into_iter().filter(|(_, mark)| *mark > 0 && level >= FeatureLevel::V5)
+        {
+            let seq = Seq(seq);
+            // The archive format lists an undelivered message as pending without a time.
+            if marks.unacked.get(&seq).is_some_and(|unacked| unacked.at.0 == 0 && unacked.attempt == 1) {
+                marks.unacked.remove(&seq);
+                marks.deferred.insert(seq);
+            }
+            if marks.unacked.contains_key(&seq) || marks.deferred.contains(&seq) {
+                marks.returned.insert(seq, mark);
+                marks.last_return = marks.last_return.max(mark);
+            }
+        }
         let has_subject = ledger.config.extensions().is_ok_and(|extensions| extensions.dead_letter.is_some());
         for (seq, (cause, detail)) in self.dead.into_iter().filter(|_| has_subject) {
             // A cause of a later release is no reason to deliver the message again.

@@ -163,7 +163,9 @@ fn message_id(stream: &str, ledger: &Ledger, record: &Record) -> String {
     let inherited = ledger.ack_state.inherited_ids;
     let incarnation = inherited.map_or(ledger.incarnation, |ids| ids.incarnation);
     let id = format!("levee.dead.{stream}.{}.{}.{incarnation}.{}", ledger.name, ledger.created.0, record.seq);
-    if inherited.is_some_and(|ids| record.seq > ids.through) {
+    if let Some(mark) = ledger.ack_state.returned.get(&record.seq) {
+        format!("{id}.r{mark}")
+    } else if inherited.is_some_and(|ids| record.seq > ids.through) {
         format!("{id}.{}", record.timestamp.0)
     } else {
         id

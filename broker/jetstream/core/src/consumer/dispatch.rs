@@ -367,10 +367,12 @@ impl Dispatch {
         timers.into_iter().flatten().min()
     }
 
-    /// Whether the dispatcher has this ledger's configuration and has not missed a reset.
+    /// Whether the dispatcher has this ledger's configuration and has not missed a reset or a returned message.
     #[must_use]
     pub fn is_current(&self, ledger: &Ledger) -> bool {
-        self.config == ledger.config && self.incarnation == ledger.incarnation
+        self.config == ledger.config
+            && self.incarnation == ledger.incarnation
+            && self.ack_state.last_return == ledger.ack_state.last_return
     }
 
     /// Returns the next step. Call it until it returns `Sleep`. `interest` reports whether a subject has a
@@ -549,6 +551,7 @@ impl Dispatch {
         if let Some(keyed) = &mut self.keyed {
             keyed.clear();
         }
+        self.take_over_keys();
         self.deadlines.clear();
         if let Some(push) = &mut self.push {
             push.reset_flow();
@@ -561,6 +564,7 @@ impl Dispatch {
         if self.incarnation != ledger.incarnation {
             self.restart(ledger);
         }
+        self.take_returned(ledger);
         let released = self.priority.configure(&ledger.config);
         self.outbox.extend(released.map(Step::Advisory));
         let filters_changed = self.filters != ledger.filters;

@@ -29,6 +29,8 @@ pub(crate) struct Key(u64);
 pub(crate) struct Keyed {
     source: KeySource,
     open: HashMap<Key, BTreeSet<Seq>>,
+    /// The messages in flight that a returned message of their key precedes. Each stays the first of its key until it is closed.
+    overtaken: HashMap<Key, Seq>,
     keys: BTreeMap<Seq, Key>,
     /// Deferred messages that are now the first of their key.
     free: BTreeSet<Seq>,
@@ -39,7 +41,7 @@ pub(crate) struct Keyed {
 impl Keyed {
     pub(crate) fn new(source: KeySource) -> Self {
         let (free, unread) = (BTreeSet::new(), BTreeSet::new());
-        Self { source, open: HashMap::new(), keys: BTreeMap::new(), free, unread }
+        Self { source, open: HashMap::new(), overtaken: HashMap::new(), keys: BTreeMap::new(), free, unread }
     }
 
     /// The key of a message; `None` if it has no key and is exempt from ordering.
@@ -71,8 +73,11 @@ impl Keyed {
 
     /// Whether an open message may be delivered: it is the first of its key.
     pub(crate) fn is_first(&self, seq: Seq) -> bool {
-        let open = self.keys.get(&seq).and_then(|key| self.open.get(key));
-        open.is_none_or(|open| open.first() == Some(&seq))
+        self.keys.get(&seq).and_then(|key| self.first(*key)).is_none_or(|first| first == seq)
+    }
+
+    fn first(&self, key: Key) -> Option<Seq> {
+        self.overtaken.get(&key).or_else(|| self.open.get(&key)?.first()).copied()
     }
 
     /// The first deferred message that may be delivered now.
@@ -91,20 +96,18 @@ impl Keyed {
         );
         let Some(open) = self.open.get_mut(&key) else { return };
         open.remove(&seq);
-        match open.first() {
-            None => {
-                self.open.remove(&key);
-            }
-            Some(next) if passed.contains(next) => {
-                self.free.insert(*next);
-            }
-            Some(_) => {}
+        if open.is_empty() {
+            self.open.remove(&key);
         }
+        if self.overtaken.get(&key) == Some(&seq) {
+            self.overtaken.remove(&key);
+        }
+        self.free.extend(self.first(key).filter(|next| passed.contains(next)));
     }
 
-    /// Registers the ledger's open messages. All must be reopened before anything is delivered.
+    /// Registers open messages of the ledger. All must be reopened before anything is delivered.
     pub(crate) fn take_over(&mut self, open: impl Iterator<Item = Seq>) {
-        self.unread = open.collect();
+        self.unread.extend(open);
     }
 
     /// The first message whose key has not been read.
@@ -112,11 +115,21 @@ impl Keyed {
         self.unread.first().copied()
     }
 
-    /// Registers the key of an open message, if it has one. Call it in sequence order.
+    /// Registers the key of an open message, if it has one.
     pub(crate) fn reopen(&mut self, seq: Seq, key: Option<Key>, passed: &BTreeSet<Seq>) {
         self.unread.remove(&seq);
         if let Some(key) = key {
+            let before = self.first(key);
             self.open(seq, key);
+            if let Some(before) = before {
+                let (earlier, later) = (before.min(seq), before.max(seq));
+                if passed.contains(&earlier) && !passed.contains(&later) {
+                    self.overtaken.insert(key, later);
+                }
+                if !self.is_first(before) {
+                    self.free.remove(&before);
+                }
+            }
         }
         if passed.contains(&seq) && self.is_first(seq) {
             self.free.insert(seq);
@@ -125,6 +138,7 @@ impl Keyed {
 
     pub(crate) fn clear(&mut self) {
         self.open.clear();
+        self.overtaken.clear();
         self.keys.clear();
         self.free.clear();
         self.unread.clear();

@@ -103,8 +103,13 @@ pub struct AckState {
     pub(crate) unacked: BTreeMap<Seq, Unacked>,
     /// The messages in `unacked` that wait to be stored as dead letters. They are not redelivered.
     pub(crate) dead: BTreeMap<Seq, DeadLetterReason>,
-    /// Deferred messages: below the delivered position, but undelivered because their key was in flight.
+    /// Deferred messages: below the delivered position, but undelivered because their key was in flight, or because they were returned.
     pub(crate) deferred: BTreeSet<Seq>,
+    /// The open messages that were settled and then returned, each with the mark of its return. The mark is part of the id of its
+    /// next dead letter, which would otherwise be dropped as a duplicate.
+    pub(crate) returned: BTreeMap<Seq, u64>,
+    /// The highest mark so far. A mark is a time in nanoseconds, so that none is used again after a promotion.
+    pub(crate) last_return: u64,
     /// Messages that reached `max_deliver`, with the number of attempts. They stay in the stream, and a late
     /// ack still settles them.
     pub(crate) exhausted: BTreeMap<Seq, u32>,
@@ -224,6 +229,15 @@ impl AckState {
         }
     }
 
+    /// Opens a settled message again. It waits for a first delivery, and the ack floor goes back before it.
+    pub(crate) fn reopen(&mut self, seq: Seq, mark: u64) {
+        self.exhausted.remove(&seq);
+        self.deferred.insert(seq);
+        self.returned.insert(seq, mark);
+        self.last_return = self.last_return.max(mark);
+        self.floor.stream = self.floor.stream.min(seq.previous());
+    }
+
     /// Marks a message as dead: it is not redelivered, and is settled when its dead letter is stored. Returns
     /// whether it was unacked.
     pub(crate) fn mark_dead(&mut self, message: &DeadMessage) -> bool {
@@ -334,7 +348,7 @@ impl AckState {
             self.delivered.stream >= delivered.stream && self.delivered.consumer >= delivered.consumer,
             "only a reset moves the delivered position back"
         );
-        debug_assert!(self.floor >= floor, "only a reset lowers the ack floor");
+        debug_assert!(self.floor >= floor, "progress does not lower the ack floor");
     }
 
     /// The number of messages that [`AckState::check_messages`] scans.
@@ -377,6 +391,10 @@ impl AckState {
                 && !self.deferred.iter().any(|seq| self.unacked.contains_key(seq)),
             "a message is only one of deferred, unacked and exhausted",
         )?;
+        require(
+            self.returned.keys().all(|seq| self.unacked.contains_key(seq) || self.deferred.contains(seq)),
+            "a returned message is open",
+        )?;
         require(self.dead.keys().all(|seq| self.unacked.contains_key(seq)), "a dead message is unacked")?;
         require(
             self.redelivered == self.count_redelivered(),
@@ -396,6 +414,7 @@ impl AckState {
     fn remove_unacked(&mut self, seq: Seq) -> bool {
         let removed = self.unacked.remove(&seq);
         self.dead.remove(&seq);
+        self.returned.remove(&seq);
         self.redelivered -= u64::from(removed.is_some_and(|unacked| unacked.attempt > 1));
         removed.is_some()
     }

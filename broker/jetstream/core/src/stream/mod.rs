@@ -63,6 +63,7 @@ mod query;
 mod reads;
 pub mod restore;
 pub(crate) mod retention;
+mod returns;
 pub(crate) mod site;
 mod state;
 mod subject_spans;
@@ -277,7 +278,10 @@ impl StreamMachine {
             StreamCommand::DeleteConsumer { name, incarnation, .. } => {
                 self.delete_consumer(&settings, (name, *incarnation), view)
             }
-            StreamCommand::Progress(progress) => self.progress(&settings, progress, view),
+            StreamCommand::Progress(progress) => match self.apply_return(progress) {
+                Some(outcome) => Ok(outcome),
+                None => self.progress(&settings, progress, view),
+            },
             StreamCommand::PauseConsumer { name, until, .. } => Ok(self.pause_consumer(name, *until)),
             StreamCommand::RestoreBegin { first, .. } => Ok(self.restore_begin(*first)),
             StreamCommand::Restore(_)

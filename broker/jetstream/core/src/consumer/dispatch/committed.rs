@@ -206,6 +206,17 @@ impl Dispatch {
         self.dead_letters.has_failures()
     }
 
+    /// Opens the messages that were returned to the ledger since the last call.
+    pub(super) fn take_returned(&mut self, ledger: &Ledger) {
+        let known = self.ack_state.last_return;
+        for (seq, mark) in ledger.ack_state.returned.iter().filter(|(_, mark)| **mark > known) {
+            self.ack_state.reopen(*seq, *mark);
+            if let Some(keyed) = &mut self.keyed {
+                keyed.take_over(std::iter::once(*seq));
+            }
+        }
+    }
+
     /// After a takeover, schedules reading the keys of open messages, which the ledger does not store.
     pub(super) fn take_over_keys(&mut self) {
         let Some(keyed) = &mut self.keyed else { return };

@@ -101,7 +101,9 @@ impl Dispatch {
     /// The next open message that needs a `max_ack_pending` slot.
     fn next_waiting(&self) -> Option<Seq> {
         let due = self.slots.due();
-        let Some(keyed) = &self.keyed else { return due.first().copied() };
+        let Some(keyed) = &self.keyed else {
+            return due.first().or_else(|| self.ack_state.deferred.first()).copied();
+        };
         due.iter().copied().find(|seq| keyed.is_first(*seq)).or_else(|| keyed.next_free())
     }
 

@@ -6,7 +6,8 @@
 //!           | unacked* | exhausted* | early* | chosen
 //!           | dead* | passed*                             since version 2
 //!           | began                                       since version 3
-//!           | inherited incarnation | through             since version 5
+//!           | inherited incarnation | through             since version 5; in version 6 after a count of 0 or 1
+//!           | last return | (seq | mark)*                 since version 6
 //!
 //! exhausted := seq | attempts                           before version 4
 //!            | attempts | run*                          since version 4
@@ -15,7 +16,8 @@
 //!
 //! The version byte is persisted: a new layout gets a new number, and old ones stay readable. A consumer
 //! without exhausted messages is written as version 3, or as version 2 if it was never reset, so that `began`
-//! equals `created`. Only a consumer that was promoted at feature level 3 is written as version 5.
+//! equals `created`. Only a consumer that was promoted at feature level 3 is written as version 5, and only one
+//! that had a message returned, at feature level 5, as version 6.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -32,6 +34,8 @@ use crate::consumer::settle::{
     AckState, DeadLetterReason, InheritedIds, InitialSelection, Position, Run, Unacked,
 };
 
+/// The version with returned messages.
+const VERSION_RETURNED: u8 = 6;
 /// The version with inherited dead-letter ids.
 const VERSION_PROMOTED: u8 = 5;
 const VERSION: u8 = 4;
@@ -48,6 +52,7 @@ const RUN_MAX: u64 = 4096;
 pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
     let marks = &ledger.ack_state;
     let version = match (marks.exhausted.is_empty(), ledger.began == ledger.created) {
+        _ if marks.last_return > 0 => VERSION_RETURNED,
         _ if marks.inherited_ids.is_some() => VERSION_PROMOTED,
         (false, _) => VERSION,
         (true, false) => VERSION_SINGLE,
@@ -94,9 +99,20 @@ pub(super) fn encode(ledger: &Ledger) -> Vec<u8> {
     if version >= VERSION_SINGLE {
         put_time(&mut out, ledger.began);
     }
+    if version >= VERSION_RETURNED {
+        out.push(u8::from(marks.inherited_ids.is_some()));
+    }
     if let Some(InheritedIds { incarnation, through }) = marks.inherited_ids {
         encode_varint(incarnation, &mut out);
         encode_varint(through.0, &mut out);
+    }
+    if version >= VERSION_RETURNED {
+        encode_varint(marks.last_return, &mut out);
+        encode_varint(marks.returned.len() as u64, &mut out);
+        for (seq, mark) in &marks.returned {
+            encode_varint(seq.0, &mut out);
+            encode_varint(*mark, &mut out);
+        }
     }
     out
 }
@@ -105,7 +121,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
     let mut reader = Reader(ByteReader::new(bytes));
     let version = reader.byte()?;
     match version {
-        VERSION_PLAIN | VERSION_NOT_RESET | VERSION_SINGLE | VERSION | VERSION_PROMOTED => {}
+        VERSION_PLAIN..=VERSION_RETURNED => {}
         version => {
             return Err(Undecodable(format!(
                 "consumer has unknown version {version}; it may come from a newer release"
@@ -153,9 +169,15 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Ledger, Undecodable> {
         marks.deferred = reader.ascending::<BTreeSet<Seq>>()?;
     }
     let began = if version >= VERSION_SINGLE { reader.time()? } else { created };
-    if version >= VERSION_PROMOTED {
+    if version == VERSION_PROMOTED || (version >= VERSION_RETURNED && reader.byte()? != 0) {
         marks.inherited_ids =
             Some(InheritedIds { incarnation: reader.number()?, through: Seq(reader.number()?) });
+    }
+    if version >= VERSION_RETURNED {
+        marks.last_return = reader.number()?;
+        for _ in 0..reader.number()? {
+            marks.returned.insert(Seq(reader.number()?), reader.number()?);
+        }
     }
     if !reader.0.is_empty() {
         return Err(corrupt());

@@ -171,7 +171,7 @@ fn a_new_history_skips_more_consumer_sequences_than_a_reader_can_have_seen() {
 
 #[test]
 #[cfg(debug_assertions)]
-#[should_panic(expected = "lowers the ack floor")]
+#[should_panic(expected = "lower the ack floor")]
 fn a_floor_that_falls_is_noticed() {
     let earlier = Position { consumer: 1, stream: Seq(1) };
 

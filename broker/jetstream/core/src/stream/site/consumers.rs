@@ -247,7 +247,7 @@ impl StreamMachine {
             ledger.pause(until, now);
         }
         if let Some(identity) = identity {
-            identity.restore(&mut ledger, self.last_seq());
+            identity.restore(&mut ledger, self.last_seq(), self.level);
         }
         Ok(Restored { ledger, adaptation })
     }

@@ -1,0 +1,108 @@
+//! Returns a settled message to one consumer, which then delivers it as if for the first time (decision 23). Feature level 5.
+//!
+//! The command is a progress entry whose only content is one delivery with attempt 0, which no dispatcher reports.
+
+use levee_protocol::api::{AckPolicy, ApiError};
+use levee_protocol::command::progress::DeliveredRun;
+use levee_protocol::command::{ConsumerProgress, Progress, StreamCommand};
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::record::Record;
+use levee_protocol::time::Timestamp;
+
+use super::StreamMachine;
+use super::outcome::{Event, Outcome, Reply};
+use crate::consumer::Ledger;
+
+/// The most returned messages that one consumer has open. Each is a part of its ledger.
+const RETURNED_MAX: usize = 10_000;
+
+impl StreamMachine {
+    /// The command that returns a message, or why there is none. The leader checks the message here, so that applying reads nothing.
+    ///
+    /// The command's reply is [`Reply::Reset`], or [`Reply::None`] if the consumer has not settled the message.
+    #[doc(hidden)]
+    pub fn return_command(
+        &self,
+        name: &ConsumerName,
+        record: &Record,
+        now: Timestamp,
+    ) -> Result<StreamCommand, ApiError> {
+        if self.level < FeatureLevel::V5 {
+            return Err(ApiError::not_available());
+        }
+        if self.is_frozen() {
+            return Err(self.frozen_error());
+        }
+        let (seq, ledger) = (record.seq, self.consumer(name).ok_or_else(ApiError::consumer_not_found)?);
+        if !ledger.wants(&record.subject) {
+            return Err(ApiError::invalid_reset("the consumer's filters do not match the message"));
+        }
+        let row = ConsumerProgress {
+            name: name.clone(),
+            incarnation: ledger.incarnation(),
+            delivered: vec![DeliveredRun {
+                first_consumer_seq: 0,
+                first_seq: seq,
+                count: 1,
+                attempt: 0,
+                at: now,
+            }],
+            passed: Vec::new(),
+            through: Seq::NONE,
+            waits: Vec::new(),
+            dead: Vec::new(),
+            settled: Vec::new(),
+        };
+        Ok(StreamCommand::Progress(Progress { now, consumers: vec![row] }))
+    }
+
+    /// Applies the entry if it is a return.
+    pub(super) fn apply_return(&mut self, progress: &Progress) -> Option<Outcome> {
+        let [row] = &progress.consumers[..] else { return None };
+        let [DeliveredRun { first_seq: seq, attempt: 0, .. }] = row.delivered[..] else { return None };
+        if self.level < FeatureLevel::V5 {
+            return None;
+        }
+        let ledger = self.consumer(&row.name).filter(|ledger| ledger.incarnation() == row.incarnation);
+        match ledger.ok_or_else(ApiError::not_available).and_then(|ledger| self.needs_return(ledger, seq)) {
+            Ok(true) => {}
+            Ok(false) => return Some(Outcome::reply(Reply::None)),
+            Err(error) => return Some(Outcome::reply(Reply::Rejected(error))),
+        }
+        let marks = &mut self.consumers.get_mut(&row.name)?.ack_state;
+        marks.reopen(seq, self.clock.0.unsigned_abs().max(marks.last_return.saturating_add(1)));
+        let mut outcome = Outcome::reply(Reply::Reset { seq });
+        outcome.events.push(Event::ConsumerUpdated { name: row.name.clone() });
+        Some(outcome)
+    }
+
+    fn needs_return(&self, ledger: &Ledger, seq: Seq) -> Result<bool, ApiError> {
+        let marks = &ledger.ack_state;
+        if self.is_frozen() {
+            Err(self.frozen_error())
+        } else if !self.is_live(seq) {
+            Err(ApiError::no_message_found())
+        } else if ledger.config.ack_policy != AckPolicy::Explicit {
+            Err(ApiError::invalid_reset("the consumer's ack policy is not explicit"))
+        } else if marks.dead.contains_key(&seq) {
+            // Its dead letter may be stored already. The leader is about to settle it, and the request is retried.
+            Err(ApiError::not_available())
+        } else if marks.exhausted.contains_key(&seq) {
+            // A late ack may be on its way into the log, and would settle it there alone.
+            Err(ApiError::invalid_reset(
+                "the message has exceeded max_deliver without becoming a dead letter",
+            ))
+        } else if ledger.needs_if_wanted(seq) {
+            Ok(false)
+        } else if seq > marks.delivered.stream {
+            Err(ApiError::invalid_reset("the consumer has not reached the message, and is going to skip it"))
+        } else if marks.returned.len() >= RETURNED_MAX {
+            Err(ApiError::consumer_extension_invalid(format_args!(
+                "the consumer has {RETURNED_MAX} returned messages; its workers must process some first"
+            )))
+        } else {
+            Ok(true)
+        }
+    }
+}
