@@ -53,7 +53,7 @@ const EXAMPLES: &[&str] = &[
     "levee option unset ORDERS sync_site",
     "levee rebalance --dry-run",
     "levee recover --dry-run",
-    "levee redrive DEAD_ORDERS --filter dead.orders.billing --dry-run",
+    "levee redrive DEAD --failed-consumer --filter dead.billing --dry-run",
     "levee scrub ORDERS",
     "levee server drain n3",
     "levee server remove n3",

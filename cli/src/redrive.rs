@@ -1,24 +1,30 @@
-//! `levee redrive`: republishes dead letters to their original subjects, and deletes them from their stream.
+//! `levee redrive`: returns dead letters to their consumers or their original subjects, and deletes them from their stream.
 //!
 //! It is an ordinary client that follows [`levee_stream_handle::redrive`]: it reads a dead letter, publishes the message, waits for
 //! the PubAck, deletes the dead letter, and only then continues. So it may be stopped at any moment and run again.
 
+mod bystanders;
 mod publisher;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
 use levee_client::{Client, Error};
+use levee_protocol::api::call::Call;
+use levee_protocol::api::consumer_return::Returned;
 use levee_protocol::api::{
-    GetRequest, MessageDeleteRequest, RetentionPolicy, StoredMessage, StreamInfo, call, code,
+    GetRequest, MessageDeleteRequest, StoredMessage, StreamConfig, StreamInfo, call, code,
 };
 use levee_protocol::ids::StreamName;
 use levee_stream_handle::redrive::{self, DeadLetter, Skip};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::Instant;
 
+use self::bystanders::Bystanders;
 use self::publisher::Publisher;
 use crate::connection::Connection;
 
@@ -26,13 +32,20 @@ const CLIENT_NAME: &str = "levee redrive";
 /// How often progress is printed.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Publish dead letters back to the subjects they came from.
+/// Send dead letters back to their consumers or subjects.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Redrive {
     /// The stream that has the dead letters.
     stream: String,
     #[command(flatten)]
     connection: Connection,
+    /// Return each stored original to the consumer that failed on it. Without this, the message is published again, and every
+    /// consumer of its subject gets it.
+    #[arg(long)]
+    failed_consumer: bool,
+    /// Do not ask before publishing a message that other consumers get too.
+    #[arg(long, short)]
+    yes: bool,
     /// Only dead letters on subjects that match.
     #[arg(long, default_value = ">")]
     filter: String,
@@ -42,10 +55,10 @@ pub(crate) struct Redrive {
     /// Last sequence. Dead letters that are stored after the command starts are never included.
     #[arg(long)]
     last: Option<u64>,
-    /// Do not delete the dead letters. A second run publishes them again once the duplicate window has passed.
+    /// Do not delete the dead letters. A later run may redrive them again.
     #[arg(long)]
     keep: bool,
-    /// Print what would be published, and change nothing.
+    /// Print what would be redriven, and change nothing.
     #[arg(long)]
     dry_run: bool,
 }
@@ -55,10 +68,11 @@ struct Run<'a> {
     options: &'a Redrive,
     client: Client,
     publisher: Publisher,
+    bystanders: Bystanders,
     /// The stream of dead letters, or its current partition, when the run began.
     stream: StreamInfo,
-    /// The retention of the streams that dead letters came from. `None` if a stream no longer exists.
-    origins: BTreeMap<StreamName, Option<RetentionPolicy>>,
+    /// The streams that dead letters came from. `None` if a stream no longer exists.
+    origins: BTreeMap<StreamName, Option<Arc<StreamConfig>>>,
     published: u64,
     duplicates: u64,
     skipped: u64,
@@ -70,6 +84,8 @@ enum Outcome {
     Published,
     Duplicate,
     Skipped(Skip),
+    /// The failed consumer cannot get the original, for this reason.
+    NotReturned(String),
     /// Only a connection without WebSocket can send the message unchanged.
     NeedsTcp,
 }
@@ -102,6 +118,7 @@ impl Redrive {
             options: self,
             stream,
             publisher: Publisher::new(client.clone(), connection),
+            bystanders: Bystanders::new(client.clone(), !self.yes && !self.dry_run),
             client,
             origins: BTreeMap::new(),
             published: 0,
@@ -176,55 +193,95 @@ impl Run<'_> {
             Err(reason) => return Ok(Outcome::Skipped(reason)),
         };
         let origin = self.origin_of(&letter).await?;
-        if let Some((stream, retention)) = &origin
-            && let Some((consumer, reason)) = letter.required_consumer(*retention)
-        {
-            let info = self.client.find(call::consumer_info(stream.as_str(), consumer.as_str())).await;
-            if info.with_context(|| format!("get the info of consumer {consumer}"))?.is_none() {
-                return Ok(Outcome::Skipped(reason));
+        let origin = origin.as_deref();
+        let outcome = match letter.return_call(origin).filter(|_| self.options.failed_consumer) {
+            Some(call) => self.return_original(call).await?,
+            None => {
+                let id = redrive::message_id(&self.stream.config.name, self.stream.created, seq);
+                self.publish(&letter, origin, &id, payload.into()).await?
             }
-        }
-        if self.options.dry_run {
-            println!("{} -> {}", seq.0, letter.subject_text());
-            return Ok(Outcome::Published);
-        }
-
-        let id = redrive::message_id(&self.stream.config.name, self.stream.created, seq);
-        let header = letter.header(&id, origin.as_ref().map(|(stream, _)| stream));
-        let outcome = match self.publisher.publish(letter.subject(), header, payload.into()).await {
-            Ok(outcome) => outcome,
-            Err(error) => match self.skip_reason(&letter, &error).await? {
-                Some(reason) => Outcome::Skipped(reason),
-                None => return Err(error.context(format!("publish to {}", letter.subject_text()))),
-            },
         };
-        if matches!(outcome, Outcome::Published | Outcome::Duplicate) && !self.options.keep {
+        let is_redriven = matches!(outcome, Outcome::Published | Outcome::Duplicate);
+        if is_redriven && self.options.dry_run {
+            println!("{} -> {}", seq.0, letter.subject_text());
+        } else if is_redriven && !self.options.keep {
             let request = MessageDeleteRequest { seq: seq.0, ..MessageDeleteRequest::default() };
             if let Err(error) =
                 self.client.call(call::message_delete(&self.stream.config.name, &request)).await
             {
                 // The summary counts every message that was published.
                 self.count(&outcome);
-                return Err(error).context("its message was published, but it could not be deleted");
+                return Err(error).context("its message was sent back, but it could not be deleted");
             }
         }
         Ok(outcome)
     }
 
-    /// The stream that a dead letter came from, and its retention, if it still exists. Otherwise another stream may capture
-    /// its subjects by now.
-    async fn origin_of(
+    async fn return_original(&self, call: Call<Returned>) -> anyhow::Result<Outcome> {
+        if self.options.dry_run {
+            return Ok(Outcome::Published);
+        }
+        let error = match self.client.call(call).await {
+            Ok(Returned { duplicate: false }) => return Ok(Outcome::Published),
+            Ok(Returned { duplicate: true }) => return Ok(Outcome::Duplicate),
+            Err(error) => error,
+        };
+        ensure!(
+            !error.has_code(code::INVALID_JSON),
+            "--failed-consumer needs a later release on the servers"
+        );
+        if let Some(reason) =
+            error.api().and_then(|it| redrive::skip_after_return(it.err_code, &it.description))
+        {
+            return Ok(Outcome::NotReturned(reason.to_owned()));
+        }
+        Err(error).context("return its original")
+    }
+
+    async fn publish(
         &mut self,
         letter: &DeadLetter<'_>,
-    ) -> anyhow::Result<Option<(StreamName, RetentionPolicy)>> {
+        origin: Option<&StreamConfig>,
+        id: &str,
+        payload: Bytes,
+    ) -> anyhow::Result<Outcome> {
+        if let Some(origin) = origin {
+            if let Some((consumer, reason)) = letter.required_consumer(origin.retention) {
+                let info = self.client.find(call::consumer_info(&origin.name, consumer.as_str())).await;
+                if info.with_context(|| format!("get the info of consumer {consumer}"))?.is_none() {
+                    return Ok(Outcome::Skipped(reason));
+                }
+            }
+            self.bystanders.check(letter, origin).await?;
+        }
+        if self.options.dry_run {
+            return Ok(Outcome::Published);
+        }
+        for expected in redrive::expected_streams(origin) {
+            let header = letter.header(id, expected.as_ref());
+            let error = match self.publisher.publish(letter.subject(), header, payload.clone()).await {
+                Ok(outcome) => return Ok(outcome),
+                Err(error) => error,
+            };
+            match self.skip_reason(letter, &error).await? {
+                Some(Skip::OtherStream(_)) => {}
+                Some(reason) => return Ok(Outcome::Skipped(reason)),
+                None => return Err(error.context(format!("publish to {}", letter.subject_text()))),
+            }
+        }
+        Ok(Outcome::Skipped(Skip::OtherStream(letter.subject_text())))
+    }
+
+    /// The stream that a dead letter came from, if it still exists. Otherwise another stream may capture
+    /// its subjects by now.
+    async fn origin_of(&mut self, letter: &DeadLetter<'_>) -> anyhow::Result<Option<Arc<StreamConfig>>> {
         let Some(name) = letter.origin() else { return Ok(None) };
         if !self.origins.contains_key(&name) {
             let info = self.client.find(call::stream_info(name.as_str())).await;
             let info = info.with_context(|| format!("get the info of stream {name}"))?;
-            self.origins.insert(name.clone(), info.map(|info| info.config.retention));
+            self.origins.insert(name.clone(), info.map(|info| Arc::new(info.config)));
         }
-        let retention = self.origins[&name];
-        Ok(retention.map(|retention| (name, retention)))
+        Ok(self.origins[&name].clone())
     }
 
     /// Why this dead letter can't be redriven, if the error is specific to it.
@@ -252,6 +309,7 @@ impl Run<'_> {
         match outcome {
             Outcome::Published | Outcome::Duplicate => {}
             Outcome::Skipped(reason) => eprintln!("{seq}: skipped: {reason}"),
+            Outcome::NotReturned(reason) => eprintln!("{seq}: skipped: {reason}"),
             Outcome::NeedsTcp => eprintln!(
                 "{seq}: skipped: its subject or headers are not UTF-8, so it needs a nats:// or tls:// server"
             ),
@@ -262,7 +320,7 @@ impl Run<'_> {
         match outcome {
             Outcome::Published => self.published += 1,
             Outcome::Duplicate => self.duplicates += 1,
-            Outcome::Skipped(_) | Outcome::NeedsTcp => self.skipped += 1,
+            Outcome::Skipped(_) | Outcome::NotReturned(_) | Outcome::NeedsTcp => self.skipped += 1,
         }
     }
 

@@ -2,11 +2,16 @@
 //!
 //! A redrive publishes the message, waits for the PubAck, and then deletes the dead letter. The message's id depends only on the
 //! dead letter, so a redrive that was interrupted before the deletion may be repeated, by any program.
+//!
+//! A redrive for the failed consumer publishes nothing: that consumer delivers the stored original again.
 
-use levee_protocol::api::{RetentionPolicy, code};
+use levee_protocol::api::call::{self, Call};
+use levee_protocol::api::consumer_return::{Original, Returned};
+use levee_protocol::api::{ConsumerInfo, RetentionPolicy, StreamConfig, code};
 use levee_protocol::ids::{ConsumerName, Seq, StreamName};
 use levee_protocol::time::Timestamp;
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
+use levee_protocol::{subject, topic};
 
 const CRLF: &[u8] = b"\r\n";
 const SUBJECT: &str = "Levee-Dead-Subject";
@@ -16,6 +21,8 @@ const CONSUMER: &str = "Levee-Dead-Consumer";
 const TRIGGER: &str = "Levee-Trigger";
 /// The starts of the names of the headers that a dead letter adds to the original message, in any case.
 const ADDED: [&str; 2] = ["Levee-Dead-", "Nats-"];
+/// The code of a refused reset.
+const INVALID_RESET: u16 = 10204;
 
 /// A stored message that names its original subject.
 #[derive(Clone, Copy, Debug)]
@@ -52,6 +59,33 @@ pub enum Skip {
 #[must_use]
 pub fn message_id(stream: &str, created: Timestamp, seq: Seq) -> String {
     format!("levee.redrive.{stream}.{}.{}", created.0, seq.0)
+}
+
+/// The values of `Nats-Expected-Stream` to try in turn, while the publish is refused with [`Skip::OtherStream`].
+///
+/// A message may belong to another partition by now, so the whole stream's name is first. Below feature level 4, a partition
+/// accepts only its own.
+#[doc(hidden)]
+#[must_use]
+pub fn expected_streams(origin: Option<&StreamConfig>) -> Vec<Option<StreamName>> {
+    let Some(origin) = origin else { return vec![None] };
+    let mut names = vec![StreamName::parse(origin.whole_name()).ok(), StreamName::parse(&origin.name).ok()];
+    names.dedup();
+    names
+}
+
+/// The reason to skip a dead letter whose [return](DeadLetter::return_call) has failed. Other errors may affect all of them.
+#[doc(hidden)]
+#[must_use]
+pub fn skip_after_return(err_code: u16, description: &str) -> Option<&str> {
+    match err_code {
+        code::NO_MESSAGE_FOUND | code::STREAM_NOT_FOUND => {
+            Some("its original is no longer stored, so it can only be published again for all consumers")
+        }
+        code::CONSUMER_NOT_FOUND => Some("its consumer no longer exists"),
+        INVALID_RESET => Some(description),
+        _ => None,
+    }
 }
 
 impl<'a> DeadLetter<'a> {
@@ -93,6 +127,43 @@ impl<'a> DeadLetter<'a> {
             return Some((consumer.clone(), Skip::TriggerDeleted(consumer)));
         }
         (retention == RetentionPolicy::Interest).then(|| (consumer.clone(), Skip::ConsumerDeleted(consumer)))
+    }
+
+    /// The request that returns the original to the failed consumer. `None` if publishing is the way to that consumer: in a work
+    /// queue, which has removed the original and gives a subject to one consumer, and for triggers and connectors.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn return_call(&self, origin: Option<&StreamConfig>) -> Option<Call<Returned>> {
+        let (stream, consumer) = (self.origin()?, ConsumerName::parse(self.header.get_str(CONSUMER)?).ok()?);
+        let stream = match origin {
+            Some(origin) if origin.retention == RetentionPolicy::WorkQueue => return None,
+            // It has got partitions since, and its earlier messages are in the first.
+            Some(origin) if origin.is_partitioned() => topic::partition_name(&origin.name, 0),
+            _ => stream.as_str().to_owned(),
+        };
+        let only = Seq(self.header.get_str("Levee-Dead-Sequence")?.parse().ok()?);
+        let time = Timestamp::parse(self.header.get_str("Levee-Dead-Time")?).ok()?;
+        Some(call::consumer_return(&stream, consumer.as_str(), Original { only, time }))
+    }
+
+    /// The names of those consumers, other than the failed one, that would get the published message.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn also_reaches(&self, consumers: &[ConsumerInfo]) -> Vec<String> {
+        // Other triggers pass over a trigger's dead letter. Their consumers have the same description as its own.
+        let trigger = consumers.iter().find(|info| self.header.get_str(TRIGGER) == Some(info.name.as_str()));
+        let of_triggers = trigger.and_then(|info| info.config.as_ref()).map(|config| &config.description);
+        let mut names = Vec::new();
+        for info in consumers.iter().filter(|info| self.header.get_str(CONSUMER) != Some(info.name.as_str()))
+        {
+            let Some(config) = &info.config else { continue };
+            let matches = config.filters().next().is_none()
+                || config.filters().any(|filter| subject::matches(filter.as_bytes(), self.subject));
+            if matches && of_triggers != Some(&config.description) {
+                names.push(info.name.clone());
+            }
+        }
+        names
     }
 
     /// The header block to publish: the id, and then the original header lines, byte for byte and in their order.

@@ -1,15 +1,17 @@
-//! `/redrive`: publishes dead letters to their original subjects, and deletes them.
+//! `/redrive`: returns dead letters to their consumers or their original subjects, and deletes them.
 //!
 //! It follows [`levee_stream_handle::redrive`], as `levee redrive` does.
 
 use axum::Json;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use http::StatusCode;
 use levee_gateway::{Client, Problem};
-use levee_protocol::api::{Endpoint, MessageDeleteRequest, MessageSelector, call};
+use levee_protocol::api::call::Call;
+use levee_protocol::api::consumer_return::Returned;
+use levee_protocol::api::{Endpoint, MessageDeleteRequest, MessageSelector, StreamConfig, call};
 use levee_protocol::ids::{Seq, StreamName};
 use levee_stream_handle::Message;
-use levee_stream_handle::redrive::{DeadLetter, message_id};
+use levee_stream_handle::redrive::{DeadLetter, Skip, expected_streams, message_id, skip_after_return};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -24,6 +26,16 @@ const BODY_BYTES_MAX: usize = 16 << 10;
 struct Letters {
     stream: StreamName,
     seqs: Vec<u64>,
+    #[serde(default)]
+    to: Destination,
+}
+
+#[derive(Clone, Copy, Default, Deserialize, Eq, PartialEq)]
+#[serde(rename_all = "snake_case")]
+enum Destination {
+    #[default]
+    Subject,
+    FailedConsumer,
 }
 
 #[derive(Serialize)]
@@ -38,7 +50,7 @@ enum Outcome {
 }
 
 pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Value>, Problem> {
-    let Letters { stream, seqs } = input::json(body, BODY_BYTES_MAX).await?;
+    let Letters { stream, seqs, to } = input::json(body, BODY_BYTES_MAX).await?;
     if seqs.len() > LIMIT_MAX {
         return Err(Problem::bad_request(format_args!("a request has at most {LIMIT_MAX} sequences")));
     }
@@ -47,7 +59,7 @@ pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Value>, 
     let mut results = Vec::new();
     for seq in seqs {
         let id = message_id(stream.as_str(), created, Seq(seq));
-        let outcome = match redrive(&client, &stream, seq, &id).await {
+        let outcome = match redrive(&client, &stream, seq, &id, to).await {
             Err(problem) if results.is_empty() => return Err(problem),
             outcome => outcome.unwrap_or_else(|problem| Outcome::Failed(problem.detail)),
         };
@@ -61,7 +73,13 @@ pub(crate) async fn post(User(client): User, body: Body) -> Result<Json<Value>, 
     Ok(Json(json!({ "results": results })))
 }
 
-async fn redrive(client: &Client, stream: &StreamName, seq: u64, id: &str) -> Result<Outcome, Problem> {
+async fn redrive(
+    client: &Client,
+    stream: &StreamName,
+    seq: u64,
+    id: &str,
+    to: Destination,
+) -> Result<Outcome, Problem> {
     let Some(stored) = client.streams.get(stream.as_str(), MessageSelector::Seq(Seq(seq))).await? else {
         return Ok(Outcome::Skipped("there is no such message".to_owned()));
     };
@@ -69,34 +87,58 @@ async fn redrive(client: &Client, stream: &StreamName, seq: u64, id: &str) -> Re
         Ok(letter) => letter,
         Err(reason) => return Ok(Outcome::Skipped(reason.to_string())),
     };
-    let mut origin = None;
-    if let Some(name) = letter.origin()
-        && let Some(info) = client.streams.call_if_exists(&call::stream_info(name.as_str())).await?
-    {
-        if let Some((consumer, reason)) = letter.required_consumer(info.config.retention) {
-            let request = call::consumer_info(name.as_str(), consumer.as_str());
-            if client.streams.call_if_exists(&request).await?.is_none() {
-                return Ok(Outcome::Skipped(reason.to_string()));
-            }
-        }
-        origin = Some(name);
+    let info = match letter.origin() {
+        Some(name) => client.streams.call_if_exists(&call::stream_info(name.as_str())).await?,
+        None => None,
+    };
+    let origin = info.as_ref().map(|info| &info.config);
+    let outcome = match letter.return_call(origin).filter(|_| to == Destination::FailedConsumer) {
+        Some(call) => return_original(client, &call).await?,
+        None => publish(client, &letter, origin, id, &stored.payload).await?,
+    };
+    if matches!(outcome, Outcome::Redriven | Outcome::Duplicate) {
+        let request = MessageDeleteRequest { seq, no_erase: false };
+        client.streams.call(&call::message_delete(stream.as_str(), &request)).await?;
     }
-    let message = Message {
-        subject: letter.subject().to_vec().into(),
-        header: letter.header(id, origin.as_ref()).into(),
-        payload: stored.payload.clone(),
+    Ok(outcome)
+}
+
+async fn return_original(client: &Client, call: &Call<Returned>) -> Result<Outcome, Problem> {
+    let problem = match client.streams.call(call).await {
+        Ok(returned) => return Ok(if returned.duplicate { Outcome::Duplicate } else { Outcome::Redriven }),
+        Err(error) => Problem::from(error),
     };
-    let ack = match store(client, message).await {
-        Ok(ack) => ack,
-        Err(problem) if problem.is(StatusCode::NOT_FOUND) => return Ok(Outcome::Skipped(problem.detail)),
-        Err(problem) => {
-            let reason = problem.err_code.and_then(|err_code| letter.skip_after(err_code));
-            return reason.map(|reason| Outcome::Skipped(reason.to_string())).ok_or(problem);
+    let reason = problem.err_code.and_then(|err_code| skip_after_return(err_code, &problem.detail));
+    reason.map(|reason| Outcome::Skipped(reason.to_owned())).ok_or(problem)
+}
+
+async fn publish(
+    client: &Client,
+    letter: &DeadLetter<'_>,
+    origin: Option<&StreamConfig>,
+    id: &str,
+    payload: &Bytes,
+) -> Result<Outcome, Problem> {
+    if let Some(origin) = origin
+        && let Some((consumer, reason)) = letter.required_consumer(origin.retention)
+    {
+        let request = call::consumer_info(&origin.name, consumer.as_str());
+        if client.streams.call_if_exists(&request).await?.is_none() {
+            return Ok(Outcome::Skipped(reason.to_string()));
         }
-    };
-    client
-        .streams
-        .call(&call::message_delete(stream.as_str(), &MessageDeleteRequest { seq, no_erase: false }))
-        .await?;
-    Ok(if ack.duplicate { Outcome::Duplicate } else { Outcome::Redriven })
+    }
+    for expected in expected_streams(origin) {
+        let message = Message {
+            subject: letter.subject().to_vec().into(),
+            header: letter.header(id, expected.as_ref()).into(),
+            payload: payload.clone(),
+        };
+        match store(client, message).await {
+            Ok(ack) => return Ok(if ack.duplicate { Outcome::Duplicate } else { Outcome::Redriven }),
+            Err(problem) if problem.is(StatusCode::NOT_FOUND) => return Ok(Outcome::Skipped(problem.detail)),
+            Err(problem) if problem.err_code.and_then(|err_code| letter.skip_after(err_code)).is_some() => {}
+            Err(problem) => return Err(problem),
+        }
+    }
+    Ok(Outcome::Skipped(Skip::OtherStream(letter.subject_text()).to_string()))
 }

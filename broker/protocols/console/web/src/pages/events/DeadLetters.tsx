@@ -1,9 +1,12 @@
 /** The dead letters of triggers and consumers, and redriving them. */
 
+import { useState } from "preact/hooks";
+
 import { post } from "../../api/client";
 import { header, type Message } from "../../api/messages";
 import { Action } from "../../components/Action";
 import { FormDialog } from "../../components/Dialog";
+import { Select } from "../../components/Field";
 import { Card } from "../../components/Page";
 import { Empty, Loaded } from "../../components/States";
 import { StreamPicker } from "../../components/StreamPicker";
@@ -18,6 +21,16 @@ import { MessagePanel } from "../messages/MessagePanel";
 import { SlicePager, useSlice } from "../messages/paging";
 
 const POLL_MS = 5_000;
+
+const DESTINATIONS = {
+  failed_consumer: "The consumer that failed",
+  subject: "Every consumer of the subject",
+};
+const HINTS = {
+  failed_consumer:
+    "It gets the stored original again. Dead letters of work queues, triggers and connectors are published.",
+  subject: "The message is published again, so consumers that have processed it get it a second time.",
+};
 
 interface Outcome {
   seq: Int;
@@ -131,9 +144,10 @@ function sinkError({ event }: Message): string | undefined {
 }
 
 function RedriveDialog({ stream, seqs }: { stream: string; seqs: Int[] }) {
+  const [to, setTo] = useState<keyof typeof DESTINATIONS>("failed_consumer");
   const redrive = async () => {
     // The oldest first, which keeps their order.
-    const request = { stream, seqs: seqs.toSorted((a, b) => (a < b ? -1 : 1)) };
+    const request = { stream, to, seqs: seqs.toSorted((a, b) => (a < b ? -1 : 1)) };
     const { results } = await post<{ results: Outcome[] }>("redrive", request);
     const [left] = results.filter(({ outcome }) => outcome === "skipped" || outcome === "failed");
     const moved = results.filter(({ outcome }) => outcome === "redriven" || outcome === "duplicate").length;
@@ -146,10 +160,8 @@ function RedriveDialog({ stream, seqs }: { stream: string; seqs: Int[] }) {
   };
   return (
     <FormDialog title={`Redrive ${plural(seqs.length, "dead letter")}`} submit="Redrive" action={redrive}>
-      <p>
-        Each is published to its original subject again, and then deleted here. If it fails again, it returns
-        as a new dead letter.
-      </p>
+      <Select label="Send to" hint={HINTS[to]} options={DESTINATIONS} value={to} onChange={setTo} />
+      <p>Each is then deleted here. If it fails again, it returns as a new dead letter.</p>
     </FormDialog>
   );
 }
