@@ -11,6 +11,7 @@ mod expired;
 mod flow;
 mod idle;
 mod keys;
+mod last;
 mod ledger;
 mod pending_scans;
 mod priority;
@@ -209,7 +210,30 @@ impl World {
         self.run_until_sleep().0
     }
 
+    /// Also commits and sends last deliveries. The tests of keyed consumers commit by themselves.
     pub(super) fn run_until_sleep(&mut self) -> (Vec<String>, Option<Timestamp>) {
+        let mut lines = Vec::new();
+        loop {
+            let (more, until) = self.poll_until_sleep();
+            lines.extend(more);
+            if !self.dispatch().waits_for_commit()
+                || self.machine.consumer(&self.name).unwrap().config().metadata.contains_key("levee.key")
+            {
+                return (lines, until);
+            }
+            self.commit();
+            lines.extend(self.released());
+        }
+    }
+
+    /// The held deliveries that may be sent now.
+    fn released(&mut self) -> Vec<String> {
+        let (ledger, dispatch) =
+            (self.machine.consumer(&self.name).unwrap(), self.dispatch.as_mut().unwrap());
+        std::iter::from_fn(|| dispatch.committed(ledger)).map(|delivery| message(&delivery)).collect()
+    }
+
+    fn poll_until_sleep(&mut self) -> (Vec<String>, Option<Timestamp>) {
         let mut lines = Vec::new();
         let interest = |subject: &[u8]| !self.deaf.contains(subject);
         let dispatch = self.dispatch.as_mut().unwrap();

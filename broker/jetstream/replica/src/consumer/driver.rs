@@ -8,6 +8,7 @@ mod clients;
 mod deliver_subject;
 mod events;
 mod info;
+mod output;
 mod overload;
 mod read_errors;
 mod reports;
@@ -22,14 +23,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt};
-use levee_broker_core::consumer::{Closed, Delivery, Dispatch, Notice, PendingScan, Step, Tracking, WakeOn};
+use levee_broker_core::consumer::{Closed, Dispatch, Notice, PendingScan, Step, Tracking, WakeOn};
 use levee_broker_core::mirror::pushed::represents_reader;
 use levee_broker_core::stream::{Event, ReadFailed};
-use levee_protocol::api::{AckKind, AckReply, ConsumerInfo, PullRequest};
+use levee_protocol::api::{AckKind, ConsumerInfo, PullRequest};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_router::{Inbound, InterestWatcher, MessageRef, RouteBatch};
+use levee_router::{Inbound, InterestWatcher, RouteBatch};
 use levee_runtime::blocking::lock;
 use levee_runtime::{clock, nuid};
 use levee_storage::kind::INLINE;
@@ -44,7 +45,6 @@ use crate::consumer::host::{Dispatcher, Host, StreamReplica};
 use crate::consumer::progress::{AckTicket, Collector, haste};
 use crate::consumer::removals::Removals;
 use crate::consumer::{Consumers, Context};
-use crate::spans;
 
 /// How long deliveries wait for a full stream that captures them. Acks and requests wait meanwhile.
 const CAPACITY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -529,34 +529,6 @@ impl<H: Host> Driver<H> {
         }
     }
 
-    /// Sends the output that waited for a commit: deliveries of a keyed consumer, and dead letters.
-    fn after_commits(
-        &self,
-        replica: &H::Replica,
-        route: &mut RouteBatch,
-        scratch: &mut Vec<u8>,
-        letters: &DeadLetterPublisher<H>,
-    ) -> Result<(), ReadFailed> {
-        let now = self.cx.clock.now();
-        let mut dispatch = lock(&self.dispatch);
-        if !dispatch.waits_for_ledger(now) {
-            return Ok(());
-        }
-        let (stream, is_push) = (replica.stream_name(), dispatch.deliver_subject().is_some());
-        replica.read(|machine, view| {
-            let Some(ledger) = machine.consumer(&self.name) else { return Ok(()) };
-            while let Some(delivery) = dispatch.committed(ledger, machine) {
-                self.deliver(route, (&stream, is_push), &delivery, scratch);
-                self.flush_if_full(&mut dispatch, route);
-            }
-            self.flush(&mut dispatch, route);
-            for letter in dispatch.dead_letters(ledger, machine, view, now)? {
-                letters.send(letter);
-            }
-            Ok(())
-        })
-    }
-
     /// Proposes deleting this incarnation of the consumer. The result arrives as a stream event; the
     /// dispatcher retries if none does.
     fn delete_inactive(&self, replica: &H::Replica) {
@@ -720,49 +692,6 @@ impl<H: Host> Driver<H> {
                 self.report_refused(route, tracking);
             }
         }
-    }
-
-    fn deliver(
-        &self,
-        route: &mut RouteBatch,
-        (stream, is_push): (&str, bool),
-        delivery: &Delivery,
-        ack_subject: &mut Vec<u8>,
-    ) {
-        let (record, traced_since) = (&delivery.record, spans::now());
-        ack_subject.clear();
-        AckReply {
-            stream,
-            consumer: self.name.as_str(),
-            attempt: delivery.attempt,
-            stream_seq: record.seq,
-            consumer_seq: if delivery.is_numbered { delivery.consumer_seq } else { 0 },
-            timestamp: record.timestamp,
-            pending: delivery.pending,
-        }
-        .encode(ack_subject);
-        let message = MessageRef {
-            subject: &record.subject,
-            reply: ack_subject,
-            header: &record.header,
-            payload: &record.payload,
-        };
-        // Ignore a missing subscriber: the dispatcher checked interest, and redelivers what is lost since.
-        let send = if is_push { RouteBatch::push } else { RouteBatch::send };
-        send(route, &self.cx.account, &delivery.to, message);
-        if let Some(start) = traced_since {
-            spans::delivered(start, &self.cx.account, stream, self.name.as_str(), delivery);
-        }
-    }
-
-    fn notify(&self, route: &mut RouteBatch, notice: &Notice) {
-        let message = MessageRef {
-            subject: &notice.to,
-            reply: notice.reply.as_deref().unwrap_or_default(),
-            header: &notice.header,
-            payload: &[],
-        };
-        let _ = route.send(&self.cx.account, &notice.to, message);
     }
 }
 

@@ -1,8 +1,9 @@
-//! Output that waits for a commit to the ledger: deliveries of keyed consumers, and dead letters.
+//! Output that waits for a commit to the ledger: deliveries of keyed consumers, last deliveries, and dead letters.
 //!
 //! Other deliveries are sent before they are committed. Those of a keyed consumer are not: after a failover,
 //! the new leader would not know that the message is in flight, and could deliver the next message of the key
-//! while a client is still processing it.
+//! while a client is still processing it. Nor is the last one that `max_deliver` permits, which the new leader
+//! would repeat.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -33,6 +34,8 @@ pub(super) struct HeldDelivery {
     pub(super) follows: Vec<Notice>,
     /// When the delivery was first held.
     pub(super) since: Timestamp,
+    /// False if it only waits for the deliveries before it.
+    pub(super) needs_commit: bool,
 }
 
 /// Queues a status that ends a request behind the last held delivery to its inbox. Returns the status if it
@@ -75,7 +78,7 @@ impl Dispatch {
         loop {
             let first = self.held.front()?;
             if ledger.incarnation != self.incarnation
-                || first.delivery.consumer_seq > ledger.ack_state.delivered.consumer
+                || (first.needs_commit && first.delivery.consumer_seq > ledger.ack_state.delivered.consumer)
             {
                 return None;
             }

@@ -11,6 +11,7 @@ use levee_protocol::record::Record;
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::wire::headers::HeaderBuilder;
 
+use super::acks::is_last;
 use super::backpressure::CAPACITY_POLL_INTERVAL;
 use super::committed::{HeldDelivery, queue_after_held};
 use super::{Delivery, Dispatch, Step};
@@ -24,7 +25,7 @@ use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Pauses between messages shorter than this are not replayed.
 const REPLAY_PAUSE_MIN: Nanos = Nanos::from_millis(1);
-/// Maximum number of keyed deliveries held in memory until they are committed.
+/// Maximum number of deliveries held in memory until they are committed.
 const HELD_MAX: usize = 2048;
 /// Maximum total size of held deliveries; one message may exceed it.
 const HELD_BYTES_MAX: u64 = 4 << 20;
@@ -311,10 +312,13 @@ impl Dispatch {
         let Recipient { to, ticket, size, follows } = to;
         let is_numbered = self.push.as_ref().is_none_or(|push| push.is_numbered);
         let delivery = Delivery { to, record, attempt: attempt.into(), consumer_seq, is_numbered, pending };
-        if self.keyed.is_some() {
+        let needs_commit = self.keyed.is_some()
+            || (self.config.ack_policy.is_of_messages() && is_last(&self.config, attempt));
+        // No delivery overtakes a held one.
+        if needs_commit || !self.held.is_empty() {
             let follows = follows.into_iter().collect();
             self.held_bytes += size;
-            self.held.push_back(HeldDelivery { delivery, ticket, size, follows, since: now });
+            self.held.push_back(HeldDelivery { delivery, ticket, size, follows, since: now, needs_commit });
             return Next::Held;
         }
         self.reports.delivered(ticket, size);

@@ -5,6 +5,7 @@ use levee_protocol::command::ConsumerProgress;
 use levee_protocol::ids::AccountName;
 use levee_protocol::record::BlockBuilder;
 use levee_raft::Urgency;
+use levee_router::MessageRef;
 use levee_router::local_client::LocalClient;
 use levee_runtime::tasks;
 use levee_runtime::testing::wait_until;
