@@ -195,7 +195,7 @@ claims! {
         a_client_is_pinned_until_it_is_unpinned,
         a_client_that_stops_pulling_loses_its_pin,
         a_pin_is_removed_with_its_policy,
-        a_new_leader_pins_anew,
+        a_step_down_keeps_the_pinned_client,
     }
     acks {
         explicit_acks_settle_one_message_each,

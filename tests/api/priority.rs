@@ -246,8 +246,7 @@ pub(crate) async fn a_pin_is_removed_with_its_policy(ground: &Ground) -> Result<
     Ok(())
 }
 
-/// With one node the leader can not change, so the pin stays.
-pub(crate) async fn a_new_leader_pins_anew(ground: &Ground) -> Result<()> {
+pub(crate) async fn a_step_down_keeps_the_pinned_client(ground: &Ground) -> Result<()> {
     let group = Group::new(ground, "pinned_client", json!({})).await?;
     let name = &group.home.name;
     let pin = group.pin().await?;
@@ -260,19 +259,11 @@ pub(crate) async fn a_new_leader_pins_anew(ground: &Ground) -> Result<()> {
 
     lead(&group.client, name, other.name()).await?;
 
-    wait_until("nobody is pinned", PATIENCE, async || Ok(group.pinned().await?.is_empty().then_some(())))
-        .await?;
-    let mut stale = group.pull(json!({"group": "g", "id": pin, "batch": 3})).await?;
+    let _standby = group.pull(json!({"group": "g"})).await?;
     group.waiting(1).await?;
-    let mut standby = group.pull(json!({"group": "g"})).await?;
-    group.waiting(2).await?;
     group.home.publish("a", "second").await?;
-    let message = next(&mut standby).await?;
-    assert_eq!(text(&message.payload), "second");
-    assert_ne!(pin_id(&message), pin);
-    let refused = next(&mut stale).await?;
-    assert_eq!(status(&refused), "423 Nats-Wrong-Pin-Id");
-    let headers = refused.headers.context("headers")?;
-    assert_eq!(headers.get("Nats-Pending-Messages").map(|left| left.as_str()), Some("3"));
+    let mut active = group.pull(json!({"group": "g", "id": pin})).await?;
+    let message = next(&mut active).await?;
+    assert_eq!((text(&message.payload), pin_id(&message)), ("second".to_owned(), pin));
     Ok(())
 }

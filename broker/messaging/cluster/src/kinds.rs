@@ -146,6 +146,9 @@ pub enum Call {
     LogAddresses = 173,
     /// About the parts of spanning consumers in a partition that the peer leads. Feature level 4.
     ConsumerParts = 180,
+    /// Before a leadership transfer: the pinned clients of a stream's consumers. Feature level 5.
+    #[doc(hidden)]
+    Pins = 185,
     /// Describes a consumer group that the peer coordinates, or resets its offsets. Feature level 4.
     ConsumerGroup = 172,
     /// A partition's leader asks the coordinator of a Kafka transaction. Feature level 4.

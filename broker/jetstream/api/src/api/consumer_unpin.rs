@@ -27,5 +27,9 @@ pub(super) fn handle(cx: &Context<'_>) -> ApiResult {
     // A new leader has not started all its consumer drivers yet.
     let driver = led.leader.driver(&name).ok_or_else(ApiError::not_available)?;
     driver.unpin(&group);
+    // The next leader may have the pin already.
+    if led.leader.consumers.is_handing_over() {
+        return Err(ApiError::not_available());
+    }
     Ok(cx.request.endpoint.success(&Unpinned {}))
 }

@@ -83,6 +83,8 @@ pub use ledger::Ledger;
 pub use notice::{Closed, Notice, Unfilled};
 pub use pending_scan::PendingScan;
 pub use preview::ConsumerPreview;
+#[doc(hidden)]
+pub use priority::CarriedPin;
 pub(crate) use removed_subjects::RemovedSubjects;
 pub(crate) use set::Consumers;
 pub use settle::Run;

@@ -1,9 +1,10 @@
 //! Priority groups: decides which waiting pull request may take the next message.
 //!
 //! There is one function per policy, selected in [`Priority::evaluate`]. As in NATS, a consumer has one pin
-//! regardless of its number of groups. The pin is not replicated: a new leader pins the first client that
-//! pulls.
+//! regardless of its number of groups. The pin is not replicated: a leader passes it on before a planned
+//! change, and after a crash the new leader pins the first client that pulls.
 
+use bytes::Bytes;
 use levee_protocol::api::{ConsumerConfig, PriorityGroupState, PriorityPolicy, PullRequest};
 use levee_protocol::time::{Nanos, Timestamp};
 
@@ -34,6 +35,24 @@ struct Pin {
     id: String,
     since: Timestamp,
     until: Timestamp,
+    /// The reply subject of the request that got the pin, and so does not name it.
+    inbox: Bytes,
+}
+
+/// A pin on its way to the next leader.
+#[doc(hidden)]
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct CarriedPin {
+    /// The priority group.
+    pub group: String,
+    /// The id that the client sends.
+    pub id: String,
+    /// When the client was pinned.
+    pub since: Timestamp,
+    /// How long the pin lasts without a request.
+    pub left: Nanos,
+    /// The reply subject of the request that got the pin.
+    pub inbox: Bytes,
 }
 
 /// The conditions under which a request takes messages. Only stored for consumers with a policy.
@@ -157,9 +176,45 @@ impl Priority {
         let id = self.next_id.take()?;
         terms.pin_id.clone_from(&id);
         let group = terms.group.clone();
-        self.pin =
-            Some(Pin { group: group.clone(), id: id.clone(), since: now, until: now.plus(self.timeout) });
+        self.pin = Some(Pin {
+            group: group.clone(),
+            id: id.clone(),
+            since: now,
+            until: now.plus(self.timeout),
+            inbox: Bytes::new(),
+        });
         Some(Advisory::Pinned { group, id })
+    }
+
+    /// Records which request has just got the pin.
+    pub(crate) fn set_pinned_inbox(&mut self, inbox: &Bytes) {
+        if let Some(pin) = &mut self.pin {
+            pin.inbox = inbox.clone();
+        }
+    }
+
+    /// Lets a partly served request keep the pin that it got before it was assigned again.
+    pub(crate) fn resume(&self, rank: &mut RequestRank, inbox: &Bytes) {
+        if let (Some(pin), Some(terms)) = (&self.pin, &mut rank.conditions)
+            && terms.pin_id.is_empty()
+            && pin.inbox == *inbox
+        {
+            terms.pin_id.clone_from(&pin.id);
+        }
+    }
+
+    pub(crate) fn carried_pin(&self, now: Timestamp) -> Option<CarriedPin> {
+        let Pin { group, id, since, until, inbox } = self.pin.as_ref()?;
+        let (group, id, inbox) = (group.clone(), id.clone(), inbox.clone());
+        Some(CarriedPin { group, id, since: *since, left: until.since(now), inbox })
+    }
+
+    /// Continues the previous leader's pin, unless the configuration no longer allows it.
+    pub(crate) fn inherit_pin(&mut self, pin: CarriedPin, now: Timestamp) {
+        let CarriedPin { group, id, since, left, inbox } = pin;
+        if self.policy == PriorityPolicy::PinnedClient && self.groups.contains(&group) {
+            self.pin = Some(Pin { group, id, since, until: now.plus(left), inbox });
+        }
     }
 
     /// The `Nats-Pin-Id` value for deliveries; `None` unless the policy is `pinned_client`.

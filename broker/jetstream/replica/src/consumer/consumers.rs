@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -21,6 +21,7 @@ use parking_lot::{Mutex, RwLock};
 use crate::consumer::driver::{Built, Driver, Ended, Request, RequestKind, StartReason};
 use crate::consumer::host::{Host, StreamReplica};
 use crate::consumer::listeners::Listeners;
+use crate::consumer::pins::{ConsumerPin, InheritedPins};
 use crate::consumer::progress::{self, Collector};
 use crate::consumer::removals::Removals;
 use crate::consumer::startup_buffer::StartupBuffer;
@@ -46,6 +47,10 @@ pub struct Consumers<H: Host> {
     running: Mutex<BTreeMap<ConsumerName, Arc<Driver<H>>>>,
     /// The number of leadership transfers in progress.
     handovers: AtomicUsize,
+    /// The previous leader's pins, if it has sent any.
+    pub(super) inherited_pins: OnceLock<InheritedPins>,
+    /// Whether a transfer has to look for pins.
+    pub(super) may_have_pins: AtomicBool,
     /// Drivers to notify of stored messages and, if they have no task, of removals.
     pub(super) listeners: Listeners<Arc<Driver<H>>>,
     /// Recent removals, kept while a driver has a task.
@@ -66,6 +71,8 @@ impl<H: Host> Consumers<H> {
             was_pulled: AtomicBool::new(false),
             running: Mutex::default(),
             handovers: AtomicUsize::new(0),
+            inherited_pins: OnceLock::new(),
+            may_have_pins: AtomicBool::new(false),
             listeners: Listeners::default(),
             removals: Arc::default(),
             timers: Arc::default(),
@@ -234,6 +241,29 @@ impl<H: Host> Consumers<H> {
             drivers.retain(|driver| !driver.try_settle(&self.progress));
             if drivers.is_empty() {
                 return;
+            }
+            tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Takes over the previous leader's pins. Call it before any driver starts.
+    pub(crate) fn inherit_pins(&self, pins: InheritedPins) {
+        if !pins.is_empty() && self.inherited_pins.set(pins).is_ok() {
+            self.may_have_pins.store(true, Ordering::SeqCst);
+        }
+    }
+
+    /// During a handover: the pinned clients.
+    pub(crate) async fn pins(&self) -> Vec<ConsumerPin> {
+        let mut pins = Vec::new();
+        if !self.may_have_pins.load(Ordering::SeqCst) {
+            return pins;
+        }
+        let mut drivers: Vec<_> = run_blocking(|| self.drivers.read().values().cloned().collect());
+        loop {
+            drivers.retain(|driver| !driver.try_add_pin(&mut pins));
+            if drivers.is_empty() {
+                return pins;
             }
             tokio::time::sleep(SETTLE_POLL_INTERVAL).await;
         }

@@ -202,6 +202,9 @@ impl<H: Host> Driver<H> {
             let Some(ledger) = machine.consumer(name) else { return Ok(Err(Built::Gone)) };
             let now = cx.clock.now();
             let mut dispatch = cx.host.take_over(ledger, machine, now);
+            if let Some(pins) = consumers.inherited_pins.get() {
+                pins.apply(name, &mut dispatch, now);
+            }
             dispatch.check_clocks(now, clock::ticks());
             let interest = interest(cx, &dispatch);
             dispatch.bind(&interest, now);
@@ -569,6 +572,9 @@ impl<H: Host> Driver<H> {
         if dispatch.wants_pin_id() {
             // One id suffices: no client is pinned and released within one turn.
             dispatch.supply_pin_id(nuid::generate(PIN_ID_CHARS));
+            if let Some(consumers) = self.consumers.upgrade() {
+                consumers.may_have_pins.store(true, Ordering::SeqCst);
+            }
         }
         for request in &inbox.requests {
             let batch = &request.batch;

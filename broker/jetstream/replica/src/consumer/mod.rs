@@ -13,6 +13,7 @@ pub mod driver;
 pub mod follower;
 pub mod host;
 mod listeners;
+pub(crate) mod pins;
 pub mod progress;
 pub mod pulls;
 mod removals;

@@ -13,6 +13,7 @@ use levee_raft::JoinMode;
 use levee_runtime::budget::Budget;
 use levee_tier::Tier;
 
+use crate::consumer::pins::ReceivedPins;
 use crate::consumer::pulls::Pulls;
 use crate::stream::duty::DutyRegistry;
 use crate::stream::forwarder::Forwarder;
@@ -36,6 +37,7 @@ pub struct StreamHost {
     pub(super) proposals: Arc<Budget>,
     forwarder: Arc<Forwarder>,
     pulls: Arc<Pulls>,
+    pub(super) pins: Arc<ReceivedPins>,
     pending_barriers: PendingBarriers,
     tier_ownership: Arc<Ownership>,
     duties: DutyRegistry,
@@ -60,6 +62,7 @@ impl StreamHost {
                 server.shared_directory(),
                 host.clone(),
             ),
+            pins: ReceivedPins::listen(server.nodes.peers()),
             nodes: Arc::clone(&server.nodes),
             server,
             replicas: Replicas::default(),

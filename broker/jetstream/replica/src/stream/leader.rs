@@ -194,6 +194,7 @@ impl Leader {
             let ticker = ticker::run(host, replica, clock, Arc::clone(&leader.tick_changed));
             leader.tasks.spawn("stream ticker", ticker);
         }
+        leader.consumers.inherit_pins(host.pins.take(replica.group_id(), now.raft_term));
         leader.consumers.start_proposing(Arc::clone(replica), now.raft_term);
         leader.duties.iter().for_each(|duty| duty.start(replica, &leader));
         replica.set_leader(Some(Arc::clone(&leader)));

@@ -276,7 +276,10 @@ impl Dispatch {
             self.end_one_shots();
             return None;
         };
-        self.outbox.extend(grant.pinned.map(Step::Advisory));
+        if let Some(pinned) = grant.pinned {
+            self.priority.set_pinned_inbox(&grant.inbox);
+            self.outbox.push_back(Step::Advisory(pinned));
+        }
         Some(Recipient { to: grant.inbox, ticket: grant.ticket, size, follows: grant.completed })
     }
 

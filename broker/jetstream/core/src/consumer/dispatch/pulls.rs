@@ -8,7 +8,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use super::committed::queue_after_held;
 use super::{Dispatch, Step};
 use crate::consumer::notice::{Closed, Notice};
-use crate::consumer::priority::RequestRank;
+use crate::consumer::priority::{CarriedPin, RequestRank};
 use crate::consumer::tracking::{PullEnd, PullScope, Report, Tracking};
 use crate::consumer::waiting::Waiter;
 
@@ -32,7 +32,10 @@ impl Dispatch {
         let ticket = tracking.map(|tracking| tracking.ticket);
         let scope = ticket.map_or(PullScope::Whole, |ticket| ticket.scope);
         let mut notices = match self.check_pull(request, &reply, scope, now) {
-            Ok(rank) => {
+            Ok(mut rank) => {
+                if tracking.is_some_and(|tracking| tracking.served.messages > 0) {
+                    self.priority.resume(&mut rank, &reply);
+                }
                 self.enqueue(Waiter::new(request, rank, reply, now).tracked(tracking, now), tracking, now)
             }
             Err(refusal) => vec![refusal.of(ticket)],
@@ -50,6 +53,19 @@ impl Dispatch {
     /// Drops the reports, which were sent.
     pub fn clear_reports(&mut self) {
         self.reports.0.clear();
+    }
+
+    /// The pin, for the next leader.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn carried_pin(&self, now: Timestamp) -> Option<CarriedPin> {
+        self.priority.carried_pin(now)
+    }
+
+    /// Continues the previous leader's pin. Call it before the first request.
+    #[doc(hidden)]
+    pub fn inherit_pin(&mut self, pin: CarriedPin, now: Timestamp) {
+        self.priority.inherit_pin(pin, now);
     }
 
     /// Whether the `max_waiting` limit is reached.

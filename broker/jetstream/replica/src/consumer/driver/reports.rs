@@ -6,6 +6,7 @@ use levee_router::RouteBatch;
 
 use super::Driver;
 use crate::consumer::host::Host;
+use crate::consumer::pins::ConsumerPin;
 use crate::consumer::progress::Collector;
 
 impl<H: Host> Driver<H> {
@@ -30,6 +31,13 @@ impl<H: Host> Driver<H> {
         if let Some(tracking) = tracking {
             self.cx.host.report_pulls(route, &[Report::ended(tracking.ticket, PullEnd::Finished)]);
         }
+    }
+
+    /// During a handover: adds the consumer's pin, if it has one. Returns false instead of waiting.
+    pub(in crate::consumer) fn try_add_pin(&self, pins: &mut Vec<ConsumerPin>) -> bool {
+        let Some(dispatch) = self.dispatch.try_lock() else { return false };
+        pins.extend(ConsumerPin::of(&self.name, &dispatch, self.cx.clock.now()));
+        true
     }
 
     /// During a handover: passes all progress on to the log, and returns whether the last delivery was sent. Never waits,

@@ -2,7 +2,7 @@
 //!
 //! The ingest is paused and drained first, so no proposal is in flight when leadership ends and every queued
 //! publish goes to the next leader (decision 48). Deliveries are suspended until they and the acks are in the log. The next
-//! leader continues from there, and gets the waiting pull requests and the later acks (decision 108).
+//! leader continues from there, and gets the waiting pull requests, the pins and the later acks (decision 108).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use levee_raft::{Group, Urgency};
 use levee_router::local_client::LocalClient;
 use levee_runtime::nuid;
 
-use crate::consumer::{Handover, pulls};
+use crate::consumer::{Handover, pins, pulls};
 use crate::stream::Replica;
 use crate::stream::leader::Leader;
 
@@ -45,6 +45,9 @@ impl Replica {
                 }
                 None => (None, None),
             };
+            if let Some(leader) = &leader {
+                leader.send_pins(self, &[to]).await;
+            }
             self.group().transfer(to).await?;
             // Its consumers have ended, or are about to.
             std::mem::forget(handover);
@@ -70,7 +73,10 @@ impl Replica {
         // Without a quorum of the new members the change is refused, again and again, and must not stall publishers.
         let connected = members.iter().filter(|node| nodes.peers().is_connected(**node)).count();
         let _paused = if 2 * connected > members.len() {
-            Some((leader.ingest.pause().await, leader.suspend_consumers(self).await))
+            let paused = (leader.ingest.pause().await, leader.suspend_consumers(self).await);
+            let successors: Vec<NodeId> = members.iter().copied().collect();
+            leader.send_pins(self, &successors).await;
+            Some(paused)
         } else {
             None
         };
@@ -129,6 +135,15 @@ impl Leader {
             tracing::debug!(group = %replica.group_id(), "consumer progress is not committed yet");
         }
         handover
+    }
+
+    /// Lets the next leader keep the pinned clients. Deliveries must be suspended.
+    async fn send_pins(&self, replica: &Replica, successors: &[NodeId]) {
+        let Some(host) = self.host.upgrade() else { return };
+        let raft_term = replica.group().leadership().borrow().raft_term;
+        if let Ok(pinned) = tokio::time::timeout(pins::TIMEOUT, self.consumers.pins()).await {
+            pins::send(host.nodes.peers(), successors, replica.group_id(), raft_term, &pinned).await;
+        }
     }
 
     /// Waits until all reported consumer progress is committed, using the mechanism of a confirmed ack.
