@@ -125,8 +125,8 @@ impl Process {
         let jetstream = Arc::clone(&self.jetstream);
         let steps = async move {
             let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.transfer_all_leadership()).await;
-            jetstream.host.forwarder().drain().await;
-            jetstream.stop_consumers();
+            jetstream.drain().await;
+            jetstream.host.pulls().pass_all_on().await;
             jetstream.server.links().close().await;
             let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.shutdown()).await;
             jetstream.nodes.peers().stop();

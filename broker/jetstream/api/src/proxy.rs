@@ -18,13 +18,12 @@ use futures::future::BoxFuture;
 use levee_cluster::kinds::Forward;
 use levee_cluster::{PeerEvent, Peers};
 use levee_meta::directory::Directory;
-use levee_protocol::api::{AckKind, Endpoint};
+use levee_protocol::api::Endpoint;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::subject::has_empty_token;
 use levee_replica::consumer::pulls::{Pulls, ServedPullsRpc};
 use levee_replica::consumer::subjects::addressee;
-use levee_replica::stream::forward;
 use levee_replica::stream::forwarder::Forwarder;
 use levee_replica::stream::no_responders::reject_acks;
 use levee_replica::stream::remote_info::ReachableRpc;
@@ -115,6 +114,20 @@ impl Proxy {
     /// The publishes of this node's clients.
     pub fn forwarder(&self) -> &Arc<Forwarder> {
         &self.forwarder
+    }
+
+    /// Settles or answers what this node's clients have sent, before they are closed.
+    #[doc(hidden)]
+    pub async fn drain(&self) {
+        self.pulls.recall().await;
+        self.forwarder.drain().await;
+        self.pulls.answer_stranded();
+    }
+
+    /// The pull requests and acks of this node's clients.
+    #[doc(hidden)]
+    pub fn pulls(&self) -> &Arc<Pulls> {
+        &self.pulls
     }
 
     /// Returns when the streams are known, or no JetStream node answers. Clients that reconnect publish at once.
@@ -232,18 +245,7 @@ impl Proxy {
             reject_acks(&self.router, account, batch, &batch.items);
             return None;
         };
-        // The request in a `+NXT` ack has no reports, so a leader change ends it.
-        let asks = |item: &&InboundItem| matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_));
-        let begin = |item| self.pulls.reply_subjects().begin(account, group, batch.reply(item));
-        let in_transit: Vec<_> = batch.items.iter().filter(asks).map(begin).collect();
-        let send = |leader: &NodeId| {
-            self.peers.forward(*leader, Forward::Ack, forward::encode(account, group, batch)).is_ok()
-        };
-        let leader = self.directory.leader(group).filter(send);
-        if leader.is_none() && in_transit.is_empty() {
-            self.pulls.hold_acks(account, group, batch);
-        }
-        leader
+        self.pulls.route_acks(account, group, batch, Arrival::Client)
     }
 
     fn forward_pull(&self, account: &AccountName, batch: &Inbound, item: &InboundItem) -> Option<NodeId> {

@@ -5,16 +5,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use levee_cluster::kinds::Forward;
 use levee_copies::backup::{self, TransferSink};
-use levee_protocol::api::{AckKind, call};
+use levee_protocol::api::call;
 use levee_protocol::ids::{AccountName, NodeId};
 use levee_protocol::subject::has_empty_token;
-use levee_replica::consumer::driver::{Request, RequestKind};
 use levee_replica::consumer::subjects::addressee;
+use levee_replica::stream::StreamHost;
 use levee_replica::stream::no_responders::reject_acks;
-use levee_replica::stream::{LeaderHandle, StreamHost, forward};
-use levee_router::{Arrival, ClientInfo, Inbound, InboundItem, Resolved, Services, Sink};
+use levee_router::{Arrival, ClientInfo, Inbound, Resolved, Services, Sink};
 
 use crate::JetStream;
 use crate::api::{self, RequestLimiter};
@@ -152,41 +150,8 @@ fn dispatch_acks(
             reject_acks(host.server.router(), account, batch, items);
             continue;
         };
-        // The request in a `+NXT` ack has no reports, so a leader change ends it.
-        let asks = |item: &&InboundItem| matches!(AckKind::parse(batch.payload(item)), AckKind::Next(_));
-        let replies = || items.iter().filter(asks).map(|item| batch.reply(item));
-        let _in_transit: Vec<_> = if arrival == Arrival::Client {
-            replies().map(|reply| host.pulls().reply_subjects().begin(account, group, reply)).collect()
-        } else {
-            Vec::new()
-        };
-        let part = || Inbound { chunk: batch.chunk.clone(), items: items.to_vec() };
-        let may_hold = || replies().next().is_none();
-        let take = || {
-            let Some(LeaderHandle { leader, .. }) = host.local_leader(group) else { return false };
-            if leader.consumers.is_handing_over() && may_hold() {
-                host.pulls().hold_acks(account, group, &part());
-            } else if !leader.take(consumer, Request::new(RequestKind::Ack, part())) {
-                reject_acks(host.server.router(), account, batch, items);
-            }
-            true
-        };
-        let mut pass_on = || {
-            let Some(leader) = host.server.directory().leader(group) else { return false };
-            let frame = forward::encode(account, group, &part());
-            passed_on.insert(leader);
-            host.nodes.peers().forward(leader, Forward::Ack, frame).is_ok()
-        };
-        if take() || (arrival == Arrival::Client && pass_on()) {
-            continue;
-        }
-        if may_hold() {
-            host.pulls().hold_acks(account, group, &part());
-            continue;
-        }
-        // The next leader makes these clients pull again. This node may have become the leader meanwhile.
-        replies().for_each(|reply| host.pulls().reply_subjects().track(account, group, reply));
-        take();
+        let part = Inbound { chunk: batch.chunk.clone(), items: items.to_vec() };
+        passed_on.extend(host.pulls().route_acks(account, group, &part, arrival));
     }
     passed_on
 }
@@ -216,6 +181,7 @@ impl Sink for ApiSink {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use levee_cluster::kinds::Forward;
     use levee_protocol::command::meta::StreamAssignment;
     use levee_protocol::ids::GroupId;
     use levee_raft::LocalNetwork;

@@ -1,11 +1,16 @@
 //! The steps of a graceful shutdown, in the order in which the node takes them.
 
+use std::time::Duration;
+
 use futures::future::{OptionFuture, join, join_all};
 use levee_protocol::ids::NodeId;
 use levee_raft::Group;
 use levee_upkeep::balance;
 
 use crate::JetStream;
+
+/// How long a stop waits for the consumer progress of streams that are still led here. They may have no quorum.
+const PROGRESS_COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl JetStream {
     /// Transfers leadership of every group to another voter, if there is one, so that a shutdown causes no
@@ -22,6 +27,27 @@ impl JetStream {
         for error in streams.into_iter().chain(meta).filter_map(Result::err) {
             tracing::debug!("leadership transfer failed: {error}");
         }
+    }
+
+    /// Settles or answers what clients have sent, while they are still connected.
+    #[doc(hidden)]
+    pub async fn drain(&self) {
+        let leaders: Vec<_> =
+            self.host.replicas().all().iter().filter_map(|replica| replica.leader()).collect();
+        leaders.iter().for_each(|leader| leader.consumers.begin_stop());
+        self.host.pulls().recall().await;
+        self.host.forwarder().drain().await;
+        let mut commits = Vec::new();
+        for leader in &leaders {
+            commits.push(async move {
+                leader.consumers.commit_all().await;
+                leader.stop_consumers();
+                leader.progress.acks_applied().await;
+            });
+        }
+        let _ = tokio::time::timeout(PROGRESS_COMMIT_TIMEOUT, join_all(commits)).await;
+        self.stop_consumers();
+        self.host.pulls().answer_stranded();
     }
 
     /// Notifies the waiting clients of locally led consumers that this node is stopping.

@@ -149,6 +149,9 @@ pub enum Call {
     /// Before a leadership transfer: the pinned clients of a stream's consumers. Feature level 5.
     #[doc(hidden)]
     Pins = 185,
+    /// The caller stops: it takes no more acks, and passes on its clients' pull requests. Feature level 5.
+    #[doc(hidden)]
+    PassPulls = 186,
     /// Describes a consumer group that the peer coordinates, or resets its offsets. Feature level 4.
     ConsumerGroup = 172,
     /// A partition's leader asks the coordinator of a Kafka transaction. Feature level 4.

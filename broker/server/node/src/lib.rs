@@ -56,6 +56,8 @@ pub use self::store::unmigrated_streams;
 /// How long a stopping node waits, after transferring leadership, for work in flight: its groups' entries,
 /// and messages to slow clients.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a client that is slow to close delays the pull requests of the others.
+const CLOSE_GRACE: Duration = Duration::from_millis(250);
 
 /// Builds the web console's routes, which the monitoring port serves below `http_base_path`. It is called on a node without
 /// that port too, so that the node reports to the consoles of its peers.
@@ -157,12 +159,10 @@ impl Node {
         if let Some(jetstream) = &self.jetstream {
             // A group that takes too long recovers from its log at the next start.
             let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.transfer_all_leadership()).await;
-            jetstream.host.forwarder().drain().await;
-            // Done while their clients are still reachable.
-            jetstream.stop_consumers();
+            jetstream.drain().await;
         }
         if let Some(proxy) = &self.proxy {
-            proxy.forwarder().drain().await;
+            proxy.drain().await;
         }
         self.stop.stop();
         let streams = async {
@@ -171,8 +171,21 @@ impl Node {
                 let _ = tokio::time::timeout(STOP_TIMEOUT, jetstream.shutdown()).await;
             }
         };
+        let clients = async {
+            let mut closed = join_all(self.frontends.iter().map(|frontend| frontend.stop(STOP_TIMEOUT)));
+            let are_closed = tokio::time::timeout(CLOSE_GRACE, &mut closed).await.is_ok();
+            if let Some(jetstream) = &self.jetstream {
+                jetstream.host.pulls().pass_all_on().await;
+            }
+            if let Some(proxy) = &self.proxy {
+                proxy.pulls().pass_all_on().await;
+            }
+            if !are_closed {
+                closed.await;
+            }
+        };
         // Streams close while clients drain their pending output.
-        tokio::join!(join_all(self.frontends.iter().map(|frontend| frontend.stop(STOP_TIMEOUT))), streams);
+        tokio::join!(clients, streams);
         self.peers.stop();
         self.tasks.stop();
     }

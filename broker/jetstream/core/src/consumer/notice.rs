@@ -119,7 +119,17 @@ impl Notice {
         Self::ended(to, "409 Batch Completed", left)
     }
 
-    pub(crate) fn server_shutdown(to: Bytes, left: Unfilled) -> Self {
+    /// No leader could serve a request. Clients know the status as "no responders".
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unavailable(to: Bytes, left: Unfilled) -> Self {
+        Self::ended(to, "503", left)
+    }
+
+    /// The server stops, and no other continues the request.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn server_shutdown(to: Bytes, left: Unfilled) -> Self {
         Self::ended(to, "409 Server Shutdown", left)
     }
 

@@ -17,7 +17,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use crate::consumer::notice::{Closed, Notice};
 use crate::consumer::tracking::{PullEnd, PullScope, Report, Served, Ticket, Tracking};
 
-/// How long a request that must not wait is kept for a leader. Clients wait five seconds.
+/// How long a request waits for its first leader, and one with `no_wait` for any. Clients wait five seconds.
 pub const NO_WAIT_LEADER_TIMEOUT: Nanos = Nanos::from_secs(4);
 /// The most messages of one slice, and those after which a partition's turn ends. More would let one partition delay the others, and fewer cost round trips.
 const SLICE_MESSAGES_MAX: u64 = 500;
@@ -32,6 +32,8 @@ const REPORT_GRACE: Nanos = Nanos::from_secs(2);
 const CHECK_INTERVAL: Nanos = Nanos::from_millis(500);
 /// The pause before a partition without a leader, or without the consumer, is tried again.
 const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
+/// A partition that is absent for longer is not just changing its leader.
+const TRANSFER_TIME_MAX: Nanos = Nanos::from_millis(500);
 
 /// A stream's partitions and their leaders, as the owner of requests sees them now.
 pub trait PartitionView {
@@ -95,6 +97,8 @@ pub struct Slicer<L> {
     /// Whether a partition is known to have had the consumer. No probe is sent before that.
     is_confirmed: bool,
     check_at: Timestamp,
+    /// See [`Self::take_stalled`].
+    stalled: Vec<Bytes>,
 }
 
 #[derive(Debug)]
@@ -124,6 +128,8 @@ struct Partition<L> {
     /// The earliest time for the next probe.
     probe_at: Timestamp,
     lacks_consumer: bool,
+    /// Since when no leader takes its slices and probes.
+    absent_since: Option<Timestamp>,
 }
 
 /// A slice or a probe in flight.
@@ -165,6 +171,7 @@ impl<L: Copy> Slicer<L> {
             turn_left: None,
             is_confirmed: false,
             check_at: Timestamp::ZERO,
+            stalled: Vec::new(),
         }
     }
 
@@ -176,6 +183,18 @@ impl<L: Copy> Slicer<L> {
 
     /// Queues a request for [`advance`](Self::advance).
     pub fn push(&mut self, reply: Bytes, body: Bytes, now: Timestamp) -> Result<(), Notice> {
+        self.resume(reply, body, (Served::default(), now), now)
+    }
+
+    /// Like [`push`](Self::push), for a request that may have arrived earlier, at another node.
+    #[doc(hidden)]
+    pub fn resume(
+        &mut self,
+        reply: Bytes,
+        body: Bytes,
+        (served, arrived): (Served, Timestamp),
+        now: Timestamp,
+    ) -> Result<(), Notice> {
         let request = PullRequest::parse(&body).map_err(|error| Notice::malformed(reply.clone(), &error))?;
         if self.pulls.len() >= PULLS_MAX {
             return Err(Notice::exceeded(reply, "MaxWaiting"));
@@ -186,8 +205,8 @@ impl<L: Copy> Slicer<L> {
             request,
             reply,
             body,
-            arrived: now,
-            served: Served::default(),
+            arrived,
+            served,
             slice: None,
             is_admitted: false,
             was_missed: false,
@@ -195,6 +214,28 @@ impl<L: Copy> Slicer<L> {
             sweep_at: now,
         });
         Ok(())
+    }
+
+    /// Removes all requests. Returns the reply subject, the body, the deliveries and the arrival of each.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn take_all(&mut self) -> Vec<(Bytes, Bytes, Served, Timestamp)> {
+        self.pulls.drain(..).map(|pull| (pull.reply, pull.body, pull.served, pull.arrived)).collect()
+    }
+
+    /// The reply subjects that need `409 Leadership Change` once there is a leader, because 503 does not make their clients
+    /// pull again.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn take_stalled(&mut self) -> Vec<Bytes> {
+        std::mem::take(&mut self.stalled)
+    }
+
+    /// Whether a partition has a request now.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn has_slice(&self) -> bool {
+        self.pulls.iter().any(|pull| pull.slice.is_some())
     }
 
     /// Whether it has no request.
@@ -267,6 +308,7 @@ impl<L: Copy> Slicer<L> {
             probe: None,
             probe_at: now,
             lacks_consumer: false,
+            absent_since: None,
         });
         if now >= self.check_at {
             self.check(view, now);
@@ -312,6 +354,48 @@ impl<L: Copy> Slicer<L> {
             pull.slice.take_if(|slice| is_overdue || is_lost(slice));
             !pull.is_filled() && view.has_interest(&pull.reply)
         });
+        self.check_absence(view, now);
+    }
+
+    /// Updates which partitions are absent. Returns since when one has been.
+    fn check_absence<V: PartitionView<Leader = L>>(&mut self, view: &V, now: Timestamp) -> Option<Timestamp> {
+        for (index, partition) in self.partitions.iter_mut().enumerate() {
+            // A node that does not lead returns a probe at once.
+            let keeps_probe = partition.probe.is_some_and(|probe| now.since(probe.at) >= RETRY_INTERVAL);
+            if view.exists(index) && view.leader(index).is_none() {
+                partition.absent_since.get_or_insert(now);
+            } else if keeps_probe || !view.exists(index) {
+                partition.absent_since = None;
+            }
+        }
+        self.partitions.iter().filter_map(|partition| partition.absent_since).min()
+    }
+
+    /// Whether an expired request has got nothing although a partition may have messages.
+    fn was_unavailable<V: PartitionView<Leader = L>>(
+        &mut self,
+        pull: &Pull<L>,
+        round: &Round<'_, V>,
+    ) -> bool {
+        let (now, first_try_ends) = (round.now, pull.arrived.plus(RETRY_INTERVAL));
+        let is_outage = |since: Timestamp| since <= first_try_ends || now.since(since) >= TRANSFER_TIME_MAX;
+        pull.served.messages == 0
+            && ((!pull.is_admitted && now > first_try_ends)
+                || self.check_absence(round.view, now).is_some_and(is_outage))
+    }
+
+    /// Ends a request with 503. A client that pulls continuously is made to go on with the other partitions.
+    fn end_unavailable<V: PartitionView<Leader = L>>(&mut self, pull: &Pull<L>, round: &mut Round<'_, V>) {
+        let (reply, left) = (pull.reply.clone(), pull.served.left_of(&pull.request));
+        round.actions.push(SlicerAction::Notify(Notice::unavailable(reply.clone(), left)));
+        if pull.request.idle_heartbeat.is_zero() {
+            return;
+        }
+        if (0..self.partitions.len()).any(|index| round.view.leader(index).is_some()) {
+            round.actions.push(SlicerAction::Notify(Notice::closed(reply, Closed::LeadershipChange)));
+        } else {
+            self.stalled.push(reply);
+        }
     }
 
     /// Sends a slice of a request, lets it wait, or ends it. Returns false if it has ended.
@@ -322,6 +406,10 @@ impl<L: Copy> Slicer<L> {
         let notice = if pull.is_admitted && round.is_deleted {
             Notice::closed(pull.reply.clone(), Closed::Deleted)
         } else if pull.expires_at().is_some_and(|at| at <= now) {
+            if self.was_unavailable(pull, round) {
+                self.end_unavailable(pull, round);
+                return false;
+            }
             Notice::request_timeout(pull.reply.clone(), pull.served.left_of(&pull.request))
         } else if let Some(target) = self.with_messages(round).or_else(|| pull.next_in_sweep(round.view, now))
         {
@@ -330,18 +418,23 @@ impl<L: Copy> Slicer<L> {
                 self.send_slice(pull, target, sharers, round);
             }
             return has_interest;
-        } else if pull.is_admitted {
-            if !(pull.is_one_shot() || (pull.request.no_wait && pull.served.messages > 0)) {
-                return true;
-            }
+        } else if pull.is_admitted
+            && !(pull.is_one_shot() || (pull.request.no_wait && pull.served.messages > 0))
+        {
+            return true;
+        } else if pull.is_admitted
+            && (pull.served.messages > 0
+                || (pull.sweep_at <= now && self.check_absence(round.view, now).is_none()))
+        {
             Notice::no_messages(pull.reply.clone())
-        } else if pull.was_missed || self.partitions.is_empty() {
+        } else if !pull.is_admitted && (pull.was_missed || self.partitions.is_empty()) {
             round.actions.push(SlicerAction::Reject { reply: pull.reply.clone(), body: pull.body.clone() });
             return false;
-        } else if pull.is_one_shot() && now.since(pull.arrived) >= NO_WAIT_LEADER_TIMEOUT {
-            Notice::closed(pull.reply.clone(), Closed::LeadershipChange)
+        } else if now.since(pull.arrived) >= NO_WAIT_LEADER_TIMEOUT {
+            self.end_unavailable(pull, round);
+            return false;
         } else {
-            // No partition has a leader.
+            // A partition that may have messages has no leader.
             if pull.sweep_at <= now {
                 (pull.sweep, pull.sweep_at) = ((self.turn, 0), now.plus(RETRY_INTERVAL));
             }
@@ -464,10 +557,8 @@ impl<L> Pull<L> {
         self.request.no_wait && self.expires_at().is_none()
     }
 
-    /// Whether it has ended without a status. A full batch with bytes left gets one from a leader.
     fn is_filled(&self) -> bool {
-        let left = self.served.left_of(&self.request);
-        if self.request.max_bytes > 0 { left.bytes == 0 } else { left.messages == 0 }
+        self.served.fills(&self.request)
     }
 
     fn next_in_sweep<V: PartitionView<Leader = L>>(
@@ -492,7 +583,10 @@ impl<L> Partition<L> {
     fn learn(&mut self, report: &Report, has_delivered: bool, now: Timestamp) {
         let is_absent = matches!(report.end, Some(PullEnd::Returned | PullEnd::Missing));
         self.probe_at = if is_absent { now.plus(RETRY_INTERVAL) } else { now };
-        if report.end != Some(PullEnd::Returned) {
+        if report.end == Some(PullEnd::Returned) {
+            self.absent_since.get_or_insert(now);
+        } else {
+            self.absent_since = None;
             self.lacks_consumer = report.end == Some(PullEnd::Missing);
         }
         self.available = match report.end {

@@ -73,6 +73,14 @@ impl Served {
         self.bytes = self.bytes.saturating_add(more.bytes);
     }
 
+    /// Whether these deliveries end a request without a status. A full batch with bytes left gets one from a leader.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fills(self, request: &PullRequest) -> bool {
+        let left = self.left_of(request);
+        if request.max_bytes > 0 { left.bytes == 0 } else { left.messages == 0 }
+    }
+
     /// What these deliveries leave of a request.
     #[must_use]
     pub fn left_of(self, request: &PullRequest) -> Unfilled {
@@ -90,7 +98,7 @@ pub enum PullEnd {
     Passed,
     /// The partition can deliver nothing now.
     Drained,
-    /// The node does not lead the stream.
+    /// The node does not lead the stream, or knows no subscriber of the reply subject.
     Returned,
     /// The partition has no such consumer.
     Missing,

@@ -31,6 +31,7 @@ pub(crate) struct Waiter {
     left: u64,
     served: u64,
     no_wait: bool,
+    assigned_at: Timestamp,
     expires_at: Option<Timestamp>,
     bytes_left: Option<u64>,
     heartbeat: Nanos,
@@ -72,6 +73,7 @@ impl Waiter {
             left: u64::try_from(request.batch).unwrap_or(1).max(1),
             served: 0,
             no_wait: request.no_wait,
+            assigned_at: now,
             expires_at: (!request.expires.is_zero()).then(|| now.plus(request.expires)),
             bytes_left: u64::try_from(request.max_bytes).ok().filter(|bytes| *bytes > 0),
             heartbeat: request.idle_heartbeat,
@@ -106,6 +108,11 @@ impl Waiter {
 
     pub(crate) fn ticket(&self) -> Option<Ticket> {
         self.ticket
+    }
+
+    /// How long this leader has had the request.
+    pub(crate) fn age(&self, now: Timestamp) -> Nanos {
+        now.since(self.assigned_at)
     }
 
     /// Whether the request ends immediately if there are no messages.
@@ -300,7 +307,7 @@ impl Waiting {
                 continue;
             }
             if !waiter.has_interest(interest, now) {
-                waiter.end_silently(PullEnd::Finished).into_iter().for_each(&mut notify);
+                waiter.end_silently(PullEnd::Returned).into_iter().for_each(&mut notify);
                 continue;
             }
             let pinned = priority.served(waiter.rank.conditions.as_deref_mut(), now);
@@ -324,7 +331,7 @@ impl Waiting {
                 return false;
             }
             if !waiter.is_probe() && interest.is_some_and(|interest| !interest(&waiter.inbox)) {
-                waiter.end_silently(PullEnd::Finished).into_iter().for_each(&mut notify);
+                waiter.end_silently(PullEnd::Returned).into_iter().for_each(&mut notify);
                 return false;
             }
             if waiter.slice_end.is_some_and(|(_, at)| at <= now) {

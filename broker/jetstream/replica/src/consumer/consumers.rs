@@ -47,6 +47,8 @@ pub struct Consumers<H: Host> {
     running: Mutex<BTreeMap<ConsumerName, Arc<Driver<H>>>>,
     /// The number of leadership transfers in progress.
     handovers: AtomicUsize,
+    /// Whether deliveries are suspended for good, because the node stops.
+    is_stopping: AtomicBool,
     /// The previous leader's pins, if it has sent any.
     pub(super) inherited_pins: OnceLock<InheritedPins>,
     /// Whether a transfer has to look for pins.
@@ -71,6 +73,7 @@ impl<H: Host> Consumers<H> {
             was_pulled: AtomicBool::new(false),
             running: Mutex::default(),
             handovers: AtomicUsize::new(0),
+            is_stopping: AtomicBool::new(false),
             inherited_pins: OnceLock::new(),
             may_have_pins: AtomicBool::new(false),
             listeners: Listeners::default(),
@@ -269,9 +272,26 @@ impl<H: Host> Consumers<H> {
         }
     }
 
-    /// Whether the drivers have ended for good.
-    pub(crate) fn has_ended(&self) -> bool {
-        lock(&self.startup_buffer).is_closed()
+    /// Whether [`take`](Self::take) may fail for a consumer that exists: the drivers have ended, or too much waits for their start.
+    pub(crate) fn takes_no_requests(&self) -> bool {
+        !lock(&self.startup_buffer).has_capacity()
+    }
+
+    /// Suspends all deliveries, because the node stops. Acks still count.
+    #[doc(hidden)]
+    pub fn begin_stop(&self) {
+        self.is_stopping.store(true, Ordering::SeqCst);
+    }
+
+    /// After [`begin_stop`](Self::begin_stop): returns when all deliveries are sent, and committed along with the acks so far.
+    #[doc(hidden)]
+    pub async fn commit_all(&self) {
+        self.settle().await;
+        self.progress.acks_applied().await;
+    }
+
+    pub(super) fn is_suspended(&self) -> bool {
+        self.is_handing_over() || self.is_stopping.load(Ordering::SeqCst)
     }
 
     /// Ends all drivers and notifies their clients. Progress is still proposed.
@@ -362,8 +382,10 @@ impl<H: Host> Consumers<H> {
                 driver.begin(&replica);
                 let buffered = self.startup_buffer.lock().take(name);
                 for request in buffered {
-                    // A driver that has already ended was deleted, or ends with this leader.
-                    let _ = driver.take(request);
+                    // The driver may have ended already. The next attempt finds out why.
+                    if !driver.take(Request { batch: request.batch.clone(), ..request }) {
+                        self.reject_buffered(&[request], Ended::Interrupted);
+                    }
                 }
             }
             // Created and deleted within one batch of entries.
@@ -442,6 +464,10 @@ impl<H: Host> Consumers<H> {
         let mut route = self.cx.router.batch();
         let mut reports = Vec::new();
         for Request { kind, batch, tracking } in requests {
+            if *kind == RequestKind::Ack && why != Ended::Deleted {
+                self.cx.host.hold_acks(batch);
+                continue;
+            }
             if let Some(ticket) = tracking.map(|tracking| tracking.ticket) {
                 let end = match (ticket.scope, why) {
                     (PullScope::Whole, Ended::Deleted | Ended::Stopped) => PullEnd::Finished,

@@ -330,11 +330,11 @@ impl<H: Host> Driver<H> {
         lock(&self.dispatch).retries_dead_letters()
     }
 
-    /// Queues requests or acks for this consumer. Returns false if the driver has ended.
+    /// Queues requests or acks for this consumer. Returns false if the driver has ended or serves no clients.
     #[must_use]
     pub(crate) fn take(self: &Arc<Self>, request: Request) -> bool {
         if self.represents_reader {
-            return true;
+            return request.kind == RequestKind::Ack;
         }
         let mut inbox = self.inbox.lock();
         if inbox.ended {
@@ -408,13 +408,16 @@ impl<H: Host> Driver<H> {
         let mut route = self.cx.router.batch();
         let mut dispatch = lock(&self.dispatch);
         for Request { kind, batch, tracking } in &requests {
+            if *kind == RequestKind::Ack && why != Ended::Deleted {
+                self.cx.host.hold_acks(batch);
+            }
             for item in &batch.items {
                 match (kind, AckKind::parse(batch.payload(item))) {
                     (RequestKind::Pull, _) => {
                         let (body, reply) = (batch.payload(item), batch.reply(item));
                         self.request(&mut dispatch, &mut route, body, reply, *tracking, now);
                     }
-                    // The ack is lost, but the pull request in `+NXT` is treated like any other.
+                    // The pull request in `+NXT` is treated like any other.
                     (RequestKind::Ack, AckKind::Next(body)) if !batch.reply(item).is_empty() => {
                         self.request(&mut dispatch, &mut route, body, batch.reply(item), None, now);
                     }
@@ -427,6 +430,11 @@ impl<H: Host> Driver<H> {
             Ended::LeadershipLost | Ended::Interrupted => Closed::LeadershipChange,
             Ended::Stopped => Closed::Shutdown,
         };
+        if closed == Closed::LeadershipChange {
+            for notice in dispatch.orphan_notices(&|owner, age| self.cx.host.is_owner_gone(owner, age), now) {
+                self.notify(&mut route, &notice);
+            }
+        }
         for notice in dispatch.close(closed) {
             match why {
                 Ended::Deleted | Ended::Stopped => self.notify(&mut route, &notice),
@@ -600,7 +608,7 @@ impl<H: Host> Driver<H> {
         self.check_capacity(&mut dispatch, route);
         let is_held_back = progress.is_full();
         dispatch.set_throttled(is_held_back);
-        dispatch.set_suspended(self.consumers.upgrade().is_some_and(|consumers| consumers.is_handing_over()));
+        dispatch.set_suspended(self.consumers.upgrade().is_some_and(|consumers| consumers.is_suspended()));
         let (has_interest, is_push) = (interest(&self.cx, &dispatch), dispatch.deliver_subject().is_some());
         let turn = replica.read(|machine, view| {
             if is_counting {

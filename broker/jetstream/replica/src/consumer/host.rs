@@ -12,10 +12,10 @@ use levee_broker_core::consumer::{
 };
 use levee_broker_core::stream::{MessageView, ReadFailed, StreamMachine};
 use levee_protocol::api::{AckKind, AckReply};
-use levee_protocol::ids::{ConsumerName, Seq};
-use levee_protocol::time::Timestamp;
+use levee_protocol::ids::{ConsumerName, NodeId, Seq};
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_raft::Group;
-use levee_router::RouteBatch;
+use levee_router::{Inbound, RouteBatch};
 use levee_runtime::clock::Clock;
 use levee_tier::Fetch;
 
@@ -48,6 +48,16 @@ pub trait Host: Send + Sync + 'static {
     /// Sends reports to the owners of pull requests, in one flush with what is staged. Only requests that were submitted with
     /// tracking have reports, so a host that tracks none needs no implementation.
     fn report_pulls(&self, _route: &mut RouteBatch, _reports: &[Report]) {}
+
+    /// Whether the owner of pull requests has disconnected within this time, and so may not know them any more.
+    #[doc(hidden)]
+    fn is_owner_gone(&self, _owner: NodeId, _within: Nanos) -> bool {
+        false
+    }
+
+    /// Keeps acks that no driver has processed for the next leader.
+    #[doc(hidden)]
+    fn hold_acks(&self, _batch: &Inbound) {}
 
     /// Publishes an advisory about a consumer's message or priority group.
     fn advise(&self, route: &mut RouteBatch, stream: &str, consumer: &ConsumerName, advice: &Advisory);

@@ -4,31 +4,37 @@
 //! | file | is |
 //! |---|---|
 //! | `whole` | requests for a plain stream, which the next leader continues |
+//! | `kept` | their table, and the statuses with which they leave it |
 //! | `spanning` | requests for a partitioned stream |
-//! | `held_acks` | acks that wait for the next leader |
+//! | `held_acks` | the way of acks, which may wait for the next leader |
+//! | `stop`, `inherited` | passing requests and acks on when this node stops, and continuing those of a peer |
 //! | `leaders` | the way to a stream's leader, and whether it still responds |
 //! | `frames` | requests and reports between nodes |
 //! | `reply_subjects` | requests without reports, which a leader change ends |
 
 mod frames;
 mod held_acks;
+mod inherited;
+mod kept;
 mod leaders;
 mod reply_subjects;
 mod spanning;
+mod stop;
 mod whole;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use levee_broker_core::consumer::{Notice, PullEnd, PullScope, Report, Tracking};
+use bytes::Bytes;
+use levee_broker_core::consumer::{Closed, Notice, PullEnd, PullScope, Report, Tracking};
 use levee_cluster::Peers;
 use levee_cluster::kinds::Forward;
 use levee_meta::directory::Directory;
 use levee_protocol::api;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
-use levee_protocol::time::Timestamp;
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_router::{Arrival, Inbound, InboundItem, MessageRef, RouteBatch, Router};
 use levee_runtime::rng::Rng;
 use levee_runtime::{clock, tasks};
@@ -36,10 +42,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::held_acks::HeldAcks;
+use self::inherited::InheritedPull;
 use self::leaders::Holder;
 pub(crate) use self::reply_subjects::drop_served;
 pub use self::reply_subjects::{InTransit, ReplySubjects, ServedPulls, ServedPullsRpc};
 use self::spanning::Spans;
+use self::stop::Stops;
 use self::whole::WholePulls;
 use crate::consumer::driver::{Request, RequestKind};
 use crate::stream::no_responders::reject_pull;
@@ -51,6 +59,8 @@ const BODY_BYTES_MAX: usize = 1024;
 const REVIEW_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause between two reviews, which lets a burst of returned requests share one.
 const REVIEW_PAUSE: Duration = Duration::from_millis(1);
+/// The most peers whose last disconnect is known. A node without a store has a new id at each start.
+const DISCONNECTS_MAX: usize = 1024;
 
 /// The pull requests of this node's clients.
 pub struct Pulls {
@@ -65,6 +75,13 @@ pub struct Pulls {
     whole: Mutex<WholePulls>,
     spans: Mutex<Spans>,
     held_acks: Mutex<HeldAcks>,
+    /// Locked while a review has taken acks out of `held_acks`, so that a stop misses none.
+    releasing_acks: Mutex<()>,
+    stops: Stops,
+    /// `None` unless the task that waits for their clients runs.
+    inherited: Mutex<Option<Vec<InheritedPull>>>,
+    /// When each peer last disconnected.
+    disconnects: Mutex<BTreeMap<NodeId, Timestamp>>,
     reply_subjects: ReplySubjects,
     /// The streams whose requests or acks may wait for a leader. `None` unless the task that reviews them runs.
     unsettled: Mutex<Option<BTreeSet<GroupId>>>,
@@ -104,6 +121,10 @@ impl Pulls {
             whole: Mutex::default(),
             spans: Mutex::default(),
             held_acks: Mutex::default(),
+            releasing_acks: Mutex::default(),
+            stops: Stops::default(),
+            inherited: Mutex::default(),
+            disconnects: Mutex::default(),
             unsettled: Mutex::default(),
             review_requested: Notify::new(),
         });
@@ -116,6 +137,7 @@ impl Pulls {
                 (Err(error), _) => tracing::error!(peer = %from, "{error}"),
             }),
         );
+        pulls.listen_to_stopping_peers();
         pulls
     }
 
@@ -129,6 +151,10 @@ impl Pulls {
     ) -> Option<NodeId> {
         let (subject, reply, payload) = (batch.subject(item), batch.reply(item), batch.payload(item));
         if reply.is_empty() {
+            return None;
+        }
+        if self.refuses_pulls() {
+            self.notify(account, &Notice::closed(Bytes::copy_from_slice(reply), Closed::Shutdown));
             return None;
         }
         let message = MessageRef { subject, reply, header: &[], payload };
@@ -149,7 +175,7 @@ impl Pulls {
             self.serve(&pull);
             return None;
         }
-        let leader = self.leader(group);
+        let leader = self.leader(group).filter(|_| !self.is_stopping());
         if payload.len() <= BODY_BYTES_MAX && leader.is_none_or(Holder::sends_reports) {
             return self.accept_whole(pull, leader);
         }
@@ -214,7 +240,20 @@ impl Pulls {
         self.spans.lock().request_checks();
     }
 
-    /// Drops the requests of a deleted stream.
+    /// Records that a peer may no longer know the requests that it has assigned to this node.
+    pub(crate) fn note_disconnect(&self, node: NodeId) {
+        let mut disconnects = self.disconnects.lock();
+        if disconnects.len() >= DISCONNECTS_MAX {
+            disconnects.pop_first();
+        }
+        disconnects.insert(node, now());
+    }
+
+    pub(crate) fn has_disconnected_within(&self, node: NodeId, span: Nanos) -> bool {
+        self.disconnects.lock().get(&node).is_some_and(|at| now().since(*at) < span)
+    }
+
+    /// Ends the requests of a deleted stream.
     pub fn remove_stream(&self, group: GroupId) {
         self.reply_subjects.remove_stream(group);
         self.remove_whole(group);
@@ -257,7 +296,7 @@ impl Pulls {
         if consumers.take(&pull.consumer, request) {
             return Ok(());
         }
-        Err(if consumers.has_ended() { PullEnd::Returned } else { PullEnd::Missing })
+        Err(if consumers.takes_no_requests() { PullEnd::Returned } else { PullEnd::Missing })
     }
 
     /// Answers a request for a consumer that a group does not have.

@@ -7,7 +7,7 @@ use levee_protocol::ids::ConsumerName;
 
 use crate::consumer::driver::Request;
 
-/// The limit for all consumers together. Further requests are rejected as if the consumer did not exist.
+/// The limit for all consumers together. Further requests and acks are offered again later.
 const BUFFERED_MAX: usize = 1024;
 
 /// Requests and acks that wait for the drivers of one stream's consumers.
@@ -22,7 +22,7 @@ impl StartupBuffer {
     /// Buffers a request until the driver exists. Returns false if the buffer is full or closed.
     #[must_use]
     pub(crate) fn push(&mut self, consumer: &ConsumerName, request: Request) -> bool {
-        let has_place = !self.is_closed && self.count < BUFFERED_MAX;
+        let has_place = self.has_capacity();
         if has_place {
             self.count += 1;
             self.waiting.entry(consumer.clone()).or_default().push(request);
@@ -42,8 +42,8 @@ impl StartupBuffer {
         self.count == 0 && !self.is_closed
     }
 
-    pub(crate) fn is_closed(&self) -> bool {
-        self.is_closed
+    pub(crate) fn has_capacity(&self) -> bool {
+        !self.is_closed && self.count < BUFFERED_MAX
     }
 
     /// Closes the buffer because no more drivers will be built. Returns the remaining requests.

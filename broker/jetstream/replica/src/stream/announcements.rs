@@ -50,6 +50,7 @@ impl StreamHost {
     /// Handles a peer's disconnect. The Raft groups detect by themselves whether its process ended.
     pub fn on_peer_down(&self, node: NodeId) {
         self.server.directory().node_down(node);
+        self.pulls().note_disconnect(node);
         self.pulls().on_peer_down();
         self.forwarder().link_changed();
     }

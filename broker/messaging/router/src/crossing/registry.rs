@@ -136,6 +136,13 @@ impl Router {
         draft.install();
     }
 
+    /// Whether a subject stands for the reply subject of an imported request, which only this node can resolve.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_own_import_reply(&self, subject: &[u8]) -> bool {
+        subject.starts_with(self.crossings.prefix.as_bytes())
+    }
+
     /// Announces mappings and imports on leaf links, after a link has attached.
     pub(crate) fn announce_imports(&self) {
         let state = self.crossings.state.lock();

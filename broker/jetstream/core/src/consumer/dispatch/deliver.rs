@@ -45,7 +45,7 @@ impl Dispatch {
             return Ok(Next::Nothing { retry_at: Some(until) });
         }
         if self.is_throttled {
-            self.end_one_shots();
+            // Even `no_wait` requests wait, because "no messages" would not be true.
             return Ok(Next::Nothing { retry_at: None });
         }
         if self.held.len() >= HELD_MAX || self.held_bytes >= HELD_BYTES_MAX {

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use levee_protocol::api::duration_text::format_duration;
 use levee_protocol::api::{PriorityPolicy, PullRequest};
+use levee_protocol::ids::NodeId;
 use levee_protocol::time::{Nanos, Timestamp};
 
 use super::committed::queue_after_held;
@@ -74,6 +75,19 @@ impl Dispatch {
         self.waiting.len() + self.arrived.len() >= self.max_waiting()
     }
 
+    /// The statuses for the waiting requests that cannot return to their owners. `is_gone` reports whether an owner has
+    /// disconnected within a time.
+    #[doc(hidden)]
+    pub fn orphan_notices(&self, is_gone: &dyn Fn(NodeId, Nanos) -> bool, now: Timestamp) -> Vec<Notice> {
+        let is_orphan = |waiter: &&Waiter| {
+            waiter
+                .ticket()
+                .is_some_and(|it| it.scope == PullScope::Whole && is_gone(it.owner, waiter.age(now)))
+        };
+        let orphans = self.waiting.iter().filter(is_orphan);
+        orphans.map(|waiter| Notice::closed(waiter.inbox().clone(), Closed::LeadershipChange)).collect()
+    }
+
     /// Ends all requests, because the consumer is deleted or this node no longer leads. Tracked requests that another leader
     /// can serve return to their owners, without a status.
     pub fn close(&mut self, why: Closed) -> Vec<Notice> {
@@ -81,7 +95,13 @@ impl Dispatch {
         notices.extend(self.arrived.drain(..).map(|waiter| waiter.closed(why)));
         // The held deliveries will not be sent, and their requests may have no other trace.
         self.held_bytes = 0;
-        notices.extend(self.held.drain(..).flat_map(|held| held.follows));
+        notices.extend(
+            self.held
+                .drain(..)
+                .flat_map(|held| held.follows)
+                .filter(Notice::ends_request)
+                .map(|notice| Notice::closed(notice.to, why).of(notice.ticket)),
+        );
         notices.extend(self.outbox.drain(..).filter_map(|step| match step {
             Step::Notify(notice) => Some(notice).filter(Notice::ends_request),
             Step::Deliver(_) | Step::Advisory(_) | Step::Inactive | Step::Sleep(_) => None,

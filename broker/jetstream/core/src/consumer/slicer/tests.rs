@@ -156,3 +156,34 @@ fn a_request_goes_on_without_a_hung_leader_and_expires_with_what_is_left() {
         ["NATS/1.0 408 Request Timeout, Nats-Pending-Messages: 5, Nats-Pending-Bytes: 0"]
     );
 }
+
+#[test]
+fn a_partition_without_a_leader_does_not_look_empty() {
+    const UNAVAILABLE: &str = "NATS/1.0 503, Nats-Pending-Messages: 1, Nats-Pending-Bytes: 0";
+    let check = |messages: &[u64], body, expected: &[&str]| {
+        let mut world = World::new(messages);
+        world.view.hung = Some((0, true));
+        assert_eq!(world.pull("a", body), [""; 0], "{body}");
+
+        world.now = world.now.plus(NO_WAIT_LEADER_TIMEOUT);
+
+        assert_eq!(world.run(), expected, "{body}");
+    };
+
+    check(&[3], "1", &[UNAVAILABLE]);
+    check(&[3, 0], r#"{"no_wait":true}"#, &[UNAVAILABLE]);
+    check(&[3, 0], r#"{"expires":2000000000}"#, &[UNAVAILABLE]);
+    let continuous = r#"{"expires":2000000000,"idle_heartbeat":1000000000}"#;
+    check(&[3, 0], continuous, &[UNAVAILABLE, "NATS/1.0 409 Leadership Change"]);
+}
+
+#[test]
+fn a_request_that_must_not_wait_outlasts_an_election() {
+    let mut world = World::new(&[3, 0]);
+    world.view.hung = Some((0, true));
+    world.pull("a", r#"{"no_wait":true}"#);
+
+    (world.view.hung, world.now) = (None, world.now.plus(CHECK_INTERVAL));
+
+    assert_eq!(world.run(), ["a 0:1"]);
+}

@@ -183,7 +183,7 @@ fn a_fetch_whose_messages_are_not_sent_any_more_is_over_nevertheless() {
 
     let told = world.dispatch().close(Closed::Deleted);
 
-    assert_eq!(told.iter().map(notice).collect::<Vec<_>>(), ["mine 404 No Messages"]);
+    assert_eq!(told.iter().map(notice).collect::<Vec<_>>(), ["mine 409 Consumer Deleted"]);
 }
 
 #[test]

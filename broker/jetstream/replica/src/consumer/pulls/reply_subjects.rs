@@ -1,5 +1,5 @@
 //! Tracks the reply subjects of the pull requests for which no leader sends reports: those to or from a node of an earlier
-//! release, those in a `+NXT` ack, and oversized ones.
+//! release, those in a `+NXT` ack, and oversized ones. Clients that pull continuously and have got 503 are tracked too.
 //!
 //! They are lost with the leader. So the node that received one sends `409 Leadership Change` as soon as there is a new
 //! leader, and the client pulls again. The node does not know which requests were already served: a client that has
@@ -99,6 +99,13 @@ impl ReplySubjects {
             let message = MessageRef { subject, header: &notice.header, ..MessageRef::default() };
             route.send(&replies.account, subject, message);
         }
+    }
+
+    /// The streams that have tracked subjects, in order.
+    pub(super) fn groups(&self) -> Vec<GroupId> {
+        let mut groups: Vec<GroupId> = self.streams.lock().keys().copied().collect();
+        groups.sort_unstable();
+        groups
     }
 
     /// Drops the reply subjects of a deleted stream.

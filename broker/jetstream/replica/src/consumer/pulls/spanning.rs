@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use foldhash::fast::RandomState;
-use levee_broker_core::consumer::{Notice, PartitionView, Report, Slicer, SlicerAction};
+use levee_broker_core::consumer::{Notice, PartitionView, Report, Served, Slicer, SlicerAction};
 use levee_meta::directory::Partitions;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -19,8 +19,9 @@ use levee_runtime::tasks;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
+use super::kept::Pull;
 use super::leaders::Holder;
-use super::{BODY_BYTES_MAX, Pulls, RoutedPull, now};
+use super::{BODY_BYTES_MAX, Pulls, RoutedPull, now, only_message};
 
 /// The most spanning consumers that the clients of one account pull from through one node.
 const SPANS_MAX: usize = 1 << 14;
@@ -64,6 +65,11 @@ struct View<'a> {
 }
 
 impl Spans {
+    /// Whether any partition has a request now.
+    pub(super) fn has_slice(&self) -> bool {
+        self.by_number.values().any(|span| span.state.lock().slicer.has_slice())
+    }
+
     /// Has every slicer check its leaders.
     pub(super) fn request_checks(&self) {
         for span in self.by_number.values() {
@@ -82,11 +88,36 @@ impl Pulls {
         consumer: ConsumerName,
         message: MessageRef<'_>,
     ) -> Option<NodeId> {
-        match self.push_spanning(account, stream, consumer, message) {
+        match self.push_spanning(account, stream, consumer, message, None) {
             Ok(span) => self.advance(&span, false).1,
             Err(refusal) => {
                 self.notify(account, &refusal);
                 None
+            }
+        }
+    }
+
+    /// Continues a request that another node had.
+    pub(super) fn resume_spanning(self: &Arc<Self>, account: &AccountName, stream: &str, pull: &Pull) {
+        let (message, earlier) = (only_message(&pull.message), Some((pull.served, pull.arrived)));
+        match self.push_spanning(account, stream, pull.consumer.clone(), message, earlier) {
+            Ok(span) => span.wake.notify_one(),
+            Err(refusal) => self.notify(account, &refusal),
+        }
+    }
+
+    /// Removes all requests. `end` gets each with its account and stream.
+    pub(super) fn take_spanning(&self, end: impl Fn(&AccountName, &str, &Pull)) {
+        let spans: Vec<_> = self.spans.lock().by_number.values().cloned().collect();
+        for span in spans {
+            let pulls = span.state.lock().slicer.take_all();
+            for (reply, body, served, arrived) in pulls {
+                let message = Inbound::one(span.request(&reply, &body));
+                end(
+                    &span.account,
+                    &span.stream,
+                    &Pull { served, ..Pull::new(span.consumer.clone(), message, arrived) },
+                );
             }
         }
     }
@@ -108,6 +139,7 @@ impl Pulls {
         stream: &str,
         consumer: ConsumerName,
         message: MessageRef<'_>,
+        earlier: Option<(Served, Timestamp)>,
     ) -> Result<Arc<Span>, Notice> {
         let reply = Bytes::copy_from_slice(message.reply);
         if message.payload.len() > BODY_BYTES_MAX {
@@ -148,13 +180,17 @@ impl Pulls {
         };
         let (mut state, now) = (span.state.lock(), now());
         state.used_at = now;
-        state.slicer.push(reply, Bytes::copy_from_slice(message.payload), now)?;
+        let earlier = earlier.unwrap_or_else(|| (Served::default(), now));
+        state.slicer.resume(reply, Bytes::copy_from_slice(message.payload), earlier, now)?;
         drop(state);
         Ok(span)
     }
 
     /// Advances a slicer and performs its actions. Returns when to do so again, and a peer that got a request.
     fn advance(self: &Arc<Self>, span: &Span, is_own_task: bool) -> (Timestamp, Option<NodeId>) {
+        if self.is_stopping() {
+            return (now().plus(LINGER), None);
+        }
         let account = &span.account;
         let view =
             View { pulls: self, account, partitions: self.directory.partitions(account, &span.stream) };
@@ -166,7 +202,11 @@ impl Pulls {
         } else if wake < state.wakes_at {
             span.wake.notify_one();
         }
+        let stalled = state.slicer.take_stalled();
         drop(state);
+        let any_group =
+            || (0..view.count()).find_map(|partition| view.group(partition)).unwrap_or(GroupId::META);
+        stalled.iter().for_each(|reply| self.reply_subjects.track(account, any_group(), reply));
         for action in actions {
             match action {
                 SlicerAction::Assign { partition, leader, tracking, reply, body } => {
@@ -184,8 +224,7 @@ impl Pulls {
                 }
                 SlicerAction::Notify(notice) => self.notify(account, &notice),
                 SlicerAction::Reject { reply, body } => {
-                    let any = (0..view.count()).find_map(|partition| view.group(partition));
-                    self.reject(account, any.unwrap_or(GroupId::META), span.request(&reply, &body));
+                    self.reject(account, any_group(), span.request(&reply, &body));
                 }
             }
         }

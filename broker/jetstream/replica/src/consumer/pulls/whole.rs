@@ -2,58 +2,58 @@
 //!
 //! It assigns what is left of one again when the leader has returned it, when the connection to that leader has ended, or when
 //! that leader is unresponsive and replaced. In each case the reports have told it everything that its client has received.
+//! A request whose leader reports nothing beyond its expiry is ended here, whatever the cause.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use bytes::Bytes;
 use levee_broker_core::consumer::{
-    Closed, NO_WAIT_LEADER_TIMEOUT, Notice, PullEnd, PullScope, Report, Served, Ticket, Tracking,
+    Closed, NO_WAIT_LEADER_TIMEOUT, PullEnd, PullScope, Report, Served, Ticket, Tracking,
 };
-use levee_protocol::api::PullRequest;
-use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
+use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_router::Inbound;
+use levee_runtime::tasks;
 
-use super::leaders::Holder;
-use super::{Pulls, RoutedPull, now, only_message};
+use super::kept::{Ending, KeptPulls, Place, Pull};
+use super::leaders::{Holder, SILENCE_MAX};
+use super::{Pulls, RoutedPull, now};
 
-/// The most requests that are kept for one stream. A leader still serves the evicted ones, but the next leader does not.
-const PULLS_MAX: usize = 1 << 15;
+/// The most requests that are kept for one stream. Further ones are refused.
+const PULLS_MAX: usize = 1 << 18;
+/// The same while no leader enforces `max_waiting`.
+const LEADERLESS_PULLS_MAX: usize = 1 << 15;
 /// Up to this many are kept without checking for subscribers.
 const PULLS_MIN: usize = 64;
 /// How long a node that has returned a request is not sent it again.
 const RETURN_PAUSE: Nanos = Nanos::from_millis(50);
-/// How long a replaced leader that still responds has to return a request. What it has delivered is unknown until then.
-const RETURN_TIMEOUT: Nanos = Nanos::from_secs(5);
+/// How long a leader that still responds has to report, once it is replaced or the request has expired.
+const REPORT_TIMEOUT: Nanos = Nanos::from_secs(5);
+/// A node that returns a request sooner than this may not have been the leader.
+const TAKEN_AFTER: Nanos = Nanos::from_millis(100);
+/// A request that expires this soon after its leader has returned it has only met a transfer.
+const TRANSFER_TIME_MAX: Nanos = Nanos::from_millis(500);
+/// How often overdue requests are looked for. Clients wait for a status until a second after the expiry.
+const OVERDUE_INTERVAL: Duration = Duration::from_millis(250);
+const NEVER: Timestamp = Timestamp(i64::MAX);
 
 /// The requests by stream.
 #[derive(Default)]
-pub(super) struct WholePulls(BTreeMap<GroupId, StreamPulls>);
+pub(super) struct WholePulls {
+    streams: BTreeMap<GroupId, StreamPulls>,
+    /// Whether the task that ends overdue requests runs.
+    is_watched: bool,
+}
 
 struct StreamPulls {
     account: AccountName,
-    /// By the id of their ticket, which is the order of arrival.
-    pulls: BTreeMap<u64, Pull>,
+    pulls: KeptPulls,
     /// At this size, requests without a subscriber are evicted.
     full_at: usize,
-}
-
-struct Pull {
-    consumer: ConsumerName,
-    message: Inbound,
-    arrived: Timestamp,
-    served: Served,
-    place: Place,
-}
-
-#[derive(Clone, Copy)]
-enum Place {
-    /// With a leader, and since when another node is known to lead.
-    Assigned(Holder, Option<Timestamp>),
-    /// With the owner, and which node has returned it when.
-    Unassigned(Option<(NodeId, Timestamp)>),
+    /// The earliest time at which a request can be overdue.
+    due_at: Timestamp,
+    is_deleted: bool,
 }
 
 /// What a review does with a request.
@@ -63,42 +63,35 @@ enum Decision {
     /// Review it again.
     Wait,
     Assign(Holder),
-    End(Option<Notice>),
+    End(Ending),
 }
 
 impl WholePulls {
     pub(super) fn has_any(&self, group: GroupId) -> bool {
-        self.0.get(&group).is_some_and(|stream| !stream.pulls.is_empty())
+        self.streams.get(&group).is_some_and(|stream| !stream.pulls.is_empty())
     }
 
     /// The streams that have requests.
     pub(super) fn groups(&self) -> Vec<GroupId> {
-        self.0.keys().copied().filter(|group| self.has_any(*group)).collect()
+        self.streams.keys().copied().filter(|group| self.has_any(*group)).collect()
+    }
+
+    /// Whether a leader may still deliver to a recalled request.
+    pub(super) fn awaits_recall(&mut self) -> bool {
+        let mut pulls = self.streams.values_mut().flat_map(|stream| stream.pulls.iter_mut());
+        pulls.any(|(_, pull)| matches!(pull.place, Place::Recalled { is_confirmed: false }))
     }
 }
 
 impl Pulls {
     /// Keeps a client's request, and assigns it if there is a leader. Returns that leader if it is a peer.
     pub(super) fn accept_whole(self: &Arc<Self>, pull: RoutedPull, leader: Option<Holder>) -> Option<NodeId> {
-        let (group, id) = (pull.group, self.last_id.fetch_add(1, Ordering::Relaxed));
-        let kept = Pull {
-            consumer: pull.consumer.clone(),
-            message: pull.message.clone(),
-            arrived: now(),
-            served: Served::default(),
-            place: leader.map_or(Place::Unassigned(None), |leader| Place::Assigned(leader, None)),
-        };
-        let mut whole = self.whole.lock();
-        let stream = whole.0.entry(group).or_insert_with(|| StreamPulls {
-            account: pull.account.clone(),
-            pulls: BTreeMap::new(),
-            full_at: PULLS_MIN,
-        });
-        if stream.pulls.len() >= stream.full_at {
-            self.evict(stream);
+        let (group, at) = (pull.group, now());
+        let mut kept = Pull::new(pull.consumer.clone(), pull.message.clone(), at);
+        if let Some(holder) = leader {
+            kept.place = Place::Assigned { holder, at, replaced_at: None };
         }
-        stream.pulls.insert(id, kept);
-        drop(whole);
+        let id = self.keep(&pull.account, group, kept)?;
         let Some(leader) = leader else {
             // A review reads all requests of the stream, so a flood of them must not cause one each.
             self.review_later(group);
@@ -113,126 +106,236 @@ impl Pulls {
         Some(peer)
     }
 
-    pub(super) fn on_whole_report(self: &Arc<Self>, from: NodeId, group: GroupId, report: &Report) {
+    /// Adds a request to its stream's table and returns its id, or refuses it.
+    pub(super) fn keep(self: &Arc<Self>, account: &AccountName, group: GroupId, pull: Pull) -> Option<u64> {
         let mut whole = self.whole.lock();
-        let Some(stream) = whole.0.get_mut(&group) else { return };
-        let Some(pull) = stream.pulls.get_mut(&report.ticket.id) else { return };
+        if !std::mem::replace(&mut whole.is_watched, true) {
+            tasks::spawn("overdue pulls", watch(Arc::downgrade(self)));
+        }
+        let stream = whole.streams.entry(group).or_insert_with(|| StreamPulls {
+            account: account.clone(),
+            pulls: KeptPulls::default(),
+            full_at: PULLS_MIN,
+            due_at: NEVER,
+            is_deleted: false,
+        });
+        if stream.pulls.len() >= stream.full_at {
+            self.evict(stream);
+        }
+        let limit =
+            if matches!(pull.place, Place::Assigned { .. }) { PULLS_MAX } else { LEADERLESS_PULLS_MAX };
+        if stream.pulls.len() >= limit {
+            // Refused requests count towards the next eviction.
+            stream.full_at -= 1;
+            drop(whole);
+            self.conclude_one(account, group, &pull, Ending::Refused);
+            return None;
+        }
+        let id = self.last_id.fetch_add(1, Ordering::Relaxed);
+        stream.due_at = stream.due_at.min(pull.due_at);
+        stream.pulls.insert(id, pull);
+        Some(id)
+    }
+
+    pub(super) fn on_whole_report(self: &Arc<Self>, from: NodeId, group: GroupId, report: &Report) {
+        let (mut whole, id) = (self.whole.lock(), report.ticket.id);
+        let Some(stream) = whole.streams.get_mut(&group) else { return };
+        let Some(pull) = stream.pulls.get_mut(id) else { return };
         pull.served.add(report.served);
-        match report.end {
-            None => {}
-            Some(PullEnd::Returned) => {
-                if matches!(pull.place, Place::Assigned(holder, _) if holder.node == from) {
-                    pull.place = Place::Unassigned(Some((from, now())));
-                    drop(whole);
-                    self.review(group);
-                }
+        let Some(end) = report.end else { return };
+        match (end, pull.place) {
+            (_, Place::Recalled { is_confirmed: false }) => {
+                pull.place = Place::Recalled { is_confirmed: true }
             }
-            Some(PullEnd::Finished | PullEnd::Passed | PullEnd::Drained | PullEnd::Missing) => {
-                stream.pulls.remove(&report.ticket.id);
+            (PullEnd::Returned, Place::Assigned { holder, at, .. }) if holder.node == from => {
+                if !self.router.has_interest(&stream.account, pull.reply()) {
+                    return stream.pulls.end_unawaited(id);
+                }
+                let now = now();
+                if now.since(at) >= TAKEN_AFTER {
+                    pull.led_until = Some(now);
+                }
+                pull.place = Place::Unassigned(Some((from, now)));
+                drop(whole);
+                self.review(group);
+            }
+            (PullEnd::Returned, _) => {}
+            (PullEnd::Finished | PullEnd::Passed | PullEnd::Drained | PullEnd::Missing, _) => {
+                stream.pulls.end_unawaited(id);
             }
         }
     }
 
     /// Assigns or ends the requests that the stream's leader does not have. Returns whether any still waits.
     pub(super) fn review_whole(self: &Arc<Self>, group: GroupId) -> bool {
-        let (mut assigned, mut notices, mut is_unsettled) = (Vec::new(), Vec::new(), false);
+        if self.is_stopping() {
+            return false;
+        }
+        let (mut assigned, mut is_unsettled) = (Vec::new(), false);
         let mut whole = self.whole.lock();
-        let Some(StreamPulls { account, pulls, .. }) = whole.0.get_mut(&group) else { return false };
+        let Some(StreamPulls { account, pulls, is_deleted, .. }) = whole.streams.get_mut(&group) else {
+            return false;
+        };
         // A peer that is elected and not ready would only return them.
         let is_ready =
             |leader: &Holder| leader.node == self.node || self.directory.ready_leader(group).is_some();
         let (account, leader, now) = (account.clone(), self.leader(group).filter(is_ready), now());
-        pulls.retain(|id, pull| {
-            match self.decide(&account, pull, leader, now) {
+        let deletion = is_deleted.then_some(Closed::Deleted);
+        let ended = pulls.end(|id, pull| {
+            match self.decide(&account, pull, (leader, deletion), now) {
                 Decision::Settled => {}
                 Decision::Wait => is_unsettled = true,
-                Decision::Assign(leader) => {
-                    pull.place = Place::Assigned(leader, None);
+                Decision::Assign(holder) => {
+                    pull.place = Place::Assigned { holder, at: now, replaced_at: None };
                     let age = now.since(pull.arrived).max(Nanos(1));
-                    let tracking = Tracking { served: pull.served, age, ..Tracking::new(self.ticket(*id)) };
-                    let (account, consumer, message) =
-                        (account.clone(), pull.consumer.clone(), pull.message.clone());
-                    assigned.push((
-                        leader,
-                        RoutedPull { account, group, consumer, message, tracking: None },
-                        tracking,
-                    ));
+                    let tracking = Tracking { served: pull.served, age, ..Tracking::new(self.ticket(id)) };
+                    assigned.push((holder, routed(&account, group, pull), tracking));
                 }
-                Decision::End(notice) => {
-                    notices.extend(notice);
-                    return false;
-                }
+                Decision::End(ending) => return Some(ending),
             }
-            true
+            None
         });
         drop(whole);
-        notices.iter().for_each(|notice| self.notify(&account, notice));
+        self.conclude(&account, group, ended);
         assigned.into_iter().for_each(|(leader, pull, tracking)| self.assign(leader, pull, tracking));
         is_unsettled
     }
 
-    /// Drops the requests of a deleted stream. Its leader ends those that it has.
+    /// Has the requests of a deleted stream ended. Its leader ends those that it has, if it can.
     pub(super) fn remove_whole(&self, group: GroupId) {
-        let Some(stream) = self.whole.lock().0.remove(&group) else { return };
-        for pull in stream.pulls.values().filter(|pull| matches!(pull.place, Place::Unassigned(_))) {
-            self.notify(&stream.account, &Notice::closed(pull.reply(), Closed::Deleted));
+        if let Some(stream) = self.whole.lock().streams.get_mut(&group) {
+            stream.is_deleted = true;
         }
+    }
+
+    /// Takes all requests back from their leaders. A leader replaces a request by one with the same ticket, and ends that
+    /// without a status if nothing is left of it.
+    pub(super) fn recall_whole(self: &Arc<Self>) {
+        let (mut recalls, served) = (Vec::new(), Served { messages: u64::MAX, bytes: u64::MAX });
+        for (group, stream) in &mut self.whole.lock().streams {
+            for (id, pull) in stream.pulls.iter_mut() {
+                if let Place::Assigned { holder, .. } = pull.place {
+                    pull.place = Place::Recalled { is_confirmed: false };
+                    let tracking = Tracking { served, age: Nanos(1), ..Tracking::new(self.ticket(*id)) };
+                    recalls.push((holder, routed(&stream.account, *group, pull), tracking));
+                }
+            }
+        }
+        recalls.into_iter().for_each(|(leader, pull, tracking)| self.assign(leader, pull, tracking));
+    }
+
+    /// Ends the requests of all streams for which there is an ending.
+    pub(super) fn end_whole(&self, ending: impl Fn(GroupId, &Pull) -> Option<Ending>) {
+        let mut ended = Vec::new();
+        for (group, stream) in &mut self.whole.lock().streams {
+            ended.push((stream.account.clone(), *group, stream.pulls.end(|_, pull| ending(*group, pull))));
+        }
+        ended.into_iter().for_each(|(account, group, pulls)| self.conclude(&account, group, pulls));
     }
 
     fn decide(
         &self,
         account: &AccountName,
         pull: &mut Pull,
-        leader: Option<Holder>,
+        (leader, deletion): (Option<Holder>, Option<Closed>),
         now: Timestamp,
     ) -> Decision {
-        let ended_by_change =
-            |pull: &Pull| Decision::End(Some(Notice::closed(pull.reply(), Closed::LeadershipChange)));
-        if let Place::Assigned(holder, replaced_at) = pull.place {
-            let is_replaced = leader.is_some_and(|leader| leader.node != holder.node);
+        let closed = Decision::End(Ending::Closed(deletion.unwrap_or(Closed::LeadershipChange)));
+        if let Place::Assigned { holder, at, replaced_at } = pull.place {
             if self.is_lost(holder) {
-                pull.place = Place::Unassigned(None);
-            } else if is_replaced {
+                (pull.place, pull.led_until) = (Place::Unassigned(None), Some(at));
+            } else if deletion.is_some() || leader.is_some_and(|leader| leader.node != holder.node) {
                 let since = replaced_at.unwrap_or(now);
-                pull.place = Place::Assigned(holder, Some(since));
-                return if now.since(since) < RETURN_TIMEOUT {
-                    Decision::Wait
-                } else {
-                    ended_by_change(pull)
-                };
+                pull.place = Place::Assigned { holder, at, replaced_at: Some(since) };
+                return if now.since(since) < REPORT_TIMEOUT { Decision::Wait } else { closed };
             } else {
                 return Decision::Settled;
             }
         }
-        let message = only_message(&pull.message);
-        if !self.router.has_interest(account, message.reply) {
-            return Decision::End(None);
+        let Place::Unassigned(returned) = pull.place else { return Decision::Settled };
+        if !self.router.has_interest(account, pull.reply()) {
+            return Decision::End(Ending::Unawaited);
         }
-        // The leader answers a malformed request.
-        let request = PullRequest::parse(message.payload).unwrap_or_default();
-        let age = now.since(pull.arrived);
+        if deletion.is_some() || leader.is_some_and(|leader| !leader.sends_reports()) {
+            return closed;
+        }
+        let (request, age) = (pull.request(), now.since(pull.arrived));
+        // When the node that counts as the leader has returned it.
+        let refused_at =
+            returned.filter(|(node, _)| leader.is_some_and(|it| it.node == *node)).map(|(_, at)| at);
+        let has_new_leader = leader.is_some() && refused_at.is_none();
         if request.expires > Nanos::ZERO && age >= request.expires {
-            return Decision::End(Some(Notice::request_timeout(pull.reply(), pull.served.left_of(&request))));
+            let met_transfer =
+                returned.is_some() && pull.led_until.is_some_and(|at| now.since(at) < TRANSFER_TIME_MAX);
+            return if met_transfer || pull.served.messages > 0 {
+                Decision::End(Ending::Expired)
+            } else if has_new_leader {
+                closed
+            } else {
+                Decision::End(Ending::Unavailable)
+            };
         }
-        if request.no_wait && request.expires.is_zero() && age >= NO_WAIT_LEADER_TIMEOUT {
-            return ended_by_change(pull);
+        // A request that a leader has taken outlasts a longer outage, because clients are slow to pull again after 503.
+        let was_taken = pull.led_until.is_some() || pull.served.messages > 0;
+        let is_one_shot = request.no_wait && request.expires.is_zero();
+        if age >= NO_WAIT_LEADER_TIMEOUT && !has_new_leader && (is_one_shot || !was_taken) {
+            return Decision::End(Ending::Unavailable);
         }
-        let has_just_returned = |leader: Holder| matches!(pull.place, Place::Unassigned(Some((node, at))) if node == leader.node && now.since(at) < RETURN_PAUSE);
         match leader {
-            Some(leader) if !leader.sends_reports() => ended_by_change(pull),
-            Some(leader) if !has_just_returned(leader) => Decision::Assign(leader),
+            Some(leader) if refused_at.is_none_or(|at| now.since(at) >= RETURN_PAUSE) => {
+                Decision::Assign(leader)
+            }
             Some(_) | None => Decision::Wait,
         }
     }
 
-    /// Evicts requests and sets the next threshold to twice the remainder, so that each request is checked once or twice on
-    /// average.
+    /// Ends the requests that their leaders should have ended. Returns whether any request is left.
+    fn end_overdue(self: &Arc<Self>) -> bool {
+        let (mut ended, mut deleted, now) = (Vec::new(), Vec::new(), now());
+        let mut whole = self.whole.lock();
+        whole.streams.retain(|group, stream| {
+            if stream.due_at <= now {
+                stream.due_at = NEVER;
+                let overdue = stream.pulls.end(|_, pull| {
+                    let is_overdue = pull.due_at <= now && self.is_overdue(pull, now);
+                    stream.due_at = stream.due_at.min(pull.due_at);
+                    is_overdue.then_some(Ending::Unavailable)
+                });
+                ended.push((stream.account.clone(), *group, overdue));
+            }
+            deleted.extend(stream.is_deleted.then_some(*group));
+            !stream.pulls.is_empty()
+        });
+        let has_any = !whole.streams.is_empty();
+        whole.is_watched = has_any;
+        drop(whole);
+        ended.into_iter().for_each(|(account, group, overdue)| self.conclude(&account, group, overdue));
+        deleted.into_iter().for_each(|group| self.review(group));
+        has_any
+    }
+
+    /// Also sets when the request is due, so that those which end at once are never parsed here.
+    fn is_overdue(&self, pull: &mut Pull, now: Timestamp) -> bool {
+        let request = pull.request();
+        let expires = request.expires > Nanos::ZERO;
+        pull.due_at = match (expires, request.no_wait) {
+            (true, _) => pull.arrived.plus(request.expires),
+            (false, true) => pull.arrived.plus(NO_WAIT_LEADER_TIMEOUT),
+            (false, false) => NEVER,
+        };
+        let Place::Assigned { holder, .. } = pull.place else { return false };
+        // Without an expiry, a leader may keep even a `no_wait` request, for a slow client or for `max_ack_pending`.
+        pull.due_at <= now
+            && (self.is_silent_for(holder, SILENCE_MAX)
+                || (expires && now.since(pull.due_at) >= REPORT_TIMEOUT))
+    }
+
+    /// Evicts the requests without a subscriber, and sets the next threshold to twice the remainder, so that each request is
+    /// checked once or twice on average.
     fn evict(&self, stream: &mut StreamPulls) {
         let table = self.router.account(&stream.account);
-        stream.pulls.retain(|_, pull| table.has_interest(only_message(&pull.message).reply));
-        while stream.pulls.len() > PULLS_MAX / 2 {
-            stream.pulls.pop_first();
-        }
+        let _unawaited =
+            stream.pulls.end(|_, pull| (!table.has_interest(pull.reply())).then_some(Ending::Unawaited));
         stream.full_at = (2 * stream.pulls.len()).max(PULLS_MIN);
     }
 
@@ -241,8 +344,17 @@ impl Pulls {
     }
 }
 
-impl Pull {
-    fn reply(&self) -> Bytes {
-        Bytes::copy_from_slice(only_message(&self.message).reply)
+/// Runs while the node keeps any request.
+async fn watch(pulls: Weak<Pulls>) {
+    loop {
+        tokio::time::sleep(OVERDUE_INTERVAL).await;
+        if !pulls.upgrade().is_some_and(|pulls| pulls.end_overdue()) {
+            return;
+        }
     }
+}
+
+fn routed(account: &AccountName, group: GroupId, pull: &Pull) -> RoutedPull {
+    let (account, consumer, message) = (account.clone(), pull.consumer.clone(), pull.message.clone());
+    RoutedPull { account, group, consumer, message, tracking: None }
 }

@@ -6,10 +6,10 @@ use levee_broker_core::consumer::{Advisory, DeadLetter, Ledger, Report};
 use levee_broker_core::stream::{MessageView, StreamMachine};
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
-use levee_protocol::ids::{AccountName, ConsumerName, GroupId, Seq};
-use levee_protocol::time::Timestamp;
+use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, Seq};
+use levee_protocol::time::{Nanos, Timestamp};
 use levee_raft::Group;
-use levee_router::{MessageRef, RouteBatch};
+use levee_router::{Inbound, MessageRef, RouteBatch};
 use levee_runtime::clock::Clock;
 use levee_tier::Fetch;
 
@@ -91,6 +91,16 @@ impl Host for ConsumerHost {
     fn report_pulls(&self, route: &mut RouteBatch, reports: &[Report]) {
         if let Some(host) = self.host.upgrade() {
             host.pulls().report(route, self.group, reports);
+        }
+    }
+
+    fn is_owner_gone(&self, owner: NodeId, within: Nanos) -> bool {
+        self.host.upgrade().is_some_and(|host| host.pulls().has_disconnected_within(owner, within))
+    }
+
+    fn hold_acks(&self, batch: &Inbound) {
+        if let Some(host) = self.host.upgrade() {
+            host.pulls().hold_acks(&self.account, self.group, batch);
         }
     }
 

@@ -1,0 +1,155 @@
+//! An orderly stop that drops no pull request and no ack.
+//!
+//! The node takes its requests back from their leaders, lets its clients ack what they have, and closes them. It then passes the
+//! requests to a peer, which [continues](super::inherited) them. A status would not do: the client would pull again on the closing
+//! connection, or behind a leaf link that is down.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::future::join_all;
+use levee_broker_core::consumer::Closed;
+use levee_cluster::Connection;
+use levee_cluster::rpc::Proto;
+use levee_protocol::feature_level::FeatureLevel;
+use levee_protocol::ids::{AccountName, GroupId, NodeId};
+use levee_runtime::clock;
+use parking_lot::{Mutex, RwLock};
+
+use super::Pulls;
+use super::inherited::{PassPullsRpc, PassedPull, PassedPulls};
+use super::kept::{Ending, Pull};
+
+/// How long the stop waits for leaders to drop the requests, and for clients to ack.
+const QUIET_TIMEOUT: Duration = Duration::from_millis(800);
+/// After this time without an ack, the clients are taken to be done, and to have their confirmations.
+const QUIET_TIME: Duration = Duration::from_millis(200);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+const PULLS_PER_CALL: usize = 256;
+
+/// How far this node and its peers are in stopping.
+#[derive(Default)]
+pub(super) struct Stops {
+    /// Whether requests are no longer assigned.
+    has_begun: AtomicBool,
+    /// Whether new requests are answered at once, because no peer would continue them.
+    refuses: AtomicBool,
+    /// Whether a client has acked since the stop last looked, or ever before it.
+    has_acks: AtomicBool,
+    passed: Mutex<Vec<PassedPull>>,
+    /// The peers that have announced their stop, and on which connection.
+    peers: RwLock<BTreeMap<NodeId, Connection>>,
+}
+
+impl Pulls {
+    /// The first step of a stop: ends the deliveries to this node's clients, and gives those a moment for their acks.
+    #[doc(hidden)]
+    pub async fn recall(self: &Arc<Self>) {
+        self.stops.has_begun.store(true, Ordering::SeqCst);
+        // Otherwise a leader that stays can still serve a client that reconnects.
+        if !self.heirs(FeatureLevel::V5).is_empty() {
+            self.recall_whole();
+        }
+        let deadline = clock::monotonic() + QUIET_TIMEOUT;
+        while !self.is_quiet() && clock::monotonic() < deadline {
+            tokio::time::sleep(QUIET_TIME).await;
+        }
+        // From their responses on, the peers hold the acks for streams that are still led here.
+        let mut calls = Vec::new();
+        for peer in self.peers.peers().iter().filter(|peer| self.peers.supports(peer.node, FeatureLevel::V5))
+        {
+            calls.push(self.peers.call(peer.node, PassPullsRpc, Proto(PassedPulls::default()), CALL_TIMEOUT));
+        }
+        join_all(calls).await;
+    }
+
+    /// The last step before the clients are closed: answers the requests that no other node will continue.
+    #[doc(hidden)]
+    pub fn answer_stranded(&self) {
+        let (has_heir, ending) = (!self.heirs(FeatureLevel::V5).is_empty(), Ending::Closed(Closed::Shutdown));
+        self.stops.refuses.store(!has_heir, Ordering::SeqCst);
+        let is_led_here = |group| self.directory.leader(group) == Some(self.node);
+        let is_stranded = |pull: &Pull| !has_heir || self.router.is_own_import_reply(pull.reply());
+        self.end_whole(|group, pull| (is_stranded(pull) || is_led_here(group)).then_some(ending));
+        self.take_spanning(|account, stream, pull| {
+            if is_stranded(pull) {
+                self.conclude_one(account, GroupId::META, pull, ending);
+            } else {
+                self.pass_on(account, stream, pull);
+            }
+        });
+        for group in self.reply_subjects.groups().into_iter().filter(|group| !is_led_here(*group)) {
+            self.reply_subjects.notify_leader_change(group);
+        }
+    }
+
+    /// The step after the clients are closed: passes the remaining requests and acks to peers.
+    #[doc(hidden)]
+    pub async fn pass_all_on(&self) {
+        self.pass_inherited_on();
+        self.end_whole(|_, _| Some(Ending::PassedOn));
+        self.take_spanning(|account, stream, pull| self.pass_on(account, stream, pull));
+        let mut passed = std::mem::take(&mut *self.stops.passed.lock());
+        for heir in self.heirs(FeatureLevel::V5) {
+            while !passed.is_empty() {
+                let count = passed.len().min(PULLS_PER_CALL);
+                let request = Proto(PassedPulls { pulls: passed[..count].to_vec() });
+                if self.peers.call(heir, PassPullsRpc, request, CALL_TIMEOUT).await != Ok(true) {
+                    break;
+                }
+                passed.drain(..count);
+            }
+        }
+        self.pass_acks_on(self.heirs(FeatureLevel::V4).first().copied());
+        // Closing a link discards what is queued for it.
+        self.peers.flush(CALL_TIMEOUT).await;
+    }
+
+    /// Queues a request for [`pass_all_on`](Self::pass_all_on).
+    pub(super) fn pass_on(&self, account: &AccountName, stream: &str, pull: &Pull) {
+        self.stops.passed.lock().push(PassedPull::of(account, stream, pull));
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.stops.has_begun.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn refuses_pulls(&self) -> bool {
+        self.stops.refuses.load(Ordering::SeqCst)
+    }
+
+    pub(super) fn note_client_acks(&self) {
+        if !self.stops.has_acks.load(Ordering::Relaxed) {
+            self.stops.has_acks.store(true, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn note_stopping_peer(&self, node: NodeId) {
+        let mut stopping = self.stops.peers.write();
+        stopping.retain(|node, known| self.peers.connection(*node) == Some(*known));
+        stopping.extend(self.peers.connection(node).map(|connection| (node, connection)));
+    }
+
+    pub(super) fn is_stopping_peer(&self, node: NodeId) -> bool {
+        let announced_on = self.stops.peers.read().get(&node).copied();
+        announced_on.is_some() && announced_on == self.peers.connection(node)
+    }
+
+    fn is_quiet(&self) -> bool {
+        let awaits_recall = self.whole.lock().awaits_recall();
+        !self.stops.has_acks.swap(false, Ordering::Relaxed)
+            && !awaits_recall
+            && !self.spans.lock().has_slice()
+    }
+
+    /// The peers with JetStream that stay, the most responsive first.
+    fn heirs(&self, level: FeatureLevel) -> Vec<NodeId> {
+        let peers = self.peers.peers().into_iter().filter(|peer| peer.jetstream).map(|peer| peer.node);
+        let mut heirs: Vec<NodeId> =
+            peers.filter(|node| self.peers.supports(*node, level) && !self.is_stopping_peer(*node)).collect();
+        heirs.sort_by_cached_key(|node| self.peers.silent_for(*node));
+        heirs
+    }
+}
