@@ -6,6 +6,7 @@
 //! | no delivery after expiry | on every delivery that does not wait for a commit |
 //! | no delivery after a confirmed ack | on every delivery by a leader of that term or a later one |
 //! | at most `max_deliver` attempts | on every delivery: attempts continue from the logged count |
+//! | the last attempt is made once, by whichever leader | on every delivery |
 //! | the delivered mark and the ack floor never decrease | on every entry |
 //! | nothing is settled without an ack | on every entry |
 //! | at most `max_ack_pending` messages are outstanding | on every delivery |
@@ -102,6 +103,8 @@ struct IncarnationRecord {
     start: Seq,
     /// Messages that leaders delivered.
     sent: BTreeSet<Seq>,
+    /// Those of them that have had their last attempt.
+    sent_last: BTreeSet<Seq>,
     /// Acks confirmed to a client, with the term of the confirming leader.
     confirmed: BTreeMap<Seq, u64>,
     log: Logged,
@@ -134,6 +137,8 @@ struct DriverState {
     attempts: BTreeMap<Seq, u32>,
     /// The `max_ack_pending` limit, as known to this leader.
     places: Option<usize>,
+    /// The limit that deliveries are checked against. Those that wait for a commit may have got their slots earlier.
+    places_max: Option<usize>,
     /// Messages that count against that limit.
     hands: BTreeSet<Seq>,
     delayed: BTreeSet<Seq>,
@@ -165,6 +170,11 @@ impl IncarnationRecord {
 
     fn is_keyed(&self) -> bool {
         self.has_option("levee.key")
+    }
+
+    /// Whether the log may have a delivery before it is sent.
+    fn may_commit_first(&self) -> bool {
+        self.is_keyed() || self.max_deliver().is_some()
     }
 
     fn max_deliver(&self) -> Option<u32> {
@@ -207,6 +217,7 @@ impl Deliveries {
             raft_term,
             is_deposed,
             places,
+            places_max: places,
             attempts: book.log.attempts.clone(),
             hands: unacked.copied().filter(|_| !is_deposed).collect(),
             delayed: BTreeSet::new(),
@@ -229,10 +240,11 @@ impl Deliveries {
     /// Records that a leader has seen a new configuration.
     pub(crate) fn configured(&mut self, number: u64, config: &ConsumerConfig) {
         let Some(working) = self.working.get_mut(&number) else { return };
-        let is_keyed = self.books.get(&working.life).is_some_and(IncarnationRecord::is_keyed);
+        let may_hold = self.books.get(&working.life).is_some_and(IncarnationRecord::may_commit_first);
         // Deliveries that wait for a commit already hold their slots.
-        let before = working.places.filter(|_| is_keyed);
-        working.places = places(config).map(|now| before.map_or(now, |before| before.max(now)));
+        let before = working.places_max.filter(|_| may_hold);
+        working.places = places(config);
+        working.places_max = working.places.map(|now| before.map_or(now, |before| before.max(now)));
     }
 
     /// Checks a delivery. `has` reports whether a message is in the leader's replica, which may lag behind
@@ -252,6 +264,9 @@ impl Deliveries {
         if book.max_deliver().is_some_and(|max| attempt > max) {
             return wrong(format!("more often than {:?}", book.max_deliver()));
         }
+        if book.max_deliver() == Some(attempt) && !book.sent_last.insert(seq) {
+            return wrong("its last attempt is made more often than once".to_owned());
+        }
         if book.config.ack_policy != AckPolicy::None && !working.is_deposed {
             let before = working.attempts.insert(seq, attempt).unwrap_or(0);
             if attempt != before + 1 {
@@ -263,7 +278,7 @@ impl Deliveries {
         {
             return wrong(format!("its ack was confirmed in term {term}, this is {}", working.raft_term));
         }
-        if let Some(max) = working.places {
+        if let Some(max) = working.places_max {
             working.delayed.remove(&seq);
             let takes_a_place = working.hands.insert(seq);
             if takes_a_place && working.hands.len() > max {
@@ -324,6 +339,9 @@ impl Deliveries {
             AckKind::InProgress => {
                 if working.delayed.remove(&seq) {
                     working.hands.insert(seq);
+                    // A held delivery may have taken the slot meanwhile.
+                    working.places_max =
+                        working.places_max.map(|max| max + usize::from(book.may_commit_first()));
                 }
             }
             AckKind::Nak(_) | AckKind::Unknown => {}
@@ -473,7 +491,7 @@ impl Deliveries {
                 let seq = Seq(*seq);
                 // A leader that died between committing the mark and delivering has used up an attempt
                 // (decision 23).
-                let used_up = book.is_keyed() && book.log.is_done(seq) && !book.log.is_settled(seq);
+                let used_up = book.max_deliver().is_some() && book.log.attempts.contains_key(&seq);
                 if !book.sent.contains(&seq) && !used_up {
                     return Err(format!("{name}: {seq} was never delivered: {message:?}"));
                 }
@@ -515,14 +533,14 @@ impl IncarnationRecord {
         said: &ClientAcks,
         (letters, copied): (&BTreeMap<(String, u64, u64), u64>, Seq),
     ) -> Result<(), String> {
-        let keyed = self.is_keyed();
+        let may_commit_first = self.may_commit_first();
         let max = self.max_deliver();
         let policy = self.config.ack_policy;
         let log = &mut self.log;
         log.passed.extend(row.passed.iter().filter(|seq| **seq > log.delivered.1));
         for run in &row.delivered {
             for seq in (run.first_seq.0..run.first_seq.0 + u64::from(run.count)).map(Seq) {
-                if !keyed && !self.sent.contains(&seq) {
+                if !may_commit_first && !self.sent.contains(&seq) {
                     return Err(format!("{seq} is marked as delivered and was never sent"));
                 }
                 if max.is_some_and(|max| run.attempt > max) {
@@ -608,7 +626,7 @@ impl IncarnationRecord {
         }
         let skipped = (before.1.next().0..=delivered.1.0).map(Seq).find(|seq| {
             let wanted = expiry.deliverable(model, *seq).is_some_and(|message| self.wants(&message.subject));
-            let known = if self.is_keyed() {
+            let known = if self.may_commit_first() {
                 self.log.attempts.contains_key(seq) || self.log.passed.contains(seq)
             } else {
                 self.sent.contains(seq)

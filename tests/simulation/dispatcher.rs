@@ -177,6 +177,9 @@ impl Dispatcher for CheckedDispatcher {
                 Step::Advisory(advice) => self.report_advisory(advice),
                 // The driver polls again after other tasks have run.
                 Step::Sleep(_) if self.dispatch.has_yielded() => {}
+                // Held deliveries take slots before the oracle knows of them.
+                Step::Sleep(_) if self.dispatch.waits_for_commit() || self.dispatch.is_suspended() => {}
+                Step::Notify(_) if world.plan.injected_bug == InjectedBug::StatusesAreDropped => continue,
                 Step::Sleep(_) if self.dispatch.num_waiting() > 0 && self.pause(now).is_none() => {
                     world.oracle.sleeps(self.number, self.dispatch.num_pending(machine, view)?);
                 }

@@ -24,6 +24,8 @@ pub(crate) enum InjectedBug {
     AcksAreForgotten,
     /// Leaders mark some messages as delivered without sending them.
     DeliveriesAreSkipped,
+    /// Leaders end pull requests without their statuses.
+    StatusesAreDropped,
     /// Dead letters end up in another stream.
     LettersAreLost,
     /// Leaders ignore keys, `max_deliver` and `max_ack_pending`.
@@ -68,7 +70,7 @@ pub(crate) enum InjectedBug {
 
 impl InjectedBug {
     /// All variants.
-    pub(crate) const ALL: [Self; 29] = [
+    pub(crate) const ALL: [Self; 30] = [
         Self::None,
         Self::AckBeforeSync,
         Self::RetryWithoutId,
@@ -78,6 +80,7 @@ impl InjectedBug {
         Self::LeaderReadsAlone,
         Self::AcksAreForgotten,
         Self::DeliveriesAreSkipped,
+        Self::StatusesAreDropped,
         Self::LettersAreLost,
         Self::LeadersForgetOptions,
         Self::ChangesAreForgotten,
@@ -116,6 +119,7 @@ impl InjectedBug {
             Self::LeaderReadsAlone => &[Feature::Gets],
             Self::AcksAreForgotten
             | Self::DeliveriesAreSkipped
+            | Self::StatusesAreDropped
             | Self::LettersAreLost
             | Self::LeadersForgetOptions
             | Self::ChangesAreForgotten
@@ -155,6 +159,7 @@ impl InjectedBug {
             Self::LeaderReadsAlone => "leader-reads-alone",
             Self::AcksAreForgotten => "acks-are-forgotten",
             Self::DeliveriesAreSkipped => "deliveries-are-skipped",
+            Self::StatusesAreDropped => "statuses-are-dropped",
             Self::LettersAreLost => "letters-are-lost",
             Self::LeadersForgetOptions => "leaders-forget-options",
             Self::ChangesAreForgotten => "changes-are-forgotten",

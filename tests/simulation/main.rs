@@ -50,6 +50,7 @@ mod entropy;
 mod failover;
 mod fast_batches;
 mod faults;
+mod fetch;
 mod generated;
 mod gets;
 mod host;
@@ -370,6 +371,11 @@ fn the_oracle_notices_acks_of_unstored_messages() {
 #[test]
 fn the_oracle_notices_a_missed_schedule() {
     must_notice(InjectedBug::SchedulesAreForgotten, &["nothing comes of what is scheduled"]);
+}
+
+#[test]
+fn the_oracle_notices_a_pull_that_is_dropped() {
+    must_notice(InjectedBug::StatusesAreDropped, &["neither its batch nor a status"]);
 }
 
 #[test]

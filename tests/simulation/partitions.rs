@@ -5,22 +5,22 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use levee_protocol::api::site::{
     FenceRequest, InfoRequest, PromoteRequest, RejoinRequest, Role, standby_config,
 };
 use levee_protocol::api::{
-    AckPolicy, ConsumerConfig, Endpoint, RestoreRequest, RetentionPolicy, SpanState, StreamConfig, call,
+    AckPolicy, ConsumerConfig, Endpoint, PullRequest, RestoreRequest, RetentionPolicy, SpanState,
+    StreamConfig, call,
 };
 use levee_protocol::time::Nanos;
 use levee_protocol::topic::{PARTITIONS_KEY, partition_name};
 use parking_lot::Mutex;
-use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::connection::{Client, REQUEST_TIMEOUT};
+use crate::fetch::Fetch;
 use crate::host::Site;
 use crate::inspection::converged;
 use crate::model::identity;
@@ -35,8 +35,8 @@ const WORKER: &str = "worker";
 const KEYS: u64 = 16;
 const PARTITIONS_MIN: u32 = 2;
 const PARTITIONS_MAX: u32 = 5;
-const BATCH: usize = 7;
-const PULL_EXPIRY: Duration = Duration::from_millis(500);
+const BATCH: i64 = 7;
+const PULL_EXPIRY: Nanos = Nanos::from_millis(500);
 
 pub(crate) struct Partitioned {
     world: Arc<World>,
@@ -205,16 +205,12 @@ impl Partitioned {
         let mut rng = Rng::new(self.world.seed, "spanning worker");
         let clients = [Site::East, Site::West].map(|site| Client::of(&self.world, site));
         let subject = Endpoint::ConsumerNext.target(&[STREAM, WORKER]).subject();
-        let pull = json!({ "batch": BATCH, "expires": PULL_EXPIRY.as_nanos() }).to_string();
+        let pull = PullRequest { batch: BATCH, expires: PULL_EXPIRY, ..PullRequest::default() };
         loop {
             tokio::time::sleep(rng.millis(5, 50)).await;
             let client = &clients[self.history.lock().active as usize];
-            let inbox = client.inbox();
-            let mut deliveries = client.subscribe(&inbox);
-            client.publish(&subject, &inbox, "", pull.as_bytes());
-            for _ in 0..BATCH {
-                let event = deliveries.next(2 * PULL_EXPIRY).await;
-                let Some(event) = event.filter(|event| !event.reply.is_empty()) else { break };
+            let mut fetch = Fetch::send(client, &subject, &pull);
+            while let Some(event) = fetch.next(2 * PULL_EXPIRY.to_std()).await {
                 self.history.lock().delivered.insert(identity(&event.header, &event.payload));
                 client.publish(&event.reply, "", "", b"+ACK");
             }

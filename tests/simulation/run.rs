@@ -111,6 +111,8 @@ async fn stages(world: &Arc<World>) -> Result<(), String> {
     drop(subscribing);
     inspection::inspect(world).await?;
     world.oracle.consumers_are_done()?;
+    let late_pulls = std::mem::take(&mut *world.late_pulls.lock());
+    late_pulls.join_all().await;
 
     if plan.has(Feature::Balancing) {
         maintenance::balance(world).await?;

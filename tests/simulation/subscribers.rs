@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use levee_protocol::api::{AckPolicy, AckReply, ConsumerConfig, Endpoint};
+use levee_protocol::api::{AckPolicy, AckReply, ConsumerConfig, Endpoint, PullRequest};
 use levee_protocol::ids::{ConsumerName, Seq};
+use levee_protocol::time::Nanos;
 use levee_protocol::wire::headers::HeaderBlock;
-use serde_json::json;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::connection::Client;
 use crate::consumers;
+use crate::fetch::Fetch;
 use crate::injected_bug::InjectedBug;
 use crate::rng::Rng;
 use crate::streams::StreamKind;
@@ -68,18 +69,13 @@ impl Subscriber {
         loop {
             let closing = self.world.is_closing();
             tokio::time::sleep(self.rng.millis(5, if closing { 50 } else { 300 })).await;
-            let (batch, inbox) =
-                (if closing { 200 } else { self.rng.pick(&[1, 5, 40]) }, self.client.inbox());
-            let expires = Duration::from_millis(self.rng.pick(&[200, 1000, 3000]));
-            let body =
-                json!({ "batch": batch, "expires": expires.as_nanos(), "no_wait": self.rng.percent(10) });
-            let mut messages = self.client.subscribe(&inbox);
-            self.client.publish(&subject, &inbox, "", body.to_string().as_bytes());
-            for _ in 0..batch {
-                match messages.next(expires + IDLE).await {
-                    Some(message) if !message.reply.is_empty() => self.work_on(message.reply).await,
-                    _ => break,
-                }
+            let batch = if closing { 200 } else { self.rng.pick(&[1, 5, 40]) };
+            let expires = Nanos::from_millis(self.rng.pick(&[200, 1000, 3000]));
+            let request =
+                PullRequest { batch, expires, no_wait: self.rng.percent(10), ..PullRequest::default() };
+            let mut fetch = Fetch::send(&self.client, &subject, &request);
+            while let Some(message) = fetch.next(expires.to_std() + IDLE).await {
+                self.work_on(message.reply).await;
             }
             if self.rng.percent(10) {
                 self.client.disconnect();

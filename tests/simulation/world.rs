@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::bit_rot::BitRot;
@@ -52,6 +53,8 @@ pub(crate) struct World {
     pub(crate) bucket: Bucket,
     /// The hosts of both sites, running or not.
     pub(crate) hosts: Vec<Arc<Host>>,
+    /// The checks of pull requests whose clients no longer wait.
+    pub(crate) late_pulls: Mutex<JoinSet<()>>,
     ids: AtomicU64,
     /// Set when clients must finish their current work and start no more.
     closing: AtomicBool,
@@ -85,6 +88,7 @@ impl World {
             fault_rates: Arc::default(),
             bucket: Bucket::new(seed, Arc::clone(&trace), runtime.clone()),
             hosts: Host::all(&plan, directory),
+            late_pulls: Mutex::default(),
             ids: AtomicU64::new(1),
             closing: AtomicBool::new(false),
 

@@ -34,6 +34,13 @@ impl Dispatch {
         self.is_throttled = is_log_behind;
     }
 
+    /// Whether delivery is suspended.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_suspended(&self) -> bool {
+        self.is_suspended
+    }
+
     /// Suspends delivery for a leadership transfer, so that the next leader continues from the last consumer sequence. Even
     /// `no_wait` requests wait meanwhile.
     pub fn set_suspended(&mut self, is_handing_over: bool) {
