@@ -24,10 +24,17 @@ const SYNCS_MAX: u32 = 16;
 const MESSAGES: usize = 40;
 const PAUSE: Duration = Duration::from_millis(500);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A flood lasts as long as the other publishers.
+const FLOOD_MESSAGES: usize = 200;
+const FLOOD_PAUSE: Duration = Duration::from_millis(100);
+const FLOOD_MESSAGE_BYTES: usize = 8 << 10;
+const FLOOD_BYTES_PER_SECOND: u64 = 80 << 10;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Fault {
     SlowDisk,
+    /// The disk writes less than a flood brings, however large its batches are.
+    ThrottledDisk,
     HungDisk,
     BrokenLink,
     OneWayLink,
@@ -38,8 +45,9 @@ enum Fault {
 }
 
 impl Fault {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 7] = [
         Self::SlowDisk,
+        Self::ThrottledDisk,
         Self::HungDisk,
         Self::BrokenLink,
         Self::OneWayLink,
@@ -71,6 +79,9 @@ pub(crate) async fn run(world: &Arc<World>) -> Result<(), String> {
     let link = |from: &Host, to: &Host| (from.ip, to.ip);
     match fault {
         Fault::SlowDisk => slow_down(victim, sync),
+        Fault::ThrottledDisk => {
+            disks.spawn(throttle_writes(Arc::clone(victim), FLOOD_BYTES_PER_SECOND / rng.between(2, 8)));
+        }
         Fault::HungDisk => slow_down(victim, Duration::from_secs(3600)),
         Fault::BrokenLink => {
             blocked.extend([link(&victim.host, &other.host), link(&other.host, &victim.host)])
@@ -94,6 +105,15 @@ pub(crate) async fn run(world: &Arc<World>) -> Result<(), String> {
     for (process, stream) in running.iter().flat_map(|process| STREAMS.map(|stream| (process, stream))) {
         publishers.spawn(publish(Client::new(world), Arc::clone(process), stream, ack_max));
     }
+    let flooded = if fault == Fault::ThrottledDisk { FLOOD_MESSAGES } else { 0 };
+    let flooder = Arc::new(client);
+    for number in 0..flooded {
+        let (client, id) = (Arc::clone(&flooder), format!("flood-{number}"));
+        publishers.spawn(async move {
+            store(&client, STREAMS[0], &id, &[b'x'; FLOOD_MESSAGE_BYTES], ack_max).await
+        });
+        sleep(FLOOD_PAUSE).await;
+    }
     publishers
         .join_all()
         .await
@@ -109,8 +129,9 @@ pub(crate) async fn run(world: &Arc<World>) -> Result<(), String> {
     if !is_placed_well {
         return Err(format!("{fault:?} at {}: the leaders were {before:?}, and are {after:?}", victim.host));
     }
-    for leader in STREAMS.iter().filter_map(|stream| world.leader(Site::East, stream)) {
-        let (stored, published) = (leader.messages()?.len(), running.len() * MESSAGES);
+    for (stream, flooded) in STREAMS.into_iter().zip([flooded, 0, 0]) {
+        let leader = world.leader(Site::East, stream).ok_or_else(|| format!("{stream} has no leader"))?;
+        let (stored, published) = (leader.messages()?.len(), running.len() * MESSAGES + flooded);
         if stored != published {
             return Err(format!("{fault:?}: {leader} has {stored} of {published} messages"));
         }
@@ -137,7 +158,21 @@ async fn delay_writes(process: Arc<Process>, sync: Duration) {
     }
 }
 
-/// Publishes through one server, and retries each message until it is acknowledged.
+/// Makes each batch of writes wait until the disk has had the time for the bytes before it.
+async fn throttle_writes(process: Arc<Process>, bytes_per_second: u64) {
+    let storage = process.jetstream.server.storage();
+    let mut paid = storage.written_bytes();
+    loop {
+        process.host.disk().lag();
+        let owed = storage.written_bytes() - paid;
+        paid += owed;
+        sleep(Duration::from_millis((owed * 1000 / bytes_per_second).max(5))).await;
+        let _runtime = process.executor.handle.enter();
+        storage.step();
+    }
+}
+
+/// Publishes one message after another through one server.
 async fn publish(
     client: Client,
     process: Arc<Process>,
@@ -146,13 +181,24 @@ async fn publish(
 ) -> Result<(), String> {
     client.connect_to(&process);
     for number in 0..MESSAGES {
-        let id = format!("{}-{number}", process.host);
-        let stored = client.store(stream, &id, b"live", ack_max - ACK_MAX + ATTEMPT_TIMEOUT);
-        if timeout(ack_max, stored).await.is_err() {
-            return Err(format!("{stream} has not acknowledged message {id} within {ack_max:?}"));
-        }
-        client.world.trace.count("PubAcks during a fault");
+        store(&client, stream, &format!("{}-{number}", process.host), b"live", ack_max).await?;
         sleep(PAUSE).await;
     }
+    Ok(())
+}
+
+/// Retries a message until it is acknowledged.
+async fn store(
+    client: &Client,
+    stream: &str,
+    id: &str,
+    payload: &[u8],
+    ack_max: Duration,
+) -> Result<(), String> {
+    let stored = client.store(stream, id, payload, ack_max - ACK_MAX + ATTEMPT_TIMEOUT);
+    if timeout(ack_max, stored).await.is_err() {
+        return Err(format!("{stream} has not acknowledged message {id} within {ack_max:?}"));
+    }
+    client.world.trace.count("PubAcks during a fault");
     Ok(())
 }

@@ -147,7 +147,7 @@ fn transactions_stay_whole() {
 
 #[test]
 fn streams_serve_while_a_fault_stays() {
-    run_seeds("streams_serve_while_a_fault_stays", Run::lasting, 12, &["PubAcks during a fault"]);
+    run_seeds("streams_serve_while_a_fault_stays", Run::lasting, 14, &["PubAcks during a fault"]);
 }
 
 /// Runs the seeds that the environment selects, or else the first `seeds`.
