@@ -48,11 +48,11 @@ pub(crate) struct Deployment {
 pub(crate) struct Site {
     pub(crate) cluster: Cluster,
     pub(crate) tier: ObjectStore,
-    /// Disks that can fill up and lose power. They are slow, so only west has them.
+    /// Disks that can fill up, hang and lose power. They are slow, so only west has them.
     pub(crate) disks: Vec<Disk>,
     /// The machines that have a server.
     pub(crate) members: Vec<usize>,
-    addresses: Vec<IpAddr>,
+    pub(crate) addresses: Vec<IpAddr>,
 }
 
 impl Deployment {
@@ -107,6 +107,11 @@ impl Deployment {
 
     pub(crate) fn isolate(&mut self, side: Side, machine: usize) -> Result<()> {
         self.network()?.isolate(side as usize * MACHINES + machine)
+    }
+
+    pub(crate) fn break_route(&mut self, side: Side, ends: [usize; 2]) -> Result<()> {
+        let [one, other] = ends.map(|machine| side as usize * MACHINES + machine);
+        self.network()?.cut(one, other)
     }
 
     /// A `levee` command for a site, as the user of an account.

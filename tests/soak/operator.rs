@@ -3,6 +3,7 @@
 
 mod disasters;
 mod faults;
+mod impairments;
 mod maintenance;
 
 use std::fmt::Display;
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use levee_tests::client::lead;
 use levee_tests::network;
+use levee_tests::power::Impairment;
 use levee_tests::sites::Side;
 use rand::Rng as _;
 use rand::rngs::StdRng;
@@ -74,7 +76,7 @@ impl Operator {
                 self.random.random_bool(0.3) || !network::is_within()
             }
             Kind::PowerCut | Kind::FullDisk => self.random.random(),
-            other => other == Kind::Restore,
+            other => other == Kind::Restore || other.impairs_disk(),
         };
         if needs_west && self.route.active() == Side::East {
             Box::pin(self.round(Kind::Switchover)).await?;
@@ -103,11 +105,15 @@ impl Operator {
             Kind::Pause => self.pause(side).await,
             Kind::StepDown => self.step_down(side).await,
             Kind::Partition => self.partition(side).await,
+            Kind::BrokenRoute => self.break_route(active).await,
             Kind::CatchUp => self.catch_up(active).await,
             Kind::LinkCut => self.cut_link(side).await,
             Kind::PowerCut => self.cut_power().await,
             Kind::BitRot => self.flip_bit(side).await,
             Kind::FullDisk => self.fill_disks().await,
+            Kind::SlowDisk => self.slow_disk().await,
+            Kind::ThrottledDisk => self.throttle_disk().await,
+            Kind::HungDisk => self.impair_disk(Impairment::Hung).await,
             Kind::TierOutage => self.fail_tier(side).await,
             Kind::Certificates => self.renew_certificates(side).await,
             Kind::Replace => self.replace_server(side).await,

@@ -148,12 +148,15 @@ impl Route {
         self.retry(target, attempt).await
     }
 
-    /// The connection ends with its server. One that came back would send requests that were given up long ago.
     pub(crate) async fn connect(&self, side: Side, account: &str) -> Result<Client> {
-        let options = ConnectOptions::with_user_and_password(account.to_owned(), account.to_owned());
-        let server = self.any_server(side, NATS_PORT).to_string();
-        Ok(options.ignore_discovered_servers().max_reconnects(1).connect(server).await?)
+        connect_to(self.any_server(side, NATS_PORT), account).await
     }
+}
+
+/// The connection ends with its server. One that came back would send requests that were given up long ago.
+pub(crate) async fn connect_to(server: SocketAddr, account: &str) -> Result<Client> {
+    let options = ConnectOptions::with_user_and_password(account.to_owned(), account.to_owned());
+    Ok(options.ignore_discovered_servers().max_reconnects(1).connect(server.to_string()).await?)
 }
 
 /// The NATS connections of one client. Each is kept until a request fails on it.

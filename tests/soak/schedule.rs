@@ -15,11 +15,15 @@ pub(crate) enum Kind {
     Pause,
     StepDown,
     Partition,
+    BrokenRoute,
     CatchUp,
     LinkCut,
     PowerCut,
     BitRot,
     FullDisk,
+    SlowDisk,
+    ThrottledDisk,
+    HungDisk,
     TierOutage,
     Certificates,
     Replace,
@@ -32,17 +36,21 @@ pub(crate) enum Kind {
     Recover,
 }
 
-const KINDS: [(Kind, &str); 20] = [
+const KINDS: [(Kind, &str); 24] = [
     (Kind::Kill, "kill"),
     (Kind::Restart, "restart"),
     (Kind::Pause, "pause"),
     (Kind::StepDown, "step-down"),
     (Kind::Partition, "partition"),
+    (Kind::BrokenRoute, "broken-route"),
     (Kind::CatchUp, "catch-up"),
     (Kind::LinkCut, "link-cut"),
     (Kind::PowerCut, "power-cut"),
     (Kind::BitRot, "bit-rot"),
     (Kind::FullDisk, "full-disk"),
+    (Kind::SlowDisk, "slow-disk"),
+    (Kind::ThrottledDisk, "throttled-disk"),
+    (Kind::HungDisk, "hung-disk"),
     (Kind::TierOutage, "tier-outage"),
     (Kind::Certificates, "certificates"),
     (Kind::Replace, "replace"),
@@ -58,11 +66,13 @@ const KINDS: [(Kind, &str); 20] = [
 impl Kind {
     /// Some need root.
     pub(crate) fn is_possible(self) -> bool {
-        network::is_within()
-            || !matches!(
-                self,
-                Self::Partition | Self::CatchUp | Self::LinkCut | Self::PowerCut | Self::FullDisk
-            )
+        let of_network = matches!(self, Self::Partition | Self::BrokenRoute | Self::CatchUp | Self::LinkCut);
+        let of_disks = matches!(self, Self::PowerCut | Self::FullDisk) || self.impairs_disk();
+        network::is_within() || !(of_network || of_disks)
+    }
+
+    pub(crate) fn impairs_disk(self) -> bool {
+        matches!(self, Self::SlowDisk | Self::ThrottledDisk | Self::HungDisk)
     }
 }
 

@@ -17,6 +17,7 @@ pub mod disk;
 pub mod files;
 pub mod history;
 pub mod kafka;
+pub mod liveness;
 pub mod mqtt;
 pub mod network;
 pub mod place;

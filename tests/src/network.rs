@@ -68,13 +68,19 @@ pub fn run_within_uncaptured(test: &str) -> Result<()> {
 }
 
 fn command_within(test: &str) -> Result<Command> {
-    let this = std::env::current_exe().context("where the tests are")?;
+    let mut command = this_program_within()?;
+    command.args(["--exact", test, "--nocapture", "--include-ignored"]);
+    Ok(command)
+}
+
+/// A command that runs the calling program inside a new private network.
+///
+/// # Errors
+/// When the program's file is unknown.
+pub fn this_program_within() -> Result<Command> {
+    let this = std::env::current_exe().context("where this program is")?;
     let mut command = Command::new("unshare");
-    command
-        .args(["--net", "--"])
-        .arg(this)
-        .args(["--exact", test, "--nocapture", "--include-ignored"])
-        .env(WITHIN, "1");
+    command.args(["--net", "--"]).arg(this).env(WITHIN, "1");
     Ok(command)
 }
 
@@ -173,10 +179,19 @@ impl Network {
     /// When `ip` fails.
     pub fn separate(&mut self, nodes: Range<usize>) -> Result<()> {
         for other in (0..self.homes.len()).filter(|other| !nodes.contains(other)) {
-            for (from, to) in nodes.clone().flat_map(|node| [(node, other), (other, node)]) {
-                run(&["ip", "rule", "add", "from", &address(from), "to", &address(to), "blackhole"])?;
-                self.cuts.push((from, to));
-            }
+            nodes.clone().try_for_each(|node| self.cut(node, other))?;
+        }
+        Ok(())
+    }
+
+    /// Drops all traffic between two nodes.
+    ///
+    /// # Errors
+    /// When `ip` fails.
+    pub fn cut(&mut self, one: usize, other: usize) -> Result<()> {
+        for (from, to) in [(one, other), (other, one)] {
+            run(&["ip", "rule", "add", "from", &address(from), "to", &address(to), "blackhole"])?;
+            self.cuts.push((from, to));
         }
         Ok(())
     }

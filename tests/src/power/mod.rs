@@ -6,6 +6,8 @@
 //! medium. Then the processes are killed, their view of the disk is discarded, and the medium is checked and
 //! mounted as at boot: ext4 replays its journal.
 //!
+//! The same disk can be [slow, throttled or hung](Impairment).
+//!
 //! Needs root, `/dev/fuse`, loop devices, and `mkfs.ext4`.
 
 mod device;
@@ -85,6 +87,12 @@ impl Disk {
         self.plug.release();
     }
 
+    /// Impairs the disk until the result is dropped. A process that waits for the disk cannot exit before that.
+    pub fn impair(&self, impairment: Impairment) -> Impaired {
+        self.plug.set_impairment(Some(impairment));
+        Impaired(self.plug.clone())
+    }
+
     /// The number of flushes since the disk was mounted.
     #[must_use]
     pub fn flushes(&self) -> u64 {
@@ -117,6 +125,34 @@ impl Drop for Disk {
     }
 }
 
+/// How a disk that loses nothing can still be bad. It serves one request at a time.
+#[derive(Clone, Copy, Debug)]
+pub enum Impairment {
+    /// Flushes take long. A sync needs one, or two if it commits the file system's journal.
+    Slow {
+        /// The time of each.
+        flush: Duration,
+    },
+    /// Writes are limited, as on a cloud volume that has used up its credits.
+    Throttled {
+        /// The limit, which is not zero.
+        bytes_per_second: u32,
+    },
+    /// No write and no flush returns.
+    Hung,
+}
+
+/// Ends an impairment when it is dropped.
+#[derive(Debug)]
+#[must_use]
+pub struct Impaired(Plug);
+
+impl Drop for Impaired {
+    fn drop(&mut self) {
+        self.0.set_impairment(None);
+    }
+}
+
 /// State shared by the FUSE thread and the test.
 #[derive(Clone, Debug)]
 struct Plug(Arc<(Mutex<State>, Condvar)>);
@@ -125,6 +161,7 @@ struct Plug(Arc<(Mutex<State>, Condvar)>);
 struct State {
     device: Device,
     is_held: bool,
+    impairment: Option<Impairment>,
 }
 
 impl Plug {
@@ -135,6 +172,19 @@ impl Plug {
     fn release(&self) {
         self.state().is_held = false;
         self.0.1.notify_all();
+    }
+
+    fn set_impairment(&self, impairment: Option<Impairment>) {
+        self.state().impairment = impairment;
+        self.0.1.notify_all();
+    }
+
+    /// Waits for as long as a request takes under the impairment, or until that ends.
+    fn delay(&self, takes: impl FnOnce(Impairment) -> Duration) {
+        let state = self.state();
+        if let Some(delay) = state.impairment.map(takes) {
+            drop(self.0.1.wait_timeout_while(state, delay, |state| state.impairment.is_some()));
+        }
     }
 
     /// Runs `work` on the device as soon as I/O is not blocked.
@@ -153,10 +203,22 @@ impl fuse::Backing for Plug {
     }
 
     fn write(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        self.delay(|impairment| match impairment {
+            Impairment::Slow { .. } => Duration::ZERO,
+            Impairment::Throttled { bytes_per_second } => {
+                Duration::from_secs(bytes.len() as u64) / bytes_per_second
+            }
+            Impairment::Hung => Duration::MAX,
+        });
         self.device(|device| device.write(offset, bytes))
     }
 
     fn flush(&mut self) -> io::Result<()> {
+        self.delay(|impairment| match impairment {
+            Impairment::Slow { flush } => flush,
+            Impairment::Throttled { .. } => Duration::ZERO,
+            Impairment::Hung => Duration::MAX,
+        });
         self.device(Device::flush)
     }
 }
@@ -174,7 +236,8 @@ fn plug_in(dir: &Path, life: u32, bytes: u64) -> Result<Plug> {
     let (medium, seen) = (medium(dir, life), seen(dir, life));
     done("cp", Command::new("cp").arg("--sparse=always").arg(&medium).arg(&seen))?;
     let device = Device::new(&seen, &medium).context("the medium")?;
-    let plug = Plug(Arc::new((Mutex::new(State { device, is_held: false }), Condvar::new())));
+    let state = State { device, is_held: false, impairment: None };
+    let plug = Plug(Arc::new((Mutex::new(state), Condvar::new())));
     let (served, mounted) = (dir.join(life.to_string()), dir.join("mounted"));
     std::fs::create_dir_all(&served)?;
     std::fs::create_dir_all(&mounted)?;
