@@ -21,6 +21,7 @@
 //! | [`tiering`] | tiered streams, for the `tiering` binary |
 //! | [`backup`] | backups and restores, for the `backup` binary |
 //! | [`clusters`] | larger clusters, for the `clusters` binary |
+//! | [`impairments`] | bad disks and broken links, for the `failover` binary |
 //! | [`results`] | runs as lines of JSON |
 //! | [`micro`] | individual components, for timing and for counting instructions |
 //! | [`report`] | medians, ratios, tables, charts, the results page |
@@ -31,6 +32,7 @@ pub mod clusters;
 pub mod disk;
 pub mod figures;
 pub mod gateway;
+pub mod impairments;
 pub mod load;
 pub mod messages;
 pub mod micro;

@@ -23,7 +23,7 @@ const QUESTION: Duration = Duration::from_millis(250);
 const READY_WITHIN: Duration = Duration::from_secs(600);
 
 /// The server under test.
-#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Side {
     /// Levee with its defaults: synced on a quorum before the acknowledgement.
@@ -79,7 +79,7 @@ impl Binaries {
         Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     }
 
-    fn of(&self, side: Side) -> &Path {
+    pub(crate) fn of(&self, side: Side) -> &Path {
         match side {
             Side::Levee => &self.levee,
             Side::Nats | Side::NatsSynced => &self.nats,

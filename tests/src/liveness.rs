@@ -68,16 +68,11 @@ async fn store(client: &Client, subject: &str) {
 /// # Errors
 /// When the client is closed. It does not return otherwise.
 pub async fn load<T>(client: &Client, subject: &str) -> Result<T> {
-    let payload = payload();
+    // No compression makes it smaller.
+    let payload: Bytes = (0..LOAD_MESSAGE_BYTES).map(|_| rand::random::<u8>()).collect();
     let mut due = interval(Duration::from_secs(1) * LOAD_MESSAGE_BYTES / LOAD_BYTES_PER_SECOND);
     loop {
         due.tick().await;
         client.publish(subject.to_owned(), payload.clone()).await?;
     }
-}
-
-/// A message of [`load`], which no compression makes smaller.
-#[must_use]
-pub fn payload() -> Bytes {
-    (0..LOAD_MESSAGE_BYTES).map(|_| rand::random::<u8>()).collect()
 }

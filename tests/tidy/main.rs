@@ -91,7 +91,7 @@ const ABOVE_THE_BROKER: &[&str] =
     &["levee-gateway", "levee-console", "levee-kafka", "levee-mqtt", "levee-cli"];
 const BEHIND_THE_BROKER: &[&str] = &["levee-broker-core", "levee-storage", "levee-raft", "levee-tier"];
 
-/// Crates that see everything and that nothing sees.
+/// Crates that see everything and that no crate of the product sees.
 const SEE_EVERYTHING: &[&str] = &["levee-tests", "levee-embedding", "levee-simulation", "levee-benches"];
 
 /// External packages (a trailing `*` is any ending) and the crates that alone may depend on them.

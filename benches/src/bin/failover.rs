@@ -1,14 +1,16 @@
-//! Measures failure detection on three servers: how long a frozen leader stalls a publisher, and whether healthy leaders are
-//! ever replaced.
+//! Measures failure detection on three servers: how long a frozen leader, a bad disk or a broken link stalls a publisher, and
+//! whether healthy leaders are ever replaced.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::ensure;
-use clap::Parser;
+use anyhow::{Context as _, bail, ensure};
+use clap::{Parser, ValueEnum};
 use levee_benches::client::Client;
+use levee_benches::impairments::{self, Fault};
 use levee_benches::servers::{Binaries, Servers, Side};
 use levee_benches::setup::{self, Storage};
+use levee_tests::network;
 use serde_json::Value;
 
 const NODES: usize = 3;
@@ -16,27 +18,51 @@ const NODES: usize = 3;
 const PACE: Duration = Duration::from_millis(20);
 /// How long the servers run undisturbed before each freeze.
 const REST: Duration = Duration::from_secs(2);
+/// Marks the result among the output of a measuring process.
+const RESULT: &str = "result: ";
 
-/// Freezes stream leaders with SIGSTOP, and then counts elections while nothing fails.
+/// Impairs disks and links beside nats-server, freezes stream leaders with SIGSTOP, and then counts elections while nothing fails.
 #[derive(Debug, Parser)]
 struct Options {
     /// The levee binary. Default: the one that cargo builds, next to this program.
     #[arg(long)]
     levee: Option<PathBuf>,
+    /// The path of nats-server. Default: `LEVEE_NATS_SERVER`.
+    #[arg(long)]
+    nats_server: Option<PathBuf>,
+    /// The faults of disks and links. Default: all.
+    #[arg(long, value_delimiter = ',')]
+    faults: Vec<Fault>,
+    /// The servers that get these faults. Default: all.
+    #[arg(long, value_delimiter = ',')]
+    sides: Vec<Side>,
+    /// For how many seconds each of these faults stays. They need root, and 0 leaves them out.
+    #[arg(long, default_value_t = 30)]
+    fault_seconds: u64,
     /// How often the leader is frozen.
     #[arg(long, default_value_t = 21)]
     freezes: u32,
     /// For how many seconds elections are counted. Load the machine meanwhile.
     #[arg(long, default_value_t = 600)]
     steady: u64,
-    /// Where the servers keep their data while they run.
+    /// Where the servers keep their data while they run. The impaired disks are in `TMPDIR`.
     #[arg(long, default_value = ".")]
     scratch: PathBuf,
 }
 
 fn main() -> anyhow::Result<()> {
     let options = Options::parse();
-    let binaries = Binaries::find(options.levee, None)?;
+    let binaries = Binaries::find(options.levee, options.nats_server)?;
+    if let (true, [fault], [side]) = (network::is_within(), &options.faults[..], &options.sides[..]) {
+        let measured =
+            impairments::measure(&binaries, *side, *fault, Duration::from_secs(options.fault_seconds));
+        let waits = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(measured)?;
+        println!("{RESULT}{:.2} / {:.2}", waits.longest.as_secs_f64(), waits.at_end.as_secs_f64());
+        return Ok(());
+    }
+    if options.fault_seconds > 0 {
+        faults(&binaries, or_all(&options.faults), or_all(&options.sides), options.fault_seconds)?;
+    }
     let start = || Servers::start(&binaries, Side::Levee, NODES, &options.scratch);
     if options.freezes > 0 {
         freezes(&start()?, options.freezes)?;
@@ -45,6 +71,51 @@ fn main() -> anyhow::Result<()> {
         steady(&start()?, Duration::from_secs(options.steady))?;
     }
     Ok(())
+}
+
+fn or_all<T: ValueEnum>(selected: &[T]) -> &[T] {
+    if selected.is_empty() { T::value_variants() } else { selected }
+}
+
+/// Prints a table with a row for each fault. The sides run at the same time, because they mostly wait.
+fn faults(binaries: &Binaries, faults: &[Fault], sides: &[Side], seconds: u64) -> anyhow::Result<()> {
+    if let Some(why) = network::unavailable() {
+        bail!("{why}; --fault-seconds 0 leaves out the faults of disks and links");
+    }
+    let names: Vec<_> = sides.iter().map(|side| side.name()).collect();
+    println!(
+        "The longest wait for a PubAck in {seconds} s of a fault / in their last quarter, in seconds:\n"
+    );
+    println!("| fault | {} |\n|---|{}", names.join(" | "), "--:|".repeat(sides.len()));
+    let mut failures = Vec::new();
+    for &fault in faults {
+        let mut cells: Vec<anyhow::Result<String>> = sides.iter().map(|_| Ok(String::new())).collect();
+        std::thread::scope(|threads| {
+            for (cell, &side) in cells.iter_mut().zip(sides) {
+                threads.spawn(move || *cell = measure_apart(binaries, side, fault, seconds));
+            }
+        });
+        let texts: Vec<_> = cells.iter().map(|cell| cell.as_deref().unwrap_or("failed")).collect();
+        println!("| {} | {} |", argument(&fault), texts.join(" | "));
+        failures.extend(cells.into_iter().filter_map(Result::err).map(|error| format!("{error:#}")));
+    }
+    ensure!(failures.is_empty(), "{}", failures.join("\n"));
+    Ok(())
+}
+
+/// Runs this program again for one cell of the table, in a network of its own.
+fn measure_apart(binaries: &Binaries, side: Side, fault: Fault, seconds: u64) -> anyhow::Result<String> {
+    let mut command = network::this_program_within()?;
+    command.arg("--levee").arg(&binaries.levee).arg("--nats-server").arg(&binaries.nats);
+    command.args(["--sides", &argument(&side), "--faults", &argument(&fault)]);
+    let output = command.args(["--fault-seconds", &seconds.to_string()]).output().context("unshare")?;
+    let (logs, error) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let result = logs.lines().find_map(|line| line.strip_prefix(RESULT)).map(str::to_owned);
+    result.with_context(|| format!("{} on {} failed:\n{logs}{error}", argument(&fault), side.name()))
+}
+
+fn argument(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 /// The time from each freeze to the next PubAck, for a client of a follower.
