@@ -39,6 +39,8 @@ async def fill(within, fields):
     for label, value in fields.items():
         field = within.get_by_label(label, exact=True)
         is_select = await field.evaluate("field => field.tagName") == "SELECT"
+        for folded in await field.locator("xpath=ancestor::details[not(@open)]/summary").all():
+            await folded.click()
         await (field.select_option(label=value) if is_select else field.fill(value))
 
 

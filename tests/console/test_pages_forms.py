@@ -41,6 +41,35 @@ async def test_a_consumer_is_created_and_edited(node, page):
     await refused(page, "Create consumer", {"Stream": "S", "Name": "worker"}, "already exists")
 
 
+async def test_options_are_kept_and_changed_singly(node, page):
+    async def options(endpoint, body=None):
+        stored = (await node.api.jetstream(endpoint, body))["config"]["metadata"]
+        return {key.removeprefix("levee."): stored[key] for key in stored if key.startswith("levee.")}
+
+    await page.goto(node.console + "#/streams")
+    fields = {"Name": "S", "Subjects": "s", "Compression": "zstd", "Republishing": "confirmed"}
+    await act(page, "Create stream", fields)
+    kept = {"keep_options": "true", "compression": "zstd", "republish": "confirmed"}
+    assert await options("STREAM.UPDATE.S", {"name": "S", "subjects": ["s"]}) == kept
+
+    await button(page, "Edit").click()
+    await node.levee("option", "set", "S", "compression=s2", "--no-context")
+    await submit(page, {"Republishing": "not set", "Leader tags": "az:1"}, confirm="S")
+    await expect(page.get_by_role("dialog")).to_have_count(0)
+    assert await options("STREAM.INFO.S") == {
+        "keep_options": "true",
+        "compression": "s2",
+        "leader_tags": "az:1",
+    }
+
+    await node.api.create_stream("DEAD", "dead")
+    await node.api.create_consumer("S", "C", metadata={"levee.dead_letter": "dead"})
+    await page.goto(node.console + "#/consumers/S/C")
+    await expect(fact(page, "Lag")).to_have_text("0")
+    await act(page, "Edit", {"Dead-letter subject": ""}, confirm="C")
+    assert await options("CONSUMER.INFO.S.C") == {"keep_options": "true"}
+
+
 async def test_buckets_are_created_and_edited_as_clients_expect_them(node, page, nats):
     js = (await nats(node)).jetstream(timeout=60)
     await page.goto(node.console + "#/buckets")

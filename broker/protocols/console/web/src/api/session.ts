@@ -18,8 +18,19 @@ export interface Session {
   cluster: string | null;
   version: string;
   default_replicas: number;
+  /** A server of an earlier release sends none. */
+  options?: Record<"stream" | "consumer", OptionDefinition[]>;
   client_port: number;
   gateway: { port: number; tls: boolean } | null;
+}
+
+export interface OptionDefinition {
+  key: string;
+  label: string;
+  values: string;
+  choices: string[] | null;
+  meaning: string;
+  protects_data: boolean;
 }
 
 export type Credentials = { user: string; password: string } | { token: string };

@@ -37,6 +37,8 @@ interface ConfigFormProps<Config> {
   initial: Config;
   /** They must be the same objects at each render. */
   fields: ConfigField<Config>[];
+  /** The fields of Levee's options, which are folded away until one has a value. */
+  optionFields?: ConfigField<Config>[];
   note: string;
   /** Returns the text that confirms it. */
   save: (config: Config) => Promise<string>;
@@ -51,6 +53,7 @@ export function ConfigForm<Config extends object>({
   name,
   initial,
   fields,
+  optionFields = [],
   note,
   save,
   danger,
@@ -84,7 +87,11 @@ export function ConfigForm<Config extends object>({
       onChange: (text: string) => setEdits((edits) => new Map(edits).set(field, text)),
     };
     return options ? (
-      <Select key={label} options={options} {...props} />
+      <Select
+        key={label}
+        options={{ ...options, [props.value]: options[props.value] ?? props.value }}
+        {...props}
+      />
     ) : (
       <Input key={label} placeholder={placeholder} rows={rows} {...props} />
     );
@@ -116,6 +123,12 @@ export function ConfigForm<Config extends object>({
           {fields.filter(({ isWide }) => isWide).map(control)}
           <div class="fields">{fields.filter(({ isWide }) => !isWide).map(control)}</div>
           <small>{note} JSON has the other settings.</small>
+          {optionFields.length > 0 && (
+            <details class="options" open={optionFields.some((field) => field.show(base))}>
+              <summary>Options</summary>
+              <div class="fields">{optionFields.map(control)}</div>
+            </details>
+          )}
         </>
       ) : (
         <Input label="Configuration" rows={18} value={json} onChange={setJson} />

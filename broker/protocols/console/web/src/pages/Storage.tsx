@@ -161,8 +161,7 @@ function TieredStreams() {
         rowKey={({ account, name }) => `${account} ${name}`}
         empty={
           <Empty title="No tiered streams">
-            A stream with <code>levee.local_retention</code> in its metadata moves old messages to the object
-            store.
+            A stream with the option <code>local_retention</code> moves old messages to the object store.
           </Empty>
         }
       />

@@ -5,6 +5,7 @@ import { useSession } from "../../api/session";
 import type { Stream, StreamConfig } from "../../api/streams";
 import { Action } from "../../components/Action";
 import { type ConfigField, ConfigForm, limitField } from "../../components/ConfigForm";
+import { creation, useOptionFields } from "../../components/options";
 import { href, navigate } from "../../lib/router";
 import { COUNT, DURATION, readLimit } from "../../lib/units";
 import {
@@ -75,6 +76,8 @@ const FIELDS: Record<BucketKind, Field[]> = {
 export function BucketForm({ kind, current }: { kind: BucketKind; current?: StreamConfig }) {
   const num_replicas = useSession().default_replicas;
   const prefix = PREFIXES[kind];
+  // A bucket can be neither partitioned nor compacted.
+  const optionFields = useOptionFields<StreamConfig>("stream", /^levee\.(kafka\.|key$|partitions$)/);
   const save = async (config: StreamConfig) => {
     const bucket = config.name.slice(prefix.length);
     if (current) {
@@ -83,7 +86,7 @@ export function BucketForm({ kind, current }: { kind: BucketKind; current?: Stre
     }
     if (!config.name.startsWith(prefix)) throw new Error(`The stream's name must start with ${prefix}.`);
     if (!/^[\w-]+$/.test(bucket)) throw new Error("A bucket's name consists of letters, digits, - and _.");
-    await jetstream(`STREAM.CREATE.${config.name}`, config);
+    await jetstream(`STREAM.CREATE.${config.name}`, creation(config));
     navigate(href(["buckets", kind, bucket]));
     return `Created ${bucket}.`;
   };
@@ -93,6 +96,7 @@ export function BucketForm({ kind, current }: { kind: BucketKind; current?: Stre
       name={current?.name.slice(prefix.length)}
       initial={current ?? { name: prefix, subjects: [], num_replicas, ...LAYOUTS[kind] }}
       fields={FIELDS[kind]}
+      optionFields={optionFields}
       note={UNITS_NOTE}
       save={save}
       danger={dangerOf}

@@ -9,10 +9,10 @@ import {
   type ConfigField,
   ConfigForm,
   limitField,
-  rebase,
   textField,
 } from "../../components/ConfigForm";
 import { Input } from "../../components/Field";
+import { creation, lostProtection, revision, useOptionFields } from "../../components/options";
 import { href, navigate } from "../../lib/router";
 import { COUNT, DURATION, readSequence } from "../../lib/units";
 
@@ -61,14 +61,6 @@ const FIELDS: Field[] = [
   limitField("Ack wait", "ack_wait", DURATION, undefined, "30s"),
   limitField("Maximum deliveries", "max_deliver", COUNT, -1),
   limitField("Maximum unacknowledged", "max_ack_pending", COUNT, undefined, "1000"),
-  {
-    label: "Dead-letter subject",
-    placeholder: "none",
-    show: ({ metadata }) => metadata?.["levee.dead_letter"] ?? "",
-    read: (text, { metadata }) => ({
-      metadata: { ...metadata, "levee.dead_letter": text.trim() || undefined },
-    }),
-  },
 ];
 
 function readStart(text: string): Partial<ConsumerConfig> {
@@ -84,11 +76,16 @@ function readStart(text: string): Partial<ConsumerConfig> {
 
 export function CreateConsumerForm({ stream: given = "" }: { stream?: string }) {
   const [stream, setStream] = useState(given);
+  const optionFields = useOptionFields<ConsumerConfig>("consumer");
   const create = async (config: ConsumerConfig) => {
     const stream_name = checkName("stream", stream.trim());
     const name = checkName("consumer", config.durable_name ?? config.name ?? "");
     // The action keeps the request from updating an existing consumer of this name.
-    await jetstream(`CONSUMER.CREATE.${stream_name}.${name}`, { stream_name, action: "create", config });
+    await jetstream(`CONSUMER.CREATE.${stream_name}.${name}`, {
+      stream_name,
+      action: "create",
+      config: creation(config),
+    });
     navigate(href(["consumers", stream_name, name]));
     return `Created ${name}.`;
   };
@@ -97,6 +94,7 @@ export function CreateConsumerForm({ stream: given = "" }: { stream?: string }) 
       kind="consumer"
       initial={NEW}
       fields={FIELDS}
+      optionFields={optionFields}
       note="This creates a durable pull consumer."
       save={create}
     >
@@ -110,9 +108,10 @@ export function EditConsumerForm({
 }: {
   consumer: Consumer;
 }) {
+  const optionFields = useOptionFields<ConsumerConfig>("consumer");
   const update = async (after: ConsumerConfig) => {
     const latest = await jetstream<Consumer>(`CONSUMER.INFO.${stream_name}.${name}`);
-    const config = rebase(latest.config, before, after);
+    const config = revision(latest.config, before, after);
     await jetstream(`CONSUMER.CREATE.${stream_name}.${name}`, { stream_name, action: "update", config });
     return `Saved ${name}.`;
   };
@@ -122,11 +121,13 @@ export function EditConsumerForm({
       name={name}
       initial={before}
       fields={FIELDS}
+      optionFields={optionFields}
       note="The consumer keeps its position."
       save={update}
       danger={(before, after) =>
-        subjectsOf(before).join(" ") !== subjectsOf(after).join(" ") &&
-        "The consumer skips messages that no longer match, and a stream with interest retention drops them."
+        subjectsOf(before).join(" ") !== subjectsOf(after).join(" ")
+          ? "The consumer skips messages that no longer match, and a stream with interest retention drops them."
+          : lostProtection("consumer", before, after)
       }
     />
   );

@@ -8,15 +8,17 @@ import {
   type ConfigField,
   ConfigForm,
   limitField,
-  rebase,
   textField,
 } from "../../components/ConfigForm";
+import { creation, lostProtection, revision, useOptionFields } from "../../components/options";
 import { href, navigate } from "../../lib/router";
 import { COUNT, DURATION, SIZE } from "../../lib/units";
 
 type Field = ConfigField<StreamConfig>;
 
 const LIMITS = ["max_age", "max_bytes", "max_msgs", "max_msgs_per_subject"] as const;
+/** Compaction deletes messages, and partitions cannot be removed. */
+const LASTING_OPTIONS = ["levee.kafka.cleanup.policy", "levee.partitions"];
 
 export const UNITS_NOTE = "Write ages as 30m, 12h or 7d, and sizes as 512 MiB or 10 GiB.";
 export const DESCRIPTION: Field = { ...textField("Description", "description"), isWide: true };
@@ -63,12 +65,13 @@ const FIELDS: Field[] = [
 /** Edits `current`, or creates a stream without it. */
 export function StreamForm({ current }: { current?: StreamConfig }) {
   const num_replicas = useSession().default_replicas;
+  const optionFields = useOptionFields<StreamConfig>("stream");
   const save = async (config: StreamConfig) => {
     if (current) {
       await updateStream(current, config);
       return `Saved ${current.name}.`;
     }
-    await jetstream(`STREAM.CREATE.${checkName("stream", config.name)}`, config);
+    await jetstream(`STREAM.CREATE.${checkName("stream", config.name)}`, creation(config));
     navigate(href(["streams", config.name]));
     return `Created ${config.name}.`;
   };
@@ -78,6 +81,7 @@ export function StreamForm({ current }: { current?: StreamConfig }) {
       name={current?.name}
       initial={current ?? { name: "", subjects: [], retention: "limits", storage: "file", num_replicas }}
       fields={FIELDS}
+      optionFields={optionFields}
       note={UNITS_NOTE}
       save={save}
       danger={dangerOf}
@@ -87,7 +91,7 @@ export function StreamForm({ current }: { current?: StreamConfig }) {
 
 export async function updateStream(before: StreamConfig, after: StreamConfig): Promise<void> {
   const { config } = await jetstream<{ config: StreamConfig }>(`STREAM.INFO.${before.name}`);
-  await jetstream(`STREAM.UPDATE.${before.name}`, rebase(config, before, after));
+  await jetstream(`STREAM.UPDATE.${before.name}`, revision(config, before, after));
 }
 
 export function dangerOf(before: StreamConfig, after: StreamConfig): string | false {
@@ -98,7 +102,10 @@ export function dangerOf(before: StreamConfig, after: StreamConfig): string | fa
   const isDestructive =
     LIMITS.some((key) => bound(after, key) < bound(before, key)) ||
     (after.num_replicas ?? 1) < (before.num_replicas ?? 1) ||
+    LASTING_OPTIONS.some((key) => after.metadata?.[key] !== before.metadata?.[key]) ||
     after.retention !== before.retention ||
     (after.sealed === true && !before.sealed);
-  return isDestructive && "This change can delete messages or replicas, or cannot be undone.";
+  return isDestructive
+    ? "This change can delete messages or replicas, or cannot be undone."
+    : lostProtection("stream", before, after);
 }
