@@ -106,7 +106,7 @@ def test_open_transactions_continue_after_a_switchover_and_a_zero_loss_promotion
     catch_up(east, west)
     assert committed(west) == both(b"early")
     mirror = west.info("audit")["config"]
-    del mirror["metadata"]["levee.standby"]
+    mirror["metadata"]["levee.standby"] = ""
     assert "transaction" in west.refusal("STREAM.UPDATE.audit", **mirror)["description"]
 
     refusal = site(west, "switchover", "--from", "east", "--stream", "orders", "--yes", expect=None)

@@ -1,0 +1,263 @@
+"""An operator's options outlast the requests of applications that do not know them."""
+
+import asyncio
+import json
+import re
+import shlex
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from brokers import until
+from harness import TIMEOUT
+from nodes import http
+from sites import site
+
+KEPT = {"keep_options": "true"}
+FROM_EAST = ("--from", "east", "--all", "--yes")
+
+
+def keys(**named):
+    return {f"levee.{name}": value for name, value in named.items()}
+
+
+def options(node, stream, consumer=None):
+    info = node.api(f"CONSUMER.INFO.{stream}.{consumer}") if consumer else node.info(stream)
+    stored = info["config"]["metadata"]
+    return {key.removeprefix("levee."): stored[key] for key in stored if key.startswith("levee.")}
+
+
+def own(name, **more):
+    """The configuration that an application has for its stream."""
+    return {"name": name, "subjects": [f"{name}.>"], **more}
+
+
+def worker(stream, action="", **more):
+    """An application's request for its consumer C."""
+    config = {"durable_name": "C", "ack_policy": "explicit", **more}
+    return {
+        "endpoint": f"CONSUMER.CREATE.{stream}.C",
+        "stream_name": stream,
+        "config": config,
+        "action": action,
+    }
+
+
+def warnings(node):
+    with http(node.monitoring, "/problemz") as response:
+        return [one["cause"] for one in json.load(response)["problems"] if one["kind"] == "option_dropped"]
+
+
+def test_the_manual_has_the_table_of_options(node, name):
+    page = (Path(__file__).parents[2] / "deploy/docs/options.md").read_text()
+    node.create(name)
+    node.api(**worker(name))
+
+    for owners, flags in ("streams", []), ("consumers", ["--consumer", "C"]):
+        section = (
+            f"## Options of {owners}\n\n| option | takes | meaning | protects data |\n|---|---|---|---|\n"
+        )
+        for one in json.loads(node.levee("option", "list", name, *flags, "--json"))["options"]:
+            protects = "yes" if one["protects_data"] else "no"
+            section += f"| `{one['name']}` | {one['values']} | {one['meaning']} | {protects} |\n"
+
+        assert f"{section}\n" in page, f"deploy/docs/options.md must have:\n\n{section}"
+
+
+@pytest.mark.parametrize("partitions", ["1", "2"])
+def test_a_stream_and_its_consumer_keep_their_options_when_their_application_starts(node, name, partitions):
+    node.create(name, metadata={"owner": "shop"})
+    node.create(f"dead{name}")
+    node.levee("option", "set", name, "compression=zstd", "levee.key=token:2", f"partitions={partitions}")
+    node.api(**worker(name, metadata=keys(key="token:2")))
+    node.levee("option", "set", name, "--consumer", "C", f"dead_letter=dead{name}.c")
+    last = name if partitions == "1" else f"{name}~1"
+    keyed = KEPT | {"key": "token:2"}
+
+    node.create(name, metadata={"owner": "shop"})
+    node.api(**worker(name, "create"))
+    assert node.refusal(f"STREAM.CREATE.{name}", **own(name))["err_code"] == 10058
+    assert node.refusal(**worker(name, "create", max_deliver=3))["err_code"] == 10148
+    updated = node.api(f"STREAM.UPDATE.{name}", **own(name, max_msgs=5))["config"]
+    node.update(last, metadata={})
+    assert node.api(**worker(name, max_deliver=3))["config"]["max_deliver"] == 3
+
+    assert updated["max_msgs"] == 5 and "owner" not in updated["metadata"]
+    assert options(node, last) == keyed | {"compression": "zstd", "partitions": partitions}
+    assert options(node, last, "C") == keyed | {"dead_letter": f"dead{name}.c"}
+
+    node.update(name, metadata=keys(compression=""))
+    node.levee("option", "unset", name, "--consumer", "C", "dead_letter")
+    assert (options(node, last), options(node, last, "C")) == (keyed | {"partitions": partitions}, keyed)
+    node.levee("option", "unset", name, "--consumer", "C", "keep_options")
+    assert options(node, last, "C") == {"key": "token:2"}
+
+
+def test_a_bucket_is_created_again_by_its_client(node, name):
+    def create():
+        node.with_nats(lambda client: client.jetstream(timeout=TIMEOUT).create_key_value(bucket=name))
+
+    create()
+    node.levee("option", "set", f"KV_{name}", "compression=s2")
+    create()
+
+    assert options(node, f"KV_{name}") == KEPT | {"compression": "s2"}
+
+
+@pytest.mark.parametrize("consumer", [None, "C"])
+def test_updates_in_flight_do_not_undo_a_change(node, name, consumer):
+    node.create(name, num_replicas=3)
+    node.create(f"dead{name}")
+    node.api(**worker(name))
+    option = "dead_letter" if consumer else "leader_tags"
+
+    async def send(client, metadata):
+        body = worker(name, metadata=metadata) if consumer else own(name, num_replicas=3, metadata=metadata)
+        endpoint = body.pop("endpoint", f"STREAM.UPDATE.{name}")
+        reply = await client.request(f"$JS.API.{endpoint}", json.dumps(body).encode(), TIMEOUT)
+        assert b'"error"' not in reply.data, reply.data
+
+    for number in range(8):
+        wanted = KEPT | {option: f"dead{name}.{number}"}
+        burst = [{}, keys(**wanted), {}, {}, {}]
+        node.with_nats(lambda client, burst=burst: asyncio.gather(*(send(client, one) for one in burst)))
+
+        assert options(node, name, consumer) == wanted
+
+
+def test_concurrent_commands_each_change_their_option(node, name):
+    node.create(name, metadata=keys(compression="s2", leader_tags="a", key="token:1"))
+    wanted = {"compression": "zstd", "leader_tags": "b", "key": "token:2"}
+
+    with ThreadPoolExecutor() as threads:
+        list(threads.map(lambda pair: node.levee("option", "set", name, "=".join(pair)), wanted.items()))
+
+    assert options(node, name) == KEPT | wanted
+
+
+def test_mistakes_are_explained_and_change_nothing(node, name, capsys):
+    node.create(name, metadata=keys(diverged_from="S", owner="me"))
+    node.api(**worker(name))
+
+    for words, reason in [
+        ("set sync-site=west", "did you mean sync_site?"),
+        ("unset compresion", "did you mean compression?"),
+        ("set sync_site=west", "not among the remotes"),
+        ("set sync_site=", "has no value"),
+        ("set C dead_letter=d", "expected NAME=VALUE"),
+        ("set dead_letter=d", "name one with --consumer"),
+        ("set --consumer C compression=s2", "leave out --consumer"),
+        ("set --consumer D dead_letter=d", "there is no consumer D"),
+        ("set --consumer C key=token:1", "can not be updated"),
+        ("set kafka.cleanup.policy=compcat", "takes delete or compact"),
+        ("set kafka.retention.ms=1", "Kafka's tools"),
+        ("set compression=s2 compression=zstd", "twice"),
+        ("unset diverged_from", "the server maintains it"),
+    ]:
+        verb, *rest = words.split()
+        node.levee("option", verb, name, *rest, expect=1)
+        assert reason in capsys.readouterr().out, words
+    wrong = keys(keep_options="yes")
+    assert node.refusal(f"STREAM.UPDATE.{name}", **own(name, metadata=wrong))["err_code"] == 10052
+    assert node.refusal(**worker(name, metadata=wrong))["err_code"] == 60001
+
+    node.levee("option", "unset", name, "owner")
+    assert (options(node, name), options(node, name, "C")) == (KEPT | {"diverged_from": "S"}, {})
+
+
+def test_a_topic_keeps_its_configs_and_kafka_keeps_its_options(node, kafka, name):
+    kafka.create(name, 2, cleanup_policy="compact", segment_ms=1234)
+
+    node.update(name, metadata=keys(compression="zstd"))
+    kafka.alter(name, segment_ms=None)
+
+    expected = {"compression": "zstd", "kafka.cleanup.policy": "compact", "key": "token:3", "partitions": "2"}
+    assert options(node, name) == KEPT | expected
+    kafka.alter(name, cleanup_policy=" ")  # The server trims this to an empty list.
+    until(lambda: kafka.config(name)["cleanup.policy"] == "")
+    assert node.info(name)["config"]["max_age"] == 0
+
+
+def test_apply_removes_the_kept_options_that_its_metadata_lacks(node, name, tmp_path):
+    node.create(name, metadata=keys(compression="s2", **KEPT))
+    node.api(**worker(name, metadata=keys(nak_delay_frees_slot="true", **KEPT)))
+
+    def apply(**settings):
+        file = tmp_path / "streams.yaml"
+        file.write_text(json.dumps({"streams": {name: settings | {"consumers": {"C": settings}}}}))
+        node.levee("apply", "-f", file)
+        return options(node, name), options(node, name, "C")
+
+    assert apply(description="new") == (KEPT | {"compression": "s2"}, KEPT | {"nak_delay_frees_slot": "true"})
+    assert apply(metadata=keys(**KEPT)) == (KEPT, KEPT)
+    assert apply(metadata={}) == ({}, {})
+
+
+def test_a_dropped_protection_is_reported_with_the_command_that_brings_it_back(servers):
+    (node,) = servers.start(top="authorization { users [{ user: shop, password: pw }] }, no_auth_user: shop")
+    node.create("DEAD", metadata=keys(compression="s2"))
+    node.create("$S", metadata=keys(republish="Confirmed", compression="s2"))
+    node.create("MEANT", metadata=keys(republish="confirmed"))
+    node.create("P", metadata=keys(partitions="2"))
+    node.api(**worker("P", metadata=keys(dead_letter="DEAD.it's")))
+
+    for stream in "DEAD", "$S", "MEANT":
+        node.update(stream, metadata={})
+    node.api(**worker("P"))
+
+    logged = "stream '$G > DEAD': an update by user \"shop\" at 127.0.0.1 dropped levee.compression;"
+    until(lambda: logged in node.log.read_text())
+    until(lambda: len(warnings(node)) == 3)
+    node.levee("option", "unset", "MEANT", "republish")
+    until(lambda: len(warnings(node)) == 2)
+    for command in re.findall("`levee (option .*)`", node.levee("status")):
+        node.levee(*shlex.split(command))
+
+    assert options(node, "$S") == KEPT | {"republish": "confirmed", "compression": "s2"}
+    assert options(node, "P", "C") == KEPT | {"dead_letter": "DEAD.it's"}
+    until(lambda: warnings(node) == [])
+
+
+@pytest.mark.slow
+def test_options_are_kept_after_a_switchover_and_a_restore(servers, backup, capsys):
+    east, west = servers.start_sites()
+    east.create("DEAD")
+    east.create("S")
+    east.api(**worker("S"))
+    site(west, "protect", *FROM_EAST)
+    east.levee("option", "set", "S", "sync_site=west", "compression=s2")
+    east.levee("option", "set", "S", "--consumer", "C", "dead_letter=DEAD.c")
+    until(lambda: "keep_options" in options(west, "S"))
+    west.levee("option", "set", "S", "compression=zstd", expect=1)
+    assert "change them in site east" in capsys.readouterr().out
+    west.levee("option", "set", "S", "leader_tags=a")
+    west.update("S", metadata={})
+
+    def start_application():
+        west.create("S")
+        west.api("STREAM.UPDATE.S", **own("S"))
+        west.api(**worker("S"))
+        assert options(west, "S", "C") == KEPT | {"dead_letter": "DEAD.c"}
+        return options(west, "S")
+
+    site(west, "switchover", *FROM_EAST)
+    kept = KEPT | {"compression": "s2", "leader_tags": "a"}
+    assert start_application() == kept | {"sync_site": "east"}
+
+    west.levee("option", "unset", "S", "sync_site")
+    backup(west, "create")
+    (west,) = servers.start()
+    backup(west, "restore", "--yes")
+    assert start_application() == kept
+
+
+def test_a_standby_that_an_update_promotes_keeps_its_options_but_not_its_role(servers):
+    east, west = servers.start_sites()
+    east.create("S", metadata=keys(compression="s2", **KEPT))
+    east.create("P", metadata=keys(partitions="2", **KEPT))
+    site(west, "protect", *FROM_EAST)
+
+    west.api("STREAM.UPDATE.S", **own("S"))
+
+    assert options(west, "S") == KEPT | {"compression": "s2"}
+    assert "standby" in west.refusal("STREAM.UPDATE.P", **own("P"))["description"]

@@ -1,0 +1,54 @@
+//! `levee option` works throughout an upgrade, and options are kept once it is finalized.
+
+use anyhow::{Result, ensure};
+use levee_tests::client::{api, api_ok};
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::program::Program;
+use levee_tests::release::Release;
+use levee_tests::upgrade;
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+#[tokio::test]
+async fn options_are_kept_only_when_no_older_server_can_return() -> Result<()> {
+    let (old, new) = (Release::FOURTH.program()?, Program::subject()?);
+    let mut cluster = Cluster::with(Setup { nodes: 1, program: Some(old), ..Setup::steady() }).await?;
+    let client = cluster.client(0).await?;
+    api_ok(&client, "STREAM.CREATE.S", &json!({ "name": "S", "metadata": { "levee.key": "token:1" } }))
+        .await?;
+    api_ok(&client, "CONSUMER.CREATE.S.C", &consumer(&json!({}))).await?;
+    option(&cluster, "set S compression=s2 leader_tags=a").await?;
+
+    crate::replace(&mut cluster, 0, &new).await?;
+    option(&cluster, "unset S leader_tags").await?;
+    option(&cluster, "set S --consumer C nak_delay_frees_slot=true").await?;
+    let (client, keep) = (cluster.client(0).await?, json!({ "levee.keep_options": "true" }));
+    let stream = json!({ "name": "S", "metadata": keep });
+    for (endpoint, body) in [("STREAM.UPDATE.S", stream), ("CONSUMER.CREATE.S.C", consumer(&keep))] {
+        let response = api(&client, endpoint, &body).await?;
+        ensure!(response["error"]["err_code"] == 60010, "{response}");
+    }
+
+    upgrade::finalize(&cluster.node(0).url(), Release::FOURTH).await?;
+    option(&cluster, "set S keep_options=true").await?;
+    option(&cluster, "set S --consumer C keep_options=true").await?;
+    let stream = api_ok(&client, "STREAM.UPDATE.S", &json!({ "name": "S" })).await?;
+    let kept = &stream["config"]["metadata"];
+    ensure!(kept["levee.key"] == "token:1" && kept["levee.compression"] == "s2", "{kept}");
+    ensure!(kept["levee.leader_tags"].is_null(), "{kept}");
+    let updated = api_ok(&client, "CONSUMER.CREATE.S.C", &consumer(&json!({}))).await?;
+    ensure!(updated["config"]["metadata"]["levee.nak_delay_frees_slot"] == "true", "{updated}");
+    Ok(())
+}
+
+fn consumer(metadata: &Value) -> Value {
+    json!({ "stream_name": "S", "config": { "durable_name": "C", "ack_policy": "explicit", "metadata": metadata } })
+}
+
+async fn option(cluster: &Cluster, words: &str) -> Result<()> {
+    let mut command = Command::new(Program::subject()?.path());
+    command.arg("option").args(words.split(' ')).args(["--server", &cluster.node(0).url()]);
+    let output = command.output().await?;
+    ensure!(output.status.success(), "{words}: {}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
