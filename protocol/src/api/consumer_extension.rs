@@ -12,6 +12,7 @@ use crate::subject;
 pub(super) const DEAD_LETTER: &str = "levee.dead_letter";
 pub(super) const KEY: &str = "levee.key";
 pub(super) const NAK_DELAY_FREES_SLOT: &str = "levee.nak_delay_frees_slot";
+pub(super) const NAK_USES_BACKOFF: &str = "levee.nak_uses_backoff";
 
 /// The highest token position that a key may use.
 const TOKEN_MAX: usize = 255;
@@ -55,8 +56,8 @@ impl ConsumerConfig {
                     "false" => {}
                     _ => return refuse(key, value, "it has to be true or false"),
                 },
-                KEEP_KEY if Values::FLAG.accepts(value) => {}
-                KEEP_KEY => return refuse(key, value, "it has to be true or false"),
+                KEEP_KEY | NAK_USES_BACKOFF if Values::FLAG.accepts(value) => {}
+                KEEP_KEY | NAK_USES_BACKOFF => return refuse(key, value, "it has to be true or false"),
                 _ => {
                     let advice = match Scope::Consumer.closest(&key[PREFIX.len()..]) {
                         Some(meant) => format!("did you mean {PREFIX}{meant}?"),
@@ -69,6 +70,13 @@ impl ConsumerConfig {
         Ok(extensions)
     }
 
+    /// Whether a nak without a delay waits for the attempt's `backoff`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn nak_uses_backoff(&self) -> bool {
+        self.metadata.get(NAK_USES_BACKOFF).is_some_and(|value| value == "true")
+    }
+
     /// Validates the extensions against the rest of the configuration and the stream's.
     pub(super) fn check_extensions(&self, stream: &StreamConfig) -> Result<(), ApiError> {
         let extensions = self.extensions()?;
@@ -76,11 +84,15 @@ impl ConsumerConfig {
             (DEAD_LETTER, extensions.dead_letter.is_some()),
             (KEY, extensions.key.is_some()),
             (NAK_DELAY_FREES_SLOT, extensions.nak_delay_frees_slot),
+            (NAK_USES_BACKOFF, self.nak_uses_backoff()),
         ];
         if let Some((key, _)) = used.iter().find(|(_, used)| *used)
             && self.ack_policy != AckPolicy::Explicit
         {
             return refuse(key, &self.metadata[*key], "the consumer's ack policy has to be explicit");
+        }
+        if self.nak_uses_backoff() && self.backoff.is_empty() {
+            return refuse(NAK_USES_BACKOFF, "true", "the consumer has to have a backoff");
         }
         if let Some(subject) = &extensions.dead_letter
             && self.takes(stream, subject)

@@ -148,6 +148,14 @@ const OF_CONSUMERS: &[Definition] = &[
         level: FeatureLevel::V1,
         protects_data: false,
     },
+    Definition {
+        key: consumer_extension::NAK_USES_BACKOFF,
+        label: "Nak follows the backoff",
+        values: Values::FLAG,
+        meaning: "A nak without a delay waits for the consumer's backoff.",
+        level: FeatureLevel::V5,
+        protects_data: false,
+    },
 ];
 
 /// What an option is set on.

@@ -214,11 +214,15 @@ impl Dispatch {
             // The nak is for the previous delivery. The next one is already held and occupies its slot.
             return;
         }
+        let wait = wait_after(&self.config, attempt);
+        // After the last attempt there is no redelivery to wait for.
+        let backs_off =
+            delay <= Nanos::ZERO && self.config.nak_uses_backoff() && !is_last(&self.config, attempt);
+        let delay = if backs_off { wait } else { delay };
         if delay > Nanos::ZERO {
             if self.extensions.nak_delay_frees_slot {
                 self.slots.delay(seq);
             }
-            let wait = wait_after(&self.config, attempt);
             self.wait_from(seq, now.plus(delay).plus(Nanos(-wait.0)));
         } else if let Some(advisory) = self.redeliver(seq, attempt, now) {
             advisories.push(advisory);
