@@ -4,12 +4,15 @@
 //! A key that begins with `levee.` and is not in the table of `options.rs` is refused: a typo must not lose messages.
 
 use crate::api::consumer_config::{AckPolicy, ConsumerConfig};
+use crate::api::duration_text::parse_duration;
 use crate::api::error::ApiError;
 use crate::api::options::{KEEP_KEY, PREFIX, Scope, Values};
 use crate::api::stream_config::StreamConfig;
 use crate::subject;
+use crate::time::Nanos;
 
 pub(super) const DEAD_LETTER: &str = "levee.dead_letter";
+pub(super) const DISCONNECT_GRACE: &str = "levee.disconnect_grace";
 pub(super) const KEY: &str = "levee.key";
 pub(super) const NAK_DELAY_FREES_SLOT: &str = "levee.nak_delay_frees_slot";
 pub(super) const NAK_USES_BACKOFF: &str = "levee.nak_uses_backoff";
@@ -47,6 +50,10 @@ impl ConsumerConfig {
                     extensions.dead_letter = Some(value.clone());
                 }
                 DEAD_LETTER => return refuse(key, value, "it has to be a subject without wildcards"),
+                DISCONNECT_GRACE if self.disconnect_grace().is_some() => {}
+                DISCONNECT_GRACE => {
+                    return refuse(key, value, "it has to be a duration that is not negative, such as 10s");
+                }
                 KEY => match KeySource::parse(value) {
                     Some(source) => extensions.key = Some(source),
                     None => return refuse(key, value, "it has to be token:N, N from 1, or header:Name"),
@@ -77,6 +84,13 @@ impl ConsumerConfig {
         self.metadata.get(NAK_USES_BACKOFF).is_some_and(|value| value == "true")
     }
 
+    /// How long after its worker's connection has closed a message is redelivered.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn disconnect_grace(&self) -> Option<Nanos> {
+        parse_duration(self.metadata.get(DISCONNECT_GRACE)?).filter(|grace| *grace >= Nanos::ZERO)
+    }
+
     /// Validates the extensions against the rest of the configuration and the stream's.
     pub(super) fn check_extensions(&self, stream: &StreamConfig) -> Result<(), ApiError> {
         let extensions = self.extensions()?;
@@ -85,6 +99,7 @@ impl ConsumerConfig {
             (KEY, extensions.key.is_some()),
             (NAK_DELAY_FREES_SLOT, extensions.nak_delay_frees_slot),
             (NAK_USES_BACKOFF, self.nak_uses_backoff()),
+            (DISCONNECT_GRACE, self.disconnect_grace().is_some()),
         ];
         if let Some((key, _)) = used.iter().find(|(_, used)| *used)
             && self.ack_policy != AckPolicy::Explicit
@@ -93,6 +108,9 @@ impl ConsumerConfig {
         }
         if self.nak_uses_backoff() && self.backoff.is_empty() {
             return refuse(NAK_USES_BACKOFF, "true", "the consumer has to have a backoff");
+        }
+        if let Some(value) = self.metadata.get(DISCONNECT_GRACE).filter(|_| self.is_push()) {
+            return refuse(DISCONNECT_GRACE, value, "only a pull consumer knows which worker has a message");
         }
         if let Some(subject) = &extensions.dead_letter
             && self.takes(stream, subject)

@@ -131,6 +131,14 @@ const OF_CONSUMERS: &[Definition] = &[
         level: FeatureLevel::V1,
         protects_data: true,
     },
+    Definition {
+        key: consumer_extension::DISCONNECT_GRACE,
+        label: "Grace after a disconnect",
+        values: Values::Text("a duration"),
+        meaning: "A worker's messages are redelivered this long after its connection closes.",
+        level: FeatureLevel::V5,
+        protects_data: false,
+    },
     KEEP,
     Definition {
         key: consumer_extension::KEY,

@@ -232,7 +232,7 @@ impl Proxy {
         match target {
             Target::Ack { stream, .. } => self.forward_acks(account, stream, batch),
             Target::Pull => {
-                batch.items.iter().fold(None, |last, item| self.forward_pull(account, batch, item).or(last))
+                batch.items.iter().fold(None, |last, item| self.forward_pull(from, batch, item).or(last))
             }
             Target::Request { stream } => {
                 self.forward_requests(from, self.directory.group(account, stream), batch)
@@ -248,9 +248,9 @@ impl Proxy {
         self.pulls.route_acks(account, group, batch, Arrival::Client)
     }
 
-    fn forward_pull(&self, account: &AccountName, batch: &Inbound, item: &InboundItem) -> Option<NodeId> {
+    fn forward_pull(&self, from: &ClientInfo, batch: &Inbound, item: &InboundItem) -> Option<NodeId> {
         let request = Endpoint::parse(str::from_utf8(batch.subject(item)).ok()?, self.leaves.domain())?;
-        self.pulls.accept(account, &request, (batch, item), Arrival::Client)
+        self.pulls.accept_from(Some(from), &from.account, &request, (batch, item), Arrival::Client)
     }
 
     /// Prefers the stream's leader: there a request follows the client's publishes and acks, and takes no second hop.
@@ -302,6 +302,10 @@ impl Services for Proxy {
 
     fn announce(&self, account: &AccountName) {
         self.leaves.announce(&self.directory, account);
+    }
+
+    fn on_disconnect(&self, cid: u64) {
+        self.pulls.on_disconnect(cid);
     }
 }
 

@@ -106,6 +106,10 @@ impl Services for StreamServices {
     fn announce(&self, account: &AccountName) {
         self.leaves.announce(self.jetstream.server.directory(), account);
     }
+
+    fn on_disconnect(&self, cid: u64) {
+        self.jetstream.host.pulls().on_disconnect(cid);
+    }
 }
 
 /// Acks and flow control responses.

@@ -186,6 +186,12 @@ impl Router {
         self.find_account(account).is_some_and(|table| table.has_literal_interest(subject))
     }
 
+    /// Tells the services that a [session](ClientInfo::is_session) has ended.
+    #[doc(hidden)]
+    pub fn on_disconnect(&self, cid: u64) {
+        self.services.on_disconnect(cid);
+    }
+
     /// Whether a stream lists exactly this subject, in the account or in one that imports the subject.
     #[must_use]
     pub fn is_stream_subject(&self, account: &AccountName, subject: &[u8]) -> bool {

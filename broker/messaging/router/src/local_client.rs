@@ -23,7 +23,8 @@ use crate::stage::Staged;
 use crate::{ClientInfo, InboundItem, MessageRef, Router, Subscriber, Subscription};
 
 /// Numbers of local clients, far from those of connections.
-static NEXT: AtomicU64 = AtomicU64::new(1 << 62);
+pub(crate) const FIRST_CID: u64 = 1 << 62;
+static NEXT: AtomicU64 = AtomicU64::new(FIRST_CID);
 
 /// A number for a subscriber that is no client session.
 pub fn next_cid() -> u64 {

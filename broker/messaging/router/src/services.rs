@@ -32,6 +32,10 @@ pub trait Services: Any + Send + Sync {
     /// An account has got its first leaf link or cluster gateway, over which only announced subjects arrive. Services that are to be reached
     /// that way report their subjects to the router's leaf announcer, now and whenever they change.
     fn announce(&self, _account: &AccountName) {}
+
+    /// A [session](crate::ClientInfo::is_session) has ended, and has no subscriptions left.
+    #[doc(hidden)]
+    fn on_disconnect(&self, _cid: u64) {}
 }
 
 /// The sinks of a publish.
@@ -114,6 +118,10 @@ impl ServiceRegistry {
         let entries =
             self.entries().filter(|entry| entry.account.as_ref().is_none_or(|only| only == account));
         entries.for_each(|entry| entry.services.announce(account));
+    }
+
+    pub(super) fn on_disconnect(&self, cid: u64) {
+        self.entries().for_each(|entry| entry.services.on_disconnect(cid));
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {

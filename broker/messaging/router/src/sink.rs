@@ -262,6 +262,14 @@ impl ClientInfo {
         }
     }
 
+    /// Whether it is a NATS client that is connected to this server, and not a link or a local client.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_session(&self) -> bool {
+        matches!(self.kind, ConnectionKind::Nats | ConnectionKind::WebSocket)
+            && (1..crate::local_client::FIRST_CID).contains(&self.cid)
+    }
+
     /// Whether services may take its messages as requests.
     #[must_use]
     pub fn may_request(&self) -> bool {

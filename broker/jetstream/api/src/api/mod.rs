@@ -186,7 +186,7 @@ pub fn accept(
     }
     let (mut passed_on, mut congested) = (BTreeSet::new(), None);
     for item in &messages.items {
-        match stream_request(jetstream, &from.account, &messages, item, None) {
+        match stream_request(jetstream, &from.account, &messages, item, None, Some(&**from)) {
             Routed::Done => {}
             Routed::Forwarded(node) => drop(passed_on.insert(node)),
             Routed::Congested(leader) => congested = Some(leader),
@@ -570,7 +570,7 @@ pub fn stream_requests(
     asked: Option<GroupId>,
 ) {
     for item in &batch.items {
-        stream_request(jetstream, account, batch, item, asked);
+        stream_request(jetstream, account, batch, item, asked, None);
     }
 }
 
@@ -589,6 +589,7 @@ fn stream_request(
     batch: &Inbound,
     item: &InboundItem,
     asked: Option<GroupId>,
+    client: Option<&levee_router::ClientInfo>,
 ) -> Routed {
     let is_from_client = asked.is_none();
     let Some(request) = parse(jetstream, batch.subject(item)) else { return Routed::Done };
@@ -601,7 +602,7 @@ fn stream_request(
     }
     if request.endpoint == Endpoint::ConsumerNext {
         let arrival = if is_from_client { Arrival::Client } else { Arrival::Forwarded };
-        let leader = jetstream.host.pulls().accept(account, &request, (batch, item), arrival);
+        let leader = jetstream.host.pulls().accept_from(client, account, &request, (batch, item), arrival);
         return leader.map_or(Routed::Done, Routed::Forwarded);
     }
     // A peer names the group: a mirror that is led here may lack what the client has just written.

@@ -14,6 +14,7 @@ mod flow;
 mod loss;
 mod pulls;
 mod step;
+mod workers;
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -30,6 +31,7 @@ pub use self::committed::DeadLetterResult;
 use self::committed::{HeldDelivery, queue_after_held};
 use self::deliver::{Next, Replay};
 pub use self::step::{AckOutcome, Advisory, Confirm, Delivery, Step, UnpinReason};
+use self::workers::Workers;
 use crate::consumer::backlog::{Backlog, ReadContext};
 use crate::consumer::backoff::{Deadlines, wait_after};
 use crate::consumer::dead_letter::DeadLetterSchedule;
@@ -72,6 +74,7 @@ pub struct Dispatch {
     /// Messages to redeliver.
     ready: BTreeSet<Seq>,
     slots: Slots,
+    workers: Workers,
     keyed: Option<Keyed>,
     /// Deliveries that are held until they are committed.
     held: VecDeque<HeldDelivery>,
@@ -160,6 +163,7 @@ impl Dispatch {
             backlog: Backlog::default(),
             ready: BTreeSet::new(),
             slots: Slots::default(),
+            workers: Workers::default(),
             keyed: None,
             held: VecDeque::new(),
             held_bytes: 0,
@@ -546,6 +550,7 @@ impl Dispatch {
         self.backlog.reset();
         self.ready.clear();
         self.slots.clear();
+        self.workers.release_all();
         self.drop_all_held();
         self.dead_letters = DeadLetterSchedule::default();
         if let Some(keyed) = &mut self.keyed {
@@ -573,6 +578,7 @@ impl Dispatch {
         let config = &self.config;
         // The configuration was validated when the consumer was created.
         self.extensions = config.extensions().unwrap_or_default();
+        self.workers.configure(config.disconnect_grace());
         if !self.extensions.nak_delay_frees_slot {
             self.ready.append(&mut self.slots.clear());
         }

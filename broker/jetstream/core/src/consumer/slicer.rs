@@ -106,6 +106,7 @@ struct Pull<L> {
     request: PullRequest,
     reply: Bytes,
     body: Bytes,
+    worker: Option<u64>,
     arrived: Timestamp,
     served: Served,
     heartbeat_at: Timestamp,
@@ -183,13 +184,14 @@ impl<L: Copy> Slicer<L> {
 
     /// Queues a request for [`advance`](Self::advance).
     pub fn push(&mut self, reply: Bytes, body: Bytes, now: Timestamp) -> Result<(), Notice> {
-        self.resume(reply, body, (Served::default(), now), now)
+        self.resume(None, reply, body, (Served::default(), now), now)
     }
 
-    /// Like [`push`](Self::push), for a request that may have arrived earlier, at another node.
+    /// Like [`push`](Self::push), for a request that may have arrived earlier, at another node. `worker` is its connection.
     #[doc(hidden)]
     pub fn resume(
         &mut self,
+        worker: Option<u64>,
         reply: Bytes,
         body: Bytes,
         (served, arrived): (Served, Timestamp),
@@ -205,6 +207,7 @@ impl<L: Copy> Slicer<L> {
             request,
             reply,
             body,
+            worker,
             arrived,
             served,
             slice: None,
@@ -236,6 +239,16 @@ impl<L: Copy> Slicer<L> {
     #[must_use]
     pub fn has_slice(&self) -> bool {
         self.pulls.iter().any(|pull| pull.slice.is_some())
+    }
+
+    /// The worker whose request has this slice.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn worker_of(&self, ticket: Ticket) -> Option<u64> {
+        if ticket.scope != PullScope::Slice {
+            return None;
+        }
+        self.pulls.iter().find(|pull| pull.slice.as_ref().is_some_and(|slice| slice.id == ticket.id))?.worker
     }
 
     /// Whether it has no request.

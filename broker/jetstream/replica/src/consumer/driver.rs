@@ -588,6 +588,7 @@ impl<H: Host> Driver<H> {
             let batch = &request.batch;
             match request.kind {
                 RequestKind::Pull => {
+                    clients::set_worker(&mut dispatch, request);
                     for item in &batch.items {
                         let (body, reply) = (batch.payload(item), batch.reply(item));
                         self.request(&mut dispatch, route, body, reply, request.tracking, now);

@@ -8,6 +8,7 @@
 //! | `spanning` | requests for a partitioned stream |
 //! | `held_acks` | the way of acks, which may wait for the next leader |
 //! | `stop`, `inherited` | passing requests and acks on when this node stops, and continuing those of a peer |
+//! | `workers` | the connections that have pulled, and the reports of their ends |
 //! | `leaders` | the way to a stream's leader, and whether it still responds |
 //! | `frames` | requests and reports between nodes |
 //! | `reply_subjects` | requests without reports, which a leader change ends |
@@ -21,6 +22,7 @@ mod reply_subjects;
 mod spanning;
 mod stop;
 mod whole;
+mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::AtomicU64;
@@ -35,7 +37,7 @@ use levee_meta::directory::Directory;
 use levee_protocol::api;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_router::{Arrival, Inbound, InboundItem, MessageRef, RouteBatch, Router};
+use levee_router::{Arrival, ClientInfo, Inbound, InboundItem, MessageRef, RouteBatch, Router};
 use levee_runtime::rng::Rng;
 use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
@@ -49,6 +51,8 @@ pub use self::reply_subjects::{InTransit, ReplySubjects, ServedPulls, ServedPull
 use self::spanning::Spans;
 use self::stop::Stops;
 use self::whole::WholePulls;
+use self::workers::{Workers, worker_header};
+pub(super) use self::workers::{parse_disconnect, parse_worker};
 use crate::consumer::driver::{Request, RequestKind};
 use crate::stream::no_responders::reject_pull;
 use crate::stream::{StreamHost, forward};
@@ -74,6 +78,7 @@ pub struct Pulls {
     last_id: AtomicU64,
     whole: Mutex<WholePulls>,
     spans: Mutex<Spans>,
+    workers: Workers,
     held_acks: Mutex<HeldAcks>,
     /// Locked while a review has taken acks out of `held_acks`, so that a stop misses none.
     releasing_acks: Mutex<()>,
@@ -110,6 +115,7 @@ impl Pulls {
         directory: Arc<Directory>,
         host: Weak<StreamHost>,
     ) -> Arc<Self> {
+        let first_id = Rng::new().draw() >> 1;
         let pulls = Arc::new(Self {
             node,
             reply_subjects: ReplySubjects::new(Arc::clone(&router)),
@@ -117,7 +123,8 @@ impl Pulls {
             peers,
             directory,
             host,
-            last_id: AtomicU64::new(Rng::new().draw() >> 1),
+            last_id: AtomicU64::new(first_id),
+            workers: Workers::new(first_id),
             whole: Mutex::default(),
             spans: Mutex::default(),
             held_acks: Mutex::default(),
@@ -146,6 +153,19 @@ impl Pulls {
         self: &Arc<Self>,
         account: &AccountName,
         request: &api::Request<'_>,
+        message: (&Inbound, &InboundItem),
+        arrival: Arrival,
+    ) -> Option<NodeId> {
+        self.accept_from(None, account, request, message, arrival)
+    }
+
+    /// Like [`accept`](Self::accept), and has the consumer notified when the client disconnects.
+    #[doc(hidden)]
+    pub fn accept_from(
+        self: &Arc<Self>,
+        client: Option<&ClientInfo>,
+        account: &AccountName,
+        request: &api::Request<'_>,
         (batch, item): (&Inbound, &InboundItem),
         arrival: Arrival,
     ) -> Option<NodeId> {
@@ -157,7 +177,8 @@ impl Pulls {
             self.notify(account, &Notice::closed(Bytes::copy_from_slice(reply), Closed::Shutdown));
             return None;
         }
-        let message = MessageRef { subject, reply, header: &[], payload };
+        let header = worker_header(client.and_then(|client| self.workers.record(client, request)));
+        let message = MessageRef { subject, reply, header: &header, payload };
         let found = (self.directory.group(account, request.stream), ConsumerName::parse(request.consumer));
         let (group, consumer) = match found {
             (Some(group), Ok(consumer)) => (group, consumer),
@@ -186,7 +207,7 @@ impl Pulls {
             self.serve(&pull);
             return None;
         }
-        let frame = forward::encode(account, group, &pull.message);
+        let frame = forward::encode(account, group, &Inbound::one(pull.request()));
         self.peers.forward(leader, Forward::Request, frame).ok().map(|()| leader)
     }
 

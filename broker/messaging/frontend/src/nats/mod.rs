@@ -204,6 +204,7 @@ impl Session {
         }
         self.handle.outbound.end(ending.reason, &last_words);
         self.drop_subscriptions();
+        self.sessions.router().on_disconnect(self.handle.cid);
         self.admission = Admission::default();
         self.sessions.on_closed(&self.handle);
         self.reader.discard().await;

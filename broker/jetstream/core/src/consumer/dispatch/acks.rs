@@ -214,6 +214,7 @@ impl Dispatch {
             // The nak is for the previous delivery. The next one is already held and occupies its slot.
             return;
         }
+        self.workers.release(seq);
         let wait = wait_after(&self.config, attempt);
         // After the last attempt there is no redelivery to wait for.
         let backs_off =
@@ -230,7 +231,7 @@ impl Dispatch {
     }
 
     /// Restarts the ack wait, as if the message had been sent at `at`.
-    fn wait_from(&mut self, seq: Seq, at: Timestamp) {
+    pub(super) fn wait_from(&mut self, seq: Seq, at: Timestamp) {
         let Some(unacked) = self.ack_state.unacked.get_mut(&seq) else { return };
         let was_ready = self.ready.remove(&seq);
         if unacked.at != at || was_ready {
@@ -316,6 +317,7 @@ impl Dispatch {
 
     /// Removes the message from the redelivery queue, the slots and the key index.
     pub(super) fn untrack(&mut self, seq: Seq) {
+        self.workers.release(seq);
         self.ready.remove(&seq);
         self.slots.remove(seq);
         if let Some(keyed) = &mut self.keyed {

@@ -53,6 +53,7 @@ impl Dispatch {
 
     /// Drops the reports, which were sent.
     pub fn clear_reports(&mut self) {
+        self.workers.remove_ended(&self.reports.0);
         self.reports.0.clear();
     }
 

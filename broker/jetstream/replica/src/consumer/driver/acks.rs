@@ -8,6 +8,7 @@ use levee_router::{Inbound, MessageRef, RouteBatch, no_responders};
 
 use super::Driver;
 use crate::consumer::host::{Dispatcher, Host, StreamReplica};
+use crate::consumer::pulls::parse_disconnect;
 
 impl<H: Host> Driver<H> {
     /// Adds to `confirmations` the reply subjects that must wait for the commit.
@@ -25,7 +26,10 @@ impl<H: Host> Driver<H> {
         for item in &batch.items {
             let (subject, reply) = (batch.subject(item), batch.reply(item));
             let Some(ack) = AckReply::parse(subject) else {
-                dispatch.on_flow_reply(subject, batch.header(item), now);
+                match parse_disconnect(subject, batch.header(item)) {
+                    Some(worker) => dispatch.on_disconnect(worker, now),
+                    None => dispatch.on_flow_reply(subject, batch.header(item), now),
+                }
                 continue;
             };
             let kind = AckKind::parse(batch.payload(item));

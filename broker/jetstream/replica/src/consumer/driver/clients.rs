@@ -2,12 +2,14 @@
 
 use bytes::Bytes;
 use levee_broker_core::consumer::Dispatch;
+use levee_protocol::api::PullRequest;
 use levee_router::RouteBatch;
 use levee_runtime::blocking::lock;
 
 use super::{Driver, Request};
 use crate::consumer::Context;
 use crate::consumer::host::Host;
+use crate::consumer::pulls::parse_worker;
 
 impl<H: Host> Driver<H> {
     /// Whether the consumer has been unused for its `inactive_threshold`.
@@ -36,6 +38,17 @@ impl<H: Host> Driver<H> {
             let table = self.cx.router.account(&self.cx.account);
             dispatch.check_capacity(&|subject| table.has_capacity(subject));
         }
+    }
+}
+
+/// Names the connection of a pull request. A malformed one never reaches the dispatcher, which would keep its worker.
+pub(super) fn set_worker(dispatch: &mut Dispatch, Request { batch, tracking, .. }: &Request) {
+    if dispatch.tracks_workers()
+        && let Some((tracking, item)) = tracking.zip(batch.items.first())
+        && let Some(worker) = parse_worker(batch.header(item))
+        && PullRequest::parse(batch.payload(item)).is_ok()
+    {
+        dispatch.set_worker(tracking.ticket, worker);
     }
 }
 

@@ -11,10 +11,11 @@ use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Proto, Rpc};
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
+use levee_router::Inbound;
 use levee_runtime::tasks;
 
 use super::kept::{Ending, Pull};
-use super::{Pulls, now};
+use super::{Pulls, now, only_message};
 use crate::stream::forward;
 
 /// How long a client has to subscribe again.
@@ -145,7 +146,9 @@ impl PassedPull {
         Self {
             stream: stream.to_owned(),
             consumer: pull.consumer.to_string(),
-            frame: forward::encode(account, GroupId::META, &pull.message).to_vec(),
+            // Without its worker, because the client comes back on another connection.
+            frame: forward::encode(account, GroupId::META, &Inbound::one(only_message(&pull.message)))
+                .to_vec(),
             served_messages: pull.served.messages,
             served_bytes: pull.served.bytes,
             age_nanos: now().since(pull.arrived).0,

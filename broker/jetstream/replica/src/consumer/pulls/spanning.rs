@@ -21,6 +21,7 @@ use tokio::sync::Notify;
 
 use super::kept::Pull;
 use super::leaders::Holder;
+use super::workers::{parse_worker, worker_header};
 use super::{BODY_BYTES_MAX, Pulls, RoutedPull, now, only_message};
 
 /// The most spanning consumers that the clients of one account pull from through one node.
@@ -181,7 +182,13 @@ impl Pulls {
         let (mut state, now) = (span.state.lock(), now());
         state.used_at = now;
         let earlier = earlier.unwrap_or_else(|| (Served::default(), now));
-        state.slicer.resume(reply, Bytes::copy_from_slice(message.payload), earlier, now)?;
+        state.slicer.resume(
+            parse_worker(message.header),
+            reply,
+            Bytes::copy_from_slice(message.payload),
+            earlier,
+            now,
+        )?;
         drop(state);
         Ok(span)
     }
@@ -202,17 +209,23 @@ impl Pulls {
         } else if wake < state.wakes_at {
             span.wake.notify_one();
         }
+        let worker_of = |action: &SlicerAction<Holder>| match action {
+            SlicerAction::Assign { tracking, .. } => state.slicer.worker_of(tracking.ticket),
+            SlicerAction::Notify(_) | SlicerAction::Reject { .. } => None,
+        };
+        let workers: Vec<_> = actions.iter().map(worker_of).collect();
         let stalled = state.slicer.take_stalled();
         drop(state);
         let any_group =
             || (0..view.count()).find_map(|partition| view.group(partition)).unwrap_or(GroupId::META);
         stalled.iter().for_each(|reply| self.reply_subjects.track(account, any_group(), reply));
-        for action in actions {
+        for (action, worker) in actions.into_iter().zip(workers) {
             match action {
                 SlicerAction::Assign { partition, leader, tracking, reply, body } => {
                     let Some(group) = view.group(partition) else { continue };
                     let (account, consumer) = (account.clone(), span.consumer.clone());
-                    let message = Inbound::one(span.request(&reply, &body));
+                    let header = worker_header(worker);
+                    let message = Inbound::one(MessageRef { header: &header, ..span.request(&reply, &body) });
                     self.assign(
                         leader,
                         RoutedPull { account, group, consumer, message, tracking: None },
