@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::api::consumer_check::INACTIVE_THRESHOLD_DEFAULT;
+use levee_protocol::api::options::Scope;
 use levee_protocol::api::stream_check::{Adjust, ServerLimits, consumers_max};
 use levee_protocol::api::{ApiError, ConsumerConfig, ConsumerCreateAction, RetentionPolicy, StreamConfig};
 use levee_protocol::feature_level::FeatureLevel;
@@ -121,6 +122,11 @@ pub(crate) fn check(
     // The leader checked its server limits before proposing. The checks here give the same result on every
     // replica.
     config.apply_defaults_and_validate(stream_config, &ServerLimits::default(), Adjust::Silently)?;
+    // A restore or a promotion can bring an option that a replica on an earlier release refuses as unknown.
+    let options = Scope::Consumer.options();
+    if let Some(option) = options.iter().find(|it| it.level > level && config.metadata.contains_key(it.key)) {
+        return Err(ApiError::feature_level_too_low(option.key, option.level.0, level.0));
+    }
     if level < FeatureLevel::V3 && find_collision(&config.filter_subjects).is_some() {
         return Err(ApiError::filter_subjects_overlap());
     }
