@@ -17,8 +17,10 @@ mod pending_scans;
 mod priority;
 mod pull;
 mod pushing;
+mod returns;
 mod rules;
 mod slots;
+mod workers;
 
 use std::collections::BTreeSet;
 
@@ -62,6 +64,15 @@ impl World {
         for number in 0..6 {
             world.publish(&format!("c1.{}", number % 3), &number.to_string());
         }
+        world
+    }
+
+    /// Like [`Self::with_six_messages`], at the latest feature level and with a consumer that has these options.
+    fn with_options(config: ConsumerConfig, options: &[(&str, &str)]) -> Self {
+        let mut world = Self::with_six_messages();
+        world.apply(StreamCommand::RaiseLevel { level: levee_protocol::feature_level::FeatureLevel::LATEST });
+        let metadata = options.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
+        world.consumer(ConsumerConfig { metadata, ..config });
         world
     }
 

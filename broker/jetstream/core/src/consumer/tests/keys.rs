@@ -12,7 +12,7 @@ fn config() -> ConsumerConfig {
 
 impl World {
     /// Polls, commits, and returns the released deliveries as `seq/attempt`.
-    fn sent(&mut self) -> Vec<String> {
+    pub(super) fn sent(&mut self) -> Vec<String> {
         let lines = self.run();
         self.commit();
         let ledger = self.machine.consumer(&self.name).unwrap().clone();
