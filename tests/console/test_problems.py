@@ -617,11 +617,22 @@ async def an_unreachable_cluster(scraped, tmp_path):
     node.configure([node], top=cluster_gateway("north", free_port(), south=port))
     harness.Node.configure(other, [other], top=cluster_gateway("south", port), jetstream="domain: south")
     await run(node)
-    await watcher.sees(cluster_gateway_down="south")
+    await node.api.create_stream("S", "s.>")
+    await node.api.create_consumer("S", "ledger", metadata={"levee.key": "token:3"})
+    await node.api.jetstream("STREAM.UPDATE.S", {"name": "S", "subjects": ["s.*"]})
+    await watcher.sees(
+        cluster_gateway_down="south",
+        domain_missing="cluster north has a gateway and no JetStream domain",
+        setting_ineffective="consumer ledger orders nothing",
+    )
 
+    await node.api.jetstream("CONSUMER.DELETE.S.ledger")
+    node.kill()
+    reword(node, "jetstream {", "jetstream { domain: north,")
+    await run(node)
     other.start()
     try:
-        await watcher.sees_end("cluster_gateway_down")
+        await watcher.sees_end("cluster_gateway_down", "domain_missing", "setting_ineffective")
         metrics = (await node.metrics()).splitlines()
         await a_bucket_in_both_clusters(watcher, node, other)
     finally:

@@ -1,0 +1,86 @@
+"""A setting takes effect, is refused, or is reported."""
+
+import json
+import signal
+import subprocess
+
+from harness import LEVEE, TIMEOUT, free_port, until
+from servers import cluster_gateway
+
+
+def check(node):
+    return subprocess.run([LEVEE, "-t", "-c", node.config], capture_output=True, text=True, check=False)
+
+
+def user_denied(subject):
+    permissions = json.dumps({"publish": {"deny": subject}})
+    return f"authorization {{ users [{{ user: ann, password: pw, permissions: {permissions} }}] }}"
+
+
+async def test_unknown_fields_are_ignored_while_jetstream_is_not_strict(node, nats):
+    strict = node.config.read_text()
+    node.kill()
+    node.config.write_text(strict.replace("jetstream {", "jetstream { strict: false,"))
+    node.start()
+    await node.ready()
+    client = await nats(node)
+    requests = {
+        "STREAM.CREATE.S": {"name": "S", "unknown": 1},
+        "CONSUMER.CREATE.S.c": {"stream_name": "S", "config": {"durable_name": "c", "unknown": 1}},
+        "STREAM.INFO.S": {"unknown": 1},
+    }
+
+    async def outcome():
+        codes = set()
+        for subject, body in requests.items():
+            response = await client.request(f"$JS.API.{subject}", json.dumps(body).encode(), TIMEOUT)
+            codes.add(json.loads(response.data).get("error", {}).get("err_code"))
+        async with node.http.get(f"http://127.0.0.1:{node.monitoring}/jsz") as jsz:
+            return codes, (await jsz.json())["config"].get("strict", False)
+
+    assert await outcome() == ({None}, False)
+    await node.reload()
+    assert await outcome() == ({10025}, True)
+
+
+async def test_a_gateway_without_a_domain_passes_the_check_with_a_warning(start):
+    node = await start(top=cluster_gateway("east", free_port()))
+
+    checked = check(node)
+
+    assert checked.returncode == 0
+    assert all("no JetStream domain" in text for text in (checked.stderr, node.log.read_text()))
+
+
+async def test_a_function_in_permissions_is_reported_and_cannot_be_added(start):
+    old, new = user_denied("a.{{account-hash()}}"), user_denied("b.{{name()}}")
+    node = await start(top=old)
+
+    assert check(node).returncode == 1
+    async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as problems:
+        assert "a.{{account-hash()}}" in await problems.text()
+    await node.reload(top=old)
+    node.configure([node], top=new)
+    node.process.send_signal(signal.SIGHUP)
+    await until(lambda: "Failed to reload server configuration: the permission" in node.log.read_text())
+
+
+async def test_a_new_key_must_name_a_token_that_a_subject_can_have(node):
+    api, key = node.api, {"levee.key": "token:3"}
+    await api.create_stream("SHORT", "short.*")
+    await api.create_stream("ANY", "any.>")
+    await api.create_stream("LONGER", "longer.*", subject_transform={"src": ">", "dest": "x.>"})
+    await api.create_stream("COPY", "copy", sources=[{"name": "ANY"}])
+
+    for stream in ("ANY", "LONGER", "COPY"):
+        await api.create_consumer(stream, "kept", metadata=key)
+    for stream, subject in [("SHORT", ""), ("ANY", "any.*")]:
+        config = {"durable_name": "c", "ack_policy": "explicit", "filter_subject": subject, "metadata": key}
+        body = {"stream_name": stream, "config": config}
+        assert "end at token 2" in str(await api.jetstream(f"CONSUMER.CREATE.{stream}.c", body, 400))
+    body = {"name": "P", "subjects": ["p.*"], "metadata": {**key, "levee.partitions": "2"}}
+    assert "end at token 2" in str(await api.jetstream("STREAM.CREATE.P", body, 400))
+
+    # The application of an existing consumer still starts.
+    await api.jetstream("STREAM.UPDATE.ANY", {"name": "ANY", "subjects": ["any.*"]})
+    await api.create_consumer("ANY", "kept", metadata=key)
