@@ -354,6 +354,7 @@ impl StreamMachine {
         config: &StreamConfig,
         view: &dyn MessageView,
     ) -> Result<Outcome, ReadFailed> {
+        let unreached = self.adopt_role(config);
         let settings = Arc::new(self.settings_for(config));
         let before = self.settings.replace(Arc::clone(&settings));
         let reads = Reads::stored_only(view);
@@ -377,10 +378,11 @@ impl StreamMachine {
             self.messages.subjects.drop_history();
         }
         let thaws = before.is_frozen && !settings.is_frozen;
-        let late = if thaws { self.return_to_point(view, &mut removals)? } else { Vec::new() };
+        let late =
+            if thaws { self.return_to_point(unreached.as_ref(), view, &mut removals)? } else { Vec::new() };
         let consumers = if thaws { self.unpark_consumers(&settings, log_index, view)? } else { Vec::new() };
-        if thaws {
-            self.abandon_cut(&settings, &reads, &mut removals)?;
+        if let Some(unreached) = unreached {
+            self.abandon_cut(unreached, &settings, &reads, &mut removals)?;
         }
         let interest = |settings: &Settings| settings.config.retention == RetentionPolicy::Interest;
         if interest(&settings) && !interest(&before) && !settings.is_frozen {

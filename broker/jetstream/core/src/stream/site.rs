@@ -14,7 +14,8 @@
 //!
 //! | file | is |
 //! |---|---|
-//! | `roles` | the transitions |
+//! | `role` | the roles, each with its own state |
+//! | `transitions` | the commands and configurations that change the role |
 //! | `consumers` | which consumers a standby gets, and how a promotion restores them |
 //! | `survey` | those consumers, as the site commands see them |
 //! | `follow` | how a standby applies its origin's changes |
@@ -26,6 +27,8 @@
 //! | `erasures` | secure deletes, at an origin and at its standbys |
 //! | `journal` | recent changes of an origin, for its feeds |
 //! | `backup_cut` | what `levee backup` takes from a stream besides its messages |
+//! | `older_levels` | the rules of a standby below feature level 4 |
+//! | `rows` | the stored form |
 //! | `invariants` | what each role implies for the rest of the state |
 
 mod backup_cut;
@@ -37,146 +40,69 @@ mod follow;
 mod invariants;
 pub(crate) mod journal;
 mod late;
+mod older_levels;
 mod point;
-mod roles;
+mod role;
+mod rows;
 mod survey;
 mod transactions;
+mod transitions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::site::{InfoRequest, Replication, Role};
 use levee_protocol::api::{ApiError, StreamConfig};
-use levee_protocol::command::Undecodable;
 use levee_protocol::command::site::RemoteStream;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{ConsumerState, Home, Lineage, Promotion, RemovedId, TransactionSummary};
 use levee_protocol::ids::{ConsumerName, Seq};
 use levee_protocol::time::Timestamp;
-use serde::{Deserialize, Serialize};
 
-use self::cut::{Deferred, PendingCut};
+use self::cut::Deferred;
 use self::erasures::ErasureLog;
 pub(crate) use self::journal::Journal;
 pub use self::late::LateArrivals;
 use self::late::LateSeqs;
+use self::role::{FencedBy, RoleState};
 use super::state::Settings;
 use super::{MessageView, StreamMachine};
-use crate::rows::{RowKind, StateRow};
 
 /// Everything that a stream keeps because of other sites.
 #[derive(Debug, Default)]
 pub(crate) struct Site {
+    role: RoleState,
     state: SiteState,
     /// Archived consumers, as JSON.
     parked: BTreeMap<ConsumerName, ConsumerState>,
     is_dirty: bool,
     dirty_parked: BTreeSet<ConsumerName>,
-    deferred: Deferred,
+    /// Empty. It knows which rows of a former standby the next checkpoint must delete.
+    unused_deferred: Deferred,
     late: LateSeqs,
     journal: Journal,
 }
 
-/// The row of kind `Site`. Field names are persisted.
-#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
-#[serde(default)]
+/// What a stream has in any role.
+#[derive(Clone, Debug, Default)]
 struct SiteState {
     /// `None` while the stream has neither followed an origin nor been promoted.
     lineage: Option<Lineage>,
-    /// Of a standby.
-    origin_config: Option<Box<StreamConfig>>,
-    /// Of a standby: the last sequence of an origin that is fenced and has sent all its changes.
-    drained_seq: Option<u64>,
-    fenced_by: Option<FencedBy>,
-    /// The former origin, until it confirms that it is fenced.
+    /// The former origin, until it is known to be fenced.
     unfenced: Option<RemoteStream>,
     standbys: BTreeSet<RemoteStream>,
-    /// Of a standby: the cut that it has not reached. Feature level 3.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    cut: Option<PendingCut>,
-    /// Feature level 3.
-    #[serde(skip_serializing_if = "ErasureLog::is_empty")]
     erasures: ErasureLog,
-    /// Of a standby: the highest [`origin_removed`](levee_protocol::feed::Cut::origin_removed). Feature level 4.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    origin_removed: Option<u64>,
-    /// Inherited from an origin. A backup does not get it, because a restored copy may run beside the stream. Feature level 4.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// Inherited from an origin. A backup does not get it, because a restored copy may run beside the stream.
     home: Option<Home>,
-    /// Of a standby: it has reached a cut since it last got its origin's state, with which each feed begins. Feature level 4.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    has_caught_up: bool,
-    /// Of a standby: its positions in the sources are its origin's at the last cut. Feature level 4.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    has_cut_state: bool,
-    /// What the last promotion has set aside, after what earlier ones have and no other stream has yet. Feature level 4.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    /// What the last promotion has set aside, after what earlier ones have and no other stream has yet.
     late: Vec<LateArrivals>,
-    /// Of a standby: its origin waits for it. Feature level 4.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    is_zero_loss: bool,
-    /// The transactions at the beginning of the present history, if that aborted the open ones. Feature level 4.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    /// The transactions at the beginning of the present history, if that aborted the open ones.
     aborted: Option<TransactionSummary>,
 }
 
-#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
-struct FencedBy {
-    site: String,
-    epoch: u64,
-}
-
 impl Site {
-    pub(super) fn dirty_rows(&mut self, rows: &mut Vec<StateRow>) {
-        if std::mem::take(&mut self.is_dirty) {
-            rows.push(self.state_row().unwrap_or_else(|| StateRow::delete(RowKind::Site, &[])));
-        }
-        self.deferred.0.dirty_rows(rows);
-        self.late.0.dirty_rows(rows);
-        for name in std::mem::take(&mut self.dirty_parked) {
-            let value = self.parked.get(&name).map(|parked| parked.document.to_vec());
-            rows.push(StateRow { kind: RowKind::ParkedConsumer, key: name.as_str().into(), value });
-        }
-    }
-
-    pub(super) fn all_rows(&self, rows: &mut Vec<StateRow>) {
-        rows.extend(self.state_row());
-        self.deferred.0.all_rows(rows);
-        self.late.0.all_rows(rows);
-        rows.extend(self.parked.values().map(|parked| {
-            StateRow::put(RowKind::ParkedConsumer, parked.name.as_bytes(), parked.document.to_vec())
-        }));
-    }
-
-    /// None for a stream that other sites do not concern, so that its rows stay those of feature level 1.
-    fn state_row(&self) -> Option<StateRow> {
-        let json = || serde_json::to_vec(&self.state).expect("the state is plain JSON");
-        (self.state != SiteState::default()).then(|| StateRow::put(RowKind::Site, &[], json()))
-    }
-
-    pub(super) fn load_state(&mut self, value: &[u8]) -> Result<(), Undecodable> {
-        self.state =
-            serde_json::from_slice(value).map_err(|error| Undecodable(format!("Site row: {error}")))?;
-        Ok(())
-    }
-
-    pub(super) fn load_parked(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
-        let name = str::from_utf8(key).ok().and_then(|name| ConsumerName::parse(name).ok());
-        let name = name.ok_or_else(|| Undecodable("parked consumer row has an invalid name".into()))?;
-        let parked = ConsumerState { name: name.as_str().to_owned(), document: value.to_vec().into() };
-        self.parked.insert(name, parked);
-        Ok(())
-    }
-
-    pub(super) fn load_deferred(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
-        self.deferred.0.load_row(key, value)
-    }
-
-    pub(super) fn load_late(&mut self, key: &[u8], value: &[u8]) -> Result<(), Undecodable> {
-        self.late.0.load_row(key, value)
-    }
-
     /// Starts over for a new role. Late arrivals outlast every role, because the store holds them.
-    fn reset(&mut self, state: SiteState) {
+    fn reset(&mut self, role: RoleState, state: SiteState) {
+        self.enter(role);
         let late = std::mem::take(&mut self.state.late);
         *self.edit() = SiteState { late, ..state };
     }
@@ -202,11 +128,11 @@ impl StreamMachine {
     /// The stream's role.
     #[must_use]
     pub fn role(&self) -> Role {
-        match &self.settings {
-            _ if self.site.state.fenced_by.is_some() => Role::Fenced,
-            Some(settings) if settings.is_frozen => Role::Standby,
-            Some(settings) if settings.config.mirror.is_some() => Role::Mirror,
-            Some(_) | None => Role::Origin,
+        match self.site.role {
+            RoleState::Fenced(_) => Role::Fenced,
+            RoleState::Standby(_) => Role::Standby,
+            RoleState::Origin if self.config().is_some_and(|config| config.mirror.is_some()) => Role::Mirror,
+            RoleState::Origin => Role::Origin,
         }
     }
 
@@ -270,13 +196,13 @@ impl StreamMachine {
 
     /// How many of its origin's removals a standby has seen.
     pub(crate) fn origin_removed(&self) -> u64 {
-        self.site.state.origin_removed.unwrap_or(0)
+        self.site.standby().and_then(|standby| standby.origin_removed).unwrap_or(0)
     }
 
     /// The configuration that a standby of this stream takes over with.
     #[must_use]
     pub fn origin_config(&self) -> Option<&StreamConfig> {
-        if self.role() == Role::Standby { self.site.state.origin_config.as_deref() } else { self.config() }
+        if self.role() == Role::Standby { self.site.followed_config() } else { self.config() }
     }
 
     /// The former origin that has to be fenced.
@@ -313,7 +239,7 @@ impl StreamMachine {
     /// The site that has fenced the stream.
     #[must_use]
     pub fn fenced_by(&self) -> Option<&str> {
-        self.site.state.fenced_by.as_ref().map(|fence| fence.site.as_str())
+        self.site.fence().map(|fence| fence.site.as_str())
     }
 
     /// What the replicated state says of the stream's role. Lags are known only to its leader.
@@ -323,7 +249,7 @@ impl StreamMachine {
         let lineage = if role == Role::Standby { self.followed_lineage() } else { Some(self.lineage()) };
         let followed = config.and_then(|config| config.mirror.as_ref()?.site());
         let origin_config = self.origin_config().filter(|_| request.config);
-        let point = self.promotion_point();
+        let (point, standby) = (self.promotion_point(), self.site.standby());
         Replication {
             stream: config.map(|config| config.name.clone()).unwrap_or_default(),
             role,
@@ -341,11 +267,11 @@ impl StreamMachine {
             is_restored: self.restored_to > 0,
             promotion_seq: (point < self.messages.last).then_some(point),
             late_messages: self.messages.count_from(point + 1),
-            has_caught_up: role == Role::Standby && state.has_caught_up,
+            has_caught_up: standby.is_some_and(|standby| standby.has_caught_up),
             set_aside: self.set_aside_report().map(Box::new),
             transactions: self.transaction_summary().map(Box::new),
             aborted_transactions: state.aborted.clone().map(Box::new),
-            is_drained: role == Role::Standby && state.drained_seq == Some(self.messages.last),
+            is_drained: standby.is_some_and(|standby| standby.drained_seq == Some(self.messages.last)),
             unfenced_site: state.unfenced.as_ref().map(|origin| origin.site.clone()).unwrap_or_default(),
             origin_config: origin_config.cloned().map(Box::new),
             ..Replication::default()
@@ -354,18 +280,18 @@ impl StreamMachine {
 
     /// The settings that `config` gives in the stream's present role.
     pub(super) fn settings_for(&self, config: &StreamConfig) -> Settings {
-        let is_standby = self.level >= FeatureLevel::V2 && config.standby_of().is_some();
         let settings = Settings::of(config);
-        if !is_standby && self.site.state.fenced_by.is_none() {
-            return settings;
+        match self.site.role {
+            RoleState::Origin => settings,
+            RoleState::Standby(_) | RoleState::Fenced(_) => {
+                settings.frozen(self.site.followed_config().unwrap_or(config).duplicate_window)
+            }
         }
-        let origin = self.site.state.origin_config.as_deref().filter(|_| is_standby);
-        settings.frozen(origin.unwrap_or(config).duplicate_window)
     }
 
     /// Why a frozen stream refuses a write.
     pub(super) fn frozen_error(&self) -> ApiError {
-        match &self.site.state.fenced_by {
+        match self.site.fence() {
             Some(FencedBy { site, epoch }) => ApiError::stream_fenced(site, epoch),
             None => {
                 ApiError::stream_is_standby(self.config().and_then(StreamConfig::standby_of).unwrap_or(""))

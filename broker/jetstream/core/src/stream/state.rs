@@ -259,6 +259,7 @@ impl StreamMachine {
         self.restored_to = state.restored_to;
         self.unconfirmed_copies =
             state.unconfirmed_copies.iter().map(|(group, from)| (GroupId(*group), Seq(*from))).collect();
+        self.load_role(&config);
         let settings = self.settings_for(&config);
         let messages = &mut self.messages;
         messages.first = state.first;

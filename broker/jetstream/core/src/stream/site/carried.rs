@@ -96,7 +96,8 @@ impl StreamMachine {
             // Sent like the other consumers.
             parked: _,
             // Each copy has its own.
-            deferred: _,
+            role: _,
+            unused_deferred: _,
             late: _,
             // Not replicated.
             journal: _,
@@ -106,21 +107,13 @@ impl StreamMachine {
         let SiteState {
             // Sent in `OriginState` and `CutHead`.
             lineage: _,
-            origin_config: _,
-            is_zero_loss: _,
             // Sent to a standby. A backup drops an erased message like any removed one.
             erasures: _,
             // Sent to a standby. A restored stream has its own, or that of the stream which it replaces.
             home: _,
-            // Each copy has its own, because they describe its role.
-            drained_seq: _,
-            fenced_by: _,
+            // Each copy has its own.
             unfenced: _,
             standbys: _,
-            cut: _,
-            origin_removed: _,
-            has_caught_up: _,
-            has_cut_state: _,
             aborted: _,
             late: _,
         } = state;

@@ -1,15 +1,14 @@
-//! The removals that a standby defers until it has the messages that caused them. Feature level 3.
+//! The removals that a standby defers until it has the messages that caused them.
 //!
 //! An origin removes a key's old value when it stores the new one. The standby learns of the removal first, so it only marks
 //! the old value, and removes it when it reaches the [`Cut`], or earlier if a message that it has stored replaces that value.
-//! The second rule bounds the extra space while the origin stays ahead. From feature level 4 on, only messages up to the
-//! promotion point replace others, so that a promotion can return to that point.
+//! The second rule bounds the extra space while the origin stays ahead. Only messages up to the promotion point replace others,
+//! so that a promotion can return to that point.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use levee_protocol::api::{PublishIntent, RetentionPolicy, Rollup};
-use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::feed::{Cut, CutState, TransactionTable};
 use levee_protocol::ids::Seq;
 use levee_protocol::record::Block;
@@ -17,6 +16,7 @@ use levee_protocol::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use super::point::Reach;
+use super::role::{Standby, UnreachedCut};
 use crate::rows::RowKind;
 use crate::stream::index::deleted::DeletedSet;
 use crate::stream::messages::{Messages, Removals};
@@ -27,7 +27,7 @@ use crate::stream::state::Settings;
 use crate::stream::{ReadFailed, SEQ_MAX, StreamMachine};
 
 /// Field names are persisted.
-#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub(super) struct PendingCut {
     pub(super) seq: u64,
     /// The sequence before the first gap since the last cut. The message that stands in for a gap may not have arrived.
@@ -66,26 +66,39 @@ impl Deferred {
         }
     }
 
-    fn take(&mut self) -> Vec<(u64, u64)> {
+    pub(super) fn take(&mut self) -> Vec<(u64, u64)> {
         let runs = self.0.runs(0, SEQ_MAX).collect();
-        self.clear();
+        self.0.remove_range(0, SEQ_MAX);
         runs
     }
+}
 
-    pub(super) fn clear(&mut self) {
-        self.0.remove_range(0, SEQ_MAX);
+impl Standby {
+    /// Takes out the pending cut, and moves it on to `new`. If none is pending, the standby leaves a cut at `before`.
+    fn next_cut(&mut self, new: Option<&Cut>, before: u64, point: Option<u64>) -> PendingCut {
+        let first = || PendingCut { confirmed_seq: before, point, ..PendingCut::default() };
+        let mut cut = self.cut.take().unwrap_or_else(first);
+        let Some(new) = new else { return cut };
+        if new.origin_removed > self.origin_removed.unwrap_or(0) {
+            self.origin_removed = Some(new.origin_removed);
+        }
+        (cut.seq, cut.below) = (new.seq, cut.below.max(new.removals.below));
+        let earlier = cut.state.take().unwrap_or_default();
+        cut.state = new.state.as_ref().map(|next| earlier.followed_by(next));
+        cut.transactions = new.transactions.as_ref().map(|next| next.after(cut.transactions.as_ref()));
+        cut
     }
 }
 
 impl StreamMachine {
     /// Up to this sequence the stream has each message, or the one that replaced it, and a promotion keeps them.
     pub(crate) fn confirmed_seq(&self) -> u64 {
-        self.site.state.cut.as_ref().map_or(u64::MAX, |cut| cut.confirmed_seq).min(self.promotion_point())
+        self.site.cut().map_or(u64::MAX, |cut| cut.confirmed_seq).min(self.promotion_point())
     }
 
     /// Whether this standby has its positions in the sources from its origin. Otherwise a promotion finds them in the messages.
     pub(in crate::stream) fn has_cut_state(&self) -> bool {
-        self.site.state.has_cut_state
+        self.site.standby().is_some_and(|standby| standby.has_cut_state)
     }
 
     /// Takes a new cut, if any, and applies the pending one if it is reached. The command has stored the messages after
@@ -97,56 +110,30 @@ impl StreamMachine {
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        if let Some(new) =
-            new.filter(|new| self.level >= FeatureLevel::V4 && new.origin_removed > self.origin_removed())
-        {
-            self.site.edit().origin_removed = Some(new.origin_removed);
+        let new = new.and_then(|new| self.known_of_cut(new));
+        let (new, last, point) = (new.as_deref(), self.messages.last, self.has_points().then_some(before));
+        if new.is_none() && self.site.cut().is_none() {
+            return Ok(());
         }
-        let (new, last) = (new.filter(|_| self.level >= FeatureLevel::V3), self.messages.last);
-        let has_points = self.level >= FeatureLevel::V4;
-        let mut cut = match (self.site.state.cut.take(), new) {
-            (Some(pending), _) => {
-                self.site.is_dirty = true;
-                pending
-            }
-            (None, Some(new)) => {
-                let point = has_points.then_some(before);
-                PendingCut {
-                    seq: new.seq,
-                    confirmed_seq: before,
-                    below: 0,
-                    point,
-                    had_keys: false,
-                    state: None,
-                    transactions: None,
-                }
-            }
-            (None, None) => return Ok(()),
-        };
-        if let Some(new) = new {
-            (cut.seq, cut.below) = (new.seq, cut.below.max(new.removals.below));
-            let (earlier, next) = (cut.state.take().unwrap_or_default(), new.state.as_ref());
-            cut.state = next.filter(|_| has_points).map(|next| earlier.followed_by(next));
-            let next = new.transactions.as_ref().filter(|_| has_points);
-            cut.transactions = next.map(|next| next.after(cut.transactions.as_ref()));
-        }
+        let Some(standby) = self.site.edit_standby() else { return Ok(()) };
+        let mut cut = standby.next_cut(new, before, point);
         let runs = new.into_iter().flat_map(|new| new.removals.runs.iter());
         if last < cut.seq {
-            self.confirm_until_gap(&mut cut, before);
             for (first, end) in runs.take_while(|(first, _)| *first <= last) {
                 if let Some(first) = self.messages.next_live(first).filter(|first| *first <= end) {
-                    self.site.deferred.insert(first, end.min(last));
+                    standby.deferred.insert(first, end.min(last));
                 }
             }
+            self.confirm_until_gap(&mut cut, before);
             if let Some(new) = new {
                 self.remove_out_of_reach(&cut, new, reads, removals)?;
             }
-            self.site.edit().cut = Some(cut);
+            self.site.edit_standby().expect("removals do not change the role").cut = Some(cut);
         } else {
-            let deferred = self.site.deferred.take();
+            let deferred = standby.deferred.take();
             self.remove_all(cut.below, deferred.into_iter(), reads, removals)?;
             self.remove_all(0, runs, reads, removals)?;
-            if has_points {
+            if self.has_points() {
                 self.take_cut_state(cut);
             }
         }
@@ -160,8 +147,11 @@ impl StreamMachine {
         }
         let first_run = self.live_runs(before + 1, last).next().filter(|(first, _)| *first == before + 1);
         let end = first_run.map_or(before, |(_, end)| end);
-        let confirms =
-            if cut.point.is_some() { self.reach().towards(cut) != Reach::LastCut } else { end == last };
+        let confirms = if cut.point.is_some() {
+            self.reach().towards(cut) != Reach::LastCut
+        } else {
+            self.confirms_without_point(end)
+        };
         if confirms {
             cut.confirmed_seq = end;
         }
@@ -203,9 +193,8 @@ impl StreamMachine {
             None if self.has_cut_state() => self.forget_source_positions(),
             None => {}
         }
-        if !self.site.state.has_caught_up || self.has_cut_state() != has_state {
-            let state = self.site.edit();
-            (state.has_caught_up, state.has_cut_state) = (true, has_state);
+        if let Some(standby) = self.site.edit_standby() {
+            (standby.has_caught_up, standby.has_cut_state) = (true, has_state);
         }
     }
 
@@ -220,14 +209,14 @@ impl StreamMachine {
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
         self.advance_point(block, first_seq, open_batch);
-        let Some((cut, origin)) = self.site.state.cut.as_ref().zip(self.site.state.origin_config.as_deref())
+        let Some(Standby { cut: Some(cut), origin_config: Some(origin), deferred, .. }) = self.site.standby()
         else {
             return Ok(());
         };
         let point = self.promotion_point();
         let may_make_room = point == self.messages.last || self.reach() == Reach::LastMessage;
         let (limits, messages, now) = (Limits::of(origin), &mut self.messages, self.clock);
-        let is_deferred = |seq: u64| seq < cut.below || self.site.deferred.0.contains(seq);
+        let is_deferred = |seq: u64| seq < cut.below || deferred.0.contains(seq);
         let may_roll_up = origin.allow_rollup_hdrs && !origin.deny_purge;
         let is_keyed = may_roll_up || limits.per_subject.is_some();
         let stored =
@@ -272,15 +261,13 @@ impl StreamMachine {
     /// those go before the messages that the origin still had.
     pub(in crate::stream) fn abandon_cut(
         &mut self,
+        UnreachedCut { cut, mut deferred }: UnreachedCut,
         settings: &Settings,
         reads: &Reads<'_>,
         removals: &mut Removals,
     ) -> Result<(), ReadFailed> {
-        let Some(cut) = self.site.state.cut.take() else { return Ok(()) };
-        self.site.is_dirty = true;
         match cut.point {
-            // The retry of a message must be stored if neither it nor its replacement has arrived.
-            None => self.window.retain_from(cut.confirmed_seq + 1, |seq| self.messages.is_live(seq)),
+            None => self.abandon_without_point(&cut),
             // The origin has evicted messages that never arrived. Keeping older ones would leave a hole that it never had.
             Some(point) if cut.confirmed_seq + 1 < cut.below && cut.below <= point => {
                 self.messages.remove_below(cut.below, reads, removals)?;
@@ -289,8 +276,7 @@ impl StreamMachine {
         }
         let erased = self.pending_erasures();
         self.remove_all(0, erased.into_iter().map(|seq| (seq, seq)), reads, removals)?;
-        let mut deferred = vec![(1, cut.below.saturating_sub(1).min(self.messages.last))];
-        deferred.extend(self.site.deferred.take());
+        deferred.insert(0, (1, cut.below.saturating_sub(1).min(self.messages.last)));
         self.remove_settled(settings, &deferred, reads, removals)?;
         remove_surplus(&mut self.messages, &settings.limits, &deferred, reads, removals)?;
         self.messages.resolve_bounds(reads)

@@ -98,7 +98,7 @@ impl StreamMachine {
     }
 
     fn erase_followed(&mut self, outcome: &mut Outcome) {
-        let has_cut = self.site.state.cut.is_some();
+        let has_cut = self.site.cut().is_some();
         let log = &mut self.site.edit().erasures;
         for change in &outcome.changes {
             if let Change::Removed { first, last } = change {

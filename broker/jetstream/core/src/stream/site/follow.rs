@@ -73,36 +73,7 @@ impl StreamMachine {
         self.follow_consumers(changes);
         let mut outcome = Outcome::reply(Reply::None);
         if let Some((origin, config)) = changes.origin.as_ref().zip(config) {
-            if self.site.state.drained_seq.is_some() && origin.drained_seq.is_none() && !self.has_cut_state()
-            {
-                // The switchover was called off, and the origin's sources move on.
-                self.forget_source_positions();
-            }
-            let mut lineage = origin.lineage.clone();
-            if self.level < FeatureLevel::V3 {
-                // A replica of an older release drops these fields, and all replicas must agree.
-                for promotion in &mut lineage.promotions {
-                    (promotion.is_rollback, promotion.last_time) = (false, 0);
-                }
-            }
-            if self.level < FeatureLevel::V4 {
-                for promotion in &mut lineage.promotions {
-                    (promotion.is_lossless, promotion.open_from, promotion.committed_at) = (false, 0, 0);
-                }
-            }
-            let is_zero_loss = origin.is_zero_loss && self.level >= FeatureLevel::V4;
-            let mut home = origin.home.clone().filter(|_| self.level >= FeatureLevel::V4);
-            // A restore names the home of a stream in this cluster, which may have no domain.
-            if let Some(home) = home.as_mut().filter(|home| home.site.is_empty()) {
-                self.config()
-                    .and_then(StreamConfig::standby_of)
-                    .filter(|site| *site != IMPORT_SITE)
-                    .unwrap_or_default()
-                    .clone_into(&mut home.site);
-            }
-            let state = self.site.edit();
-            (state.lineage, state.home, state.is_zero_loss) = (Some(lineage), home, is_zero_loss);
-            (state.origin_config, state.drained_seq) = (Some(Box::new(config)), origin.drained_seq);
+            self.follow_origin(self.known_of_origin(origin.clone()), config);
             outcome = self.reconfigure(log_index, view)?;
         }
         self.follow_sources(&changes.sources);
@@ -117,14 +88,14 @@ impl StreamMachine {
         }
         self.follow_cut(changes.cut.as_deref(), self.messages.last, &reads, &mut removals)?;
         if changes.origin.is_some()
-            && self.level >= FeatureLevel::V4
-            && let state = self.site.edit()
-            && let Some(cut) = &mut state.cut
+            && self.has_points()
+            && let Some(standby) = self.site.edit_standby()
+            && let Some(cut) = &mut standby.cut
         {
             // The configuration is newer than the messages that follow.
             cut.had_keys |= had_keys;
             // A feed begins. What the standby lacks may be messages that it had confirmed before it started from an older disk.
-            state.has_caught_up = false;
+            standby.has_caught_up = false;
         }
         if changes.removals.is_some() || changes.cut.is_some() {
             self.messages.resolve_bounds(&reads)?;
@@ -132,6 +103,25 @@ impl StreamMachine {
         }
         outcome.remove(removals);
         Ok(outcome)
+    }
+
+    fn follow_origin(&mut self, origin: OriginState, config: StreamConfig) {
+        let OriginState { lineage, drained_seq, mut home, is_zero_loss, .. } = origin;
+        let was_drained = self.site.standby().is_some_and(|standby| standby.drained_seq.is_some());
+        if was_drained && drained_seq.is_none() && !self.has_cut_state() {
+            // The switchover was called off, and the origin's sources move on.
+            self.forget_source_positions();
+        }
+        // A restore names the home of a stream in this cluster, which may have no domain.
+        if let Some(home) = home.as_mut().filter(|home| home.site.is_empty()) {
+            let site = self.config().and_then(StreamConfig::standby_of).filter(|site| *site != IMPORT_SITE);
+            site.unwrap_or_default().clone_into(&mut home.site);
+        }
+        let state = self.site.edit();
+        (state.lineage, state.home) = (Some(lineage), home);
+        let Some(standby) = self.site.edit_standby() else { return };
+        (standby.origin_config, standby.is_zero_loss) = (Some(Box::new(config)), is_zero_loss);
+        standby.drained_seq = drained_seq;
     }
 
     fn follow_consumers(&mut self, changes: &Changes) {
@@ -151,7 +141,7 @@ impl StreamMachine {
 
     /// Ignores positions of sources that the origin does not have, which bounds the state.
     fn follow_sources(&mut self, positions: &[SourcePosition]) {
-        let Some(origin) = self.site.state.origin_config.as_ref().filter(|_| !positions.is_empty()) else {
+        let Some(origin) = self.site.followed_config().filter(|_| !positions.is_empty()) else {
             return;
         };
         let mirror = (origin.mirror.is_some() && self.level >= FeatureLevel::V4).then(String::new);

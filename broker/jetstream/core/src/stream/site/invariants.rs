@@ -8,7 +8,7 @@ use crate::stream::StreamMachine;
 
 impl StreamMachine {
     pub(in crate::stream) fn check_role(&self) -> Checked {
-        let (role, state) = (self.role(), &self.site.state);
+        let role = self.role();
         let follows =
             self.level >= FeatureLevel::V2 && self.config().is_some_and(|it| it.standby_of().is_some());
         require(
@@ -24,11 +24,13 @@ impl StreamMachine {
             self.stranded_consumers().all(|name| !self.consumers.contains_key(name)),
             "no consumer is both active and parked",
         )?;
-        let is_following =
-            state.cut.is_some() || state.has_caught_up || state.has_cut_state || state.is_zero_loss;
-        require(role == Role::Standby || !is_following, "only a standby follows cuts")?;
-        let Some(cut) = &state.cut else {
-            return require(self.site.deferred.0.is_empty(), "removals are deferred only until a cut");
+        require(
+            role == Role::Fenced || follows == (role == Role::Standby),
+            "the role is the configured one",
+        )?;
+        let Some(standby) = self.site.standby() else { return Ok(()) };
+        let Some(cut) = &standby.cut else {
+            return require(standby.deferred.0.is_empty(), "removals are deferred only until a cut");
         };
         require(self.messages.last < cut.seq, "a cut takes effect when it is reached")?;
         require(
@@ -50,21 +52,22 @@ mod tests {
     use super::*;
     use crate::invariants::assert_noticed;
     use crate::stream::invariants::tests::{check, name, valid};
-    use crate::stream::site::FencedBy;
+    use crate::stream::site::role::{FencedBy, RoleState, Standby};
 
     fn fence(stream: &mut StreamMachine) {
-        stream.site.state.fenced_by = Some(FencedBy { site: "west".into(), epoch: 2 });
+        stream.site.role = RoleState::Fenced(FencedBy { site: "west".into(), epoch: 2 });
     }
 
     fn freeze(stream: &mut StreamMachine) {
         let config = standby_config(&StreamConfig::default(), "west", 1);
+        stream.adopt_role(&config);
         stream.settings = Some(Arc::new(stream.settings_for(&config)));
     }
 
     fn await_cut(stream: &mut StreamMachine, [point, confirmed_seq, seq]: [u64; 3]) {
         freeze(stream);
         let cut = json!({ "seq": seq, "confirmed_seq": confirmed_seq, "below": 0, "point": point });
-        stream.site.state.cut = serde_json::from_value(cut).unwrap();
+        stream.site.edit_standby().unwrap().cut = serde_json::from_value(cut).unwrap();
     }
 
     #[test]
@@ -83,8 +86,11 @@ mod tests {
                     it.site.park(name(), ConsumerState::default());
                     it.note_stranded();
                 }),
-                ("only a standby", |it| it.site.state.has_caught_up = true),
-                ("deferred", |it| it.site.deferred.0.insert(1)),
+                ("configured one", |it| it.site.role = RoleState::Standby(Standby::default())),
+                ("deferred", |it| {
+                    freeze(it);
+                    it.site.edit_standby().unwrap().deferred.0.insert(1);
+                }),
                 ("is reached", |it| await_cut(it, [4, 4, 4])),
                 ("confirms only", |it| await_cut(it, [4, 5, 9])),
                 ("confirms only", |it| await_cut(it, [5, 4, 9])),

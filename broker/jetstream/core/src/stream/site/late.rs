@@ -14,6 +14,7 @@ use levee_protocol::record::BlockBuilder;
 use levee_protocol::time::Nanos;
 use serde::{Deserialize, Serialize};
 
+use super::role::UnreachedCut;
 use crate::feed::seed::{finished, is_full, push};
 use crate::rows::RowKind;
 use crate::stream::index::deleted::DeletedSet;
@@ -74,6 +75,7 @@ impl StreamMachine {
     /// Returns a stream that has just been promoted to its promotion point. The events report the late arrivals as removed.
     pub(in crate::stream) fn return_to_point(
         &mut self,
+        unreached: Option<&UnreachedCut>,
         view: &dyn MessageView,
         removals: &mut Removals,
     ) -> Result<Vec<Event>, ReadFailed> {
@@ -81,15 +83,14 @@ impl StreamMachine {
         if !self.site.state.late.is_empty() {
             self.site.edit().late.retain(|late| !late.is_released);
         }
-        let (point, last) = (self.promotion_point(), self.messages.last);
-        if point == last {
-            return Ok(Vec::new());
-        }
+        let Some(UnreachedCut { cut, .. }) = unreached else { return Ok(Vec::new()) };
+        let last = self.messages.last;
+        let Some(point) = cut.point.filter(|point| *point != last) else { return Ok(Vec::new()) };
         // What the origin has securely deleted is not copied anywhere.
         let erased = self.pending_erasures();
         self.remove_all(0, erased.into_iter().map(|seq| (seq, seq)), reads, removals)?;
         // Nor is what it may yet abort.
-        let uncommitted = self.late_uncommitted();
+        let uncommitted = cut.late_uncommitted(last);
         self.remove_all(0, uncommitted.iter(), reads, removals)?;
         let mut late = Removals::default();
         self.messages.remove_run((point + 1, last), &mut |_, _| true, reads, &mut late)?;

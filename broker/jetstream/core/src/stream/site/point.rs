@@ -44,12 +44,12 @@ impl StreamMachine {
     /// The last sequence that a promotion keeps in the stream.
     #[must_use]
     pub fn promotion_point(&self) -> u64 {
-        self.site.state.cut.as_ref().and_then(|cut| cut.point).unwrap_or(self.messages.last)
+        self.site.cut().and_then(|cut| cut.point).unwrap_or(self.messages.last)
     }
 
     pub(super) fn reach(&self) -> Reach {
-        let reach = self.site.state.origin_config.as_deref().map_or(Reach::LastCut, Reach::of);
-        let Some(cut) = &self.site.state.cut else { return reach };
+        let reach = self.site.followed_config().map_or(Reach::LastCut, Reach::of);
+        let Some(cut) = self.site.cut() else { return reach };
         match reach.towards(cut) {
             Reach::LastMessage if cut.had_keys => Reach::FirstGap,
             reach => reach,
@@ -58,14 +58,14 @@ impl StreamMachine {
 
     /// The sequences of the producer's batch of which this standby has only a part.
     pub(in crate::stream) fn open_batch(&self) -> Option<Range<u64>> {
-        self.site.state.cut.as_ref().and_then(|_| self.producers.unfinished_at(self.messages.last))
+        self.site.cut().and_then(|_| self.producers.unfinished_at(self.messages.last))
     }
 
     /// Moves the point into a block that was just stored, whose first message has the sequence `first_seq`. It never ends up
     /// inside an atomic batch or a producer's batch. `open` is the [`Self::open_batch`] from before the block.
     pub(super) fn advance_point(&mut self, block: &Block, first_seq: u64, open: Option<Range<u64>>) {
         let reach = self.reach();
-        let Some((cut, point)) = self.site.state.cut.as_ref().and_then(|cut| Some((cut, cut.point?))) else {
+        let Some((cut, point)) = self.site.cut().and_then(|cut| Some((cut, cut.point?))) else {
             return;
         };
         let end = if reach == Reach::LastMessage { self.messages.last } else { cut.confirmed_seq };
@@ -88,7 +88,7 @@ impl StreamMachine {
                 unfinished.map_or(seq, |batch| batch.start.saturating_sub(1))
             }
         };
-        let Some(cut) = &mut self.site.edit().cut else { return };
+        let Some(cut) = self.site.edit_standby().and_then(|standby| standby.cut.as_mut()) else { return };
         cut.point = Some(point.max(whole));
         if atomic.is_some() && reach == Reach::FirstGap {
             // The batch's rollups have not been carried out, and the next block would not repeat them.

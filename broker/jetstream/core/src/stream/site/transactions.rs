@@ -11,6 +11,7 @@ use levee_protocol::feed::{Cut, Runs, TransactionSummary, TransactionTable};
 use levee_protocol::time::Timestamp;
 use levee_protocol::transaction::{OpenTransaction, SeqRange, TransactionId, Verdict};
 
+use super::cut::PendingCut;
 use crate::stream::StreamMachine;
 
 impl StreamMachine {
@@ -28,7 +29,10 @@ impl StreamMachine {
     /// The version that a standby confirms. Until its feed has led it to a cut, its own may be that of another history.
     #[must_use]
     pub const fn confirmed_transactions(&self) -> u64 {
-        if self.site.state.has_caught_up { self.messages.transactions.version } else { 0 }
+        match self.site.standby() {
+            Some(standby) if standby.has_caught_up => self.messages.transactions.version,
+            Some(_) | None => 0,
+        }
     }
 
     /// The table for a cut, without the ranges up to `since`. `None` if the stream has never had a transaction.
@@ -74,7 +78,7 @@ impl StreamMachine {
 
     /// Of a standby that is on its way to a cut with transactions: the last sequence that its own table covers.
     pub(crate) fn transactions_known_through(&self) -> Option<u64> {
-        self.site.state.cut.as_ref().filter(|cut| cut.transactions.is_some())?.point
+        self.site.cut().filter(|cut| cut.transactions.is_some())?.point
     }
 
     /// The live messages that no copy which is made now may show. Beyond its last cut, a standby may have only a part of a
@@ -85,17 +89,6 @@ impl StreamMachine {
             self.open_transactions().flat_map(|open| &open.ranges).map(|range| (range.first, range.last));
         let unknown = self.transactions_known_through().map(|seq| (seq + 1, self.messages.last));
         open.chain(unknown).flat_map(|(first, last)| self.live_runs(first, last)).collect()
-    }
-
-    /// The sequences beyond a standby's last cut that its origin has aborted, or may yet abort.
-    pub(super) fn late_uncommitted(&self) -> Runs {
-        let Some((cut, point)) = self.site.state.cut.as_ref().zip(self.transactions_known_through()) else {
-            return Runs::default();
-        };
-        let open = cut.transactions.iter().flat_map(|table| &table.open).flat_map(|open| &open.ranges);
-        // The removals of such a cut are incomplete, so aborted records may still be here.
-        let all = (cut.seq == Cut::OPEN).then_some((point + 1, self.messages.last));
-        open.map(|range| (range.first.max(point + 1), range.last)).chain(all).collect()
     }
 
     /// `None` if the stream has never had a transaction.
@@ -126,7 +119,7 @@ impl StreamMachine {
 
     /// Ticks then remove their records. Those of a standby's pending cut are included.
     pub(super) fn abort_transactions(&mut self) {
-        if let Some(table) = self.site.state.cut.as_ref().and_then(|cut| cut.transactions.clone()) {
+        if let Some(table) = self.site.cut().and_then(|cut| cut.transactions.clone()) {
             self.continue_transactions(&table, self.messages.last);
         }
         let open: Vec<TransactionId> = self.open_transactions().map(|open| open.id).collect();
@@ -134,5 +127,16 @@ impl StreamMachine {
             self.messages.transactions.mark_ended(id, Verdict::Abort, self.clock);
             self.messages.transactions.abort(id);
         }
+    }
+}
+
+impl PendingCut {
+    /// The sequences beyond the last cut, and up to `last_seq`, that the origin has aborted or may yet abort.
+    pub(super) fn late_uncommitted(&self, last_seq: u64) -> Runs {
+        let Some((table, point)) = self.transactions.as_ref().zip(self.point) else { return Runs::default() };
+        let open = table.open.iter().flat_map(|open| &open.ranges);
+        // The removals of such a cut are incomplete, so aborted records may still be here.
+        let all = (self.seq == Cut::OPEN).then_some((point + 1, last_seq));
+        open.map(|range| (range.first.max(point + 1), range.last)).chain(all).collect()
     }
 }

@@ -8,7 +8,8 @@ use levee_protocol::feed::Promotion;
 use levee_protocol::history::{Fork, HistoryId};
 use levee_protocol::ids::ConsumerName;
 
-use super::{FencedBy, SiteState};
+use super::SiteState;
+use super::role::{FencedBy, RoleState, Standby, UnreachedCut};
 use crate::meta::recovery::REVISION_GAP;
 use crate::mirror::pushed::delivers_to_reader;
 use crate::stream::{Event, MessageView, Outcome, ReadFailed, Reply, StreamMachine};
@@ -81,22 +82,22 @@ impl StreamMachine {
     ) -> Result<Outcome, ReadFailed> {
         let lineage = self.lineage();
         let is_newer = fence.planned || fence.epoch > lineage.epoch();
-        let is_known = self.site.state.fenced_by.as_ref().is_some_and(|known| known.epoch >= fence.epoch);
+        let is_known = self.site.fence().is_some_and(|known| known.epoch >= fence.epoch);
         if self.role() == Role::Standby || fence.identity != lineage.identity || !is_newer || is_known {
             return Ok(Outcome::reply(Reply::None));
         }
         let deleted = self.park_consumers();
-        let state = self.site.edit();
-        state.fenced_by = Some(FencedBy { site: fence.site.clone(), epoch: fence.epoch });
+        self.site.enter(RoleState::Fenced(FencedBy { site: fence.site.clone(), epoch: fence.epoch }));
         let mut outcome = self.reconfigure(log_index, view)?;
         outcome.events.extend(deleted);
         Ok(outcome)
     }
 
     fn reclaim(&mut self, log_index: u64, view: &dyn MessageView) -> Result<Outcome, ReadFailed> {
-        let Some(FencedBy { site, epoch }) = self.site.edit().fenced_by.take() else {
+        let Some(FencedBy { site, epoch }) = self.site.fence().cloned() else {
             return Ok(Outcome::reply(Reply::None));
         };
+        self.site.enter(RoleState::Origin);
         let stream = self.config().map(|config| config.name.clone()).unwrap_or_default();
         // A later epoch means that the other site has taken over, and may have acknowledged writes.
         let own = self.lineage().epoch();
@@ -116,7 +117,18 @@ impl StreamMachine {
         self.configure(log_index, self.created, &config, view)
     }
 
-    /// Changes the role as a new configuration implies, before that is in force. Returns the deletions of consumers.
+    /// Begins or ends the role of a standby, as a configuration comes into force.
+    pub(in crate::stream) fn adopt_role(&mut self, config: &StreamConfig) -> Option<UnreachedCut> {
+        let follows = self.level >= FeatureLevel::V2 && config.standby_of().is_some();
+        match self.site.role {
+            RoleState::Origin if follows => self.site.enter(RoleState::Standby(Standby::default())),
+            RoleState::Standby(_) if !follows => self.site.enter(RoleState::Origin),
+            RoleState::Origin | RoleState::Standby(_) | RoleState::Fenced(_) => None,
+        }
+    }
+
+    /// Records the rejoin, promotion or renaming that a new configuration implies, before that is in force. Returns the deletions
+    /// of consumers.
     pub(in crate::stream) fn change_role(&mut self, new: &StreamConfig) -> Vec<Event> {
         let Some(mut old) = self.config().cloned() else { return Vec::new() };
         let becomes_standby = new.standby_of().is_some();
@@ -136,13 +148,14 @@ impl StreamMachine {
                     old.set_partition_count(new.partition_count());
                 }
                 let (lineage, erasures) = (Some(self.lineage()), self.site.state.erasures.clone());
-                self.site.reset(SiteState {
+                let kept = SiteState {
                     lineage,
                     erasures,
                     home: self.site.state.home.clone(),
-                    origin_config: Some(Box::new(old)),
                     ..SiteState::default()
-                });
+                };
+                let standby = Standby { origin_config: Some(Box::new(old)), ..Standby::default() };
+                self.site.reset(RoleState::Standby(standby), kept);
                 self.site.journal.restart();
                 // The other site has read on in the sources.
                 self.forget_source_positions();
@@ -171,22 +184,18 @@ impl StreamMachine {
             // A restore marks its lineage with a rollback, which only feature level 3 keeps. The restored stream must not
             // displace a site that has taken over from the lost one.
             let is_restore = site.is_none() && lineage.promotions.last().is_some_and(|last| last.is_rollback);
-            let state = self.site.edit();
-            let is_whole =
-                state.drained_seq == Some(self.messages.last) || (state.is_zero_loss && state.has_caught_up);
+            let is_whole = self.site.standby().is_some_and(|own| own.is_whole(self.messages.last));
             let succession = match (is_restore, is_whole && site.is_some()) {
                 (true, _) => Succession::Rollback,
                 (false, true) => Succession::Lossless,
                 (false, false) => Succession::Lossy,
             };
+            let state = self.site.edit();
             state.unfenced = origin
                 .map(|(site, mirror)| RemoteStream { site: site.to_owned(), stream: mirror.name.clone() });
-            (state.lineage, state.origin_config, state.drained_seq) = (Some(lineage), None, None);
-            state.origin_removed = None;
+            state.lineage = Some(lineage);
             self.append_epoch(epoch, self.promotion_point(), succession);
         }
-        let state = self.site.edit();
-        (state.has_caught_up, state.has_cut_state, state.is_zero_loss) = (false, false, false);
         // Searches by time rely on ascending timestamps, and the other site's clock may be ahead.
         self.clock = self.clock.max(self.messages.last_time);
     }
@@ -225,9 +234,9 @@ impl StreamMachine {
     /// Begins a history because the sequences after `after_seq` may have been used before. A standby or fenced stream needs
     /// none: it assigns no sequence before its next promotion.
     pub(in crate::stream) fn begin_rollback(&mut self, after_seq: u64) {
-        if self.site.state.has_caught_up {
+        if let Some(standby) = self.site.edit_standby() {
             // The standby may have lost messages that it had confirmed.
-            self.site.edit().has_caught_up = false;
+            standby.has_caught_up = false;
         }
         if self.level < FeatureLevel::V3 || self.is_frozen() {
             return;
@@ -260,8 +269,7 @@ impl StreamMachine {
     fn forget_origin(&mut self) {
         // No decision will reach it.
         self.abort_transactions();
-        self.site.reset(SiteState::default());
-        self.site.deferred.clear();
+        self.site.reset(RoleState::Origin, SiteState::default());
         self.site.take_parked();
         self.note_stranded();
         self.site.journal.restart();
