@@ -577,6 +577,16 @@ tests:
           - {labels: '{alertname="LeveeMirrorBroken", job="levee", account="A", stream="S", remote_stream="O"}', value: 1}
           - {labels: '{alertname="LeveeStreamFenced", job="levee", site="west"}', value: 1}
 
+  - name: a stream with two origins
+    interval: 1m
+    input_series:
+      - {series: 'levee_problem{job="levee", instance="n1", kind="two_origins", account="A", stream="S", site="west"}', values: 1x3}
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="LeveeTwoOrigins", job="levee", account="A", stream="S", site="west"}', value: 1}
+
   - name: triggers that stay suspended or keep failing
     interval: 1m
     input_series:

@@ -466,6 +466,14 @@ groups:
           summary: "At least {{ $value }} streams of cluster {{ $labels.job }} refuse writes, because site {{ $labels.site }} has taken over."
           runbook_url: file:///usr/share/doc/levee/runbooks.md#leveestreamfenced
 
+      - alert: LeveeTwoOrigins
+        expr: max by (job, account, stream, site) (levee_problem{kind="two_origins"})
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Stream {{ $labels.stream }} accepts writes both in cluster {{ $labels.job }} and in site {{ $labels.site }}."
+          runbook_url: file:///usr/share/doc/levee/runbooks.md#leveetwoorigins
+
       - alert: LeveeTriggerSuspended
         expr: max by (job, account, bus, trigger) (levee_problem{kind="trigger_suspended"})
         for: 2m

@@ -584,6 +584,13 @@ async def a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path):
     await of_west.sees_end("link_down")
     await of_east.sees_end("stream_fenced")
 
+    await east.api.jetstream("LEVEE.SITE.PROTECT", {"from": "west", "remove": True})
+    await east.api.jetstream("STREAM.DELETE.S")
+    await east.api.create_stream("S", "s")
+    await of_east.sees(two_origins="both sites accept writes")
+    await east.levee("site", "rejoin", "--from", "west", "--stream", "S", "--yes", "--no-context")
+    await of_east.sees_end("two_origins")
+
 
 async def a_full_account_dead_letters_and_a_hook(scraped):
     watcher, node = scraped("tenant", user="ops")

@@ -75,7 +75,7 @@ fn work(local: Option<&Replication>, remote: Option<&Replication>, from: &str) -
         (_, Role::Standby) => Work::Impossible(format!("it has not been promoted in {from}")),
         (_, Role::Fenced) => Work::NotApplicable(format!("{from} has handed it over to {}", remote.site)),
         (None, _) => Work::Do(Step::Protect),
-        (Some(local), _) if local.role == Role::Standby && local.site == from => Work::Do(Step::Rejoin),
+        (Some(local), _) if local.may_yield_to(from) => Work::Do(Step::Rejoin),
         // The server decides about a stream whose leader did not report.
         (Some(local), _) if !local.error.is_empty() || !remote.error.is_empty() => Work::Do(Step::Rejoin),
         (Some(local), _) if !is_same_stream(local, remote) => {

@@ -81,11 +81,13 @@ impl Status {
         for part in parts.buffered(accounts::CONCURRENCY).collect::<Vec<_>>().await {
             summary.append(part);
         }
-        if self.json {
-            table::print(&(serde_json::to_string_pretty(&summary)? + "\n"));
-            return Ok(());
-        }
-        table::print(&text(&summary, &self.streams));
+        table::print(&if self.json {
+            serde_json::to_string_pretty(&summary)? + "\n"
+        } else {
+            text(&summary, &self.streams)
+        });
+        let rivals = summary.streams.iter().filter(|one| one.item.standbys.iter().any(Lag::is_rival)).count();
+        ensure!(rivals == 0, "two sites accept writes to {}", table::count(rivals as u64, "stream"));
         Ok(())
     }
 
@@ -319,7 +321,7 @@ fn notes(stream: &Replication, peer: Option<&Lag>) -> Vec<String> {
     if !stream.sync_site.is_empty() {
         notes.push(format!("zero-loss with {}", stream.sync_site));
     }
-    if !stream.unfenced_site.is_empty() {
+    if !stream.unfenced_site.is_empty() && stream.role != Role::Fenced {
         notes.push(format!("the old origin in {} is not fenced yet", stream.unfenced_site));
     }
     notes.retain(|note| !note.is_empty());

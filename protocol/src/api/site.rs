@@ -263,6 +263,16 @@ pub struct Replication {
 }
 
 impl Replication {
+    /// Whether it follows that site, is fenced by it, or accepts writes beside it. It can then rejoin whatever that site has.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn may_yield_to(&self, site: &str) -> bool {
+        match self.role {
+            Role::Standby | Role::Fenced => self.site == site,
+            Role::Origin | Role::Mirror => self.standbys.iter().any(|lag| lag.site == site && lag.is_rival()),
+        }
+    }
+
     /// The state that the stream is in, or as a standby reflects. `None` if it has never reached its origin.
     #[must_use]
     pub fn position(&self) -> Option<Position> {
@@ -324,6 +334,29 @@ impl Lag {
     pub fn needs_rejoin(&self) -> bool {
         self.error.contains("levee site rejoin")
             || OriginLoss::of_refusal(&self.error) == Some(OriginLoss::Recreated)
+    }
+}
+
+impl Lag {
+    /// Begins the error of a [`rival`](Self::rival). Commands of other releases recognize it.
+    const RIVAL: &str = "both sites accept writes";
+
+    /// The entry in [`Replication::standbys`] of the site `here` for a stream that accepts writes instead of following.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn rival(here: &str, site: String, stream: String) -> Self {
+        let error = format!(
+            "{}; to keep the stream of {site}, run `levee site rejoin --from {site}` in {here}, or else the reverse",
+            Self::RIVAL
+        );
+        Self { site, stream, error, ..Self::default() }
+    }
+
+    /// Whether it is such an entry.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_rival(&self) -> bool {
+        self.error.starts_with(Self::RIVAL)
     }
 }
 

@@ -42,6 +42,8 @@ pub const REPLICATION_LAGGING: Kind = warning("replication_lagging", "LeveeRepli
 pub const STREAM_FENCED: Kind = error("stream_fenced", "LeveeStreamFenced");
 
 #[doc(hidden)]
+pub const TWO_ORIGINS: Kind = error("two_origins", "LeveeTwoOrigins");
+#[doc(hidden)]
 pub const SERVERS_PARTITIONED: Kind = warning("servers_partitioned", "LeveeServersPartitioned");
 #[doc(hidden)]
 pub const DOMAIN_MISSING: Kind = warning("domain_missing", "LeveeDomainMissing");

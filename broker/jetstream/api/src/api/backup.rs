@@ -6,6 +6,7 @@ use futures::future::{join_all, try_join_all};
 use levee_broker_core::meta::MetaReply;
 use levee_broker_core::meta::backups::may_back_up;
 use levee_copies::backup::{cuts, standby};
+use levee_copies::replication::records;
 use levee_meta::{advisory, resources, unavailable};
 use levee_protocol::api::advisory::{Action, ClientInfo};
 use levee_protocol::api::backup::{
@@ -118,6 +119,7 @@ async fn replace(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::bad_request());
     }
     Box::pin(partitioned::keep_topic_id(cx)).await?;
+    Box::pin(records::update(&cx.jetstream.replicator, cx.account, cx.request.stream)).await;
     let mut old = meta.read(|meta| meta.streams_named(cx.account, name.as_str()));
     old.retain(|old| !staged.contains(&old.group));
     let command = MetaCommand::ReplaceStream { account: cx.account.clone(), name, staged };

@@ -1,6 +1,7 @@
 //! `$JS.API.STREAM.DELETE.*`
 
 use levee_broker_core::meta::MetaReply;
+use levee_copies::replication::records;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::response::Done;
@@ -16,6 +17,7 @@ pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
         return Err(ApiError::not_empty_request());
     }
     Box::pin(partitioned::keep_topic_id(cx)).await?;
+    Box::pin(records::update(&cx.jetstream.replicator, cx.account, cx.request.stream)).await;
     let command = MetaCommand::DeleteStream {
         now: cx.jetstream.server.clock().now(),
         account: cx.account.clone(),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use levee_copies::replication;
+use levee_copies::replication::{self, Finding, RoleTasks};
 use levee_protocol::api::StreamInfo;
 use levee_protocol::api::site::{InfoRequest, Lag, Unprotected};
 use levee_protocol::ids::AccountName;
@@ -58,6 +58,7 @@ pub(super) fn add_stream(
             format!("refuses publishes in zero-loss mode, because no standby in site {site} is connected");
         found.push(kinds::STREAM_UNAVAILABLE.of(stream.clone(), cause));
     }
+    add_findings(jetstream, led, stream, found);
     if config.mirror.is_none()
         && config.sources.is_empty()
         && !replica.has_standbys()
@@ -97,5 +98,28 @@ pub(super) fn add_stream(
     for lag in state.standbys.iter().filter(|lag| lag.time.to_std() > LAG_MAX) {
         let behind = lag.time.to_std().as_secs();
         found.push(lagging(lag, format!("its standby in site {} is {behind} s behind", lag.site)));
+    }
+}
+
+/// What the comparison with other sites could not resolve.
+fn add_findings(jetstream: &JetStream, led: &LeaderHandle, stream: &Affected, found: &mut Vec<Problem>) {
+    for (site, Finding { rival, missing_readers }) in
+        led.leader.duty::<RoleTasks>().findings(&jetstream.server)
+    {
+        let affected = Affected { site: Some(site.clone()), ..stream.clone() };
+        for (consumer, reader) in missing_readers {
+            let cause = format!(
+                "keeps messages for {reader} of site {site}, which no longer reads it; restore that, or delete consumer {consumer}"
+            );
+            found.push(
+                kinds::REPLICATION_LAGGING
+                    .of(Affected { remote_stream: Some(reader), ..affected.clone() }, cause),
+            );
+        }
+        if let Some(rival) = rival {
+            found.push(
+                kinds::TWO_ORIGINS.of(affected, Lag::rival(jetstream.nodes.domain(), site, rival).error),
+            );
+        }
     }
 }

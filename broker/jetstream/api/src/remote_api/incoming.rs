@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::future::FutureExt;
 use levee_cluster::site::{Channel, ChannelReceiver, ChannelSender, Incoming, Service};
+use levee_copies::replication::names;
 use levee_meta::remote_request::frame::{self, Decoder, Frame, Kind, PIECE_BYTES};
 use levee_meta::resources::export;
 use levee_protocol::api::endpoint::Caller;
@@ -139,15 +140,12 @@ impl Requests {
                 }
             }
             Kind::Request if frame.subject == export::SUBJECT => {
-                let (payload, mut out) =
-                    (export::respond(&self.jetstream.nodes, &self.account, &frame.payload).await, Vec::new());
-                frame::encode(
-                    &mut out,
-                    Kind::Message,
-                    id,
-                    MessageRef { payload: &payload, ..MessageRef::default() },
-                );
-                self.private.send(out).await.map_err(|_| Closed::WriterEnded)?;
+                let payload = export::respond(&self.jetstream.nodes, &self.account, &frame.payload).await;
+                self.respond_privately(id, &payload).await?;
+            }
+            Kind::Request if frame.subject == names::SUBJECT => {
+                let payload = names::respond(&self.jetstream.replicator, &self.account, &frame.payload).await;
+                self.respond_privately(id, &payload).await?;
             }
             Kind::Request if id == 0 => self.request(frame, "").await,
             Kind::Request => self.request(frame, &format!("{}r.{id}", self.prefix)).await,
@@ -161,6 +159,13 @@ impl Requests {
             Kind::Message | Kind::Heartbeat => {}
         }
         Ok(())
+    }
+
+    /// Sends the response to a server's own request straight into the channel.
+    async fn respond_privately(&mut self, id: u64, payload: &[u8]) -> Result<(), Closed> {
+        let mut out = Vec::new();
+        frame::encode(&mut out, Kind::Message, id, MessageRef { payload, ..MessageRef::default() });
+        self.private.send(out).await.map_err(|_| Closed::WriterEnded)
     }
 
     fn subscribe(&mut self, id: u64, subject: &[u8], queue: &[u8]) -> Result<(), Closed> {

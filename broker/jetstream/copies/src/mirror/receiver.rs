@@ -60,6 +60,8 @@ pub(super) struct Receiver {
     link: Box<dyn Link>,
     /// See [`Reader::home`].
     home: Option<Home>,
+    /// The epoch in which this site took the name over. A stream from an earlier backup lacks that promotion.
+    tenure_epoch: u64,
     counter_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -119,6 +121,7 @@ impl Receiver {
             stopped_after: Mutex::default(),
             link,
             home,
+            tenure_epoch: tenure_epoch(host, replica),
             counter_lock: turn,
         })
     }
@@ -304,7 +307,7 @@ impl Receiver {
             history,
             group: replica.group_id().0,
             home: self.home.clone(),
-            epoch: replica.read(|machine, _| machine.promoted_epoch()),
+            epoch: replica.read(|machine, _| machine.promoted_epoch()).max(self.tenure_epoch),
             created: self.home.as_ref().map_or_else(|| replica.assignment().created.0, |home| home.created),
             ..Reader::default()
         }
@@ -627,6 +630,17 @@ impl Receiver {
                 })
         })
     }
+}
+
+fn tenure_epoch(host: &StreamHost, replica: &Replica) -> u64 {
+    let (stream, identity) = (replica.assignment(), replica.read(|machine, _| machine.lineage().identity));
+    host.nodes.meta().read(|meta| {
+        let record = meta.protected_name(&stream.account, &stream.config.name);
+        record
+            .filter(|record| record.identity == identity)
+            .and_then(|record| record.tenure)
+            .map_or(0, |tenure| tenure.epoch)
+    })
 }
 
 fn skips_recreated(seq: u64) -> ApiError {

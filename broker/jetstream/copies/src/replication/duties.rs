@@ -1,5 +1,6 @@
 //! The tasks that a stream's leader runs because of the stream's role between sites.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 
 use crate::replication::follower::Follower;
-use crate::replication::{Replicator, fencing, late};
+use crate::replication::{Finding, Replicator, fencing, late};
 
 /// How often a rejoined standby checks whether it has copied all of its seed.
 const SEED_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -24,13 +25,13 @@ pub struct RoleTasks {
     replicator: Weak<Replicator>,
     running: Mutex<Running>,
     late_failure: Arc<Mutex<String>>,
+    /// By site.
+    findings: Mutex<BTreeMap<String, Finding>>,
 }
 
 #[derive(Default)]
 struct Running {
     follower: Option<(Arc<Follower>, Scope)>,
-    /// With the epoch that it announces.
-    fencer: Option<(u64, Scope)>,
     refresher: Option<Scope>,
     fence_reporter: Option<Scope>,
     announcer: Option<Scope>,
@@ -45,6 +46,7 @@ pub fn register_duty(replicator: &Arc<Replicator>) {
         replicator: weak.clone(),
         running: Mutex::default(),
         late_failure: Arc::default(),
+        findings: Mutex::default(),
     });
 }
 
@@ -52,6 +54,24 @@ impl RoleTasks {
     /// A standby's origin is led by this server of its site from now on.
     pub fn on_origin_leader(&self, server: &str) {
         self.follower().iter().for_each(|follower| follower.on_origin_leader(server));
+    }
+
+    /// What the last comparison with each linked site has left for the operator.
+    pub fn findings(&self, server: &Server) -> BTreeMap<String, Finding> {
+        let mut findings = self.findings.lock().clone();
+        findings.retain(|site, _| server.links().is_remote(site));
+        findings
+    }
+
+    /// Returns the previous one.
+    pub(super) fn set_finding(&self, site: &str, finding: Finding) -> Finding {
+        let mut findings = self.findings.lock();
+        let before = if finding == Finding::default() {
+            findings.remove(site)
+        } else {
+            findings.insert(site.to_owned(), finding)
+        };
+        before.unwrap_or_default()
     }
 
     /// How far a standby is behind its origin.
@@ -91,11 +111,8 @@ impl Duty for RoleTasks {
         if running.is_stopped {
             return;
         }
-        let (source, unfenced) = replica.read(|machine, _| {
-            let source = machine.config().filter(|_| machine.role() == Role::Standby);
-            let unfenced = machine.unfenced_origin().map(|origin| (origin.clone(), machine.lineage()));
-            (source.and_then(|config| config.mirror.clone()), unfenced)
-        });
+        let source = replica
+            .read(|machine, _| machine.config().filter(|_| machine.role() == Role::Standby)?.mirror.clone());
         let refresh = || spawned("refresh a standby", refresh(Arc::clone(replicator), Arc::clone(replica)));
         running.refresher = source.is_some().then(refresh);
         let is_fenced_partition = replica.read(|machine, _| {
@@ -110,14 +127,8 @@ impl Duty for RoleTasks {
             spawned("move late arrivals", late::run(Arc::clone(replicator), Arc::clone(replica), failure))
         });
         running.follow(replicator, replica, source.as_ref());
-        if running.fencer.as_ref().map(|(epoch, _)| *epoch)
-            != unfenced.as_ref().map(|(_, lineage)| lineage.epoch())
-        {
-            running.fencer = unfenced.map(|(origin, lineage)| {
-                let epoch = lineage.epoch();
-                let fence = fencing::fence(Arc::clone(replicator), Arc::clone(replica), origin, lineage);
-                (epoch, spawned("fence an old origin", fence))
-            });
+        if replicator.host.server.links().has_remotes() {
+            replicator.shared.due.add(replica.group_id());
         }
     }
 

@@ -17,8 +17,8 @@ use prost::Message;
 use tokio::time::Instant;
 
 use crate::backup::restore::{self, Spanning};
-use crate::replication::Replicator;
 use crate::replication::store::store;
+use crate::replication::{Replicator, records};
 
 /// Incomplete updates that one server holds.
 const PARTS_BYTES_MAX: usize = 256 << 20;
@@ -77,6 +77,9 @@ pub async fn take(
         let mut update = Update::decode(bytes).map_err(ApiError::replication_refused)?;
         if let Some(changes) = update.changes.as_mut().filter(|changes| !changes.consumers.is_empty()) {
             join(&spanning.await?, &mut changes.consumers);
+        }
+        if let Some(origin) = update.changes.as_mut().and_then(|changes| changes.origin.as_mut()) {
+            records::inherit(replicator, &replica.assignment(), origin);
         }
         check(replica, &update)?;
         store(&replicator.host, replica, update).await?;

@@ -9,20 +9,25 @@
 //! | `import` | a standby's leader | takes updates from a client instead |
 //! | `late` | a promoted stream's leader | moves the messages beyond the promotion point into a stream of their own |
 //! | `duties` | every leader | starts the tasks that the stream's role needs |
-//! | `fencing` | every leader | fences an old origin; checks for a promotion after a restart; reports a partition's fence |
+//! | `comparison`, `names` | every server | compares the streams that it leads with the other sites; reports on names |
+//! | `records` | the meta leader | keeps the records of protected names |
+//! | `fencing` | every leader | takes a fence; announces itself to its standbys; reports a partition's fence |
 //! | `protect` | the meta leader | creates standbys for new streams of other sites |
 //!
 //! A reader subscribes with `mirror/feed`, and `stream/ingest/standbys` records what each standby has confirmed.
 //! The rules are in `broker-core`: `feed` and `stream/site`.
 
+mod comparison;
 mod duties;
 pub mod fencing;
 mod follower;
 pub mod import;
 mod late;
+pub mod names;
 mod origin;
 mod origin_loss;
 mod protect;
+pub mod records;
 mod store;
 mod tunnel;
 
@@ -37,6 +42,7 @@ use levee_replica::stream::{LeaderHandle, StreamHost};
 use levee_runtime::{clock, tasks};
 use tokio::time::Instant;
 
+pub use self::comparison::Finding;
 pub use self::duties::RoleTasks;
 pub use self::duties::register_duty;
 pub use self::tunnel::register_rpcs;
@@ -63,6 +69,7 @@ impl Replicator {
 /// What the replicated streams of one server share.
 pub struct Shared {
     started: Instant,
+    due: Arc<comparison::Due>,
     copy_budget: Arc<CopyBudget>,
     tunnels: tunnel::Tunnels,
     imports: import::Imports,
@@ -74,6 +81,7 @@ impl Default for Shared {
     fn default() -> Self {
         Self {
             started: clock::monotonic(),
+            due: Arc::default(),
             copy_budget: Arc::default(),
             tunnels: tunnel::Tunnels::default(),
             imports: import::Imports::default(),
@@ -82,7 +90,7 @@ impl Default for Shared {
     }
 }
 
-/// Serves feeds from now on, and protects new streams while this server leads the meta group.
+/// Serves feeds and compares streams from now on, and protects new streams while this server leads the meta group.
 pub fn start(replicator: &Arc<Replicator>) {
     let weak = Arc::downgrade(replicator);
     replicator
@@ -90,6 +98,9 @@ pub fn start(replicator: &Arc<Replicator>) {
         .server
         .links()
         .serve(Service::Feed, move |incoming| Box::pin(origin::accept(weak.clone(), incoming)));
+    let (due, connected) = (Arc::clone(&replicator.shared.due), replicator.host.server.links().connected());
+    tasks::spawn("compare sites", comparison::run(Arc::downgrade(replicator), due, connected));
+    tasks::spawn("sweep protected names", records::sweep(Arc::downgrade(replicator)));
     tasks::spawn("protect new streams", protect::run(Arc::downgrade(replicator)));
 }
 

@@ -10,6 +10,7 @@
 //! | [`standby`] | what a standby subscribes with, and the blocks that it makes of an update |
 //! | [`seed`] | how a rejoined standby copies locally what it had before |
 //! | [`rejoin`] | whether a stream can rejoin in place |
+//! | `writers` | which of two sites may write to a name |
 
 mod changes;
 mod cuts;
@@ -20,6 +21,8 @@ pub(crate) mod retained;
 pub mod seed;
 mod sender;
 pub mod standby;
+#[doc(hidden)]
+pub mod writers;
 
 #[cfg(test)]
 mod tests;

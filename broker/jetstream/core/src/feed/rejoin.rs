@@ -28,9 +28,13 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
         return Ok((if follows { Rejoin::Done } else { Rejoin::Rebuild }, 0));
     };
     let verdict = theirs.locate(&position);
+    if local.may_yield_to(site) && (verdict == Verdict::Unrelated || theirs.is_behind(own)) {
+        // The origin was replaced, or runs on an older store, and so no fork says what the two have in common.
+        return Ok((Rejoin::Rebuild, 0));
+    }
     if verdict == Verdict::Unrelated {
-        // The origin was replaced, or this stream was restored in place of one that the other site has taken over.
-        if follows || (local.is_restored && theirs.promoted_epoch() > 1) {
+        // This stream was restored in place of one that the other site has taken over.
+        if local.is_restored && theirs.promoted_epoch() > 1 {
             return Ok((Rejoin::Rebuild, 0));
         }
         return refuse(format!("the stream in site {site} has the same name but is not a copy of this one"));

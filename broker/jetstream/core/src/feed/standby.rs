@@ -106,7 +106,9 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
             Verdict::Unrelated => return Err(super::another_stream()),
             _ if lineage.is_behind(followed) => {
                 let (own, other) = (lineage.epoch(), followed.epoch());
-                return refuse(format!("the origin is at epoch {own}, behind this standby at epoch {other}"));
+                return refuse(format!(
+                    "the origin is at epoch {own}, behind this standby at epoch {other}; run `levee site rejoin`, or promote the standby"
+                ));
             }
             Verdict::GoBack { seq, fork } => {
                 let mut promotions = lineage.promotions.iter().chain(&followed.promotions);

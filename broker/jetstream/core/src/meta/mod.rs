@@ -12,6 +12,7 @@
 //! | `partitions` | the same for a partitioned stream, and its record |
 //! | `nodes` | node registration |
 //! | `sites` | promotion and rejoin; sites whose new streams get standbys |
+//! | `protected` | who may write to a name, also after its stream is gone |
 //! | `resources` | the documents of the event gateway |
 //! | `level` | the feature level of the cluster and its streams |
 //! | `moves` | replica moves; node evacuation and removal |
@@ -28,6 +29,8 @@ mod nodes;
 mod offline;
 mod partitions;
 pub mod placement;
+#[doc(hidden)]
+pub mod protected;
 pub(crate) mod recovery;
 mod replacement;
 mod resources;
@@ -176,7 +179,10 @@ impl MetaMachine {
                 self.advance_clock(*now);
                 self.change_partition_roles((account, limits), config, steps, alive)
             }
-            MetaCommand::ChangeResource(change) => self.resources.change(log_index, change),
+            MetaCommand::ChangeResource(change) => match &change.path[..] {
+                [name] if self.keeps_names() => self.protected.change(log_index, name, change),
+                _ => self.resources.change(log_index, change),
+            },
             MetaCommand::SetProtectRule { account, rule } => Ok(self.set_protect_rule(account, rule)),
             MetaCommand::Recover { now, lost, holders } => {
                 let now = self.advance_clock(*now);

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::partitions::Records;
 use super::placement::Load;
-use super::resources::Resources;
+use super::protected::ProtectedNames;
+use super::resources::{Resource, Resources};
 use super::usage::Totals;
 use crate::rows::{RowKind, StateRow, level_of_row, level_row};
 
@@ -37,6 +38,7 @@ pub struct MetaMachine {
     /// Including those of removed nodes.
     pub(super) node_numbers: BTreeMap<NodeId, u32>,
     pub(super) resources: Resources,
+    pub(super) protected: ProtectedNames,
     pub(super) partitioned: Records,
     streams: BTreeMap<AccountName, BTreeMap<StreamName, StreamAssignment>>,
     /// The stream that captures each subject. Derived from `streams`.
@@ -101,6 +103,7 @@ impl MetaMachine {
             protect_rules: Vec::new(),
             node_numbers: BTreeMap::new(),
             resources: Resources::default(),
+            protected: ProtectedNames::default(),
             partitioned: Records::default(),
             streams: BTreeMap::new(),
             captures: BTreeMap::new(),
@@ -301,6 +304,7 @@ impl MetaMachine {
     /// The rows that changed since this was last called.
     pub fn dirty_rows(&mut self) -> Vec<StateRow> {
         let mut rows = self.resources.dirty_rows();
+        rows.extend(self.protected.dirty_rows());
         rows.extend(self.partitioned.dirty_rows());
         let streams = std::mem::take(&mut self.dirty_streams);
         let nodes = std::mem::take(&mut self.dirty_nodes);
@@ -331,6 +335,7 @@ impl MetaMachine {
         }
         rows.extend(self.nodes.values().map(node_row));
         rows.extend(self.resources.all_rows());
+        rows.extend(self.protected.all_rows());
         rows.extend(self.partitioned.all_rows(self.level));
         rows
     }
@@ -362,7 +367,10 @@ impl MetaMachine {
                     let node: NodeRegistration = from_value(row.kind, &value)?;
                     machine.nodes.insert(node.id, node);
                 }
-                RowKind::MetaResource => machine.resources.load(from_value(row.kind, &value)?),
+                RowKind::MetaResource => match from_value::<Resource>(row.kind, &value)? {
+                    record if record.path.len() == 1 => machine.protected.load(record)?,
+                    resource => machine.resources.load(resource),
+                },
                 RowKind::MetaPartitioned => machine.partitioned.insert(from_value(row.kind, &value)?),
                 RowKind::State
                 | RowKind::Subject

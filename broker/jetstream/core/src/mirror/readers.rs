@@ -314,6 +314,38 @@ pub(crate) fn remote_site(config: &ConsumerConfig) -> Option<&str> {
     config.metadata.get(SITE).filter(|_| config.sourcing).map(String::as_str)
 }
 
+/// A mirror or source in another site that a stream keeps messages for.
+#[doc(hidden)]
+#[derive(Debug, Eq, PartialEq)]
+pub struct RemoteReader {
+    /// The consumer that represents it.
+    pub consumer: ConsumerName,
+    /// That consumer's incarnation.
+    pub incarnation: u64,
+    /// The name of its stream.
+    pub stream: String,
+    /// That stream's Raft group, or 0 if it is unknown.
+    pub group: u64,
+}
+
+/// The readers of a stream in another site.
+#[doc(hidden)]
+#[must_use]
+pub fn in_site(machine: &StreamMachine, site: &str) -> Vec<RemoteReader> {
+    let remote = machine.consumers().filter(|(_, ledger)| remote_site(ledger.config()) == Some(site));
+    remote
+        .filter_map(|(name, ledger)| {
+            let (stream, group) = (stream_of(ledger.config())?.clone(), number(ledger.config(), GROUP));
+            Some(RemoteReader { consumer: name.clone(), incarnation: ledger.incarnation(), stream, group })
+        })
+        .collect()
+}
+
+/// The name of the stream that a consumer represents.
+fn stream_of(consumer: &ConsumerConfig) -> Option<&String> {
+    ["_nats.mirror.stream", "_nats.src.stream"].into_iter().find_map(|key| consumer.metadata.get(key))
+}
+
 /// Whether a consumer represents a reader that no longer exists. `find` looks up streams in the origin's
 /// account.
 pub fn is_orphan<'a>(
@@ -325,8 +357,7 @@ pub fn is_orphan<'a>(
         // An unreachable site may still need its messages.
         return false;
     }
-    let metadata = ["_nats.mirror.stream", "_nats.src.stream"];
-    let Some(reader) = metadata.iter().find_map(|key| consumer.metadata.get(*key)) else { return false };
+    let Some(reader) = stream_of(consumer) else { return false };
     let Some(stream) = find(reader).filter(|_| consumer.sourcing) else { return consumer.sourcing };
     if stream.standby_of().is_some() {
         // It gets its sources when it is promoted, and then needs the messages that it has not copied.

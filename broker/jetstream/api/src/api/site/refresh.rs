@@ -1,6 +1,8 @@
 //! `LEVEE.SITE.REFRESH.*`, from the meta leader: a standby takes its origin's limits and settings, and releases its seed. Or
-//! it records that its origin is gone. For a fenced partition, the request fences the others.
+//! it records that its origin is gone. For a fenced partition, the request fences the others. Any stream's leader may instead have
+//! the record of its name updated.
 
+use levee_copies::replication::records;
 use levee_protocol::api::site::{InfoRequest, RefreshRequest, Replication, Role, refreshed_config};
 use levee_protocol::api::{ApiError, Endpoint, PurgeRequest};
 use levee_protocol::command::meta::{RoleChange, Seed};
@@ -11,6 +13,10 @@ use crate::api::context::{ApiResult, Context};
 use crate::api::site::{assignment, body, change_role, partitions, replication};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
+    if serde_json::from_slice::<records::UpdateRequest>(cx.body).is_ok() {
+        Box::pin(records::update(&cx.jetstream.replicator, cx.account, cx.request.stream)).await;
+        return Ok(cx.request.endpoint.success(&json!({})));
+    }
     let (RefreshRequest { group, origin_loss }, current) = (body(cx)?, assignment(cx)?);
     if let Some(group) = group {
         if group == current.group.0 && current.config.standby_of().is_some() {

@@ -2,7 +2,7 @@
 
 use levee_copies::replication::{self, RoleTasks, fencing, import};
 use levee_protocol::api::site::inventory::InventoryRequest;
-use levee_protocol::api::site::{FenceRequest, InfoRequest, LeaderNotice};
+use levee_protocol::api::site::{FenceRequest, InfoRequest, Lag, LeaderNotice};
 use levee_protocol::api::{ApiError, Endpoint};
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
@@ -75,6 +75,11 @@ fn respond(cx: &Context<'_>, led: &LeaderHandle, request: &InfoRequest) -> ApiRe
     // A new stream has a leader a moment before it has a configuration.
     if replication.stream.is_empty() {
         return Err(ApiError::not_available());
+    }
+    for (site, finding) in led.leader.duty::<RoleTasks>().findings(&cx.jetstream.server) {
+        replication
+            .standbys
+            .extend(finding.rival.map(|rival| Lag::rival(cx.jetstream.nodes.domain(), site, rival)));
     }
     replication.origin_loss = led.replica.assignment().config.origin_loss();
     replication.is_lag_lower_bound = !(replication.origins.is_empty() || replication.is_drained);

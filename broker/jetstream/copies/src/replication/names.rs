@@ -1,0 +1,118 @@
+//! How a site asks another what it has under some names. Any server responds, also without a meta leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use levee_broker_core::feed::writers::Holding;
+use levee_meta::remote_request::{REQUEST_TIMEOUT, request_as_server};
+use levee_meta::server::Server;
+use levee_protocol::api::site::{IMPORT_SITE, Replication};
+use levee_protocol::api::{ApiError, Endpoint};
+use levee_protocol::ids::{AccountName, GroupId, StreamName};
+use serde::{Deserialize, Serialize};
+
+use crate::replication::Replicator;
+
+/// No client can send this subject over a link.
+pub const SUBJECT: &str = "$LEVEE.NAMES";
+/// The most names in a request.
+pub(super) const PAGE: usize = 256;
+/// A stream without a leader must not make the whole request time out.
+const STREAM_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The names, each with whether it is protected in the site that asks.
+pub(super) type Request = BTreeMap<String, bool>;
+/// A name that is missing has neither a stream nor a record.
+pub(super) type Reports = BTreeMap<String, Report>;
+
+/// What a site has under a name. Field names are sent between sites.
+#[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default)]
+pub(super) struct Report {
+    pub(super) exists: bool,
+    pub(super) is_standby: bool,
+    /// The stream's leader has not reported, so `holding` says nothing.
+    pub(super) is_unknown: bool,
+    pub(super) holding: Holding,
+    /// The streams of other sites that it mirrors or sources.
+    pub(super) reads: BTreeSet<String>,
+    /// The group of a stream that was deleted while it accepted writes.
+    pub(super) deleted_group: Option<u64>,
+}
+
+/// `None` if the other site runs a release that does not know the request.
+pub(super) async fn request(
+    server: &Server,
+    (site, account): (&str, &AccountName),
+    mut names: Request,
+) -> Result<Option<Reports>, ApiError> {
+    let mut reports = Reports::new();
+    while !names.is_empty() {
+        let page: Request = std::iter::from_fn(|| names.pop_first()).take(PAGE).collect();
+        let body = serde_json::to_vec(&page).expect("names are plain JSON");
+        let response = request_as_server(server.links(), site, account, (SUBJECT, &body), REQUEST_TIMEOUT);
+        let Some(response) = response.await? else { return Ok(None) };
+        let page: Result<Reports, ApiError> = serde_json::from_slice(&response)
+            .map_err(|error| ApiError::remote_request_failed(site, error))?;
+        reports.extend(page?);
+    }
+    Ok(Some(reports))
+}
+
+/// Responds to a server of another site, which the link has authenticated and allowed the account.
+pub async fn respond(replicator: &Replicator, account: &AccountName, request: &[u8]) -> Vec<u8> {
+    serde_json::to_vec(&reports(replicator, account, request).await).expect("a response is plain JSON")
+}
+
+async fn reports(
+    replicator: &Replicator,
+    account: &AccountName,
+    request: &[u8],
+) -> Result<Reports, ApiError> {
+    let names = serde_json::from_slice::<Request>(request).ok().filter(|names| names.len() <= PAGE);
+    let names = names.ok_or_else(ApiError::bad_request)?;
+    // A server that has just started may not know all streams yet.
+    if !*replicator.host.nodes.meta().caught_up().borrow() {
+        return Err(ApiError::not_available());
+    }
+    let reports: Vec<_> =
+        names.iter().map(|(name, is_protected)| report(replicator, account, (name, *is_protected))).collect();
+    let reports = join_all(reports).await;
+    Ok(names.into_keys().zip(reports).filter(|(_, report)| *report != Report::default()).collect())
+}
+
+async fn report(
+    replicator: &Replicator,
+    account: &AccountName,
+    (name, is_protected): (&str, bool),
+) -> Report {
+    let mut report = replicator.host.nodes.meta().read(|meta| {
+        let stream = StreamName::parse(name).ok().and_then(|name| meta.stream(account, &name));
+        let followed = stream.and_then(|stream| stream.config.standby_of());
+        // The record may not show yet that the site has yielded.
+        let record =
+            meta.protected_name(account, name).filter(|_| followed.is_none_or(|site| site == IMPORT_SITE));
+        let origins = stream.into_iter().flat_map(|stream| stream.config.origins());
+        let writer = record.filter(|record| record.tenure.is_some()).map(|record| record.group);
+        Report {
+            exists: stream.is_some(),
+            is_standby: followed.is_some(),
+            is_unknown: false,
+            holding: Holding { former: record.cloned(), ..Holding::default() },
+            reads: origins
+                .filter(|origin| origin.site().is_some())
+                .map(|origin| origin.name.clone())
+                .collect(),
+            deleted_group: writer.filter(|group| meta.stream_of_group(GroupId(*group)).is_none()),
+        }
+    });
+    if report.exists && !report.is_standby && (is_protected || report.holding.is_protected()) {
+        let info = replicator.api.request::<Replication>(account, (Endpoint::SiteInfo, name), &());
+        match tokio::time::timeout(STREAM_TIMEOUT, info).await {
+            Ok(Ok(state)) => report.holding = Holding::new(&state, report.holding.former.as_ref()),
+            Ok(Err(_)) | Err(_) => report.is_unknown = true,
+        }
+    }
+    report
+}
