@@ -31,12 +31,15 @@ fn operations(lineage: &Lineage) -> impl Iterator<Item = Operation<'_>> {
 }
 
 /// The lineage with the mark of a restore to the time `at`. `replaced` is the epoch of the stream that it replaces, or 0.
-pub(super) fn marked(saved: &Saved, at: i64, (replaced, now): (u64, i64)) -> Lineage {
+/// `lost_at` is the present time if the cluster no longer has the saved stream.
+pub(super) fn marked(saved: &Saved, at: i64, (replaced, lost_at): (u64, Option<i64>)) -> Lineage {
     let mut lineage = saved.cut.head.lineage.clone();
     // No position depends on the number. But Kafka's clients know a history only by it, and ignore one that is lower than
     // they have seen. The last epoch of a lost stream is unknown, so its age in seconds stands in: that exceeds its
     // promotions, and grows from one restore to the next.
-    let age = u64::try_from(now.saturating_sub(lineage.born) / 1_000_000_000).unwrap_or(0);
+    let age = lost_at
+        .and_then(|now| u64::try_from(now.saturating_sub(lineage.born) / 1_000_000_000).ok())
+        .unwrap_or(0);
     let epoch = lineage.epoch().max(replaced).max(1 + age).saturating_add(1);
     let (after_seq, messages) = (saved.last_seq, saved.messages);
     let committed_at = saved.cut.head.transactions.as_ref().map_or(0, |summary| summary.committed_at);

@@ -319,7 +319,8 @@ impl Planner<'_> {
     fn add_step(&mut self, saved: Saved, replaces: bool, is_begun: bool) {
         let name = saved.config.name.clone();
         let old = self.target.named(saved.unit()).filter_map(|old| old.state.as_ref().ok());
-        let epochs = (old.map(|old| old.epoch).max().unwrap_or(0), self.request.now);
+        let is_lost = self.target.lineage(&name).is_none_or(|live| !histories::is_of(&saved.cut.head, live));
+        let epochs = (old.map(|old| old.epoch).max().unwrap_or(0), is_lost.then_some(self.request.now));
         let begun = self.target.lineage(&name).filter(|_| is_begun).cloned();
         let lineage = begun.unwrap_or_else(|| histories::marked(&saved, self.request.time, epochs));
         let reads_afar = saved.config.origins().any(|origin| !origin.is_near(&self.target.domain));

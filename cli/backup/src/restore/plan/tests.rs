@@ -155,7 +155,7 @@ fn a_stream_that_was_promoted_before_it_was_whole_does_not_count_as_restored() {
     let (backup, options) = (stream("S", &[(1, 10)]), Options::default());
 
     for (after_seq, is_restored) in [(10, true), (9, false)] {
-        let (mut live, mut lineage) = (backup.clone(), histories::marked(&backup, TIME, (0, TIME)));
+        let (mut live, mut lineage) = (backup.clone(), histories::marked(&backup, TIME, (0, None)));
         lineage.promotions.push(Promotion { epoch: lineage.epoch() + 1, after_seq, ..Promotion::default() });
         live.cut.head.lineage = lineage;
         let request =
