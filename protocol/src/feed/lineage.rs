@@ -130,6 +130,17 @@ impl Lineage {
         unshared.iter().any(|new| !new.is_rollback && new.epoch > self.promoted_epoch())
     }
 
+    /// Whether the stream was restored from a backup since `copy` last followed it. A restore adds two rollbacks at one sequence,
+    /// which unlike those of a recovery have no `last_time`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_restored_since(&self, copy: &Self) -> bool {
+        self.promotions[self.shared_with(copy)..].windows(2).any(|pair| {
+            pair.iter()
+                .all(|fork| fork.is_rollback && fork.last_time == 0 && fork.after_seq == pair[0].after_seq)
+        })
+    }
+
     /// How many promotions the two have in common.
     pub(super) fn shared_with(&self, other: &Self) -> usize {
         self.promotions

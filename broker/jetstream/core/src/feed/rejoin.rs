@@ -28,7 +28,8 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
         return Ok((if follows { Rejoin::Done } else { Rejoin::Rebuild }, 0));
     };
     let verdict = theirs.locate(&position);
-    if local.may_yield_to(site) && (verdict == Verdict::Unrelated || theirs.is_behind(own)) {
+    let (may_yield, is_restored) = (local.may_yield_to(site), theirs.is_restored_since(own));
+    if may_yield && (verdict == Verdict::Unrelated || (theirs.is_behind(own) && !is_restored)) {
         // The origin was replaced, or runs on an older store, and so no fork says what the two have in common.
         return Ok((Rejoin::Rebuild, 0));
     }
@@ -39,7 +40,7 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
         }
         return refuse(format!("the stream in site {site} has the same name but is not a copy of this one"));
     }
-    if theirs.is_behind(own) {
+    if theirs.is_behind(own) && !may_yield {
         let (own, theirs) = (own.epoch(), theirs.epoch());
         return refuse(format!(
             "this site is at epoch {own} and site {site} at {theirs}; rejoin there instead"
@@ -49,7 +50,7 @@ pub fn plan(local: &Replication, origin: &Replication, site: &str) -> Result<(Re
     if let Some(seq) = local.before_missed_commits(origin) {
         return Ok((Rejoin::Rebuild, common_seq.min(seq)));
     }
-    if verdict != Verdict::Valid {
+    if verdict != Verdict::Valid || theirs.is_behind(own) || (is_restored && local.last_seq > 0) {
         return Ok((Rejoin::Rebuild, common_seq));
     }
     if follows {

@@ -4,10 +4,10 @@ use std::cmp::Ordering;
 use std::ops::ControlFlow;
 
 use levee_protocol::api::ApiError;
-use levee_protocol::api::site::Role;
+use levee_protocol::api::site::{IMPORT_SITE, Role};
 use levee_protocol::command::OriginClaim;
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::feed::{Changes, MessageStamp, Runs, StandbyPosition, Update};
+use levee_protocol::feed::{Changes, Lineage, MessageStamp, Runs, StandbyPosition, Update};
 use levee_protocol::history::Verdict;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordFlags};
@@ -60,7 +60,8 @@ pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &
     let lineage = origin.lineage();
     let is_valid = standby.position().is_some_and(|position| lineage.locate(&position) == Verdict::Valid)
         && standby.lineage.as_ref().is_some_and(|followed| !lineage.is_behind(followed))
-        && standby.before_missed_commits(&lineage).is_none();
+        && standby.before_missed_commits(&lineage).is_none()
+        && !predates_restore(origin, &lineage, standby);
     let has_missed_commit = standby.committed_at > origin.last_commit().0
         && standby.promotion_seq.is_some_and(|seq| seq > origin.stable_seq().0);
     let is_another = |MessageStamp { seq, at }| {
@@ -101,9 +102,21 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
         return refuse("the origin is a standby that has not reached its own origin yet".to_owned());
     }
     let (lineage, last) = (origin.lineage(), standby.last_seq);
+    // The standby would adopt the first half of the restore's fork, and then pass for one that has been rebuilt.
+    if origin.config().is_some_and(|config| config.standby_of() == Some(IMPORT_SITE))
+        && lineage.promotions.last().is_some_and(|mark| mark.is_rollback)
+    {
+        return refuse("the origin is being restored; run `levee site rejoin` afterwards".to_owned());
+    }
     if let Some((followed, position)) = standby.lineage.as_ref().zip(standby.position()) {
         match lineage.locate(&position) {
             Verdict::Unrelated => return Err(super::another_stream()),
+            verdict if predates_restore(origin, &lineage, standby) => {
+                return refuse(format!(
+                    "this standby has diverged from its origin after sequence {}, because of a restore from a backup; run `levee site rejoin`",
+                    verdict.resume_after(last)
+                ));
+            }
             _ if lineage.is_behind(followed) => {
                 let (own, other) = (lineage.epoch(), followed.epoch());
                 return refuse(format!(
@@ -142,6 +155,14 @@ pub fn check_position(origin: &StreamMachine, standby: &StandbyPosition) -> Resu
         );
     }
     Ok(())
+}
+
+/// Whether a standby must be rebuilt because its origin was restored. A restore can undo some removals and add others, so no count
+/// shows whether the two are equal. Below feature level 5, the other site may run a release whose rejoin would not rebuild it.
+fn predates_restore(origin: &StreamMachine, lineage: &Lineage, standby: &StandbyPosition) -> bool {
+    origin.level() >= FeatureLevel::V5
+        && standby.last_seq > 0
+        && standby.lineage.as_ref().is_some_and(|followed| lineage.is_restored_since(followed))
 }
 
 /// The sequence that a standby confirms to its origin. `None` once it is promoted, so that an old origin in zero-loss mode
