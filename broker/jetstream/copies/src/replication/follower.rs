@@ -22,7 +22,7 @@ use tokio::sync::Notify;
 
 use crate::mirror::feed::{Failed, Feed, RemoteOrigin};
 use crate::replication::origin_loss::LossRecorder;
-use crate::replication::store::store;
+use crate::replication::store::{Overdraft, store};
 
 /// How often, and how far apart, an origin is told that its standby is gone.
 const LEAVE_ATTEMPTS: u32 = 20;
@@ -38,6 +38,7 @@ pub(super) struct Follower {
     puller: Mutex<Puller>,
     /// The origin has another leader, or the old one has started over.
     leader_changed: Notify,
+    overdraft: Overdraft,
     pub(super) origin_loss: LossRecorder,
 }
 
@@ -51,6 +52,7 @@ impl Follower {
             origin: RemoteOrigin::new(site, &assignment.account, source),
             puller: Mutex::new(Puller::of_mirror(source, 0)),
             leader_changed: Notify::new(),
+            overdraft: Overdraft::default(),
             origin_loss: LossRecorder::default(),
         }
     }
@@ -117,7 +119,7 @@ impl Follower {
                 () = self.leader_changed.notified() => return Ok(()),
             };
             self.puller.lock().on_response(&update.answer, host.server.clock().now());
-            store(host, replica, update).await?;
+            store(host, replica, update, Some(&self.overdraft)).await?;
             self.puller.lock().on_stored();
             let (stored, seqs, has_new_level) = replica.read(|machine, _| {
                 let (kept, transactions) = (machine.promotion_point(), machine.confirmed_transactions());

@@ -7,14 +7,48 @@ use levee_broker_core::stream::{PublishReply, ReadFailed, Reply};
 use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
 use levee_protocol::command::site::SiteCommand;
-use levee_protocol::feed::Update;
+use levee_protocol::feed::{Runs, Update};
 use levee_protocol::record::Block;
 use levee_raft::ProposeError;
 use levee_replica::stream::write::{Cost, Writer};
 use levee_replica::stream::{Replica, StreamHost};
+use parking_lot::Mutex;
+
+/// Lets a full standby reach a state of its origin that fits. A purge frees its space only at the next cut, and the messages
+/// that lead there must be stored first. Meanwhile the standby may grow to twice the size at which it was full.
+#[derive(Default)]
+pub(super) struct Overdraft {
+    /// The standby's bytes when a limit first refused a block.
+    full_at: Mutex<Option<u64>>,
+}
+
+impl Overdraft {
+    fn covers(&self, replica: &Replica, update: &Update) -> bool {
+        let known = replica.read(|machine, _| standby::position(machine, Runs::default()).origin_removed);
+        let removed = update.cut.as_ref().map_or(known, |cut| cut.origin_removed.max(known));
+        // The average is rounded down.
+        let origin_bytes = update
+            .answer
+            .last_seq
+            .saturating_sub(removed)
+            .saturating_mul(update.average_bytes.saturating_add(1));
+        let bytes = replica.bytes();
+        let full_at = *self.full_at.lock().get_or_insert(bytes);
+        origin_bytes <= full_at && bytes < full_at.saturating_mul(2)
+    }
+
+    fn clear(&self) {
+        *self.full_at.lock() = None;
+    }
+}
 
 /// Returns when the standby has committed the update. After a failure it may have committed a part.
-pub(super) async fn store(host: &StreamHost, replica: &Replica, mut update: Update) -> Result<(), ApiError> {
+pub(super) async fn store(
+    host: &StreamHost,
+    replica: &Replica,
+    mut update: Update,
+    overdraft: Option<&Overdraft>,
+) -> Result<(), ApiError> {
     let messages = update.answer.messages().map_err(ApiError::replication_refused)?;
     if let Some(changes) = replica.read(|machine, _| standby::take_changes(machine, &mut update)) {
         let (now, command) = (replica.now(host.server.clock()), SiteCommand::Follow(changes));
@@ -27,7 +61,7 @@ pub(super) async fn store(host: &StreamHost, replica: &Replica, mut update: Upda
         }
     }
     if update.seeded.is_empty() {
-        return store_messages(host, replica, &update, messages.as_ref()).await;
+        return store_messages(host, replica, &update, messages.as_ref(), overdraft).await;
     }
     let seed = replica.assignment().seed.and_then(|seed| host.replica(seed.group));
     // The next subscription lists only what the seed still has.
@@ -53,7 +87,7 @@ pub(super) async fn store(host: &StreamHost, replica: &Replica, mut update: Upda
             "a seed supplies nothing beyond the origin's update"
         );
         let messages = part.answer.messages().map_err(ApiError::stream_general)?;
-        store_messages(host, replica, &part, messages.as_ref()).await?;
+        store_messages(host, replica, &part, messages.as_ref(), None).await?;
     }
     Ok(())
 }
@@ -63,6 +97,7 @@ async fn store_messages(
     replica: &Replica,
     update: &Update,
     messages: Option<&Block>,
+    overdraft: Option<&Overdraft>,
 ) -> Result<(), ApiError> {
     loop {
         let now = replica.now(host.server.clock());
@@ -70,7 +105,15 @@ async fn store_messages(
         let Some(block) = next else { return Ok(()) };
         // A block without messages may complete a cut whose removals free a full standby.
         let cost = if messages.is_some() { Cost::Bytes(block.as_bytes().len()) } else { Cost::Free };
-        let mut proposed = Writer::Replay.admit(host, replica, cost)?.propose(&block)?;
+        let mut admitted = Writer::Replay.admit(host, replica, cost);
+        if let Some(overdraft) = overdraft.filter(|_| messages.is_some()) {
+            if admitted.is_ok() {
+                overdraft.clear();
+            } else if overdraft.covers(replica, update) {
+                admitted = Writer::Replay.admit(host, replica, Cost::Free);
+            }
+        }
+        let mut proposed = admitted?.propose(&block)?;
         let (_, reply) = proposed.outcome().await.map_err(|error| failed(replica, &error))?;
         // A block whose claim is outdated changes nothing, and the next one starts from what the log has.
         if let Some(Reply::Publish(replies)) = reply.downcast_ref::<Reply>()
