@@ -350,6 +350,7 @@ pub(super) fn name_offline_peers(mut error: ApiError, cause: Option<TooFewOnline
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let (config, options) = requested_config(cx)?;
+    Box::pin(super::site::check_new_standby(cx, &config)).await?;
     Box::pin(partitioned::keep_topic_id(cx)).await?;
     let guard = options.lock(cx).await?;
     let decided = propose(cx, config, false).await?;

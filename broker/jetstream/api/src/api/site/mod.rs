@@ -24,6 +24,7 @@ use levee_protocol::command::meta::{RoleChange, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_replica::stream::remote_info;
 
+pub(super) use self::partitions::check_new_standby;
 use crate::api::context::{ApiResult, Context};
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {

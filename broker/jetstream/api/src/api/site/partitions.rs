@@ -3,12 +3,12 @@
 pub(super) mod promote;
 pub(super) mod rejoin;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::{join, join_all, try_join_all};
 use levee_broker_core::meta::MetaReply;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::site::{IMPORT_SITE, InfoRequest, Replication, Role};
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
+use levee_protocol::api::{ApiError, Endpoint, StreamConfig, code};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{PartitionStep, SeenPartition, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
@@ -155,4 +155,41 @@ async fn create_standby(cx: &Context<'_>, standby: StreamConfig) -> Result<(), A
     }
     let endpoint = (Endpoint::StreamCreate, standby.name.as_str());
     cx.jetstream.local_api.request::<IgnoredAny>(cx.account, endpoint, &standby).await.map(drop)
+}
+
+/// Refuses a new standby partition if the existing ones are copies of a stream that was deleted. A promotion would join the two.
+pub(in crate::api) async fn check_new_standby(
+    cx: &Context<'_>,
+    config: &StreamConfig,
+) -> Result<(), ApiError> {
+    let site = config.standby_of().filter(|site| *site != IMPORT_SITE && config.partition().is_some());
+    let Some(site) = site else { return Ok(()) };
+    let whole = config.whole_name();
+    let sibling = cx.jetstream.nodes.meta().read(|meta| {
+        let is_new = meta.partitions(cx.account, whole).all(|one| one.config.name != config.name);
+        let standbys =
+            meta.partitions(cx.account, whole).filter(|one| is_new && one.config.standby_of() == Some(site));
+        // A single partition may have been deleted.
+        standbys.min_by_key(|one| one.config.origin_loss().is_some()).cloned()
+    });
+    match sibling {
+        Some(sibling) if has_lost_origin(cx, &sibling, site).await => {
+            Err(ApiError::replication_refused(format_args!(
+                "the standby {whole} is a copy of a stream that site {site} has deleted; delete the standby, or run `levee site rejoin --from {site}`"
+            )))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Asks the other site, because the standby may not have noticed yet.
+async fn has_lost_origin(cx: &Context<'_>, standby: &StreamAssignment, site: &str) -> bool {
+    let name = standby.config.mirror.as_ref().map_or("", |origin| origin.name.as_str());
+    match join(state(cx, standby), origin(cx, site, name)).await {
+        (Ok(own), Ok(theirs)) => {
+            own.lineage.zip(theirs.lineage).is_some_and(|(own, theirs)| own.identity != theirs.identity)
+        }
+        (_, Err(error)) if error.err_code == code::STREAM_NOT_FOUND => true,
+        _ => standby.config.origin_loss().is_some(),
+    }
 }
