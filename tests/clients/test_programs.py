@@ -119,8 +119,7 @@ class Run:
     async def run(self):
         try:
             await self.start_servers()
-            await self.stores_and_bills_every_order_through_faults()
-            await self.ends_at_an_error_that_no_retry_cures()
+            await self.scenario()
         except Exception as error:
             error.add_note(f"{self.language} printed: {self.program and self.errors.read_text()[-3000:]}")
             raise
@@ -131,6 +130,10 @@ class Run:
             for node in filter(lambda node: node.process, self.nodes):
                 node.kill()
                 print(f"--- {self.language} {node.name}\n{node.log.read_text()[-1500:]}")
+
+    async def scenario(self):
+        await self.stores_and_bills_every_order_through_faults()
+        await self.ends_at_an_error_that_no_retry_cures()
 
     async def start_servers(self):
         for node, proxy in zip(self.nodes, self.proxies):

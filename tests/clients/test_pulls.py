@@ -1,0 +1,258 @@
+"""What pulls, acks, pins and last deliveries survive when servers stop, hang or crash."""
+
+import asyncio
+import json
+import signal
+
+import aiohttp
+import pytest
+from harness import TIMEOUT, Node, free_port, until
+from test_programs import api, make_leader
+
+SECOND = 10**9
+LONG = 3600 * SECOND
+API_CROSSES_LINKS = "default_js_domain { '$G': '' }"
+
+
+class Servers:
+    def __init__(self, directory, http):
+        self.nodes = [Node(directory, f"n{number}", http) for number in (1, 2, 3)]
+        self.extra, self.leaf_ports = Node(directory, "extra", http), [free_port() for _ in self.nodes]
+        self.clients = []
+
+    async def start(self):
+        for node, port in zip(self.nodes, self.leaf_ports):
+            top = (
+                f"{API_CROSSES_LINKS}, server_tags: [{node.name}], leafnodes {{ listen: '127.0.0.1:{port}' }}"
+            )
+            node.configure(self.nodes, top=top, levee="balance_leaders: false, failure_timeout: '10s'")
+            node.start()
+        for node in self.nodes:
+            await node.ready()
+        self.client = await self.connect(self.nodes[0])
+
+    async def start_extra(self, block):
+        """Starts a server without JetStream."""
+        extra = self.extra
+        ports = f"listen: '127.0.0.1:{extra.port}', http: '127.0.0.1:{extra.monitoring}'"
+        extra.config.write_text(f"server_name: extra, jetstream: false, {ports}\n{block}")
+        extra.start()
+        await extra.ready()
+        await insist(extra, "STREAM.INFO.ORDERS")
+        return extra
+
+    async def connect(self, node):
+        self.clients.append(await node.nats(connect_timeout=TIMEOUT))
+        return self.clients[-1]
+
+    async def create(self, name="ORDERS", stream=None, **consumer):
+        await insist(
+            self.nodes[0], f"STREAM.CREATE.{name}", {"name": name, "num_replicas": 3, **(stream or {})}
+        )
+        config = {"durable_name": "work", "ack_policy": "explicit", "ack_wait": LONG, **consumer}
+        await insist(self.nodes[0], f"CONSUMER.CREATE.{name}.work", {"stream_name": name, "config": config})
+
+    async def store(self, *bodies, stream="ORDERS"):
+        js = self.client.jetstream(timeout=TIMEOUT)
+        await asyncio.gather(*(js.publish(stream, str(body).encode()) for body in bodies))
+
+    async def shows(self, field, value):
+        async def has_value():
+            return (await api(self.nodes[0], "CONSUMER.INFO.ORDERS.work")).get(field) == value
+
+        await until(has_value)
+
+
+@pytest.fixture
+async def servers(tmp_path):
+    async with aiohttp.ClientSession() as http:
+        servers = Servers(tmp_path, http)
+        try:
+            await servers.start()
+            yield servers
+        finally:
+            await asyncio.gather(*(client.close() for client in servers.clients), return_exceptions=True)
+            for node in filter(lambda node: node.process, [*servers.nodes, servers.extra]):
+                node.kill()
+                print(f"--- {node.name}\n{node.log.read_text()[-1500:]}")
+
+
+async def insist(node, subject, body=None):
+    async def succeeds():
+        return "config" in await api(node, subject, body)
+
+    await until(succeeds)
+
+
+async def stop(node):
+    await asyncio.to_thread(node.kill, signal.SIGTERM)
+
+
+async def start(node):
+    node.start()
+    await node.ready()
+
+
+async def pull(client, stream="ORDERS", **request):
+    inbox = await client.subscribe(client.new_inbox())
+    await client.publish(
+        f"$JS.API.CONSUMER.MSG.NEXT.{stream}.work", json.dumps(request).encode(), inbox.subject
+    )
+    await client.flush(TIMEOUT)
+    return inbox
+
+
+async def receive(inbox):
+    """The next payload, or the next status other than a heartbeat."""
+    while True:
+        message = await inbox.next_msg(TIMEOUT)
+        if message.data:
+            return message.data.decode()
+        if (status := message.headers["Status"]) != "100":
+            return f"{status} {message.headers.get('Description', '')}".splitlines()[0].strip()
+
+
+def only_on(node, **more):
+    return {"num_replicas": 1, "placement": {"tags": [node.name]}, **more}
+
+
+async def test_a_stream_without_a_leader_does_not_look_empty_and_gets_its_acks_later(servers):
+    holder, client = servers.nodes[1], servers.client
+    await servers.create(stream=only_on(holder))
+    await servers.create("PARTS", only_on(holder, metadata={"levee.partitions": "2"}))
+    await servers.store(1, 2, 3)
+    inbox = await pull(client, batch=2)
+    first, second = [await inbox.next_msg(TIMEOUT) for _ in range(2)]
+
+    await first.ack()
+    await stop(holder)
+
+    requests = [
+        {"expires": SECOND},
+        {"no_wait": True},
+        {"batch": 1},
+        {"expires": LONG, "idle_heartbeat": SECOND},
+    ]
+    inboxes = [
+        await pull(client, stream, **request) for request in requests for stream in ("ORDERS", "PARTS")
+    ]
+    assert [await receive(inbox) for inbox in inboxes] == ["503"] * 8
+    await second.ack()
+    await start(holder)
+    assert [await receive(inbox) for inbox in inboxes[-2:]] == ["409 Leadership Change"] * 2
+    await servers.shows("num_ack_pending", 0)
+
+    holder.process.send_signal(signal.SIGSTOP)
+    assert await receive(await pull(client, expires=SECOND)) == "503"
+
+
+@pytest.mark.parametrize(
+    "role", ["leader", *(pytest.param(role, marks=pytest.mark.slow) for role in ("follower", "no JetStream"))]
+)
+async def test_what_is_left_of_a_pull_continues_after_its_own_server_has_stopped(servers, role):
+    _, own, other = servers.nodes
+    await servers.create()
+    await servers.create("PARTS", {"metadata": {"levee.partitions": "2"}})
+    await make_leader(own if role == "leader" else other)
+    if role == "no JetStream":
+        routes = json.dumps([f"nats://127.0.0.1:{node.route}" for node in servers.nodes])
+        own = await servers.start_extra(
+            f"cluster {{ name: C, listen: '127.0.0.1:{servers.extra.route}', routes: {routes} }}"
+        )
+    worker, subjects = await servers.connect(own), {}
+    for stream in "ORDERS", "PARTS":
+        inbox = await pull(worker, stream, batch=2, max_bytes=10_000)
+        await servers.store("before", stream=stream)
+        assert await receive(inbox) == "before"
+        subjects[stream] = inbox.subject
+
+    await stop(own)
+
+    for stream, subject in subjects.items():
+        await servers.store("after", "after", stream=stream)
+        inbox = await servers.client.subscribe(subject)
+        assert [await receive(inbox), await receive(inbox)] == ["after", "409 Batch Completed"]
+
+
+@pytest.mark.slow
+async def test_a_pull_behind_a_leaf_link_outlasts_a_rolling_restart(servers):
+    await servers.create()
+    remote = f"{{ url: 'nats://127.0.0.1:{servers.leaf_ports[1]}' }}"
+    leaf = await servers.start_extra(f"{API_CROSSES_LINKS}, leafnodes {{ remotes: [{remote}] }}")
+    inbox = await pull(await servers.connect(leaf), batch=9, expires=LONG)
+    await servers.shows("num_waiting", 1)
+
+    for node in servers.nodes[1:]:
+        await make_leader(node)
+        await stop(node)
+        await servers.store(node.name)
+        await start(node)
+
+        assert await receive(inbox) == node.name
+
+
+@pytest.mark.slow
+async def test_a_leader_change_ends_a_pull_whose_own_server_has_crashed(servers):
+    first, own, leader = servers.nodes
+    await servers.create()
+    await make_leader(leader)
+    lost = await pull(await servers.connect(own), expires=LONG)
+    await servers.shows("num_waiting", 1)
+    own.kill()
+    inbox = await servers.client.subscribe(lost.subject)
+    await start(own)
+
+    await make_leader(first)
+
+    assert await receive(inbox) == "409 Leadership Change"
+
+
+@pytest.mark.parametrize("replicas", [3, pytest.param(1, marks=pytest.mark.slow)])
+async def test_an_orderly_stop_of_the_leader_loses_no_ack(servers, replicas):
+    leader, count = servers.nodes[1], 1000
+    await servers.create(stream=only_on(leader) if replicas == 1 else None)
+    await make_leader(leader)
+    await servers.store(*range(count))
+    inbox = await pull(servers.client, batch=count)
+    jobs = [await inbox.next_msg(TIMEOUT) for _ in range(count)]
+
+    stopped = asyncio.create_task(stop(leader))
+    for number, job in enumerate(jobs):
+        await servers.client.publish(job.reply, b"+NXT" if number % 2 else b"+ACK")
+        await asyncio.sleep(0 if stopped.done() else 0.001)
+    await stopped
+    await start(leader)
+
+    await servers.shows("num_ack_pending", 0)
+
+
+async def test_the_pull_that_got_the_pin_keeps_it_through_a_step_down_and_a_stop(servers):
+    _, second, third = servers.nodes
+    await servers.create(priority_groups=["g"], priority_policy="pinned_client", priority_timeout=LONG)
+    await make_leader(third)
+    active = await pull(servers.client, batch=9, group="g")
+    await servers.store("first")
+    pin = (await active.next_msg(TIMEOUT)).headers["Nats-Pin-Id"]
+    standby = await pull(servers.client, batch=9, group="g")
+
+    for change in make_leader, stop:
+        await change(second)
+        await servers.store("next")
+
+        assert (await active.next_msg(TIMEOUT)).headers["Nats-Pin-Id"] == pin
+    assert standby.pending_msgs == 0
+
+
+@pytest.mark.slow
+async def test_a_crash_of_the_leader_repeats_no_only_delivery(servers):
+    leader = servers.nodes[1]
+    await servers.create(max_deliver=1, max_ack_pending=-1)
+    await make_leader(leader)
+    await servers.store(*range(100))
+    inbox = await pull(servers.client, batch=50)
+    jobs = [await receive(inbox)]
+
+    leader.kill()
+
+    jobs += [await receive(inbox) for _ in range(49)]
+    assert await receive(await pull(servers.client, batch=1)) not in jobs
