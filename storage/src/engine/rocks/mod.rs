@@ -386,6 +386,11 @@ impl Engine for RocksEngine {
         self.compact_moved_backlog();
         let worth = if is_quiet { DEAD_ROW_BYTES_MIN_IDLE } else { DEAD_ROW_BYTES_MIN };
         let ranges = std::mem::take(&mut *self.dead_rows.lock());
+        if !ranges.is_empty() {
+            // A file with only the tombstones of short-lived rows overlaps no other, so RocksDB moves it to the last level
+            // unchanged, and keeps it open. It looks for such files only when a snapshot is released.
+            drop(self.db().snapshot());
+        }
         let mut later = Vec::new();
         for (table, range) in ranges {
             // Skip ranges that hold rows again: an import clears its keyspace before filling it.
@@ -628,6 +633,30 @@ mod tests {
             assert!(held > 200 << 10 && freed == 0, "{held} {freed}");
             assert_eq!(view.read(Table::Blocks, &exported.numbered(1)).unwrap(), Some(value.clone()));
         });
+    }
+
+    #[test]
+    fn files_with_only_the_tombstones_of_removed_groups_do_not_pile_up() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { prepared_log_bytes: 0, ..Options::default() };
+        let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
+        let db = engine.db();
+        for group in (16..64).step_by(2) {
+            let mut set = WriteSet::default();
+            set.delete_range(Table::Kept, keys::group_range(GroupId(group)));
+            engine.write(set, Durability::Ordered).unwrap();
+            db.flush_cf(db.family(Table::Kept)).unwrap();
+        }
+
+        engine.clean_rows(true);
+
+        // The newest file is not older than the snapshot.
+        let are_compacted = (0..1000).any(|_| {
+            std::thread::sleep(Duration::from_millis(30));
+            let files = db.live_files().unwrap();
+            files.iter().filter(|file| file.column_family_name == Table::Kept.name()).count() <= 1
+        });
+        assert!(are_compacted, "{:?}", db.live_files());
     }
 
     #[test]
