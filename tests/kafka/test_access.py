@@ -10,10 +10,11 @@ import pytest
 from brokers import until
 from confluent_kafka import KafkaError, TopicPartition
 from confluent_kafka.admin import NewPartitions, OffsetSpec
-from drivers import JavaError, Kafka, refused, result, values
+from drivers import JavaError, Kafka, pairs, refused, result, values
 from harness import TIMEOUT
 from kafka import KafkaProducer
 from servers import Certificates, unique
+from test_transactions import Librdkafka, check_committed, opened
 from wire import Wire, frame
 
 MECHANISMS = ["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"]
@@ -290,3 +291,28 @@ def test_a_transactional_id_needs_a_permission_and_belongs_to_its_account(node, 
     producer.commit_transaction(TIMEOUT)
 
     assert values(ann.read(name)) == [b"one"]
+
+
+def test_a_stream_of_an_importing_account_stores_each_committed_record_once(servers):
+    accounts = """
+        no_auth_user: shop
+        accounts {
+          SHOP { jetstream: enabled, users [{ user: shop, password: pw }], exports [{ stream: "kafka.>" }] }
+          AUDIT { jetstream: enabled, users [{ user: audit, password: pw }]
+                  imports [{ stream { account: SHOP, subject: "kafka.>" }, prefix: shop }] }
+        }
+    """
+    cluster = servers.start(3, top=accounts)
+    kafka, audit = Kafka(cluster), login(cluster[0], "audit")
+    cluster[0].api("STREAM.CREATE.kept", "audit", name="kept", subjects=["shop.kafka.>"])
+    kafka.create("orders", 3)
+    plain, aborted, committed = pairs(3000), pairs(30, 3000), pairs(3000, 4000)
+
+    kafka.produce("orders", plain)
+    writer = opened(Librdkafka(kafka, None, "shop"), "orders", aborted)
+    writer.abort()
+    opened(writer, "orders", committed).commit()
+
+    until(lambda: cluster[0].api("STREAM.INFO.kept", "audit")["state"]["messages"] >= 6000)
+    check_committed(audit, "kept", plain + committed)
+    check_committed(kafka, "orders", plain + committed)

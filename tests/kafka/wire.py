@@ -12,7 +12,14 @@ from kafka.protocol.metadata import (
     MetadataRequest,
     MetadataResponse,
 )
-from kafka.protocol.producer import ProduceRequest, ProduceResponse
+from kafka.protocol.producer import (
+    EndTxnRequest,
+    EndTxnResponse,
+    InitProducerIdRequest,
+    InitProducerIdResponse,
+    ProduceRequest,
+    ProduceResponse,
+)
 from kafka.record import MemoryRecords
 from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.util import calc_crc32c
@@ -25,9 +32,9 @@ def frame(key, version, body=b""):
     return struct.pack(">ihhih", 10 + len(body), key, version, 1, -1) + body
 
 
-def batch(*values, producer=(-1, -1, -1), codec=0):
+def batch(*values, producer=(-1, -1, -1), codec=0, is_transactional=False):
     """`producer` is the id, the epoch and the first sequence."""
-    builder = DefaultRecordBatchBuilder(2, codec, False, *producer, 1 << 30)
+    builder = DefaultRecordBatchBuilder(2, codec, is_transactional, *producer, 1 << 30)
     for offset, value in enumerate(values):
         builder.append(offset, 1000, b"key", value, [])
     return bytes(builder.build())
@@ -39,12 +46,14 @@ def patched(batch, at, replacement):
     return batch[:17] + struct.pack(">I", calc_crc32c(covered)) + covered
 
 
-def produce_request(topic, *batches, acks=-1):
+def produce_request(topic, *batches, acks=-1, version=8, transactional_id=None):
     """With a batch for each partition."""
     data = ProduceRequest.TopicProduceData
     partitions = [data.PartitionProduceData(index=index, records=one) for index, one in enumerate(batches)]
     topics = [data(name=topic, partition_data=partitions)]
-    return ProduceRequest[8](transactional_id=None, acks=acks, timeout_ms=30_000, topic_data=topics)
+    return ProduceRequest[version](
+        transactional_id=transactional_id, acks=acks, timeout_ms=30_000, topic_data=topics
+    )
 
 
 def records(fetched):
@@ -89,6 +98,25 @@ class Wire:
     def produce(self, topic, *batches):
         self.send(produce_request(topic, *batches))
         return self.produced()
+
+    def init(self, name, timeout_ms=600_000):
+        """The producer id and epoch for a transactional id, or None if it is refused."""
+        request = InitProducerIdRequest[1](transactional_id=name, transaction_timeout_ms=timeout_ms)
+        response = self.call(request, InitProducerIdResponse)
+        return None if response.error_code else (response.producer_id, response.producer_epoch)
+
+    def write(self, name, topic, producer, sequence=0):
+        """The error code for one record, which under KIP-890 joins the transaction of `name`, if there is one."""
+        one = batch(b"written", producer=(*producer, sequence), is_transactional=bool(name))
+        request = produce_request(topic, one, version=12, transactional_id=name)
+        return self.call(request, ProduceResponse).responses[0].partition_responses[0].error_code
+
+    def end(self, name, producer, committed):
+        """The error code of a single EndTxn."""
+        request = EndTxnRequest[3](
+            transactional_id=name, producer_id=producer[0], producer_epoch=producer[1], committed=committed
+        )
+        return self.call(request, EndTxnResponse).error_code
 
     def fetch(self, topic, offset=0, partition=0, max_bytes=1 << 20):
         asked = FetchRequest.FetchTopic
