@@ -7,7 +7,7 @@ import nats
 import pytest
 from brokers import until
 from confluent_kafka.admin import NewPartitions
-from drivers import pairs, result
+from drivers import Kafka, pairs, result
 from harness import TIMEOUT
 from wire import Wire
 
@@ -193,3 +193,19 @@ def test_commands_take_the_name_of_the_stream(alone, name):
     assert list(skipped["partitions"]) == alone.names(name)
     assert "30 redriven" in redriven
     assert (alone.count(name), alone.count(f"origin-{name}")) == (0, 30)
+
+
+@pytest.mark.slow
+def test_a_purge_covers_the_reachable_partitions_and_names_the_others(servers):
+    cluster = servers.start(3)
+    node = next(node for node in cluster if node.name == node.get("/jsz")["meta_cluster"]["leader"])
+    Kafka(cluster).create("logs", 3, 1)
+    Kafka(cluster).produce("logs", [{"value": "x", "partition": partition} for partition in range(3)])
+    homes = {name: node.leader(name, cluster) for name in node.names("logs")}
+    next(home for home in homes.values() if home is not node).kill()
+
+    description = node.refusal("STREAM.PURGE.logs")["description"]
+
+    for name, home in homes.items():
+        assert (name in description) != home.running, description
+        assert not home.running or node.count(name) == 0

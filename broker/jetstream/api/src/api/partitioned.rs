@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::join_all;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::endpoint::Scope;
 use levee_protocol::api::envelope;
 use levee_protocol::api::response::{Purged, StreamDescribed};
 use levee_protocol::api::site::{Replication, Role};
-use levee_protocol::api::{ApiError, Endpoint, PurgeRequest, StreamConfig, StreamInfo, StreamInfoRequest};
+use levee_protocol::api::{
+    ApiError, Endpoint, PurgeRequest, StreamConfig, StreamInfo, StreamInfoRequest, code,
+};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
@@ -18,7 +20,7 @@ use levee_protocol::topic::{self, KeyRule};
 use levee_replica::log;
 use levee_replica::stream::remote_info;
 
-use crate::api::context::{ApiResult, Context, non_retryable};
+use crate::api::context::{ApiResult, Context};
 use crate::api::stream_info::LIST_TIMEOUT;
 
 /// The partitions of the stream in a request that would otherwise go to that stream's leader.
@@ -56,14 +58,25 @@ pub(super) async fn handle(cx: &Context<'_>, partitions: Vec<StreamAssignment>) 
         cx.jetstream.local_api.request(cx.account, (endpoint, &one.config.name), &request)
     };
     let purges: Vec<_> = partitions.iter().map(purge).collect();
-    let purged: Vec<Purged> = try_join_all(purges).await.map_err(|error| {
-        if error == ApiError::not_available() {
-            non_retryable("some partitions may have been purged")
-        } else {
-            error
+    let outcomes: Vec<Result<Purged, ApiError>> = join_all(purges).await;
+    let (mut count, mut unreached, mut failure) = (0, Vec::new(), None);
+    for (partition, outcome) in partitions.iter().zip(outcomes) {
+        match outcome {
+            Ok(done) => count += done.purged,
+            Err(error) if matches!(error.err_code, code::NOT_AVAILABLE | code::STREAM_OFFLINE) => {
+                unreached.push(partition.config.name.as_str());
+                failure = failure.or(Some(error));
+            }
+            Err(error) => return Err(error),
         }
-    })?;
-    Ok(endpoint.success(&Purged::count(purged.iter().map(|one| one.purged).sum())))
+    }
+    if let Some(mut error) = failure {
+        // With another description, the dispatcher does not repeat the purge.
+        error.description.push_str("; all partitions were purged, except perhaps ");
+        error.description.push_str(&unreached.join(", "));
+        return Err(error);
+    }
+    Ok(endpoint.success(&Purged::count(count)))
 }
 
 /// Waits until every server can reach the partitions as meta has just decided them. Returns the info of the
