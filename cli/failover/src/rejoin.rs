@@ -44,7 +44,7 @@ impl<'a> Plan<'a> {
             here.streams.values().filter(|stream| stream.role == Role::Fenced && stream.site == from);
         let origins = there.streams.values().filter(|stream| stream.role != Role::Standby);
         let selected = selection.among(fenced.chain(origins), &[here, there]);
-        let work_of = |name: &str| work(here.streams.get(name), there.streams.get(name), from);
+        let work_of = |name: &str| work(here.streams.get(name), there.streams.get(name), (here.name(), from));
         // If one partition rejoins, the server decides about all, including those that only one site has.
         let rejoining =
             selected.iter().filter(|name| here.shares_roles() && work_of(name) == Work::Do(Step::Rejoin));
@@ -65,13 +65,22 @@ impl<'a> Plan<'a> {
     }
 }
 
-fn work(local: Option<&Replication>, remote: Option<&Replication>, from: &str) -> Work {
+fn work(local: Option<&Replication>, remote: Option<&Replication>, (here, from): (&str, &str)) -> Work {
     let Some(remote) = remote else {
         let advice =
             if local.is_some() { "; delete it here too, or keep it with `levee site promote`" } else { "" };
         return Work::Impossible(format!("{from} has no such stream{advice}"));
     };
     match (local, remote.role) {
+        (Some(local), Role::Standby | Role::Fenced) if local.may_yield_to(from) && remote.site == here => {
+            // Only a start from an older disk or an interrupted switchover leaves no writer.
+            let is_later =
+                outranks(local, remote) || (!outranks(remote, local) && local.last_seq >= remote.last_seq);
+            let (site, other) = if is_later { (here, from) } else { (from, here) };
+            Work::Impossible(format!(
+                "neither site accepts writes; run `levee site promote --from {other}` in {site} first"
+            ))
+        }
         (_, Role::Standby) => Work::Impossible(format!("it has not been promoted in {from}")),
         (_, Role::Fenced) => Work::NotApplicable(format!("{from} has handed it over to {}", remote.site)),
         (None, _) => Work::Do(Step::Protect),
@@ -101,15 +110,25 @@ mod tests {
     use crate::copies::stream;
 
     #[test]
+    fn without_a_writer_the_later_copy_is_to_be_promoted() {
+        for (epoch, advice) in [(1, "--from east` in west"), (3, "--from west` in east")] {
+            let (local, remote) =
+                (stream(Role::Standby, "west", epoch, "a"), stream(Role::Standby, "east", 2, "a"));
+            let found = work(Some(&local), Some(&remote), ("east", "west"));
+            assert!(matches!(&found, Work::Impossible(why) if why.contains(advice)), "{found:?}");
+        }
+    }
+
+    #[test]
     fn only_an_older_copy_of_the_promoted_stream_rejoins() {
         let promoted = stream(Role::Origin, "", 2, "a");
-        let work_of = |local: Replication| work(Some(&local), Some(&promoted), "west");
+        let work_of = |local: Replication| work(Some(&local), Some(&promoted), ("east", "west"));
 
         assert_eq!(work_of(stream(Role::Fenced, "west", 1, "a")), Work::Do(Step::Rejoin));
         assert_eq!(work_of(stream(Role::Origin, "", 1, "a")), Work::Do(Step::Rejoin));
         assert_eq!(work_of(stream(Role::Standby, "north", 1, "a")), Work::Do(Step::Rejoin));
         assert_eq!(work_of(stream(Role::Standby, "west", 2, "a")), Work::Do(Step::Rejoin));
-        assert_eq!(work(None, Some(&promoted), "west"), Work::Do(Step::Protect));
+        assert_eq!(work(None, Some(&promoted), ("east", "west")), Work::Do(Step::Protect));
         assert!(matches!(work_of(stream(Role::Origin, "", 1, "b")), Work::Impossible(_)));
         assert!(matches!(work_of(stream(Role::Mirror, "west", 1, "b")), Work::NotApplicable(_)));
         assert!(matches!(work_of(stream(Role::Origin, "", 3, "a")), Work::Impossible(_)));
