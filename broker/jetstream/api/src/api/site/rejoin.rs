@@ -1,6 +1,6 @@
 //! `LEVEE.SITE.REJOIN.*`, from the meta leader: a stream becomes a standby of its copy that another site has promoted.
 
-use levee_broker_core::feed::rejoin::{Rejoin, plan};
+use levee_broker_core::feed::rejoin::{Rejoin, Witnesses, plan};
 use levee_meta::remote_request::request_at;
 use levee_protocol::api::response::MessageFound;
 use levee_protocol::api::site::{
@@ -9,6 +9,8 @@ use levee_protocol::api::site::{
 };
 use levee_protocol::api::{ApiError, Endpoint, GetRequest, code};
 use levee_protocol::command::meta::RoleChange;
+use levee_protocol::feature_level::FeatureLevel;
+use serde::{Deserialize, Serialize};
 
 use crate::api::context::{ApiResult, Context};
 use crate::api::site::{assignment, body, change_role, partitions, replication, require_link, validate};
@@ -16,6 +18,12 @@ use crate::api::tiers;
 
 /// How many sequences are searched for a message that both sites still have.
 const COMPARED_MAX: usize = 16;
+
+/// A body of `INFO` that asks for [`Witnesses`]. The response of an earlier release has none.
+#[derive(Deserialize, Serialize)]
+pub(super) struct WitnessRequest {
+    pub(super) witnesses_around: u64,
+}
 
 pub(super) async fn handle(cx: &Context<'_>) -> ApiResult {
     let request: RejoinRequest = body(cx)?;
@@ -85,7 +93,10 @@ pub(super) async fn compare(
     origin: &Replication,
     from: &str,
 ) -> Result<(Rejoin, Rejoined), ApiError> {
-    let (rejoin, mut common_seq) = plan(local, origin, from)?;
+    let (mut rejoin, mut common_seq) = plan(local, origin, from)?;
+    if local.role != Role::Standby && has_reused_sequences(cx, local, (origin, from), common_seq).await? {
+        (rejoin, common_seq) = (Rejoin::Rebuild, 0);
+    }
     if rejoin != Rejoin::Rebuild {
         return Ok((rejoin, Rejoined { changed: rejoin != Rejoin::Done, common_seq, ..Rejoined::default() }));
     }
@@ -121,6 +132,28 @@ pub(super) fn diverged(local: &Replication, common_seq: u64, messages: u64) -> R
         diverged_stream,
         ..Rejoined::default()
     }
+}
+
+/// Whether a former origin has a message up to `common_seq` that its successor never had. No fork records a start from an older
+/// disk.
+async fn has_reused_sequences(
+    cx: &Context<'_>,
+    local: &Replication,
+    (origin, site): (&Replication, &str),
+    common_seq: u64,
+) -> Result<bool, ApiError> {
+    let (info, around) =
+        ((Endpoint::SiteInfo, local.stream.as_str()), |seq| WitnessRequest { witnesses_around: seq });
+    let own: Witnesses = cx.jetstream.local_api.request(cx.account, info, &around(common_seq)).await?;
+    let Some(newest) = own.at_or_before else { return Ok(false) };
+    let theirs: Witnesses =
+        request_at(&cx.jetstream.server, (site, cx.account), info, &around(newest.0)).await?;
+    // Below feature level 5, a promotion has the time of a clock that may be behind this site's.
+    let is_bound = cx.jetstream.nodes.meta().read(|meta| meta.level() >= FeatureLevel::V5);
+    let lineages = local.lineage.as_ref().zip(origin.lineage.as_ref());
+    let successor = lineages.filter(|(own, theirs)| is_bound && own.is_behind(theirs));
+    let promoted_at = successor.and_then(|(_, theirs)| theirs.promotions.iter().map(|fork| fork.at).max());
+    Ok(theirs.refute(newest, promoted_at))
 }
 
 /// Whether the two sites differ at or shortly before `common_seq`. A recovery commits the whole log of its survivor, and that

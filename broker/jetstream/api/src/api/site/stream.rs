@@ -1,5 +1,6 @@
 //! The site endpoints that a stream's leader answers.
 
+use levee_broker_core::feed::rejoin::Witnesses;
 use levee_copies::replication::{self, RoleTasks, fencing, import};
 use levee_protocol::api::site::inventory::InventoryRequest;
 use levee_protocol::api::site::{FenceRequest, InfoRequest, Lag, LeaderNotice};
@@ -12,6 +13,7 @@ use levee_runtime::blocking::run_blocking;
 use serde::de::IgnoredAny;
 
 use crate::api::context::{ApiResult, Context};
+use crate::api::site::rejoin::WitnessRequest;
 use crate::api::site::{body, inventory, require_link};
 use crate::api::spanning;
 
@@ -19,6 +21,10 @@ pub(super) async fn info(cx: &Context<'_>) -> ApiResult {
     let led = cx.local_leader()?;
     if let InventoryRequest { inventory: Some(ends), after_seq } = body(cx)? {
         return inventory::respond(cx, &led.replica, ends, after_seq).await;
+    }
+    if let Ok(WitnessRequest { witnesses_around }) = serde_json::from_slice(cx.body) {
+        let witnesses = led.replica.read(|machine, view| Witnesses::around(machine, view, witnesses_around));
+        return Ok(cx.request.endpoint.success(&witnesses));
     }
     respond(cx, &led, &body(cx)?)
 }

@@ -175,6 +175,10 @@ impl StreamMachine {
     }
 
     fn promote(&mut self, standby: &StreamConfig) {
+        if self.level >= FeatureLevel::V5 {
+            // A rejoin relies on the fork being no earlier than the messages before it.
+            self.clock = self.clock.max(self.messages.last_time);
+        }
         let start = self.log_start();
         self.messages.log_start.truncate_below(start.0);
         if let Some(lineage) = self.followed_lineage() {
