@@ -11,6 +11,7 @@ mod faults;
 mod histories;
 mod links;
 mod mirrors;
+mod names;
 mod promotion;
 mod proxy;
 mod removals;
