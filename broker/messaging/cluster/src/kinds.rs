@@ -146,12 +146,6 @@ pub enum Call {
     LogAddresses = 173,
     /// About the parts of spanning consumers in a partition that the peer leads. Feature level 4.
     ConsumerParts = 180,
-    /// Before a leadership transfer: the pinned clients of a stream's consumers. Feature level 5.
-    #[doc(hidden)]
-    Pins = 185,
-    /// The caller stops: it takes no more acks, and passes on its clients' pull requests. Feature level 5.
-    #[doc(hidden)]
-    PassPulls = 186,
     /// Describes a consumer group that the peer coordinates, or resets its offsets. Feature level 4.
     ConsumerGroup = 172,
     /// A partition's leader asks the coordinator of a Kafka transaction. Feature level 4.
@@ -160,4 +154,16 @@ pub enum Call {
     EndTransaction = 176,
     /// Answered at once, to measure the round trip. Feature level 2.
     Echo = 90,
+}
+
+/// Further RPCs, numbered from 185, because programs may match [`Call`] completely. See [`Rpc::NUMBER`](super::rpc::Rpc::NUMBER).
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[non_exhaustive]
+#[repr(u8)]
+pub enum LaterCall {
+    /// Before a leadership transfer: the pinned clients of a stream's consumers. Feature level 5.
+    Pins = 185,
+    /// The caller stops: it takes no more acks, and passes on its clients' pull requests. Feature level 5.
+    PassPulls = 186,
 }

@@ -437,14 +437,13 @@ impl Peers {
     fn call_raw(
         &self,
         node: NodeId,
-        kind: kinds::Call,
+        kind: u8,
         payload: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Bytes, CallError>> {
         Box::pin(async move {
             if node == self.node {
-                let handler =
-                    self.call_handlers.load().get(&(kind as u8)).cloned().ok_or(CallError::NoHandler)?;
+                let handler = self.call_handlers.load().get(&kind).cloned().ok_or(CallError::NoHandler)?;
                 return tokio::time::timeout(timeout, handler(node, payload))
                     .await
                     .map_err(|_| CallError::Timeout);
@@ -458,7 +457,7 @@ impl Peers {
             if !self.is_connected(node) {
                 return Err(CallError::Gone);
             }
-            link.push(peer_frames::CALL, &[&id.to_le_bytes(), &[kind as u8], &payload])
+            link.push(peer_frames::CALL, &[&id.to_le_bytes(), &[kind], &payload])
                 .map_err(|PeerGone| CallError::Gone)?;
             let answer = tokio::time::timeout(timeout, answered).await;
             drop(forget);
@@ -477,10 +476,10 @@ impl Peers {
     }
 
     /// Registers the handler for calls of a kind. Its future runs on its own task.
-    fn on_call_raw(&self, kind: kinds::Call, handler: CallHandler) {
+    fn on_call_raw(&self, kind: u8, handler: CallHandler) {
         self.call_handlers.rcu(|handlers| {
             let mut handlers = BTreeMap::clone(handlers);
-            handlers.insert(kind as u8, Arc::clone(&handler));
+            handlers.insert(kind, Arc::clone(&handler));
             handlers
         });
     }

@@ -26,7 +26,10 @@ pub const NO: &[u8] = b"no";
 /// One kind of RPC, implemented by a unit struct.
 pub trait Rpc: Send + 'static {
     /// The kind's number on the wire.
-    const KIND: Call;
+    const KIND: Call = panic!("an RPC has a KIND or a NUMBER");
+    /// Set in place of `KIND` for a [`LaterCall`](crate::kinds::LaterCall).
+    #[doc(hidden)]
+    const NUMBER: u8 = Self::KIND as u8;
     /// The response to a request that does not decode. The handler is not called then.
     const IF_MALFORMED: &'static [u8] = b"";
     /// The caller's message.
@@ -64,7 +67,7 @@ impl Peers {
         request: R::Request,
         timeout: Duration,
     ) -> Result<R::Response, CallError> {
-        let response = self.call_raw(node, R::KIND, request.into_wire(), timeout).await?;
+        let response = self.call_raw(node, R::NUMBER, request.into_wire(), timeout).await?;
         R::Response::from_wire(response).map_err(CallError::Malformed)
     }
 
@@ -97,7 +100,7 @@ impl Peers {
         F: Future<Output = R::Response> + Send + 'static,
     {
         self.on_call_raw(
-            R::KIND,
+            R::NUMBER,
             Arc::new(move |from, request| {
                 match R::Request::from_wire(request).map(|request| handler(from, request)) {
                     Ok(Some(response)) => response.map(Body::into_wire).boxed(),

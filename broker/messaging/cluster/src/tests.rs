@@ -92,7 +92,7 @@ async fn a_node_that_has_moved_is_dialed_where_it_is_when_its_link_breaks() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_address_of_a_node_leaves_its_link_alone() {
     let (one, two) = pair().await;
-    one.peers.on_call_raw(Call::Api, Arc::new(|_, payload| Box::pin(async move { payload })));
+    one.peers.on_call_raw(Call::Api as u8, Arc::new(|_, payload| Box::pin(async move { payload })));
     let mut events = one.peers.events();
     let dialed = || one.peers.next_connection.load(Ordering::Relaxed);
     let before = dialed();
@@ -102,7 +102,7 @@ async fn a_second_address_of_a_node_leaves_its_link_alone() {
 
     for _ in 0..100 {
         let answer =
-            two.peers.call_raw(NodeId(1), Call::Api, Bytes::from("hi"), Duration::from_secs(5)).await;
+            two.peers.call_raw(NodeId(1), Call::Api as u8, Bytes::from("hi"), Duration::from_secs(5)).await;
         assert_eq!(answer.unwrap(), "hi");
     }
     assert!(events.try_recv().is_err(), "it neither left nor came");
@@ -116,7 +116,7 @@ async fn forwards_arrive_in_order_and_calls_are_answered() {
     let hear = move |from, payload: Bytes| sink.lock().push((from, payload));
     two.peers.on_forward(Forward::Publish, Arc::new(hear));
     two.peers.on_call_raw(
-        Call::Api,
+        Call::Api as u8,
         Arc::new(|from, payload: Bytes| {
             Box::pin(async move {
                 if payload.as_ref() == b"slow" {
@@ -132,20 +132,23 @@ async fn forwards_arrive_in_order_and_calls_are_answered() {
     }
     let call = |payload: &'static str, timeout| {
         let (payload, timeout) = (Bytes::from_static(payload.as_bytes()), Duration::from_millis(timeout));
-        one.peers.call_raw(NodeId(2), Call::Api, payload, timeout)
+        one.peers.call_raw(NodeId(2), Call::Api as u8, payload, timeout)
     };
     assert_eq!(call("hi", 5000).await.unwrap(), "1 said hi");
     assert_eq!(call("slow", 20).await, Err(CallError::Timeout));
     assert_eq!(
-        one.peers.call_raw(NodeId(2), Call::Leave, Bytes::new(), Duration::from_secs(5)).await,
+        one.peers.call_raw(NodeId(2), Call::Leave as u8, Bytes::new(), Duration::from_secs(5)).await,
         Err(CallError::NoHandler)
     );
     assert_eq!(
-        one.peers.call_raw(NodeId(8), Call::Api, Bytes::new(), Duration::from_secs(5)).await,
+        one.peers.call_raw(NodeId(8), Call::Api as u8, Bytes::new(), Duration::from_secs(5)).await,
         Err(CallError::Gone)
     );
     assert_eq!(
-        two.peers.call_raw(NodeId(2), Call::Api, Bytes::from("me"), Duration::from_secs(5)).await.unwrap(),
+        two.peers
+            .call_raw(NodeId(2), Call::Api as u8, Bytes::from("me"), Duration::from_secs(5))
+            .await
+            .unwrap(),
         "2 said me"
     );
 
@@ -375,7 +378,7 @@ async fn a_malformed_request_and_a_dropped_handler_get_fixed_responses() {
     let (factor, timeout) = (Arc::new(3_u32), Duration::from_secs(5));
     two.peers.serve(Multiply, &factor, |factor, Json(number)| std::future::ready(Json(number * *factor)));
     let typed = || one.peers.call(NodeId(2), Multiply, Json(7), timeout);
-    let raw = |request: &'static str| one.peers.call_raw(NodeId(2), Call::Api, request.into(), timeout);
+    let raw = |request: &'static str| one.peers.call_raw(NodeId(2), Call::Api as u8, request.into(), timeout);
 
     assert_eq!(typed().await.unwrap().0, 21);
     assert_eq!(raw("seven").await.unwrap(), "malformed");
