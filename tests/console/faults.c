@@ -1,6 +1,6 @@
 // With LD_PRELOAD, gives a server a slow disk or another path to a peer. Neither needs root.
 //
-// SLOW_DISK_FLAG          while this file exists, each synced write takes three seconds longer
+// SLOW_DISK_FLAG          while this file exists, each synced write takes as many milliseconds longer as it says, or 3000
 // DETOUR_FROM, DETOUR_TO  connections to the first port are made to the second
 
 #define _GNU_SOURCE
@@ -12,8 +12,12 @@
 
 static void wait_for_disk(void) {
     const char *flag = getenv("SLOW_DISK_FLAG");
-    if (flag && access(flag, F_OK) == 0) {
-        sleep(3);
+    int file = flag ? open(flag, O_RDONLY | O_CLOEXEC) : -1;
+    if (file >= 0) {
+        char text[16] = {0};
+        int milliseconds = read(file, text, sizeof text - 1) > 0 ? atoi(text) : 3000;
+        close(file);
+        usleep(milliseconds * 1000);
     }
 }
 
