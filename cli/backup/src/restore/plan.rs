@@ -138,6 +138,7 @@ pub(super) fn plan(saved: Vec<Saved>, target: &Target, request: Request<'_>) -> 
     planner.check_lacking_partitions();
     planner.check_early_ends();
     planner.check_states();
+    planner.note_standbys();
     planner.finish()
 }
 
@@ -468,6 +469,22 @@ impl Planner<'_> {
                 ahead.extend(origins.map(|origin| (origin, kept)));
             }
         }
+    }
+
+    /// A standby does not follow its origin across a restore.
+    fn note_standbys(&mut self) {
+        let (target, mut notices) = (self.target, BTreeSet::new());
+        for old in self.plan.replaced().into_iter().flat_map(|unit| target.named(unit)) {
+            let name = old.config.whole_name();
+            for standby in old.state.iter().flat_map(|state| &state.standbys) {
+                let text = format!(
+                    "its standby in site {} stops; afterwards, run there: levee site rejoin --from {} --stream {name}",
+                    standby.site, target.domain
+                );
+                notices.insert((name.to_owned(), text));
+            }
+        }
+        self.plan.notices.extend(notices);
     }
 
     fn finish(self) -> Plan {
