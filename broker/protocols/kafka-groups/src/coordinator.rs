@@ -85,7 +85,7 @@ impl<T> Coordinator<T> {
         self.registry.cx.now_ms = now_ms;
         self.registry.follow_epochs(topics);
         self.registry.tick(topics);
-        self.transactions.tick(&mut self.registry.cx);
+        self.transactions.tick(&mut self.registry);
         debug_assert_eq!(self.transactions.check_invariants(), Ok(()));
     }
 

@@ -105,7 +105,9 @@ impl Transactions {
         }
     }
 
-    pub(crate) fn tick(&mut self, cx: &mut Context) {
+    pub(crate) fn tick(&mut self, registry: &mut Registry) {
+        self.store_overdue_offsets(registry);
+        let cx = &mut registry.cx;
         for _ in 0..TICK_IDS_MAX {
             let Some((_, name)) = self.deadlines.first().filter(|(at_ms, _)| *at_ms <= cx.now_ms).cloned()
             else {
@@ -145,10 +147,7 @@ impl Transactions {
         // A repeat of the decision would overwrite offsets that were committed later.
         let unstored = if record.offsets.is_empty() { &mut self.completed } else { &mut self.dirty };
         unstored.insert(name.clone());
-        self.drop_earlier(&registry.cx, &record.offsets);
-        for offset in take(&mut record.offsets) {
-            registry.update(&offset.group.clone(), |group, cx| group.store_offset(cx, offset));
-        }
+        self.store_offsets(registry, take(&mut record.offsets));
         self.insert(record);
         let released = self.waiting.remove(name).into_iter().flatten();
         registry.cx.responses.extend(released.map(|waiting| (waiting.ticket, waiting.response)));

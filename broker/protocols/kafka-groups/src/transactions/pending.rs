@@ -1,11 +1,13 @@
 //! The offsets that wait for a transaction's commit. As in Kafka, the offset that was sent last wins, whenever it takes effect.
 
 use std::collections::BTreeSet;
+use std::mem::take;
 
 use super::Transactions;
 use crate::Response;
 use crate::context::Context;
 use crate::records::OffsetRecord;
+use crate::registry::Registry;
 
 impl Transactions {
     /// The partitions for which a transaction may still commit an offset of the group.
@@ -41,12 +43,30 @@ impl Transactions {
         });
     }
 
-    /// Drops the pending offsets that were sent before those of a transaction that has committed.
-    pub(super) fn drop_earlier(&mut self, cx: &Context, committed: &[OffsetRecord]) {
+    /// Stores the offsets of the commits that stop waiting for their partitions now. After the acknowledgment, a consumer that does
+    /// not ask for stable offsets would otherwise process the same input again.
+    pub(super) fn store_overdue_offsets(&mut self, registry: &mut Registry) {
+        let overdue = self.waiting.iter().filter(|(name, all)| {
+            all.iter().any(|waiting| waiting.deadline_ms <= registry.cx.now_ms)
+                && !self.records[*name].offsets.is_empty()
+        });
+        let names: Vec<String> = overdue.map(|(name, _)| name.clone()).collect();
+        for name in &names {
+            let mut offsets = Vec::new();
+            self.update(&registry.cx, name, |record| offsets = take(&mut record.offsets));
+            self.store_offsets(registry, offsets);
+        }
+    }
+
+    /// Stores the offsets of a transaction that has committed, and drops the pending ones that were sent before them.
+    pub(super) fn store_offsets(&mut self, registry: &mut Registry, committed: Vec<OffsetRecord>) {
         for of_group in committed.chunk_by(|a, b| a.group == b.group) {
-            self.drop_offsets(cx, &of_group[0].group, |pending| {
+            self.drop_offsets(&registry.cx, &of_group[0].group, |pending| {
                 sent_at_ms(of_group, pending) > Some(pending.offset.committed_at_ms)
             });
+        }
+        for offset in committed {
+            registry.update(&offset.group.clone(), |group, cx| group.store_offset(cx, offset));
         }
     }
 

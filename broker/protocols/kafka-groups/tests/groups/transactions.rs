@@ -193,6 +193,19 @@ fn offsets_are_unstable_until_the_end_and_only_a_commit_keeps_them() {
 }
 
 #[test]
+fn a_commit_that_is_acknowledged_before_its_partitions_have_it_has_stored_its_offsets() {
+    let (mut driver, producer, _) = ongoing(NEW);
+    driver.stage(offset_request(producer, 7)).unwrap();
+
+    driver.send(end_request(producer, Verdict::Commit));
+    driver.advance(END_WAIT_MS);
+    driver.reload();
+
+    assert_eq!(driver.stable_offset(0), Ok(7));
+    assert_eq!(driver.deliver()[0].verdict, Verdict::Commit);
+}
+
+#[test]
 fn a_later_commit_or_deletion_wins_over_a_pending_offset() {
     let partitions = vec![OffsetDeleteRequestPartition::default()];
     let topic = OffsetDeleteRequestTopic::default().with_name(text("t")).with_partitions(partitions);
