@@ -93,6 +93,27 @@ def test_a_stream_and_its_consumer_keep_their_options_when_their_application_sta
     assert options(node, last, "C") == {"key": "token:2"}
 
 
+def test_an_application_starts_although_a_kept_option_lacks_what_it_needs(servers, backup, tmp_path):
+    (tmp_path / "tier").mkdir()
+    (tiered,) = servers.start(levee=f"tiering {{ url: 'file://{tmp_path}/tier' }}")
+    tiered.create("DEAD")
+    tiered.create("S", metadata=keys(partitions="2", local_retention="1h", **KEPT))
+    tiered.api(**worker("S", metadata=keys(dead_letter="DEAD.c", **KEPT)))
+    backup(tiered, "create")
+    (plain,) = servers.start()
+    backup(plain, "restore", "--yes")
+    plain.api("STREAM.DELETE.DEAD")
+
+    plain.api("STREAM.UPDATE.S", **own("S"))
+    plain.api(**worker("S"))
+
+    assert (options(plain, "S")["local_retention"], options(plain, "S", "C")["dead_letter"]) == (
+        "1h",
+        "DEAD.c",
+    )
+    assert plain.refusal(**worker("S", metadata=keys(dead_letter="DEAD.d")))["err_code"] == 60001
+
+
 def test_a_bucket_is_created_again_by_its_client(node, name):
     def create():
         node.with_nats(lambda client: client.jetstream(timeout=TIMEOUT).create_key_value(bucket=name))

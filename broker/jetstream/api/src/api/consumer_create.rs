@@ -8,6 +8,7 @@ use levee_broker_core::stream::Reply;
 use levee_meta::{advisory, unavailable};
 use levee_protocol::api::advisory::Action;
 use levee_protocol::api::envelope;
+use levee_protocol::api::kept_options::keeps;
 use levee_protocol::api::{
     Adjust, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, SequenceInfo, key_token,
 };
@@ -154,12 +155,22 @@ pub(super) fn validated(
     config.inactive_threshold = inactive_threshold;
     if let Some(subject) = config.extensions()?.dead_letter
         && cx.jetstream.server.directory().capturing(cx.account, subject.as_bytes()).is_none()
+        && !keeps_dead_letter(led, name, &subject)
     {
         return Err(ApiError::consumer_extension_invalid(format!(
             "metadata levee.dead_letter is \"{subject}\", which no stream captures: create one for it first"
         )));
     }
     Ok((config, tier))
+}
+
+/// A kept subject whose stream is gone must not keep an application from starting. Its dead letters wait, and the status says so.
+fn keeps_dead_letter(led: &LeaderHandle, name: &ConsumerName, subject: &str) -> bool {
+    led.replica.read(|machine, _| {
+        let Some(ledger) = machine.consumer(name) else { return false };
+        let stored = ledger.config().extensions().unwrap_or_default().dead_letter;
+        keeps(&ledger.config().metadata) && stored.as_deref() == Some(subject)
+    })
 }
 
 /// Checks what the log does not know: the subscribers, and the account's limit. Returns `default_max` for the command.

@@ -181,7 +181,9 @@ pub fn check_config(server: &Server, account: &AccountName, config: &StreamConfi
         }
         // A standby or a restored stream may bring the key from a cluster that has a tier.
         let is_inherited = config.standby_of().is_some()
-            || old.is_some_and(|old| LocalRetention::of(&old.config) == retention);
+            || meta
+                .whole_config(account, &config.name)
+                .is_some_and(|old| LocalRetention::of(old) == retention);
         if retention.is_none() || is_inherited {
             return Ok(());
         }
