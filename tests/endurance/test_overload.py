@@ -1,0 +1,153 @@
+"""Overload slows the publishers that cause it, and does nothing else."""
+
+import asyncio
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+from harness import TIMEOUT, until
+
+MIB = 1 << 20
+BODY = os.urandom(MIB // 4)
+CONNECT = b'CONNECT {"verbose":false,"headers":true,"no_responders":true}\r\n'
+
+
+class Volumes:
+    """The volumes of servers that start with `launcher`. See `volume.c`."""
+
+    def __init__(self, directory):
+        library, source = directory / "volume.so", Path(__file__).with_name("volume.c")
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+        self.launcher = ["env", f"LD_PRELOAD={library}", f"VOLUME={directory}"]
+        self.rate, self.hung, self.log = (directory / name for name in ("rate", "hung", "reads"))
+        self.log.touch()
+
+    def reads(self):
+        return [int(size) for size in self.log.read_text().split()]
+
+
+@pytest.fixture
+def volumes(tmp_path):
+    return Volumes(tmp_path)
+
+
+async def create_streams(node, count):
+    """Returns a client, and the names of the streams, which are also their subjects."""
+    client, names = await node.nats(), [f"S{number}" for number in range(count)]
+    for name in names:
+        await client.jetstream(timeout=TIMEOUT).add_stream(name=name, num_replicas=3)
+    return client, names
+
+
+async def flood(nodes, streams, mebibytes):
+    """Publishes that much to each stream without waiting for acks, and checks that all of it is stored."""
+    count = mebibytes * MIB // len(BODY)
+
+    async def publish(node, stream):
+        reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+        writer.write(CONNECT + f"SUB acks.{stream} 1\r\n".encode())
+        message = f"PUB {stream} acks.{stream} {len(BODY)}\r\n".encode() + BODY + b"\r\n"
+
+        async def send():
+            for _ in range(count):
+                writer.write(message)
+                await writer.drain()
+
+        async def receive():
+            for _ in range(count):
+                await asyncio.wait_for(reader.readuntil(b"MSG acks."), TIMEOUT)
+                ack = await reader.readexactly(int((await reader.readline()).split()[-1]))
+                assert b'"seq"' in ack, ack
+                assert b'"error"' not in ack, ack
+
+        await asyncio.gather(send(), receive())
+        writer.close()
+
+    await asyncio.gather(*(publish(nodes[at % len(nodes)], stream) for at, stream in enumerate(streams)))
+
+
+async def create_reader(client, stream, name):
+    """Creates a consumer, and returns a request for all its messages."""
+    await client.jetstream(timeout=TIMEOUT).add_consumer(stream, durable_name=name, ack_policy="none")
+    pull = json.dumps({"batch": 100_000})
+    subject = f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}"
+    return f"SUB read.{name} 1\r\nPUB {subject} read.{name} {len(pull)}\r\n{pull}\r\n".encode()
+
+
+async def send_and_stall(node, request):
+    _, writer = await asyncio.open_connection("127.0.0.1", node.port)
+    writer.write(CONNECT + request)
+    return writer
+
+
+def peak_mebibytes(node):
+    status = Path(f"/proc/{node.process.pid}/status").read_text()
+    return int(re.search(r"VmHWM:\s+(\d+)", status)[1]) >> 10
+
+
+@pytest.mark.slow
+async def test_a_flood_is_not_read_back_and_a_quiet_stream_is_served_beside_it(start, volumes):
+    nodes = await start(volumes.launcher)
+    client, (quiet, *busy) = await create_streams(nodes[0], 13)
+    volumes.rate.write_text("20")
+
+    flooding, served = asyncio.create_task(flood(nodes, busy, 24)), 0
+    while not flooding.done():
+        await client.jetstream().publish(quiet, b"x", timeout=TIMEOUT)
+        served += 1
+    await flooding
+
+    stored, read = len(nodes) * len(busy) * 24, sum(volumes.reads()) // MIB
+    print(f"stored {stored} MiB, read {read} MiB, and served {served} quiet publishes")
+    assert read < stored / 5
+    # The servers admit at most a sixth of the flood ahead of each.
+    assert served >= 6
+    await client.close()
+
+
+async def test_servers_answer_while_more_reads_hang_than_they_have_workers(start, volumes):
+    nodes = await start([*volumes.launcher, "TOKIO_WORKER_THREADS=2"], levee="cache_size: 16MB")
+    client, streams = await create_streams(nodes[0], 9)
+    await flood(nodes, streams, 2)
+    # Pushes the other streams out of the caches.
+    await flood(nodes, streams, 4)
+    requests = [await create_reader(client, stream, stream) for stream in streams]
+
+    volumes.hung.touch()
+    before = len(volumes.reads())
+    reader = await send_and_stall(nodes[0], b"".join(requests))
+    await until(lambda: len(volumes.reads()) >= before + len(streams))
+
+    for number, node in enumerate(nodes):
+        other = await node.nats()
+        await other.jetstream(timeout=TIMEOUT).add_stream(name=f"NEW{number}", num_replicas=3)
+        assert (await other.jetstream(timeout=TIMEOUT).publish(f"NEW{number}", b"x")).seq == 1
+        await other.close()
+    reader.close()
+    await client.close()
+
+
+@pytest.mark.slow
+async def test_servers_stay_within_512_mib_through_a_flood_a_catch_up_and_stalled_readers(start):
+    nodes = await start(["env", "GOMEMLIMIT=512MiB"])
+    client, streams = await create_streams(nodes[0], 12)
+    await flood(nodes, streams, 48)
+    peaks = {"flood": [peak_mebibytes(node) for node in nodes]}
+
+    nodes[2].kill()
+    requests = [await create_reader(client, streams[number % 12], f"r{number}") for number in range(25)]
+    await flood(nodes[:2], streams, 32)
+    nodes[2].start()
+    readers = [await send_and_stall(nodes[0], request) for request in requests]
+    await flood(nodes[:2], streams, 32)
+    await nodes[2].ready()
+    peaks["all at once"] = [peak_mebibytes(node) for node in nodes]
+
+    print(f"peak resident MiB: {peaks}")
+    assert max(map(max, peaks.values())) < 512
+    for reader in readers:
+        reader.close()
+    await client.close()
