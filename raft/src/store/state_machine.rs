@@ -399,6 +399,7 @@ impl RaftStateMachine<TypeConfig> for MachineGuard {
         while let Some(entry) = entries.try_next().await? {
             self.apply_one(entry)?;
         }
+        self.log.set_unapplied_from(self.shared.next.load(Ordering::Relaxed));
         self.machine.get_mut().flushed();
         self.checkpoint_if_much_changed().await?;
         // Also right after a checkpoint, which only the next round completes.

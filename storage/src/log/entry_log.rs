@@ -114,6 +114,12 @@ impl EntryLog {
         index >= self.group.log.read().tail_first()
     }
 
+    /// Records that the entries from `index` on are still to be applied, so that the tail keeps them longer.
+    #[doc(hidden)]
+    pub fn set_unapplied_from(&self, index: u64) {
+        self.group.unapplied_from.store(index, Ordering::Relaxed);
+    }
+
     /// Like `read`, but the entry of a corrupt block has an empty payload, which no intact block has.
     pub fn read_past_corruption(
         &self,

@@ -327,8 +327,17 @@ impl Writer {
         }
     }
 
+    /// The tails may exceed their size for entries that are not applied yet. Those wait longest on an overloaded disk, which
+    /// would then have to read them back.
     fn trim_tails(&mut self) {
+        const EXCESS_BYTES_MAX: usize = 64 << 20;
+        let excess_max = self.tail_bytes_max.saturating_mul(2).min(EXCESS_BYTES_MAX);
+        let is_applied = |(group, through, _): &(Arc<Group>, u64, usize)| {
+            *through < group.unapplied_from.load(Ordering::Relaxed)
+        };
         while self.tail_bytes > self.tail_bytes_max
+            && (self.tail_bytes - self.tail_bytes_max > excess_max
+                || self.tails.front().is_some_and(is_applied))
             && let Some((group, through, bytes)) = self.tails.pop_front()
         {
             self.tail_bytes -= bytes;

@@ -90,6 +90,23 @@ fn a_read_returns_one_entry_at_least_and_stops_at_its_bytes() {
 }
 
 #[test]
+fn the_tail_keeps_unapplied_entries_up_to_three_times_its_size() {
+    let options = Options { tail_bytes: 2500, ..Options::default() };
+    let storage = Storage::open_memory(MemoryDisk::new(), options).unwrap();
+    let log = storage.entry_log(GROUP, Sync::Always).unwrap();
+    let add = |index| append(&log, vec![inline(index, &[0; 1000])]).unwrap();
+    log.set_unapplied_from(1);
+
+    (0..6).for_each(add);
+    assert!(!log.is_cached(0) && log.is_cached(1));
+    (6..12).for_each(add);
+    assert!(log.tail_bytes() <= 7500);
+    log.set_unapplied_from(12);
+    add(12);
+    assert!(log.tail_bytes() <= 2500);
+}
+
+#[test]
 fn a_gap_or_an_older_term_is_refused_and_changes_nothing() {
     let storage = Storage::in_memory(MemoryDisk::new());
     let log = storage.entry_log(GROUP, Sync::Always).unwrap();
