@@ -284,8 +284,7 @@ impl Link {
     pub(crate) fn has_capacity(&self) -> bool {
         let pending = self.pending();
         pending <= HARD_MARK
-            || (pending <= PENDING_MOVING_MAX / 2
-                && clock::since(self.state.lock().progress_at) <= NO_PROGRESS_TIMEOUT)
+            || (pending <= POLLED_MARK && clock::since(self.state.lock().progress_at) <= NO_PROGRESS_TIMEOUT)
     }
 
     /// Whether messages are dropped.
@@ -416,7 +415,9 @@ const PENDING_MAX: usize = 64 << 20;
 const PENDING_MOVING_MAX: usize = 4 * PENDING_MAX;
 const SOFT_MARK: usize = 4 << 20;
 const SOFT_STALL: Duration = Duration::from_millis(2);
-const HARD_MARK: usize = PENDING_MAX / 4 * 3;
+const HARD_MARK: usize = 24 << 20;
+/// Consumers fill a link up to here. Beyond [`PENDING_MAX`], any pause of the peer would drop the messages of all clients.
+const POLLED_MARK: usize = 40 << 20;
 const HARD_STALL: Duration = Duration::from_secs(5);
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_millis(250);
 /// The usual frame size. A single larger flush makes a larger frame.
@@ -459,6 +460,18 @@ mod tests {
         assert_eq!((3 + more) * PART, PENDING_MOVING_MAX + PART);
         link.push_interest(b"x");
         assert!(link.is_connected());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_link_that_consumers_have_filled_drops_nothing_when_its_peer_pauses() {
+        let link = connected();
+        while link.has_capacity() {
+            push(&link, 1 << 20);
+        }
+
+        tokio::time::advance(NO_PROGRESS_TIMEOUT * 2).await;
+
+        assert!(link.push(peer_frames::ANSWER, &[b"x"]).is_ok());
     }
 
     #[test]
