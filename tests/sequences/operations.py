@@ -18,6 +18,7 @@ PATIENCE = 20
 PAUSE = 3
 ADVICE_ROUNDS = 4
 COMMAND = re.compile(r"levee site (rejoin|promote|protect)(?: --from (east|west))?")
+REPEATS = "a second time"
 DELETION = re.compile(r"delete (the standby|it)\b", re.IGNORECASE)
 
 
@@ -157,6 +158,8 @@ class Operator:
     async def command(self, site, command, stream=None):
         is_done, output = await self.sites.site_command(site, command, stream)
         print(f"{command} {stream or '--all'} in {site} {'succeeds' if is_done else 'fails'}: {output}")
+        if command == "promote" and re.search(f"{BILLING}: .*{REPEATS}", output):
+            self.repeats.setdefault(BILLING, set()).update(held(await self.application.read(site), BILLING))
         return is_done, output
 
     async def moment(self):
@@ -204,7 +207,7 @@ class Operator:
         def has_asked(name, topic):
             return any(name in question and re.search(topic, question) for question in questions)
 
-        if restored and has_asked(BILLING, "a second time"):
+        if restored and has_asked(BILLING, REPEATS):
             self.repeats.setdefault(BILLING, set()).update(held(after, ORDERS))
         for row in report.get("plan", []):
             name = row["stream"]
