@@ -161,7 +161,7 @@ async def test_what_is_left_of_a_pull_continues_after_its_own_server_has_stopped
         )
     worker, subjects = await servers.connect(own), {}
     for stream in "ORDERS", "PARTS":
-        inbox = await pull(worker, stream, batch=2, max_bytes=10_000)
+        inbox = await pull(worker, stream, batch=3, max_bytes=10_000)
         await servers.store("before", stream=stream)
         assert await receive(inbox) == "before"
         subjects[stream] = inbox.subject
@@ -169,6 +169,12 @@ async def test_what_is_left_of_a_pull_continues_after_its_own_server_has_stopped
     await stop(own)
 
     for stream, subject in subjects.items():
+        await servers.store("between", stream=stream)
+        inbox = await servers.client.subscribe(subject)
+        assert await receive(inbox) == "between"
+        # In a rolling restart, the client's next server stops too.
+        await inbox.unsubscribe()
+        await asyncio.sleep(0.5)
         await servers.store("after", "after", stream=stream)
         inbox = await servers.client.subscribe(subject)
         assert [await receive(inbox), await receive(inbox)] == ["after", "409 Batch Completed"]

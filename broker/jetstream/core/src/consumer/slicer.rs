@@ -219,11 +219,17 @@ impl<L: Copy> Slicer<L> {
         Ok(())
     }
 
-    /// Removes all requests. Returns the reply subject, the body, the deliveries and the arrival of each.
+    /// Removes the requests whose reply subjects are chosen. Returns the reply subject, the body, the deliveries and the arrival of each.
     #[doc(hidden)]
     #[must_use]
-    pub fn take_all(&mut self) -> Vec<(Bytes, Bytes, Served, Timestamp)> {
-        self.pulls.drain(..).map(|pull| (pull.reply, pull.body, pull.served, pull.arrived)).collect()
+    pub fn take_if(
+        &mut self,
+        mut is_chosen: impl FnMut(&Bytes) -> bool,
+    ) -> Vec<(Bytes, Bytes, Served, Timestamp)> {
+        let (taken, kept): (VecDeque<_>, VecDeque<_>) =
+            self.pulls.drain(..).partition(|pull| is_chosen(&pull.reply));
+        self.pulls = kept;
+        taken.into_iter().map(|pull| (pull.reply, pull.body, pull.served, pull.arrived)).collect()
     }
 
     /// The reply subjects that need `409 Leadership Change` once there is a leader, because 503 does not make their clients

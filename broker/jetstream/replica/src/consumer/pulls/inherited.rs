@@ -14,7 +14,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_router::Inbound;
 use levee_runtime::tasks;
 
-use super::kept::{Ending, Pull};
+use super::kept::{Ending, Place, Pull};
 use super::{Pulls, now, only_message};
 use crate::stream::forward;
 
@@ -51,15 +51,31 @@ impl Pulls {
     /// Returns whether this node takes the requests.
     fn inherit(self: &Arc<Self>, from: NodeId, PassedPulls { pulls }: PassedPulls) -> bool {
         self.note_stopping_peer(from);
-        let mut inherited = self.inherited.lock();
-        if self.is_stopping() || inherited.as_ref().is_some_and(|known| known.len() >= INHERITED_MAX) {
+        if self.is_stopping()
+            || self.inherited.lock().as_ref().is_some_and(|known| known.len() >= INHERITED_MAX)
+        {
             return false;
         }
+        for (account, stream, pull) in pulls.into_iter().filter_map(PassedPull::into_parts) {
+            self.await_client(account, stream, pull);
+        }
+        true
+    }
+
+    /// Keeps a request until its reply subject has a subscriber again.
+    pub(super) fn await_client(self: &Arc<Self>, account: AccountName, stream: String, mut pull: Pull) {
+        (pull.is_inherited, pull.place, pull.led_until) = (true, Place::Unassigned(None), Some(pull.arrived));
+        let (mut inherited, until) = (self.inherited.lock(), now().plus(RECONNECT_TIMEOUT));
         if inherited.is_none() {
             tasks::spawn("inherited pulls", watch(Arc::downgrade(self)));
         }
-        inherited.get_or_insert_default().extend(pulls.into_iter().filter_map(PassedPull::into_inherited));
-        true
+        inherited.get_or_insert_default().push(InheritedPull {
+            account,
+            stream,
+            pull,
+            until,
+            had_interest: false,
+        });
     }
 
     /// Continues the requests whose clients are back. Returns whether others still wait.
@@ -155,15 +171,13 @@ impl PassedPull {
         }
     }
 
-    /// `None` if it is malformed.
-    fn into_inherited(self) -> Option<InheritedPull> {
+    /// The account, the stream and the request, unless it is malformed.
+    fn into_parts(self) -> Option<(AccountName, String, Pull)> {
         let (account, _, message) =
             forward::decode(Bytes::from(self.frame)).ok().filter(|it| it.2.items.len() == 1)?;
         let (consumer, now) = (ConsumerName::parse(&self.consumer).ok()?, now());
         let arrived = now.plus(Nanos(self.age_nanos.saturating_neg()));
         let served = Served { messages: self.served_messages, bytes: self.served_bytes };
-        let pull = Pull { served, led_until: Some(arrived), ..Pull::new(consumer, message, arrived) };
-        let until = now.plus(RECONNECT_TIMEOUT);
-        Some(InheritedPull { account, stream: self.stream, pull, until, had_interest: false })
+        Some((account, self.stream, Pull { served, ..Pull::new(consumer, message, arrived) }))
     }
 }

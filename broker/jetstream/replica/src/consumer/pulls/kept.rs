@@ -2,6 +2,7 @@
 //! waits.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use levee_broker_core::consumer::{Closed, Notice, Served};
@@ -27,6 +28,8 @@ pub(super) struct Pull {
     pub(super) led_until: Option<Timestamp>,
     /// The earliest time at which it can be overdue.
     pub(super) due_at: Timestamp,
+    /// Whether it came from a peer that has stopped. Its client may be on any node, which may stop next.
+    pub(super) is_inherited: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -44,6 +47,8 @@ pub(super) enum Place {
 pub(super) enum Ending {
     /// The client has all that it expects, or has unsubscribed.
     Unawaited,
+    /// It is inherited, and waits for its client to reconnect once more.
+    Disconnected,
     Expired,
     /// No leader has served it.
     Unavailable,
@@ -99,7 +104,16 @@ impl KeptPulls {
 impl Pull {
     pub(super) fn new(consumer: ConsumerName, message: Inbound, arrived: Timestamp) -> Self {
         let (served, place) = (Served::default(), Place::Unassigned(None));
-        Self { consumer, message, arrived, served, place, led_until: None, due_at: arrived }
+        Self {
+            consumer,
+            message,
+            arrived,
+            served,
+            place,
+            led_until: None,
+            due_at: arrived,
+            is_inherited: false,
+        }
     }
 
     pub(super) fn reply(&self) -> &[u8] {
@@ -114,9 +128,15 @@ impl Pull {
 
 impl Pulls {
     /// Sends the statuses of ended requests.
-    pub(super) fn conclude(&self, account: &AccountName, group: GroupId, ended: EndedPulls) {
+    pub(super) fn conclude(self: &Arc<Self>, account: &AccountName, group: GroupId, ended: EndedPulls) {
         for (pull, ending) in ended.0 {
-            self.conclude_one(account, group, &pull, ending);
+            if matches!(ending, Ending::Disconnected)
+                && let Some(stream) = self.directory.name(group)
+            {
+                self.await_client(account.clone(), stream, pull);
+            } else {
+                self.conclude_one(account, group, &pull, ending);
+            }
         }
     }
 
@@ -127,7 +147,7 @@ impl Pulls {
         }
         let (to, left) = (Bytes::copy_from_slice(pull.reply()), pull.served.left_of(&request));
         let notice = match ending {
-            Ending::Unawaited => return,
+            Ending::Unawaited | Ending::Disconnected => return,
             Ending::PassedOn => match self.directory.name(group) {
                 Some(stream) => return self.pass_on(account, &stream, pull),
                 None => Notice::closed(to, Closed::Deleted),

@@ -3,7 +3,7 @@
 //! The client's task sends a request's first slice. If that fills it, no other task is involved. Everything else is done by
 //! the slicer's own task, which ends a while after the last request.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -53,6 +53,8 @@ struct Span {
 
 struct State {
     slicer: Slicer<Holder>,
+    /// The reply subjects of the requests that came from peers that have stopped.
+    inherited: BTreeSet<Bytes>,
     used_at: Timestamp,
     /// When the task runs again by itself.
     wakes_at: Timestamp,
@@ -111,15 +113,23 @@ impl Pulls {
     pub(super) fn take_spanning(&self, end: impl Fn(&AccountName, &str, &Pull)) {
         let spans: Vec<_> = self.spans.lock().by_number.values().cloned().collect();
         for span in spans {
-            let pulls = span.state.lock().slicer.take_all();
-            for (reply, body, served, arrived) in pulls {
-                let message = Inbound::one(span.request(&reply, &body));
-                end(
-                    &span.account,
-                    &span.stream,
-                    &Pull { served, ..Pull::new(span.consumer.clone(), message, arrived) },
-                );
+            let pulls = span.state.lock().slicer.take_if(|_| true);
+            pulls.into_iter().for_each(|taken| end(&span.account, &span.stream, &span.pull(taken)));
+        }
+    }
+
+    /// Lets the inherited requests without a subscriber wait for their clients. The slicer would drop them.
+    fn set_disconnected_aside(self: &Arc<Self>, span: &Span, state: &mut State) {
+        let inherited = std::mem::take(&mut state.inherited);
+        let disconnected = state.slicer.take_if(|reply| {
+            if !inherited.contains(reply) {
+                return false;
             }
+            state.inherited.insert(reply.clone());
+            !self.router.has_interest(&span.account, reply)
+        });
+        for taken in disconnected {
+            self.await_client(span.account.clone(), span.stream.clone(), span.pull(taken));
         }
     }
 
@@ -170,7 +180,12 @@ impl Pulls {
                     stream: stream.to_owned(),
                     consumer,
                     subject: Bytes::copy_from_slice(message.subject),
-                    state: Mutex::new(State { slicer, used_at: now(), wakes_at: Timestamp::ZERO }),
+                    state: Mutex::new(State {
+                        slicer,
+                        inherited: BTreeSet::new(),
+                        used_at: now(),
+                        wakes_at: Timestamp::ZERO,
+                    }),
                     wake: Notify::new(),
                 });
                 own.insert(span.subject.clone(), Arc::clone(&span));
@@ -181,6 +196,9 @@ impl Pulls {
         };
         let (mut state, now) = (span.state.lock(), now());
         state.used_at = now;
+        if earlier.is_some() {
+            state.inherited.insert(reply.clone());
+        }
         let earlier = earlier.unwrap_or_else(|| (Served::default(), now));
         state.slicer.resume(
             parse_worker(message.header),
@@ -203,6 +221,9 @@ impl Pulls {
             View { pulls: self, account, partitions: self.directory.partitions(account, &span.stream) };
         let (mut actions, mut peer) = (Vec::new(), None);
         let mut state = span.state.lock();
+        if !state.inherited.is_empty() {
+            self.set_disconnected_aside(span, &mut state);
+        }
         let wake = state.slicer.advance(&view, now(), &mut actions);
         if is_own_task {
             state.wakes_at = wake;
@@ -283,6 +304,13 @@ async fn run(pulls: Weak<Pulls>, span: Arc<Span>) {
 }
 
 impl Span {
+    fn pull(&self, (reply, body, served, arrived): (Bytes, Bytes, Served, Timestamp)) -> Pull {
+        Pull {
+            served,
+            ..Pull::new(self.consumer.clone(), Inbound::one(self.request(&reply, &body)), arrived)
+        }
+    }
+
     fn request<'a>(&'a self, reply: &'a [u8], payload: &'a [u8]) -> MessageRef<'a> {
         MessageRef { subject: &self.subject, reply, header: &[], payload }
     }

@@ -67,7 +67,7 @@ impl Pulls {
 
     /// The last step before the clients are closed: answers the requests that no other node will continue.
     #[doc(hidden)]
-    pub fn answer_stranded(&self) {
+    pub fn answer_stranded(self: &Arc<Self>) {
         let (has_heir, ending) = (!self.heirs(FeatureLevel::V5).is_empty(), Ending::Closed(Closed::Shutdown));
         self.stops.refuses.store(!has_heir, Ordering::SeqCst);
         let is_led_here = |group| self.directory.leader(group) == Some(self.node);
@@ -87,7 +87,7 @@ impl Pulls {
 
     /// The step after the clients are closed: passes the remaining requests and acks to peers.
     #[doc(hidden)]
-    pub async fn pass_all_on(&self) {
+    pub async fn pass_all_on(self: &Arc<Self>) {
         self.pass_inherited_on();
         self.end_whole(|_, _| Some(Ending::PassedOn));
         self.take_spanning(|account, stream, pull| self.pass_on(account, stream, pull));

@@ -148,7 +148,7 @@ impl Pulls {
                 pull.place = Place::Recalled { is_confirmed: true }
             }
             (PullEnd::Returned, Place::Assigned { holder, at, .. }) if holder.node == from => {
-                if !self.router.has_interest(&stream.account, pull.reply()) {
+                if !pull.is_inherited && !self.router.has_interest(&stream.account, pull.reply()) {
                     return stream.pulls.end_unawaited(id);
                 }
                 let now = now();
@@ -225,7 +225,7 @@ impl Pulls {
     }
 
     /// Ends the requests of all streams for which there is an ending.
-    pub(super) fn end_whole(&self, ending: impl Fn(GroupId, &Pull) -> Option<Ending>) {
+    pub(super) fn end_whole(self: &Arc<Self>, ending: impl Fn(GroupId, &Pull) -> Option<Ending>) {
         let mut ended = Vec::new();
         for (group, stream) in &mut self.whole.lock().streams {
             ended.push((stream.account.clone(), *group, stream.pulls.end(|_, pull| ending(*group, pull))));
@@ -254,7 +254,7 @@ impl Pulls {
         }
         let Place::Unassigned(returned) = pull.place else { return Decision::Settled };
         if !self.router.has_interest(account, pull.reply()) {
-            return Decision::End(Ending::Unawaited);
+            return Decision::End(if pull.is_inherited { Ending::Disconnected } else { Ending::Unawaited });
         }
         if deletion.is_some() || leader.is_some_and(|leader| !leader.sends_reports()) {
             return closed;
@@ -334,8 +334,9 @@ impl Pulls {
     /// checked once or twice on average.
     fn evict(&self, stream: &mut StreamPulls) {
         let table = self.router.account(&stream.account);
-        let _unawaited =
-            stream.pulls.end(|_, pull| (!table.has_interest(pull.reply())).then_some(Ending::Unawaited));
+        let _unawaited = stream.pulls.end(|_, pull| {
+            (!pull.is_inherited && !table.has_interest(pull.reply())).then_some(Ending::Unawaited)
+        });
         stream.full_at = (2 * stream.pulls.len()).max(PULLS_MIN);
     }
 
