@@ -212,3 +212,19 @@ async def test_an_option_that_would_do_nothing_is_refused(node):
         config = {"durable_name": "c", "ack_policy": "explicit", "metadata": {f"levee.{option}": value}}
         body = {"stream_name": "S", "config": config | more}
         assert reason in str(await node.api.jetstream("CONSUMER.CREATE.S.c", body, 400))
+
+
+@pytest.mark.parametrize("metadata", [{}, PARTITIONED])
+async def test_an_application_without_a_backoff_starts_although_a_kept_option_needs_one(node, metadata):
+    async def options_after(**more):
+        body = {"stream_name": "S", "config": {"durable_name": "c", "ack_policy": "explicit"} | more}
+        info = await node.api.jetstream("CONSUMER.CREATE.S.c", body)
+        return {key: value for key, value in info["config"]["metadata"].items() if key.startswith("levee.")}
+
+    await node.api.create_stream("S", "s.*", metadata=metadata)
+    others = {"levee.keep_options": "true", "levee.disconnect_grace": "2s"}
+    options = others | {"levee.nak_uses_backoff": "true"}
+    await options_after(backoff=[10**9], metadata=options)
+
+    assert await options_after(backoff=[2 * 10**9]) == options
+    assert await options_after() == others

@@ -61,7 +61,7 @@ pub(super) async fn create(
     (name, given): (&ConsumerName, Option<&ConsumerName>),
 ) -> Result<ConsumerInfo, ApiError> {
     let action = request.action;
-    let options = OptionChange::of_consumer(cx, (led, name), &mut request.config.metadata)?;
+    let options = OptionChange::of_consumer(cx, (led, name), &mut request.config)?;
     let (mut config, tier) = validated(cx, led, name, request)?;
     let guard = options.lock(cx).await?;
     // Of two concurrent creates of one consumer, the second must see the first's deliver subject. A generated

@@ -9,7 +9,7 @@ use levee_protocol::api::backup::RESTORING_KEY;
 use levee_protocol::api::kept_options::{self, Metadata, options_of};
 use levee_protocol::api::options::{CLEANUP_POLICY_KEY, INTERNAL, KEEP_KEY, Scope, Values};
 use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
-use levee_protocol::api::{ApiError, Endpoint, StreamConfig};
+use levee_protocol::api::{ApiError, ConsumerConfig, Endpoint, StreamConfig};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, GroupId};
 use levee_protocol::topic::split_partition_name;
@@ -23,6 +23,8 @@ use crate::options::{Dropped, OptionsGuard, Owner};
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The keys of a standby's role, which ends with its `mirror`.
 const OF_STANDBYS: [&str; 3] = [STANDBY_KEY, ORIGIN_LOSS_KEY, RESTORING_KEY];
+/// The option that ends with a consumer's `backoff`.
+const OF_BACKOFF: &str = "levee.nak_uses_backoff";
 /// The most keys in a line of the log, and the most characters of each text that a client chose.
 const LOGGED_KEYS_MAX: usize = 16;
 const LOGGED_CHARS_MAX: usize = 64;
@@ -67,14 +69,19 @@ impl<'a> OptionChange<'a> {
         Ok(Self::new(None, before, &requested, &config.metadata))
     }
 
-    /// Adds the kept options to a consumer's requested metadata.
+    /// Adds the kept options to a consumer's requested configuration.
     pub(super) fn of_consumer(
         cx: &Context<'_>,
         (led, name): (&'a LeaderHandle, &'a ConsumerName),
-        metadata: &mut Metadata,
+        config: &mut ConsumerConfig,
     ) -> Result<Self, ApiError> {
+        let metadata = &mut config.metadata;
         let (before, requested) = (stored(cx, Some((led, name))), options_of(metadata));
         kept_options::merge(metadata, &before);
+        // An application that has no backoff must not be refused for an option that it does not know.
+        if config.backoff.is_empty() && !requested.contains_key(OF_BACKOFF) {
+            metadata.remove(OF_BACKOFF);
+        }
         // An older replica refuses a key that it does not know when it applies the entry, so no entry may have one.
         let level = led.replica.read(|machine, _| machine.level());
         for option in Scope::Consumer.options().iter().filter(|option| option.level > level) {

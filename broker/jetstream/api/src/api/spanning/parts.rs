@@ -342,7 +342,7 @@ fn check(
     // Whether the consumer exists is for its definition to say.
     let is_first = led.replica.assignment().partition().is_some_and(|partition| partition.index == 0);
     let action = if is_first && !is_local { request.action } else { ConsumerCreateAction::CreateOrUpdate };
-    OptionChange::of_consumer(cx, (led, name), &mut request.config.metadata)?;
+    OptionChange::of_consumer(cx, (led, name), &mut request.config)?;
     let (config, tier) = consumer_create::validated(cx, led, name, request)?;
     let default_max = consumer_create::admitted(cx, led, (name, &config), tier)?;
     let request =
