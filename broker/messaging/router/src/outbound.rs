@@ -34,7 +34,7 @@ use crate::closing::CloseReason;
 /// The write queue of one client, with its backpressure.
 pub struct Outbound {
     max_pending: usize,
-    /// The largest message for this client that took more than a quarter of `max_pending`; 0 if there was none.
+    /// The largest message for this client that has raised its limits; 0 if there was none.
     largest_message: AtomicUsize,
     soft_mark: usize,
     write_deadline: Duration,
@@ -384,7 +384,7 @@ impl Outbound {
     /// Announces a message of this size on the wire. One message does not make a slow consumer, although it may exceed
     /// `max_pending` with its headers, or in base64. Smaller ones fit above the mark at which producers stop.
     pub fn allow_large_message(&self, message_bytes: usize) {
-        if message_bytes > self.max_pending / 4 {
+        if message_bytes > (self.max_pending / 4).min(TOLERATED_BYTES / 2) {
             self.largest_message.fetch_max(message_bytes, Ordering::Relaxed);
         }
     }
@@ -1033,5 +1033,20 @@ mod tests {
 
         assert_eq!(stalled.iter().filter_map(Outbound::ended).count(), 1);
         assert_eq!(push(&reading), Pressure::None);
+    }
+
+    #[test]
+    fn one_large_message_for_many_clients_ends_none_of_them() {
+        let budget = Outbound::budget(4 << 20);
+        let clients = [(); 3].map(|()| Outbound::without_socket(64 << 20).within(&budget));
+
+        for bytes in [8 << 20, 1] {
+            for client in &clients {
+                client.allow_large_message(bytes);
+                client.push(&mut vec![0; bytes], TrafficCount::default(), Delivery::Direct);
+            }
+        }
+
+        assert!(clients.iter().all(|client| client.ended().is_none()));
     }
 }
