@@ -5,11 +5,12 @@ from harness import TIMEOUT, Node
 
 @pytest.fixture
 async def start(tmp_path):
-    """Starts three servers, none of which may exit or panic."""
+    """Starts three servers or fewer, none of which may exit or panic."""
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=TIMEOUT)) as http:
         nodes = [Node(tmp_path, f"n{number}", http) for number in (1, 2, 3)]
 
-        async def start(launcher=(), **settings):
+        async def start(launcher=(), count=3, **settings):
+            del nodes[count:]
             for node in nodes:
                 node.launcher = launcher
                 node.configure(nodes, **settings)

@@ -151,3 +151,22 @@ async def test_servers_stay_within_512_mib_through_a_flood_a_catch_up_and_stalle
     for reader in readers:
         reader.close()
     await client.close()
+
+
+async def test_a_reload_that_raises_max_pending_raises_the_budget_too(start):
+    (node,) = await start(["env", "GOMEMLIMIT=16MiB"], count=1, top="max_pending: 2MB")
+    await node.reload(top="max_pending: 64MB, write_deadline: '10m'")
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+    writer.write(CONNECT + b"SUB burst 1\r\nPING\r\n")
+    await asyncio.wait_for(reader.readuntil(b"PONG"), TIMEOUT)
+
+    client, count = await node.nats(), 96
+    for _ in range(count):
+        await client.publish("burst", BODY)
+    await client.flush(TIMEOUT)
+
+    expected = (f"\r\nMSG burst 1 {len(BODY)}\r\n".encode() + BODY) * count
+    received = await asyncio.wait_for(reader.readexactly(len(expected)), TIMEOUT)
+    assert received.count(b"MSG burst") == count
+    writer.close()
+    await client.close()

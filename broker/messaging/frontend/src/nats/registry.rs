@@ -51,7 +51,7 @@ pub struct Sessions {
     listener: ArcSwap<ListenerConfig>,
     quota: ConnectionQuota,
     /// For the messages that clients and leaf nodes have not read yet.
-    pub(crate) unread: Arc<Budget>,
+    pub(crate) unread: ArcSwap<Budget>,
     rate_limits: RateLimits,
     domain_prefix: Option<Box<[u8]>>,
     hashing: Arc<Hashing>,
@@ -125,7 +125,7 @@ impl Sessions {
         rate_limits.configure(&limits.rates);
         let sessions = Arc::new(Self {
             rate_limits,
-            unread: Outbound::budget(Memory::of_process().unread_messages().max(limits.max_pending)),
+            unread: ArcSwap::new(Outbound::budget(Self::unread_bytes(&limits))),
             router,
             clock,
             limits: ArcSwap::from_pointee(limits),
@@ -182,8 +182,8 @@ impl Sessions {
     pub(crate) fn new_handle(&self, writer: Option<WriteHalf>, remote: SocketAddr) -> Arc<SessionHandle> {
         let cid = self.next_cid.fetch_add(1, Ordering::Relaxed);
         let limits = self.limits.load();
-        let outbound =
-            Arc::new(Outbound::new(writer, limits.max_pending, limits.write_deadline).within(&self.unread));
+        let outbound = Outbound::new(writer, limits.max_pending, limits.write_deadline);
+        let outbound = Arc::new(outbound.within(&self.unread.load_full()));
         let handle = SessionHandle::new(cid, Arc::clone(&outbound), remote, self.clock.now());
         // No PING before the session reads.
         handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);
@@ -462,6 +462,10 @@ impl Sessions {
         self.lame_duck.load(Ordering::Relaxed)
     }
 
+    fn unread_bytes(limits: &SessionLimits) -> usize {
+        Memory::of_process().unread_messages().max(limits.max_pending)
+    }
+
     /// Applies new limits and authentication settings, and signals connected clients' sessions to
     /// reauthorize.
     pub fn change(&self, limits: SessionLimits, auth: AuthConfig) {
@@ -475,6 +479,11 @@ impl Sessions {
             limits.auth_timeout,
             limits.ping_interval,
         )));
+        let unread_bytes = Self::unread_bytes(&limits);
+        if unread_bytes != Self::unread_bytes(&self.limits.load_full()) {
+            // Like `max_pending`, it applies to new connections.
+            self.unread.store(Outbound::budget(unread_bytes));
+        }
         self.limits.store(Arc::new(limits));
         let advertised = self.info();
         if (advertised.max_payload, advertised.auth_required) != (max_payload, auth_required) {
