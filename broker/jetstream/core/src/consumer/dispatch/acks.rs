@@ -225,9 +225,14 @@ impl Dispatch {
                 self.slots.delay(seq);
             }
             self.wait_from(seq, now.plus(delay).plus(Nanos(-wait.0)));
-        } else if let Some(advisory) = self.redeliver(seq, attempt, now) {
-            advisories.push(advisory);
+            return;
         }
+        if !is_last(&self.config, attempt) {
+            // The queue of redeliveries is not in the ledger, so the next leader must find the ack wait over.
+            // Here it goes on, because it also keeps the consumer active.
+            self.progress.waits(seq, now.plus(Nanos(-wait.0)));
+        }
+        advisories.extend(self.redeliver(seq, attempt, now));
     }
 
     /// Restarts the ack wait, as if the message had been sent at `at`.

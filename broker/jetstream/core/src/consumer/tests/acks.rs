@@ -453,6 +453,21 @@ fn after_a_takeover_acks_for_an_earlier_incarnation_lose_no_message() {
 }
 
 #[test]
+fn the_next_leader_redelivers_at_once_after_a_nak_unless_that_was_done() {
+    let mut world = World::with_six_messages();
+    world.consumer(explicit());
+    world.next(2);
+    world.ack(1, AckKind::Nak(Nanos::ZERO));
+    world.ack(2, AckKind::Nak(Nanos::ZERO));
+    assert_eq!(world.next(1), ["mine c1.0 2.1.3.4 0"]);
+    world.commit();
+
+    world.lead();
+
+    assert_eq!(world.next(1), ["mine c1.1 2.2.4.4 1"]);
+}
+
+#[test]
 fn lowering_max_deliver_exhausts_messages_that_reached_it() {
     let mut world = World::with_six_messages();
     let config = ConsumerConfig { max_deliver: 5, ..explicit() };
