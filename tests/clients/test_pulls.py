@@ -262,3 +262,18 @@ async def test_a_crash_of_the_leader_repeats_no_only_delivery(servers):
 
     jobs += [await receive(inbox) for _ in range(49)]
     assert await receive(await pull(servers.client, batch=1)) not in jobs
+
+
+@pytest.mark.slow
+async def test_a_leader_that_cannot_commit_a_last_delivery_does_not_look_empty(servers):
+    await servers.create(max_deliver=1)
+    await make_leader(servers.nodes[0])
+    expiries = range(2, 22, 3)
+    await servers.store(*expiries)
+
+    for node in servers.nodes[1:]:
+        node.process.send_signal(signal.SIGSTOP)
+
+    # One of them expires shortly before the leader steps down.
+    inboxes = [await pull(servers.client, batch=1, expires=seconds * SECOND) for seconds in expiries]
+    assert {await receive(inbox) for inbox in inboxes} == {"503"}

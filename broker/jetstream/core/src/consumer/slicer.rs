@@ -34,6 +34,16 @@ const CHECK_INTERVAL: Nanos = Nanos::from_millis(500);
 const RETRY_INTERVAL: Nanos = Nanos::from_millis(100);
 /// A partition that is absent for longer is not just changing its leader.
 const TRANSFER_TIME_MAX: Nanos = Nanos::from_millis(500);
+/// How long before its expiry a request gives up on a first leader. nats-py stops listening at the expiry.
+const STATUS_MARGIN: Nanos = Nanos::from_millis(250);
+
+/// How long a request waits for its first leader, unless it expires before.
+#[doc(hidden)]
+#[must_use]
+pub fn leader_timeout(request: &PullRequest) -> Nanos {
+    let early = Nanos(request.expires.0.saturating_sub(STATUS_MARGIN.0));
+    if early > TRANSFER_TIME_MAX { early.min(NO_WAIT_LEADER_TIMEOUT) } else { NO_WAIT_LEADER_TIMEOUT }
+}
 
 /// A stream's partitions and their leaders, as the owner of requests sees them now.
 pub trait PartitionView {
@@ -449,7 +459,7 @@ impl<L: Copy> Slicer<L> {
         } else if !pull.is_admitted && (pull.was_missed || self.partitions.is_empty()) {
             round.actions.push(SlicerAction::Reject { reply: pull.reply.clone(), body: pull.body.clone() });
             return false;
-        } else if now.since(pull.arrived) >= NO_WAIT_LEADER_TIMEOUT {
+        } else if now.since(pull.arrived) >= leader_timeout(&pull.request) {
             self.end_unavailable(pull, round);
             return false;
         } else {

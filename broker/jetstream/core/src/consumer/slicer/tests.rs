@@ -178,6 +178,17 @@ fn a_partition_without_a_leader_does_not_look_empty() {
 }
 
 #[test]
+fn a_request_without_any_leader_ends_while_its_client_still_listens() {
+    let mut world = World::new(&[3]);
+    world.view.hung = Some((0, true));
+    world.pull("a", r#"{"expires":2000000000}"#);
+
+    world.now = world.now.plus(Nanos::from_millis(1800));
+
+    assert_eq!(world.run(), ["NATS/1.0 503, Nats-Pending-Messages: 1, Nats-Pending-Bytes: 0"]);
+}
+
+#[test]
 fn a_request_that_must_not_wait_outlasts_an_election() {
     let mut world = World::new(&[3, 0]);
     world.view.hung = Some((0, true));

@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use levee_broker_core::consumer::{
-    Closed, NO_WAIT_LEADER_TIMEOUT, PullEnd, PullScope, Report, Served, Ticket, Tracking,
+    Closed, NO_WAIT_LEADER_TIMEOUT, PullEnd, PullScope, Report, Served, Ticket, Tracking, leader_timeout,
 };
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::time::{Nanos, Timestamp};
@@ -267,8 +267,11 @@ impl Pulls {
         if request.expires > Nanos::ZERO && age >= request.expires {
             let met_transfer =
                 returned.is_some() && pull.led_until.is_some_and(|at| now.since(at) < TRANSFER_TIME_MAX);
-            return if met_transfer || pull.served.messages > 0 {
+            return if (met_transfer && has_new_leader) || pull.served.messages > 0 {
                 Decision::End(Ending::Expired)
+            } else if met_transfer {
+                // A leader that has lost its quorum also returns its requests, and has no successor.
+                Decision::Wait
             } else if has_new_leader {
                 closed
             } else {
@@ -278,7 +281,7 @@ impl Pulls {
         // A request that a leader has taken outlasts a longer outage, because clients are slow to pull again after 503.
         let was_taken = pull.led_until.is_some() || pull.served.messages > 0;
         let is_one_shot = request.no_wait && request.expires.is_zero();
-        if age >= NO_WAIT_LEADER_TIMEOUT && !has_new_leader && (is_one_shot || !was_taken) {
+        if age >= leader_timeout(&request) && !has_new_leader && (is_one_shot || !was_taken) {
             return Decision::End(Ending::Unavailable);
         }
         match leader {
