@@ -12,8 +12,8 @@ def check(node):
     return subprocess.run([LEVEE, "-t", "-c", node.config], capture_output=True, text=True, check=False)
 
 
-def user_denied(subject):
-    permissions = json.dumps({"publish": {"deny": subject}})
+def user_denied(subject, action="publish"):
+    permissions = json.dumps({action: {"deny": subject}})
     return f"authorization {{ users [{{ user: ann, password: pw, permissions: {permissions} }}] }}"
 
 
@@ -53,16 +53,30 @@ async def test_a_gateway_without_a_domain_passes_the_check_with_a_warning(start)
 
 
 async def test_a_function_in_permissions_is_reported_and_cannot_be_added(start):
-    old, new = user_denied("a.{{account-hash()}}"), user_denied("b.{{name()}}")
+    old, new = user_denied("a.{{name()}}"), user_denied("b.{{name()}}")
     node = await start(top=old)
 
-    assert check(node).returncode == 1
+    checked = check(node)
+    assert checked.returncode == 0
+    assert "has no effect" in checked.stderr
     async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as problems:
-        assert "a.{{account-hash()}}" in await problems.text()
+        assert "a.{{name()}}" in await problems.text()
     await node.reload(top=old)
     node.configure([node], top=new)
     node.process.send_signal(signal.SIGHUP)
     await until(lambda: "Failed to reload server configuration: the permission" in node.log.read_text())
+
+
+async def test_the_account_hash_in_a_deny_list_denies_that_subject_alone(start, nats):
+    denied = "a.{{account-hash()}}"
+    node = await start(top=f'{user_denied(denied, "subscribe")}\nmappings {{ private: "{denied}" }}')
+    client = await nats(node, user="ann")
+    inbox = await client.subscribe("a.*")
+
+    for subject in "private", "a.public":
+        await client.publish(subject)
+
+    assert (await inbox.next_msg(TIMEOUT)).subject == "a.public"
 
 
 async def test_a_new_key_must_name_a_token_that_a_subject_can_have(node):

@@ -128,9 +128,10 @@ impl Draft {
                 .map_err(ConfigError::Invalid)?;
         }
         config.cluster = self.cluster.finish()?;
+        config.expand_denied();
         config.validate()?;
         config.notes.extend(config.missing_domain());
-        config.warnings.extend(config.unexpanded_permissions());
+        config.notes.extend(config.unexpanded_permissions());
         Ok(config)
     }
 }

@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use levee_protocol::ids::AccountName;
 use levee_protocol::subject::Filter;
 
-use crate::{Config, ConfigError};
+use crate::account_hash::AccountHashes;
+use crate::{Authorization, Config, ConfigError, Login};
 
 impl Config {
     /// A warning if applications may take this cluster's JetStream for that of the whole super-cluster.
@@ -21,7 +23,20 @@ impl Config {
         })
     }
 
-    /// A warning for each subject in users' permissions that has a function. Only JWT templates expand those.
+    /// Replaces `{{account-hash()}}` in users' deny lists. In an allow list, that would grant what a release has refused.
+    pub(crate) fn expand_denied(&mut self) {
+        let global = AccountName::global();
+        match &mut self.authorization {
+            Authorization::User(login) => expand_denied(std::slice::from_mut(login), &global),
+            Authorization::Users(logins) => expand_denied(logins, &global),
+            Authorization::Open | Authorization::Token(_) => {}
+        }
+        for account in &mut self.accounts {
+            expand_denied(&mut account.users, &account.name);
+        }
+    }
+
+    /// A warning for each subject in users' permissions that still has a function. Only JWT templates expand those.
     #[doc(hidden)]
     #[must_use]
     pub fn unexpanded_permissions(&self) -> BTreeSet<String> {
@@ -33,8 +48,8 @@ impl Config {
             let filters = grant.publish.allow.iter().chain(&grant.publish.deny).chain(subscribed);
             found.extend(filters.map(Filter::as_str).filter(|filter| has_function(filter)).map(|filter| {
                 format!(
-                    "the permission {filter:?} in account {account} has no effect: functions are not expanded in a user's \
-                     permissions; write the value, or a wildcard"
+                    "the permission {filter:?} in account {account} has no effect: only account-hash() is expanded, and only \
+                     in a deny list; write the value, or a wildcard"
                 )
             }));
         }
@@ -46,6 +61,20 @@ impl Config {
         let known = self.unexpanded_permissions();
         let added = new.unexpanded_permissions().into_iter().find(|warning| !known.contains(warning));
         added.map_or(Ok(()), |warning| Err(ConfigError::Invalid(warning)))
+    }
+}
+
+fn expand_denied(logins: &mut [Login], account: &AccountName) {
+    let hashes = AccountHashes::of(account.as_str());
+    for grant in logins.iter_mut().filter_map(|login| login.permissions.as_mut()) {
+        let subscribed = grant.subscribe.deny.iter_mut().map(|one| &mut one.filter);
+        for filter in grant.publish.deny.iter_mut().chain(subscribed) {
+            if let Ok(text) = hashes.expand(filter.as_str())
+                && let Ok(expanded) = Filter::parse(&text)
+            {
+                *filter = expanded;
+            }
+        }
     }
 }
 
