@@ -183,6 +183,28 @@ fn level_three_restores_the_consumers_that_level_two_reports_and_drops() {
 }
 
 #[test]
+fn a_consumer_with_an_option_above_the_level_of_the_standby_is_a_conflict_until_that_is_raised() {
+    let mut origin = stream(config(RetentionPolicy::Limits), FeatureLevel::V4);
+    let (mut behind, mut raised) = (standby_of(&origin, 0), standby_of(&origin, 0));
+    origin.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
+    let mut worker = ConsumerConfig::default();
+    worker.metadata.insert("levee.keep_options".into(), "true".into());
+    create(&mut origin, "worker", worker);
+    for standby in [&mut behind, &mut raised] {
+        let consumers = Vec::from_iter(origin.machine.replicated_consumer(&name("worker")));
+        follow(standby, Changes { consumers, ..Changes::default() });
+        assert_eq!(conflicts(standby), [("worker".to_owned(), ConflictEffect::Blocked)]);
+    }
+
+    raised.apply(&StreamCommand::RaiseLevel { level: FeatureLevel::V5 });
+    promote(&mut behind, at(1));
+    promote(&mut raised, at(1));
+
+    assert_eq!((behind.machine.consumers().count(), behind.machine.stranded_consumers().count()), (0, 1));
+    assert_eq!((raised.machine.consumers().count(), raised.machine.stranded_consumers().count()), (1, 0));
+}
+
+#[test]
 fn a_consumer_of_the_standby_that_a_promotion_replaces_is_reported() {
     let mut origin = stream(config(RetentionPolicy::Limits), FeatureLevel::V3);
     let mut standby = standby_of(&origin, 0);
