@@ -6,7 +6,10 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::program::Program;
 use levee_tests::release::Release;
 use levee_tests::upgrade;
+use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::process::Command;
 
 #[tokio::test]
@@ -39,6 +42,46 @@ async fn options_are_kept_only_when_no_older_server_can_return() -> Result<()> {
     let updated = api_ok(&client, "CONSUMER.CREATE.S.C", &consumer(&json!({}))).await?;
     ensure!(updated["config"]["metadata"]["levee.nak_delay_frees_slot"] == "true", "{updated}");
     Ok(())
+}
+
+#[tokio::test]
+async fn the_console_of_a_server_without_jetstream_offers_the_options_of_the_clusters_level() -> Result<()> {
+    let (old, new, plain) = (Release::FOURTH.program()?, Program::subject()?, 3);
+    let mut cluster =
+        Cluster::with(Setup { nodes: 4, started: 0, program: Some(old), ..Setup::default() }).await?;
+    cluster.reword(plain, &[("jetstream {", "jetstream {\n  enabled: false")])?;
+    cluster.start_as(plain, &new)?;
+    for node in 0..plain {
+        cluster.start(node)?;
+    }
+    cluster.answers(plain).await?;
+    let (client, config) = (cluster.client(plain).await?, json!({ "name": "S", "num_replicas": 3 }));
+    wait_until("all servers have joined", PATIENCE, async || {
+        api_ok(&client, "STREAM.CREATE.S", &config).await.map(Some)
+    })
+    .await?;
+    let console = cluster.node(plain).monitoring_address().to_owned();
+    ensure!(!offers_keep_options(&console).await?, "offered beside older servers");
+
+    for node in 0..plain {
+        crate::replace(&mut cluster, node, &new).await?;
+    }
+    ensure!(!offers_keep_options(&console).await?, "offered before the upgrade is finalized");
+
+    upgrade::finalize(&cluster.node(0).url(), Release::FOURTH).await?;
+    ensure!(offers_keep_options(&console).await?, "not offered after the upgrade");
+    Ok(())
+}
+
+async fn offers_keep_options(address: &str) -> Result<bool> {
+    let request = format!(
+        "GET /console/api/session HTTP/1.1\r\nHost: {address}\r\nLevee-Console: 1\r\nConnection: close\r\n\r\n"
+    );
+    let (mut socket, mut response) = (TcpStream::connect(address).await?, String::new());
+    socket.write_all(request.as_bytes()).await?;
+    socket.read_to_string(&mut response).await?;
+    ensure!(response.contains(r#""access":"local""#) && response.contains("levee.dead_letter"), "{response}");
+    Ok(response.contains("levee.keep_options"))
 }
 
 fn consumer(metadata: &Value) -> Value {

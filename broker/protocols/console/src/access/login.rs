@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::policy::Login;
 use super::{SESSION_HEADER, Viewer, peer, unauthorized};
 use crate::console::Console;
-use crate::input;
+use crate::{input, reports};
 
 /// Enough for a JWT with long permission lists.
 const BODY_BYTES_MAX: usize = 64 << 10;
@@ -32,7 +32,10 @@ struct Form {
 }
 
 pub(crate) async fn show(State(console): State<Arc<Console>>, viewer: Viewer) -> Json<Value> {
-    Json(document(&console, &viewer))
+    // An anonymous viewer has no forms, and must not cause requests to other servers.
+    let is_anonymous = viewer.client().is_none();
+    let level = if is_anonymous { FeatureLevel::LATEST } else { reports::feature_level(&console).await };
+    Json(document(&console, &viewer, level))
 }
 
 pub(crate) async fn begin(
@@ -64,8 +67,9 @@ pub(crate) async fn begin(
     })?;
     console.attempts.refund(address);
     let client = policy.connect(identity);
+    let level = reports::feature_level(&console).await;
     let token = console.sessions.begin(login, address, &policy, Arc::clone(&client));
-    let mut session = document(&console, &Viewer::LoggedIn(client));
+    let mut session = document(&console, &Viewer::LoggedIn(client), level);
     session["token"] = token.into();
     Ok(Json(session))
 }
@@ -77,7 +81,7 @@ pub(crate) async fn end(State(console): State<Arc<Console>>, headers: HeaderMap)
     StatusCode::NO_CONTENT
 }
 
-fn document(console: &Console, viewer: &Viewer) -> Value {
+fn document(console: &Console, viewer: &Viewer, level: FeatureLevel) -> Value {
     let (policy, monitor, client) = (console.policy(), &console.monitor, viewer.client());
     let (access, notice) = match viewer {
         Viewer::Anonymous(not_local) => ("anonymous", policy.notice(*not_local)),
@@ -98,17 +102,14 @@ fn document(console: &Console, viewer: &Viewer) -> Value {
         "cluster": console.cluster_name(),
         "version": LEVEE_VERSION,
         "default_replicas": default_replicas(console),
-        "options": { "stream": options(console, Scope::Stream), "consumer": options(console, Scope::Consumer) },
+        "options": { "stream": options(level, Scope::Stream), "consumer": options(level, Scope::Consumer) },
         "client_port": monitor.addresses.client.port,
         "gateway": gateway.map(|gateway| json!({ "port": gateway.listen.port, "tls": gateway.tls.is_some() })),
     })
 }
 
-/// The options that the forms offer: those of the cluster's feature level, which a server without JetStream does not know.
-fn options(console: &Console, scope: Scope) -> Vec<Value> {
-    let jetstream = console.monitor.jetstream.as_ref();
-    let level =
-        jetstream.map_or(FeatureLevel::LATEST, |jetstream| jetstream.nodes.meta().read(|meta| meta.level()));
+/// The options that the forms offer: those of the cluster's feature level.
+fn options(level: FeatureLevel, scope: Scope) -> Vec<Value> {
     let describe = |option: &Definition| {
         let choices = if let Values::OneOf(words) = option.values { Some(words) } else { None };
         json!({

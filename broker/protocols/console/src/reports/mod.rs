@@ -151,6 +151,7 @@ enum Query {
     ServerHistory,
     StreamHistory(history::Target),
     PartitionHistory(history::Target),
+    Level,
 }
 
 impl Query {
@@ -159,6 +160,7 @@ impl Query {
         match self {
             Self::Server | Self::Streams(_) | Self::Clients(_) => FeatureLevel::V2,
             Self::PartitionHistory(_) => FeatureLevel::V4,
+            Self::Level => FeatureLevel::V5,
             _ => FeatureLevel::V3,
         }
     }
@@ -188,6 +190,7 @@ pub(crate) fn register_rpc(console: &Arc<Console>) {
 fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
     let json = match query {
         Query::Server => serde_json::to_vec(&server::ServerReport::of(monitor)),
+        Query::Level => serde_json::to_vec(&local_level(monitor)),
         Query::Problems => serde_json::to_vec(&monitor.problemz()),
         Query::Streams(selection) => serde_json::to_vec(&inventory::local_streams(monitor, *selection)),
         Query::Clients(selection) => serde_json::to_vec(&clients::local_clients(monitor, selection)),
@@ -205,6 +208,22 @@ fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
         }
     };
     json.unwrap_or_default().into()
+}
+
+/// The cluster's feature level. A server without JetStream asks its peers.
+pub(crate) async fn feature_level(console: &Console) -> FeatureLevel {
+    if let Some(level) = local_level(&console.monitor) {
+        return level;
+    }
+    let levels = ask_peers::<Option<FeatureLevel>>(console, Reach::Cluster, Query::Level).await;
+    // Only releases with level 5 respond. Nothing is known of JetStream behind a leaf link.
+    let has_jetstream = console.monitor.peers.peers().iter().any(|peer| peer.jetstream);
+    let assumed = if has_jetstream { FeatureLevel::V4 } else { FeatureLevel::LATEST };
+    levels.into_iter().flatten().max().unwrap_or(assumed)
+}
+
+fn local_level(monitor: &Monitor) -> Option<FeatureLevel> {
+    monitor.jetstream.as_ref().map(|jetstream| jetstream.nodes.meta().read(|meta| meta.level()))
 }
 
 /// The part of this server, and those of [`ask_peers`].
