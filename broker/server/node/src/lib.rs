@@ -174,20 +174,26 @@ impl Node {
         let clients = async {
             let mut closed = join_all(self.frontends.iter().map(|frontend| frontend.stop(STOP_TIMEOUT)));
             let are_closed = tokio::time::timeout(CLOSE_GRACE, &mut closed).await.is_ok();
-            if let Some(jetstream) = &self.jetstream {
-                jetstream.host.pulls().pass_all_on().await;
-            }
-            if let Some(proxy) = &self.proxy {
-                proxy.pulls().pass_all_on().await;
-            }
+            self.pass_pulls_and_acks_on().await;
             if !are_closed {
                 closed.await;
+                // The slow connections may have read more acks meanwhile.
+                self.pass_pulls_and_acks_on().await;
             }
         };
         // Streams close while clients drain their pending output.
         tokio::join!(clients, streams);
         self.peers.stop();
         self.tasks.stop();
+    }
+
+    async fn pass_pulls_and_acks_on(&self) {
+        if let Some(jetstream) = &self.jetstream {
+            jetstream.host.pulls().pass_all_on().await;
+        }
+        if let Some(proxy) = &self.proxy {
+            proxy.pulls().pass_all_on().await;
+        }
     }
 }
 
