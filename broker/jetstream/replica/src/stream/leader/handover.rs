@@ -14,13 +14,13 @@ use levee_meta::nodes::Nodes;
 use levee_protocol::ids::NodeId;
 use levee_raft::{Group, Urgency};
 use levee_router::local_client::LocalClient;
-use levee_runtime::nuid;
+use levee_runtime::{clock, nuid};
 
 use crate::consumer::{Handover, pins, pulls};
 use crate::stream::Replica;
 use crate::stream::leader::Leader;
 
-/// How long a transfer waits for consumer progress to be committed.
+/// How long a transfer waits for consumer progress to be committed, beyond two round trips of its log.
 const PROGRESS_COMMIT_TIMEOUT: Duration = Duration::from_millis(750);
 /// How long a leader that removed itself keeps its ingest paused while it waits to step down.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -34,15 +34,18 @@ impl Replica {
     /// Transfers leadership. The new leader continues from the delivery sequences in the log.
     pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), levee_raft::Error>> {
         Box::pin(async move {
+            let began = clock::monotonic();
             self.group().prepare_transfer(to).await?;
+            let round_trip = began.elapsed();
             let leader = self.leader();
             if let Some(leader) = &leader {
                 leader.drop_served_pulls(self).await;
             }
             let (_paused, handover) = match &leader {
-                Some(leader) => {
-                    (Some(leader.ingest.pause().await), Some(leader.suspend_consumers(self).await))
-                }
+                Some(leader) => (
+                    Some(leader.ingest.pause().await),
+                    Some(leader.suspend_consumers(self, round_trip).await),
+                ),
                 None => (None, None),
             };
             if let Some(leader) = &leader {
@@ -73,7 +76,7 @@ impl Replica {
         // Without a quorum of the new members the change is refused, again and again, and must not stall publishers.
         let connected = members.iter().filter(|node| nodes.peers().is_connected(**node)).count();
         let _paused = if 2 * connected > members.len() {
-            let paused = (leader.ingest.pause().await, leader.suspend_consumers(self).await);
+            let paused = (leader.ingest.pause().await, leader.suspend_consumers(self, Duration::ZERO).await);
             let successors: Vec<NodeId> = members.iter().copied().collect();
             leader.send_pins(self, &successors).await;
             Some(paused)
@@ -123,7 +126,7 @@ impl Leader {
     }
 
     /// Suspends deliveries, and waits until they and the acks so far are committed or a timeout passes.
-    async fn suspend_consumers(&self, replica: &Replica) -> Handover<'_> {
+    async fn suspend_consumers(&self, replica: &Replica, round_trip: Duration) -> Handover<'_> {
         let handover = self.consumers.begin_handover();
         let committed = async {
             self.consumers.settle().await;
@@ -131,8 +134,11 @@ impl Leader {
                 self.progress_committed(replica).await;
             }
         };
-        if tokio::time::timeout(PROGRESS_COMMIT_TIMEOUT, committed).await.is_err() {
-            tracing::debug!(group = %replica.group_id(), "consumer progress is not committed yet");
+        if tokio::time::timeout(PROGRESS_COMMIT_TIMEOUT + 2 * round_trip, committed).await.is_err() {
+            tracing::warn!(
+                group = %replica.group_id(),
+                "the leader changes before its consumers' progress is committed; messages may be delivered again"
+            );
         }
         handover
     }
@@ -195,7 +201,7 @@ mod tests {
         publish().await;
         wait_until("the first message is delivered", || client.next().is_some()).await;
 
-        let handover = leader.suspend_consumers(&replica).await;
+        let handover = leader.suspend_consumers(&replica, Duration::ZERO).await;
         let in_log =
             replica.read(|machine, _| machine.consumer(&name).unwrap().ack_state().delivered().consumer);
         assert_eq!(in_log, 1, "the next leader knows of it");
@@ -218,7 +224,7 @@ mod tests {
             let another = async move {
                 let _ = tell.send(());
             };
-            let _ = futures::future::join(leader.suspend_consumers(&stream), another).await;
+            let _ = futures::future::join(leader.suspend_consumers(&stream, Duration::ZERO), another).await;
         });
 
         assert_eq!(done.recv_timeout(Duration::from_secs(10)), Ok(()));
