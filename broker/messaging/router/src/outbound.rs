@@ -250,13 +250,6 @@ impl Outbound {
         backlog > TOLERATED_BYTES + self.largest_message.load(Ordering::Relaxed) && self.share.is_overdrawn()
     }
 
-    /// Whether the client is close to being disconnected, for its own limit or for a budget that is used up.
-    fn is_near_limit(&self) -> bool {
-        let pending = self.pending();
-        pending > self.max_pending / 4 * 3
-            || (pending > TOLERATED_BYTES / 2 && self.share.allowance() <= SOFT_MARK)
-    }
-
     fn hard_mark(&self) -> usize {
         (self.max_pending / 4 * 3).min(self.share.allowance())
     }
@@ -282,7 +275,6 @@ impl Outbound {
         let (timeout, mark) = match pressure {
             Pressure::None | Pressure::Gone => return,
             Pressure::Soft => (SOFT_STALL, self.soft_mark / 2),
-            Pressure::Hard if self.lagging.load(Ordering::Relaxed) && !self.is_near_limit() => return,
             Pressure::Hard => (HARD_STALL, self.hard_mark()),
         };
         let written = self.written.load(Ordering::Relaxed);
@@ -1051,20 +1043,5 @@ mod tests {
         }
 
         assert!(clients.iter().all(|client| client.ended().is_none()));
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn producers_stall_for_a_pausing_client_before_the_budget_ends_it() {
-        let budget = Outbound::budget(8 << 20);
-        let clients = [(); 2].map(|()| Outbound::without_socket(64 << 20).within(&budget));
-
-        for (client, is_used_up) in clients.iter().zip([false, true]) {
-            let pressure = client.push(&mut vec![0; 5 << 20], TrafficCount::default(), Delivery::Direct);
-            client.wait_for_drain(pressure).await;
-            let start = clock::monotonic();
-            client.wait_for_drain(pressure).await;
-
-            assert_eq!(clock::monotonic() >= start + HARD_STALL, is_used_up);
-        }
     }
 }
