@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import signal
 
 import aiohttp
@@ -88,6 +89,12 @@ async def stop(node):
     await asyncio.to_thread(node.kill, signal.SIGTERM)
 
 
+def freeze(node):
+    node.process.send_signal(signal.SIGSTOP)
+    # Its other threads run until one has taken the signal.
+    os.waitpid(node.process.pid, os.WUNTRACED)
+
+
 async def start(node):
     node.start()
     await node.ready()
@@ -142,7 +149,7 @@ async def test_a_stream_without_a_leader_does_not_look_empty_and_gets_its_acks_l
     assert [await receive(inbox) for inbox in inboxes[-2:]] == ["409 Leadership Change"] * 2
     await servers.shows("num_ack_pending", 0)
 
-    holder.process.send_signal(signal.SIGSTOP)
+    freeze(holder)
     assert await receive(await pull(client, expires=SECOND)) == "503"
 
 
@@ -272,7 +279,7 @@ async def test_a_leader_that_cannot_commit_a_last_delivery_does_not_look_empty(s
     await servers.store(*expiries)
 
     for node in servers.nodes[1:]:
-        node.process.send_signal(signal.SIGSTOP)
+        freeze(node)
 
     # One of them expires shortly before the leader steps down.
     inboxes = [await pull(servers.client, batch=1, expires=seconds * SECOND) for seconds in expiries]
