@@ -584,7 +584,7 @@ async def a_lost_site_a_fenced_stream_and_a_broken_mirror(scraped, tmp_path):
     await of_west.sees_end("link_down")
     await of_east.sees_end("stream_fenced")
 
-    await east.api.jetstream("LEVEE.SITE.PROTECT", {"from": "west", "remove": True})
+    await east.levee("site", "protect", "--from", "west", "--stop", "--yes", "--no-context")
     await east.api.jetstream("STREAM.DELETE.S")
     await east.api.create_stream("S", "s")
     await of_east.sees(two_origins="both sites accept writes")
