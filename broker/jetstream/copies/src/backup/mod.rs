@@ -21,6 +21,7 @@ mod permits;
 pub mod restore;
 pub(crate) mod room;
 pub mod snapshot;
+#[doc(hidden)]
 pub mod standby;
 mod tiered;
 

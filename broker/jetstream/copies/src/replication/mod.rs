@@ -23,10 +23,12 @@ pub mod fencing;
 mod follower;
 pub mod import;
 mod late;
+#[doc(hidden)]
 pub mod names;
 mod origin;
 mod origin_loss;
 mod protect;
+#[doc(hidden)]
 pub mod records;
 mod store;
 mod tunnel;
