@@ -110,23 +110,25 @@ async def test_a_flood_is_not_read_back_and_a_quiet_stream_is_served_beside_it(s
 
 async def test_servers_answer_while_more_reads_hang_than_they_have_workers(start, volumes):
     nodes = await start([*volumes.launcher, "TOKIO_WORKER_THREADS=2"], levee="cache_size: 16MB")
-    client, streams = await create_streams(nodes[0], 9)
-    await flood(nodes, streams, 2)
-    # Pushes the other streams out of the caches.
-    await flood(nodes, streams, 4)
+    client, streams = await create_streams(nodes[0], 15)
+    await flood(nodes, streams, 1)
+    # Pushes the first messages out of the caches.
+    await flood(nodes, streams, 3)
     requests = [await create_reader(client, stream, stream) for stream in streams]
 
-    volumes.hung.touch()
     before = len(volumes.reads())
-    reader = await send_and_stall(nodes[0], b"".join(requests))
-    await until(lambda: len(volumes.reads()) >= before + len(streams))
+    volumes.hung.touch()
+    readers = [await send_and_stall(nodes[0], request) for request in requests]
+    # Some streams may still be cached. With this many reads, one server has more of them than workers.
+    await until(lambda: len(volumes.reads()) - before > 2 * len(nodes))
 
     for number, node in enumerate(nodes):
         other = await node.nats()
         await other.jetstream(timeout=TIMEOUT).add_stream(name=f"NEW{number}", num_replicas=3)
         assert (await other.jetstream(timeout=TIMEOUT).publish(f"NEW{number}", b"x")).seq == 1
         await other.close()
-    reader.close()
+    for reader in readers:
+        reader.close()
     await client.close()
 
 
