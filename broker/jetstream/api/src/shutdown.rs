@@ -45,7 +45,9 @@ impl JetStream {
                 leader.progress.acks_applied().await;
             });
         }
-        let _ = tokio::time::timeout(PROGRESS_COMMIT_TIMEOUT, join_all(commits)).await;
+        if tokio::time::timeout(PROGRESS_COMMIT_TIMEOUT, join_all(commits)).await.is_err() {
+            tracing::warn!("stopping before all acks are committed; messages may be delivered again");
+        }
         self.stop_consumers();
         self.host.pulls().answer_stranded();
     }

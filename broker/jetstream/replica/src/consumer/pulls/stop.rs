@@ -102,6 +102,9 @@ impl Pulls {
                 passed.drain(..count);
             }
         }
+        if !passed.is_empty() {
+            tracing::warn!("no other server took {} pull requests, so they get no response", passed.len());
+        }
         self.pass_acks_on(self.heirs(FeatureLevel::V4).first().copied());
         // Closing a link discards what is queued for it.
         self.peers.flush(CALL_TIMEOUT).await;
