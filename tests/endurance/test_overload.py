@@ -4,10 +4,10 @@ import asyncio
 import json
 import os
 import re
-import subprocess
 from pathlib import Path
 
 import pytest
+from faults import preloading
 from harness import TIMEOUT, until
 
 MIB = 1 << 20
@@ -16,12 +16,10 @@ CONNECT = b'CONNECT {"verbose":false,"headers":true,"no_responders":true}\r\n'
 
 
 class Volumes:
-    """The volumes of servers that start with `launcher`. See `volume.c`."""
+    """The volumes of servers that start with `launcher`. See `../console/volume.c`."""
 
     def __init__(self, directory):
-        library, source = directory / "volume.so", Path(__file__).with_name("volume.c")
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
-        self.launcher = ["env", f"LD_PRELOAD={library}", f"VOLUME={directory}"]
+        self.launcher = [*preloading("volume", directory), f"VOLUME={directory}"]
         self.rate, self.hung, self.log = (directory / name for name in ("rate", "hung", "reads"))
         self.log.touch()
 
