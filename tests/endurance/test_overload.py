@@ -153,20 +153,32 @@ async def test_servers_stay_within_512_mib_through_a_flood_a_catch_up_and_stalle
     await client.close()
 
 
-async def test_a_reload_that_raises_max_pending_raises_the_budget_too(start):
-    (node,) = await start(["env", "GOMEMLIMIT=16MiB"], count=1, top="max_pending: 2MB")
-    await node.reload(top="max_pending: 64MB, write_deadline: '10m'")
-    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
-    writer.write(CONNECT + b"SUB burst 1\r\nPING\r\n")
-    await asyncio.wait_for(reader.readuntil(b"PONG"), TIMEOUT)
+async def read_a_burst_late(node, subscribers, mebibytes):
+    """Checks that subscribers which read only after the last publish get every message."""
+    connections = [await asyncio.open_connection("127.0.0.1", node.port) for _ in range(subscribers)]
+    for reader, writer in connections:
+        writer.write(CONNECT + b"SUB burst 1\r\nPING\r\n")
+        await asyncio.wait_for(reader.readuntil(b"PONG"), TIMEOUT)
 
-    client, count = await node.nats(), 96
+    client, count = await node.nats(), mebibytes * MIB // len(BODY)
     for _ in range(count):
         await client.publish("burst", BODY)
     await client.flush(TIMEOUT)
 
     expected = (f"\r\nMSG burst 1 {len(BODY)}\r\n".encode() + BODY) * count
-    received = await asyncio.wait_for(reader.readexactly(len(expected)), TIMEOUT)
-    assert received.count(b"MSG burst") == count
-    writer.close()
+    for reader, writer in connections:
+        received = await asyncio.wait_for(reader.readexactly(len(expected)), TIMEOUT)
+        assert received.count(b"MSG burst") == count
+        writer.close()
     await client.close()
+
+
+async def test_a_reload_that_raises_max_pending_raises_the_budget_too(start):
+    (node,) = await start(["env", "GOMEMLIMIT=16MiB"], count=1, top="max_pending: 2MB")
+    await node.reload(top="max_pending: 64MB, write_deadline: '10m'")
+    await read_a_burst_late(node, subscribers=1, mebibytes=24)
+
+
+async def test_slow_clients_may_each_reach_max_pending_while_there_is_memory(start):
+    (node,) = await start(["env", "GOMEMLIMIT=512MiB"], count=1, top="write_deadline: '10m'")
+    await read_a_burst_late(node, subscribers=6, mebibytes=32)

@@ -59,6 +59,20 @@ impl Memory {
     }
 }
 
+/// The resident memory of this process.
+#[must_use]
+pub fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+}
+
+/// Whether this process has less than an eighth of its memory left. It asks the kernel.
+#[must_use]
+pub fn is_nearly_full() -> bool {
+    resident_bytes().is_some_and(|resident| resident > Memory::of_process().0 as u64 / 8 * 7)
+}
+
 /// The limit in `GOMEMLIMIT`, or why it is ignored.
 pub fn stated_limit() -> Result<Option<u64>, String> {
     parse_limit(&std::env::var_os(VARIABLE).unwrap_or_default().to_string_lossy())

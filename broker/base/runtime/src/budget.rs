@@ -74,9 +74,9 @@ impl Share {
         self.held.load(Ordering::SeqCst) >= self.allowance()
     }
 
-    /// Whether all queues together hold more than twice the budget.
+    /// Whether all queues together hold more than the budget.
     pub fn is_overdrawn(&self) -> bool {
-        self.budget.as_ref().is_some_and(|budget| budget.used.load(Ordering::Relaxed) / 2 > budget.bytes)
+        self.budget.as_ref().is_some_and(|budget| budget.used.load(Ordering::Relaxed) > budget.bytes)
     }
 }
 

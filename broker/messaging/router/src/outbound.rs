@@ -14,8 +14,8 @@
 //!
 //! The queue is bounded by `max_pending` bytes; beyond that the client is a slow consumer and is
 //! disconnected. A large message raises the bound by its own size (see [`Outbound::allow_large_message`]). Well
-//! before that, producers are briefly stalled (see [`Outbound::wait_for_drain`]). Both happen earlier when the queues of
-//! many clients fill the server's budget.
+//! before that, producers are briefly stalled (see [`Outbound::wait_for_drain`]). They are stalled earlier when the queues of
+//! many clients fill the server's budget. A client is disconnected earlier only if the server is about to run out of memory.
 
 use std::collections::VecDeque;
 use std::io::{ErrorKind, IoSlice};
@@ -41,6 +41,7 @@ pub struct Outbound {
     pending: AtomicUsize,
     /// Follows `pending` in steps, so that clients which keep up write to nothing shared.
     share: Share,
+    is_memory_nearly_full: fn() -> bool,
     written: AtomicU64,
     ended: AtomicBool,
     stalled: AtomicBool,
@@ -134,6 +135,7 @@ impl Outbound {
             write_deadline,
             pending: AtomicUsize::new(0),
             share: Share::default(),
+            is_memory_nearly_full: || false,
             written: AtomicU64::new(0),
             ended: AtomicBool::new(false),
             stalled: AtomicBool::new(false),
@@ -162,11 +164,11 @@ impl Outbound {
         Budget::new(bytes, SOFT_MARK)
     }
 
-    /// Makes this one of the queues that share a budget.
+    /// Makes this one of the queues that share a budget. They may exceed it until the memory is nearly full.
     #[doc(hidden)]
     #[must_use]
-    pub fn within(self, budget: &Arc<Budget>) -> Self {
-        Self { share: budget.share(), ..self }
+    pub fn within(self, budget: &Arc<Budget>, is_memory_nearly_full: fn() -> bool) -> Self {
+        Self { share: budget.share(), is_memory_nearly_full, ..self }
     }
 
     /// The outbound side of an internal subscriber, which consumes with [`Outbound::take_queued`].
@@ -213,7 +215,9 @@ impl Outbound {
         self.count_in_budget(pending);
         // Only bytes that the socket does not accept at once count, so that a burst does not penalize a
         // client that reads.
-        if (pending > self.pending_limit() || self.must_make_room(pending - len)) && state.socket.is_none() {
+        if (pending > self.pending_limit() || self.must_make_room(pending - len, pending))
+            && state.socket.is_none()
+        {
             staged.clear();
             self.end_locked(&mut state, CloseReason::SlowConsumerPendingBytes, &[]);
             return Pressure::Gone;
@@ -245,9 +249,13 @@ impl Outbound {
         self.share.set(pending / BUDGET_STEP * BUDGET_STEP);
     }
 
-    /// Whether stalling the producers has not kept the queues within their budget, and this is one of the long ones.
-    fn must_make_room(&self, backlog: usize) -> bool {
-        backlog > TOLERATED_BYTES + self.largest_message.load(Ordering::Relaxed) && self.share.is_overdrawn()
+    /// Whether unread messages are about to exhaust the server's memory, and this is one of the long queues. Measuring the
+    /// memory takes system calls, so a growing queue does it once for each step.
+    fn must_make_room(&self, before: usize, after: usize) -> bool {
+        before > TOLERATED_BYTES + self.largest_message.load(Ordering::Relaxed)
+            && before / BUDGET_STEP != after / BUDGET_STEP
+            && self.share.is_overdrawn()
+            && (self.is_memory_nearly_full)()
     }
 
     fn hard_mark(&self) -> usize {
@@ -1016,7 +1024,7 @@ mod tests {
     #[test]
     fn many_stalled_clients_share_a_budget_and_only_long_queues_are_ended() {
         let budget = Outbound::budget(16 << 20);
-        let client = || Outbound::without_socket(64 << 20).within(&budget);
+        let client = || Outbound::without_socket(64 << 20).within(&budget, || true);
         let push =
             |to: &Outbound| to.push(&mut vec![0; 512 << 10], TrafficCount::default(), Delivery::Direct);
         let (stalled, reading) = ([(); 3].map(|()| client()), client());
@@ -1024,16 +1032,24 @@ mod tests {
             |pressure| (1..1000).find(|_| stalled.iter().map(push).max() >= Some(pressure)).unwrap();
 
         assert_eq!(flood_until(Pressure::Hard), 9, "just over a quarter of the budget for each");
-        assert_eq!(flood_until(Pressure::Gone), 13, "just over twice the budget in all");
+        assert_eq!(flood_until(Pressure::Gone), 2, "just over the budget in all");
 
         assert_eq!(stalled.iter().filter_map(Outbound::ended).count(), 1);
         assert_eq!(push(&reading), Pressure::None);
     }
 
     #[test]
+    fn clients_may_exceed_the_budget_up_to_max_pending_while_there_is_memory() {
+        let client = Outbound::without_socket(16 << 20).within(&Outbound::budget(1 << 20), || false);
+        let push = || client.push(&mut vec![0; 1 << 20], TrafficCount::default(), Delivery::Direct);
+
+        assert_eq!((1..100).find(|_| push() == Pressure::Gone), Some(17));
+    }
+
+    #[test]
     fn one_large_message_for_many_clients_ends_none_of_them() {
         let budget = Outbound::budget(4 << 20);
-        let clients = [(); 3].map(|()| Outbound::without_socket(64 << 20).within(&budget));
+        let clients = [(); 3].map(|()| Outbound::without_socket(64 << 20).within(&budget, || true));
 
         for bytes in [8 << 20, 1] {
             for client in &clients {

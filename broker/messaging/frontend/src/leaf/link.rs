@@ -88,7 +88,9 @@ impl Link {
         let end = Arc::new(terms.end(links));
         let max_pending = links.sessions.limits().max_pending;
         let outbound = Outbound::new(Some(writer), max_pending, links.settings().write_deadline);
-        let outbound = Arc::new(outbound.within(&links.sessions.unread.load_full()));
+        let outbound = Arc::new(
+            outbound.within(&links.sessions.unread.load_full(), levee_config::memory::is_nearly_full),
+        );
         tasks::spawn("leaf link write", Arc::clone(&outbound).write_when_needed());
         let client = ClientInfo {
             name: terms.counterpart.name.clone(),

@@ -183,7 +183,8 @@ impl Sessions {
         let cid = self.next_cid.fetch_add(1, Ordering::Relaxed);
         let limits = self.limits.load();
         let outbound = Outbound::new(writer, limits.max_pending, limits.write_deadline);
-        let outbound = Arc::new(outbound.within(&self.unread.load_full()));
+        let outbound =
+            Arc::new(outbound.within(&self.unread.load_full(), levee_config::memory::is_nearly_full));
         let handle = SessionHandle::new(cid, Arc::clone(&outbound), remote, self.clock.now());
         // No PING before the session reads.
         handle.liveness.next_ping.store(u64::MAX, Ordering::Relaxed);

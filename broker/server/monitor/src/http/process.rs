@@ -51,9 +51,7 @@ impl Process {
 /// The resident memory of this process.
 #[must_use]
 pub fn resident_bytes() -> Option<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
+    levee_config::memory::resident_bytes()
 }
 
 /// Processor time of this process. Only what is below `/proc/self` is read: services may run with a `/proc`
