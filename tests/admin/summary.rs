@@ -6,7 +6,7 @@ use levee_tests::{skip, tools};
 use tokio::process::Command;
 
 const SCRIPT: &str = r#"
-. deploy/environment; . deploy/jobs; . deploy/suites
+. deploy/lib/environment; . deploy/lib/jobs; . deploy/lib/suites
 step rust libtest "$RUST_TESTS" --ignored summary::planted
 python_suite python "$PYTHON_TESTS"
 step lint false

@@ -195,7 +195,7 @@ class Kafka:
 
 
 def jvm(profile):
-    """The command of a JVM that starts quickly, with the jars that deploy/kafka-clients has installed."""
+    """The command of a JVM that starts quickly, with the jars that deploy/lib/kafka-clients has installed."""
     root = BUILD / f"kafka-{profile}"
     options = ["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Dfile.encoding=UTF-8"]
     return [

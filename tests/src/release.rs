@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use crate::program::Program;
 use crate::upgrade::LATEST_LEVEL;
 
-/// `deploy/releases` lists the same commits.
+/// `deploy/lib/releases` lists the same commits.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Release {
     commit: &'static str,
@@ -28,7 +28,7 @@ impl Release {
     pub const FOURTH: Self = Self { commit: "45c4bc61", version: "0.4.0-dev", level: 4 };
     /// Oldest first.
     pub const ALL: [Self; 4] = [Self::FIRST, Self::SECOND, Self::THIRD, Self::FOURTH];
-    /// The one that `deploy/releases` optimizes, for the soak.
+    /// The one that `deploy/lib/releases` optimizes, for the soak.
     pub const LATEST: Self = Self::ALL[Self::ALL.len() - 1];
 
     /// Whether this build has added no feature level since, so that finalizing changes nothing.

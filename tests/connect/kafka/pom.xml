@@ -1,4 +1,4 @@
-<!-- The Kafka broker of the connectors' tests. deploy/connector-servers copies its jars below the build directory. -->
+<!-- The Kafka broker of the connectors' tests. deploy/lib/connector-servers copies its jars below the build directory. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>levee.test</groupId>

@@ -1,4 +1,4 @@
-<!-- Kafka's Java client, tools and tests, Flink, and the Java client of NATS. deploy/kafka-clients copies the jars of a profile below the build directory. -->
+<!-- Kafka's Java client, tools and tests, Flink, and the Java client of NATS. deploy/lib/kafka-clients copies the jars of a profile below the build directory. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>levee.test</groupId>

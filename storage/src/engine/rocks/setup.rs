@@ -41,7 +41,7 @@ const PROBE_WRITES: usize = 2;
 const INSERT_HINTS: &str = "memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.9";
 /// The oldest RocksDB that is safe with these options, and an option that it introduced, because the C API does not tell
 /// the version. Before 9.2, insert hints with range deletes corrupt data. Before 9.6, a failed write can delete the manifest
-/// or duplicate log records. Before 9.10, a compaction can drop a key while a snapshot is open. `deploy/environment` has
+/// or duplicate log records. Before 9.10, a compaction can drop a key while a snapshot is open. `deploy/lib/environment` has
 /// the version too.
 const OLDEST_LIBRARY: (&str, &str) = ("9.11", "track_and_verify_wals=false");
 
