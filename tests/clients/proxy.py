@@ -5,7 +5,7 @@ import contextlib
 import re
 from dataclasses import dataclass
 
-from harness import free_port
+from support.harness import free_port
 
 
 @dataclass

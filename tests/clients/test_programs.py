@@ -12,8 +12,8 @@ from pathlib import Path
 
 import aiohttp
 import nats
-from harness import TIMEOUT, Node, until
 from proxy import Proxy
+from support.harness import TIMEOUT, Node, until
 
 SOURCES = Path(__file__).parents[2] / "deploy/clients"
 COMMANDS = {

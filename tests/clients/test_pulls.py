@@ -7,7 +7,7 @@ import signal
 
 import aiohttp
 import pytest
-from harness import TIMEOUT, Node, free_port, until
+from support.harness import TIMEOUT, Node, free_port, until
 from test_programs import api, make_leader
 
 SECOND = 10**9

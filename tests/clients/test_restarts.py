@@ -7,7 +7,7 @@ import time
 
 import aiohttp
 import pytest
-from harness import TIMEOUT, until
+from support.harness import TIMEOUT, until
 from test_programs import COMMANDS, ORDERS, Run, api, make_leader
 
 STALL_MAX = 2

@@ -2,8 +2,8 @@ import aiohttp
 import nats
 import pytest
 from connector import Instance, Streams
-from harness import Node
-from servers import PASSWORD, Certificates, Kafka, Postgres, Redis
+from support.harness import Node
+from support.services import PASSWORD, Certificates, Kafka, Postgres, Redis
 
 
 @pytest.fixture(scope="session")

@@ -9,8 +9,8 @@ import subprocess
 
 import aiohttp
 import nats.js.errors
-from harness import LEVEE, TIMEOUT, free_port, until
-from servers import unique
+from support.harness import LEVEE, TIMEOUT, free_port, until
+from support.services import unique
 
 
 class Instance:

@@ -9,7 +9,7 @@ import random
 import time
 
 import pytest
-from harness import TIMEOUT
+from support.harness import TIMEOUT
 
 RECORDS = int(os.environ.get("LEVEE_CONNECT_RECORDS", "1000000"))
 

@@ -4,7 +4,7 @@ import re
 import subprocess
 
 import pytest
-from harness import LEVEE
+from support.harness import LEVEE
 
 VALID = """\
 lease: 5s

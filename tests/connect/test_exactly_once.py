@@ -8,8 +8,8 @@ import threading
 import time
 
 import pytest
-from harness import TIMEOUT, until
-from servers import unique
+from support.harness import TIMEOUT, until
+from support.services import unique
 
 PARTITIONS = 3
 

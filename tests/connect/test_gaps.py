@@ -4,8 +4,8 @@ import asyncio
 import json
 
 import pytest
-from harness import levee_backup, nats_cli, until
-from servers import unique
+from support.harness import levee_backup, nats_cli, until
+from support.services import unique
 
 GROUP = "levee-connect-c"
 

@@ -7,8 +7,8 @@ import json
 import confluent_kafka
 import confluent_kafka.admin
 import pytest
-from harness import TIMEOUT, event, free_port, until
-from servers import PASSWORD, unique
+from support.harness import TIMEOUT, event, free_port, until
+from support.services import PASSWORD, unique
 
 
 def source(kafka, *topics, **more):

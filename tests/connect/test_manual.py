@@ -4,8 +4,8 @@ import json
 import re
 from pathlib import Path
 
-from harness import TIMEOUT, take
-from servers import PASSWORD
+from support.harness import TIMEOUT, take
+from support.services import PASSWORD
 
 MANUAL = (Path(__file__).parents[2] / "deploy/docs/connectors.md").read_text()
 

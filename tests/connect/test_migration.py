@@ -7,13 +7,13 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from brokers import leader, until
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewPartitions
-from drivers import Kafka, offsets_of, pairs, result, take, values
-from harness import LEVEE, TIMEOUT
-from nodes import Servers
-from servers import PASSWORD, unique
+from support.brokers import leader, until
+from support.harness import LEVEE, TIMEOUT
+from support.kafka_clients import Kafka, offsets_of, pairs, result, take, values
+from support.kafka_nodes import Servers
+from support.services import PASSWORD, unique
 
 
 class Command:

@@ -4,7 +4,7 @@ import json
 import socket
 
 import pytest
-from servers import PASSWORD
+from support.services import PASSWORD
 
 
 def outbox(postgres, table, **more):

@@ -2,8 +2,8 @@
 
 import json
 
-from harness import until
-from servers import PASSWORD, unique
+from support.harness import until
+from support.services import PASSWORD, unique
 
 
 async def test_entries_become_json_and_are_acknowledged_after_their_puback(redis, streams, connect):

@@ -5,9 +5,9 @@ from urllib.parse import urlsplit
 
 import aiohttp
 import pytest
-from harness import TIMEOUT, Sink, until
 from playwright.async_api import async_playwright, expect
 from servers import ACCOUNTS, Node
+from support.harness import TIMEOUT, Sink, until
 
 expect.set_options(timeout=TIMEOUT * 1000)
 

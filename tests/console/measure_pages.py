@@ -4,9 +4,9 @@ import asyncio
 import statistics
 import time
 
-from harness import until
 from pages import first_column
 from playwright.async_api import expect
+from support.harness import until
 
 STREAMS = 2000
 MESSAGES = 10_000_000

@@ -3,8 +3,8 @@
 import json
 from dataclasses import dataclass, field
 
-import harness
-from harness import Reply, until
+from support import harness
+from support.harness import Reply, until
 
 # Every password is "pw".
 ACCOUNTS = """

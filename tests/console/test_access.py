@@ -7,8 +7,8 @@ import re
 import ssl
 
 import pytest
-from harness import LEVEE, until
 from servers import ACCOUNTS, Api
+from support.harness import LEVEE, until
 
 # Every route that shows contents or acts, with a request that would otherwise be valid.
 CONTENTS = [

@@ -7,8 +7,8 @@ import re
 
 import aiohttp
 import pytest
-from harness import event, until
 from nats.js.errors import ObjectNotFoundError
+from support.harness import event, until
 
 
 async def publish_all(client, messages):

@@ -1,9 +1,9 @@
 """Access to the event gateway, as a browser and the console's pages meet it."""
 
-from harness import basic, event, until
 from pages import go, log_in, rows
 from playwright.async_api import expect
 from servers import ACCOUNTS
+from support.harness import basic, event, until
 
 WITH_EVE = ACCOUNTS.replace("{ user: ann,", "{ user: eve, password: pw }\n{ user: ann,")
 OPEN_READERS = """async ([gateway, headers]) => {

@@ -6,11 +6,11 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from harness import LEVEE, free_port, until
 from nats.js.errors import KeyNotFoundError, ObjectNotFoundError
 from pages import act, button, fact, fill, first_column, go, log_in, region, rows, submit
 from playwright.async_api import expect
 from servers import ACCOUNTS, Node
+from support.harness import LEVEE, free_port, until
 
 
 async def test_an_edit_keeps_what_the_form_does_not_know(node, page):

@@ -4,10 +4,10 @@ import json
 import re
 
 import pytest
-from harness import event, until
 from pages import act, button, fact, fill, first_column, go, log_in, region, rows
 from playwright.async_api import expect
 from servers import ACCOUNTS
+from support.harness import event, until
 
 
 async def test_create_publish_find_replay_and_lose_the_leader(start, page, nats):

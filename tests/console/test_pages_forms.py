@@ -1,8 +1,8 @@
 """Creating and editing consumers, buckets and triggers."""
 
-from harness import event
 from pages import act, button, fact, go, rows, submit
 from playwright.async_api import expect
+from support.harness import event
 
 
 async def refused(page, name, fields, error):

@@ -6,9 +6,9 @@ import signal
 from pathlib import Path
 
 import pytest
-from harness import TIMEOUT
 from pages import act, button, fact, fill, first_column, go, log_in, region, rows, submit
 from playwright.async_api import expect
+from support.harness import TIMEOUT
 
 HTML = "<img src=x onerror=alert(1)><script>alert(2)</script>"
 # A stream's name has no spaces, dots, slashes or `>`. A parser would still read this as a tag.

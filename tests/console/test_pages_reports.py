@@ -4,10 +4,10 @@ import asyncio
 import re
 import subprocess
 
-from harness import LEVEE, free_port
 from pages import fact, go, log_in, region, rows
 from playwright.async_api import expect
 from servers import ACCOUNTS, Node, cluster_gateway
+from support.harness import LEVEE, free_port
 
 
 async def test_the_tier_and_the_last_backup_are_shown(start, page, nats, tmp_path):

@@ -3,10 +3,10 @@
 import asyncio
 import subprocess
 
-from harness import free_port
 from pages import act, button, fact, fill, rows
 from playwright.async_api import expect
 from servers import ACCOUNTS
+from support.harness import free_port
 
 PARTITIONED = {"levee.partitions": "3", "levee.key": "token:2"}
 

@@ -11,16 +11,16 @@ import subprocess
 from pathlib import Path
 
 import aiohttp
-import harness
 import nats.errors
 import pytest
 from confluent_kafka import Producer
-from faults import Link, preloading
-from harness import TIMEOUT, basic, event, free_port, nats_cli, until
 from pages import region
 from playwright.async_api import expect
 from servers import ACCOUNTS, Node, cluster_gateway
-from sites import is_linked, links
+from support import harness
+from support.faults import Link, preloading
+from support.harness import TIMEOUT, basic, event, free_port, nats_cli, until
+from support.sites import is_linked, links
 from watchers import DEPLOY, Prometheus, Watcher
 
 JOBS = {"cluster": 3, "clocks": 3, "slow": 3, "link": 3}

@@ -4,8 +4,8 @@ import json
 import signal
 import subprocess
 
-from harness import LEVEE, TIMEOUT, free_port, until
 from servers import cluster_gateway
+from support.harness import LEVEE, TIMEOUT, free_port, until
 
 
 def check(node):

@@ -1,10 +1,10 @@
 """Watches of core subjects: who may have one, and their bounds."""
 
 import pytest
-from harness import until
 from nats.errors import NoRespondersError
 from nats.errors import TimeoutError as NoResponse
 from servers import ACCOUNTS
+from support.harness import until
 
 
 async def watch(api, subject, expect=200):

@@ -7,10 +7,10 @@ import subprocess
 import time
 
 import pytest
-from harness import LEVEE, TIMEOUT, free_port, until
 from pages import act
 from servers import Node
-from sites import is_linked, links, site
+from support.harness import LEVEE, TIMEOUT, free_port, until
+from support.sites import is_linked, links, site
 
 PARTITIONED = {"levee.partitions": "3"}
 LONG_JOBS = {"ack_wait": 3600 * 10**9, "metadata": {"levee.disconnect_grace": "2s"}}

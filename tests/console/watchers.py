@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 import aiohttp
-from harness import LEVEE, free_port, until
+from support.harness import LEVEE, free_port, until
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 

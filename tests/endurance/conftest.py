@@ -1,6 +1,6 @@
 import aiohttp
 import pytest
-from harness import TIMEOUT, Node
+from support.harness import TIMEOUT, Node
 
 
 @pytest.fixture

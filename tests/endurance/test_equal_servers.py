@@ -9,8 +9,8 @@ import sys
 import time
 
 import nats
-from faults import preloading
-from harness import TIMEOUT
+from support.faults import preloading
+from support.harness import TIMEOUT
 
 SECONDS = float(os.environ.get("LEVEE_EQUAL_SECONDS", "600"))
 BUSY_PROCESSES = int(os.environ.get("LEVEE_BUSY_PROCESSES", str(4 * os.cpu_count())))

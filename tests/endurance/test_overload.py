@@ -7,8 +7,8 @@ import re
 from pathlib import Path
 
 import pytest
-from faults import preloading
-from harness import TIMEOUT, until
+from support.faults import preloading
+from support.harness import TIMEOUT, until
 
 MIB = 1 << 20
 BODY = os.urandom(MIB // 4)

@@ -1,6 +1,6 @@
 import aiohttp
 import pytest
-from harness import Node, Sink
+from support.harness import Node, Sink
 
 
 @pytest.fixture

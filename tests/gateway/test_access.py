@@ -5,7 +5,7 @@ import json
 import ssl
 import subprocess
 
-from harness import LEVEE, Sink, basic, blocks, event, until
+from support.harness import LEVEE, Sink, basic, blocks, event, until
 
 ACCOUNTS = """accounts {
   A { jetstream: enabled, users: [

@@ -2,7 +2,7 @@
 
 import json
 
-from harness import event, until
+from support.harness import event, until
 
 FILE = """
 streams:

@@ -6,7 +6,7 @@ import collections
 import json
 
 from aiohttp import web
-from harness import event, until
+from support.harness import event, until
 
 TRIGGER = "/v1/buses/orders/triggers/t"
 

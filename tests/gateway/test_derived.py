@@ -3,7 +3,7 @@
 import collections
 
 from aiohttp import web
-from harness import event, until
+from support.harness import event, until
 
 TRIGGERS = "/v1/buses/orders/triggers/"
 CREATED = [{"exact": {"type": "order.created"}}]

@@ -8,7 +8,7 @@ import os
 import random
 
 import pytest
-from harness import BATCH, event, until
+from support.harness import BATCH, event, until
 
 SEED = int(os.environ.get("LEVEE_SEED", "1"))
 CASES = int(os.environ.get("LEVEE_CASES", "40"))

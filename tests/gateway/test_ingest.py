@@ -9,8 +9,8 @@ import json
 import time
 
 import standardwebhooks
-from harness import BATCH, STRUCTURED, basic, event
 from openapi_spec_validator import validate
+from support.harness import BATCH, STRUCTURED, basic, event
 
 BINARY = {"Ce-Specversion": "1.0", "CE-ID": "1", "ce-source": "/shop", "ce-type": "order.created"}
 

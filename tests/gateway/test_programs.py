@@ -8,7 +8,7 @@ import pathlib
 import signal
 
 import pytest
-from harness import basic, blocks, event, until
+from support.harness import basic, blocks, event, until
 
 TRIGGERS = "/v1/buses/orders/triggers"
 ACCOUNTS = """accounts {

@@ -7,7 +7,7 @@ import json
 import urllib.parse
 
 import standardwebhooks
-from harness import basic, event, take
+from support.harness import basic, event, take
 
 SECRET = "whsec_c2VjcmV0c2VjcmV0c2VjcmV0"
 

@@ -10,7 +10,7 @@ import subprocess
 
 import pytest
 from aiohttp import web
-from harness import TIMEOUT, blocks, event, levee_backup, take, until
+from support.harness import TIMEOUT, blocks, event, levee_backup, take, until
 
 
 async def test_a_stream_starts_where_it_is_asked_to_and_goes_on_live(node):

@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 from aiohttp import web
-from harness import LEVEE, basic, event, until
+from support.harness import LEVEE, basic, event, until
 
 BUS, TRIGGER, HOOK = "/v1/buses/orders", "/v1/buses/orders/triggers/t", "/v1/hooks/h"
 ADMIN = basic("admin")

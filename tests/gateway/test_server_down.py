@@ -2,7 +2,7 @@
 
 import signal
 
-from harness import event
+from support.harness import event
 
 
 async def test_a_bus_gets_three_replicas_while_one_of_three_servers_is_down(start):

@@ -8,8 +8,8 @@ import json
 import shutil
 
 import pytest
-import sites
-from harness import basic, event, take, until
+from support import sites
+from support.harness import basic, event, take, until
 
 ORDERS, TRIGGERS = "/v1/buses/orders", "/v1/buses/orders/triggers/"
 SECRET = "only-for-servers"

@@ -11,7 +11,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from harness import LEVEE, TIMEOUT, basic, event, take, until
+from support.harness import LEVEE, TIMEOUT, basic, event, take, until
 
 ACCOUNTS = """accounts {{
   A {{ users [{{ user: a, password: pw }}], jetstream: enabled, {} }}

@@ -1,6 +1,6 @@
 """The short-lived tokens of browsers. The console's suite uses them in a real one."""
 
-from harness import basic, blocks, event, take
+from support.harness import basic, blocks, event, take
 
 EVENTS = "/v1/buses/orders/events"
 

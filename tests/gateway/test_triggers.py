@@ -14,7 +14,7 @@ import standardwebhooks
 from aiohttp import web
 from cloudevents.core.bindings import http as sdk
 from cloudevents.core.v1.event import CloudEvent
-from harness import BATCH, event, free_port, until
+from support.harness import BATCH, event, free_port, until
 
 TRIGGERS = "/v1/buses/orders/triggers/"
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"

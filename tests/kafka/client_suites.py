@@ -14,9 +14,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from drivers import BUILD, Kafka, jvm
-from nodes import run
 from reference import apache_kafka
+from support.kafka_clients import BUILD, Kafka, jvm
+from support.kafka_nodes import run
 
 ROOT = BUILD / "kafka-suites"
 README = Path(__file__).with_name("README.md")

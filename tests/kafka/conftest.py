@@ -4,9 +4,9 @@ import secrets
 import uuid
 
 import pytest
-from drivers import Java, Kafka
-from harness import STEADY
-from nodes import Servers
+from support.harness import STEADY
+from support.kafka_clients import Java, Kafka
+from support.kafka_nodes import Servers
 
 
 @pytest.fixture

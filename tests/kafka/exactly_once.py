@@ -9,10 +9,10 @@ import subprocess
 from collections import Counter, defaultdict
 
 import pytest
-from brokers import until
 from confluent_kafka import OFFSET_BEGINNING, TopicPartition
-from drivers import jvm, properties
-from harness import TIMEOUT
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_clients import jvm, properties
 from wire import Wire, coordinator, leader
 
 PARTITIONS = 3

@@ -9,12 +9,12 @@ import subprocess
 from collections import defaultdict, deque
 from pathlib import Path
 
-from brokers import until
 from confluent_kafka import OFFSET_BEGINNING, TopicPartition
-from drivers import GO_CLIENTS, row, rows, take
-from harness import TIMEOUT
 from kafka import KafkaConsumer
 from kafka import TopicPartition as Partition
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_clients import GO_CLIENTS, row, rows, take
 
 
 @contextlib.contextmanager

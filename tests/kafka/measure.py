@@ -6,10 +6,10 @@ import time
 from pathlib import Path
 
 import pytest
-from drivers import BUILD, Kafka, pairs
-from harness import TIMEOUT
-from nodes import run
 from reference import apache_kafka
+from support.harness import TIMEOUT
+from support.kafka_clients import BUILD, Kafka, pairs
+from support.kafka_nodes import run
 
 RECORDS = int(os.environ.get("LEVEE_KAFKA_RECORDS", "1000000"))
 JAVA = ["java", "-Xmx512m", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", f"{BUILD}/kafka-tools/*"]

@@ -4,10 +4,10 @@ import contextlib
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 
-from brokers import until
-from drivers import Kafka, properties
-from harness import TIMEOUT, free_port
-from servers import KAFKA_JARS, Server
+from support.brokers import until
+from support.harness import TIMEOUT, free_port
+from support.kafka_clients import Kafka, properties
+from support.services import KAFKA_JARS, Server
 
 JAVA = ["java", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{KAFKA_JARS}/*"]
 TUNING = "-Xms1G -Xmx1G -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"

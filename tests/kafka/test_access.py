@@ -7,13 +7,13 @@ import struct
 from subprocess import check_output
 
 import pytest
-from brokers import until
 from confluent_kafka import KafkaError, TopicPartition
 from confluent_kafka.admin import NewPartitions, OffsetSpec
-from drivers import JavaError, Kafka, pairs, refused, result, values
-from harness import TIMEOUT
 from kafka import KafkaProducer
-from servers import Certificates, unique
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_clients import JavaError, Kafka, pairs, refused, result, values
+from support.services import Certificates, unique
 from test_transactions import Librdkafka, check_committed, opened
 from wire import Wire, frame
 

@@ -3,7 +3,6 @@
 import struct
 
 import pytest
-from brokers import until
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import (
     AclBinding,
@@ -14,8 +13,9 @@ from confluent_kafka.admin import (
     ResourcePatternType,
     ResourceType,
 )
-from drivers import Kafka, refused, result
-from harness import STEADY, TIMEOUT
+from support.brokers import until
+from support.harness import STEADY, TIMEOUT
+from support.kafka_clients import Kafka, refused, result
 from wire import Wire, frame
 
 

@@ -7,13 +7,13 @@ from itertools import islice
 from pathlib import Path
 
 import pytest
-from brokers import until
 from confluent_kafka.admin import OffsetSpec
-from drivers import GO_CLIENTS, JavaGroups, pairs, row, rows, take, values
 from followers import Followers
-from harness import TIMEOUT
 from kafka import KafkaConsumer, KafkaProducer
-from nodes import run
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_clients import GO_CLIENTS, JavaGroups, pairs, row, rows, take, values
+from support.kafka_nodes import run
 
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 BATCHES = {codec: pairs(100, 100 * index) for index, codec in enumerate(CODECS)}

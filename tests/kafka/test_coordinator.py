@@ -8,10 +8,10 @@ import signal
 import subprocess
 
 import pytest
-from brokers import until
 from confluent_kafka import KafkaError, TopicPartition
-from drivers import Kafka, take, values
-from nodes import Servers
+from support.brokers import until
+from support.kafka_clients import Kafka, take, values
+from support.kafka_nodes import Servers
 from test_access import wire_login
 from test_transactions import Librdkafka, opened
 from wire import Wire, coordinator, leader

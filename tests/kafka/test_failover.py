@@ -1,9 +1,9 @@
 """Leaders and coordinators are killed while clients work."""
 
 import pytest
-from brokers import until
 from confluent_kafka import KafkaError
-from drivers import JavaGroups, pairs, rows
+from support.brokers import until
+from support.kafka_clients import JavaGroups, pairs, rows
 from wire import Wire, batch, coordinator, leader
 
 

@@ -3,11 +3,11 @@
 import uuid
 
 import pytest
-from brokers import until
 from confluent_kafka import KafkaError
-from drivers import Kafka, result
-from harness import STEADY
 from kafka.protocol.consumer import FetchRequest, FetchResponse
+from support.brokers import until
+from support.harness import STEADY
+from support.kafka_clients import Kafka, result
 from wire import Wire, batch, leader, records
 
 NOT_FOUND, WRONG_EPOCH, WRONG_NAMING, UNKNOWN_ID = 70, 71, 106, 100

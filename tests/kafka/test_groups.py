@@ -5,8 +5,8 @@ import struct
 from itertools import chain
 
 import pytest
-from brokers import until
-from drivers import JavaGroups, pairs, result, rows
+from support.brokers import until
+from support.kafka_clients import JavaGroups, pairs, result, rows
 from wire import Wire, coordinator, frame
 
 

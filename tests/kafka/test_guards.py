@@ -7,12 +7,12 @@ import struct
 import uuid
 
 import pytest
-from brokers import until
 from confluent_kafka import KafkaError
-from drivers import Kafka, pairs, refused, rows, values
-from harness import LEVEE, STEADY, TIMEOUT
-from nodes import Node, http, run
-from servers import Certificates
+from support.brokers import until
+from support.harness import LEVEE, STEADY, TIMEOUT
+from support.kafka_clients import Kafka, pairs, refused, rows, values
+from support.kafka_nodes import Node, http, run
+from support.services import Certificates
 from test_access import login, wire_login
 from wire import Wire, batch, frame, leader, produce_request
 

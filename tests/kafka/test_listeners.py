@@ -7,11 +7,11 @@ import ssl
 from types import SimpleNamespace
 
 import pytest
-from brokers import until
-from drivers import Kafka, pairs, rows
-from harness import LEVEE, STEADY, TIMEOUT, free_port
-from nodes import Node, http, run
-from servers import Certificates
+from support.brokers import until
+from support.harness import LEVEE, STEADY, TIMEOUT, free_port
+from support.kafka_clients import Kafka, pairs, rows
+from support.kafka_nodes import Node, http, run
+from support.services import Certificates
 from wire import Wire, frame
 
 METADATA = frame(3, 1, bytes(4))

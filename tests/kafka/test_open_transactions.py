@@ -5,11 +5,11 @@ import json
 import signal
 
 import pytest
-from brokers import until
 from confluent_kafka import KafkaException, TopicPartition
-from drivers import Kafka, refused, take, values
-from harness import TIMEOUT
-from nodes import http
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_clients import Kafka, refused, take, values
+from support.kafka_nodes import http
 from test_transactions import Librdkafka, opened
 
 

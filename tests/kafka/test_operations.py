@@ -8,12 +8,12 @@ import time
 from types import SimpleNamespace
 
 import pytest
-from brokers import until
 from confluent_kafka import KafkaError, TopicPartition
 from confluent_kafka.admin import OffsetSpec
-from drivers import Kafka, pairs, refused, result, rows, take, values
-from harness import LEVEE, TIMEOUT
 from kafka import KafkaConsumer
+from support.brokers import until
+from support.harness import LEVEE, TIMEOUT
+from support.kafka_clients import Kafka, pairs, refused, result, rows, take, values
 from wire import Wire, batch, leader
 
 

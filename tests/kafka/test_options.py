@@ -8,10 +8,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from brokers import until
-from harness import TIMEOUT
-from nodes import http
-from sites import site
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_nodes import http
+from support.sites import site
 
 KEPT = {"keep_options": "true"}
 FROM_EAST = ("--from", "east", "--all", "--yes")

@@ -7,9 +7,9 @@ import json
 import signal
 
 import pytest
-from brokers import until
-from harness import STEADY, TIMEOUT, nats_cli
-from sites import is_linked, site
+from support.brokers import until
+from support.harness import STEADY, TIMEOUT, nats_cli
+from support.sites import is_linked, site
 
 KEYS = [f"k{number}" for number in range(24)]
 REFUSED = 60034

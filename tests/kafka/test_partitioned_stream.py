@@ -5,10 +5,10 @@ import json
 
 import nats
 import pytest
-from brokers import until
 from confluent_kafka.admin import NewPartitions
-from drivers import Kafka, pairs, result
-from harness import TIMEOUT
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_clients import Kafka, pairs, result
 from wire import Wire
 
 KEYS = [f"k{number}" for number in range(30)]

@@ -4,10 +4,10 @@ import itertools
 import json
 
 import pytest
-from brokers import until
-from harness import TIMEOUT
 from nats.errors import NoRespondersError
-from nodes import Servers, http
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_nodes import Servers, http
 
 NAME_A_PARTITION, NOT_FOUND = 60110, 10059
 # Of each length modulo four, which the hash treats apart.

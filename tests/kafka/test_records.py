@@ -3,11 +3,11 @@
 import json
 from datetime import datetime
 
-from brokers import until
-from clients import V5, Nats, Paho
-from drivers import refused, values
-from harness import STRUCTURED, event
-from nodes import http
+from support.brokers import until
+from support.harness import STRUCTURED, event
+from support.kafka_clients import refused, values
+from support.kafka_nodes import http
+from support.mqtt_clients import V5, Nats, Paho
 from wire import leader
 
 AWKWARD = [

@@ -7,12 +7,12 @@ import signal
 from datetime import UTC, datetime
 
 import pytest
-from brokers import until
 from confluent_kafka import KafkaException, TopicPartition
-from drivers import Kafka, values
-from harness import LEVEE, TIMEOUT
-from nodes import run
-from sites import site
+from support.brokers import until
+from support.harness import LEVEE, TIMEOUT
+from support.kafka_clients import Kafka, values
+from support.kafka_nodes import run
+from support.sites import site
 
 GROUPS = "$KAFKA_groups"
 FROM_EAST = ("--from", "east", "--all", "--yes")

@@ -1,11 +1,11 @@
 """Topics and groups fail over to a standby site."""
 
 import pytest
-from brokers import until
 from confluent_kafka import KafkaError
-from drivers import JavaGroups, Kafka, pairs, rows, values
-from harness import TIMEOUT
-from sites import site
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_clients import JavaGroups, Kafka, pairs, rows, values
+from support.sites import site
 from wire import Wire, batch, leader, records
 
 GROUPS = "$KAFKA_groups"

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import nats
 import pytest
-from brokers import until
-from drivers import BUILD, jvm
-from harness import STEADY, TIMEOUT
 from nats.js.api import ConsumerConfig
-from nodes import http, run
-from sites import site
+from support.brokers import until
+from support.harness import STEADY, TIMEOUT
+from support.kafka_clients import BUILD, jvm
+from support.kafka_nodes import http, run
+from support.sites import site
 
 NEEDS_ONE_SEQUENCE, NAME_THE_STREAM, NO_CONSUMER, EXISTS = 60118, 60119, 10014, 10148
 KEYS = [f"key-{number}" for number in range(20)]

@@ -3,13 +3,13 @@
 import time
 
 import pytest
-from brokers import until
 from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, TopicPartition
 from confluent_kafka.admin import ConfigResource, NewPartitions, NewTopic, OffsetSpec
-from drivers import Kafka, pairs, refused, result, rows, values
-from harness import TIMEOUT
 from kafka import KafkaConsumer
 from kafka import TopicPartition as Partition
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_clients import Kafka, pairs, refused, result, rows, values
 from wire import Wire, leader
 
 

@@ -5,12 +5,12 @@ import itertools
 import re
 
 import pytest
-from brokers import until
-from clients import V5, Nats, Paho
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
-from drivers import JavaError, Kafka, jvm, pairs, rows, values
-from harness import TIMEOUT
-from nodes import run
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_clients import JavaError, Kafka, jvm, pairs, rows, values
+from support.kafka_nodes import run
+from support.mqtt_clients import V5, Nats, Paho
 from wire import Wire, coordinator, leader
 
 FAILURES = (JavaError, KafkaException)

@@ -4,7 +4,7 @@ import struct
 
 import pytest
 from confluent_kafka import KafkaError
-from drivers import Kafka
+from support.kafka_clients import Kafka
 from wire import GZIP, Wire, batch, frame, leader, patched, produce_request, records
 
 FRAMES = {

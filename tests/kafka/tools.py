@@ -9,10 +9,10 @@ import re
 import subprocess
 
 import pytest
-from brokers import until
-from drivers import jvm, pairs, properties, values
-from harness import free_port
-from nodes import http, run
+from support.brokers import until
+from support.harness import free_port
+from support.kafka_clients import jvm, pairs, properties, values
+from support.kafka_nodes import http, run
 
 
 @pytest.fixture

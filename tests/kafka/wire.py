@@ -3,8 +3,6 @@
 import socket
 import struct
 
-from brokers import until
-from harness import TIMEOUT
 from kafka.protocol.consumer import FetchRequest, FetchResponse, OffsetFetchRequest, OffsetFetchResponse
 from kafka.protocol.metadata import (
     FindCoordinatorRequest,
@@ -23,6 +21,8 @@ from kafka.protocol.producer import (
 from kafka.record import MemoryRecords
 from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.util import calc_crc32c
+from support.brokers import until
+from support.harness import TIMEOUT
 
 GZIP = 1
 

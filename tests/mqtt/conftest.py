@@ -2,9 +2,9 @@ import itertools
 import uuid
 
 import pytest
-from brokers import Brokers, Mosquitto
-from clients import Nats, Paho, Raw
-from harness import STEADY
+from support.brokers import Brokers, Mosquitto
+from support.harness import STEADY
+from support.mqtt_clients import Nats, Paho, Raw
 
 
 @pytest.fixture

@@ -3,9 +3,9 @@
 import json
 import subprocess
 
-from brokers import NatsServer
-from clients import DISCONNECT, PUBACK, V3, Raw
-from harness import LEVEE, TIMEOUT, levee_backup
+from support.brokers import NatsServer
+from support.harness import LEVEE, TIMEOUT, levee_backup
+from support.mqtt_clients import DISCONNECT, PUBACK, V3, Raw
 
 
 def levee(node, *arguments, file=None):

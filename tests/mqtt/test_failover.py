@@ -5,10 +5,10 @@ import threading
 
 import paho.mqtt.client as mqtt
 import pytest
-from brokers import leader, until
-from clients import V3, V5, Raw, properties
-from harness import TIMEOUT
 from paho.mqtt.packettypes import PacketTypes
+from support.brokers import leader, until
+from support.harness import TIMEOUT
+from support.mqtt_clients import V3, V5, Raw, properties
 
 MESSAGES = 800
 

@@ -1,9 +1,9 @@
 """The permissions of a leaf link apply to topics, whatever a message's QoS and retain flag."""
 
 import pytest
-from brokers import until
-from clients import V5, Nats
-from harness import free_port
+from support.brokers import until
+from support.harness import free_port
+from support.mqtt_clients import V5, Nats
 
 DENIED = "deny: 's.secret.>'"
 ALLOWED = "allow: ['s.open.>', 'probe.>']"

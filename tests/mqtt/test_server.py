@@ -5,9 +5,22 @@ import ssl
 import subprocess
 
 import pytest
-from brokers import Mosquitto, NatsServer, leader, until
-from clients import CONNACK, DISCONNECT, DUP, PUBACK, V3, V5, Nats, Raw, connect, login, packet, text
-from harness import LEVEE, TIMEOUT, free_port
+from support.brokers import Mosquitto, NatsServer, leader, until
+from support.harness import LEVEE, TIMEOUT, free_port
+from support.mqtt_clients import (
+    CONNACK,
+    DISCONNECT,
+    DUP,
+    PUBACK,
+    V3,
+    V5,
+    Nats,
+    Raw,
+    connect,
+    login,
+    packet,
+    text,
+)
 
 
 def test_subjects_headers_and_refusals_are_those_of_nats_server(start, paho):

@@ -2,8 +2,8 @@
 
 import signal
 
-from brokers import until
-from clients import V5
+from support.brokers import until
+from support.mqtt_clients import V5
 
 
 def test_the_streams_get_three_replicas_while_one_of_three_servers_is_down(start, paho):

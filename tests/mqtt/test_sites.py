@@ -4,10 +4,23 @@ import json
 import socket
 
 import pytest
-from brokers import until
-from clients import CONNACK, DISCONNECT, DUP, PUBACK, PUBCOMP, PUBREC, PUBREL, V3, V5, Raw, connect, text
-from harness import nats_cli
-from sites import site
+from support.brokers import until
+from support.harness import nats_cli
+from support.mqtt_clients import (
+    CONNACK,
+    DISCONNECT,
+    DUP,
+    PUBACK,
+    PUBCOMP,
+    PUBREC,
+    PUBREL,
+    V3,
+    V5,
+    Raw,
+    connect,
+    text,
+)
+from support.sites import site
 
 STREAMS = ["$MQTT_messages", "$MQTT_retained", "$MQTT_sessions"]
 FROM_EAST, FROM_WEST = (("--from", name, "--all", "--yes") for name in ("east", "west"))

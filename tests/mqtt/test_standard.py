@@ -9,10 +9,10 @@ from pathlib import Path
 
 import paho.mqtt.client as mqtt
 import pytest
-from brokers import MOSQUITTO, until
-from clients import DISCONNECT, DUP, PUBACK, PUBCOMP, PUBREC, PUBREL, V3, V5, properties
-from harness import TIMEOUT
 from paho.mqtt.packettypes import PacketTypes
+from support.brokers import MOSQUITTO, until
+from support.harness import TIMEOUT
+from support.mqtt_clients import DISCONNECT, DUP, PUBACK, PUBCOMP, PUBREC, PUBREL, V3, V5, properties
 
 versions = pytest.mark.parametrize("version", [V3, V5], ids=["v3", "v5"])
 # The flags and properties of a CONNECT that resumes a session of an hour.

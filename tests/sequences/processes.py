@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 import nats
 from deployment import SITES, Deployment, other
-from harness import LEVEE, Node, free_port
+from support.harness import LEVEE, Node, free_port
 
 LOOPBACK = "127.0.0.1"
 REQUEST_TIMEOUT = 10

@@ -1,6 +1,6 @@
 //! Ports that no other test, and no outgoing connection, can take between choosing and listening.
 //!
-//! A port is reserved by a lock on its file. The Python suites lock the same files, in `gateway/harness.py`.
+//! A port is reserved by a lock on its file. The Python suites lock the same files, in `support/harness.py`.
 
 use std::fs::File;
 use std::net::{Ipv4Addr, TcpListener};

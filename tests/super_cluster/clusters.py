@@ -7,8 +7,8 @@ import re
 import signal
 import subprocess
 
-import harness
-from harness import LEVEE, TIMEOUT, free_port, until
+from support import harness
+from support.harness import LEVEE, TIMEOUT, free_port, until
 
 PROGRAMS = {"levee": LEVEE, "nats": os.environ["LEVEE_NATS_SERVER"]}
 NATS_CLI = os.environ["LEVEE_NATS_CLI"]

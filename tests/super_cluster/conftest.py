@@ -5,7 +5,7 @@ import contextlib
 import aiohttp
 import pytest
 from clusters import Servers
-from harness import TIMEOUT
+from support.harness import TIMEOUT
 from traffic import unique
 
 # Their tests wait for the servers' timers, so they start first and run beside the other tests.

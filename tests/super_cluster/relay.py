@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 
-from harness import free_port
+from support.harness import free_port
 
 
 class Relay:

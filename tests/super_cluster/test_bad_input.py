@@ -6,7 +6,7 @@ import json
 
 import pytest
 from clusters import NATS_CLI, join, run
-from harness import until
+from support.harness import until
 from traffic import PATIENCE, sync, unique
 
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 from clusters import OPS, Cluster, Node, meshed
-from harness import until
+from support.harness import until
 from traffic import PATIENCE, echo, numbers, send, sync, try_request, unique
 
 COUNT = 20

@@ -6,8 +6,8 @@ import itertools
 
 import pytest
 from clusters import join, meshed
-from harness import TIMEOUT, until
 from relay import Relay
+from support.harness import TIMEOUT, until
 from traffic import PATIENCE, echo, numbers, repeating, send, sync, try_request, unique
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 from clusters import join
-from harness import until
+from support.harness import until
 from traffic import PATIENCE, Api, send, store, sync, try_request
 
 STREAM_NOT_FOUND = 10059

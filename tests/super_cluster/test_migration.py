@@ -2,7 +2,7 @@
 
 import pytest
 from clusters import OPS, meshed
-from harness import until
+from support.harness import until
 from traffic import PATIENCE, Api, echo, store, sync
 
 

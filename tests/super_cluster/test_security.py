@@ -9,7 +9,7 @@ import re
 import ssl
 
 from clusters import NATS_CLI, join, meshed, run
-from harness import LEVEE, until
+from support.harness import LEVEE, until
 from traffic import PATIENCE, sync
 
 PASSWORD = "a-long-gateway-password"

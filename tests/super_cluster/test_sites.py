@@ -8,9 +8,9 @@ import re
 
 import nats.errors
 import pytest
-import sites
 from clusters import join
-from harness import free_port, until
+from support import sites
+from support.harness import free_port, until
 from traffic import PATIENCE, Api, repeating, store
 
 STREAM = "ORDERS"

@@ -5,8 +5,8 @@ import contextlib
 import json
 import uuid
 
-from harness import TIMEOUT, until
 from nats.errors import NoRespondersError
+from support.harness import TIMEOUT, until
 
 # How long a server may take for something that needs no retry.
 PATIENCE = 10

@@ -1,4 +1,4 @@
-"""Real servers and a real webhook sink on loopback, for the tests of the event gateway."""
+"""Levee servers and a webhook sink on loopback, for tests that use asyncio."""
 
 import asyncio
 import base64

@@ -14,8 +14,9 @@ import confluent_kafka
 import confluent_kafka.admin
 import psycopg
 import redis
-from drivers import offsets_of
-from harness import TIMEOUT, free_port
+
+from support.harness import TIMEOUT, free_port
+from support.kafka_clients import offsets_of
 
 KAFKA_JARS = Path(os.environ.get("LEVEE_BUILD_DIR", Path.home() / ".cache/levee")) / "kafka"
 PASSWORD = "s3cr3t-pw"

@@ -1,4 +1,4 @@
-"""The MQTT suite's servers, with a Kafka port and an event gateway."""
+"""The servers of `brokers`, with a Kafka port and an event gateway."""
 
 import asyncio
 import base64
@@ -8,9 +8,10 @@ import subprocess
 import urllib.request
 
 import nats
-import sites
-from brokers import Brokers, Levee, until
-from harness import LEVEE, TIMEOUT, free_port
+
+from support import sites
+from support.brokers import Brokers, Levee, until
+from support.harness import LEVEE, TIMEOUT, free_port
 
 
 def run(*command, stdin="", expect=0, timeout=TIMEOUT):

@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 from typing import Self
 
-from harness import Node, free_port
+from support.harness import Node, free_port
 
 
 def preloading(name: str, directory: Path) -> list[str]:

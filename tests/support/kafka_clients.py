@@ -6,7 +6,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from brokers import until
 from confluent_kafka import (
     OFFSET_BEGINNING,
     Consumer,
@@ -17,8 +16,10 @@ from confluent_kafka import (
     TopicPartition,
 )
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
-from harness import TIMEOUT
-from nodes import run
+
+from support.brokers import until
+from support.harness import TIMEOUT
+from support.kafka_nodes import run
 
 BUILD = Path(os.environ.get("LEVEE_BUILD_DIR", Path.home() / ".cache/levee"))
 GO_CLIENTS = BUILD / "bin/kafka-go-clients"

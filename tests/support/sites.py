@@ -1,9 +1,9 @@
-"""Two linked sites of real servers, for the tests of the event gateway and of MQTT."""
+"""Two linked sites of real servers."""
 
 import json
 import subprocess
 
-from harness import LEVEE, TIMEOUT, free_port
+from support.harness import LEVEE, TIMEOUT, free_port
 
 
 def links(directory, sites):

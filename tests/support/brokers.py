@@ -9,8 +9,8 @@ import subprocess
 import time
 import urllib.request
 
-import sites
-from harness import LEVEE, TIMEOUT, free_port
+from support import sites
+from support.harness import LEVEE, TIMEOUT, free_port
 
 MOSQUITTO = os.environ["LEVEE_MOSQUITTO"]
 NATS_SERVER = os.environ["LEVEE_NATS_SERVER"]

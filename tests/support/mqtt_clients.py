@@ -6,10 +6,11 @@ import socket
 import struct
 
 import paho.mqtt.client as mqtt
-from brokers import until
-from harness import TIMEOUT
 from paho.mqtt.packettypes import PacketTypes
 from paho.mqtt.properties import Properties
+
+from support.brokers import until
+from support.harness import TIMEOUT
 
 V3, V5 = mqtt.MQTTv311, mqtt.MQTTv5
 CONNACK, PUBACK, PUBREC, PUBREL, PUBCOMP, SUBACK, DISCONNECT = 0x20, 0x40, 0x50, 0x62, 0x70, 0x90, 0xE0
