@@ -48,7 +48,8 @@ use futures::future::LocalBoxFuture;
 use levee_broker::config::{LEVEE_VERSION, NATS_VERSION};
 use levee_protocol::api::code;
 
-// Many threads allocate and free buffers of many sizes, and the system allocator does not return that memory (decision 25).
+// Many threads allocate and free buffers of many sizes, and the system allocator does not return that memory
+// (broker/design/performance.md).
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

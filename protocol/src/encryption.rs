@@ -1,5 +1,5 @@
-//! The settings of encryption at rest (decision 76). They are here because the configuration and the store share them, and
-//! neither depends on the other.
+//! The settings of encryption at rest (broker/design/security.md). They are here because the configuration and the
+//! store share them, and neither depends on the other.
 
 use std::fmt;
 use std::num::NonZeroU32;

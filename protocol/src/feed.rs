@@ -279,7 +279,7 @@ pub struct OriginState {
 }
 
 /// Where and when a stream was created. The consumers that its mirror and sources keep at their origins are named after that,
-/// so a standby that takes over continues with the same ones. Decision 115.
+/// so a standby that takes over continues with the same ones. See broker/design/failover.md.
 #[derive(Clone, Deserialize, Eq, PartialEq, Message, Serialize)]
 pub struct Home {
     /// The site.

@@ -1,4 +1,4 @@
-//! Which streams of an account feed which. Decision 115.
+//! Which streams of an account feed which. See broker/design/failover.md.
 //!
 //! Streams have no common commit, so whatever acts on several of them needs these edges: a failover, a backup, a restore, the
 //! drain before a fence. A publish that reaches a stream through an import or a subject mapping is not an edge, because no

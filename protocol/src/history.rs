@@ -1,4 +1,5 @@
-//! Positions in a stream that keep their meaning when the stream is promoted, recovered or restored (decision 112).
+//! Positions in a stream that keep their meaning when the stream is promoted, recovered or restored
+//! (broker/design/mirrors.md).
 //!
 //! Each of those operations may give used sequences to new messages, so it begins a new *history*, which forks from the
 //! previous one. A [`Position`] names its history, and [`Lineage::locate`] says what it means in the stream as it is now.

@@ -1,4 +1,4 @@
-//! Transactions as one stream sees them (decision 126). Feature level 4.
+//! Transactions as one stream sees them (broker/design/kafka.md). Feature level 4.
 //!
 //! The fields of these messages are stored and travel between servers: never renumber or rename, add at the end.
 

@@ -1,4 +1,4 @@
-//! Verifies RocksDB's own files in bounded steps, and repairs what it finds (decision 61).
+//! Verifies RocksDB's own files in bounded steps, and repairs what it finds (broker/design/corruption.md).
 
 use std::sync::Arc;
 

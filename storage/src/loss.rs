@@ -1,4 +1,4 @@
-//! What a store has lost to corruption of RocksDB's files, as its users see it (decision 61).
+//! What a store has lost to corruption of RocksDB's files, as its users see it (broker/design/corruption.md).
 //!
 //! A lost group keeps its readable rows, but serves none of them: any row may be missing or outdated. The mark
 //! is a row of the group, so resetting or removing the group clears it in the same write.

@@ -1,5 +1,6 @@
 //! SIGKILL of nodes that republish messages. A PubAck waits until the destination stream has stored the copy,
-//! or the log says that the copy is unconfirmed (decision 29). So every acknowledged message has a copy afterwards.
+//! or the log says that the copy is unconfirmed (broker/design/streams.md). So every acknowledged message has a copy
+//! afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -18,7 +18,7 @@
 //! | flow-control replies ack exactly the messages that the copy has stored | on every entry, and at the end |
 //!
 //! A partitioned leader that has not noticed may redeliver messages that its successor has settled. The
-//! checks therefore compare terms, and count only the attempts recorded in the log (decision 3).
+//! checks therefore compare terms, and count only the attempts recorded in the log (broker/design/consumers.md).
 //!
 //! A consumer starts a new incarnation when it is reset, or deleted and recreated. Each incarnation has its
 //! own `IncarnationRecord`. Acks do not identify an incarnation, so an ack counts for the one that receives it.
@@ -490,7 +490,7 @@ impl Deliveries {
             {
                 let seq = Seq(*seq);
                 // A leader that died between committing the mark and delivering has used up an attempt
-                // (decision 23).
+                // (broker/design/consumers.md).
                 let used_up = book.max_deliver().is_some() && book.log.attempts.contains_key(&seq);
                 if !book.sent.contains(&seq) && !used_up {
                     return Err(format!("{name}: {seq} was never delivered: {message:?}"));

@@ -75,7 +75,8 @@ impl Answer {
         if response.header.starts_with(b"NATS/1.0 503") {
             return Self::Unavailable;
         }
-        // A leader without space also refuses a resent message that its predecessor has stored (decision 48).
+        // A leader without space also refuses a resent message that its predecessor has stored
+        // (broker/design/streams.md).
         let in_doubt = [ApiError::publish_outcome_unknown(), ApiError::insufficient_resources()]
             .map(|error| error.err_code);
         let transient =

@@ -144,7 +144,7 @@ const NOT_IN_PURE_CRATES: &[&str] = &["tokio", "rand", "rocksdb", "openraft", "t
 const NAMES: &[(&str, &[&str])] = &[
     ("rocksdb", &["storage/src/"]),
     ("openraft", &["raft/src/"]),
-    // Only `write.rs` proposes messages (decision 105). Redis has a keyword of the same name.
+    // Only `write.rs` proposes messages (broker/design/streams.md). Redis has a keyword of the same name.
     (
         "BLOCK",
         &[

@@ -13,6 +13,8 @@ const CLIENTS: &[(&str, &str)] = &[
     ("rust", "rust/orders.rs"),
 ];
 
+const DESIGN: &str = "broker/design/";
+
 fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
@@ -52,13 +54,37 @@ fn the_errors_page_has_exactly_the_error_codes_of_levee() {
 
 #[test]
 fn the_index_lists_every_page() {
-    let links = local_links(&read("deploy/docs/README.md"));
-
     let documents = files(".md");
-    let pages = documents.iter().filter_map(|page| page.path.strip_prefix("deploy/docs/"));
-    let unlisted =
-        pages.filter(|page| *page != "README.md" && !links.iter().any(|(_, target)| target == page));
-    demand_none(&unlisted.map(|page| format!("deploy/docs/README.md: list {page}")).collect::<Vec<_>>());
+
+    for dir in ["deploy/docs/", DESIGN] {
+        let links = local_links(&read(&format!("{dir}README.md")));
+        let pages = documents.iter().filter_map(|page| page.path.strip_prefix(dir));
+        let unlisted =
+            pages.filter(|page| *page != "README.md" && !links.iter().any(|(_, target)| target == page));
+        demand_none(&unlisted.map(|page| format!("{dir}README.md: list {page}")).collect::<Vec<_>>());
+    }
+}
+
+/// The file names of the design pages that a text cites by their paths.
+fn cited_pages(text: &str) -> Vec<&str> {
+    let ends_name = |c: char| !c.is_alphanumeric() && !matches!(c, '-' | '_' | '.');
+    let names = text.split(DESIGN).skip(1).filter_map(|rest| rest.split(ends_name).next());
+    names.map(|name| name.trim_end_matches('.')).collect()
+}
+
+#[test]
+fn comments_cite_design_pages_that_exist() {
+    assert_eq!(cited_pages(&format!("A rule ({DESIGN}a-b.md). See {DESIGN}c.md.")), ["a-b.md", "c.md"]);
+
+    let mut findings = Vec::new();
+    for file in files(".rs").into_iter().chain(files(".toml")) {
+        for page in cited_pages(&file.text) {
+            if !root().join(DESIGN).join(page).exists() {
+                findings.push(format!("{}: {DESIGN}{page} does not exist", file.path));
+            }
+        }
+    }
+    demand_none(&findings);
 }
 
 /// The anchors that GitHub gives the headings of a page.

@@ -1,5 +1,5 @@
 //! `levee backup`: incremental, encrypted backups of a cluster in S3 or a directory. It is a client of the cluster.
-//! Decision 95 has the reasons.
+//! See broker/design/backups.md.
 //!
 //! | module | contents |
 //! |---|---|

@@ -218,7 +218,8 @@ impl Repository {
 
     pub(crate) async fn read<T: Message + Default>(&self, path: &str) -> Result<T, Error> {
         let mut content = self.content(path).await;
-        // An error page or an empty mount point makes every object look damaged, and the marker too (decision 116).
+        // An error page or an empty mount point makes every object look damaged, and the marker too
+        // (broker/design/tiering.md).
         if self.has_marker && matches!(content, Err(Error::Damaged { .. })) {
             retry(|| self.prove_working()).await?;
             content = self.content(path).await;

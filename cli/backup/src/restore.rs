@@ -1,4 +1,4 @@
-//! `levee backup restore` (decisions 95 and 113).
+//! `levee backup restore` (broker/design/backups.md).
 //!
 //! | step | modules |
 //! |---|---|

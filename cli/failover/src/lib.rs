@@ -1,4 +1,5 @@
-//! The decisions of `levee site`: which streams change their roles, in which order, and which step is next. Decision 115.
+//! The decisions of `levee site`: which streams change their roles, in which order, and which step is next. See
+//! broker/design/failover.md.
 //!
 //! Nothing here does I/O. The commands and the simulation read the sites, call these functions, and send the requests.
 //!

@@ -1,4 +1,5 @@
-//! A planned failover in one account: what is left to do for each stream, and what keeps the streams from moving. Decision 80.
+//! A planned failover in one account: what is left to do for each stream, and what keeps the streams from moving. See
+//! broker/design/failover.md.
 
 mod progress;
 

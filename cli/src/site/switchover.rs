@@ -1,7 +1,7 @@
 //! `levee site switchover`: moves the origins of streams to this site without losing a message.
 //!
 //! The selected streams move as one unit, or not at all. Writes stop only between the fence and the promotion, so the standbys
-//! catch up and everything is checked before the first fence. Decision 80.
+//! catch up and everything is checked before the first fence. See broker/design/failover.md.
 
 mod phases;
 mod plan;

@@ -13,7 +13,8 @@
 //!
 //! A backup reads a *cut* of each stream: its state as of one commit, less what an earlier backup has. A restore fills a
 //! standby through [`IMPORT`](super::site), and promotes it. If a stream of that name exists, the standby is *staged* under
-//! [`staged_name`] until it is whole, and `REPLACE` then deletes the stream and gives the standby its name (decision 113).
+//! [`staged_name`] until it is whole, and `REPLACE` then deletes the stream and gives the standby its name
+//! (broker/design/backups.md).
 //!
 //! Backups store [`CutHead`], [`Messages`] and [`BackedUpResource`]: never renumber or reuse a tag.
 

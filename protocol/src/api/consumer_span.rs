@@ -1,5 +1,6 @@
-//! Consumers that span the partitions of a stream (decision 111). Each partition has an ordinary consumer of that name, its
-//! *part*, which is marked in its metadata. The part in the first partition is the definition, and the others copy it.
+//! Consumers that span the partitions of a stream (broker/design/partitions.md). Each partition has an ordinary
+//! consumer of that name, its *part*, which is marked in its metadata. The part in the first partition is the
+//! definition, and the others copy it.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,4 +1,4 @@
-//! Commands that change a stream's manifest of tiered messages (decision 75). Feature level 2.
+//! Commands that change a stream's manifest of tiered messages (broker/design/tiering.md). Feature level 2.
 //!
 //! Tags are persisted: never renumber, never reuse.
 

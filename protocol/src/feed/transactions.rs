@@ -1,4 +1,5 @@
-//! A stream's open transactions, as a standby gets them and as the commands report them (decision 128). Feature level 4.
+//! A stream's open transactions, as a standby gets them and as the commands report them (broker/design/kafka.md).
+//! Feature level 4.
 
 use std::collections::BTreeMap;
 use std::fmt;

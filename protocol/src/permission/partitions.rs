@@ -1,4 +1,5 @@
-//! Finds the partition that a subject names, so that a rule on a stream also holds for its partitions (decision 109).
+//! Finds the partition that a subject names, so that a rule on a stream also holds for its partitions
+//! (broker/design/partitions.md).
 //!
 //! It goes by the form of the name, because the stream may be in another account, cluster or site.
 //!

@@ -1,4 +1,4 @@
-//! Compressed blocks, from feature level 3 on (decision 100).
+//! Compressed blocks, from feature level 3 on (broker/design/storage.md).
 //!
 //! The bytes of a plain block are cut into frames of 64 KiB, which are compressed independently. So one record or the
 //! summary is read without decompressing the rest.

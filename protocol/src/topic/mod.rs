@@ -1,5 +1,5 @@
-//! What makes a stream a Kafka topic: partitions, the headers of a record, producers' batches, and compaction (decision 103).
-//! All of it needs feature level 3.
+//! What makes a stream a Kafka topic: partitions, the headers of a record, producers' batches, and compaction
+//! (broker/design/kafka.md). All of it needs feature level 3.
 
 mod compaction;
 pub mod configs;

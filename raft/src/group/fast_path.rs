@@ -1,5 +1,5 @@
 //! Hot path: a small proposal of a group with one replica is appended, written, committed and applied on the
-//! proposer's thread (decision 77). The steps and their order are those of any proposal.
+//! proposer's thread (broker/design/performance.md). The steps and their order are those of any proposal.
 
 use crate::group::Group;
 use crate::quiesce::instance::ServerMetrics;

@@ -66,7 +66,8 @@ impl Group {
     }
 
     /// Commits a joint configuration and then the new voters. openraft would skip the first step if all quorums
-    /// intersect, but a rebuild relies on a quorum of the old voters having stored every change (decision 62).
+    /// intersect, but a rebuild relies on a quorum of the old voters having stored every change
+    /// (broker/design/recovery.md).
     async fn replace_voters(&self, voters: BTreeSet<NodeId>, keeps_learners: bool) -> Result<(), Error> {
         self.wait_for_quorum_of(&voters).await?;
         let raft = self.0.raft().await?;

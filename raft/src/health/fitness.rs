@@ -1,4 +1,4 @@
-//! The rule for whether a replica should lead, and whether it can take over (decision 46).
+//! The rule for whether a replica should lead, and whether it can take over (broker/design/raft.md).
 //!
 //! Pure. Each voter gets a rank for the service that it could give as the leader, and leadership moves only to a better
 //! rank. So a group in which every replica is equally impaired keeps its leader.

@@ -1,4 +1,4 @@
-//! The health of this node and of its peers (decision 46).
+//! The health of this node and of its peers (broker/design/raft.md).
 //!
 //! Each node measures its [`disk`] and each [`link`], and sends a [`report`] in its responses to node heartbeats. [`fitness`]
 //! decides from those which replicas should lead, and [`leaders`] applies that to the groups.

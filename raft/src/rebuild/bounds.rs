@@ -2,7 +2,7 @@
 //!
 //! Raft needs two things of a voter: it follows no leader older than a candidate that it voted for, and it
 //! votes for no log that ends before an entry that it acknowledged. Upper bounds of both are as good as the
-//! originals. Decision 62 has the argument.
+//! originals. broker/design/recovery.md has the argument.
 
 use std::collections::{BTreeMap, BTreeSet};
 

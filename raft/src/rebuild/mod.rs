@@ -1,4 +1,4 @@
-//! Rebuilds a replica that has lost stored state (decision 62).
+//! Rebuilds a replica that has lost stored state (broker/design/recovery.md).
 //!
 //! 1. [`Groups::mark_lost`] closes the replica and records the loss. It cannot be opened, so it neither votes
 //!    nor acknowledges anything. Its data stays.

@@ -1,4 +1,4 @@
-//! Repairs corrupt blocks and records in place, from any replica that has a good copy (decision 59).
+//! Repairs corrupt blocks and records in place, from any replica that has a good copy (broker/design/corruption.md).
 //!
 //! The store reports each finding. One task per affected group then makes passes over them ([`pass`]) until
 //! none is left. Meanwhile the replica counts as unreadable, so it leaves leadership to one that is not.

@@ -1,5 +1,5 @@
-//! Purges the logs of a node (decision 106). Each round learns how far the other members have got, lets the
-//! [`policy`] decide for all groups together, and carries that out.
+//! Purges the logs of a node (broker/design/recovery.md). Each round learns how far the other members have got, lets
+//! the [`policy`] decide for all groups together, and carries that out.
 
 mod policy;
 mod positions;

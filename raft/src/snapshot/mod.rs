@@ -1,4 +1,4 @@
-//! Snapshot transfers between replicas (decision 107).
+//! Snapshot transfers between replicas (broker/design/recovery.md).
 //!
 //! ```text
 //! begin  (chunk* compare)*  chunk*  end

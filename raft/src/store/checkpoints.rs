@@ -1,6 +1,6 @@
 //! Schedules checkpoints. A group is checkpointed about a second after its first unwritten change, which staggers
 //! the groups, or as soon as it has applied a lot of data. When many groups have changes, those that have changed
-//! little wait for several seconds, and are then checkpointed together (decision 123).
+//! little wait for several seconds, and are then checkpointed together (broker/design/storage.md).
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};

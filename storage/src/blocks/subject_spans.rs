@@ -1,4 +1,4 @@
-//! The stored subject spans of a stream (decision 124). Their parts are opaque here.
+//! The stored subject spans of a stream (broker/design/reads.md). Their parts are opaque here.
 //!
 //! ```text
 //! block_index := 6 first_seq      -> last_seq u64 | messages u32 | parts u8 | applied_next u64 | crc32c u32

@@ -1,5 +1,6 @@
-//! What the store keeps of a stream's tiered messages: where they end, and their summaries (decision 75). These are rows of
-//! `block_index`, so they are written with the checkpoint that frees the messages' blocks, and a snapshot carries them.
+//! What the store keeps of a stream's tiered messages: where they end, and their summaries (broker/design/tiering.md).
+//! These are rows of `block_index`, so they are written with the checkpoint that frees the messages' blocks, and a
+//! snapshot carries them.
 //!
 //! ```text
 //! block_index := 0 3        -> end u64 | crc32c u32      every message below this sequence is tiered

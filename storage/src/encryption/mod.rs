@@ -1,4 +1,4 @@
-//! Encryption at rest (decision 76).
+//! Encryption at rest (broker/design/security.md).
 //!
 //! A wrapper around the engine encrypts rows on their way down and decrypts them on their way up, so every file
 //! below it holds ciphertext, and cleaning, salvage and the wipe move bytes that they need not understand.

@@ -1,4 +1,4 @@
-//! Secure delete, on each replica by itself (decision 58):
+//! Secure delete, on each replica by itself (broker/design/value-log.md):
 //!
 //! 1. Apply removes the message and records an erasure, and a checkpoint writes both.
 //! 2. The log is purged up to the message's block, earlier than it would be otherwise.

@@ -1,4 +1,5 @@
-//! How hard the value log is cleaned, depending on the free disk space (decision 16). No clock and no I/O.
+//! How hard the value log is cleaned, depending on the free disk space (broker/design/value-log.md). No clock and no
+//! I/O.
 
 use std::time::Duration;
 

@@ -22,7 +22,7 @@ use crate::write::space::now;
 /// The pause between two steps of freeing space or of moving a backlog, which leaves the disk to other I/O.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 /// The interval between checks for work. A load that begins meanwhile must not fill a third of the memtables, or its commits
-/// wait for two fsyncs until the move has caught up (decision 122).
+/// wait for two fsyncs until the move has caught up (broker/design/value-log.md).
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Each wipe flushes the memtables and overwrites all new garbage, so frequent secure deletes share one.

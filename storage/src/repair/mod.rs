@@ -1,4 +1,5 @@
-//! Corrupt values: recording them, verifying a group, and rewriting a value from a good copy (decision 59).
+//! Corrupt values: recording them, verifying a group, and rewriting a value from a good copy
+//! (broker/design/corruption.md).
 //!
 //! Every read that meets corruption records a [`Finding`] and fails at once. The caller that owns the
 //! connections to other replicas then confirms the finding, requests a copy and installs it. All of that works

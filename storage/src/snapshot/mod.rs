@@ -4,8 +4,9 @@
 //! An export shows the last checkpoint, regardless of concurrent writes. An import fills a new, empty generation of
 //! the group next to the current one, and one synced write switches to it. Until then the group is unchanged.
 //!
-//! A snapshot *by difference* (decision 107) changes only where that generation's contents come from. The exporter
-//! offers digests in place of most rows, and the importer takes what matches from its own disk and requests the rest.
+//! A snapshot *by difference* (broker/design/recovery.md) changes only where that generation's contents come from. The
+//! exporter offers digests in place of most rows, and the importer takes what matches from its own disk and requests
+//! the rest.
 //!
 //! | file | contents |
 //! |---|---|

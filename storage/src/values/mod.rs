@@ -5,9 +5,9 @@
 //! ([`ValuePointer`]). The write order keeps the database the source of truth. A pointer is written only after its
 //! value is on stable storage, so it never dangles, and unreferenced bytes are garbage that recovery need not
 //! find. Volatile values are the exception: writes do not wait for them, so a machine crash before they are
-//! synced may leave dangling pointers (decision 35).
+//! synced may leave dangling pointers (broker/design/value-log.md).
 //!
-//! One thread appends, and any number read. Decision 16 has the rationale and measurements.
+//! One thread appends, and any number read. broker/design/value-log.md has the rationale and measurements.
 
 mod buffer;
 mod cleaning;

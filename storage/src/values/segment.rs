@@ -11,9 +11,9 @@
 //! Values carry their own checksums, which readers verify. A file is appended to until it is full, and is
 //! removed as a whole.
 //!
-//! A volatile segment holds values whose writes do not wait for the disk (decision 35). It is written and
-//! read through the page cache, and reaches the disk by write-back or an explicit sync. A machine crash may
-//! lose any unsynced part. Its header is durable from the start, and it is never appended to after a restart.
+//! A volatile segment holds values whose writes do not wait for the disk (broker/design/value-log.md). It is written
+//! and read through the page cache, and reaches the disk by write-back or an explicit sync. A machine crash may lose
+//! any unsynced part. Its header is durable from the start, and it is never appended to after a restart.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, IoSliceMut};

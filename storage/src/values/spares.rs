@@ -1,5 +1,5 @@
-//! Reuses the files of dead segments under heavy writes (decision 122). Some disks overwrite much faster than they write
-//! fresh space, and freeing a file stalls fsyncs.
+//! Reuses the files of dead segments under heavy writes (broker/design/value-log.md). Some disks overwrite much faster
+//! than they write fresh space, and freeing a file stalls fsyncs.
 //!
 //! A dead segment is kept as a *spare*, until a new segment takes its file and overwrites it from the start. No pointer
 //! refers to its stale end. Such a segment is not full until that end is overwritten or cut off, so only an active segment

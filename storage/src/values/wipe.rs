@@ -1,4 +1,4 @@
-//! Overwrites the garbage in segments with zeros, for secure deletes (decision 58).
+//! Overwrites the garbage in segments with zeros, for secure deletes (broker/design/value-log.md).
 //!
 //! Garbage is every byte that no pointer refers to. That includes all stale copies of a block, whether
 //! cleaning, a snapshot or a crash left them, so nothing has to track those. Segments are only appended to,

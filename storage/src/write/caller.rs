@@ -1,5 +1,5 @@
 //! Hot path: a caller writes its own small appends, instead of waking the writer thread and being woken by it
-//! (decision 77).
+//! (broker/design/performance.md).
 //!
 //! That blocks the caller and forgoes group commit, so it is allowed only while one group appends alone, in quick
 //! succession, and the disk is fast. The writer thread polls meanwhile, and reports a write that turns out slow.

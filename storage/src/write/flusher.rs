@@ -1,5 +1,5 @@
 //! Writes the checkpoints of unsynced groups in the background, after syncing the values that they cover. No
-//! other write waits for that fsync. Values are also synced while checkpoints are deferred (decision 123).
+//! other write waits for that fsync. Values are also synced while checkpoints are deferred (broker/design/storage.md).
 
 use std::sync::Arc;
 use std::sync::mpsc::RecvTimeoutError;

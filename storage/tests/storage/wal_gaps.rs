@@ -132,8 +132,8 @@ fn a_file_that_is_longer_than_its_records_loses_nothing() {
     assert_eq!(crashed.recovered_rows(), crashed.rows);
 }
 
-/// The reason for decision 51. If this fails after an upgrade of RocksDB, its own check may be able to
-/// replace ours.
+/// Why the store verifies the log itself (broker/design/corruption.md). If this fails after an upgrade of RocksDB, its
+/// own check may be able to replace ours.
 #[test]
 fn rocksdb_wal_tracking_drops_synced_writes_after_a_file_that_is_longer_than_its_records() {
     let dir = tempfile::tempdir().unwrap();

@@ -139,7 +139,7 @@ impl Application {
         }
         let published_to = match name {
             ORDERS => ORDERS,
-            // A copy can be lost with a leader (decision 29).
+            // A copy can be lost with a leader (broker/design/streams.md).
             COPIES if plan.faults.iter().all(|fault| fault.spares_servers()) => ORDERS,
             ARCHIVE => JOBS,
             JOBS if !held.is_empty() => return Err(format!("{held:?} stay in the work queue")),

@@ -138,8 +138,8 @@ impl Histories {
 
     /// Whether a stream whose history has just begun is a state of the history before.
     ///
-    /// Decision 78 allows two differences. Acks may be older or newer than the fork. And a stream without keys may lack messages
-    /// that its origin has evicted later.
+    /// Two differences are allowed (broker/design/sites.md). Acks may be older or newer than the fork. And a stream
+    /// without keys may lack messages that its origin has evicted later.
     fn check_fork(&self, node: &Node, machine: &StreamMachine, view: &dyn MessageView) -> Result<(), String> {
         let lineage = machine.lineage();
         let fork = lineage.promotions.last().map_or(0, |fork| fork.after_seq);

@@ -1,5 +1,5 @@
 //! Runs whose seed generates a [topology] of streams in two sites and on a [leaf] node, and a few [operations] on it. The
-//! operations follow each other without settling, while the standbys lag. Decision 119.
+//! operations follow each other without settling, while the standbys lag. See broker/design/structure.md.
 //!
 //! | check | where |
 //! |---|---|

@@ -187,7 +187,7 @@ impl<'a> Operator<'a> {
             (self.standby_seq(), self.rng.pick(&[Outage::None, Outage::Restart, Outage::Restart]));
         let cut = self.begin_outage(outage);
         self.burst(Load::Heavy).await;
-        // A deposed leader's log is a case of its own, which sources do not notice (decision 112).
+        // A deposed leader's log is a case of its own, which sources do not notice (broker/design/mirrors.md).
         while let Some(leader) =
             self.leaders(site).into_iter().find(|leader| leader.process.host.ip == survivor.ip)
         {

@@ -1,4 +1,4 @@
-//! `/problemz`: what is wrong, as one server sees it. Only Levee has it (decision 96).
+//! `/problemz`: what is wrong, as one server sees it. Only Levee has it (broker/design/operations.md).
 //!
 //! `levee status`, the console and the alerts all show this list. They [`merge`] the lists of several servers.
 

@@ -1,4 +1,4 @@
-//! Hot path: divides a server's bytes among many queues, with atomic counters alone (decision 9).
+//! Hot path: divides a server's bytes among many queues, with atomic counters alone (broker/design/streams.md).
 //!
 //! A queue may grow while it holds less than what is still free. So one busy queue gets half of the budget, `n` of them get
 //! `1 / (n + 1)` each, and some is always left for the next. These are the dynamic thresholds of shared-memory switches

@@ -1,5 +1,5 @@
-//! OpenTelemetry spans: which messages are traced, and the queue to the exporter (decision 68). Without an exporter, a
-//! hot path pays one atomic load in [`Tracer::installed`].
+//! OpenTelemetry spans: which messages are traced, and the queue to the exporter (broker/design/operations.md). Without
+//! an exporter, a hot path pays one atomic load in [`Tracer::installed`].
 
 use std::borrow::Cow;
 use std::sync::OnceLock;

@@ -1,5 +1,5 @@
 //! Copies of another site's resources: which stream a resource fails over with, and the changes that bring the copies up to
-//! date. Decision 81 has the reasons.
+//! date. See broker/design/failover.md.
 //!
 //! A resource here is replaced or deleted only if that loses nothing: it is a copy, it equals the other site's, or the other
 //! site has copied this revision before. Any other is a conflict, and stays.

@@ -1,5 +1,5 @@
 //! Binds a TLS connection to one node: the certificate has to cover both the server name and the node id that a hello claims
-//! (decision 55). Without TLS every check passes.
+//! (broker/design/security.md). Without TLS every check passes.
 
 use levee_protocol::ids::NodeId;
 use levee_raft::RaftService;

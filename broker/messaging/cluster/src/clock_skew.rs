@@ -7,7 +7,7 @@
 //! With only two differing clocks the wrong one is unknown, but the one that is ahead deletes what the other
 //! keeps. That node therefore uses the earlier time until a third node reports, unless there is evidence for
 //! its own clock: other nodes confirmed it before, or it stores something later than the other node's time
-//! (decision 42).
+//! (broker/design/raft.md).
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;

@@ -1,4 +1,4 @@
-//! Which nodes belong to the same cluster, across recoveries from a lost quorum (decision 63).
+//! Which nodes belong to the same cluster, across recoveries from a lost quorum (broker/design/recovery.md).
 //!
 //! A recovery gives the survivors a new cluster uid, `{first uid}-r{number of recoveries}-{hash of the survivors}`. So every
 //! release refuses the nodes that were left behind, and both sides can tell why.

@@ -1,4 +1,4 @@
-//! Mutual TLS on the cluster port, for links and Raft connections alike (decision 55).
+//! Mutual TLS on the cluster port, for links and Raft connections alike (broker/design/security.md).
 //!
 //! ```text
 //!   TLS handshake ─▶ the acceptor sends `+OK` or `-ERR reason` ─▶ HTTP/2: password, hello

@@ -1,4 +1,4 @@
-//! Cluster gateways, as the router sees them (decision 104).
+//! Cluster gateways, as the router sees them (broker/design/accounts.md).
 //!
 //! A node has one outbound connection to each other cluster, which carries its messages there and that cluster's interest
 //! back. Inbound connections do the opposite. Both are [leaf links](crate::leaf) in the role [`Role::Gateway`], for all

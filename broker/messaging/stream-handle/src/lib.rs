@@ -2,7 +2,7 @@
 //!
 //! A [`Streams`] handle acts for one user. Everything that it sends passes through the router, so the user's permissions and
 //! the account's mappings and imports apply, core subscribers see appended messages, and the server needs no JetStream of its
-//! own (decision 91).
+//! own (broker/design/structure.md).
 //!
 //! | module | contents |
 //! |---|---|

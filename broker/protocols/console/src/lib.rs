@@ -1,5 +1,5 @@
-//! The web console: its pages, and the HTTP API that they call. The monitoring port serves both (decision 74).
-//! `README.md` describes the API's routes.
+//! The web console: its pages, and the HTTP API that they call. The monitoring port serves both
+//! (broker/design/operations.md). `README.md` describes the API's routes.
 //!
 //! | module | contents |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Offsets and leader epochs as positions in a partition's history (decision 103).
+//! Offsets and leader epochs as positions in a partition's history (broker/design/kafka.md).
 //!
 //! An offset counts the records before it, so it is also the sequence of the last one.
 

@@ -1,6 +1,6 @@
 //! Kafka's protocol. A topic is a stream, a record is one ordinary message, and its offset is its sequence less one
-//! (decision 103). `levee-kafka-wire` has the wire format, and `levee-kafka-groups` the rules of consumer groups and
-//! transactions.
+//! (broker/design/kafka.md). `levee-kafka-wire` has the wire format, and `levee-kafka-groups` the rules of consumer
+//! groups and transactions.
 //!
 //! | module | contents |
 //! |---|---|

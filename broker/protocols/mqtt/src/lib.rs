@@ -1,5 +1,5 @@
 //! MQTT 3.1.1 and 5. The broker accepts and authenticates the connections; this crate speaks the protocol, and keeps its
-//! state in streams (decision 72).
+//! state in streams (broker/design/mqtt.md).
 //!
 //! | module | contents |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! The interface between a node and the protocols besides NATS: each is a crate that implements [`Protocol`] (decision 92).
+//! The interface between a node and the protocols besides NATS: each is a crate that implements [`Protocol`]
+//! (broker/design/structure.md).
 //!
 //! Both sides depend on this crate, so neither depends on the other and they compile in parallel.
 //!

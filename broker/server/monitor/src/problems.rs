@@ -1,5 +1,6 @@
-//! The server's list of problems (decision 96). It is built anew from the components' state for each request, so a problem
-//! ends with its cause. A background task adds the problems that need a history, and logs each start and end.
+//! The server's list of problems (broker/design/operations.md). It is built anew from the components' state for each
+//! request, so a problem ends with its cause. A background task adds the problems that need a history, and logs each
+//! start and end.
 
 mod log;
 mod readings;

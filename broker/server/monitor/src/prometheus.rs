@@ -9,7 +9,7 @@
 //! | `recorder` | counters and histograms of all crates |
 //! | `commits` | the commit latency, which the console also reads |
 //! | [`metric_scope`] | counters and gauges of the protocols, which end with what they describe |
-//! | `varz`, `jsz` | `nats_*`, with the names and labels of prometheus-nats-exporter (decision 67) |
+//! | `varz`, `jsz` | `nats_*`, with the names and labels of prometheus-nats-exporter (broker/design/operations.md) |
 //! | `problems` | the list of problems |
 //! | `cluster`, `streams`, `replication`, `tiering`, `leaves`, `super_cluster` | Levee's own gauges |
 

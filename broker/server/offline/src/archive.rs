@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! <output>/report.json                        written last
-//! <output>/<account>/<stream>/stream.tar.s2   the archive (decision 21)
+//! <output>/<account>/<stream>/stream.tar.s2   the archive (broker/design/backups.md)
 //! <output>/<account>/<stream>/backup.json     configuration and state; written once the archive is synced
 //! <output>/unassigned.<group>/<stream>/       a stream without a known account; no account name has a dot
 //! ```

@@ -1,5 +1,6 @@
-//! Makes up for the changes that did not cross a leaf link or a cluster gateway while it was down (decision 86). Each end pulls the other's
-//! JWTs, and a hub repeats the operator's requests for the deletions that a leaf has missed.
+//! Makes up for the changes that did not cross a leaf link or a cluster gateway while it was down
+//! (broker/design/accounts.md). Each end pulls the other's JWTs, and a hub repeats the operator's requests for the
+//! deletions that a leaf has missed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

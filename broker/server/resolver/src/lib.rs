@@ -1,4 +1,4 @@
-//! The account resolver of operator mode: keeps the account JWTs, the same on every server (decisions 71 and 86).
+//! The account resolver of operator mode: keeps the account JWTs, the same on every server (broker/design/accounts.md).
 //!
 //! ```text
 //!   preload, directory ─────▶ ┐

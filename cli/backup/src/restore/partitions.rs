@@ -1,4 +1,5 @@
-//! A partitioned stream is restored as one stream, with its count of that time and one configuration (decision 110).
+//! A partitioned stream is restored as one stream, with its count of that time and one configuration
+//! (broker/design/partitions.md).
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -8,7 +8,8 @@
 //! A poll's bounds are saved before its rows are published, so that a successor publishes the same rows in the same order.
 //!
 //! A server that has gone back in time assigns transaction ids again, and the position would hide their rows. So after every
-//! restart of the server, the connector trusts the position only as far as it finds its witnesses (decision 90).
+//! restart of the server, the connector trusts the position only as far as it finds its witnesses
+//! (broker/design/connectors.md).
 
 mod position;
 mod table;

@@ -1,4 +1,5 @@
-//! Works out what each target would change, and whether the server would refuse it, without changing anything (decision 99).
+//! Works out what each target would change, and whether the server would refuse it, without changing anything
+//! (broker/design/operations.md).
 //!
 //! Targets are planned in the order in which they are applied, and each sees the planned effects of those before it.
 

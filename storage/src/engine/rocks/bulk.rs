@@ -1,5 +1,5 @@
-//! Chooses the blocks of a write that go straight to the value log (decisions 16 and 102). They are written once, but the
-//! commit then waits for two fsyncs in a row. All other blocks are committed in RocksDB, and moved later.
+//! Chooses the blocks of a write that go straight to the value log (broker/design/value-log.md). They are written once,
+//! but the commit then waits for two fsyncs in a row. All other blocks are committed in RocksDB, and moved later.
 
 use std::sync::atomic::Ordering;
 

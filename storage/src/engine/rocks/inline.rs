@@ -1,4 +1,4 @@
-//! Moves small blocks from the `blocks` table to the value log, from store format 3 on (decision 58).
+//! Moves small blocks from the `blocks` table to the value log, from store format 3 on (broker/design/value-log.md).
 //!
 //! A small write commits its blocks inline, with one fsync. Some seconds later they are appended to the value
 //! log together, and one atomic write replaces each row by a pointer. A crash before that write leaves the

@@ -5,7 +5,7 @@
 //! continues with the next records. A power cut can leave the unsynced end of the log like that, and a
 //! damaged disk any part of it.
 //!
-//! RocksDB's `track_and_verify_wals` cannot be used to detect this with recycled files (decision 51).
+//! RocksDB's `track_and_verify_wals` cannot be used to detect this with recycled files (broker/design/corruption.md).
 //! Instead, this module checks that the sequence numbers of the write batches are consecutive. It reads only
 //! the recyclable record format:
 //!

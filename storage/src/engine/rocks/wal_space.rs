@@ -1,5 +1,5 @@
-//! Extends RocksDB's current write-ahead log file with zeros, ahead of its writes (decision 17). An fsync that overwrites
-//! takes about half as long as one that grows the file.
+//! Extends RocksDB's current write-ahead log file with zeros, ahead of its writes (broker/design/storage.md). An fsync
+//! that overwrites takes about half as long as one that grows the file.
 //!
 //! The zeros are written with `O_APPEND`, so they never replace a record, however wrong the estimate of RocksDB's position
 //! is. RocksDB writes at its own offset, and recovery skips zeros.

@@ -1,5 +1,5 @@
 //! Removes deleted messages from every file of the store: value segments, write-ahead logs and table files
-//! (decision 58). Each step can be repeated after a crash.
+//! (broker/design/value-log.md). Each step can be repeated after a crash.
 
 use std::collections::BTreeMap;
 use std::fs::File;

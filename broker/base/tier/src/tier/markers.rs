@@ -1,7 +1,7 @@
 //! Markers: tiny objects whose names say everything. Their requests wait for no transfer, and have metrics of their own.
 //!
 //! They also tell a loss from an outage. A wrong bucket, an empty mount point or a proxy's error page makes every object look
-//! missing or corrupt, and the markers too (decision 116).
+//! missing or corrupt, and the markers too (broker/design/tiering.md).
 
 use std::sync::Arc;
 

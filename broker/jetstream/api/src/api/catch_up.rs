@@ -1,4 +1,4 @@
-//! Brings a stream's applied state up to date before its leader executes an API request on it (decision 49).
+//! Brings a stream's applied state up to date before its leader executes an API request on it (broker/design/reads.md).
 //!
 //! Two things reach that state late. Acks without a reply subject are batched, and a request must not overtake those that
 //! arrived before it. Expired messages are removed by the next tick, and a request that counts messages would include them.

@@ -1,5 +1,5 @@
-//! Hot path: reads of one stream that wait for a quorum to confirm its leader (decision 49). One lock and one copy of the
-//! request for each read; one task and one quorum round for all reads that wait.
+//! Hot path: reads of one stream that wait for a quorum to confirm its leader (broker/design/reads.md). One lock and
+//! one copy of the request for each read; one task and one quorum round for all reads that wait.
 //!
 //! The task exists only while there are reads. It serves one batch, in the order of arrival, while the round for the next
 //! batch is in flight.

@@ -1,4 +1,5 @@
-//! JetStream's part of the server's list of problems (decision 96). It reads local state only, and resumes no quiesced group.
+//! JetStream's part of the server's list of problems (broker/design/operations.md). It reads local state only, and
+//! resumes no quiesced group.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
 //! The standing comparison: each server compares the streams that it leads with what the linked sites have under their names
-//! (decision 54). This file decides when, and `pair` what follows for one stream and one site.
+//! (broker/design/sites.md). This file decides when, and `pair` what follows for one stream and one site.
 
 mod pair;
 

@@ -1,4 +1,5 @@
-//! The task on a promoted stream's leader that moves the late arrivals into a stream of their own. Decision 114.
+//! The task on a promoted stream's leader that moves the late arrivals into a stream of their own. See
+//! broker/design/sites.md.
 //!
 //! It fills that stream as a restore does: it creates a standby, imports the messages, and promotes it. The standby's last
 //! sequence is the only progress, so any leader can continue.

@@ -1,4 +1,4 @@
-//! Replication of streams between sites, over the channels of [`levee_cluster::site`]. Decision 54 has the reasons.
+//! Replication of streams between sites, over the channels of [`levee_cluster::site`]. See broker/design/sites.md.
 //!
 //! | file | runs on | is |
 //! |---|---|---|

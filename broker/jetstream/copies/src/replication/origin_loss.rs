@@ -1,7 +1,7 @@
 //! Records in a standby's metadata that its origin was deleted or created again.
 //!
 //! The error that tells a standby so lasts only until the origin's site is gone or the standby's leader changes, and that is
-//! when `levee site promote` needs it. Decision 80.
+//! when `levee site promote` needs it. See broker/design/failover.md.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,6 @@
 //! The task that renews this server's claim, and compares the claims in the object store with those of its cluster
-//! (decision 94). It runs on every server with JetStream, and is idle in a cluster without an object store.
+//! (broker/design/tiering.md). It runs on every server with JetStream, and is idle in a cluster without an object
+//! store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;

@@ -6,7 +6,7 @@
 //!
 //! A group is never allocated twice. So a directory whose group was allocated and has no stream is garbage for good, however old
 //! this node's meta state is, and an empty meta state condemns nothing. Like all garbage, it is deleted only after a grace
-//! period in which no other cluster has claimed the objects (decision 94).
+//! period in which no other cluster has claimed the objects (broker/design/tiering.md).
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

@@ -1,7 +1,7 @@
 //! Keeps the leadership of tiered streams away from a server that cannot read their objects, if a peer can.
 //!
-//! Such a replica is marked unreadable, like one with a damaged disk (decision 46). While no server reads the object store,
-//! none is marked: a leader change would not help, and the servers are healthy.
+//! Such a replica is marked unreadable, like one with a damaged disk (broker/design/raft.md). While no server reads the
+//! object store, none is marked: a leader change would not help, and the servers are healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 

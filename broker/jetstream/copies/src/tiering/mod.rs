@@ -1,4 +1,4 @@
-//! Tiered storage: a stream's older messages live in an object store (decision 75).
+//! Tiered storage: a stream's older messages live in an object store (broker/design/tiering.md).
 //!
 //! | file | contents |
 //! |---|---|

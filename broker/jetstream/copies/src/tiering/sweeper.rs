@@ -2,7 +2,7 @@
 //!
 //! An orphan is an object of an earlier epoch that is not in the manifest. No entry can commit it any more, so the verdict holds
 //! however old this replica's state is, and also if this node no longer leads. But it holds only for this cluster's log, so
-//! an object is deleted only after a grace period in which no other cluster has claimed it (decision 94).
+//! an object is deleted only after a grace period in which no other cluster has claimed it (broker/design/tiering.md).
 
 use std::collections::HashMap;
 use std::sync::Arc;

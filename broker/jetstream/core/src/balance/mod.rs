@@ -1,4 +1,5 @@
-//! Rules that spread leaders and replicas over the servers (decision 56). None of this is replicated state.
+//! Rules that spread leaders and replicas over the servers (broker/design/membership.md). None of this is replicated
+//! state.
 //!
 //! | module | decides |
 //! |---|---|

@@ -1,4 +1,5 @@
-//! Hot path: serves one node's pull requests for a consumer that spans the partitions of a stream (decision 108).
+//! Hot path: serves one node's pull requests for a consumer that spans the partitions of a stream
+//! (broker/design/consumers.md).
 //!
 //! A request is with at most one partition at a time, which delivers a slice of it straight to the client. So it never gets
 //! more than its batch and bytes, and has one final status. Partitions with messages take turns. Each of the others holds one

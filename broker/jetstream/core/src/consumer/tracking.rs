@@ -1,4 +1,4 @@
-//! Hot path: what a pull request's owner and a leader exchange about it (decision 108).
+//! Hot path: what a pull request's owner and a leader exchange about it (broker/design/consumers.md).
 //!
 //! The owner is the node whose client sent the request. It assigns the request to a leader with a [`Tracking`], and the leader
 //! sends a [`Report`] along with each flush of deliveries. So the owner always knows what is left, and can assign that again.

@@ -1,4 +1,5 @@
-//! Which of two sites may write to a name. Both decide from the same two reports, and so agree (decision 54).
+//! Which of two sites may write to a name. Both decide from the same two reports, and so agree
+//! (broker/design/sites.md).
 
 use levee_protocol::api::site::{Replication, Role};
 use serde::{Deserialize, Serialize};

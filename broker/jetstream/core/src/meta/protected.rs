@@ -1,4 +1,5 @@
-//! What a site remembers of a protected name, also after its stream was replaced or deleted (decision 54). Feature level 5.
+//! What a site remembers of a protected name, also after its stream was replaced or deleted (broker/design/sites.md).
+//! Feature level 5.
 //!
 //! A record is written and stored as a [`Resource`] whose path is just the name. No frontend has such a path, and none sees these.
 

@@ -1,4 +1,4 @@
-//! Replaces a node that has lost its store with a new node of the same name (decision 97).
+//! Replaces a node that has lost its store with a new node of the same name (broker/design/membership.md).
 //!
 //! The new node has another id, so it inherits no vote and no log. It only takes the lost node's place in the assignments, and
 //! each stream's leader then adds it like any new replica.

@@ -1,4 +1,4 @@
-//! Chooses the voters of the meta group (decision 64). All other nodes follow it as learners.
+//! Chooses the voters of the meta group (broker/design/membership.md). All other nodes follow it as learners.
 //!
 //! There are at most [`VOTERS_MAX`], and an odd number where possible. A node that could cost the group its quorum by
 //! disappearing votes only once it is proven. A node that makes an even number odd cannot, because the others remain a quorum,

@@ -1,4 +1,5 @@
-//! Keeps the position of a mirror or source valid when its origin is promoted, recovered or restored (decision 112).
+//! Keeps the position of a mirror or source valid when its origin is promoted, recovered or restored
+//! (broker/design/mirrors.md).
 //!
 //! The origin then gives the sequences that it lacks to new messages. A source that has copied the old ones goes back to the
 //! fork. A mirror cannot go back, and stops. To the reader's log, each history is another incarnation of the origin, which

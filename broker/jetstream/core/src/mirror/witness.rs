@@ -1,4 +1,4 @@
-//! Notices an origin that runs on an older copy of its store (decision 120).
+//! Notices an origin that runs on an older copy of its store (broker/design/mirrors.md).
 //!
 //! No fork records that, because the origin cannot know. So a reader keeps a *witness*: the time at which the origin stored the
 //! newest message that the reader has. A later message at or below the reader's position has taken another's sequence. Both

@@ -1,4 +1,5 @@
-//! Returns a settled message to one consumer, which then delivers it as if for the first time (decision 23). Feature level 5.
+//! Returns a settled message to one consumer, which then delivers it as if for the first time
+//! (broker/design/consumers.md). Feature level 5.
 //!
 //! The command is a progress entry whose only content is one delivery with attempt 0, which no dispatcher reports.
 

@@ -1,4 +1,4 @@
-//! Transactions, and the last stable sequence, at which all readers stop (decision 126). Feature level 4.
+//! Transactions, and the last stable sequence, at which all readers stop (broker/design/kafka.md). Feature level 4.
 //!
 //! A transaction's records are stored like any others. The stream lists their sequences until it ends: a commit drops that
 //! list, and an abort removes the records. Only a command ends a transaction, because the stream can not know whether the

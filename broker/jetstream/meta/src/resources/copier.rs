@@ -1,5 +1,5 @@
-//! The event gateway's resources fail over with their streams (decision 81). While a stream is a standby, the meta leader
-//! copies its resources from the origin's site. The rules are in [`resource_copies`].
+//! The event gateway's resources fail over with their streams (broker/design/failover.md). While a stream is a standby,
+//! the meta leader copies its resources from the origin's site. The rules are in [`resource_copies`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};

@@ -1,5 +1,6 @@
-//! Hot path: the way of a pull request from its client's node, the owner, to a consumer, and of the reports back (decision 108).
-//! It costs one copy of the request and one report per flush. Deliveries go straight to the client.
+//! Hot path: the way of a pull request from its client's node, the owner, to a consumer, and of the reports back
+//! (broker/design/consumers.md). It costs one copy of the request and one report per flush. Deliveries go straight to
+//! the client.
 //!
 //! | file | is |
 //! |---|---|

@@ -1,5 +1,5 @@
 //! Streams as logs: for protocols whose clients connect to a stream's leader, append whole batches and read by position,
-//! without a consumer (decision 103).
+//! without a consumer (broker/design/kafka.md).
 //!
 //! Nothing here checks a user's permissions. The frontend does.
 //!

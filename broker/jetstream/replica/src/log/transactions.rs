@@ -1,4 +1,4 @@
-//! The transactions of a log on its leader, and their end from any server (decision 126).
+//! The transactions of a log on its leader, and their end from any server (broker/design/kafka.md).
 
 use std::sync::Arc;
 use std::time::Duration;

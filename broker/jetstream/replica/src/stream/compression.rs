@@ -1,4 +1,4 @@
-//! A stream's compression: the leader compresses each block once, before it proposes it (decision 100).
+//! A stream's compression: the leader compresses each block once, before it proposes it (broker/design/storage.md).
 
 use std::sync::atomic::{AtomicU8, Ordering};
 

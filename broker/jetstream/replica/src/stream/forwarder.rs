@@ -3,7 +3,7 @@
 //!
 //! While a stream has no leader, its publishes are held in order, bounded in time and bytes. What a leader returns is sent
 //! to the next one. Of what was in flight when a leader was lost, messages with an id are resent and the others fail with
-//! "outcome unknown" (decision 48).
+//! "outcome unknown" (broker/design/streams.md).
 //!
 //! | file | is |
 //! |---|---|

@@ -4,11 +4,11 @@
 //! Everything queued when a proposal can start becomes one block, so batches grow with load. A lone publish
 //! is neither delayed nor passed to a task: its session proposes it and the apply path acks it. The ingest
 //! task does both under load, and always for streams that transform messages. For a lone publisher on a single
-//! replica, it also writes and applies the block, so that no other thread wakes (decision 77).
+//! replica, it also writes and applies the block, so that no other thread wakes (broker/design/performance.md).
 //!
 //! A few proposals are in flight at once, so the leader's fsync overlaps replication. A full queue stops reads
-//! from the publisher's socket (decision 9); nothing is dropped. Proposing also pauses while too many stored
-//! messages await their acks or a republish destination is full, so backpressure bounds that work too.
+//! from the publisher's socket (broker/design/streams.md); nothing is dropped. Proposing also pauses while too many
+//! stored messages await their acks or a republish destination is full, so backpressure bounds that work too.
 //!
 //! Every batch ends with a [receipt](crate::stream::forward::receipt) to the node that sent it.
 

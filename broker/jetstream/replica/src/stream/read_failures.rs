@@ -1,5 +1,5 @@
 //! Detects that a replica cannot read its stored messages, so that its group moves leadership to one that can
-//! (decision 46). Corrupt blocks and records are left to the repair, which marks the replica itself.
+//! (broker/design/raft.md). Corrupt blocks and records are left to the repair, which marks the replica itself.
 //!
 //! The first failed read marks the replica and is then retried in the background. The mark is cleared when
 //! that read succeeds: the fault was transient, the message was removed or tiered, or a snapshot replaced it.

@@ -1,4 +1,4 @@
-//! Builds a replica's subject spans in the background, and serves them to searches (decision 124).
+//! Builds a replica's subject spans in the background, and serves them to searches (broker/design/reads.md).
 //!
 //! Hot path: a batch of applied entries costs one comparison. A stream has a task only while its spans may be out of date.
 

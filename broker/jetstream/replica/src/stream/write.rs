@@ -1,5 +1,5 @@
-//! Hot path: the one way for messages into a leader's log (decision 105). All work is per block, and the ingest's
-//! callback is its only allocation here.
+//! Hot path: the one way for messages into a leader's log (broker/design/streams.md). All work is per block, and the
+//! ingest's callback is its only allocation here.
 //!
 //! A [`Writer`] gets the stream's transform together with the role check, is [admitted](Writer::admit), builds its block,
 //! and proposes it through the [`Admitted`] value. Its variant selects the rules:

@@ -1,5 +1,5 @@
 //! Claims: the markers in the object store by which servers find out that another cluster refers to the same objects
-//! (decision 94). No I/O.
+//! (broker/design/tiering.md). No I/O.
 //!
 //! ```text
 //! <first cluster uid>/claims/<epoch>_<server>_<store>_<token>_<sole or shared>_<cluster uid>

@@ -1,4 +1,4 @@
-//! What this server may do in the object store, and what it knows of its peers' access (decision 94).
+//! What this server may do in the object store, and what it knows of its peers' access (broker/design/tiering.md).
 //!
 //! `tiering::checker` in `levee-jetstream` keeps it current. Every upload and every deletion asks here first.
 

@@ -1,4 +1,4 @@
-//! Placement of stream leaders and replicas after a stream is created (decision 56).
+//! Placement of stream leaders and replicas after a stream is created (broker/design/membership.md).
 //!
 //! Each server plans for the streams that it leads, offers leaderships to their targets, and transfers those that are
 //! accepted by a planned handover. The rules are in [`levee_broker_core::balance`].

@@ -1,5 +1,6 @@
 //! The meta leader's side of `levee rebalance`: it measures the servers, plans replica moves, and starts them one by one as
-//! ordinary moves (decision 33). No plan is stored, so an interrupted command leaves only moves that finish by themselves.
+//! ordinary moves (broker/design/membership.md). No plan is stored, so an interrupted command leaves only moves that
+//! finish by themselves.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Lets a server that has lost its store directory join again under its name (decision 97).
+//! Lets a server that has lost its store directory join again under its name (broker/design/membership.md).
 //!
 //! It is a new node with a new id, so Raft is safe whatever is decided here. But the removal of the old member is permanent.
 //! So the meta leader first establishes that the old member is gone, and that no stream depends on it.

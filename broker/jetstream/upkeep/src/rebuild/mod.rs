@@ -1,4 +1,4 @@
-//! Rebuilds this server's replicas that have lost stored state (decision 62).
+//! Rebuilds this server's replicas that have lost stored state (broker/design/recovery.md).
 //!
 //! `raft` decides when that is safe. This module connects it to the store's reports, takes the replica out of
 //! service, and tells the operator and clients what is happening.

@@ -1,4 +1,5 @@
-//! Recovery from a lost quorum: turns the connected nodes into a working cluster without the others (decision 63).
+//! Recovery from a lost quorum: turns the connected nodes into a working cluster without the others
+//! (broker/design/recovery.md).
 //!
 //! The node that gets the operator's request coordinates. Every step follows from the survivors' current state, so an
 //! interrupted recovery is completed by running it again.

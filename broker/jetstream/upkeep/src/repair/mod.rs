@@ -1,5 +1,5 @@
 //! The operator's side of repairs: log lines that name streams and servers, and the removal of lost messages.
-//! The repair itself runs in the `raft` crate (decision 59).
+//! The repair itself runs in the `raft` crate (broker/design/corruption.md).
 
 pub mod skip;
 

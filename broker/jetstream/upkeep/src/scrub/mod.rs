@@ -1,4 +1,5 @@
-//! The scrub: a rate-limited pass that verifies this server's stored data and compares the replicas of streams (decision 60).
+//! The scrub: a rate-limited pass that verifies this server's stored data and compares the replicas of streams
+//! (broker/design/corruption.md).
 //!
 //! It only detects. Storage and the Raft groups repair what it finds. It proposes nothing, so quiesced groups stay
 //! quiesced.

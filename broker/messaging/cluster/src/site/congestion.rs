@@ -1,7 +1,8 @@
 //! The congestion controller of the links: BBR's model of the path, expressed as a window.
 //!
 //! The window is twice the measured delivery rate times the minimum round trip, and quinn paces it. Random loss of a few percent
-//! does not shrink it. Heavier loss, as from an overflowing queue, caps it. Decision 53 says why quinn's controllers are not used.
+//! does not shrink it. Heavier loss, as from an overflowing queue, caps it. broker/design/sites.md says why quinn's
+//! controllers are not used.
 
 use std::any::Any;
 use std::sync::Arc;

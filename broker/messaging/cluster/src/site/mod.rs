@@ -7,7 +7,7 @@
 //!
 //! Every server dials every URL of every remote site, once for each [`Service`], and a connection carries channels in both
 //! directions. A server without a connection relays through a cluster peer that has one. A channel delivers its frames in order
-//! or fails; retrying is the caller's job. Decision 53 has the reasons.
+//! or fails; retrying is the caller's job. See broker/design/sites.md.
 
 mod bandwidth;
 mod channel;

@@ -1,4 +1,5 @@
-//! Whether a verified certificate admits its holder to this cluster, and as which servers (decision 55). No I/O.
+//! Whether a verified certificate admits its holder to this cluster, and as which servers (broker/design/security.md).
+//! No I/O.
 //!
 //! Both sides log these reasons, so they are worded to be true on either.
 

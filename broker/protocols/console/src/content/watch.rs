@@ -1,5 +1,5 @@
 //! `/watch`: a subscription to core subjects, which a page polls. A task takes each message as it arrives and keeps the newest,
-//! so a browser that reads slowly does not hold up publishers (decision 98).
+//! so a browser that reads slowly does not hold up publishers (broker/design/operations.md).
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The message ids of the events that a trigger publishes or sends (decision 85).
+//! The message ids of the events that a trigger publishes or sends (broker/design/event-gateway.md).
 //!
 //! A transform or a reply often keeps the `source` and `id` of its cause, so those do not tell derived events apart. Their
 //! message id names the stored message that caused them instead. Ids are stored, and must not change between releases.

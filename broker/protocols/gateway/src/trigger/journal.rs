@@ -1,5 +1,6 @@
 //! What the next dispatcher of a trigger must know, and the consumer's delivery counts do not say: until when the sink is paused,
-//! and which last attempts are in progress. It is kept in the consumer's metadata, so it moves with the consumer (decision 85).
+//! and which last attempts are in progress. It is kept in the consumer's metadata, so it moves with the consumer
+//! (broker/design/event-gateway.md).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

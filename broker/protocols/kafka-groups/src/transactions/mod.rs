@@ -1,5 +1,5 @@
-//! The transactional ids of an account (decision 127). Every change passes `update`, which maintains timers, usage, pending writes
-//! and decisions.
+//! The transactional ids of an account (broker/design/kafka.md). Every change passes `update`, which maintains timers,
+//! usage, pending writes and decisions.
 //!
 //! ```text
 //! Empty, Complete* --add--> Ongoing --EndTxn, timeout, new producer--> Prepare* --all partitions have it--> Complete*

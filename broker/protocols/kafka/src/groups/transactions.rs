@@ -1,4 +1,4 @@
-//! What passes between an account's coordinator and the partitions of its transactions (decision 127).
+//! What passes between an account's coordinator and the partitions of its transactions (broker/design/kafka.md).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The services on `$SYS.REQ` and the events on `$SYS.SERVER` and `$SYS.ACCOUNT` (decision 66).
+//! The services on `$SYS.REQ` and the events on `$SYS.SERVER` and `$SYS.ACCOUNT` (broker/design/operations.md).
 //!
 //! ```text
 //!   system account ─▶ listener (subscriptions on every node) ─┐

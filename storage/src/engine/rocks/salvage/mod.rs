@@ -1,4 +1,4 @@
-//! Survives corruption of RocksDB's own files (decision 61).
+//! Survives corruption of RocksDB's own files (broker/design/corruption.md).
 //!
 //! RocksDB cannot drop a corrupt table file, and refuses all writes once a compaction has met one. So the
 //! thread that meets corruption pauses writes, builds a database without the damaged files next to the old one

@@ -1,5 +1,5 @@
 //! The site and the servers that a certificate is issued for, as URI names of the form `levee://SITE/SERVER`
-//! (decision 55).
+//! (broker/design/security.md).
 
 use super::Certificate;
 

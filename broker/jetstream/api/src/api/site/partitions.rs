@@ -1,4 +1,4 @@
-//! The site requests that act on all partitions of a stream, from the meta leader (decision 110).
+//! The site requests that act on all partitions of a stream, from the meta leader (broker/design/partitions.md).
 
 pub(super) mod promote;
 pub(super) mod rejoin;

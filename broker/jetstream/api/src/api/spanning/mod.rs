@@ -1,4 +1,4 @@
-//! Consumers that span the partitions of a stream (decision 111). Feature level 4.
+//! Consumers that span the partitions of a stream (broker/design/partitions.md). Feature level 4.
 //!
 //! Each partition has an ordinary consumer, its *part*, and the first partition's part is the definition. A request changes only
 //! the definition. The leaders then make the other parts match it, so a crash at any point leaves work that the next leader

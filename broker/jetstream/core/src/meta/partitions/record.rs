@@ -1,4 +1,4 @@
-//! Meta's one record of each partitioned stream (decision 109).
+//! Meta's one record of each partitioned stream (broker/design/partitions.md).
 //!
 //! Partitions are created, deleted and given roles singly too, so the record is brought up to date after every command that
 //! changed one. This is the only place in meta that finds partitions by their names.

@@ -1,4 +1,5 @@
-//! The partitions of a stream have one role between sites, which one command changes for all (decision 110). Feature level 4.
+//! The partitions of a stream have one role between sites, which one command changes for all
+//! (broker/design/partitions.md). Feature level 4.
 
 use levee_protocol::api::site::{IMPORT_SITE, diverged_config, diverged_name, localized};
 use levee_protocol::api::{AccountLimits, ApiError, StreamConfig};

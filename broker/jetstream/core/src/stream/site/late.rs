@@ -1,4 +1,4 @@
-//! *Late arrivals*: the messages beyond a standby's promotion point (decision 114). Feature level 4.
+//! *Late arrivals*: the messages beyond a standby's promotion point (broker/design/sites.md). Feature level 4.
 //!
 //! A promotion takes them out of the stream at once, but not out of the store. The leader then imports them into a stream of
 //! their own, and releases them. So a promotion waits for no copy, and fails for none.

@@ -1,5 +1,5 @@
-//! The *promotion point* of a standby between two cuts: the latest sequence up to which it is a state of its origin (decision 78).
-//! Feature level 4.
+//! The *promotion point* of a standby between two cuts: the latest sequence up to which it is a state of its origin
+//! (broker/design/sites.md). Feature level 4.
 //!
 //! The point starts at the last cut, and follows the messages as long as each prefix of them is a state.
 

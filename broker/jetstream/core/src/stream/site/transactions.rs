@@ -1,4 +1,4 @@
-//! Open transactions in copies of a stream (decision 128). Feature level 4.
+//! Open transactions in copies of a stream (broker/design/kafka.md). Feature level 4.
 //!
 //! A standby has its origin's table as of the last cut that it has reached. A history that may lack acknowledged writes begins
 //! by aborting all open transactions, because the rest of their records may be among those.

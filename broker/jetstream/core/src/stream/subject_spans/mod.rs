@@ -1,4 +1,4 @@
-//! Subject spans: for an aligned range of sequences, the sequences of each subject in it (decision 124).
+//! Subject spans: for an aligned range of sequences, the sequences of each subject in it (broker/design/reads.md).
 //!
 //! Each replica derives them from its own messages in the background, and may lack any of them. They only save reads, and never
 //! change a result. A span lists the messages that were live when it was built. It is not updated when they are removed,

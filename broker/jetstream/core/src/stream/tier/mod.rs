@@ -1,4 +1,5 @@
-//! Tiered storage: the rules that move a stream's oldest messages into objects, and drop those objects (decision 75).
+//! Tiered storage: the rules that move a stream's oldest messages into objects, and drop those objects
+//! (broker/design/tiering.md).
 //!
 //! The contents of a message are unreadable here from the entry on that commits its object, on every replica alike. Its summary
 //! stays in the store, and that is all that the rules read of it.

@@ -1,4 +1,4 @@
-//! The rules for clients that address a stream by offset, as Kafka's do (decision 103). Feature level 3.
+//! The rules for clients that address a stream by offset, as Kafka's do (broker/design/kafka.md). Feature level 3.
 //!
 //! | file | contents |
 //! |---|---|

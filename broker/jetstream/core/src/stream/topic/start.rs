@@ -1,4 +1,4 @@
-//! The start of a log, and the steps in which readers see it move (decision 117).
+//! The start of a log, and the steps in which readers see it move (broker/design/kafka.md).
 
 use levee_protocol::api::site::Role;
 use levee_protocol::api::{RetentionPolicy, StreamConfig};

@@ -5,9 +5,9 @@
 //! leader, and the client pulls again. The node does not know which requests were already served: a client that has
 //! unsubscribed receives nothing, and others send one extra request.
 //!
-//! Before a planned change, the leader has the nodes drop the served ones, in two calls (decision 87). The first marks
-//! the tracked subjects, and its response follows their requests on the link. The second lists the requests that still
-//! wait, and the node drops the other marked subjects. A lost call only causes extra statuses.
+//! Before a planned change, the leader has the nodes drop the served ones, in two calls (broker/design/consumers.md).
+//! The first marks the tracked subjects, and its response follows their requests on the link. The second lists the
+//! requests that still wait, and the node drops the other marked subjects. A lost call only causes extra statuses.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

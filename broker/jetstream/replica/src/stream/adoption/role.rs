@@ -1,4 +1,5 @@
-//! A partition adopts the fence of its stream, and the end of that fence, from its assignment (decision 110).
+//! A partition adopts the fence of its stream, and the end of that fence, from its assignment
+//! (broker/design/partitions.md).
 
 use std::sync::Arc;
 

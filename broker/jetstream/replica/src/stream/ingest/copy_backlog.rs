@@ -1,4 +1,5 @@
-//! Republished copies whose originals are acknowledged although their destination has not confirmed them (decision 29).
+//! Republished copies whose originals are acknowledged although their destination has not confirmed them
+//! (broker/design/streams.md).
 //!
 //! Such copies wait only in this server's memory. So before the acks, the leader commits the sequence at which they begin, and
 //! it clears that once the destination has answered. A leader that inherits such a sequence sends the copies again.

@@ -1,4 +1,5 @@
-//! What a planned fence waits for, so that a switchover loses no republished copy and no delete marker (decision 79).
+//! What a planned fence waits for, so that a switchover loses no republished copy and no delete marker
+//! (broker/design/failover.md).
 //!
 //! 1. The streams that republish into this one, directly or not, stop taking messages that have copies, and flush. They still take
 //!    each other's copies, so that a cycle runs empty. That is repeated until no further copy was sent.

@@ -1,4 +1,4 @@
-//! Republishing between streams whose roles change one at a time (decision 79).
+//! Republishing between streams whose roles change one at a time (broker/design/failover.md).
 //!
 //! A fenced stream refuses a republished copy, and a standby does not even capture it. So a source refuses a message, before it
 //! stores it, if it knows that the destination would not take the copy. It learns that from meta for a standby, from the

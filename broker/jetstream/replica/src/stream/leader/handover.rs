@@ -1,8 +1,9 @@
 //! Planned changes of a stream's leader, which clients do not notice.
 //!
 //! The ingest is paused and drained first, so no proposal is in flight when leadership ends and every queued
-//! publish goes to the next leader (decision 48). Deliveries are suspended until they and the acks are in the log. The next
-//! leader continues from there, and gets the waiting pull requests, the pins and the later acks (decision 108).
+//! publish goes to the next leader (broker/design/streams.md). Deliveries are suspended until they and the acks are in
+//! the log. The next leader continues from there, and gets the waiting pull requests, the pins and the later acks
+//! (broker/design/consumers.md).
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! `/history/servers` and `/history/stream`: the last hour, for charts. Each server keeps its own samples in memory (decision 98).
+//! `/history/servers` and `/history/stream`: the last hour, for charts. Each server keeps its own samples in memory
+//! (broker/design/operations.md).
 
 mod recorder;
 mod series;
