@@ -23,7 +23,7 @@ use levee_protocol::api::StreamConfig;
 use levee_protocol::api::backup::{BackedUpResource, CutHead, Messages};
 use levee_protocol::feed::{ConsumerState, RemovedId, Runs};
 use levee_protocol::time::Timestamp;
-use levee_protocol::topic::split_partition_name;
+use levee_protocol::topic::PartitionName;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 
@@ -360,7 +360,7 @@ impl Segment {
 
 /// A stream's name without the suffix of a partition. Only its configuration says whether it is one.
 pub(crate) fn family_name(stream: &str) -> &str {
-    split_partition_name(stream).map_or(stream, |(whole, _)| whole)
+    PartitionName::stream_of(stream)
 }
 
 /// The id of a backup that began at this time. Ids sort by time.

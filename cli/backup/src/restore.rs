@@ -29,7 +29,7 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use levee_protocol::api::backup::BackedUpResource;
 use levee_protocol::ids::StreamName;
 use levee_protocol::time::Timestamp;
-use levee_protocol::topic::{partition_name, split_partition_name};
+use levee_protocol::topic::{PartitionName, partition_name};
 
 use self::bucket::Renaming;
 use self::plan::{Plan, Request};
@@ -358,8 +358,8 @@ impl Run<'_> {
     /// The name that a stream or partition of the backup has in the cluster.
     fn restored_name(&self, name: &str) -> String {
         let Some(other) = &self.options.rename else { return name.to_owned() };
-        let partition = split_partition_name(name).filter(|(whole, _)| self.selects_whole(whole));
-        partition.map_or_else(|| other.clone(), |(_, index)| partition_name(other, index))
+        let partition = PartitionName::parse(name).filter(|own| self.selects_whole(own.stream));
+        partition.map_or_else(|| other.clone(), |own| partition_name(other, own.index))
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use levee_protocol::api::site::{Replication, SiteStatus};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::topic::is_or_partition_of;
+use levee_protocol::topic::{PartitionName, is_or_partition_of};
 
 /// One account in one site.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ impl SiteView {
     /// The partitions of a stream. An earlier release reports only their names.
     pub fn partitions<'a>(&'a self, whole: &'a str) -> impl Iterator<Item = &'a Replication> {
         let goes_by_name = !self.shares_roles() && !self.streams.contains_key(whole);
-        let later = self.streams.range(format!("{whole}~")..).map(|(_, stream)| stream);
+        let later = self.streams.range(PartitionName::prefix(whole)..).map(|(_, stream)| stream);
         later.take_while(move |stream| stream.stream.starts_with(whole)).filter(move |stream| {
             stream.partition_of == whole || (goes_by_name && is_or_partition_of(&stream.stream, whole))
         })

@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use levee_kafka_wire::report as kafka;
-use levee_protocol::topic::split_partition_name;
+use levee_protocol::api::StreamConfig;
+use levee_protocol::topic;
 use levee_reports::jsz::{self, OfflineStream};
 use levee_reports::problemz::{self, Affected, Problem, inferred, kinds};
 use serde::Serialize;
@@ -57,9 +58,8 @@ pub(super) struct Stream {
     /// By index.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) partitions: Vec<Self>,
-    /// Whether a replica has shown that it is no partition, whatever its name.
     #[serde(skip)]
-    is_plain: bool,
+    config: Option<StreamConfig>,
 }
 
 /// Streams by account and name.
@@ -169,14 +169,10 @@ fn streams(observations: &[Observation<'_>]) -> Streams {
 
 /// Moves each partition into the entry of its stream.
 fn with_partitions_inside(mut streams: Streams) -> Vec<Stream> {
-    let place_of = |one: &Stream| {
-        let (whole, index) = split_partition_name(&one.name).filter(|_| !one.is_plain)?;
-        Some((index, whole.to_owned(), (one.account.clone(), one.name.clone())))
-    };
-    let places: BTreeSet<_> = streams.values().filter_map(place_of).collect();
-    for (_, whole, key) in places {
-        let partition = streams.remove(&key);
-        entry(&mut streams, &key.0, &whole).partitions.extend(partition);
+    for ((account, whole), names) in topic::assemble(&streams, |stream| stream.config.as_ref()) {
+        let partitions =
+            names.into_iter().filter_map(|name| streams.remove(&(account.clone(), name))).collect();
+        entry(&mut streams, &account, &whole).partitions = partitions;
     }
     streams.into_values().map(Stream::with_totals).collect()
 }
@@ -194,7 +190,7 @@ impl Stream {
     fn add_replica(&mut self, server: &str, replica: &jsz::Stream) {
         let (cluster, messages) = (replica.cluster.as_ref(), replica.state.messages);
         let followers = cluster.map(|cluster| cluster.replicas.as_slice()).unwrap_or_default();
-        self.is_plain |= replica.config.as_ref().is_some_and(|config| config.partition().is_none());
+        self.config = self.config.take().or_else(|| replica.config.clone());
         self.replicas.insert(server.to_owned());
         self.replicas.extend(followers.iter().map(|follower| follower.name.clone()));
         if cluster.is_none_or(|cluster| cluster.leader != server) {

@@ -8,7 +8,7 @@
 use std::ops::Range;
 
 use crate::api::Endpoint;
-use crate::topic::split_partition_name;
+use crate::topic::PartitionName;
 
 /// The subjects that name a stream, apart from requests: their start, and how many tokens precede the name. Acks and flow
 /// control for another site or cluster have two more.
@@ -43,17 +43,17 @@ pub(super) fn holds_for_either(subject: &[u8], holds: impl Fn(&[u8]) -> bool) ->
 /// The filter with a wildcard in the place of every partition, since wildcards can hide which token names one. `None` if it
 /// has no such token.
 pub(super) fn widened(filter: &[u8]) -> Option<String> {
-    let filter = str::from_utf8(filter).ok().filter(|filter| filter.contains('~'))?;
-    let tokens = filter.split('.').map(|token| split_partition_name(token).map_or(token, |_| "*"));
+    let filter = str::from_utf8(filter).ok().filter(|filter| filter.contains(PartitionName::SEPARATOR))?;
+    let tokens = filter.split('.').map(|token| PartitionName::parse(token).map_or(token, |_| "*"));
     Some(tokens.collect::<Vec<_>>().join(".")).filter(|widened| widened != filter)
 }
 
 /// Where the `~3` of `S~3` is.
 fn partition_suffix(subject: &[u8]) -> Option<Range<usize>> {
-    memchr::memchr(b'~', subject)?;
+    memchr::memchr(PartitionName::SEPARATOR as u8, subject)?;
     let text = subject.utf8_chunks().next()?.valid();
     let suffix_of = |name: &str| {
-        let (stream, _) = split_partition_name(name).filter(|(stream, _)| !stream.is_empty())?;
+        let stream = PartitionName::parse(name).filter(|name| !name.stream.is_empty())?.stream;
         let start = name.as_ptr().addr() - text.as_ptr().addr();
         Some(start + stream.len()..start + name.len())
     };

@@ -5,6 +5,7 @@ mod compaction;
 pub mod configs;
 #[doc(hidden)]
 pub mod groups;
+mod name;
 mod partitions;
 mod run;
 mod sources;
@@ -16,6 +17,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 
 pub use self::compaction::{Compaction, write_key_token};
+#[doc(hidden)]
+pub use self::name::{PartitionName, assemble};
 pub use self::partitions::{
     BORN_KEY, KEY_RULE_KEY, KeyRule, PARTITIONS_KEY, PARTITIONS_MAX, Partition, check,
     check_added_partitions, check_count, check_key, is_or_partition_of, partition_name, split_partition_name,

@@ -3,7 +3,7 @@
 
 use std::borrow::Cow;
 
-use super::{Compaction, GROUPS_STREAM, KEY_HEADER, decode_key};
+use super::{Compaction, GROUPS_STREAM, KEY_HEADER, PartitionName, decode_key};
 use crate::api::site::resources::{MQTT_MESSAGES, MQTT_RETAINED, MQTT_SESSIONS};
 use crate::api::{ApiError, StreamConfig};
 use crate::subject;
@@ -44,22 +44,19 @@ pub enum KeyRule {
 /// The name of a partition.
 #[must_use]
 pub fn partition_name(stream: &str, index: u32) -> String {
-    format!("{stream}~{index}")
+    PartitionName { stream, index }.to_string()
 }
 
 /// The stream and the index in a name that has the form of a partition's.
 #[must_use]
 pub fn split_partition_name(name: &str) -> Option<(&str, u32)> {
-    let (stream, digits) = name.rsplit_once('~')?;
-    let is_canonical = digits == "0" || !digits.starts_with(['0', '+']);
-    let index = digits.parse().ok().filter(|index| is_canonical && *index < PARTITIONS_MAX)?;
-    Some((stream, index))
+    PartitionName::parse(name).map(|name| (name.stream, name.index))
 }
 
 /// Whether `name` is `stream`, or has the form of one of its partitions. For callers that have no configuration.
 #[must_use]
 pub fn is_or_partition_of(name: &str, stream: &str) -> bool {
-    name == stream || split_partition_name(name).is_some_and(|(whole, _)| whole == stream)
+    name == stream || PartitionName::stream_of(name) == stream
 }
 
 impl StreamConfig {
@@ -81,7 +78,8 @@ impl StreamConfig {
     /// Which partition this stream is, if it is one.
     #[must_use]
     pub fn partition(&self) -> Option<Partition<'_>> {
-        let ((stream, index), count) = (split_partition_name(&self.name)?, self.partition_count());
+        let (PartitionName { stream, index }, count) =
+            (PartitionName::parse(&self.name)?, self.partition_count());
         (count > 1 && index < count).then_some(Partition { stream, index, count })
     }
 
@@ -112,8 +110,7 @@ impl StreamConfig {
     pub fn whole(&self) -> Self {
         let mut config = Self { name: self.whole_name().to_owned(), ..self.clone() };
         if let Some(origin) = config.mirror.as_mut().filter(|_| self.partition().is_some()) {
-            let whole_length = split_partition_name(&origin.name).map(|(stream, _)| stream.len());
-            origin.name.truncate(whole_length.unwrap_or(origin.name.len()));
+            origin.name.truncate(PartitionName::stream_of(&origin.name).len());
         }
         config
     }
@@ -159,7 +156,7 @@ pub fn check(config: &StreamConfig) -> Result<(), ApiError> {
         (config.allow_msg_counter, "counters"),
         (config.allow_msg_schedules, "schedules"),
         (config.mirror.is_some() || !config.sources.is_empty(), "a mirror or sources"),
-        (config.is_partitioned() && config.name.contains('~'), "a ~ in its name"),
+        (config.is_partitioned() && config.name.contains(PartitionName::SEPARATOR), "a ~ in its name"),
     ];
     match unsupported.iter().find(|(is_used, _)| *is_used && config.partition_count() > 1) {
         Some((_, what)) => refuse(format!("a partitioned stream can not have {what}")),

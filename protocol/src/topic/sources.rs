@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{partition_name, split_partition_name};
+use super::{PartitionName, partition_name};
 use crate::api::{StreamConfig, StreamSource};
 
 /// Stored metadata: the [keys](StreamSource::key) of the expanded sources, as a JSON array.
@@ -49,8 +49,8 @@ impl StreamConfig {
             return counts;
         };
         for source in std::mem::take(&mut self.sources) {
-            let whole = split_partition_name(&source.name)
-                .map(|(stream, _)| StreamSource { name: stream.to_owned(), ..source.clone() })
+            let whole = PartitionName::parse(&source.name)
+                .map(|partition| StreamSource { name: partition.stream.to_owned(), ..source.clone() })
                 .filter(|whole| expanded.contains(&whole.key()));
             let Some(whole) = whole else {
                 self.sources.push(source);

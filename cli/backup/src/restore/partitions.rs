@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use levee_protocol::topic::{partition_name, split_partition_name, whole_config};
+use levee_protocol::topic::{PartitionName, partition_name, whole_config};
 
 use super::keep;
 use super::point::{Entry, Point};
@@ -65,7 +65,7 @@ impl Point {
         for (name, saved) in reads.buffered(CONCURRENT_REQUESTS).try_collect::<Vec<_>>().await? {
             match saved {
                 Ok(Some(saved)) => streams.push(saved),
-                Ok(None) => later.extend(split_partition_name(&name).map(|(_, index)| index)),
+                Ok(None) => later.extend(PartitionName::parse(&name).map(|own| own.index)),
                 Err(error) => results.push((name, Err(error))),
             }
         }

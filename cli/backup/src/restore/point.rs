@@ -7,7 +7,7 @@
 use levee_protocol::api::backup::RESTORING_KEY;
 use levee_protocol::feed::{Lineage, Runs};
 use levee_protocol::time::Timestamp;
-use levee_protocol::topic::split_partition_name;
+use levee_protocol::topic::PartitionName;
 use tokio::sync::OnceCell;
 
 use super::histories;
@@ -177,8 +177,7 @@ impl Point {
         cuts: &mut Vec<Cut>,
     ) -> Result<bool, Error> {
         let (name, mut found) = (cuts[0].name.clone(), Vec::new());
-        let before_split =
-            split_partition_name(&name).filter(|(_, index)| *index == 0).map(|(whole, _)| whole);
+        let before_split = PartitionName::parse(&name).filter(|own| own.index == 0).map(|own| own.stream);
         for (id, manifest) in self.earlier.iter().rev() {
             let manifest = manifest.get_or_try_init(|| repository.manifest(id)).await?;
             if manifest.finished < lineage.born {

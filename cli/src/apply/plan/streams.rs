@@ -57,8 +57,8 @@ impl Plan<'_> {
 
     /// The configuration of a partition whose stream the plan has come to, and may be about to create or grow.
     fn planned_partition(&self, name: &str) -> Option<StreamConfig> {
-        let (whole, index) = topic::split_partition_name(name)?;
-        let config = self.streams.get(whole)?.as_ref()?.config.of_partition(index);
+        let own = topic::PartitionName::parse(name)?;
+        let config = self.streams.get(own.stream)?.as_ref()?.config.of_partition(own.index);
         config.partition().is_some().then_some(config)
     }
 

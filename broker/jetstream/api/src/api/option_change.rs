@@ -12,7 +12,7 @@ use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
 use levee_protocol::api::{ApiError, ConsumerConfig, Endpoint, StreamConfig};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{ConsumerName, GroupId};
-use levee_protocol::topic::split_partition_name;
+use levee_protocol::topic::PartitionName;
 use levee_replica::stream::LeaderHandle;
 use levee_runtime::clock;
 
@@ -119,7 +119,7 @@ impl<'a> OptionChange<'a> {
     /// already, the error makes the dispatcher repeat the request.
     pub(super) async fn lock<'c>(&self, cx: &Context<'c>) -> Result<OptionsGuard<'c>, ApiError> {
         // A request may name the stream or any of its partitions.
-        let stream = split_partition_name(cx.request.stream).map_or(cx.request.stream, |(whole, _)| whole);
+        let stream = PartitionName::stream_of(cx.request.stream);
         let key = (cx.account.clone(), stream.to_owned(), self.consumer.map(|(_, name)| name.clone()));
         let locks = &cx.jetstream.option_locks;
         let guard = if self.before == self.after {

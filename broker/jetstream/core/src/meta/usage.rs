@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use levee_protocol::api::{StorageType, StreamConfig};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, NodeId, StreamName};
+use levee_protocol::topic::PartitionName;
 
 use super::MetaMachine;
 
@@ -62,7 +63,7 @@ impl MetaMachine {
         let named = self
             .stream_named(account, name)
             .into_iter()
-            .chain(self.streams_with_prefix(account, format!("{name}~")));
+            .chain(self.streams_with_prefix(account, PartitionName::prefix(name)));
         let own = named.filter(|stream| {
             stream.config.is_named(name)
                 && stream.config.storage == storage

@@ -11,7 +11,7 @@ use levee_protocol::api::ConsumerInfo;
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::time::Timestamp;
-use levee_protocol::topic::split_partition_name;
+use levee_protocol::topic::PartitionName;
 use serde::{Deserialize, Serialize};
 
 use super::inventory::{self, Detail, Inventory, Stream, partitioned};
@@ -161,10 +161,8 @@ async fn oldest_message(console: &Console, stream: &Stream, consumer: &ConsumerI
             FetchRequest { from, filters: filters.clone(), bytes_max: 1, ..FetchRequest::default() };
         let page = source.fetch_patiently(request).await.ok()?;
         if let Some(entry) = page.entries.first() {
-            let partition = stream
-                .partition_of()
-                .and_then(|_| split_partition_name(&stream.name))
-                .map(|(_, index)| index);
+            let partition =
+                stream.partition_of().and_then(|_| PartitionName::parse(&stream.name)).map(|name| name.index);
             return Some(Position { seq: entry.record.seq.0, time: entry.record.timestamp, partition });
         }
         if page.through >= page.last_seq {

@@ -12,7 +12,7 @@ use levee_protocol::api::{ApiError, Endpoint, StreamConfig, code};
 use levee_protocol::command::MetaCommand;
 use levee_protocol::command::meta::{PartitionStep, SeenPartition, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
-use levee_protocol::topic::split_partition_name;
+use levee_protocol::topic::PartitionName;
 use levee_replica::stream::remote_info;
 use serde::de::IgnoredAny;
 
@@ -35,10 +35,7 @@ impl Whole {
         cx.jetstream.nodes.meta().read(|meta| {
             let whole = match meta.stream(cx.account, &name) {
                 Some(stream) => meta.partitioned_of(stream),
-                None => {
-                    let whole = split_partition_name(name.as_str()).map(|(whole, _)| whole);
-                    meta.partitioned(cx.account, whole.unwrap_or(cx.request.stream))
-                }
+                None => meta.partitioned(cx.account, PartitionName::stream_of(name.as_str())),
             };
             let whole = whole.filter(|_| meta.level() >= FeatureLevel::V4)?;
             let partitions = meta.partitions(cx.account, whole.name()).cloned().collect();

@@ -10,7 +10,7 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, StreamName};
 use levee_protocol::time::Timestamp;
-use levee_protocol::topic::whole_config;
+use levee_protocol::topic::{PartitionName, whole_config};
 use serde::{Deserialize, Serialize};
 
 use crate::meta::MetaMachine;
@@ -189,7 +189,7 @@ impl MetaMachine {
         old: Option<PartitionedStream>,
     ) -> Option<PartitionedStream> {
         let partitions: BTreeMap<u32, &StreamAssignment> = self
-            .streams_with_prefix(account, format!("{name}~"))
+            .streams_with_prefix(account, PartitionName::prefix(name))
             .filter_map(|one| Some((one.partition().filter(|own| own.stream == name)?.index, one)))
             .collect();
         let config = whole_config(partitions.values().map(|one| &one.config))?;

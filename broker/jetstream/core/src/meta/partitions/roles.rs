@@ -6,6 +6,7 @@ use levee_protocol::api::{AccountLimits, ApiError, StreamConfig};
 use levee_protocol::command::meta::{PartitionStep, RoleChange, SeenPartition, StreamAssignment};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, NodeId};
+use levee_protocol::topic::PartitionName;
 
 use crate::meta::streams::parse_name;
 use crate::meta::{MetaMachine, MetaReply};
@@ -87,7 +88,7 @@ impl MetaMachine {
     ) -> Result<MetaReply, ApiError> {
         // The names of partitions that are set aside have the prefix too.
         let concerned = |meta: &Self| -> Vec<StreamAssignment> {
-            meta.streams_with_prefix(account, format!("{}~", config.name)).cloned().collect()
+            meta.streams_with_prefix(account, PartitionName::prefix(&config.name)).cloned().collect()
         };
         let before = concerned(self);
         let changed = self

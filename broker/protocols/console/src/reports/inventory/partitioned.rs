@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use levee_protocol::api::{ClusterInfo, ConsumerInfo, StreamState};
-use levee_protocol::topic::{self, partition_name, split_partition_name};
+use levee_protocol::topic::{self, PartitionName, partition_name};
 use serde::Serialize;
 
 use super::{Inventory, Stream, StreamDocument};
@@ -22,14 +22,12 @@ pub(super) struct PartitionDocument {
 }
 
 pub(super) fn add_wholes(inventory: &mut Inventory) {
-    let mut partitions = BTreeMap::<_, Vec<&Stream>>::new();
-    for stream in inventory.values() {
-        if let Some(whole) = stream.partition_of() {
-            partitions.entry((stream.account.clone(), whole.to_owned())).or_default().push(stream);
-        }
-    }
     let mut wholes = Inventory::new();
-    wholes.extend(partitions.iter().map(|(key, all)| (key.clone(), whole(key, all))));
+    for (key, names) in topic::assemble(inventory, |stream| stream.config.as_ref()) {
+        let partitions: Vec<&Stream> =
+            names.into_iter().filter_map(|name| inventory.get(&(key.0.clone(), name))).collect();
+        wholes.insert(key.clone(), whole(&key, &partitions));
+    }
     inventory.extend(wholes);
 }
 
@@ -90,7 +88,7 @@ impl Stream {
         inventory: &'a Inventory,
     ) -> impl Iterator<Item = (u32, &'a Self)> {
         self.partitions.iter().filter_map(|name| {
-            Some((split_partition_name(name)?.1, inventory.get(&(self.account.clone(), name.clone()))?))
+            Some((PartitionName::parse(name)?.index, inventory.get(&(self.account.clone(), name.clone()))?))
         })
     }
 
