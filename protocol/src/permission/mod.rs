@@ -21,7 +21,7 @@ mod tests;
 
 use std::fmt;
 
-use self::partitions::{holds_for_either, widened};
+use self::partitions::{holds_for_either, is_allowed, widened};
 use crate::subject::{self, Filter, Trie};
 use crate::time::Nanos;
 
@@ -141,10 +141,9 @@ impl Permissions {
     /// Whether a message may be published on `subject`, which is taken literally.
     #[must_use]
     pub fn may_publish(&self, subject: &[u8]) -> bool {
-        let matches = |rules: &Trie<()>| {
-            !rules.is_empty() && holds_for_either(subject, |subject| rules.has_match(subject))
-        };
-        self.publish_allow.as_ref().is_none_or(matches) && !matches(&self.publish_deny)
+        let (allow, deny) = (self.publish_allow.as_ref(), &self.publish_deny);
+        allow.is_none_or(|allow| is_allowed(subject, |subject| allow.has_match(subject)))
+            && (deny.is_empty() || !holds_for_either(subject, |subject| deny.has_match(subject)))
     }
 
     /// For two subjects that stand for the same thing: whether one is allowed, and neither is denied.

@@ -20,16 +20,33 @@ const NAMING: [(&str, usize); 6] = [
     ("$JS.SNAPSHOT.", 3),
     ("$JS.EVENT.", 5),
 ];
+/// The requests that change all partitions, whichever they name.
+const CHANGING_ALL: [Endpoint; 6] = [
+    Endpoint::StreamUpdate,
+    Endpoint::SiteFence,
+    Endpoint::SiteReclaim,
+    Endpoint::SitePromote,
+    Endpoint::SiteRejoin,
+    Endpoint::SiteRefresh,
+];
 /// An import may give the API any prefix. This many tokens are searched for its end.
 const PREFIX_TOKENS_MAX: usize = 16;
 const INLINE_BYTES_MAX: usize = 256;
 
 /// Whether `holds` is true of the subject or, if that names a partition, of the same subject for the partition's stream.
 pub(super) fn holds_for_either(subject: &[u8], holds: impl Fn(&[u8]) -> bool) -> bool {
-    if holds(subject) {
-        return true;
-    }
-    let Some(suffix) = partition_suffix(subject) else { return false };
+    holds(subject)
+        || partition_suffix(subject).is_some_and(|(suffix, _)| holds_without(subject, &suffix, holds))
+}
+
+/// Like [`holds_for_either`], but a request that changes the whole stream must be allowed for that stream.
+pub(super) fn is_allowed(subject: &[u8], allows: impl Fn(&[u8]) -> bool) -> bool {
+    let Some((suffix, endpoint)) = partition_suffix(subject) else { return allows(subject) };
+    let changes_all = endpoint.is_some_and(|endpoint| CHANGING_ALL.contains(&endpoint));
+    (!changes_all && allows(subject)) || holds_without(subject, &suffix, allows)
+}
+
+fn holds_without(subject: &[u8], suffix: &Range<usize>, holds: impl Fn(&[u8]) -> bool) -> bool {
     let (before, after) = (&subject[..suffix.start], &subject[suffix.end..]);
     let mut inline = [0; INLINE_BYTES_MAX];
     let Some(whole) = inline.get_mut(..before.len() + after.len()) else {
@@ -48,8 +65,8 @@ pub(super) fn widened(filter: &[u8]) -> Option<String> {
     Some(tokens.collect::<Vec<_>>().join(".")).filter(|widened| widened != filter)
 }
 
-/// Where the `~3` of `S~3` is.
-fn partition_suffix(subject: &[u8]) -> Option<Range<usize>> {
+/// Where the `~3` of `S~3` is, and the endpoint if the subject is that of a request.
+fn partition_suffix(subject: &[u8]) -> Option<(Range<usize>, Option<Endpoint>)> {
     memchr::memchr(PartitionName::SEPARATOR as u8, subject)?;
     let text = subject.utf8_chunks().next()?.valid();
     let suffix_of = |name: &str| {
@@ -58,9 +75,13 @@ fn partition_suffix(subject: &[u8]) -> Option<Range<usize>> {
         Some(start + stream.len()..start + name.len())
     };
     let mut known = NAMING.iter().filter(|(start, _)| text.starts_with(start));
-    known.find_map(|(_, before)| suffix_of(text.split('.').nth(*before)?)).or_else(|| {
-        let calls = text.match_indices('.').take(PREFIX_TOKENS_MAX).map(|(dot, _)| &text[dot + 1..]);
-        let request = calls.filter_map(Endpoint::parse_call).find(|request| !request.stream.is_empty())?;
-        suffix_of(request.stream)
-    })
+    known
+        .find_map(|(_, before)| suffix_of(text.split('.').nth(*before)?))
+        .map(|suffix| (suffix, None))
+        .or_else(|| {
+            let calls = text.match_indices('.').take(PREFIX_TOKENS_MAX).map(|(dot, _)| &text[dot + 1..]);
+            let request =
+                calls.filter_map(Endpoint::parse_call).find(|request| !request.stream.is_empty())?;
+            Some((suffix_of(request.stream)?, Some(request.endpoint)))
+        })
 }

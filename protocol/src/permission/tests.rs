@@ -83,6 +83,16 @@ fn a_rule_on_one_partition_or_on_an_ordinary_subject_covers_nothing_else() {
 }
 
 #[test]
+fn a_request_that_changes_all_partitions_needs_the_permission_for_their_stream() {
+    for call in ["$JS.API.STREAM.UPDATE", "from.other.STREAM.UPDATE", "$JS.API.LEVEE.SITE.FENCE"] {
+        let (whole, partition) = (format!("{call}.S"), format!("{call}.S~1"));
+
+        assert!(publishing(&[&whole], &[]).may_publish(partition.as_bytes()), "{call}");
+        assert!(!publishing(&[&partition], &[]).may_publish(partition.as_bytes()), "{call}");
+    }
+}
+
+#[test]
 fn a_wildcard_subscription_to_a_partition_of_a_denied_stream_is_filtered() {
     let some = subscribing(&[], &["$JS.EVENT.ADVISORY.STREAM.*.PAY"]);
 
