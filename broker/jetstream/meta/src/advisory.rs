@@ -7,6 +7,7 @@ use levee_protocol::api::advisory::{Abandoned, Action, Advisory, ApiAudit, Clien
 use levee_protocol::api::recovery::Rescued;
 use levee_protocol::command::meta::NodeRegistration;
 use levee_protocol::ids::{AccountName, ConsumerName};
+use levee_protocol::topic::PartitionName;
 use levee_raft::Group;
 use levee_router::{MessageRef, REPORT_BYTES_MAX, RouteBatch};
 use levee_runtime::nuid;
@@ -123,9 +124,10 @@ pub fn publish_to_account_and_system(
     group: &Group,
     advisory: impl Fn(String, Vec<PeerInfo>) -> Advisory,
 ) {
-    let subject = advisory(String::new(), Vec::new()).subject();
+    let bare = advisory(String::new(), Vec::new());
+    let subjects = [Some(bare.subject()), whole_subject(server, account, &bare)];
     for (to, named) in [(account, String::new()), (server.accounts().system(), account.to_string())] {
-        if is_wanted(server, to, subject.as_bytes()) {
+        if subjects.iter().flatten().any(|subject| is_wanted(server, to, subject.as_bytes())) {
             publish_one(server, to, &advisory(named, peers(&server.nodes, group)));
         }
     }
@@ -228,10 +230,35 @@ fn publish(server: &Server, route: &mut RouteBatch, account: &AccountName, advis
     let id = nuid::generate(ID_CHARS);
     let stamp = Stamp { id: &id, timestamp: server.clock().now(), domain: server.nodes.domain() };
     let (subject, payload) = (advisory.subject(), advisory.encode(stamp));
-    route.publish(
-        account,
-        MessageRef { subject: subject.as_bytes(), payload: &payload, ..MessageRef::default() },
-    );
+    let message = MessageRef { subject: subject.as_bytes(), payload: &payload, ..MessageRef::default() };
+    route.publish(account, message);
+    if let Some(whole) = whole_subject(server, account, advisory) {
+        route.publish_again(account, message.subject, MessageRef { subject: whole.as_bytes(), ..message });
+    }
+}
+
+/// The subject of a partition's advisory under the name of its stream. The document keeps naming the partition, to which its
+/// sequences and replicas belong. Creations and deletions have none, because the stream reports its own.
+fn whole_subject(server: &Server, to: &AccountName, advisory: &Advisory) -> Option<String> {
+    let (name, owner) = match advisory {
+        Advisory::MaxDeliver { stream, .. }
+        | Advisory::Nak(Delivered { stream, .. })
+        | Advisory::Terminated { delivered: Delivered { stream, .. }, .. }
+        | Advisory::ConsumerAck { stream, .. } => (stream, ""),
+        // All parts of a consumer pause together.
+        Advisory::ConsumerPause { stream, .. } if PartitionName::parse(stream)?.index == 0 => (stream, ""),
+        Advisory::StreamLeaderElected { stream, account, .. }
+        | Advisory::StreamQuorumLost { stream, account, .. }
+        | Advisory::ConsumerLeaderElected { stream, account, .. }
+        | Advisory::ConsumerQuorumLost { stream, account, .. } => (stream, account.as_str()),
+        Advisory::Corruption { problem, .. } => (&problem.stream, problem.account.as_str()),
+        _ => return None,
+    };
+    let whole = PartitionName::parse(name)?.stream;
+    // The system account gets advisories about the streams of others.
+    let owner = if owner.is_empty() { to.clone() } else { AccountName::parse(owner).ok()? };
+    server.directory().siblings(server.directory().group(&owner, name)?)?;
+    Some(advisory.subject().replacen(name.as_str(), whole, 1))
 }
 
 #[cfg(test)]

@@ -5,13 +5,14 @@ use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt, join_all};
 use levee_protocol::ids::AccountName;
+use levee_protocol::subject::matches;
 
 use crate::peer_queue::Link;
 use crate::route::{AccountRoutes, RouteScope, RoutesByAccount, settle_uncounted};
-use crate::sink::{ClientInfo, Inbound};
+use crate::sink::{ClientInfo, Inbound, Sink};
 use crate::stage::crossings::Capture;
 use crate::stage::{Recipients, Stage, Staged};
-use crate::{MessageRef, Router, SinkId};
+use crate::{AccountTable, MessageRef, Router, SinkId};
 
 /// Stages many messages and flushes them once. Keep one for its owner's lifetime, because it caches routes.
 pub struct RouteBatch {
@@ -107,12 +108,52 @@ impl RouteBatch {
         let copies = self.stage(account, message.subject, message, Capture::All);
         self.flush_streams();
         let resolved = self.router.services().resolve(account, message.subject);
-        if resolved.sinks.is_empty() {
-            return copies;
+        self.hand_over(account, message, &resolved.sinks);
+        copies + resolved.sinks.len()
+    }
+
+    /// Publishes a message that was published on `first` under a second subject, for those that missed it. No stream of the account
+    /// gets both. Peers route by subject, so a subscriber to both gets both if another recipient needs the second.
+    #[doc(hidden)]
+    pub fn publish_again(&mut self, account: &AccountName, first: &[u8], message: MessageRef<'_>) {
+        let (router, second) = (Arc::clone(&self.router), message.subject);
+        let own = router.account(account);
+        let sinks =
+            |table: &AccountTable, subject: &[u8]| router.services().resolve(&table.name, subject).sinks;
+        let takes = |table: &AccountTable, subject: &[u8], id: SinkId| {
+            sinks(table, subject).iter().any(|sink| sink.id() == id)
+        };
+        let had_first = |importer: &AccountTable, got: &dyn Fn(&[u8]) -> bool| {
+            own.any_crossing(first, &|table, local| table.name == importer.name && got(local))
+        };
+        let stream_missed = |importer: &AccountTable, local: &[u8]| {
+            sinks(importer, local)
+                .iter()
+                .any(|sink| !had_first(importer, &|first| takes(importer, first, sink.id())))
+        };
+        let subscriber_missed = |importer: &AccountTable, local: &[u8]| {
+            importer.has_any(local, |filter, _| !had_first(importer, &|first| matches(filter, first)))
+        };
+        if own.any_crossing(second, &stream_missed) {
+            self.push_stored(account, message);
+            self.flush_streams();
+        } else if own.has_any(second, |filter, _| !matches(filter, first))
+            || own.any_crossing(second, &subscriber_missed)
+        {
+            self.send(account, second, message);
+        }
+        let mut missed = sinks(&own, second);
+        missed.retain(|sink| !takes(&own, first, sink.id()));
+        self.hand_over(account, message, &missed);
+    }
+
+    fn hand_over(&mut self, account: &AccountName, message: MessageRef<'_>, sinks: &[Arc<dyn Sink>]) {
+        if sinks.is_empty() {
+            return;
         }
         let from = Arc::new(ClientInfo::node(account.clone()));
         let batch = Inbound::one(message);
-        for sink in &resolved.sinks {
+        for sink in sinks {
             // A full sink has taken the batch nevertheless.
             match sink.accept(&from, batch.clone()) {
                 Some(room) => {
@@ -123,7 +164,6 @@ impl RouteBatch {
                 }
             }
         }
-        copies + resolved.sinks.len()
     }
 
     /// Flushes all staged messages. Dropping the batch also flushes.

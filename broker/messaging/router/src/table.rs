@@ -277,7 +277,7 @@ impl AccountTable {
     }
 
     /// Whether `subject` has a live subscriber whose filter and queue group `is_meant` accepts.
-    fn has_any(&self, subject: &[u8], is_meant: impl Fn(&[u8], &[u8]) -> bool) -> bool {
+    pub(crate) fn has_any(&self, subject: &[u8], is_meant: impl Fn(&[u8], &[u8]) -> bool) -> bool {
         let interests = self.interests.read();
         let found = interests.trie.find_match(subject, |interest| match interest {
             Interest::Local(one) => is_meant(&one.filter, &one.queue) && one.is_open(),
