@@ -18,6 +18,7 @@ use axum::response::{IntoResponse, Response};
 use http::header;
 use levee_events::cesql::Expression;
 use levee_events::resource::Start;
+use levee_protocol::api::ApiError;
 use levee_protocol::feed::Lineage;
 use levee_protocol::history::Verdict;
 use levee_protocol::subject::Filter;
@@ -173,7 +174,18 @@ async fn source(gateway: &Arc<Gateway>, client: &Client, stream: String) -> Resu
     if !source.exists() {
         catalog::current(gateway).await?;
     }
-    if source.exists() { Ok(source) } else { Err(Problem::not_found("stream", &source.stream)) }
+    if source.exists() {
+        Ok(source)
+    } else if gateway
+        .jetstream
+        .nodes
+        .meta()
+        .read(|meta| meta.partitioned(&source.account, &source.stream).is_some())
+    {
+        Err(ApiError::needs_one_sequence("a reader over HTTP", &source.stream).into())
+    } else {
+        Err(Problem::not_found("stream", &source.stream))
+    }
 }
 
 fn parameter<T>(name: &str, parsed: Result<T, impl std::fmt::Display>) -> Result<T, Problem> {
