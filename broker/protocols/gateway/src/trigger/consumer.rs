@@ -6,7 +6,7 @@ use std::time::Duration;
 use levee_events::Invalid;
 use levee_events::resource::{Order, Start, Trigger};
 use levee_protocol::api::{
-    AckPolicy, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, call,
+    AckPolicy, ApiError, ConsumerConfig, ConsumerCreateRequest, ConsumerInfo, DeliverPolicy, call,
 };
 use levee_protocol::time::{Nanos, Timestamp};
 
@@ -118,10 +118,18 @@ pub(super) async fn pause(client: &Client, stream: &str, consumer: &str) -> Resu
     Ok(())
 }
 
-/// Moves a consumer that has no unacknowledged message forward.
-pub(super) async fn skip_to(client: &Client, stream: &str, consumer: &str, seq: u64) -> Result<(), Problem> {
-    client.streams.call(&call::consumer_reset(stream, consumer, seq)).await?;
-    Ok(())
+/// Moves a consumer that has no unacknowledged message forward. Returns whether its deliver policy allows that.
+pub(super) async fn skip_to(
+    client: &Client,
+    stream: &str,
+    consumer: &str,
+    seq: u64,
+) -> Result<bool, Problem> {
+    match client.streams.call(&call::consumer_reset(stream, consumer, seq)).await.map_err(Problem::from) {
+        Ok(_) => Ok(true),
+        Err(problem) if problem.err_code == Some(ApiError::invalid_reset("").err_code) => Ok(false),
+        Err(problem) => Err(problem),
+    }
 }
 
 /// Creates the dead-letter stream unless it exists, with the replicas of the bus's stream. It has no limits.

@@ -75,6 +75,7 @@ pub(super) async fn run(
         waiting,
         in_flight,
         attempts,
+        is_movable: true,
     };
     loop {
         dispatcher.renew_inbox();
@@ -101,6 +102,9 @@ struct Dispatcher {
     waiting: VecDeque<Delivery>,
     in_flight: FuturesUnordered<BoxFuture<'static, (u64, Verdict)>>,
     attempts: Attempts,
+    /// False once the consumer has refused a move, as one does that starts with a partition's new messages. The dispatcher then
+    /// acknowledges each event that it skips.
+    is_movable: bool,
 }
 
 impl Dispatcher {
@@ -301,13 +305,18 @@ impl Dispatcher {
             let info = consumer::info(&client, route.stream(), &route.consumer).await?;
             self.attempts.take_over(&self.gateway, &self.progress, &info);
             self.progress.metrics.lag.set(info.num_pending + info.num_ack_pending);
-            let (mut next, may_skip) = (next_seq(&info), scanner::may_skip(&self.gateway, &route));
+            let (mut next, may_skip) =
+                (next_seq(&info), self.is_movable && scanner::may_skip(&self.gateway, &route));
             if info.num_ack_pending > 0 || (!may_skip && info.num_pending > 0) {
                 return Ok(());
             }
             if let Some((from, found)) = scanned.take() {
                 if from == next && found.seq > next && may_skip {
-                    consumer::skip_to(&client, route.stream(), &route.consumer, found.seq).await?;
+                    self.is_movable =
+                        consumer::skip_to(&client, route.stream(), &route.consumer, found.seq).await?;
+                    if !self.is_movable {
+                        return Ok(());
+                    }
                     next = found.seq;
                 }
                 if found.is_match {
