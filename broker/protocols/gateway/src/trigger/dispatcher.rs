@@ -40,7 +40,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Events that go back during a pause outwait the open pull, which would bring them again at once.
 const RETURN_DELAY: Duration = Duration::from_secs(2);
 /// A parked trigger records its position this often, and notices if an operator moved its consumer.
-const PARKED_MAX: Duration = Duration::from_secs(30);
+pub(super) const PARKED_MAX: Duration = Duration::from_secs(30);
 /// A task yields after 128 units of its budget, which makes 2 MiB of events.
 const BYTES_PER_TASK_BUDGET: usize = 16 << 10;
 /// The `max_bytes` of pulls keeps the inbox far below this.
@@ -76,6 +76,7 @@ pub(super) async fn run(
         in_flight,
         attempts,
         is_movable: true,
+        ack_floor: 0,
     };
     loop {
         dispatcher.renew_inbox();
@@ -105,6 +106,8 @@ struct Dispatcher {
     /// False once the consumer has refused a move, as one does that starts with a partition's new messages. The dispatcher then
     /// acknowledges each event that it skips.
     is_movable: bool,
+    /// As of the last check.
+    ack_floor: u64,
 }
 
 impl Dispatcher {
@@ -261,7 +264,10 @@ impl Dispatcher {
         self.attempts.settle(seq, &verdict);
         let Some(reply) = self.held.remove(&seq) else { return };
         match verdict {
-            Verdict::Done => acknowledge(&mut self.client, &reply, b"+ACK"),
+            Verdict::Done => {
+                self.progress.advance();
+                acknowledge(&mut self.client, &reply, b"+ACK");
+            }
             Verdict::Failed(delay, _) | Verdict::Retry(delay) => {
                 acknowledge(
                     &mut self.client,
@@ -304,7 +310,7 @@ impl Dispatcher {
             let client = route.settings.access.own_client(&route.account);
             let info = consumer::info(&client, route.stream(), &route.consumer).await?;
             self.attempts.take_over(&self.gateway, &self.progress, &info);
-            self.progress.metrics.lag.set(info.num_pending + info.num_ack_pending);
+            self.observe(&info).await;
             let (mut next, may_skip) =
                 (next_seq(&info), self.is_movable && scanner::may_skip(&self.gateway, &route));
             if info.num_ack_pending > 0 || (!may_skip && info.num_pending > 0) {
@@ -317,6 +323,7 @@ impl Dispatcher {
                     if !self.is_movable {
                         return Ok(());
                     }
+                    self.progress.advance();
                     next = found.seq;
                 }
                 if found.is_match {
@@ -328,13 +335,30 @@ impl Dispatcher {
             // Cancel safe: the scanner drops a wait that is abandoned. A changed trigger starts over with its new filter.
             scanned = tokio::select! {
                 found = scanner::wait(&self.gateway, &route, next, may_skip, PARKED_MAX) => Some((next, found)),
-                Ok(()) = self.routes.changed() => None,
+                Ok(()) = self.routes.changed() => {
+                    self.progress.advance();
+                    None
+                }
             };
             self.route = Arc::clone(&self.routes.borrow());
             self.progress.is_parked.store(false, Ordering::Relaxed);
             if scanned.as_ref().is_some_and(|(_, found)| found.is_match && (found.seq == next || !may_skip)) {
                 return Ok(());
             }
+        }
+    }
+
+    /// Waiting for a transaction is no failure of the trigger. The stream reports one that is open for too long.
+    async fn observe(&mut self, info: &ConsumerInfo) {
+        let (lag, floor) = (info.num_pending + info.num_ack_pending, info.ack_floor.stream_seq.0);
+        self.progress.metrics.lag.set(lag);
+        if std::mem::replace(&mut self.ack_floor, floor) != floor
+            || lag == 0
+            || info.paused
+            || (info.num_ack_pending == 0
+                && scanner::is_held_back(&self.gateway, &self.route, next_seq(info)).await)
+        {
+            self.progress.advance();
         }
     }
 

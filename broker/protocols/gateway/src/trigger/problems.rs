@@ -28,7 +28,8 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
     let problems = running.iter().filter_map(|(route, progress)| {
         let (kind, cause) = if let Some(reason) = progress.suspension() {
             (SUSPENDED, format!("is suspended: {reason}"))
-        } else if let Some(cause) = obstacle(gateway, route).map(str::to_owned).or_else(|| progress.failing())
+        } else if let Some(cause) =
+            obstacle(gateway, route).map(str::to_owned).or_else(|| progress.failing(route))
         {
             (FAILING, cause)
         } else {

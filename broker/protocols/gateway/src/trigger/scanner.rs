@@ -10,6 +10,7 @@ use levee_events::filter::Candidate;
 use levee_events::resource::Order;
 use levee_protocol::api::RetentionPolicy;
 use levee_protocol::ids::{AccountName, StreamName};
+use levee_protocol::mirror::FetchRequest;
 use levee_protocol::wire::headers::HeaderBlock;
 use levee_runtime::{clock, tasks};
 use parking_lot::Mutex;
@@ -66,6 +67,21 @@ pub(super) fn may_skip(gateway: &Gateway, route: &Route) -> bool {
         .meta()
         .read(|meta| meta.stream(&route.account, &name).map(|stream| stream.config.retention));
     route.trigger.value.spec.order == Order::None && retention == Some(RetentionPolicy::Limits)
+}
+
+/// Whether an open transaction holds back all of the bus's messages from `next` on. They count as pending meanwhile.
+pub(super) async fn is_held_back(gateway: &Gateway, route: &Route, next: u64) -> bool {
+    let (jetstream, account) = (Arc::clone(&gateway.jetstream), route.account.clone());
+    let group = jetstream.server.directory().group(&account, route.stream());
+    let led = group.and_then(|group| jetstream.host.local_leader(group));
+    let has_transaction = led.is_some_and(|led| led.replica.read(|machine, _| machine.has_unstable()));
+    if !has_transaction {
+        return false;
+    }
+    let filters = vec![route.bus.value.rules.template.filter()];
+    let request = FetchRequest { from: next, filters, bytes_max: 1, ..FetchRequest::default() };
+    let source = Source { jetstream, account, stream: route.stream().to_owned() };
+    source.fetch_patiently(request).await.is_ok_and(|page| page.entries.is_empty())
 }
 
 /// Waits for a message at `next` or later that may match, for about `timeout` at most. Cancel safe.

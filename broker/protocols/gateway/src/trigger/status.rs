@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use super::author::{self, Approvals};
-use super::{CHECK_INTERVAL, Key, Running, consumer};
+use super::{CHECK_INTERVAL, Key, Route, Running, consumer, dispatcher};
 use crate::access::author::{UNKNOWN_RIGHTS, suspension};
 use crate::catalog::{BusNode, LiveBus};
 use crate::gateway::Gateway;
@@ -26,6 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 /// A trigger is failing after this many failed attempts in a row.
 const FAILING_AFTER: u64 = 3;
+/// It is also failing after this time, and that of one attempt, without progress. A parked one reports well within it.
+const STALLED_AFTER: Duration = dispatcher::PARKED_MAX.saturating_mul(2);
 
 /// The state of a trigger.
 #[derive(Deserialize, Serialize, ToSchema)]
@@ -41,7 +43,8 @@ pub(crate) struct Status {
     /// What needs attention, although it works or is a standby.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
-    /// How it fails, if an event has become a dead letter or several attempts have failed since the last successful one.
+    /// How it fails, if it makes no progress, or an event has become a dead letter or several attempts have failed since the last
+    /// successful one.
     #[serde(skip_serializing_if = "Option::is_none")]
     failing: Option<String>,
     /// The messages that it has not finished, whether they match or not. Absent while the stream has no leader.
@@ -80,6 +83,8 @@ pub(super) struct Progress {
     has_dead_letter: AtomicBool,
     /// When the last event became a dead letter, in the clock's ticks; 0 if none has.
     dead_letter_at: AtomicU64,
+    /// The last call of [`Self::advance`], in the clock's ticks.
+    advanced_at: AtomicU64,
     pub(super) approval: Approvals,
     suspension: Mutex<Option<String>>,
     /// In the clock's ticks.
@@ -97,10 +102,16 @@ impl Progress {
             failures: AtomicU64::new(0),
             has_dead_letter: AtomicBool::new(false),
             dead_letter_at: AtomicU64::new(0),
+            advanced_at: AtomicU64::new(clock::ticks()),
             approval: Approvals::default(),
             suspension: Mutex::default(),
             logged_at: AtomicU64::new(0),
         }
+    }
+
+    /// The trigger has finished or skipped an event, or has nothing to do. Whatever keeps it from saying so makes it failing.
+    pub(super) fn advance(&self) {
+        self.advanced_at.store(clock::ticks(), Ordering::Relaxed);
     }
 
     pub(super) fn set_in_flight(&self, count: usize) {
@@ -117,6 +128,7 @@ impl Progress {
         }
         let mut last_error = self.last_error.lock();
         let Some(reason) = reason else {
+            self.advance();
             last_error.take_if(|last| before.as_ref() == Some(&last.error));
             return tracing::info!("{} resumes", self.label);
         };
@@ -150,11 +162,15 @@ impl Progress {
     }
 
     /// How the trigger is failing, if it is.
-    pub(super) fn failing(&self) -> Option<String> {
+    pub(super) fn failing(&self, route: &Route) -> Option<String> {
+        let stalled = clock::since(self.advanced_at.load(Ordering::Relaxed));
         let how = if self.has_dead_letter.load(Ordering::Relaxed) {
             "its events become dead letters"
         } else if self.failures.load(Ordering::Relaxed) >= FAILING_AFTER {
             "its deliveries fail"
+        } else if stalled > STALLED_AFTER + route.trigger.value.policy.timeout && self.suspension().is_none()
+        {
+            "makes no progress"
         } else {
             return None;
         };
@@ -207,17 +223,17 @@ async fn report(gateway: Arc<Gateway>, Json(key): Json<Key>) -> Option<Json<Repo
 
 impl Report {
     fn of(Running { route, progress, .. }: &Running) -> Self {
-        let revision = route.borrow().trigger.revision;
+        let route = Arc::clone(&route.borrow());
         let last_error = progress.last_error.lock().clone();
         let (in_flight, is_parked) =
             (progress.in_flight.load(Ordering::Relaxed), progress.is_parked.load(Ordering::Relaxed));
         Self {
-            revision,
+            revision: route.trigger.revision,
             in_flight,
             is_parked,
             last_error,
             suspension: progress.suspension(),
-            failing: progress.failing(),
+            failing: progress.failing(&route),
         }
     }
 
