@@ -34,13 +34,13 @@ mod selection;
 pub(crate) mod status;
 pub(crate) mod webhook;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use levee_events::resource::Trigger;
 use levee_events::sink::Sink;
-use levee_protocol::ids::{AccountName, GroupId};
+use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_protocol::topic::partition_name;
 use levee_runtime::tasks;
 use parking_lot::Mutex;
@@ -69,6 +69,8 @@ type Led = Vec<(Option<u32>, GroupId)>;
 #[derive(Default)]
 pub(crate) struct Triggers {
     running: Mutex<HashMap<(Key, Option<u32>), Running>>,
+    /// See [`problems::watch_leaders`].
+    without_gateway: Mutex<BTreeSet<NodeId>>,
     scanners: Scanners,
     pools: Pools,
 }

@@ -1,13 +1,14 @@
-//! The problems of the triggers that run on this server and of hooks, for the server's list.
+//! The problems of the triggers that run on this server or on none, and of hooks, for the server's list.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use levee_protocol::ids::ConsumerName;
+use levee_protocol::ids::{AccountName, ConsumerName, NodeId};
 use levee_reports::problemz::{Affected, Kind, Problem, kinds};
 
-use super::{Route, consumer};
+use super::{Route, buses, consumer, groups, status};
+use crate::catalog::BusNode;
 use crate::gateway::Gateway;
 
 const SUSPENDED: Kind = kinds::error("trigger_suspended", "LeveeTriggerSuspended");
@@ -16,6 +17,7 @@ const HOOK_SUSPENDED: Kind = kinds::error("hook_suspended", "LeveeHookSuspended"
 const DEAD_LETTERING: Kind = kinds::warning("trigger_dead_lettering", "LeveeTriggerDeadLettering");
 /// How long a dead letter is listed after its trigger has recovered.
 const DEAD_LETTER_AGE_MAX: Duration = Duration::from_secs(15 * 60);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
     // Copied, so that no stream is read under the lock of the dispatchers.
@@ -36,17 +38,63 @@ pub(crate) fn list(gateway: &Gateway) -> Vec<Problem> {
             let age = progress.since_dead_letter().filter(|age| *age < DEAD_LETTER_AGE_MAX)?;
             (DEAD_LETTERING, format!("an event became a dead letter {} s ago", age.as_secs()))
         };
-        let affected = Affected {
-            account: Some(route.account.to_string()),
-            bus: Some(route.bus.value.name.clone()),
-            trigger: Some(route.name().to_owned()),
-            ..Affected::default()
-        };
+        let affected = affected(&route.account, &route.bus.value.name, route.name());
         reported
             .insert((route.account.clone(), route.consumer.clone(), kind.severity))
             .then(|| kind.of(affected, cause))
     });
-    problems.chain(suspended_hooks(gateway)).collect()
+    problems.chain(without_dispatcher(gateway)).chain(suspended_hooks(gateway)).collect()
+}
+
+fn affected(account: &AccountName, bus: &str, trigger: &str) -> Affected {
+    Affected {
+        account: Some(account.to_string()),
+        bus: Some(bus.to_owned()),
+        trigger: Some(trigger.to_owned()),
+        ..Affected::default()
+    }
+}
+
+/// Finds the servers that should run triggers and have no event gateway, which they cannot report themselves. Runs until dropped.
+pub(crate) async fn watch_leaders(gateway: Arc<Gateway>) {
+    let mut before = BTreeSet::new();
+    loop {
+        tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+        let (mut servers, mut lacking) = (BTreeSet::new(), BTreeSet::new());
+        for (account, bus) in buses(&gateway.catalog.snapshot()) {
+            servers.extend(leaders(&gateway, account, bus));
+        }
+        for server in servers {
+            if status::lacks_gateway(&gateway, server).await {
+                lacking.insert(server);
+            }
+        }
+        // A server that starts or stops lacks it for a moment.
+        *gateway.triggers.without_gateway.lock() = &before & &lacking;
+        before = lacking;
+    }
+}
+
+/// The servers that should run a bus's triggers.
+fn leaders(gateway: &Gateway, account: &AccountName, bus: &BusNode) -> BTreeSet<NodeId> {
+    let active = groups(gateway, account, &bus.bus.value).into_iter().filter(|_| bus.standby_of.is_none());
+    active.filter_map(|(_, group)| gateway.jetstream.server.directory().leader(group)).collect()
+}
+
+fn without_dispatcher(gateway: &Gateway) -> Vec<Problem> {
+    let lacking = gateway.triggers.without_gateway.lock().clone();
+    let (catalog, mut found) = (gateway.catalog.snapshot(), Vec::new());
+    for (account, bus) in buses(&catalog) {
+        let Some(server) = leaders(gateway, account, bus).intersection(&lacking).next().copied() else {
+            continue;
+        };
+        let server = gateway.jetstream.nodes.name(server);
+        for trigger in bus.triggers.keys() {
+            let cause = format!("makes no progress: {server} leads its stream, and has no event_gateway");
+            found.push(FAILING.of(affected(account, &bus.bus.value.name, trigger), cause));
+        }
+    }
+    found
 }
 
 fn suspended_hooks(gateway: &Gateway) -> Vec<Problem> {

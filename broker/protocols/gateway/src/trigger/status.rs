@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
+use levee_cluster::CallError;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
 use levee_protocol::ids::{AccountName, NodeId};
@@ -264,6 +265,13 @@ async fn ask_leader(gateway: &Gateway, account: &AccountName, bus: &LiveBus, nam
     let reports: Option<Vec<Report>> =
         join_all(calls).await.into_iter().map(|response| Some(response.ok()??.0)).collect();
     reports?.into_iter().reduce(Report::merge)
+}
+
+/// Whether a server responds, but runs no event gateway.
+pub(super) async fn lacks_gateway(gateway: &Gateway, server: NodeId) -> bool {
+    let key = (AccountName::global(), String::new(), String::new());
+    let response = gateway.jetstream.nodes.peers().call(server, StatusRpc, Json(key), TIMEOUT).await;
+    matches!(response, Err(CallError::NoHandler))
 }
 
 /// Waits, for a limited time, until no dispatcher uses an earlier revision of a trigger.
