@@ -1,6 +1,8 @@
 #![doc = include_str!("../README.md")]
 
 pub mod batch;
+#[doc(hidden)]
+pub mod configs;
 pub mod encoding;
 pub mod message;
 #[cfg(test)]

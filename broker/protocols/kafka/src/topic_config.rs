@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use levee_kafka_wire::configs::{RETENTION_BYTES, RETENTION_MS, limits, shown};
+pub(crate) use levee_kafka_wire::configs::{describe, of_stream};
 use levee_protocol::api::StreamConfig;
 use levee_protocol::api::kept_options::{self, Metadata};
 use levee_protocol::api::options::{KEEP_KEY, PREFIX};
@@ -16,19 +18,6 @@ pub type Configs = BTreeMap<String, String>;
 pub(crate) const MESSAGE_BYTES_DEFAULT: usize = 1_048_588;
 /// What Kafka's default `max.message.bytes` has above one MiB, the default `max_payload`.
 const BATCH_OVERHEAD_BYTES: usize = MESSAGE_BYTES_DEFAULT - (1 << 20);
-const RETENTION_MS: &str = "retention.ms";
-const RETENTION_BYTES: &str = "retention.bytes";
-const AGE_MIN: Nanos = Nanos::from_millis(100);
-/// A longer retention is none. It would overflow a time.
-const AGE_MAX_MILLIS: i64 = 100 * 365 * 86_400_000;
-/// Kafka keeps a whole segment whatever the limit, so applications expect their latest batch to stay.
-const BYTES_MIN: i64 = 2 << 20;
-
-/// The kind and the default of a config.
-pub(crate) fn describe(name: &str) -> Result<(Kind, &'static str), String> {
-    let known = KNOWN.iter().find(|(known, ..)| *known == name);
-    known.map(|(_, kind, default)| (*kind, *default)).ok_or_else(|| format!("unknown topic config {name:?}"))
-}
 
 /// Checks one config. The error names it.
 pub fn check(name: &str, value: &str) -> Result<(), String> {
@@ -115,40 +104,10 @@ pub(crate) fn request(stream: &StreamConfig, stored: &Metadata, level: FeatureLe
     StreamConfig { metadata, ..stream.clone() }
 }
 
-/// The `max_age` and `max_bytes` that a stream's metadata stands for.
-fn limits(stream: &StreamConfig) -> (Nanos, i64) {
-    let value = |name| stream.topic_config(name).or_else(|| Some(describe(name).ok()?.1));
-    let deletes = value("cleanup.policy").is_some_and(|policy| items(policy).any(|one| one == "delete"));
-    let limit = |name| value(name)?.parse::<i64>().ok().filter(|limit| deletes && *limit >= 0);
-    let age = limit(RETENTION_MS).filter(|millis| *millis <= AGE_MAX_MILLIS);
-    (
-        age.map_or(Nanos::ZERO, |millis| Nanos::from_millis(millis).max(AGE_MIN)),
-        limit(RETENTION_BYTES).map_or(-1, |bytes| bytes.max(BYTES_MIN)),
-    )
-}
-
-/// The configs that are set on a stream. Limits that were set through NATS take precedence over its metadata.
-pub(crate) fn of_stream(stream: &StreamConfig) -> Configs {
-    let set = KNOWN
-        .iter()
-        .filter_map(|(name, ..)| Some(((*name).to_owned(), stream.topic_config(name)?.to_owned())));
-    let (mut configs, (age, bytes)) = (Configs::from_iter(set), limits(stream));
-    if stream.max_age != age {
-        configs.insert(RETENTION_MS.to_owned(), shown(stream.max_age.0 / 1_000_000));
-    }
-    if stream.max_bytes.max(0) != bytes.max(0) {
-        configs.insert(RETENTION_BYTES.to_owned(), shown(stream.max_bytes));
-    }
-    configs
-}
-
-/// A stream's limit as the value of a config.
-fn shown(limit: i64) -> String {
-    if limit > 0 { limit.to_string() } else { "-1".to_owned() }
-}
-
 #[cfg(test)]
 mod tests {
+    use levee_kafka_wire::configs::{AGE_MIN, BYTES_MIN};
+
     use super::*;
 
     fn configs(pairs: &[(&str, &str)]) -> Configs {
