@@ -3,6 +3,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use levee_events::codec::{stored, structured};
+use levee_kafka_wire::encoding;
+use levee_kafka_wire::message::TIMESTAMP;
 use levee_protocol::record::Record;
 use levee_protocol::time::Timestamp;
 use levee_protocol::topic::{KEY_HEADER, KeyRule};
@@ -29,13 +31,21 @@ pub(crate) struct Message {
     payload: Payload,
     #[serde(skip_serializing_if = "Option::is_none")]
     event: Option<Box<RawValue>>,
-    /// These three only in a page of a partitioned stream.
+    /// These three only with a [`Topic`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) partition: Option<u32>,
     #[serde(skip_serializing_if = "Option::is_none")]
     offset: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
+}
+
+/// What it takes to show a stream's messages as records.
+#[derive(Clone)]
+pub(super) struct Topic {
+    /// Only if the stream is read as a part of a partitioned one.
+    pub(super) partition: Option<u32>,
+    pub(super) key: KeyRule,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -74,13 +84,10 @@ impl Message {
         }
     }
 
-    /// Adds its place in a partitioned stream.
-    pub(super) fn within(self, partition: Option<&(u32, KeyRule)>, record: &Record) -> Self {
-        let Some((index, rule)) = partition else { return self };
-        let key = HeaderBlock(&record.header)
-            .get(KEY_HEADER)
-            .unwrap_or_else(|| rule.select(&record.subject, &record.header));
-        Self { partition: Some(*index), offset: Some(self.seq - 1), key: Some(text(key)), ..self }
+    /// Adds its place in a topic, and its key.
+    pub(super) fn within(self, topic: Option<&Topic>, record: &Record) -> Self {
+        let Some(topic) = topic else { return self };
+        Self { partition: topic.partition, offset: Some(self.seq - 1), key: key(record, &topic.key), ..self }
     }
 
     pub(super) fn with_reply(self, reply: &[u8]) -> Self {
@@ -100,6 +107,16 @@ impl Payload {
             Err(_) => Self::DataBase64(STANDARD.encode(part)),
         }
     }
+}
+
+/// The key that a Kafka consumer gets, encoded as in [`KEY_HEADER`]. The rule gives none to a record that was produced without one.
+fn key(record: &Record, rule: &KeyRule) -> Option<String> {
+    let header = |name| HeaderBlock(&record.header).get(name);
+    if let Some(key) = header(KEY_HEADER) {
+        return encoding::decode_value(key).map(|key| encoding::encode_value(&key).into_owned());
+    }
+    let is_produced = header(TIMESTAMP).is_some_and(|millis| text(millis).parse::<i64>().is_ok());
+    (!is_produced).then(|| encoding::encode_value(rule.select(&record.subject, &record.header)).into_owned())
 }
 
 fn text(bytes: &[u8]) -> String {

@@ -7,14 +7,15 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse as _, Response};
 use levee_events::resource::Start;
-use levee_gateway::Problem;
+use levee_gateway::{Problem, Source};
 use levee_protocol::ids::StreamName;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::subject::Filter;
+use levee_protocol::topic::KeyRule;
 use serde::Deserialize;
 
 use super::criteria::{Criteria, Wanted};
-use super::message::Message;
+use super::message::{Message, Topic};
 use super::partitioned::Partitioned;
 use super::scan::{Direction, Messages, SCAN_TIME_MAX, Scan};
 use super::{FOLLOW_WAIT, permitted_source, source};
@@ -37,12 +38,16 @@ pub(crate) struct Browse {
     direction: Direction,
     #[serde(default)]
     wait: bool,
+    #[serde(default)]
+    keys: bool,
 }
 
 #[derive(Deserialize)]
 pub(crate) struct Position {
     stream: StreamName,
     seq: u64,
+    #[serde(default)]
+    keys: bool,
 }
 
 pub(crate) async fn list(
@@ -59,8 +64,8 @@ pub(crate) async fn list(
     let _follower = browse.wait.then(|| console.follow()).transpose()?;
     let _search = criteria.is_some().then(|| console.searches.take(client.account())).transpose()?;
     let (filters, limit, found) = (Vec::from_iter(filter), browse.limit.0, Messages::default());
-    let mut scan =
-        Scan { source, partition: None, client, filters, criteria, limit, time_max: SCAN_TIME_MAX, found };
+    let topic = browse.keys.then(|| topic_of(&source, &browse.stream));
+    let mut scan = Scan { source, topic, client, filters, criteria, limit, time_max: SCAN_TIME_MAX, found };
     if let Some(partitioned) = Partitioned::of(&scan.source) {
         return Ok(Json(partitioned.page(&scan, &browse.from, browse.direction).await?).into_response());
     }
@@ -86,12 +91,20 @@ pub(crate) async fn list(
 pub(crate) async fn get(
     State(console): State<Arc<Console>>,
     User(client): User,
-    Params(Position { stream, seq }): Params<Position>,
+    Params(Position { stream, seq, keys }): Params<Position>,
 ) -> Result<Json<Message>, Problem> {
     let request = FetchRequest { from: seq, until: seq, bytes_max: 1, ..FetchRequest::default() };
-    let page = source(&console, &client, &stream)?.fetch_patiently(request).await?;
+    let source = source(&console, &client, &stream)?;
+    let topic = keys.then(|| topic_of(&source, &stream));
+    let page = source.fetch_patiently(request).await?;
     let record = page.entries.first().map(|entry| &entry.record);
     let record = record.filter(|record| record.seq.0 == seq && !client.is_denied(&record.subject));
     let record = record.ok_or_else(|| Problem::not_found("message", &seq.to_string()))?;
-    Ok(Json(Message::of(record, PAYLOAD_BYTES_MAX)))
+    Ok(Json(Message::of(record, PAYLOAD_BYTES_MAX).within(topic.as_ref(), record)))
+}
+
+fn topic_of(Source { jetstream, account, .. }: &Source, stream: &StreamName) -> Topic {
+    let key =
+        jetstream.nodes.meta().read(|meta| meta.stream(account, stream).map(|one| KeyRule::of(&one.config)));
+    Topic { partition: None, key: key.unwrap_or_default() }
 }

@@ -13,7 +13,7 @@ use levee_protocol::time::Timestamp;
 use levee_protocol::topic::{KeyRule, partition_name};
 use serde::Serialize;
 
-use super::message::Message;
+use super::message::{Message, Topic};
 use super::scan::{Direction, SCAN_TIME_MAX, Scan};
 
 /// The partitions that one request reads at a time.
@@ -126,7 +126,7 @@ impl Partitioned {
     ) -> Result<Part, Problem> {
         let mut scan = whole.clone();
         scan.source.stream = partition_name(&whole.source.stream, index);
-        scan.partition = Some((index, self.key.clone()));
+        scan.topic = Some(Topic { partition: Some(index), key: self.key.clone() });
         scan.time_max = SCAN_TIME_MAX / self.count.div_ceil(CONCURRENCY);
         // A rule may deny one partition.
         whole.client.require_api(Endpoint::MessageGet, &[&scan.source.stream])?;

@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use levee_gateway::{Client, Page, Problem, Source};
 use levee_protocol::mirror::FetchRequest;
-use levee_protocol::topic::KeyRule;
 use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 
 use super::criteria::Criteria;
-use super::message::{Message, PREVIEW_BYTES};
+use super::message::{Message, PREVIEW_BYTES, Topic};
 
 /// A page ends after this time, however few messages the scan has found.
 pub(super) const SCAN_TIME_MAX: Duration = Duration::from_secs(1);
@@ -34,8 +33,7 @@ pub(super) struct Messages {
 #[derive(Clone)]
 pub(super) struct Scan {
     pub(super) source: Source,
-    /// The index of the source and its stream's rule for keys, if it is read as part of that stream.
-    pub(super) partition: Option<(u32, KeyRule)>,
+    pub(super) topic: Option<Topic>,
     pub(super) client: Arc<Client>,
     pub(super) filters: Vec<String>,
     pub(super) criteria: Option<Criteria>,
@@ -113,7 +111,7 @@ impl Scan {
         messages.extend(
             records
                 .into_iter()
-                .map(|record| Message::of(record, PREVIEW_BYTES).within(self.partition.as_ref(), record)),
+                .map(|record| Message::of(record, PREVIEW_BYTES).within(self.topic.as_ref(), record)),
         );
         messages.get(self.limit - 1).map(|last| last.seq)
     }
