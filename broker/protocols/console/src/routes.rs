@@ -16,7 +16,7 @@ use crate::console::{Console, forbidden};
 use crate::content::{keys, messages, objects, publish, redrive, watch};
 use crate::reports::{
     accounts, backup, clients, clusters, consumers, history, kafka, kafka_group, leaves, overview, streams,
-    subscriptions,
+    subscriptions, transactions,
 };
 use crate::{assets, bridge, filter};
 
@@ -50,10 +50,12 @@ pub(crate) fn router(console: Arc<Console>) -> Router {
         .route("/clients", get(clients::list))
         .route("/subscriptions", get(subscriptions::list))
         .route("/kafka/topics", get(kafka::topics))
+        .route("/kafka/topic", get(kafka::topic))
         .route("/kafka/partitions", get(kafka::partitions))
         .route("/kafka/groups", get(kafka::groups))
         .route("/kafka/group", get(kafka_group::get))
         .route("/kafka/reset", post(kafka_group::reset))
+        .route("/transactions", get(transactions::list))
         .route("/leaves", get(leaves::list))
         .route("/clusters", get(clusters::list))
         .route("/accounts", get(accounts::list))

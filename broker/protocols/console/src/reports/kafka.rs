@@ -1,16 +1,20 @@
-//! `/kafka/topics`, `/kafka/partitions` and `/kafka/groups`.
+//! `/kafka/topics`, `/kafka/topic`, `/kafka/partitions` and `/kafka/groups`.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
 use levee_gateway::Problem;
-use levee_kafka_wire::permission;
 use levee_kafka_wire::report::{self, Group, Partition, Topic};
-use serde::Deserialize;
+use levee_kafka_wire::{configs, permission};
+use levee_protocol::api::StreamConfig;
+use levee_protocol::topic::configs::KNOWN;
+use serde::{Deserialize, Serialize};
 
-use super::{Query, Report, Scope, ask_all};
+use super::inventory::{self, Detail};
+use super::{Query, Reach, Report, Scope, ask_all};
 use crate::console::Console;
 use crate::input::{Paging, Params};
 
@@ -19,6 +23,31 @@ pub(crate) struct Name {
     topic: String,
     #[serde(default)]
     account: String,
+}
+
+/// The topic whose groups a request wants. Without one, it wants all groups.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct OfTopic {
+    topic: String,
+    account: String,
+}
+
+#[derive(Serialize)]
+pub(crate) struct TopicDocument {
+    scope: Reach,
+    #[serde(flatten)]
+    topic: Topic,
+    /// Empty if no server within reach has reported its stream.
+    configs: Vec<Config>,
+}
+
+/// A topic config, as `DescribeConfigs` reports it.
+#[derive(Serialize)]
+struct Config {
+    name: &'static str,
+    value: String,
+    is_default: bool,
 }
 
 pub(crate) async fn topics(
@@ -31,26 +60,60 @@ pub(crate) async fn topics(
     Ok(Json(Report { scope: scope.reach(), listing: paging.page(topics) }))
 }
 
+pub(crate) async fn topic(
+    State(console): State<Arc<Console>>,
+    scope: Scope,
+    Params(name): Params<Name>,
+) -> Result<Json<TopicDocument>, Problem> {
+    let topic = find(&console, &scope, name).await?;
+    let inventory = inventory::get(&console, scope.reach(), Detail::Streams).await?;
+    let stream = inventory.get(&(topic.account.clone(), topic.stream.clone()));
+    let configs = stream.and_then(|stream| stream.config.as_ref()).map(configs_of).unwrap_or_default();
+    Ok(Json(TopicDocument { scope: scope.reach(), topic, configs }))
+}
+
 pub(crate) async fn partitions(
     State(console): State<Arc<Console>>,
     scope: Scope,
-    Params(Name { topic, account }): Params<Name>,
+    Params(name): Params<Name>,
     Params(paging): Params<Paging>,
 ) -> Result<Json<Report<Partition>>, Problem> {
-    let (topics, account) = (visible(&console, &scope).await?.topics, scope.account_or_own(account));
-    let found = topics.into_iter().find(|one| one.account == account && one.name == topic);
-    let found = found.ok_or_else(|| Problem::not_found("topic", &topic))?;
+    let found = find(&console, &scope, name).await?;
     Ok(Json(Report { scope: scope.reach(), listing: paging.page(found.partitions) }))
 }
 
 pub(crate) async fn groups(
     State(console): State<Arc<Console>>,
     scope: Scope,
+    Params(OfTopic { topic, account }): Params<OfTopic>,
     Params(paging): Params<Paging>,
 ) -> Result<Json<Report<Group>>, Problem> {
     let (mut groups, search) = (visible(&console, &scope).await?.groups, paging.search());
+    if !topic.is_empty() {
+        let account = scope.account_or_own(account);
+        groups.retain_mut(|group| {
+            group.lag.retain(|name, _| *name == topic);
+            group.account == account && !group.lag.is_empty()
+        });
+        groups.sort_by_key(|group| Reverse(group.total_lag()));
+    }
     groups.retain(|group| group.lag.keys().chain([&group.name]).any(|name| search.matches(name)));
     Ok(Json(Report { scope: scope.reach(), listing: paging.page(groups) }))
+}
+
+async fn find(console: &Console, scope: &Scope, Name { topic, account }: Name) -> Result<Topic, Problem> {
+    let (topics, account) = (visible(console, scope).await?.topics, scope.account_or_own(account));
+    let found = topics.into_iter().find(|one| one.account == account && one.name == topic);
+    found.ok_or_else(|| Problem::not_found("topic", &topic))
+}
+
+fn configs_of(stream: &StreamConfig) -> Vec<Config> {
+    let mut set = configs::of_stream(stream);
+    let all = KNOWN.iter().map(|&(name, _, default)| {
+        let value = set.remove(name);
+        Config { name, is_default: value.is_none(), value: value.unwrap_or_else(|| default.to_owned()) }
+    });
+    all.collect()
 }
 
 /// An ordinary user sees the topics whose streams it sees, and the groups that it may use.

@@ -18,6 +18,7 @@ mod problems;
 mod server;
 pub(crate) mod streams;
 pub(crate) mod subscriptions;
+pub(crate) mod transactions;
 mod vitals;
 
 use std::sync::Arc;
@@ -152,6 +153,7 @@ enum Query {
     StreamHistory(history::Target),
     PartitionHistory(history::Target),
     Level,
+    Transactions(transactions::Selection),
 }
 
 impl Query {
@@ -160,7 +162,7 @@ impl Query {
         match self {
             Self::Server | Self::Streams(_) | Self::Clients(_) => FeatureLevel::V2,
             Self::PartitionHistory(_) => FeatureLevel::V4,
-            Self::Level => FeatureLevel::V5,
+            Self::Level | Self::Transactions(_) => FeatureLevel::V5,
             _ => FeatureLevel::V3,
         }
     }
@@ -201,6 +203,7 @@ fn respond(monitor: &Monitor, recorder: &Recorder, query: &Query) -> Bytes {
         }
         Query::Accounts { only } => serde_json::to_vec(&accounts::local_traffic(monitor, only.as_deref())),
         Query::Kafka => serde_json::to_vec(&monitor.protocol_reports().get(levee_kafka_wire::report::KEY)),
+        Query::Transactions(selection) => serde_json::to_vec(&transactions::local_holds(monitor, selection)),
         Query::ServerHistory => serde_json::to_vec(&recorder.of_server(monitor)),
         Query::StreamHistory(target) => serde_json::to_vec(&recorder.of_stream(monitor, target)),
         Query::PartitionHistory(target) => {
