@@ -42,19 +42,19 @@ const RESTART_DELAY: Duration = Duration::from_secs(10);
 /// The log line of a node that exits because it was removed. Its exit status is that of any clean stop.
 const REMOVED: &str = "this server was removed from the cluster and stops";
 
-/// Run three nodes, or two linked sites, on this machine until Ctrl-C.
+/// Run three servers, or two linked sites, on this machine until Ctrl-C.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Dev {
-    /// Where the nodes keep their data. A second start reuses it.
+    /// Where the servers keep their data. A second start reuses it.
     #[arg(long, default_value = DEFAULT_DIR, global = true)]
     dir: PathBuf,
-    /// First port for clients; the next nodes take the next ones. A port that is taken is replaced by a free one.
+    /// First port for clients; the next servers take the next ones. A port that is taken is replaced by a free one.
     #[arg(long, default_value_t = 4222)]
     port: u16,
-    /// 2 runs the linked sites `east` and `west`, of three nodes each, with generated certificates.
+    /// 2 runs the linked sites `east` and `west`, of three servers each, with generated certificates.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=2))]
     sites: u8,
-    /// Print the nodes' whole logs, with debug lines. Otherwise only errors are printed.
+    /// Print the servers' whole logs, with debug lines. Otherwise only errors are printed.
     #[arg(short = 'D', long)]
     debug: bool,
     #[command(subcommand)]
@@ -149,11 +149,11 @@ impl Dev {
                     Some(LogEvent::Closed(at, _)) => {
                         let status = members[at].end_status().await;
                         if waiting {
-                            bail!("node {} exited unexpectedly ({status}); its errors are above, and its log is {}", members[at].spec.name, members[at].log.path().display());
+                            bail!("server {} exited unexpectedly ({status}); its errors are above, and its log is {}", members[at].spec.name, members[at].log.path().display());
                         }
                         self.ended(&mut members[at], &status);
                     }
-                    None => bail!("all nodes ended"),
+                    None => bail!("all servers ended"),
                 },
                 () = sleep_until(next_return.map(|(due, _)| due)) => {
                     if let Some((_, at)) = next_return {
@@ -170,7 +170,7 @@ impl Dev {
                 done = &mut ready, if waiting => {
                     waiting = false;
                     if done.is_err() {
-                        bail!("the nodes were not ready after {} s; their logs are in {}", READY_WITHIN.as_secs(), self.dir.display());
+                        bail!("the servers were not ready after {} s; their logs are in {}", READY_WITHIN.as_secs(), self.dir.display());
                     }
                     let welcome: fn(&Path, &[NodeStatus]) = if self.has_sites() { welcome::two_sites } else { welcome::one_cluster };
                     welcome(&self.dir, &statuses(members));
@@ -182,12 +182,12 @@ impl Dev {
     fn ended(&self, member: &mut Member, status: &str) {
         let name = &member.spec.name;
         if member.was_removed {
-            eprintln!("levee dev: node {name} has left the cluster ({status})");
+            eprintln!("levee dev: server {name} has left the cluster ({status})");
         } else if self.has_sites() {
-            eprintln!("levee dev: node {name} exited ({status}); `levee dev start {name}` starts it again");
+            eprintln!("levee dev: server {name} exited ({status}); `levee dev start {name}` starts it again");
         } else {
             eprintln!(
-                "levee dev: node {name} exited ({status}); it restarts in {} s",
+                "levee dev: server {name} exited ({status}); it restarts in {} s",
                 RESTART_DELAY.as_secs()
             );
             member.restart_at = Some(Instant::now() + RESTART_DELAY);
@@ -206,7 +206,7 @@ async fn serve(
     let is_known = |target: &&String| nodes.iter().any(|node| node.is_among(std::slice::from_ref(target)));
     if let Some(unknown) = targets.iter().find(|target| !is_known(target)) {
         let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-        bail!("there is no site or node {unknown:?}; the nodes are {}", names.join(", "));
+        bail!("there is no site or server {unknown:?}; the servers are {}", names.join(", "));
     }
     let mut dying = Vec::new();
     for (at, member) in members.iter_mut().enumerate().filter(|(at, _)| nodes[*at].is_among(targets)) {
@@ -223,7 +223,7 @@ async fn serve(
     // All are signalled before any is waited for, so that a site fails at once.
     for member in dying {
         let (status, name) = (member.end_status().await, &member.spec.name);
-        eprintln!("levee dev: node {name} was killed ({status}); `levee dev start {name}` starts it again");
+        eprintln!("levee dev: server {name} was killed ({status}); `levee dev start {name}` starts it again");
     }
     Ok(statuses(members))
 }
@@ -276,7 +276,7 @@ impl Launcher {
         member.restart_at = None;
         member.process = self.spawn(at, &member.spec)?;
         let pid = member.process.id().unwrap_or_default();
-        eprintln!("levee dev: node {} was started again, pid {pid}", member.spec.name);
+        eprintln!("levee dev: server {} was started again, pid {pid}", member.spec.name);
         Ok(())
     }
 }
@@ -341,7 +341,7 @@ async fn stop(members: &mut [Member], log_events: &mut mpsc::Receiver<LogEvent>)
         }
     };
     if timeout(STOP_WITHIN, all_ended).await.is_err() {
-        eprintln!("levee dev: a node did not stop within {} s and is killed", STOP_WITHIN.as_secs());
+        eprintln!("levee dev: a server did not stop within {} s and is killed", STOP_WITHIN.as_secs());
         for member in members.iter_mut() {
             member.process.kill().await.ok();
         }

@@ -56,7 +56,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// The exit code of a command that ran and found problems. 1 means that it could not run, and 2 is a usage error.
 const EXIT_PROBLEMS: u8 = 3;
 
-/// A clustered stream broker that speaks NATS. With nats-server's flags alone, as in `levee -c nats.conf`, it runs one node.
+/// A clustered stream broker that speaks NATS. With nats-server's flags alone, as in `levee -c nats.conf`, it runs one server.
 #[derive(Debug, Parser)]
 #[command(name = "levee", disable_version_flag = true, arg_required_else_help = true)]
 struct Arguments {
@@ -70,7 +70,7 @@ struct Arguments {
 // A doc comment on a variant replaces that of its type, including the paragraphs that `--help` and the man page show.
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Run one node. Takes nats-server's flags: see `levee serve --help`.
+    /// Run one server. Takes nats-server's flags: see `levee serve --help`.
     #[command(disable_help_flag = true)]
     Serve {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
@@ -92,7 +92,7 @@ enum Command {
     /// Run connectors for Kafka, Postgres and Redis.
     #[cfg(feature = "connect")]
     Connect(Box<connect::Connect>),
-    /// Run three nodes, or two linked sites, on this machine until Ctrl-C.
+    /// Run three servers, or two linked sites, on this machine until Ctrl-C.
     Dev(dev::Dev),
     Rebalance(Box<rebalance::Rebalance>),
     /// Copy an account from a running nats-server, follow it, and cut over.

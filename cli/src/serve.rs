@@ -462,9 +462,9 @@ TLS Options:
         --tlscacert <file>           Client certificate CA for verification
 
 Cluster Options:
-        --routes <url-1, url-2>      Other nodes to connect to
-        --cluster <url>              Address for other nodes
-        --cluster_listen <url>       Address for other nodes
+        --routes <url-1, url-2>      Other servers to connect to
+        --cluster <url>              Address for other servers
+        --cluster_listen <url>       Address for other servers
         --cluster_name <string>      Cluster name
         --cluster_advertise <string> Address to advertise to other servers
         --no_advertise               Do not advertise this server to clients

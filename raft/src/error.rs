@@ -6,13 +6,13 @@ use levee_protocol::ids::{GroupId, NodeId};
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The group is not open on this node.
-    #[error("group {0} is not open on this node")]
+    #[error("group {0} is not open on this server")]
     NoGroup(GroupId),
     /// The group is open already; two machines must not share one log.
     #[error("group {0} is open already")]
     AlreadyOpen(GroupId),
     /// This node is not the leader. Retry on the leader, if known.
-    #[error("group {group}: this node does not lead it")]
+    #[error("group {group}: this server does not lead it")]
     NotLeader {
         /// The group.
         group: GroupId,
@@ -20,7 +20,7 @@ pub enum Error {
         leader: Option<NodeId>,
     },
     /// The group stopped on this node: it was closed, or it failed and the server log has the cause.
-    #[error("group {group} stopped on this node: {reason}")]
+    #[error("group {group} stopped on this server: {reason}")]
     Stopped {
         /// The group.
         group: GroupId,
@@ -48,7 +48,7 @@ pub enum Error {
     },
     /// The node would pass the leadership on at once.
     #[error(
-        "group {group}: node {node} cannot lead: its disk is full or slow, its data is unreadable, or it has a broken link"
+        "group {group}: server {node} cannot lead: its disk is full or slow, its data is unreadable, or it has a broken link"
     )]
     Impaired {
         /// The group.
@@ -57,7 +57,7 @@ pub enum Error {
         node: NodeId,
     },
     /// Only a voter can campaign.
-    #[error("group {group}: node {node} cannot lead: it is not a voter")]
+    #[error("group {group}: server {node} cannot lead: it is not a voter")]
     NotVoter {
         /// The group.
         group: GroupId,
@@ -76,7 +76,7 @@ pub enum Error {
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum ProposeError {
     /// This node does not lead the group. The proposal was not accepted.
-    #[error("this node does not lead the group")]
+    #[error("this server does not lead the group")]
     NotLeader {
         /// The leader, if this node knows it.
         leader: Option<NodeId>,
@@ -95,7 +95,7 @@ pub enum ProposeError {
     #[error("the disk is nearly full")]
     NoSpace,
     /// The group stopped on this node. If the proposal had been accepted, its outcome is unknown.
-    #[error("the group stopped on this node")]
+    #[error("the group stopped on this server")]
     Stopped,
 }
 

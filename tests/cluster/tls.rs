@@ -112,7 +112,7 @@ async fn only_a_server_with_its_own_certificate_gets_the_stream() -> Result<()> 
             r#"server "n4" can not act as server "n3""#,
             r#"route .*"n4" can not act as server "n3""#,
         ),
-        (&renamed, r#"has the node id of server "n3""#, r#"route .*has the node id of server "n3""#),
+        (&renamed, r#"has the id of server "n3""#, r#"route .*has the id of server "n3""#),
         (&[("right-one", "wrong-one")], "Authorization Violation", "Authorization Violation"),
     ];
     for (change, first_logs, third_logs) in cases {

@@ -114,7 +114,7 @@ async fn two_linked_sites_survive_killing_and_starting_one() -> Result<()> {
     west_sees_the_stream().await?;
 
     for (arguments, cause) in
-        [(&["kill", "north"][..], "no site or node \"north\""), (&[], "another `levee dev` is running")]
+        [(&["kill", "north"][..], "no site or server \"north\""), (&[], "another `levee dev` is running")]
     {
         let error = dev.run(arguments).await.err().context("accepted")?;
         ensure!(error.to_string().contains(cause), "{error}");

@@ -23,22 +23,22 @@ const MESSAGE_BYTES_MAX: u64 = 64 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A request to the running `levee dev`. It is served once that has printed its nodes.
+/// A request to the running `levee dev`. It is served once that has printed its servers.
 #[derive(Clone, Debug, Deserialize, Serialize, clap::Subcommand)]
 pub(super) enum Request {
-    /// Kill nodes of the running `levee dev` with SIGKILL. They stay down until `levee dev start`.
+    /// Kill servers of the running `levee dev` with SIGKILL. They stay down until `levee dev start`.
     Kill {
-        /// Sites or nodes, such as `east`, `west-2` or `n1`.
-        #[arg(required = true, value_name = "SITE_OR_NODE")]
+        /// Sites or servers, such as `east`, `west-2` or `n1`.
+        #[arg(required = true, value_name = "SITE_OR_SERVER")]
         targets: Vec<String>,
     },
-    /// Start nodes again, and wait until they are healthy.
+    /// Start servers again, and wait until they are healthy.
     Start {
-        /// Sites or nodes, such as `east`, `west-2` or `n1`.
-        #[arg(required = true, value_name = "SITE_OR_NODE")]
+        /// Sites or servers, such as `east`, `west-2` or `n1`.
+        #[arg(required = true, value_name = "SITE_OR_SERVER")]
         targets: Vec<String>,
     },
-    /// List the nodes of the running `levee dev`.
+    /// List the servers of the running `levee dev`.
     Status,
 }
 
@@ -81,7 +81,7 @@ impl Request {
         let mut nodes = self.send(dir).await?;
         if let Self::Start { targets } = &self {
             let healthy = timeout(READY_WITHIN, wait_until_healthy(dir, targets)).await;
-            nodes = healthy.map_err(|_| anyhow!("the nodes were not healthy after {READY_WITHIN:?}"))??;
+            nodes = healthy.map_err(|_| anyhow!("the servers were not healthy after {READY_WITHIN:?}"))??;
         }
         if let Self::Kill { targets } | Self::Start { targets } = &self {
             nodes.retain(|node| node.is_among(targets));
@@ -112,7 +112,7 @@ async fn wait_until_healthy(dir: &Path, targets: &[String]) -> anyhow::Result<Ve
         let nodes = Request::Status.send(dir).await?;
         let mut is_ready = true;
         for node in nodes.iter().filter(|node| node.is_among(targets)) {
-            ensure!(node.pid.is_some(), "node {} exited; the output of `levee dev` says why", node.name);
+            ensure!(node.pid.is_some(), "server {} exited; the output of `levee dev` says why", node.name);
             let peers = || nodes.iter().filter(|peer| peer.cluster == node.cluster);
             let has_quorum = 2 * peers().filter(|peer| peer.pid.is_some()).count() > peers().count();
             is_ready &= !has_quorum || is_healthy(node.ports.http).await.unwrap_or(false);

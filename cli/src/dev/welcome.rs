@@ -10,7 +10,7 @@ use super::{DEFAULT_DIR, log};
 const ADD_STREAM: &str = "stream add ORDERS --subjects 'orders.>' --replicas 3 --defaults";
 
 pub(super) fn one_cluster(dir: &Path, nodes: &[NodeStatus]) {
-    println!("\nThree nodes are up, data in {}:\n", dir.display());
+    println!("\nThree servers are up, data in {}:\n", dir.display());
     list(dir, nodes);
     let port = nodes.first().map_or(4222, |node| node.ports.client);
     let server = if port == 4222 { String::new() } else { format!("-s nats://127.0.0.1:{port} ") };
@@ -25,7 +25,7 @@ pub(super) fn one_cluster(dir: &Path, nodes: &[NodeStatus]) {
 pub(super) fn two_sites(dir: &Path, nodes: &[NodeStatus]) {
     let shown = dir.display();
     println!(
-        "\nTwo linked sites are up, data in {shown} (each node has its levee.conf and levee.pid there):\n"
+        "\nTwo linked sites are up, data in {shown} (each server has its levee.conf and levee.pid there):\n"
     );
     list(dir, nodes);
     let [east, west] = SITES.map(|site| {

@@ -76,7 +76,7 @@ fn stopped(core: &Weak<GroupCore>, fatal: Option<Fatal>) {
     if let Some(fatal) = fatal
         && *group.stopping.borrow() == Stopping::No
     {
-        tracing::error!(group = %group.id, "the group stopped on this node and is unavailable here: {fatal}");
+        tracing::error!(group = %group.id, "the group stopped on this server and is unavailable here: {fatal}");
     }
     // The conflicting entries were not yet known to be committed when the leader's entries arrived.
     if group.is_volatile

@@ -54,10 +54,10 @@ pub enum RebuildError {
     #[error("no other replica has the data")]
     OnlyCopy,
     /// These nodes are down, or do not have the group open.
-    #[error("nodes {0:?} have not reported their logs")]
+    #[error("servers {0:?} have not reported their logs")]
     Unanswered(BTreeSet<NodeId>),
     /// These nodes have lost state too, and the remaining logs may lack committed entries.
-    #[error("nodes {0:?} have lost state too, and no remaining log is known to be complete")]
+    #[error("servers {0:?} have lost state too, and no remaining log is known to be complete")]
     NoCompleteLog(BTreeSet<NodeId>),
     /// The store failed.
     #[error(transparent)]

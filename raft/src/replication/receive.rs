@@ -46,7 +46,7 @@ pub(crate) enum Refused {
     Lost,
     #[error("the request carries the commit position of a later leader")]
     LaterCommit,
-    #[error("the request carries the vote of node {0}, which is not its sender")]
+    #[error("the request carries the vote of server {0}, which is not its sender")]
     ForeignVote(NodeId),
     #[error("no such snapshot transfer")]
     NoTransfer,
@@ -149,7 +149,7 @@ fn append(group: &Arc<GroupCore>, from: NodeId, frame: Frame) -> Result<HandlerF
     }
     if group.awaiting_first_append.load(Ordering::Acquire) {
         if leader.as_voter {
-            tracing::error!(group = %group.id, leader = %from, "the leader counts this node as a voter, and its log is empty");
+            tracing::error!(group = %group.id, leader = %from, "the leader counts this server as a voter, and its log is empty");
             return Err(Refused::Lost);
         }
         group.initialize_log(&request.vote, request.leader_commit);

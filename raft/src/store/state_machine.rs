@@ -354,7 +354,7 @@ impl StateMachine {
     }
 
     fn broken(&self, attempted: &str, index: u64, error: &dyn std::fmt::Display) -> io::Error {
-        tracing::error!(group = %self.group, index, "{attempted} failed; the group stops on this node: {error}");
+        tracing::error!(group = %self.group, index, "{attempted} failed; the group stops on this server: {error}");
         io::Error::other(format!("group {}: {attempted} at {index}: {error}", self.group))
     }
 

@@ -357,7 +357,7 @@ impl Dialer {
                     wait = BACKOFF_REFUSED;
                     if !complained && self.purpose != Purpose::Urgent && status.code() != Code::NotFound {
                         complained = true;
-                        tracing::warn!(peer = %self.node, "the peer refuses Raft connections of this node: {}", status.message());
+                        tracing::warn!(peer = %self.node, "the peer refuses Raft connections of this server: {}", status.message());
                     }
                 }
                 DialError::Failed(reason) => {
@@ -588,11 +588,11 @@ impl RaftService {
     fn exchange(&self, request: Request<Body>) -> Result<http::Response<Body>, Status> {
         if *self.0.stopped.borrow() {
             // A stream that is accepted and ends at once would be dialed again without a pause.
-            return Err(Status::unavailable("this node is stopping"));
+            return Err(Status::unavailable("this server is stopping"));
         }
         if self.0.cluster_uid.read().is_empty() {
             // This lasts only milliseconds while a cluster bootstraps, and the peer retries at once.
-            return Err(Status::unavailable("this node does not know its cluster yet"));
+            return Err(Status::unavailable("this server does not know its cluster yet"));
         }
         let left_behind = self.0.left_behind(Self::sender(request.metadata()).unwrap_or(self.0.node));
         let hello = self.check(request.metadata()).map_err(|reason| {
@@ -606,7 +606,7 @@ impl RaftService {
             tracing::warn!("refused a Raft connection from {remote}: {reason}");
             Status::permission_denied(reason.to_string())
         })?;
-        let receiver = self.0.receiver().ok_or_else(|| Status::unavailable("this node is starting"))?;
+        let receiver = self.0.receiver().ok_or_else(|| Status::unavailable("this server is starting"))?;
         // Dial back: this node needs the connection for its own requests, and to detect the end of the peer's
         // process.
         self.0.peer(hello.from, Purpose::LOG);

@@ -101,7 +101,7 @@ pub(super) enum HelloError {
     Missing(&'static str),
     #[error("its {0} is not text")]
     NotText(&'static str),
-    #[error("its {0} is not a node id")]
+    #[error("its {0} is not a server id")]
     NotNodeId(&'static str),
     #[error("it asks for an unknown lane {0:?}")]
     UnknownLane(String),
@@ -110,14 +110,14 @@ pub(super) enum HelloError {
     )]
     OtherFormat { theirs: u32, ours: u32 },
     #[error(
-        "it supports feature levels {theirs} and this node {ours}, so they have none in common; upgrade one release at a time"
+        "it supports feature levels {theirs} and this server {ours}, so they have none in common; upgrade one release at a time"
     )]
     NoSharedLevel { theirs: LevelRange, ours: LevelRange },
-    #[error("it belongs to cluster {theirs:?}, this node to {ours:?}")]
+    #[error("it belongs to cluster {theirs:?}, this server to {ours:?}")]
     OtherCluster { theirs: String, ours: String },
-    #[error("it looks for node {wanted}, this is {ours}")]
+    #[error("it looks for server {wanted}, this is {ours}")]
     OtherNode { wanted: NodeId, ours: NodeId },
-    #[error("it has this node's own id")]
+    #[error("it has this server's own id")]
     OwnId,
 }
 

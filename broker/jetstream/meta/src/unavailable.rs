@@ -119,7 +119,7 @@ mod tests {
         assert_eq!(
             String::from_utf8_lossy(&log.0.lock()),
             "a create failed without effect: the disk is nearly full\n\
-             a create failed and may have taken effect: the group stopped on this node\n\
+             a create failed and may have taken effect: the group stopped on this server\n\
              a call failed and may have taken effect: the peer was lost before it answered\n\
              a read failed: no quorum\n\
              a create failed without effect: the group's proposal queue is full (after 99 similar failures)\n"

@@ -50,7 +50,7 @@ const LEAVE: u8 = 2;
 pub fn log_join_refusals(peers: &Peers, name: String) {
     let hear = move |_, by: Bytes| {
         tracing::error!(
-            "this server can't join the cluster: the name {name} belongs to node {}, which had another store directory; if that one is lost, remove it: `levee server remove {name}`; if not, give this server another server_name",
+            "this server can't join the cluster: the name {name} belongs to the server with the id {}, which had another store directory; if that one is lost, remove it: `levee server remove {name}`; if not, give this server another server_name",
             String::from_utf8_lossy(&by)
         );
     };

@@ -77,7 +77,7 @@ impl Peers {
                 .check_name(&name)
                 .map_err(|refusal| Status::permission_denied(refusal.to_string())),
             // Its link is still in the handshake, and Raft retries at once.
-            None => Err(Status::unavailable(format!("node {node} has not introduced itself yet"))),
+            None => Err(Status::unavailable(format!("server {node} has not introduced itself yet"))),
         }
     }
 

@@ -130,13 +130,13 @@ async fn classify(
         _ if head.len() >= 4
             && (head[..4].eq_ignore_ascii_case(b"CONN") || head[..4].eq_ignore_ascii_case(b"PING")) =>
         {
-            "a NATS client or a nats-server route; clients connect to the client port, and only Levee nodes form clusters with us"
+            "a NATS client or a nats-server route; clients connect to the client port, and only Levee servers form clusters with us"
         }
-        _ if head.starts_with(b"INFO") => "a nats-server route; only Levee nodes form clusters with us",
+        _ if head.starts_with(b"INFO") => "a nats-server route; only Levee servers form clusters with us",
         [0x16, 0x03, ..] => {
             "a TLS client; this port speaks without TLS, and either all servers have `cluster { tls }` or none"
         }
-        _ => "not a Levee node",
+        _ => "not a Levee server",
     };
     if refusals.should_log(&format!("{} is {what}", remote.ip())) {
         tracing::warn!("cluster port: {remote} is {what} (it sent \"{}\"). Closed", head.escape_ascii());

@@ -48,9 +48,9 @@ pub(crate) enum PeerRefusal {
     CopiedStore { server: String, original: String },
     #[error("server name '{0}' is used by two servers; names must be unique")]
     DuplicateName(String),
-    #[error("server {server:?} has the node id of server {known:?}: {cause}")]
+    #[error("server {server:?} has the id of server {known:?}: {cause}")]
     IdOfAnotherServer { server: String, known: String, cause: CertificateRefusal },
-    #[error("a connection of node {bound} can not act as node {node}")]
+    #[error("a connection of server {bound} can not act as server {node}")]
     BoundConnection { bound: NodeId, node: NodeId },
     #[error(transparent)]
     Certificate(#[from] CertificateRefusal),

@@ -319,7 +319,7 @@ impl ReplicatedMachine for Machine {
         let replica = &*self.replica;
         let give_up_readings = || {
             for reading in replica.archive_cursors() {
-                reading.abort("the stream was replaced by what another node has of it: begin again");
+                reading.abort("the stream was replaced by what another server has of it: begin again");
             }
         };
         replica.applied_next.store(RELOADING, Ordering::Release);

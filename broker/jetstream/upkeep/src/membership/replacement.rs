@@ -89,7 +89,7 @@ impl Attempt {
     fn report(&mut self, server: &Server, holder: &NodeRegistration, node: NodeId, obstacle: Obstacle) {
         let NodeRegistration { id, name, .. } = holder;
         let reason = format!(
-            "the name {name} belongs to node {id}, which had another store directory, {obstacle}; if that directory is lost for \
+            "the name {name} belongs to the server with the id {id}, which had another store directory, {obstacle}; if that directory is lost for \
              good, remove its server: `levee server remove {name}`; if not, start the server with it, or give the new one \
              another server_name"
         );
@@ -151,7 +151,7 @@ async fn replace(
         }
     }
     tracing::info!(
-        "server {} has lost its store directory: node {} is removed, and node {} takes over its replicas",
+        "server {} has lost its store directory: its old id {} is removed, and its new id {} takes over its replicas",
         holder.name,
         holder.id,
         node.id
@@ -175,7 +175,7 @@ async fn is_gone(server: &Server, holder: NodeId, newcomer: NodeId) -> Result<bo
     match tokio::try_join!(ask(newcomer), try_join_all(members.map(ask))) {
         Ok((newcomer, members)) => judge(newcomer.uptime, &members),
         Err(error) => {
-            tracing::debug!("can't tell yet whether node {holder} is gone: {error}");
+            tracing::debug!("can't tell yet whether server {holder} is gone: {error}");
             Ok(false)
         }
     }

@@ -53,7 +53,7 @@ async fn a_link_can_not_take_the_id_of_a_member_that_was_never_connected() {
     };
 
     assert_eq!(vet(2), Ok(Some(NodeId(2))));
-    assert!(vet(3).unwrap_err().to_string().contains(r#"has the node id of server "n3""#));
+    assert!(vet(3).unwrap_err().to_string().contains(r#"has the id of server "n3""#));
 }
 
 #[tokio::test]
