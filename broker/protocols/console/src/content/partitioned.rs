@@ -2,6 +2,7 @@
 
 use std::cmp::Ordering;
 use std::fmt;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use http::StatusCode;
@@ -11,13 +12,17 @@ use levee_protocol::api::Endpoint;
 use levee_protocol::mirror::FetchRequest;
 use levee_protocol::time::Timestamp;
 use levee_protocol::topic::{KeyRule, partition_name};
+use levee_runtime::clock;
 use serde::Serialize;
+use tokio::time::Instant;
 
 use super::message::{Message, Topic};
 use super::scan::{Direction, SCAN_TIME_MAX, Scan};
 
 /// The partitions that one request reads at a time.
 const CONCURRENCY: u32 = 8;
+/// How long a page waits for partitions that have no leader, however many they are.
+const ELECTION_WAIT: Duration = Duration::from_secs(1);
 /// With these errors of a partition, the others are still shown.
 const LEFT_OUT: [StatusCode; 3] =
     [StatusCode::SERVICE_UNAVAILABLE, StatusCode::NOT_FOUND, StatusCode::FORBIDDEN];
@@ -81,8 +86,14 @@ impl Partitioned {
         let order = |one: &Cursor, other: &Cursor| {
             if direction == Direction::Forward { one.cmp(other) } else { other.cmp(one) }
         };
+        let deadline = clock::monotonic() + ELECTION_WAIT;
         let mut parts = futures::stream::iter(0..self.count)
-            .map(|index| async move { (index, self.read(whole, index, start, direction).await) })
+            .map(|index| async move {
+                tokio::select! {
+                    part = self.read(whole, index, start, direction) => (index, part),
+                    problem = leaderless(&whole.source, index, deadline) => (index, Err(problem)),
+                }
+            })
             .buffer_unordered(CONCURRENCY as usize);
         let (mut page, mut stops) =
             (MergedPage { partitions: self.count, ..MergedPage::default() }, Vec::new());
@@ -148,6 +159,17 @@ impl Partitioned {
             if direction == Direction::Forward { (after, before) } else { (before, after) };
         Ok(Part { messages: scan.found.messages, stop, remaining, has_others: others > 0 })
     }
+}
+
+/// Returns only if the partition has no leader after the deadline. Its scan only reads, so it can then be dropped.
+async fn leaderless(whole: &Source, index: u32, deadline: Instant) -> Problem {
+    tokio::time::sleep_until(deadline).await;
+    let directory = whole.jetstream.server.directory();
+    let group = directory.group(&whole.account, &partition_name(&whole.stream, index));
+    if group.and_then(|group| directory.ready_leader(group)).is_some() {
+        std::future::pending::<()>().await;
+    }
+    Problem::unavailable("the partition has no leader")
 }
 
 /// Scans from the point before `boundary`. Returns where it has stopped, unless it has reached the end.
