@@ -85,7 +85,7 @@ pub(crate) async fn a_message_that_failed_for_the_last_time_is_stored_once_and_t
     let letter = dead.stream.get_raw_message(1).await?;
     let header = |name: &str| letter.headers.get(name).map(|value| value.as_str().to_owned());
     assert_eq!((&letter.payload[..], header("Trace").as_deref()), (&b"body"[..], Some("t1")));
-    assert_eq!(header("Levee-Dead-Stream"), Some(home.name.clone()));
+    assert_eq!(header("Levee-Dead-Stream"), Some(home.variant.storing(&home.client, &home.name).await?));
     assert_eq!(header("Levee-Dead-Subject"), Some(home.subject("a")));
     assert_eq!(header("Levee-Dead-Sequence").as_deref(), Some("1"));
     assert_eq!(header("Levee-Dead-Consumer").as_deref(), Some("worker"));

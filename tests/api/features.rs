@@ -12,11 +12,13 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::fixture::Ground;
+use crate::variant::{Variant, Way};
 
 /// A stream created through the raw API, and a client.
 pub(crate) struct Bare {
     pub(crate) client: Client,
     pub(crate) name: String,
+    pub(crate) variant: Variant,
 }
 
 impl Bare {
@@ -25,9 +27,13 @@ impl Bare {
         let name = ground.name(hint);
         let mut config =
             json!({"name": name, "subjects": [format!("{name}.>")], "num_replicas": ground.replicas});
+        let variant = ground.next_variant();
+        for (key, value) in variant.metadata() {
+            config["metadata"][key] = value.into();
+        }
         let fields = fields.as_object().context("fields are an object")?.clone();
         config.as_object_mut().context("a configuration is an object")?.extend(fields);
-        let bare = Self { client: ground.client.clone(), name };
+        let bare = Self { client: ground.client.clone(), name, variant };
         let created = bare.api("STREAM.CREATE", &config).await?;
         ensure!(created.get("error").is_none(), "{created}");
         Ok(bare)
@@ -41,6 +47,11 @@ impl Bare {
 
     /// Publishes with headers and returns the response, or `Null` if it has no body.
     pub(crate) async fn publish(&self, last: &str, body: &str, headers: &[(&str, &str)]) -> Result<Value> {
+        if self.variant.way != Way::Nats {
+            ensure!(headers.is_empty(), "a record has no headers of NATS");
+            let seq = Box::pin(self.variant.produce(&self.client, &self.name, last, body)).await?;
+            return Ok(json!({ "seq": seq }));
+        }
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             map.insert(*name, *value);
@@ -112,7 +123,11 @@ pub(crate) async fn many_clients_add_to_one_counter(ground: &Ground) -> Result<(
     }
 
     let adds = (0..60).map(|number| {
-        let bare = Bare { client: clients[number % clients.len()].clone(), name: stream.name.clone() };
+        let bare = Bare {
+            client: clients[number % clients.len()].clone(),
+            name: stream.name.clone(),
+            variant: Variant::default(),
+        };
         async move { bare.publish("a", "", &[("Nats-Incr", "2")]).await }
     });
     let mut sums: Vec<u64> = Vec::new();
@@ -243,7 +258,7 @@ pub(crate) async fn subjects_are_rewritten_before_messages_are_stored(ground: &G
     let config = json!({
         "name": name, "subjects": [format!("{name}.>")], "num_replicas": ground.replicas, "subject_transform": transform,
     });
-    let stream = Bare { client: ground.client.clone(), name };
+    let stream = Bare { client: ground.client.clone(), name, variant: Variant::default() };
     let created = stream.api("STREAM.CREATE", &config).await?;
     ensure!(created.get("error").is_none(), "{created}");
 
@@ -321,7 +336,7 @@ pub(crate) async fn streams_that_publish_into_each_other_answer_at_once(ground: 
     let back = json!({"src": format!("{other}.>"), "dest": format!("{one}-back.>")});
     create(&one, json!([format!("{one}.>"), format!("{one}-back.>")]), there).await?;
     create(&other, json!([format!("{other}.>")]), back).await?;
-    let one = Bare { client: ground.client.clone(), name: one };
+    let one = Bare { client: ground.client.clone(), name: one, variant: Variant::default() };
 
     let begun = Instant::now();
     for number in 1..=20 {

@@ -1,6 +1,6 @@
 //! The test fixture: running nodes shared by the whole suite, and unique names for each test.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -10,9 +10,12 @@ use async_nats::jetstream::context::PublishErrorKind;
 use async_nats::jetstream::stream::{Config, Stream};
 use async_nats::jetstream::{self, AckKind, Context, Message};
 pub(crate) use levee_tests::client::take_within;
-use levee_tests::cluster::Cluster;
+use levee_tests::cluster::{Cluster, Setup};
+use levee_tests::ports::Port;
 use levee_tests::wait::{PATIENCE, wait_until};
 use tokio::sync::OnceCell;
+
+use crate::variant::{Kind, Variant, Way};
 
 /// Running nodes, and a client that is connected to the first of them.
 pub(crate) struct Ground {
@@ -21,6 +24,8 @@ pub(crate) struct Ground {
     pub(crate) js: Context,
     /// Equal to the number of nodes.
     pub(crate) replicas: usize,
+    variant: Variant,
+    has_stream: AtomicBool,
 }
 
 /// A stream, and a client on a node that does not lead it.
@@ -32,6 +37,7 @@ pub(crate) struct Home {
     /// Whether a consumer is reachable from every node as soon as its creation is confirmed. nats-server
     /// returns "no responders" for a moment.
     pub(crate) prompt: bool,
+    pub(crate) variant: Variant,
 }
 
 impl Ground {
@@ -45,10 +51,36 @@ impl Ground {
         Self::on(THREE.get_or_try_init(Cluster::three_steady).await?).await
     }
 
+    /// One node with a Kafka port.
+    pub(crate) async fn varied(kind: Kind, way: Way) -> Result<Self> {
+        static VARIED: OnceCell<(Cluster, Port)> = OnceCell::const_new();
+        let start = || async {
+            let port = Port::take()?;
+            let extra = format!("levee {{ kafka {{ listen: '127.0.0.1:{}' }} }}", port.number());
+            anyhow::Ok((Cluster::with(Setup { extra, ..Setup::default() }).await?, port))
+        };
+        let (cluster, port) = VARIED.get_or_try_init(start).await?;
+        let mut ground = Self::on(cluster).await?;
+        ground.variant = Variant { kind, way, kafka_port: port.number() };
+        Ok(ground)
+    }
+
+    /// The variant of the next stream. Later streams of a claim hold its results, and are plain.
+    pub(crate) fn next_variant(&self) -> Variant {
+        if self.has_stream.swap(true, Ordering::Relaxed) { Variant::default() } else { self.variant }
+    }
+
     async fn on(cluster: &'static Cluster) -> Result<Self> {
         let client = cluster.client(0).await?;
         let js = jetstream::new(client.clone());
-        Ok(Self { cluster, client, js, replicas: cluster.nodes().len() })
+        Ok(Self {
+            cluster,
+            client,
+            js,
+            replicas: cluster.nodes().len(),
+            variant: Variant::default(),
+            has_stream: AtomicBool::new(false),
+        })
     }
 
     /// A name that no other test uses.
@@ -62,7 +94,9 @@ impl Ground {
         let name = self.name(&config.name);
         let subjects =
             if config.subjects.is_empty() { vec![format!("{name}.>")] } else { config.subjects.clone() };
-        let config = Config { name, subjects, num_replicas: self.replicas, ..config };
+        let mut config = Config { name, subjects, num_replicas: self.replicas, ..config };
+        let variant = self.next_variant();
+        config.metadata.extend(variant.metadata());
         let stream = self.js.create_stream(config).await.context("create a stream")?;
         let leader = stream.cached_info().cluster.as_ref().and_then(|cluster| cluster.leader.clone());
         let leader = leader.and_then(|leader| self.cluster.index_of(&leader).ok());
@@ -74,7 +108,7 @@ impl Ground {
         let js = jetstream::new(client.clone());
         let stream = js.get_stream(&name).await.context("find the stream from another node")?;
         let prompt = self.replicas == 1 || self.cluster.program().is_levee();
-        Ok(Home { client, js, stream, name, prompt })
+        Ok(Home { client, js, stream, name, prompt, variant })
     }
 }
 
@@ -93,6 +127,9 @@ impl Home {
     /// Publishes to one subject and returns the sequence from the ack. Retries on "no responders", which
     /// occurs while the stream changes leaders.
     pub(crate) async fn publish(&self, last: &str, body: &str) -> Result<u64> {
+        if self.variant.way != Way::Nats {
+            return Box::pin(self.variant.produce(&self.client, &self.name, last, body)).await;
+        }
         let begin = Instant::now();
         loop {
             let ack = self.js.publish(self.subject(last), body.to_owned().into()).await?.await;

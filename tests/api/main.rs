@@ -18,6 +18,7 @@ mod help;
 mod keyed;
 mod kv;
 mod large_gets;
+mod matrix;
 mod mirrors;
 mod objects;
 mod ordered;
@@ -33,6 +34,7 @@ mod replay;
 mod snapshots;
 mod streams;
 mod tls;
+mod variant;
 mod websocket;
 
 /// Generates a test for each claim and each cluster size.

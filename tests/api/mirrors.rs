@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::features::Bare;
 use crate::fixture::{Ground, take, text};
+use crate::variant::Variant;
 
 /// The configuration of a stream on all nodes with just these fields.
 fn config(ground: &Ground, name: &str, fields: &Value) -> Value {
@@ -21,7 +22,7 @@ fn config(ground: &Ground, name: &str, fields: &Value) -> Value {
 
 /// A stream on all nodes with just these fields in its configuration.
 async fn stream(ground: &Ground, name: &str, fields: Value) -> Result<Bare> {
-    let bare = Bare { client: ground.client.clone(), name: name.to_owned() };
+    let bare = Bare { client: ground.client.clone(), name: name.to_owned(), variant: Variant::default() };
     let created = bare.api("STREAM.CREATE", &config(ground, name, &fields)).await?;
     ensure!(created.get("error").is_none(), "{created}");
     Ok(bare)
@@ -350,7 +351,8 @@ pub(crate) async fn a_full_stream_resumes_sourcing_when_it_has_capacity(ground: 
     if ground.cluster.program().is_levee() {
         wait_until("it says why it stands still", PATIENCE, async || {
             let sources = info(&full).await?["sources"].clone();
-            Ok((sources[0]["error"]["err_code"] == 10077).then_some(()))
+            let mut sources = sources.as_array().into_iter().flatten();
+            Ok(sources.any(|source| source["error"]["err_code"] == 10077).then_some(()))
         })
         .await?;
     }
