@@ -75,7 +75,14 @@ impl Network {
     fn is_voter(&self, target: NodeId) -> Option<bool> {
         let members = self.members.read();
         let members = members.as_ref()?.borrow_watched();
-        Some(members.membership_config.voter_ids().any(|voter| voter == target))
+        Some(
+            members
+                .membership_config
+                .membership()
+                .get_joint_config()
+                .iter()
+                .any(|voters| voters.contains(&target)),
+        )
     }
 }
 
