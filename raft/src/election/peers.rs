@@ -158,6 +158,14 @@ impl Peers {
         head.freeze()
     }
 
+    /// When to do work that may wait for `delay_max`. The groups of a node get the same few instants, one in each
+    /// [`ROUND`], so that their work shares a wakeup, a packet and an fsync.
+    pub(crate) fn shared_deadline(&self, delay_max: Duration) -> Instant {
+        let latest = Instant::now() + delay_max;
+        let excess = (latest - self.start).as_nanos() % ROUND.as_nanos();
+        latest - Duration::from_nanos(u64::try_from(excess).unwrap_or(0)).min(delay_max / 2)
+    }
+
     /// Time elapsed since `moment`, which is in milliseconds since this node started.
     pub(crate) fn since(&self, moment: u64) -> Duration {
         Duration::from_millis(self.millis().saturating_sub(moment))

@@ -1,6 +1,9 @@
 //! Batches reports from many sources into one entry every few milliseconds. The entries reach the log in the
 //! order in which they were created.
 //!
+//! A few reports that no caller waits for are [deferred](Outbox::defer) for longer. Otherwise a slow stream would have one
+//! more entry, with an fsync on every replica, for each message.
+//!
 //! An entry that the group rejected is retried indefinitely: a leader that transfers leadership rejects
 //! proposals until its successor leads, and the reports stay valid meanwhile. An entry whose outcome is
 //! unknown, or that a later one has overtaken, ends the outbox.
@@ -33,6 +36,10 @@ mod order;
 /// How long a report waits to be batched with others. Under load this is also the interval between entries:
 /// two hundred a second are enough.
 const BATCH_INTERVAL: Duration = Duration::from_millis(5);
+/// The longest wait of a deferred report. The shortest is 50 ms less.
+const DEFERRAL_MAX: Duration = Duration::from_millis(150);
+/// Reports with more events than this together are not deferred, which bounds what a crash loses.
+const DEFERRED_EVENTS_MAX: u64 = 32;
 /// Delay before a rejected entry is retried.
 const RETRY: Duration = Duration::from_millis(50);
 /// Maximum reports per entry. An entry with everything that can accumulate would be too large for any log.
@@ -55,7 +62,9 @@ struct Pending<R, C> {
     full: VecDeque<Contents<R, C>>,
     /// The open batch that follows them.
     last: Contents<R, C>,
-    urgency: Urgency,
+    /// `None` while all reports are deferred.
+    urgency: Option<Urgency>,
+    deferred_events: u64,
 }
 
 /// The contents of one entry. Its confirmations depend on its reports and on those of earlier entries.
@@ -102,7 +111,43 @@ impl<R, C: Send + 'static> Outbox<R, C> {
             return;
         }
         let mut pending = self.pending.lock();
-        pending.urgency = pending.urgency.max(if confirmations.is_empty() { haste } else { Urgency::Now });
+        pending.urgency =
+            pending.urgency.max(Some(if confirmations.is_empty() { haste } else { Urgency::Now }));
+        self.push(&mut pending, report);
+        pending.last.confirmations.extend(confirmations);
+        drop(pending);
+        self.wake.notify_one();
+    }
+
+    /// Queues a report of so many events, for which no caller waits.
+    #[doc(hidden)]
+    pub fn defer(&self, report: R, events: u64) {
+        let mut pending = self.pending.lock();
+        let (is_first, urgency) = (pending.deferred_events == 0, pending.urgency);
+        pending.deferred_events += events.max(1);
+        if pending.deferred_events > DEFERRED_EVENTS_MAX {
+            pending.urgency = urgency.max(Some(Urgency::None));
+        }
+        self.push(&mut pending, Some(report));
+        let changes_deadline = is_first || pending.urgency != urgency;
+        drop(pending);
+        if changes_deadline {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Ends the deferral of the reports so far.
+    #[doc(hidden)]
+    pub fn expedite(&self) {
+        let mut pending = self.pending.lock();
+        if pending.deferred_events > 0 {
+            pending.urgency = pending.urgency.max(Some(Urgency::Soon));
+            drop(pending);
+            self.wake.notify_one();
+        }
+    }
+
+    fn push(&self, pending: &mut Pending<R, C>, report: Option<R>) {
         if pending.last.reports.len() >= ENTRY_REPORTS_MAX {
             let full = std::mem::take(&mut pending.last);
             pending.full.push_back(full);
@@ -111,9 +156,6 @@ impl<R, C: Send + 'static> Outbox<R, C> {
             }
         }
         pending.last.reports.extend(report);
-        pending.last.confirmations.extend(confirmations);
-        drop(pending);
-        self.wake.notify_one();
     }
 
     /// Whether the log is far behind the reports. True from when too many are pending until all of them are
@@ -168,9 +210,10 @@ impl<R, C: Send + 'static> Outbox<R, C> {
                 () = self.wake.notified(), if order.has_capacity() => {
                     let now = Instant::now();
                     let at = match self.pending.lock().urgency {
-                        Urgency::None => now + BATCH_INTERVAL,
-                        Urgency::Soon => made.map_or(now, |made| now.max(made + BATCH_INTERVAL)),
-                        Urgency::Now => now,
+                        None => group.0.peers.shared_deadline(DEFERRAL_MAX),
+                        Some(Urgency::None) => now + BATCH_INTERVAL,
+                        Some(Urgency::Soon) => made.map_or(now, |made| now.max(made + BATCH_INTERVAL)),
+                        Some(Urgency::Now) => now,
                     };
                     due = Some(due.map_or(at, |due| due.min(at)));
                 }
@@ -208,7 +251,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
     /// Takes the contents of the next entry, and returns whether more is pending.
     fn take(&self) -> (Contents<R, C>, bool) {
         let mut pending = self.pending.lock();
-        pending.urgency = Urgency::None;
+        (pending.urgency, pending.deferred_events) = (None, 0);
         if let Some(first) = pending.full.pop_front() {
             return (first, true);
         }
@@ -224,7 +267,7 @@ impl<R, C: Send + 'static> Outbox<R, C> {
 
 impl<R, C> Default for Pending<R, C> {
     fn default() -> Self {
-        Self { full: VecDeque::new(), last: Contents::default(), urgency: Urgency::None }
+        Self { full: VecDeque::new(), last: Contents::default(), urgency: None, deferred_events: 0 }
     }
 }
 

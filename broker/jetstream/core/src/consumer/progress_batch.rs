@@ -101,6 +101,21 @@ impl ProgressBatch {
         self.events
     }
 
+    /// Whether the batch holds only first deliveries and acks of single messages.
+    pub(crate) fn is_routine(&self) -> bool {
+        self.deferred.is_empty()
+            && self.waits.is_empty()
+            && self.dead.is_empty()
+            && self.delivered.iter().all(|run| run.attempt == 1)
+            && self.settled.iter().all(|run| run.how == Settlement::Acked)
+            && (self.through == Seq::NONE
+                || self.delivered.last().is_some_and(|run| run.first_seq == self.through))
+    }
+
+    pub(crate) fn has_settlements(&self) -> bool {
+        !self.settled.is_empty()
+    }
+
     pub(crate) fn take(&mut self, name: &ConsumerName, incarnation: u64) -> Option<ConsumerProgress> {
         if self.events == 0 {
             return None;

@@ -643,11 +643,15 @@ impl<H: Host> Driver<H> {
             }
             Ok(Turn::More)
         });
-        let haste = replica.read(|machine, _| haste(machine, &dispatch));
+        let (haste, deferrable) =
+            replica.read(|machine, _| (haste(machine, &dispatch), dispatch.deferrable_events(machine)));
         // While throttled, progress accumulates into one report, unless an ack awaits confirmation.
         let gathers = is_held_back && confirmations.is_empty();
         let report = if gathers { None } else { dispatch.take_progress() };
-        progress.report(report, confirmations, haste);
+        match (report, deferrable) {
+            (Some(report), Some(events)) if confirmations.is_empty() => progress.defer(report, events),
+            (report, _) => progress.report(report, confirmations, haste),
+        }
         drop(inbox.acks);
         // Flush before unlocking: the next info request no longer counts these deliveries as pending.
         self.flush(&mut dispatch, route);

@@ -53,6 +53,12 @@ impl Collector {
         self.outbox.report(report, confirmations, haste);
     }
 
+    /// Queues a report that may wait for about a tenth of a second, unless a request follows it.
+    pub(super) fn defer(&self, report: ConsumerProgress, events: u64) {
+        self.counts.lock().reported += 1;
+        self.outbox.defer(report, events);
+    }
+
     /// See [`Outbox::is_full`].
     #[must_use]
     pub fn is_full(&self) -> bool {
@@ -79,16 +85,20 @@ impl Collector {
         counts.open_tickets.is_empty() && counts.applied == counts.reported
     }
 
-    /// Returns when the drivers have processed and reported the acks that arrived before the call.
+    /// Returns when the drivers have processed and reported the acks that arrived before the call. Those are not
+    /// deferred any longer, because the caller waits for them or shows them to a client.
     pub async fn acks_processed(&self) {
         let next = self.counts.lock().next_ticket;
         self.until(|counts| counts.open_tickets.first().is_none_or(|oldest| *oldest >= next)).await;
+        self.outbox.expedite();
     }
 
     /// Returns when the acks that arrived before the call are applied, or this leader has ended.
     pub async fn acks_applied(&self) {
         self.acks_processed().await;
         let reported = self.counts.lock().reported;
+        // A driver may have deferred another report meanwhile.
+        self.outbox.expedite();
         self.until(|counts| counts.applied >= reported).await;
     }
 

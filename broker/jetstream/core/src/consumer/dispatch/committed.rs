@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use levee_protocol::api::AckPolicy;
 use levee_protocol::ids::Seq;
 use levee_protocol::time::{Nanos, Timestamp};
 
@@ -64,6 +65,16 @@ impl Dispatch {
     #[must_use]
     pub fn waits_for_commit(&self) -> bool {
         !self.held.is_empty()
+    }
+
+    /// The number of events in the next progress report, if nothing waits for its commit. A publisher may wait for the space
+    /// of the messages that a report removes.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn deferrable_events(&self, stream: &StreamMachine) -> Option<u64> {
+        let settles = self.progress.has_settlements() || self.config.ack_policy == AckPolicy::None;
+        let is_awaited = self.waits_for_commit() || (settles && stream.acks_remove());
+        (!is_awaited && self.progress.is_routine()).then(|| self.progress.events())
     }
 
     /// Whether held deliveries or due dead letters require checking the ledger.
