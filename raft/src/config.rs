@@ -32,7 +32,7 @@ pub struct Config {
     /// Delay between successive candidates after a leader has failed. Default 120 ms.
     pub candidate_stagger: Duration,
     /// How long the leader may delay notifying followers that messages are committed, so that the commit
-    /// index is piggybacked on the next append. Zero notifies them at once. Default 100 ms.
+    /// index is piggybacked on the next append. Zero notifies them at once. Default 400 ms.
     pub commit_delay: Duration,
     /// Maximum append requests in flight to one follower of one group. Default 16.
     pub appends_in_flight: usize,
@@ -87,7 +87,7 @@ impl Default for Config {
             quiesce_after: Duration::from_secs(20),
             append_timeout: Duration::from_secs(15),
             candidate_stagger: Duration::from_millis(120),
-            commit_delay: Duration::from_millis(100),
+            commit_delay: Duration::from_millis(400),
             appends_in_flight: 16,
             append_bytes: 1 << 20,
             append_entries: 1024,

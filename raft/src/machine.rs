@@ -29,6 +29,12 @@ pub trait ReplicatedMachine: Send + 'static {
     /// stops the group.
     fn apply(&mut self, entry: CommittedEntry) -> Result<Reply, Error>;
 
+    /// Recognizes the commands that followers need not apply promptly. Their commits are sent late, like those of blocks.
+    #[doc(hidden)]
+    fn routine_commands(&self) -> fn(&[u8]) -> bool {
+        |_| false
+    }
+
     /// Called once after each batch of applies. Wake waiting tasks here, not per entry.
     fn flushed(&mut self) {}
 

@@ -167,6 +167,10 @@ impl ReplicatedMachine for CheckedMachine {
         Ok(reply)
     }
 
+    fn routine_commands(&self) -> fn(&[u8]) -> bool {
+        self.inner.routine_commands()
+    }
+
     fn flushed(&mut self) {
         self.inner.flushed();
         if self.host.is_in(Site::East) {

@@ -81,6 +81,13 @@ impl Encoded {
 pub struct Undecodable(pub String);
 
 impl StreamCommand {
+    /// Whether an encoded command is the progress of consumers.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_progress(encoded: &[u8]) -> bool {
+        matches!(encoded.first().copied(), Some(number::PROGRESS | number::EXTENDED_PROGRESS))
+    }
+
     /// The bytes of the command.
     #[must_use]
     pub fn encode(&self) -> Encoded {

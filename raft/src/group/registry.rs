@@ -193,6 +193,7 @@ impl Groups {
         }
         let applied = Arc::new(Applied::new());
         let (gone, when_gone) = oneshot::channel();
+        let is_routine_command = machine.routine_commands();
         let machine = StateMachine::open(Parts {
             group,
             node: self.node,
@@ -215,6 +216,7 @@ impl Groups {
             members: RwLock::default(),
             catching_up: Mutex::default(),
             is_volatile: volatile,
+            is_routine_command,
             rebuilding: Mutex::default(),
             sent_from: AtomicU64::new(0),
             windows: Arc::clone(&self.windows),

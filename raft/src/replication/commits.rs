@@ -6,11 +6,15 @@
 //! response stands in for it, because openraft takes the highest acknowledged position and a later response
 //! covers earlier requests.
 //!
-//! This applies only after message blocks. Followers act on other entries, so their commits are sent at once.
+//! The notifications that no append has replaced leave at instants that all groups share, so the transport sends them
+//! in one message.
+//!
+//! This applies only to message blocks and routine commands. Followers act on other entries, so their commits are sent at once.
 //! An empty request that does not follow entries on the same stream is a heartbeat or a probe, whose sender
 //! is waiting.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -18,22 +22,58 @@ use futures::stream::Fuse;
 use futures::{Stream, StreamExt as _};
 use levee_storage::kind::BLOCK;
 use openraft::EntryPayload;
-use tokio::time::{Instant, Sleep};
+use tokio::time::Sleep;
 
+use crate::election::peers::Peers;
 use crate::types::{AppendRequest, Entry};
 
 pub(crate) struct CommitPiggyback<S> {
     input: Fuse<S>,
     delay: Duration,
-    /// Whether the last request with entries held only message blocks.
-    after_blocks: bool,
+    peers: Arc<Peers>,
+    is_routine_command: fn(&[u8]) -> bool,
+    has_sent_entries: bool,
+    /// The last entry that the follower acts on, until its commit is sent.
+    awaited: Option<u64>,
     held: Option<AppendRequest>,
     until: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S: Stream<Item = AppendRequest> + Unpin> CommitPiggyback<S> {
-    pub(crate) fn new(input: S, delay: Duration) -> Self {
-        Self { input: input.fuse(), delay, after_blocks: false, held: None, until: None }
+    pub(crate) fn new(
+        input: S,
+        delay: Duration,
+        peers: Arc<Peers>,
+        is_routine_command: fn(&[u8]) -> bool,
+    ) -> Self {
+        let input = input.fuse();
+        Self {
+            input,
+            delay,
+            peers,
+            is_routine_command,
+            has_sent_entries: false,
+            awaited: None,
+            held: None,
+            until: None,
+        }
+    }
+
+    fn may_hold(&self, request: &AppendRequest) -> bool {
+        request.entries.is_empty() && self.has_sent_entries && self.awaited.is_none() && !self.delay.is_zero()
+    }
+
+    fn record_sent(&mut self, request: &AppendRequest) {
+        let last_awaited = request.entries.iter().rfind(|entry| !self.is_routine(entry));
+        let awaited = last_awaited.map(|entry| entry.log_id.index).or(self.awaited);
+        self.awaited = awaited.filter(|index| request.leader_commit.is_none_or(|id| id.index < *index));
+        self.has_sent_entries |= !request.entries.is_empty();
+        self.held = None;
+    }
+
+    fn is_routine(&self, entry: &Entry) -> bool {
+        let EntryPayload::Normal(proposed) = &entry.payload else { return false };
+        proposed.kind == BLOCK || (self.is_routine_command)(&proposed.payload)
     }
 
     fn hold(&mut self, request: AppendRequest) {
@@ -42,7 +82,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> CommitPiggyback<S> {
         if !first {
             return;
         }
-        let until = Instant::now() + self.delay;
+        let until = self.peers.shared_deadline(self.delay);
         match &mut self.until {
             Some(timer) => timer.as_mut().reset(until),
             None => self.until = Some(Box::pin(tokio::time::sleep_until(until))),
@@ -57,16 +97,9 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Stream for CommitPiggyback<S> {
         let this = &mut *self;
         loop {
             match this.input.poll_next_unpin(context) {
-                Poll::Ready(Some(request))
-                    if request.entries.is_empty() && this.after_blocks && !this.delay.is_zero() =>
-                {
-                    this.hold(request);
-                }
+                Poll::Ready(Some(request)) if this.may_hold(&request) => this.hold(request),
                 Poll::Ready(Some(request)) => {
-                    if !request.entries.is_empty() {
-                        this.after_blocks = request.entries.iter().all(is_block);
-                    }
-                    this.held = None;
+                    this.record_sent(&request);
                     return Poll::Ready(Some(request));
                 }
                 Poll::Ready(None) => return Poll::Ready(this.held.take()),
@@ -81,10 +114,6 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Stream for CommitPiggyback<S> {
         }
         Poll::Pending
     }
-}
-
-fn is_block(entry: &Entry) -> bool {
-    matches!(&entry.payload, EntryPayload::Normal(proposed) if proposed.kind == BLOCK)
 }
 
 #[cfg(test)]
@@ -121,7 +150,8 @@ mod tests {
 
     fn stream() -> (mpsc::Sender<AppendRequest>, Sent) {
         let (sender, receiver) = mpsc::channel(8);
-        (sender, CommitPiggyback::new(receiver, DELAY))
+        let peers = Arc::new(Peers::new(&crate::Config::default()));
+        (sender, CommitPiggyback::new(receiver, DELAY, peers, |_| false))
     }
 
     fn next(sent: &mut Sent) -> Option<u64> {
@@ -168,5 +198,16 @@ mod tests {
 
         assert_eq!(next(&mut sent), Some(2));
         assert_eq!(next(&mut sent), Some(3));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_block_does_not_delay_the_commit_of_a_command_before_it() {
+        let (mut sender, mut sent) = stream();
+        sender.send(request(1, Some(INLINE))).await.unwrap();
+        sender.send(AppendRequest { leader_commit: Some(id(1)), ..request(2, Some(BLOCK)) }).await.unwrap();
+        sender.send(request(2, None)).await.unwrap();
+        sender.send(request(3, None)).await.unwrap();
+
+        assert_eq!([(); 4].map(|()| next(&mut sent)), [Some(1), Some(1), Some(2), None]);
     }
 }

@@ -50,6 +50,8 @@ pub(crate) struct Network {
     pub(crate) catching_up: Mutex<BTreeMap<NodeId, u64>>,
     /// Whether a power failure may lose a follower's log tail.
     pub(crate) is_volatile: bool,
+    /// From [`ReplicatedMachine::routine_commands`](crate::ReplicatedMachine::routine_commands).
+    pub(crate) is_routine_command: fn(&[u8]) -> bool,
     /// Members that have announced a rebuild, and so lack entries that they acknowledged.
     pub(crate) rebuilding: Mutex<BTreeSet<NodeId>>,
     /// Entries before this index are about to be purged and are no longer sent. Otherwise openraft would
@@ -283,7 +285,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
     {
         let link = self.share();
         let in_flight = self.network.config.appends_in_flight.max(1);
-        let input = CommitPiggyback::new(input, self.network.config.commit_delay);
+        let Network { config, peers, is_routine_command, .. } = &*self.network;
+        let input = CommitPiggyback::new(input, config.commit_delay, Arc::clone(peers), *is_routine_command);
         let (network, target) = (Arc::clone(&self.network), self.target);
         let admitted = input.then(move |request| {
             let network = Arc::clone(&network);
@@ -379,6 +382,7 @@ mod tests {
             members: RwLock::default(),
             catching_up: Mutex::default(),
             is_volatile: false,
+            is_routine_command: |_| false,
             rebuilding: Mutex::default(),
             sent_from: AtomicU64::new(0),
             windows: Arc::default(),

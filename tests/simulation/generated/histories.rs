@@ -307,6 +307,10 @@ impl ReplicatedMachine for RecordedMachine {
         Ok(reply)
     }
 
+    fn routine_commands(&self) -> fn(&[u8]) -> bool {
+        self.inner.routine_commands()
+    }
+
     fn flushed(&mut self) {
         self.inner.flushed();
     }

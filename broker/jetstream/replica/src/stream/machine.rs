@@ -263,6 +263,10 @@ impl ReplicatedMachine for Machine {
         Ok(reply)
     }
 
+    fn routine_commands(&self) -> fn(&[u8]) -> bool {
+        StreamCommand::is_progress
+    }
+
     fn flushed(&mut self) {
         // After a snapshot, the group's applied index is current by now.
         if self.replica.applied_next.load(Ordering::Relaxed) == RELOADING {
