@@ -196,11 +196,14 @@ impl Groups {
         }
     }
 
-    /// Measures the round trip that entries have, with a heartbeat that queues behind them.
+    /// Measures the round trip that entries have, with a heartbeat that queues behind them. The slowest connection counts.
     fn time_links(&self, members: &BTreeSet<NodeId>) {
         for member in members.iter().copied() {
-            let answer =
-                self.transport.call(member, Lane::Log, heartbeat_frame(self.peers.encode_heartbeat(&[])));
+            let heartbeat = heartbeat_frame(self.peers.encode_heartbeat(&[]));
+            let call = |id| {
+                self.transport.call(member, Lane::Log, Frame { group: GroupId(id), ..heartbeat.clone() })
+            };
+            let answer = futures::future::try_join_all((0..self.transport.log_connections()).map(call));
             let (health, sent_at, limit) =
                 (Arc::clone(&self.health), Instant::now(), self.config.append_timeout);
             spawn("time a link", async move {

@@ -1,5 +1,6 @@
 //! The transport between processes: one bidirectional gRPC stream per peer and lane, dialed by the requesting
 //! side. Urgent calls have one more, because megabytes of entries may fill the buffers of the log's connection.
+//! One task encrypts or decodes all that a connection carries, so a node with many cores spreads its groups over several.
 //!
 //! A sender batches everything that is queued into one message, so the heartbeats of a thousand groups cost
 //! one write. Calls are queued while a connection is being established. If it fails, or breaks later, all of
@@ -23,7 +24,8 @@ use levee_protocol::feature_level::LevelRange;
 use levee_protocol::ids::{GroupId, NodeId};
 use levee_storage::BufferPool;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::server::NamedService;
@@ -73,6 +75,8 @@ struct Shared {
     kept: watch::Sender<BTreeSet<NodeId>>,
     addresses: Arc<dyn AddressBook>,
     memory: Arc<BufferPool>,
+    /// The number of connections to each peer for [`Lane::Log`].
+    log_connections: u64,
     receiver: OnceLock<Weak<dyn Receiver>>,
     peers: Mutex<HashMap<(NodeId, Purpose), Arc<Peer>>>,
     stopped: watch::Sender<bool>,
@@ -81,18 +85,21 @@ struct Shared {
 /// What a connection carries.
 #[derive(Clone, Copy, Debug, Eq, Hash, PartialEq)]
 enum Purpose {
-    Lane(Lane),
+    /// The log of the groups that have this connection number.
+    Log(u64),
+    Bulk,
     Urgent,
 }
 
 impl Purpose {
-    const LOG: Self = Self::Lane(Lane::Log);
+    /// The connection that detects the end of the peer's process.
+    const LOG: Self = Self::Log(0);
 
-    /// The lane in the handshake. Every release accepts a second connection for the log, and no further lane.
+    /// The lane in the handshake. Every release accepts more connections for the log, and no further lane.
     fn lane(self) -> Lane {
         match self {
-            Self::Lane(lane) => lane,
-            Self::Urgent => Lane::Log,
+            Self::Bulk => Lane::Bulk,
+            Self::Log(_) | Self::Urgent => Lane::Log,
         }
     }
 }
@@ -106,6 +113,8 @@ struct Peer {
     is_established: AtomicBool,
     /// Whether there were calls since the last attempt to connect.
     wanted: AtomicBool,
+    /// Ends the pause between two attempts to connect.
+    redial: Notify,
 }
 
 struct Outgoing {
@@ -113,6 +122,9 @@ struct Outgoing {
     responder: oneshot::Sender<Result<Frame, TransportError>>,
 }
 
+/// A node has one connection to each peer's log for this many worker threads.
+const WORKERS_PER_CONNECTION: usize = 4;
+const LOG_CONNECTIONS_MAX: usize = 4;
 /// Maximum frames queued for one peer; further calls are rejected.
 const QUEUE_FRAMES: usize = 16_384;
 /// Maximum bytes queued for one peer; further calls are rejected.
@@ -145,6 +157,7 @@ impl GrpcTransport {
         addresses: Arc<dyn AddressBook>,
         memory: Arc<BufferPool>,
     ) -> Arc<Self> {
+        let workers = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
         Arc::new(Self(Arc::new(Shared {
             node,
             format,
@@ -152,6 +165,7 @@ impl GrpcTransport {
             kept: watch::Sender::default(),
             addresses,
             memory,
+            log_connections: (workers / WORKERS_PER_CONNECTION).clamp(1, LOG_CONNECTIONS_MAX) as u64,
             receiver: OnceLock::new(),
             peers: Mutex::default(),
             stopped: watch::Sender::new(false),
@@ -196,7 +210,17 @@ impl Transport for GrpcTransport {
     }
 
     fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture {
-        self.0.send(&self.0.peer(to, Purpose::Lane(lane)), frame)
+        let GroupId(group) = frame.group;
+        let purpose = match lane {
+            // Leaders take turns by group id, so the remainder alone could be the same for all that this node leads.
+            Lane::Log => Purpose::Log(group.wrapping_add(group / 7) % self.0.log_connections),
+            Lane::Bulk => Purpose::Bulk,
+        };
+        self.0.send(&self.0.peer(to, purpose), frame)
+    }
+
+    fn log_connections(&self) -> u64 {
+        self.0.log_connections
     }
 
     fn call_urgently(&self, to: NodeId, frame: Frame) -> ResponseFuture {
@@ -244,6 +268,7 @@ impl Shared {
                 open: AtomicBool::new(true),
                 is_established: AtomicBool::new(false),
                 wanted: AtomicBool::new(true),
+                redial: Notify::new(),
             });
             let dialer = Dialer {
                 shared: Arc::clone(self),
@@ -258,6 +283,15 @@ impl Shared {
         });
         peer.wanted.store(true, Ordering::Relaxed);
         Arc::clone(peer)
+    }
+
+    /// Has the other connections to a peer that is back follow at once, so that it returns in all groups together.
+    fn redial(&self, node: NodeId) {
+        let peers = self.peers.lock();
+        let purposes = (0..self.log_connections).map(Purpose::Log).chain([Purpose::Bulk, Purpose::Urgent]);
+        purposes
+            .filter_map(|purpose| peers.get(&(node, purpose)))
+            .for_each(|peer| peer.redial.notify_waiters());
     }
 
     /// Resolves when this node moves to another cluster without `peer`. Call it before a handshake reads the uid.
@@ -327,6 +361,7 @@ impl Dialer {
                         tracing::debug!(peer = %self.node, lane = ?self.purpose.lane(), "connected");
                     }
                     (was_up, complained, backoff) = (true, false, BACKOFF_FIRST);
+                    self.shared.redial(self.node);
                     self.shared.report_transition(self.node, PeerTransition::Up);
                     self.peer.is_established.store(true, Ordering::Release);
                     tokio::select! {
@@ -355,7 +390,7 @@ impl Dialer {
                 DialError::Rejected(_) if !self.peer.wanted.swap(false, Ordering::Relaxed) => return,
                 DialError::Rejected(status) => {
                     wait = BACKOFF_REFUSED;
-                    if !complained && self.purpose != Purpose::Urgent && status.code() != Code::NotFound {
+                    if !complained && self.purpose == Purpose::LOG && status.code() != Code::NotFound {
                         complained = true;
                         tracing::warn!(peer = %self.node, "the peer refuses Raft connections of this server: {}", status.message());
                     }
@@ -368,7 +403,7 @@ impl Dialer {
                 }
             }
             backoff = (backoff * 2).min(BACKOFF_MAX);
-            tokio::time::sleep(wait).await;
+            let _ = tokio::time::timeout(wait, self.peer.redial.notified()).await;
         }
     }
 
@@ -672,132 +707,4 @@ async fn serve(
 }
 
 #[cfg(test)]
-mod tests {
-    use tonic::service::Routes;
-    use tonic::service::interceptor::InterceptedService;
-    use tonic::transport::server::TcpIncoming;
-
-    use super::*;
-    use crate::transport::hello::{FORMAT, MAX_LEVEL, MIN_LEVEL};
-
-    #[test]
-    fn a_node_with_a_different_or_missing_format_is_rejected() {
-        let book = Arc::new(Everywhere(String::new()));
-        let service = GrpcTransport::new(NodeId(2), 7, "c1".to_owned(), book, Arc::default()).service();
-        let mut metadata = MetadataMap::new();
-        let mut check = |format| {
-            let cluster_uid = "c1".to_owned();
-            let levels = LevelRange::SUPPORTED;
-            let hello =
-                Hello { format, levels, cluster_uid, from: NodeId(1), to: NodeId(2), lane: Lane::Log };
-            hello.write(&mut metadata).unwrap();
-            service.check(&metadata).map(|hello| hello.format).map_err(|error| error.to_string())
-        };
-
-        assert_eq!(check(7), Ok(7));
-        assert!(check(6).unwrap_err().contains("6 instead of 7"));
-        metadata.remove(FORMAT);
-        assert!(service.check(&metadata).unwrap_err().to_string().contains("0 instead of 7"));
-    }
-
-    #[test]
-    fn a_node_is_accepted_only_if_it_shares_a_feature_level() {
-        let book = Arc::new(Everywhere(String::new()));
-        let service = GrpcTransport::new(NodeId(2), 7, "c1".to_owned(), book, Arc::default()).service();
-        let metadata = |min, max| {
-            let (levels, cluster_uid) = (LevelRange::from_handshake(min, max), "c1".to_owned());
-            let hello =
-                Hello { format: 7, levels, cluster_uid, from: NodeId(1), to: NodeId(2), lane: Lane::Log };
-            let mut metadata = MetadataMap::new();
-            hello.write(&mut metadata).unwrap();
-            metadata
-        };
-        let newest = LevelRange::SUPPORTED.max.0;
-
-        assert!(service.check(&metadata(newest, newest + 1)).is_ok());
-        let mut too_new = metadata(newest + 1, newest + 2);
-        assert!(service.check(&too_new).unwrap_err().to_string().contains("none in common"));
-        too_new.remove(MIN_LEVEL);
-        too_new.remove(MAX_LEVEL);
-        assert_eq!(service.check(&too_new).unwrap().levels, LevelRange::default(), "the first release");
-    }
-
-    struct Everywhere(String);
-
-    impl AddressBook for Everywhere {
-        fn address(&self, _: NodeId) -> Option<String> {
-            Some(self.0.clone())
-        }
-    }
-
-    #[tokio::test]
-    async fn a_node_that_is_gone_for_good_is_not_dialed_any_more() {
-        let transport = |node, address| {
-            let book = Arc::new(Everywhere(address));
-            GrpcTransport::new(NodeId(node), 1, "c1".to_owned(), book, Arc::default())
-        };
-        // Node 2's address now belongs to node 3, or to a server that rejects the credentials.
-        let other = transport(3, String::new()).service();
-        let deaf = InterceptedService::new(other.clone(), violation);
-        for services in [Routes::new(other), Routes::new(deaf)] {
-            let port = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-            let one = transport(1, port.local_addr().unwrap().to_string());
-            let server = GrpcTransport::server().add_routes(services).serve_with_incoming(port);
-            spawn("server", async move { server.await.unwrap() });
-
-            let peer = one.0.peer(NodeId(2), Purpose::LOG);
-            peer.wanted.store(false, Ordering::Relaxed);
-
-            while !one.0.peers.lock().is_empty() {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-            assert!(!peer.open.load(Ordering::Relaxed));
-        }
-    }
-
-    /// Answers requests of kind 1, and no others.
-    struct Selective;
-
-    impl Receiver for Selective {
-        fn receive(&self, _: NodeId, frame: Frame) -> crate::transport::HandlerFuture {
-            if frame.kind == 1 { Box::pin(ready(frame)) } else { Box::pin(std::future::pending()) }
-        }
-
-        fn on_peer_transition(&self, _: NodeId, _: PeerTransition) {}
-    }
-
-    #[tokio::test]
-    async fn an_urgent_call_is_answered_while_the_log_s_connection_is_not_read() {
-        let port = TcpIncoming::bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        let [one, two] =
-            [(1, port.local_addr().unwrap().to_string()), (2, String::new())].map(|(node, peer)| {
-                GrpcTransport::new(
-                    NodeId(node),
-                    1,
-                    "c1".to_owned(),
-                    Arc::new(Everywhere(peer)),
-                    Arc::default(),
-                )
-            });
-        let receiver: Arc<dyn Receiver> = Arc::new(Selective);
-        two.start(Arc::downgrade(&receiver));
-        let server = GrpcTransport::server().add_routes(Routes::new(two.service())).serve_with_incoming(port);
-        spawn("server", async move { server.await.unwrap() });
-        let frame =
-            |kind| Frame { group: GroupId(16), kind, head: bytes::Bytes::new(), payloads: Vec::new() };
-        while !one.0.peer(NodeId(2), Purpose::Urgent).is_established.load(Ordering::Acquire) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-
-        for _ in 0..PENDING_RESPONSES_MAX + 2 * BATCH_FRAMES {
-            drop(one.call(NodeId(2), Lane::Log, frame(2)));
-        }
-        let urgent = one.call_urgently(NodeId(2), frame(1));
-
-        assert_eq!(tokio::time::timeout(Duration::from_secs(30), urgent).await, Ok(Ok(frame(1))));
-    }
-
-    fn violation(_: Request<()>) -> Result<Request<()>, Status> {
-        Err(Status::unauthenticated("Authorization Violation"))
-    }
-}
+mod tests;

@@ -1,7 +1,7 @@
 //! The transport between replicas: requests and responses of all groups, over any connection between two
 //! nodes.
 //!
-//! A transport deals with nodes, lanes and frames. It preserves the order of calls per peer and lane,
+//! A transport deals with nodes, lanes and frames. It preserves the order of calls per peer, lane and group,
 //! resolves every call (with an error as soon as the connection is lost), and reports when a peer's process
 //! was seen to end. It knows neither Raft nor the contents of a frame.
 
@@ -81,7 +81,7 @@ pub enum PeerTransition {
 
 /// The handler of incoming requests.
 pub trait Receiver: Send + Sync + 'static {
-    /// Handles a request. Calls for one peer and lane are made in the order in which the peer sent them, so
+    /// Handles a request. Calls for one peer, lane and group are made in the order in which the peer sent them, so
     /// work done before this returns is in that order too. Responses may become ready in any order.
     fn receive(&self, from: NodeId, frame: Frame) -> HandlerFuture;
 
@@ -94,13 +94,19 @@ pub trait Transport: Send + Sync + 'static {
     /// Starts delivering received requests to `receiver`.
     fn start(&self, receiver: Weak<dyn Receiver>);
 
-    /// Sends a request. The order of calls per peer and lane is the order of delivery; it never blocks.
+    /// Sends a request. The order of calls per peer, lane and group is the order of delivery; it never blocks.
     fn call(&self, to: NodeId, lane: Lane, frame: Frame) -> ResponseFuture;
 
     /// Sends a small request that elections depend on. It may overtake earlier calls.
     #[doc(hidden)]
     fn call_urgently(&self, to: NodeId, frame: Frame) -> ResponseFuture {
         self.call(to, Lane::Log, frame)
+    }
+
+    /// The number of connections that carry [`Lane::Log`] to a peer. Each group id below it uses a different one.
+    #[doc(hidden)]
+    fn log_connections(&self) -> u64 {
+        1
     }
 
     /// Drops all connections. Calls fail from now on.
