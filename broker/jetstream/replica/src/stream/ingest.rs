@@ -636,7 +636,7 @@ impl Drop for Proposing<'_> {
 
 /// The approximate size of the messages in a block.
 pub(super) fn stored_bytes(batch: &Inbound) -> usize {
-    let bytes = |item| batch.subject(item).len() + batch.header(item).len() + batch.payload(item).len();
+    let bytes = |item: &InboundItem| item.subject.len() + item.header.len() + item.payload.len();
     batch.items.iter().map(|item| RECORD_ROOM_BYTES + bytes(item)).sum()
 }
 
