@@ -1,4 +1,5 @@
-//! Hot path: tells consumers when a connection that has pulled from them closes. It costs one lock and one lookup per pull.
+//! Hot path: tells consumers when a connection that has pulled from them closes. A pull costs one lookup, under a lock that few
+//! connections share.
 //!
 //! A worker is a connection's number, offset at random so that it is unique among servers and their restarts. A pull carries it in
 //! place of a header, which earlier releases ignore. The owner does not know a consumer's options, so it reports to all of them.
@@ -22,12 +23,13 @@ use crate::stream::forward;
 const CLOSED: &str = ".worker closed";
 /// The most consumers that are kept for one connection. The one that it has pulled from least recently is evicted.
 const CONSUMERS_MAX: usize = 1024;
+const SHARDS: usize = 32;
 
 /// The consumers from which this node's connections have pulled.
 pub(super) struct Workers {
     offset: u64,
     hasher: RandomState,
-    by_cid: Mutex<BTreeMap<u64, Worker>>,
+    shards: [Mutex<BTreeMap<u64, Worker>>; SHARDS],
 }
 
 #[derive(Default)]
@@ -48,7 +50,11 @@ struct Pulled {
 impl Workers {
     /// `offset` is random, and below half of its range.
     pub(super) fn new(offset: u64) -> Self {
-        Self { offset, hasher: RandomState::default(), by_cid: Mutex::default() }
+        Self { offset, hasher: RandomState::default(), shards: std::array::from_fn(|_| Mutex::default()) }
+    }
+
+    fn shard(&self, cid: u64) -> &Mutex<BTreeMap<u64, Worker>> {
+        &self.shards[cid as usize % SHARDS]
     }
 
     /// Records a pull. Returns its worker, unless it came over a link or from this process.
@@ -57,7 +63,7 @@ impl Workers {
             return None;
         }
         let key = self.hasher.hash_one((from.account.as_str(), request.stream, request.consumer));
-        let mut by_cid = self.by_cid.lock();
+        let mut by_cid = self.shard(from.cid).lock();
         let Worker { pulls, consumers } = by_cid.entry(from.cid).or_default();
         *pulls += 1;
         if let Some(pulled) = consumers.get_mut(&key) {
@@ -79,7 +85,7 @@ impl Pulls {
     /// Reports a closed connection to the leaders of the consumers that it has pulled from. It follows that connection's acks.
     #[doc(hidden)]
     pub fn on_disconnect(&self, cid: u64) {
-        let Some(closed) = self.workers.by_cid.lock().remove(&cid) else { return };
+        let Some(closed) = self.workers.shard(cid).lock().remove(&cid) else { return };
         let worker = self.workers.offset + cid;
         for Pulled { account, stream, consumer, .. } in closed.consumers.values() {
             if let Some(group) = self.directory.group(account, stream.as_str()) {
