@@ -12,6 +12,7 @@
 //! not in the count.
 //!
 //! Reads stop at the last stable sequence. The count includes the messages behind it, and an abort is a removal like any other.
+//! But a read may skip aborted records before their removal, which then does not lower the count, so a recount follows.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::ControlFlow;
@@ -86,6 +87,8 @@ pub(crate) struct Backlog {
     is_interrupted: bool,
     /// Whether the last search could not go beyond the last stable sequence.
     has_unstable: bool,
+    /// Whether `count` may include aborted records that a search has skipped.
+    has_skipped: bool,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -156,6 +159,9 @@ impl Backlog {
 
     /// Synchronizes the count and the read-ahead buffer with the stream. Call it before the other methods.
     pub(crate) fn sync(&mut self, reading: ReadContext<'_>, marks: &AckState) -> Result<(), ReadFailed> {
+        if self.has_skipped && !reading.stream.has_aborted() {
+            (self.has_skipped, self.stamp) = (false, None);
+        }
         let now = Stamp::of(reading.stream);
         if self.stamp == Some(now) && self.removed.is_empty() && self.settled.is_empty() {
             return Ok(());
@@ -203,6 +209,9 @@ impl Backlog {
 
     /// The number of undelivered messages.
     pub(crate) fn undelivered(&self) -> u64 {
+        if self.has_skipped && self.stamp.is_some_and(|stamp| stamp.last <= self.read_to) {
+            return self.ahead.len() as u64;
+        }
         self.count.saturating_sub(self.settled_early.len() as u64)
     }
 
@@ -226,6 +235,7 @@ impl Backlog {
         self.read_to = self.read_to.max(marks.delivered.stream);
         let stable = reading.stream.stable_seq();
         self.has_unstable = stable < reading.stream.last_seq();
+        self.has_skipped |= reading.stream.has_aborted();
         while self.ahead.is_empty() && self.read_to < stable {
             let appetite = usize::try_from(appetite).unwrap_or(usize::MAX).clamp(1, READ_RECORDS_MAX);
             match &marks.selection {
@@ -238,7 +248,7 @@ impl Backlog {
 
     /// Whether messages may be waiting for the end of a transaction, as of the last `peek`.
     pub(crate) fn is_held_back(&self) -> bool {
-        self.has_unstable && self.count > 0
+        self.has_unstable && (self.count > 0 || self.has_skipped)
     }
 
     /// Whether `peek` failed because it exhausted the scan budget. Clears the flag.
@@ -451,7 +461,7 @@ impl Backlog {
         };
         self.read_to = first.seq;
         // A distant match rarely has others nearby, unless the messages in between were removed.
-        let is_near = first.seq.0 - from.0 < MISSES_MAX as u64 || !stream.is_live(first.seq.previous());
+        let is_near = first.seq.0 - from.0 < MISSES_MAX as u64 || !stream.is_kept(first.seq.previous());
         if !marks.settled_early.contains(&first.seq) {
             self.ahead.push_back(first);
         }
@@ -480,7 +490,7 @@ impl Backlog {
                 return ControlFlow::Break(());
             }
             read_to = seq;
-            if !stream.is_live(seq) || !reading.matches(record.subject) || marks.settled_early.contains(&seq)
+            if !stream.is_kept(seq) || !reading.matches(record.subject) || marks.settled_early.contains(&seq)
             {
                 (misses, passed) = (misses + 1, passed + 1);
             } else {

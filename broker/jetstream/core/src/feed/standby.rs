@@ -63,7 +63,7 @@ pub fn is_rolled_back(origin: &StreamMachine, view: &dyn MessageView, standby: &
         && standby.before_missed_commits(&lineage).is_none()
         && !predates_restore(origin, &lineage, standby);
     let has_missed_commit = standby.committed_at > origin.last_commit().0
-        && standby.promotion_seq.is_some_and(|seq| seq > origin.stable_seq().0);
+        && standby.promotion_seq.is_some_and(|seq| seq > origin.committed_seq().0);
     let is_another = |MessageStamp { seq, at }| {
         if origin.is_live(Seq(seq)) {
             return time_of(Seq(seq), view).is_some_and(|time| time.0 != at);

@@ -207,12 +207,15 @@ fn fill(
 ) -> Result<(), ReadFailed> {
     let mut block = BlockBuilder::timed(0);
     let (mut stepped_over, mut stepped_over_bytes) = (0, 0);
+    // A standby gets aborted records too, and later their removal.
+    let is_for_standby = batch_bytes_max > 0;
     let scanned = view.scan(first, &mut |seq, record| {
         if seq > last {
             return ControlFlow::Break(());
         }
         let is_wanted = filters.is_empty() || filters.matches(record.subject);
-        if is_wanted && machine.is_live(seq) && !machine.is_expired(seq, &record, now) {
+        let is_sent = if is_for_standby { machine.is_live(seq) } else { machine.is_kept(seq) };
+        if is_wanted && is_sent && !machine.is_expired(seq, &record, now) {
             answer.seqs.push(seq.0);
             block.push_timed(RecordFlags::COPIED, &record);
         } else {

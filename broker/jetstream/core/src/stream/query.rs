@@ -234,20 +234,23 @@ impl StreamMachine {
         from: Seq,
         view: &dyn MessageView,
     ) -> Result<Option<Record>, ReadFailed> {
-        let stable = self.stable_seq();
-        if from > stable {
-            return Ok(None);
+        let (stable, mut next) = (self.stable_seq(), from);
+        while let Some(from) = self.next_kept(next).filter(|from| *from <= stable) {
+            match self.next_live_match(filters, from.0, view)? {
+                Some(record) if self.has_aborted() && !self.is_kept(record.seq) => next = record.seq,
+                found => return Ok(found.filter(|record| record.seq <= stable)),
+            }
         }
-        Ok(self.next_live_match(filters, from, view)?.filter(|record| record.seq <= stable))
+        Ok(None)
     }
 
+    /// The message at `from` must be live.
     fn next_live_match(
         &self,
         filters: &Filters,
-        from: Seq,
+        from: u64,
         view: &dyn MessageView,
     ) -> Result<Option<Record>, ReadFailed> {
-        let Some(from) = self.messages.next_live(from.0) else { return Ok(None) };
         let reads = Reads::stored_only(view);
         if self.wants_all(filters) {
             return reads.record(from).map(Some);
@@ -298,7 +301,7 @@ impl StreamMachine {
         self.read_match(filters, &sought, run, reads)
     }
 
-    /// Scans an inclusive range for the first live match. `sought` has all matching subjects, or is the default.
+    /// Scans an inclusive range for the first match that is live and not aborted. `sought` has all matching subjects, or is the default.
     fn read_match(
         &self,
         filters: &Filters,
@@ -311,7 +314,7 @@ impl StreamMachine {
         }
         let mut found = None;
         self.messages.scan_for_subjects(sought, (first, last), reads, &mut |seq, record| {
-            if filters.matches(record.subject) && self.messages.is_live(seq) {
+            if filters.matches(record.subject) && self.is_kept(Seq(seq)) {
                 found = Some(seq);
                 return ControlFlow::Break(());
             }

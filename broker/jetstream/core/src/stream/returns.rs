@@ -82,7 +82,7 @@ impl StreamMachine {
         let marks = &ledger.ack_state;
         if self.is_frozen() {
             Err(self.frozen_error())
-        } else if !self.is_live(seq) {
+        } else if !self.is_kept(seq) {
             Err(ApiError::no_message_found())
         } else if ledger.config.ack_policy != AckPolicy::Explicit {
             Err(ApiError::invalid_reset("the consumer's ack policy is not explicit"))

@@ -3,6 +3,9 @@
 //! A transaction's records are stored like any others. The stream lists their sequences until it ends: a commit drops that
 //! list, and an abort removes the records. Only a command ends a transaction, because the stream can not know whether the
 //! coordinator has decided.
+//!
+//! A large abort takes several ticks, because each removal is a read. Until then its records are live, so counts and the subject
+//! index include them, but readers skip them.
 
 mod aging;
 mod table;
@@ -41,20 +44,57 @@ impl StreamMachine {
     #[inline]
     #[must_use]
     pub fn stable_seq(&self) -> Seq {
-        let last = self.transactions_known_through().unwrap_or(self.messages.last);
-        Seq(self.messages.transactions.first_seq().map_or(last, |first| last.min(first.saturating_sub(1))))
+        if self.level < FeatureLevel::V5 {
+            return self.committed_seq();
+        }
+        self.known_before(self.messages.transactions.first_undecided())
     }
 
-    /// Whether the message is live, and not behind an open transaction.
+    /// The sequence up to which all live messages are committed. Unlike the stable one, it waits for the removals of an abort.
+    #[inline]
+    pub(crate) fn committed_seq(&self) -> Seq {
+        self.known_before(self.messages.transactions.first_seq())
+    }
+
+    #[inline]
+    fn known_before(&self, open: Option<u64>) -> Seq {
+        let last = self.transactions_known_through().unwrap_or(self.messages.last);
+        Seq(open.map_or(last, |first| last.min(first.saturating_sub(1))))
+    }
+
+    /// Whether the message is live, not aborted, and not behind an open transaction.
     #[must_use]
     pub fn is_readable(&self, seq: Seq) -> bool {
-        seq <= self.stable_seq() && self.is_live(seq)
+        seq <= self.stable_seq() && self.is_kept(seq)
     }
 
-    /// Whether readers stop before the last sequence.
+    /// Whether the message is live and not aborted.
+    #[inline]
+    pub(crate) fn is_kept(&self, seq: Seq) -> bool {
+        self.is_live(seq) && self.messages.transactions.end_of_gap(seq.0).is_none()
+    }
+
+    /// The first message at or after `from` that is live and not aborted.
+    #[doc(hidden)]
+    #[inline]
+    #[must_use]
+    pub fn next_kept(&self, from: Seq) -> Option<Seq> {
+        let mut seq = self.messages.next_live(from.0)?;
+        while let Some(last) = self.messages.transactions.end_of_gap(seq) {
+            seq = self.messages.next_live(last + 1)?;
+        }
+        Some(Seq(seq))
+    }
+
+    /// Whether aborted records are waiting for their removal.
+    pub(crate) fn has_aborted(&self) -> bool {
+        self.messages.transactions.has_aborted()
+    }
+
+    /// Whether the counts include messages that readers do not get: aborted ones, or those from an open transaction on.
     #[must_use]
     pub fn has_unstable(&self) -> bool {
-        self.stable_seq() < self.last_seq()
+        self.committed_seq() < self.last_seq()
     }
 
     /// The open transactions, oldest first.
@@ -116,11 +156,11 @@ impl StreamMachine {
     ) -> Result<Option<Seq>, ReadFailed> {
         let stable = self.stable_seq();
         match self.last_matching(filters) {
-            Some(last) if last > stable && self.wants_all(filters) => {
+            Some(last) if last > stable && stable == self.committed_seq() && self.wants_all(filters) => {
                 Ok(Some(Seq(self.messages.deleted.previous_outside(stable.0)))
                     .filter(|seq| self.is_live(*seq)))
             }
-            Some(last) if last > stable => Ok(self.last_stable_per_subject(filters, view)?.pop()),
+            Some(last) if !self.is_readable(last) => Ok(self.last_stable_per_subject(filters, view)?.pop()),
             last => Ok(last),
         }
     }
@@ -230,7 +270,7 @@ impl StreamMachine {
         Ok(outcome)
     }
 
-    /// Removes up to a chunk of aborted records, oldest first. A transaction holds back readers until its last one is gone.
+    /// Removes up to a chunk of aborted records, oldest first. Below feature level 5, readers wait until the last one is gone.
     pub(super) fn remove_aborted(
         &mut self,
         reads: &Reads<'_>,
@@ -257,12 +297,9 @@ impl StreamMachine {
                 range.first = last + 1;
                 done += usize::from(last == range.last);
             }
-            aborted.ranges.drain(..done);
             aborted.count = aborted.count.saturating_sub(removals.count - before.0);
             aborted.bytes = aborted.bytes.saturating_sub(removals.bytes - before.1);
-            if !aborted.ranges.is_empty() {
-                self.messages.transactions.put(aborted);
-            }
+            self.messages.transactions.return_aborted(aborted, done);
         }
         self.messages.resolve_bounds(reads)
     }

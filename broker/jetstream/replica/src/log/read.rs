@@ -80,7 +80,7 @@ impl Log {
             });
             // The next read meets the same error.
             scanned.or_else(|error| if next > from { Ok(()) } else { Err(error) })?;
-            let through = machine.next_live(next).map_or(end, |unread| end.min(unread.previous()));
+            let through = machine.next_kept(next).map_or(end, |unread| end.min(unread.previous()));
             Ok(Page { through, last: machine.last_seq(), stable: machine.stable_seq() })
         };
         with_tier(&self.replica, page).await

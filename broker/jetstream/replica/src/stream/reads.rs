@@ -61,7 +61,7 @@ impl<'a> Lookup<'a> {
     ) -> Result<ControlFlow<Option<Record>>, LookupFailed> {
         if let (None, MessageSelector::Last(filter)) = (self.before, self.selector)
             && machine.has_unstable()
-            && machine.last_for(&Filter::parse(filter)?) > Some(machine.stable_seq())
+            && machine.last_for(&Filter::parse(filter)?).is_some_and(|last| !machine.is_readable(last))
         {
             self.before = Some(machine.stable_seq().next());
         }
@@ -144,7 +144,7 @@ pub fn find(
         MessageSelector::Seq(seq) if machine.is_readable(*seq) => view.record(*seq)?,
         MessageSelector::Seq(_) => None,
         MessageSelector::Last(_) => match filter.as_ref().and_then(|filter| machine.last_for(filter)) {
-            Some(seq) if seq <= machine.stable_seq() => view.record(seq)?,
+            Some(seq) if machine.is_readable(seq) => view.record(seq)?,
             Some(_) | None => None,
         },
         MessageSelector::NextFrom(from, _) => next(*from)?,

@@ -48,11 +48,11 @@ impl StreamMachine {
             chunk_len: CHUNK_MIN,
         };
         for entry in matching {
-            if entry.last <= up_to.0 {
+            if entry.last <= up_to.0 && self.is_kept(Seq(entry.last)) {
                 search.found.push(Seq(entry.last));
             } else if let Some(held) = entry.known_messages() {
                 let seqs = held.into_iter().map(|held| Seq(held.seq));
-                search.found.extend(seqs.take_while(|seq| *seq <= up_to).last());
+                search.found.extend(seqs.filter(|seq| *seq <= up_to && self.is_kept(*seq)).max());
             } else {
                 search.first = search.first.min(entry.first);
                 search.wanted.insert(entry.subject().into(), 0);
@@ -84,7 +84,7 @@ impl LastUpTo {
                 return ControlFlow::Break(());
             }
             if let Some(newest) = self.wanted.get_mut(record.subject)
-                && messages.is_live(seq)
+                && machine.is_kept(Seq(seq))
             {
                 *newest = seq;
             }

@@ -80,7 +80,7 @@ impl StreamMachine {
     /// What to upload at `now`.
     pub fn upload_plan(&self, now: Timestamp, view: &dyn MessageView) -> Result<UploadPlan, ReadFailed> {
         let whole_objects = |bytes: u64| bytes - bytes % OBJECT_BYTES;
-        let (local, stable) = (self.local_bytes(), self.stable_seq());
+        let (local, stable) = (self.local_bytes(), self.committed_seq());
         if self.next_live(self.tier().last().next()).is_some_and(|first| first > stable) {
             return Ok(UploadPlan::Wait(None));
         }
@@ -146,7 +146,7 @@ impl StreamMachine {
             return Ok(Some(Overdue { since, last: Seq::NONE, bytes: 0 }));
         }
         let young = self.first_since_from(first.next(), now.plus(Nanos(-age.0)), view)?;
-        let young = young.min(self.stable_seq().next()).max(first);
+        let young = young.min(self.committed_seq().next()).max(first);
         let local = self.messages_from(first);
         let old = local - self.messages_from(young);
         let bytes = u128::from(self.local_bytes()) * u128::from(old) / u128::from(local);

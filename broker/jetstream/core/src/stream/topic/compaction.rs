@@ -109,7 +109,7 @@ impl Compactor {
         now: Timestamp,
     ) -> Result<(), ReadFailed> {
         let (mut bytes, mut buffer) = (0, Vec::new());
-        let stable = machine.stable_seq();
+        let stable = machine.committed_seq();
         machine.scan_live((self.next, stable), view, &mut |seq, record| {
             self.next_time = record.timestamp;
             if now.since(record.timestamp) < self.policy.lag

@@ -33,7 +33,7 @@ const SCANNED_GAP_MAX: u64 = 256;
 
 impl StreamMachine {
     /// Hot path: visits the live messages from a [`Seq`] on, or those of an inclusive range `(Seq, Seq)`, until the visitor
-    /// breaks. Fails if the store lacks one.
+    /// breaks. Skips aborted ones. Fails if the store lacks one.
     pub fn scan_live(
         &self,
         range: impl ScanRange,
@@ -41,7 +41,7 @@ impl StreamMachine {
         visit: &mut dyn FnMut(Seq, RecordRef<'_>) -> ControlFlow<()>,
     ) -> Result<(), ReadFailed> {
         let (from, last) = range.bounds();
-        let next_live = |from| self.next_live(from).filter(|seq| *seq <= last);
+        let next_live = |from| self.next_kept(from).filter(|seq| *seq <= last);
         let mut wanted = next_live(from);
         while let Some(start) = wanted {
             view.scan(start, &mut |seq, record| {

@@ -117,7 +117,7 @@ impl TimeSearch {
         let Some((bound, range)) = ranges.last_mut().filter(|(bound, _)| !is_final(*found, *bound)) else {
             return Ok(ControlFlow::Break(*found));
         };
-        let Some(from) = machine.next_live(Seq(range.start)).filter(|from| from.0 < range.end) else {
+        let Some(from) = machine.next_kept(Seq(range.start)).filter(|from| from.0 < range.end) else {
             ranges.pop();
             return Ok(ControlFlow::Continue(()));
         };

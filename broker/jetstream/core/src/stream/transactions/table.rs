@@ -29,6 +29,8 @@ pub(crate) struct Transactions {
     /// The open ones, by the sequences of their first records.
     by_first: BTreeSet<(u64, TransactionId)>,
     aborted: BTreeSet<TransactionId>,
+    /// The ranges of the aborted ones: by its last sequence, the first of each.
+    gaps: BTreeMap<u64, u64>,
     totals: Totals,
     dirty: BTreeSet<TransactionId>,
     /// By producer.
@@ -69,6 +71,21 @@ impl Transactions {
         self.by_first.first().map(|(seq, _)| *seq)
     }
 
+    /// The first record of the oldest transaction that may still commit.
+    #[inline]
+    pub(crate) fn first_undecided(&self) -> Option<u64> {
+        self.by_first.iter().find(|(_, id)| !self.aborted.contains(id)).map(|(seq, _)| *seq)
+    }
+
+    /// The last sequence of the aborted range that contains `seq`.
+    #[inline]
+    pub(crate) fn end_of_gap(&self, seq: u64) -> Option<u64> {
+        if self.gaps.is_empty() {
+            return None;
+        }
+        self.gaps.range(seq..).next().filter(|(_, first)| **first <= seq).map(|(last, _)| *last)
+    }
+
     pub(crate) fn totals(&self) -> Totals {
         self.totals
     }
@@ -95,6 +112,16 @@ impl Transactions {
 
     /// Drops a transaction, and none of its records.
     pub(crate) fn remove(&mut self, id: TransactionId) -> Option<OpenTransaction> {
+        let open = self.unlist(id)?;
+        if open.is_aborted {
+            for range in &open.ranges {
+                self.gaps.remove(&range.last);
+            }
+        }
+        Some(open)
+    }
+
+    fn unlist(&mut self, id: TransactionId) -> Option<OpenTransaction> {
         let open = self.by_id.remove(&id)?;
         self.by_first.remove(&(open.first_seq().0, id));
         self.aborted.remove(&id);
@@ -116,9 +143,21 @@ impl Transactions {
         !self.aborted.is_empty()
     }
 
+    /// Lends out an aborted transaction. Its gaps stay, because there may be millions and a tick removes only a few.
     pub(super) fn take_aborted(&mut self) -> Option<OpenTransaction> {
         let id = *self.aborted.first()?;
-        self.remove(id)
+        self.unlist(id)
+    }
+
+    /// Takes it back after the removal of its first `done` ranges, and perhaps of the start of the next one.
+    pub(super) fn return_aborted(&mut self, mut aborted: OpenTransaction, done: usize) {
+        for range in aborted.ranges.drain(..done) {
+            self.gaps.remove(&range.last);
+        }
+        if let Some(next) = aborted.ranges.first() {
+            self.gaps.insert(next.last, next.first);
+            self.list(aborted);
+        }
     }
 
     /// Fails if this transaction, or a later one of its producer, has ended.
@@ -202,13 +241,20 @@ impl Transactions {
         )?;
         require(ranges.is_sorted_by(|a, b| a.1 < b.0), "a record is in at most one transaction")?;
         require(
-            (self.totals, &self.by_first, &self.aborted)
-                == (rebuilt.totals, &rebuilt.by_first, &rebuilt.aborted),
+            (self.totals, &self.by_first, &self.aborted, &self.gaps)
+                == (rebuilt.totals, &rebuilt.by_first, &rebuilt.aborted, &rebuilt.gaps),
             "the totals and indexes agree with the open transactions",
         )
     }
 
     fn insert(&mut self, open: OpenTransaction) {
+        if open.is_aborted {
+            self.gaps.extend(open.ranges.iter().map(|range| (range.last, range.first)));
+        }
+        self.list(open);
+    }
+
+    fn list(&mut self, open: OpenTransaction) {
         let totals = &mut self.totals;
         (totals.open, totals.ranges) = (totals.open + 1, totals.ranges + open.ranges.len());
         (totals.count, totals.bytes) = (totals.count + open.count, totals.bytes + open.bytes);
@@ -276,6 +322,7 @@ mod tests {
                 ("at most one", |it| it.put(open(2, &[2, 3]))),
                 ("totals", |it| it.totals.bytes += 1),
                 ("indexes", |it| it.by_first.clear()),
+                ("indexes", |it| it.gaps.extend([(1, 1)])),
                 ("indexes", |it| it.aborted.extend([TransactionId::default()])),
             ],
         );

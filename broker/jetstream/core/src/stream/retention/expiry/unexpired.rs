@@ -62,7 +62,7 @@ impl StreamMachine {
                 ControlFlow::Continue(())
             })?;
         }
-        for seq in candidates.into_iter().rev() {
+        for seq in candidates.into_iter().rev().filter(|seq| self.is_kept(Seq(*seq))) {
             let record = reads.record(seq)?;
             if !self.is_expired(record.seq, &record.borrowed(), now) {
                 return Ok(ControlFlow::Break(Some(record)));
