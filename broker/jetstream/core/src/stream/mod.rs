@@ -47,6 +47,7 @@ use self::retention::purge::Purge;
 use self::site::Site;
 use self::state::Settings;
 use self::topic::Producers;
+use self::transactions::Hold;
 use crate::consumer::rows::ProgressContext;
 use crate::consumer::{Consumers, CreateRequest};
 use crate::stream::retention::purge;
@@ -326,7 +327,7 @@ impl StreamMachine {
             if due <= self.ticked { due } else { due.max(self.ticked.plus(TICK_INTERVAL)) }
         });
         let is_aborting = self.messages.transactions.has_aborted() && !settings.is_frozen;
-        let shrinks = (is_aborting || self.is_shrinking()).then_some(Timestamp::ZERO);
+        let shrinks = if is_aborting { Some(Timestamp::ZERO) } else { self.shrinks_at() };
         let expired = self.expiries.next_due().filter(|_| !settings.ignores_time());
         let scheduled = self.schedules.next_due().filter(|_| !settings.ignores_time());
         let forgotten = self.window.empty_at(settings.duplicate_window);
@@ -336,7 +337,15 @@ impl StreamMachine {
     /// Whether ticks are still removing the excess over a lowered limit.
     #[must_use]
     pub fn is_shrinking(&self) -> bool {
-        self.settings.as_ref().is_some_and(|settings| settings.limits.are_exceeded(&self.messages))
+        self.shrinks_at().is_some_and(|due| due <= self.clock)
+    }
+
+    /// When a tick can remove the excess over the size limits.
+    fn shrinks_at(&self) -> Option<Timestamp> {
+        if !self.settings.as_ref()?.limits.are_exceeded(&self.messages) {
+            return None;
+        }
+        self.messages.transactions.postponed(Hold::Size, self.messages.first, Timestamp::ZERO)
     }
 
     /// Whether the last tick removed a full chunk or a part of an abort, so that more may be due.

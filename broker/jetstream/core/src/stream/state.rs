@@ -181,6 +181,9 @@ struct StateValue {
     /// Feature level 5.
     #[prost(btree_map = "sint64, uint64", tag = "32")]
     age_holds: BTreeMap<i64, u64>,
+    /// Feature level 5.
+    #[prost(btree_map = "sint64, uint64", tag = "33")]
+    size_holds: BTreeMap<i64, u64>,
 }
 
 impl StreamMachine {
@@ -267,7 +270,8 @@ impl StreamMachine {
         messages.log_start = LogStart::load(state.log_start, state.log_start_steps);
         messages.transactions.version = state.transactions_version;
         messages.transactions.committed_at = Timestamp(state.committed_at);
-        messages.transactions.holds.by_end = state.age_holds;
+        messages.transactions.holds.age = state.age_holds;
+        messages.transactions.holds.size = state.size_holds;
         messages.count = state.count;
         messages.bytes = state.bytes;
         messages.first_time = Timestamp(state.first_time);
@@ -327,7 +331,8 @@ impl StreamMachine {
             revision: self.revision,
             transactions_version: self.messages.transactions.version,
             committed_at: self.messages.transactions.committed_at.0,
-            age_holds: self.messages.transactions.holds.by_end.clone(),
+            age_holds: self.messages.transactions.holds.age.clone(),
+            size_holds: self.messages.transactions.holds.size.clone(),
             log_start: if self.level >= FeatureLevel::V3 { self.messages.log_start.exact } else { 0 },
             log_start_steps: (self.level >= FeatureLevel::V5).then(|| self.messages.log_start.stored_steps()),
             unconfirmed_copies: self

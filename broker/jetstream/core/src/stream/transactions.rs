@@ -7,19 +7,20 @@
 //! A large abort takes several ticks, because each removal is a read. Until then its records are live, so counts and the subject
 //! index include them, but readers skip them.
 
-mod aging;
+mod holds;
 mod table;
 
 use levee_protocol::api::{ApiError, StreamConfig};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::Seq;
-use levee_protocol::record::Block;
+use levee_protocol::record::{Block, RecordRef};
 use levee_protocol::subject::Filter;
 use levee_protocol::time::Nanos;
-use levee_protocol::topic::RunClaim;
+use levee_protocol::topic::{FREE_RUN, RunClaim};
 use levee_protocol::transaction::{self, Ended, OpenTransaction, SeqRange, Ticket, TransactionId, Verdict};
 use prost::Message as _;
 
+pub(crate) use self::holds::Hold;
 pub(crate) use self::table::Transactions;
 use super::messages::{Messages, Removals};
 use super::reads::Reads;
@@ -210,11 +211,28 @@ impl StreamMachine {
         }
         let records = (1..=claim.count).map(|at| block.record(position + at));
         let bytes = || totals.bytes + records.map(|it| it.stored_bytes(self.messages.storage)).sum::<u64>();
-        // Open records evict nothing, so this keeps the stream within twice its limits.
+        // Open records evict nothing, so they need a bound of their own.
         match settings.limits.exceeded_by(totals.count + u64::from(claim.count), bytes) {
             Some(limit) => Err(ApiError::transaction_limit(limit)),
             None => Ok(()),
         }
+    }
+
+    /// The settings for a run that the size limits must not refuse: a free one, or one of the transaction for whose end an overfull
+    /// stream waits. `None` if the stream's own apply.
+    pub(super) fn lifted_for(
+        &self,
+        settings: &Settings,
+        claim: &RecordRef<'_>,
+        ticket: Option<&Ticket>,
+    ) -> Option<Settings> {
+        let is_lifted = if self.level >= FeatureLevel::V5 && claim.subject == FREE_RUN {
+            settings.limits.refuse_when_full()
+        } else {
+            settings.limits.is_overfull(&self.messages)
+                && self.open_transactions().next().map(|oldest| oldest.id) == ticket.map(|ticket| ticket.id)
+        };
+        is_lifted.then(|| Settings { limits: settings.limits.lifted(), ..settings.clone() })
     }
 
     /// Adds the messages that were just stored, from `first` to the last, to a ticket's transaction.
@@ -253,7 +271,8 @@ impl StreamMachine {
             return Ok(Outcome::reply(reply));
         }
         transactions.version += 1;
-        transactions.hold_unstable(settings.limits.max_age, self.clock);
+        transactions.hold_age(settings.limits.max_age, self.clock);
+        transactions.hold_size(self.clock);
         match verdict {
             Verdict::Commit => {
                 transactions.remove(id);
@@ -265,6 +284,10 @@ impl StreamMachine {
         let (reads, mut removals) = (Reads::stored_only(view), Removals::default());
         self.remove_aborted(&reads, &mut removals)?;
         self.enforce(settings, &reads, &mut removals)?;
+        if !settings.limits.are_exceeded(&self.messages) {
+            // All that was released fits, so the limits stay exact.
+            self.messages.transactions.holds.size.clear();
+        }
         let mut outcome = Outcome::removed(removals, reply);
         outcome.events.push(Event::TransactionEnded);
         Ok(outcome)
@@ -280,7 +303,7 @@ impl StreamMachine {
             return Ok(());
         }
         let max_age = self.settings.as_ref().and_then(|settings| settings.limits.max_age);
-        self.messages.transactions.hold_unstable(max_age, self.clock);
+        self.messages.transactions.hold_age(max_age, self.clock);
         let subjects_max = self.messages.last_unknown.len() + ABORT_SUBJECTS_MAX;
         let has_room = |messages: &Messages, removals: &Removals| {
             !removals.is_chunk_full() && messages.last_unknown.len() < subjects_max

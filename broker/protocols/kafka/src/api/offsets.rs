@@ -166,5 +166,6 @@ async fn delete_below(user: &User, topic: &str, partition: i32, below: i64) -> R
         ))
         .await?;
     }
-    Ok(below.max(start.reported))
+    // It stays below the records of an open transaction.
+    Ok(log.start().reported)
 }

@@ -8,6 +8,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{Messages, Removals};
 use crate::stream::reads::Reads;
+use crate::stream::transactions::Hold;
 use crate::stream::view::ReadFailed;
 
 /// Scanning past this many messages is cheaper than a point lookup.
@@ -26,7 +27,7 @@ impl Messages {
     pub(crate) fn next_aged_at(&self, age: Nanos) -> Option<Timestamp> {
         let (seq, time) =
             if self.exempt.is_empty() { (self.first, self.first_time) } else { (self.aged, self.aged_time) };
-        self.transactions.postponed(seq, time.plus(age)).filter(|_| self.count > 0)
+        self.transactions.postponed(Hold::Age, seq, time.plus(age)).filter(|_| self.count > 0)
     }
 
     /// Evicts one chunk of messages older than `age`, from the head up to the first younger one, skipping
@@ -44,7 +45,7 @@ impl Messages {
             return Ok(());
         }
         let mut next = self.next_aging(self.aged);
-        let (mut stays, held_from) = (None, self.transactions.held_from(now));
+        let (mut stays, held_from) = (None, self.transactions.held_from(Hold::Age, now));
         if let Some(from) = next {
             reads.scan(from, &mut |seq, record| {
                 match next {

@@ -11,10 +11,13 @@ use crate::stream::index::subjects::HISTORY_MAX;
 use crate::stream::messages::{Appended, Messages, REMOVAL_CHUNK_BYTES, REMOVAL_CHUNK_COUNT, Removals};
 use crate::stream::publish::batch::BatchEffects;
 use crate::stream::reads::Reads;
+use crate::stream::transactions::Hold;
 use crate::stream::view::ReadFailed;
 
 /// nats-server stores the length of a header block in 16 bits, and clients know its error.
 const HEADER_BYTES_MAX: usize = 65_535;
+/// An open transaction may hold back this much, however low the limits are. Kafka's producers are never refused for retention.
+const HELD_BYTES_MIN: u64 = 64 << 20;
 
 /// The capacity that one more message requires.
 pub(crate) struct CapacityRequest<'a> {
@@ -65,10 +68,22 @@ impl Limits {
         Self { max_msgs: double(self.max_msgs), max_bytes: double(self.max_bytes), ..self }
     }
 
-    /// The same limits without `max_msgs` and `max_bytes`. `None` if those refuse no message anyway.
-    pub(crate) fn lifted(self) -> Option<Self> {
-        let refuses = self.discard == DiscardPolicy::New && self.max_msgs.or(self.max_bytes).is_some();
-        refuses.then_some(Self { max_msgs: None, max_bytes: None, ..self })
+    /// The same limits without `max_msgs` and `max_bytes`.
+    pub(crate) fn lifted(self) -> Self {
+        Self { max_msgs: None, max_bytes: None, ..self }
+    }
+
+    /// Whether `max_msgs` or `max_bytes` refuse new messages instead of evicting old ones.
+    pub(crate) fn refuse_when_full(&self) -> bool {
+        self.discard == DiscardPolicy::New && self.max_msgs.or(self.max_bytes).is_some()
+    }
+
+    /// Whether an open transaction keeps so much from being evicted that other writers must wait for its end.
+    #[inline]
+    pub(crate) fn is_overfull(&self, messages: &Messages) -> bool {
+        messages.transactions.first_held_open().is_some_and(|open| open <= messages.first)
+            && messages.bytes.saturating_sub(messages.transactions.totals().bytes) > HELD_BYTES_MIN
+            && self.doubled().are_exceeded(messages)
     }
 
     /// Whether the subject index should track every message of each subject.
@@ -115,7 +130,8 @@ impl Limits {
 
     fn shortage(&self, messages: &Messages, wanted: &CapacityRequest<'_>) -> Option<Shortage> {
         if self.discard == DiscardPolicy::Old {
-            return None;
+            let reason = "the stream is full of messages that an open transaction holds back";
+            return self.is_overfull(messages).then_some(Shortage { reason, replaces: None });
         }
         let CapacityRequest { record, bytes, rolls_up, batch_effects: ahead } = *wanted;
         let full = |reason| Some(Shortage { reason, replaces: None });
@@ -218,20 +234,24 @@ impl Limits {
             messages.evict_aged(age, now, reads, removals)?;
             max_age = None;
         }
-        let most_leave = messages.count_before > max_msgs && messages.count / 2 >= max_msgs;
+        let [age_held, size_held] =
+            [Hold::Age, Hold::Size].map(|hold| messages.transactions.held_from(hold, now));
+        let most_leave =
+            size_held == u64::MAX && messages.count_before > max_msgs && messages.count / 2 >= max_msgs;
         let kept_bytes = messages.bytes / messages.count.max(1) * max_msgs.min(REMOVAL_CHUNK_COUNT);
         if most_leave && max_msgs <= REMOVAL_CHUNK_COUNT && kept_bytes <= 16 * REMOVAL_CHUNK_BYTES {
             // Reads only the messages that remain.
             remove_all_but_newest(messages, max_msgs, reads, removals)?;
         }
-        let held_from = messages.transactions.held_from(now);
         let mut over = |messages: &Messages, removals: &Removals, first_time: Timestamp| {
             let is_portion = removals.is_chunk_full();
-            let exceeds = |size: u64, max: u64, before: u64| size > max && (size > before || !is_portion);
+            let exceeds = |size: u64, max: u64, before: u64| {
+                size > max && messages.first < size_held && (size > before || !is_portion)
+            };
             exceeds(messages.count, max_msgs, messages.count_before)
                 || exceeds(messages.bytes, max_bytes, messages.bytes_before)
                 || max_age.is_some_and(|age| first_time.plus(age) <= now)
-                    && messages.first < held_from
+                    && messages.first < age_held
                     && !is_portion
         };
         messages.evict_while(&mut over, reads, removals)

@@ -55,7 +55,36 @@ impl Purge {
         Ok(Self { filter, below: request.seq, keep })
     }
 
+    /// From feature level 5 on, the records of open transactions stay, as if they were stored at their commit.
     pub(crate) fn run(
+        &self,
+        messages: &mut Messages,
+        reads: &Reads<'_>,
+        removals: &mut Removals,
+    ) -> Result<(), ReadFailed> {
+        let end = if self.below > 0 { self.below } else { messages.last + 1 };
+        let first_open =
+            messages.transactions.first_held_open().filter(|first| *first < end && self.keep == 0);
+        let Some(mut from) = first_open else { return self.remove_all(messages, reads, removals) };
+        Self { below: from, ..self.clone() }.remove_all(messages, reads, removals)?;
+        let open =
+            messages.transactions.open().flat_map(|open| &open.ranges).filter(|range| range.first < end);
+        let mut spared: Vec<(u64, u64)> = open.map(|range| (range.first, range.last)).collect();
+        spared.sort_unstable();
+        let mut unwanted = |_, subject: &[u8]| self.filter.matches(subject);
+        for (first, last) in spared.into_iter().chain([(end, end)]) {
+            if from < first {
+                messages.remove_run((from, first - 1), &mut unwanted, reads, removals)?;
+            }
+            from = last + 1;
+        }
+        if self.filter == Filter::everything() {
+            messages.skip_to(end - 1);
+        }
+        Ok(())
+    }
+
+    fn remove_all(
         &self,
         messages: &mut Messages,
         reads: &Reads<'_>,
@@ -182,6 +211,10 @@ impl ChunkedPurge {
                 break;
             }
             (self.next, left) = (stretch.last + 1, left - cost);
+        }
+        if messages.transactions.first_held_open().is_some_and(|first| first < self.next) {
+            // Each further chunk would read again from the first open record on.
+            self.next = self.end;
         }
         Some(PurgeRequest { filter: self.filter.as_str().into(), seq: self.next, keep: 0 })
     }

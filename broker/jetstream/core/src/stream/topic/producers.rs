@@ -10,7 +10,7 @@ use levee_protocol::feed::Lineage;
 use levee_protocol::ids::Seq;
 use levee_protocol::record::{Block, RecordRef};
 use levee_protocol::time::{Nanos, Timestamp};
-use levee_protocol::topic::{FREE_RUN, ProducerBatch, RunClaim};
+use levee_protocol::topic::{ProducerBatch, RunClaim};
 use prost::Message;
 
 use crate::rows::{RowKind, StateRow, number_of_key};
@@ -254,13 +254,6 @@ impl StreamMachine {
             return Ok(block.count());
         };
         let last = position + claim.count;
-        let is_free = self.level >= FeatureLevel::V5 && block.record(position).subject == FREE_RUN;
-        let lifted = settings
-            .limits
-            .lifted()
-            .filter(|_| is_free)
-            .map(|limits| Settings { limits, ..settings.clone() });
-        let settings = lifted.as_ref().unwrap_or(settings);
         let checked = self.admit_ticket(&claim, (block, position)).and_then(|ticket| {
             // A transaction must not continue behind lost batches of its own.
             let is_open = ticket.as_ref().is_some_and(|ticket| self.open_transaction(ticket.id).is_some());
@@ -282,6 +275,8 @@ impl StreamMachine {
                 let first = position + 1 + count;
                 replies.resize(first as usize, PublishReply::Skipped);
                 let (next, bytes) = (self.messages.last + 1, self.messages.bytes);
+                let lifted = self.lifted_for(settings, &block.record(position), ticket.as_ref());
+                let settings = lifted.as_ref().unwrap_or(settings);
                 self.publish_batch(settings, (block, first, last), reads, removals, replies)?;
                 if let Some(ticket) = ticket.filter(|_| self.messages.last >= next) {
                     self.extend_transaction(ticket, next, self.messages.bytes.saturating_sub(bytes));

@@ -9,7 +9,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 use levee_protocol::transaction::{OpenTransaction, TransactionId, Verdict};
 use prost::Message;
 
-use super::aging::AgeHolds;
+use super::holds::Holds;
 use crate::invariants::{Checked, may_scan, require};
 use crate::rows::{RowKind, StateRow};
 
@@ -24,7 +24,7 @@ pub(crate) struct Transactions {
     pub(crate) version: u64,
     /// The time of the last commit.
     pub(crate) committed_at: Timestamp,
-    pub(crate) holds: AgeHolds,
+    pub(crate) holds: Holds,
     by_id: BTreeMap<TransactionId, OpenTransaction>,
     /// The open ones, by the sequences of their first records.
     by_first: BTreeSet<(u64, TransactionId)>,

@@ -11,6 +11,7 @@ use levee_protocol::time::{Nanos, Timestamp};
 
 use super::{due_of, slot_of};
 use crate::stream::reads::Reads;
+use crate::stream::transactions::Hold;
 use crate::stream::{MessageView, ReadFailed, StreamMachine};
 
 /// Sequences that one step of a backward search covers.
@@ -103,7 +104,7 @@ impl StreamMachine {
     fn is_past_max_age(&self, seq: u64, stored_at: Timestamp, now: Timestamp) -> bool {
         self.max_age().is_some_and(|age| stored_at.plus(age) <= now)
             && !self.messages.exempt.contains(seq)
-            && seq < self.messages.transactions.held_from(now)
+            && seq < self.messages.transactions.held_from(Hold::Age, now)
     }
 
     fn is_past_ttl(&self, seq: u64, record: &RecordRef<'_>, now: Timestamp) -> bool {
