@@ -4,13 +4,6 @@ use super::GROUPS_STREAM;
 use crate::api::{ApiError, Endpoint};
 use crate::permission::Permissions;
 
-/// Whether the coordinator keeps state under such a subject.
-#[inline]
-#[must_use]
-pub fn is_state(subject: &[u8]) -> bool {
-    subject.starts_with(b"$KAFKA.")
-}
-
 /// A migration publishes committed offsets. It needs a permission with which a user could replace all of the stream anyway.
 #[must_use]
 pub fn may_import(subject: &[u8], permissions: Option<&Permissions>) -> bool {

@@ -8,10 +8,12 @@
 //! | file | is |
 //! |---|---|
 //! | `answers` | answers in place of a PubAck, and what may be resent |
+//! | `groups` | the guard of the stream of groups |
 //! | `partitioned` | the choice of a partition |
 //! | `shutdown` | settling everything before a node stops |
 
 mod answers;
+mod groups;
 mod partitioned;
 mod shutdown;
 
@@ -28,7 +30,7 @@ use levee_config::memory::Memory;
 use levee_meta::directory::Directory;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, NodeId};
-use levee_protocol::topic::{GROUPS_STREAM, groups};
+use levee_protocol::topic::GROUPS_STREAM;
 use levee_router::{Arrival, ClientInfo, Inbound, Resolved, Router, Sink, SinkId};
 use levee_runtime::budget::Budget;
 use levee_runtime::rng::Rng;
@@ -38,6 +40,7 @@ use tokio::sync::Notify;
 
 use crate::stream::forward::pending::{Batch, Destination, Effects, Pending, Sent};
 use crate::stream::forward::receipt::{self, Fate, Ticket};
+use crate::stream::forwarder::groups::GroupsSink;
 use crate::stream::forwarder::partitioned::PartitionedSink;
 use crate::stream::ingest::{Admission, Ingest};
 use crate::stream::{StreamHost, forward};
@@ -138,6 +141,9 @@ impl Forwarder {
             Some(partitions) => {
                 let group = partitions.groups.iter().find_map(|group| *group).unwrap_or(group);
                 Arc::new(PartitionedSink { forwarder, group, partitions })
+            }
+            None if self.directory.name(group).as_deref() == Some(GROUPS_STREAM) => {
+                Arc::new(GroupsSink { forwarder, group })
             }
             None => Arc::new(StreamSink { forwarder, group }),
         };
@@ -396,34 +402,12 @@ struct StreamSink {
     group: GroupId,
 }
 
-impl StreamSink {
-    /// Refuses the messages that would overwrite the state of the group coordinator.
-    #[cold]
-    fn accept_imports(&self, from: &ClientInfo, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
-        let (items, refused): (Vec<_>, Vec<_>) = batch.items.iter().copied().partition(|item| {
-            from.may_request() && groups::may_import(batch.subject(item), from.permissions.as_deref())
-        });
-        let refused = Inbound { chunk: batch.chunk.clone(), items: refused };
-        self.forwarder.answer_error(&from.account, self.group, &refused, &groups::refusal());
-        if items.is_empty() {
-            return None;
-        }
-        self.forwarder.publish(self.group, from, Inbound { items, ..batch })
-    }
-}
-
 impl Sink for StreamSink {
     fn id(&self) -> SinkId {
         SinkId::Stream(self.group)
     }
 
     fn accept(&self, from: &Arc<ClientInfo>, batch: Inbound) -> Option<BoxFuture<'static, ()>> {
-        // The subjects come first, because the name costs a lock.
-        if batch.items.iter().any(|item| groups::is_state(batch.subject(item)))
-            && self.stream().as_deref() == Some(GROUPS_STREAM)
-        {
-            return self.accept_imports(from, batch);
-        }
         self.forwarder.publish(self.group, from, batch)
     }
 
