@@ -15,6 +15,7 @@ use levee_protocol::api::{ApiError, StreamSource, StreamSourceInfo};
 use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::AccountName;
 use levee_protocol::mirror::{FetchAnswer, FetchRequest};
+use levee_replica::log::unless_replaced;
 use levee_replica::stream::StreamHost;
 
 use crate::mirror::attached::Attached;
@@ -98,7 +99,8 @@ impl Link for Cluster {
                 return origin::respond(&host, request).await;
             }
             let timeout = CALL_TIMEOUT + Duration::from_millis(request.wait_ms);
-            match host.nodes.peers().call(leader, OriginRpc, Proto(request), timeout).await {
+            let call = host.nodes.peers().call(leader, OriginRpc, Proto(request), timeout);
+            match unless_replaced(host.server.directory(), group, leader, call).await.unwrap_or(Ok(None)) {
                 Ok(Some(Proto(answer))) => answer,
                 Err(CallError::Malformed(error)) => {
                     tracing::error!("from server {}: {error}", host.nodes.name(leader));

@@ -7,6 +7,7 @@ use levee_broker_core::stream::Reply;
 use levee_broker_core::stream::topic::ProducerState;
 use levee_cluster::kinds::Call;
 use levee_cluster::rpc::{Json, Rpc};
+use levee_meta::directory::Directory;
 use levee_meta::unavailable::{self, Failure as _};
 use levee_protocol::api::ApiError;
 use levee_protocol::command::StreamCommand;
@@ -22,6 +23,8 @@ use crate::stream::ingest::CONFIRM_TIMEOUT;
 use crate::stream::write::Refused;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// After an orderly transfer the former leader still responds, and the new one's announcement may overtake that.
+const FORMER_LEADER_GRACE: Duration = Duration::from_millis(250);
 
 impl Log {
     /// The ticket for a producer's next batch, if it has an open transaction in this epoch.
@@ -92,8 +95,9 @@ pub async fn end_transaction(
     let request = Json(EndRequest { group, id, verdict });
     let leader = leader_of(host, group).await?;
     let call = host.nodes.peers().call(leader, EndRpc, request, CALL_TIMEOUT);
-    let response =
-        unless_replaced(host, group, leader, call).await.ok_or_else(ApiError::publish_outcome_unknown)?;
+    let response = unless_replaced(host.server.directory(), group, leader, call)
+        .await
+        .ok_or_else(ApiError::publish_outcome_unknown)?;
     let Json(ended) = response.map_err(|error| {
         let not_sent = unavailable::failed("ending a transaction", &error);
         if error.is_outcome_unknown() { ApiError::publish_outcome_unknown() } else { not_sent }
@@ -101,15 +105,14 @@ pub async fn end_transaction(
     ended
 }
 
-/// Awaits a call to a stream's leader. `None` as soon as another server leads, because one that hangs would use up the timeout.
+/// Awaits a call to a stream's leader. `None` soon after another server leads, because one that hangs would use up the timeout.
 #[doc(hidden)]
 pub async fn unless_replaced<T>(
-    host: &StreamHost,
+    directory: &Directory,
     group: GroupId,
     leader: NodeId,
     call: impl Future<Output = T>,
 ) -> Option<T> {
-    let directory = host.server.directory();
     let replaced = async {
         loop {
             let mut wait = directory.leader_wait(group, monotonic() + CALL_TIMEOUT);
@@ -118,6 +121,7 @@ pub async fn unless_replaced<T>(
             }
             wait.next_attempt(CALL_TIMEOUT).await;
         }
+        tokio::time::sleep(FORMER_LEADER_GRACE).await;
     };
     // Dropping the call leaves its outcome unknown, as a timeout does.
     tokio::select! {

@@ -19,6 +19,7 @@ use levee_runtime::clock;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::log::unless_replaced;
 use crate::stream::adoption::role;
 use crate::stream::members::{cluster_info, holders};
 use crate::stream::{LeaderHandle, Replica, StreamHost, ticker};
@@ -220,11 +221,14 @@ async fn query_leaders(
     }
     let patience_ms = timeout.as_millis().try_into().unwrap_or(u64::MAX);
     let calls = by_node.into_iter().map(|(node, wanted)| {
-        query_node(host, node, StreamInfosRequest { wanted, patience_ms, held: false, detail })
+        // A server that hangs loses all its leaderships, so one of them is enough to watch.
+        let (group, _) = wanted[0];
+        let call = query_node(host, node, StreamInfosRequest { wanted, patience_ms, held: false, detail });
+        unless_replaced(host.server.directory(), group, node, call)
     });
     let mut answers: FuturesUnordered<_> = calls.collect();
     while let Some(infos) = answers.next().await {
-        found.extend(infos);
+        found.extend(infos.into_iter().flatten());
     }
 }
 

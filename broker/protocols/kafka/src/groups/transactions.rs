@@ -96,7 +96,7 @@ async fn call(server: &Server, account: &AccountName, question: Question) -> Res
     let leader = directory.ready_leader(group).ok_or(Code::NotCoordinator)?;
     let request = Json((account.as_str().to_owned(), question));
     let call = peers.call(leader, TransactionRpc, request, CALL_TIMEOUT);
-    let answer = log::unless_replaced(&server.jetstream.host, group, leader, call).await;
+    let answer = log::unless_replaced(directory, group, leader, call).await;
     answer.and_then(Result::ok).map(|Json(answer)| answer).ok_or(Code::NotCoordinator)
 }
 

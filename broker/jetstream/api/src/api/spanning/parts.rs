@@ -19,6 +19,7 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, Seq};
 use levee_protocol::time::Timestamp;
 use levee_raft::ReadIndex;
+use levee_replica::log::unless_replaced;
 use levee_replica::stream::LeaderHandle;
 use levee_replica::stream::members::cluster_info;
 use levee_runtime::clock;
@@ -168,8 +169,13 @@ async fn call_until<T: DeserializeOwned>(
 ) -> Result<T, ApiError> {
     let mut pause = RETRY_INTERVAL;
     loop {
+        let (directory, is_in_time) = (jetstream.server.directory(), clock::monotonic() < deadline);
+        let called = directory.leader(group);
+        // A leader that hangs can use up the time, and its successor then gets one attempt.
+        let may_retry =
+            || clock::monotonic() + pause < deadline || (is_in_time && directory.leader(group) != called);
         match call_once(jetstream, group, operation).await {
-            Err(error) if error == ApiError::not_available() && clock::monotonic() + pause < deadline => {}
+            Err(error) if error == ApiError::not_available() && may_retry() => {}
             outcome => return outcome,
         }
         tokio::time::sleep(pause).await;
@@ -184,7 +190,10 @@ pub(super) async fn call_once<T: DeserializeOwned>(
 ) -> Result<T, ApiError> {
     let leader = jetstream.server.directory().leader(group).ok_or_else(ApiError::not_available)?;
     let request = Json((group, operation.clone()));
-    let response = jetstream.nodes.peers().call(leader, PartsRpc, request, CALL_TIMEOUT).await;
+    let call = jetstream.nodes.peers().call(leader, PartsRpc, request, CALL_TIMEOUT);
+    let response = unless_replaced(jetstream.server.directory(), group, leader, call)
+        .await
+        .ok_or_else(ApiError::not_available)?;
     let Json(outcome) =
         response.map_err(|error| unavailable::failed("a request to the leader of a partition", &error))?;
     serde_json::from_value(outcome?).map_err(ApiError::stream_general)

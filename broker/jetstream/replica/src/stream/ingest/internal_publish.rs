@@ -21,6 +21,7 @@ use levee_runtime::clock::monotonic;
 use levee_runtime::rng::Rng;
 
 pub use crate::consumer::host::Published;
+use crate::log::unless_replaced;
 use crate::stream::ingest::zero_loss::CONFIRM_TIMEOUT;
 use crate::stream::write::{Cost, Writer};
 use crate::stream::{LeaderHandle, StreamHost, forward};
@@ -60,7 +61,8 @@ pub async fn publish(
         return Err(NotStored::because("the stream has no leader now"));
     };
     let request = Request { account: account.clone(), group, batch: Inbound::one(message) };
-    match server.nodes.peers().call(leader, PublishRpc, request, CALL_TIMEOUT).await {
+    let call = server.nodes.peers().call(leader, PublishRpc, request, CALL_TIMEOUT);
+    match unless_replaced(server.directory(), group, leader, call).await.unwrap_or(Ok(None)) {
         Ok(Some(Outcome(outcome))) => outcome,
         Ok(None) | Err(_) => Err(NotStored::because("the stream's leader does not answer")),
     }
