@@ -352,7 +352,8 @@ def test_a_partition_without_a_leader_stops_no_worker_and_catches_up_later(serve
 
     assert (repeated["num_pending"], repeated["config"]["metadata"][MISSING]) == (available, "1")
     assert first.refusal(f"CONSUMER.INFO.{name}.gone")["err_code"] == NO_CONSUMER
-    assert first.refusal(**request(name, "new"))["code"] == 503
+    refusal = first.refusal(**request(name, "new"))
+    assert refusal["code"] == 503 and refusal["description"].endswith(f"offline partitions: {name}~1")
     acked = drain(first, name, available)
 
     # The deletion is incomplete when its leader stops too.

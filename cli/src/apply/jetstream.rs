@@ -5,6 +5,7 @@ use anyhow::bail;
 use levee_client::Client;
 use levee_events::Invalid;
 use levee_protocol::api::backup::RESTORING_KEY;
+use levee_protocol::api::consumer_span::MISSING_KEY;
 use levee_protocol::api::envelope::metadata_value;
 use levee_protocol::api::kept_options::{self, Metadata};
 use levee_protocol::api::site::{ORIGIN_LOSS_KEY, STANDBY_KEY};
@@ -251,7 +252,7 @@ pub(super) fn shown(target: &Target, config: &Value) -> Value {
     for (key, value) in config.as_object().into_iter().flatten() {
         let mut value = value.clone();
         if let Some(metadata) = value.as_object_mut().filter(|_| key == "metadata") {
-            metadata.retain(|name, _| !name.starts_with("_nats.") && name != BORN_KEY);
+            metadata.retain(|name, _| !name.starts_with("_nats.") && name != BORN_KEY && name != MISSING_KEY);
         }
         if let Some(threshold) = value.get_mut("inactive_threshold").filter(|_| key == "consumer_limits") {
             *threshold = units::duration_text(threshold);

@@ -285,7 +285,9 @@ async fn answer(
                 jetstream.api_stats.record(caller.account, true);
                 let request = parse(jetstream, subject)?;
                 let cause = unavailable::cause(jetstream, caller.account, &request).await;
-                request.endpoint.failure(&cause.unwrap_or(error))
+                let error = cause
+                    .unwrap_or_else(|| spanning::name_offline(jetstream, caller.account, &request, error));
+                request.endpoint.failure(&error)
             }
         },
     )

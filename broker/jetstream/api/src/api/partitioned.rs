@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures::future::join_all;
 use levee_meta::advisory;
 use levee_protocol::api::advisory::Action;
+use levee_protocol::api::consumer_span::MISSING_KEY;
 use levee_protocol::api::endpoint::Scope;
 use levee_protocol::api::envelope;
 use levee_protocol::api::response::{Purged, StreamDescribed};
@@ -18,10 +19,10 @@ use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{GroupId, StreamName};
 use levee_protocol::topic::{self, KeyRule};
 use levee_replica::log;
-use levee_replica::stream::remote_info;
+use levee_replica::stream::{members, remote_info};
 
 use crate::api::context::{ApiResult, Context};
-use crate::api::stream_info::LIST_TIMEOUT;
+use crate::api::stream_info::{LIST_TIMEOUT, without_leader};
 
 /// The partitions of the stream in a request that would otherwise go to that stream's leader.
 pub(super) fn addressed(cx: &Context<'_>) -> Vec<StreamAssignment> {
@@ -40,10 +41,7 @@ pub(super) async fn handle(cx: &Context<'_>, partitions: Vec<StreamAssignment>) 
         if request.deleted_details || !request.subjects_filter.is_empty() {
             return Err(refusal);
         }
-        let mut infos = from_leaders(cx, &partitions).await;
-        let unled: Vec<_> = partitions.iter().filter(|one| !infos.contains_key(&one.group)).collect();
-        infos.extend(remote_info::from_replicas(&cx.jetstream.host, &unled).await);
-        let mut info = sum(infos, &partitions)?;
+        let mut info = sum(cx, from_leaders(cx, &partitions).await, &partitions).await?;
         super::spanning::count_once(cx, &mut info).await;
         return Ok(endpoint.success(&StreamDescribed { total: 0, offset: 0, limit: 0, info }));
     }
@@ -80,14 +78,18 @@ pub(super) async fn handle(cx: &Context<'_>, partitions: Vec<StreamAssignment>) 
 }
 
 /// Waits until every server can reach the partitions as meta has just decided them. Returns the info of the
-/// stream or partition in the request.
+/// stream or partition in the request. A partition without a quorum adopts the decision when it returns.
 pub(super) async fn decided(
     cx: &Context<'_>,
     partitions: &[StreamAssignment],
     action: Action,
 ) -> Result<StreamInfo, ApiError> {
-    let info = info(cx, partitions).await?;
-    let waits: Vec<_> = partitions
+    let infos = from_leaders(cx, partitions).await;
+    if with_quorum(cx, partitions).iter().any(|one| !infos.contains_key(&one.group)) {
+        return Err(ApiError::not_available());
+    }
+    let info = sum(cx, infos, partitions).await?;
+    let waits: Vec<_> = with_quorum(cx, partitions)
         .iter()
         .map(|one| remote_info::reachable(&cx.jetstream.server, one.group, one.revision))
         .collect();
@@ -99,23 +101,45 @@ pub(super) async fn decided(
     }
 }
 
-/// The info of all partitions together, from their leaders, as of these assignments.
-async fn info(cx: &Context<'_>, partitions: &[StreamAssignment]) -> Result<StreamInfo, ApiError> {
-    sum(from_leaders(cx, partitions).await, partitions)
+/// The partitions that have a leader or can elect one.
+fn with_quorum<'a>(cx: &Context<'_>, partitions: &'a [StreamAssignment]) -> Vec<&'a StreamAssignment> {
+    partitions.iter().filter(|one| members::has_quorum(&cx.jetstream.nodes, one)).collect()
 }
 
+/// The infos that the partitions' leaders give, as of these assignments.
 async fn from_leaders(cx: &Context<'_>, partitions: &[StreamAssignment]) -> BTreeMap<GroupId, StreamInfo> {
-    let wanted = partitions.iter().map(|one| (one.group, one.revision)).collect();
+    let wanted = with_quorum(cx, partitions).iter().map(|one| (one.group, one.revision)).collect();
     remote_info::from_leaders(&cx.jetstream.host, wanted, LIST_TIMEOUT).await
 }
 
-fn sum(
+/// The info of all partitions together. Any replica stands in for a leader that has not responded. A partition without one counts as
+/// empty, and the metadata names it.
+async fn sum(
+    cx: &Context<'_>,
     mut infos: BTreeMap<GroupId, StreamInfo>,
     partitions: &[StreamAssignment],
 ) -> Result<StreamInfo, ApiError> {
-    let all: Option<Vec<StreamInfo>> = partitions.iter().map(|one| infos.remove(&one.group)).collect();
-    let mut info = all.and_then(StreamInfo::of_partitions).ok_or_else(ApiError::not_available)?;
+    let unled: Vec<_> = partitions.iter().filter(|one| !infos.contains_key(&one.group)).collect();
+    let mut held = remote_info::from_replicas(&cx.jetstream.host, &unled).await;
+    if infos.is_empty() && held.is_empty() {
+        return Err(ApiError::not_available());
+    }
+    let (mut all, mut missing) = (Vec::new(), Vec::new());
+    for one in partitions {
+        // A replica without a leader may lack the latest configuration.
+        let of_replica =
+            held.remove(&one.group).map(|info| StreamInfo { config: one.config.clone(), ..info });
+        all.push(infos.remove(&one.group).or(of_replica).unwrap_or_else(|| {
+            missing.extend(one.partition().map(|own| own.index.to_string()));
+            without_leader(cx.jetstream, one)
+        }));
+    }
+    let mut info = StreamInfo::of_partitions(all).ok_or_else(ApiError::not_available)?;
+    cx.jetstream.nodes.domain().clone_into(&mut info.domain);
     info.config = info.config.shown();
+    if !missing.is_empty() {
+        info.config.metadata.insert(MISSING_KEY.to_owned(), missing.join(","));
+    }
     Ok(info)
 }
 
@@ -128,7 +152,9 @@ pub(super) async fn check_key(
     let Some(old) = partitions.iter().find(|one| KeyRule::of(&one.config) != KeyRule::of(config)) else {
         return Ok(());
     };
-    topic::check_key(&old.config, config, info(cx, partitions).await?.state.messages)
+    let infos = from_leaders(cx, partitions).await;
+    topic::check_key(&old.config, config, infos.values().map(|info| info.state.messages).sum())?;
+    if infos.len() < partitions.len() { Err(ApiError::not_available()) } else { Ok(()) }
 }
 
 /// A topic's id derives from its first existing partition. This pins the id if creating or deleting the stream in the request

@@ -7,6 +7,7 @@ use levee_copies::tiering;
 use levee_meta::advisory;
 use levee_meta::quota::Quota;
 use levee_protocol::api::advisory::Action;
+use levee_protocol::api::consumer_span::MISSING_KEY;
 use levee_protocol::api::envelope;
 use levee_protocol::api::leader_tags::LeaderTags;
 use levee_protocol::api::response::StreamCreated;
@@ -34,6 +35,8 @@ const WILDCARDS_MAX: usize = 2000;
 /// Reads and checks the configuration in a create or update request, with the options that it keeps.
 pub(super) fn requested_config<'a>(cx: &Context<'a>) -> Result<(StreamConfig, OptionChange<'a>), ApiError> {
     let mut request: StreamConfigRequest = envelope::parse_request(cx.body, cx.strictness())?;
+    // Clients base an update on the configuration in an info.
+    request.config.metadata.remove(MISSING_KEY);
     let options = OptionChange::of_stream(cx, &mut request.config)?;
     Ok((checked_config(cx, request.config, Adjust::from_pedantic(request.pedantic))?, options))
 }

@@ -63,12 +63,11 @@ pub(super) async fn list(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
 /// Corrects the sum of the partitions' consumers, which has each spanning one many times.
 pub(in crate::api) async fn count_once(cx: &Context<'_>, info: &mut StreamInfo) {
     let stream = Partitioned::find(cx.jetstream, cx.account, &info.config.name);
-    let Some(others) = stream.filter(|_| info.state.consumer_count > 0).map(Partitioned::others) else {
-        return;
-    };
-    for (_, names) in others.call_all::<Names>(cx.jetstream, &Operation::Names).await {
-        let parts = names.map_or(0, |names| names.parts.len());
-        info.state.consumer_count = info.state.consumer_count.saturating_sub(parts as u64);
+    let Some(stream) = stream.filter(|_| info.state.consumer_count > 0) else { return };
+    let responses = stream.call_all::<Names>(cx.jetstream, &Operation::Names).await;
+    // They count in the lowest partition that responds.
+    for names in responses.into_iter().filter_map(|(_, names)| names.ok()).skip(1) {
+        info.state.consumer_count = info.state.consumer_count.saturating_sub(names.parts.len() as u64);
     }
 }
 

@@ -36,7 +36,7 @@ use levee_protocol::command::meta::StreamAssignment;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId, Seq};
 use levee_protocol::topic::KeyRule;
-use levee_replica::stream::LeaderHandle;
+use levee_replica::stream::{LeaderHandle, members};
 use levee_router::MessageRef;
 
 pub(crate) use self::duty::register_duty;
@@ -90,6 +90,26 @@ pub(super) fn handler_node(
             .and_then(|first| jetstream.server.directory().leader(first))
             .unwrap_or_else(|| jetstream.nodes.node()),
     )
+}
+
+/// Adds the partitions without a quorum to the final error of a change, which needs all of them.
+pub(super) fn name_offline(
+    jetstream: &JetStream,
+    account: &AccountName,
+    request: &Request<'_>,
+    mut error: ApiError,
+) -> ApiError {
+    if changes_definition(request.endpoint) {
+        let nodes = &jetstream.nodes;
+        let partitions: Vec<StreamAssignment> =
+            nodes.meta().read(|meta| meta.partitions(account, request.stream).cloned().collect());
+        let offline = partitions.iter().filter(|one| !members::has_quorum(nodes, one));
+        let names: Vec<&str> = offline.map(|one| one.config.name.as_str()).collect();
+        if !names.is_empty() {
+            error.description = format!("{}; offline partitions: {}", error.description, names.join(", "));
+        }
+    }
+    error
 }
 
 pub(super) async fn handle(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
@@ -198,12 +218,18 @@ async fn reset(cx: &Context<'_>, stream: &Partitioned) -> ApiResult {
     // Not retried: a second reset would redeliver what was delivered since.
     let calls: Vec<_> =
         stream.groups().map(|group| parts::call_once::<()>(cx.jetstream, group, &operation)).collect();
-    let resets: Vec<_> = futures::stream::iter(calls).buffer_unordered(CALLS_MAX).collect().await;
-    let incomplete = || non_retryable("the consumer may have been reset in some partitions");
-    if resets.iter().any(Result::is_err) {
-        return Err(incomplete());
+    let resets: Vec<_> = futures::stream::iter(calls).buffered(CALLS_MAX).collect().await;
+    let failed = stream.partitions.iter().zip(resets).filter(|(_, reset)| reset.is_err());
+    let unreached: Vec<String> = failed.map(|(one, _)| one.index.to_string()).collect();
+    if !unreached.is_empty() {
+        return Err(non_retryable(&format!(
+            "the consumer was reset in all partitions, except perhaps {}",
+            unreached.join(", ")
+        )));
     }
-    let info = info::of(cx, stream, &name).await.map_err(|_| incomplete())?;
+    let info = info::of(cx, stream, &name)
+        .await
+        .map_err(|_| non_retryable("the consumer was reset, but its info is unavailable"))?;
     let reset_seq: Seq = info.ack_floor.stream_seq.next();
     Ok(cx.request.endpoint.success(&ConsumerReset { info, reset_seq }))
 }
