@@ -13,7 +13,7 @@ use crate::wire::headers::HeaderBlock;
 pub const PARTITIONS_KEY: &str = "levee.partitions";
 /// Metadata: a [`KeyRule`].
 pub const KEY_RULE_KEY: &str = "levee.key";
-/// Metadata that the server maintains: the time that the topic's id derives from, once its first partition no longer has it.
+/// Metadata that the server maintains: the time that the topic's id derives from. Without it, that is when its first partition was born.
 pub const BORN_KEY: &str = "_levee.born";
 /// The most partitions of one stream.
 pub const PARTITIONS_MAX: u32 = 1024;

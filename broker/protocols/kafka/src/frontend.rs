@@ -50,6 +50,7 @@ impl Protocol for Kafka {
             tasks.spawn("Kafka coordinators", groups::supervise(Arc::clone(&server)));
             tasks
                 .spawn("orphaned Kafka transactions", groups::transactions::end_orphans(Arc::clone(&server)));
+            tasks.spawn("Kafka topic ids", crate::topic_ids::pin(Arc::clone(&server)));
             Handler { server, _tasks: tasks }
         })?;
         Some(Box::new(port.with_named_ports(&config, named_ports)?))

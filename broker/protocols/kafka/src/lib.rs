@@ -27,6 +27,7 @@ mod report;
 mod server;
 mod settings;
 pub mod topic_config;
+mod topic_ids;
 mod topics;
 mod user;
 

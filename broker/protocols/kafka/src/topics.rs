@@ -22,7 +22,7 @@ pub(crate) struct Topic {
     /// The name of its stream, without a partition's suffix.
     pub(crate) stream: String,
     pub(crate) partitions: Vec<Option<GroupId>>,
-    /// What its id derives from, if that is no longer its first partition.
+    /// What its id derives from, if meta keeps that.
     born: Option<i64>,
 }
 
@@ -148,7 +148,7 @@ impl Server {
         names.iter().filter_map(|name| self.topic(account, name).ok()).collect()
     }
 
-    /// A topic's id is unknown if its first partition has not been reached.
+    /// A topic's id is unknown if meta does not keep it and its first partition has not been reached.
     pub(crate) async fn with_ids(&self, topics: Vec<Topic>) -> Vec<(Option<Uuid>, Topic)> {
         let positions =
             self.positions(topics.iter().filter_map(|topic| topic.groups().next()).collect()).await;

@@ -159,7 +159,12 @@ impl MetaMachine {
         if !config.is_partitioned() || self.stream(account, &parse_name(config)?).is_some() {
             return Err(ApiError::stream_name_exists());
         }
-        self.change_partitions(account, &self.as_stored(account, config), |meta, _, partition| {
+        let mut config = self.as_stored(account, config);
+        if self.level >= FeatureLevel::V5 && self.partitioned(account, &config.name).is_none() {
+            // The first partition is about to be created at this time.
+            config.set_topic_born(Some(self.clock.0));
+        }
+        self.change_partitions(account, &config, |meta, _, partition| {
             meta.create_partition(account, partition, placing).map(drop)
         })
     }

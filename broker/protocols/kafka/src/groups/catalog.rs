@@ -12,14 +12,14 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::server::Server;
-use crate::topics::{Positions, Topic, offset, topic_id};
+use crate::topics::{Positions, Topic, offset};
 
 /// A partition that is unreachable for less may only be electing a leader, or beginning a new history.
 const OFFLINE_AFTER: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(super) struct Catalog {
-    /// The id can be unknown while the first partition is unreachable.
+    /// An id that meta does not keep can be unknown while the first partition is unreachable.
     topics: BTreeMap<String, (Topic, Option<Uuid>)>,
     positions: Positions,
     /// The partitions without a position, except standbys.
@@ -48,8 +48,7 @@ impl Catalog {
                 .topics
                 .get(&topic.name)
                 .filter(|(earlier, _)| earlier.groups().next() == topic.groups().next());
-            let id =
-                topic.id(&self.positions).or_else(|| earlier?.1).or_else(|| self.id_from_siblings(&topic));
+            let id = topic.id(&self.positions).or_else(|| earlier?.1);
             (topic.name.clone(), (topic, id))
         };
         self.topics = topics.into_iter().map(with_id).collect();
@@ -68,17 +67,6 @@ impl Catalog {
             Some((group, Unreachable { since, created }))
         });
         found.collect()
-    }
-
-    /// Meta creates a topic's partitions a nanosecond apart. If the lineage of one began in the command that created the unreachable
-    /// first one, then so did that one's.
-    fn id_from_siblings(&self, topic: &Topic) -> Option<Uuid> {
-        let created = self.unreachable.get(&topic.group(0)?)?.created;
-        let born = |group: Option<GroupId>| Some(self.positions.get(&group?)?.lineage.born);
-        (created..)
-            .zip(&topic.partitions)
-            .any(|(at, group)| born(*group) == Some(at))
-            .then(|| topic_id(&topic.name, created))
     }
 
     /// Whether topics or their histories may have changed.

@@ -119,3 +119,15 @@ fn the_topic_id_and_the_creation_time_outlive_the_first_partition() {
     assert!(delete(&mut meta, "S") && create(&mut meta, copied));
     assert_eq!(record(&meta).config.topic_born(), None);
 }
+
+#[test]
+fn from_level_5_on_a_new_stream_has_its_topic_id() {
+    let mut meta = machine(FeatureLevel::V5);
+    let (born, copied) = (record(&meta).created.0, record(&meta).config.clone());
+
+    assert!(create(&mut meta, config("S", 10)) && update(&mut meta, config("S", 20)));
+
+    assert_eq!(record(&meta).config.topic_born(), Some(born));
+    assert!(delete(&mut meta, "S") && create(&mut meta, copied));
+    assert!(record(&meta).config.topic_born() > Some(born));
+}
