@@ -1,5 +1,5 @@
-//! The Debian package, built from the binary of the tests and unpacked without installing it, and the cluster of the compose
-//! file.
+//! The Debian package and the tarball, built from the binary of the tests and unpacked without installing them, and the cluster
+//! of the compose file.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,8 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::network::{self, Network};
 use levee_tests::place::Dir;
 use levee_tests::program::Program;
-use levee_tests::tools::output;
+use levee_tests::skip;
+use levee_tests::tools::{self, output};
 use tokio::process::Command;
 
 use crate::command::create_stream;
@@ -26,9 +27,14 @@ async fn shell(dir: &Path, script: &str) -> Result<String> {
 async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> Result<()> {
     let dir = Dir::new("package")?;
     let dir = dir.path();
-    let mut build = Command::new(in_repository("deploy/package"));
+    let has_tools = shell(dir, "hash dpkg-shlibdeps python3 strip systemd-analyze").await.is_ok();
+    let Some(nats) = tools::nats_cli().filter(|_| has_tools) else {
+        return skip::missing("the package", "it needs `nats`, dpkg-dev, binutils, Python and systemd");
+    };
+    let mut build = Command::new(in_repository("deploy/release"));
     build.arg("--binary").arg(Program::subject()?.path()).arg("--output").arg(dir);
-    output(build.arg("--allow-unpackaged-libraries").env("DPKG_DEB_COMPRESSOR_TYPE", "none")).await?;
+    build.env("DPKG_DEB_COMPRESSOR_TYPE", "none").env("GZIP", "-1");
+    output(build.arg("--allow-unpackaged-libraries")).await?;
     shell(dir, "dpkg-deb --raw-extract levee_*.deb root").await?;
 
     let expected = [
@@ -48,6 +54,11 @@ async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> R
         ("ls root/usr/share/levee/monitoring/*", "overview.json"),
         ("ls root/usr/share/doc/levee", "runbooks.md"),
         ("cat root/usr/share/doc/levee/README.md", "(runbooks.md)"),
+        ("cat root/usr/share/doc/levee/CHANGELOG.md", "](upgrade.md"),
+        ("grep ^librocksdb-sys root/usr/share/doc/levee/copyright", "rocksdb/LICENSE.leveldb"),
+        ("grep '^jaq-core ' root/usr/share/doc/levee/copyright", "(MIT)"),
+        ("sha256sum --check SHA256SUMS | grep -c OK", "2"),
+        ("tar --list --file levee-*.tar.gz", "/share/doc/levee/copyright"),
     ];
     for (script, text) in expected {
         let printed = shell(dir, script).await?;
@@ -72,9 +83,9 @@ async fn the_package_has_a_working_server_with_its_unit_and_its_documents() -> R
     let complaints = shell(dir, verify).await?;
     ensure!(!complaints.contains("levee.service") && !complaints.contains("levee-backup."), "{complaints}");
 
-    output(Command::new(in_repository("tests/admin/installed")).arg(dir.join("root/usr/bin/levee")))
-        .await
-        .map(drop)
+    let tarball = dir.join(shell(dir, "ls levee-*.tar.gz").await?.trim());
+    let mut example = Command::new(in_repository("tests/admin/installed"));
+    output(example.arg(tarball).env("LEVEE_NATS_CLI", nats)).await.map(drop)
 }
 
 const COMPOSE: &str = "package::the_configuration_of_the_compose_file_forms_a_cluster";
