@@ -1,6 +1,8 @@
-# Three servers on one machine, without authentication, for clients on ports 4222 to 4224 of localhost:
+# Three servers on one machine, without authentication, on the same ports of localhost as `levee dev`:
 #
 #   docker compose -f deploy/container/compose.yaml up --build --wait
+#
+# The console is at http://127.0.0.1:8222/console, with the user dev and the password dev.
 
 name: levee
 
@@ -26,18 +28,33 @@ x-server: &server
 services:
   n1:
     <<: *server
-    environment: { SERVER_NAME: n1 }
-    ports: ["127.0.0.1:4222:4222", "127.0.0.1:8222:8222"]
+    environment: { SERVER_NAME: n1, KAFKA_INNER: "n1:9092", KAFKA_OUTER: "127.0.0.1:9092" }
+    ports:
+      - "127.0.0.1:4222:4222" # NATS
+      - "127.0.0.1:8222:8222" # monitoring and the console
+      - "127.0.0.1:8080:8080" # the event gateway
+      - "127.0.0.1:9092:19092" # Kafka
+      - "127.0.0.1:1883:1883" # MQTT
     volumes: ["n1:/var/lib/levee"]
   n2:
     <<: *server
-    environment: { SERVER_NAME: n2 }
-    ports: ["127.0.0.1:4223:4222", "127.0.0.1:8223:8222"]
+    environment: { SERVER_NAME: n2, KAFKA_INNER: "n2:9092", KAFKA_OUTER: "127.0.0.1:9093" }
+    ports:
+      - "127.0.0.1:4223:4222"
+      - "127.0.0.1:8223:8222"
+      - "127.0.0.1:8081:8080"
+      - "127.0.0.1:9093:19092"
+      - "127.0.0.1:1884:1883"
     volumes: ["n2:/var/lib/levee"]
   n3:
     <<: *server
-    environment: { SERVER_NAME: n3 }
-    ports: ["127.0.0.1:4224:4222", "127.0.0.1:8224:8222"]
+    environment: { SERVER_NAME: n3, KAFKA_INNER: "n3:9092", KAFKA_OUTER: "127.0.0.1:9094" }
+    ports:
+      - "127.0.0.1:4224:4222"
+      - "127.0.0.1:8224:8222"
+      - "127.0.0.1:8082:8080"
+      - "127.0.0.1:9094:19092"
+      - "127.0.0.1:1885:1883"
     volumes: ["n3:/var/lib/levee"]
 
 configs:

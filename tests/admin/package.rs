@@ -11,6 +11,7 @@ use levee_tests::place::Dir;
 use levee_tests::program::Program;
 use levee_tests::skip;
 use levee_tests::tools::{self, output};
+use tokio::net::TcpStream;
 use tokio::process::Command;
 
 use crate::command::create_stream;
@@ -108,9 +109,20 @@ async fn the_configuration_of_the_compose_file_forms_a_cluster() -> Result<()> {
         let name = cluster.node(index).name().to_owned();
         let store = cluster.node(index).store().to_str().context("the store's path")?;
         std::fs::write(cluster.dir().join(format!("{name}.conf")), config.replace("/var/lib/levee", store))?;
-        cluster.start_with(index, &[("SERVER_NAME", &name)])?;
+        let (inner, outer) = (format!("{name}:9092"), format!("127.0.0.1:{}", 9092 + index));
+        cluster
+            .start_with(index, &[("SERVER_NAME", &name), ("KAFKA_INNER", &inner), ("KAFKA_OUTER", &outer)])?;
     }
     cluster.ready().await?;
+
+    let compose = std::fs::read_to_string(in_repository("deploy/container/compose.yaml"))?;
+    let published = compose.lines().filter_map(|line| line.split_once("- \"127.0.0.1:"));
+    let ports: Vec<_> = published.filter_map(|(_, rest)| rest.split([':', '"']).nth(1)).collect();
+    assert_eq!(ports.len(), 15);
+    for port in ports {
+        let address = cluster.node(0).address().replace(":4222", &format!(":{port}"));
+        TcpStream::connect(&address).await.with_context(|| format!("nothing listens on {address}"))?;
+    }
 
     let client = cluster.client(0).await?;
     create_stream(&client, "ORDERS", 3).await?;
