@@ -5,8 +5,8 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::ports::Port;
 use levee_tests::program::Program;
 use levee_tests::raw::Raw;
-use levee_tests::tools;
 use levee_tests::wait::PATIENCE;
+use levee_tests::{skip_without, tools};
 use nkeys::KeyPair;
 use serde_json::json;
 
@@ -44,6 +44,7 @@ pub(crate) fn nats_server() -> Result<Option<Program>> {
 
 #[tokio::test]
 async fn a_nats_leaf_joins_the_account_of_its_jwt_within_its_limit_until_it_is_revoked() -> Result<()> {
+    skip_without!(nats_server);
     let (operator, account, port) = (Operator::new(), KeyPair::new_account(), Port::take()?);
     let hub = operator.start(1, &format!("{FULL}\n{}", listener(&port)), &[]).await?;
     let (node, issued_at) = (hub.node(0), now());
@@ -70,6 +71,7 @@ async fn a_nats_leaf_joins_the_account_of_its_jwt_within_its_limit_until_it_is_r
 
 #[tokio::test]
 async fn a_levee_leaf_with_its_own_operator_presents_credentials_to_a_nats_hub() -> Result<()> {
+    skip_without!(nats_server);
     let preloaded = |operator: &Operator, account: &KeyPair| {
         let jwts = [account, &operator.system]
             .map(|key| format!("{}: {}", key.public_key(), operator.account(key, &json!({}))));

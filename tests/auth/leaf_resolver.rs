@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result};
 use levee_tests::cluster::{Cluster, Node, Setup};
 use levee_tests::ports::Port;
 use levee_tests::program::Program;
+use levee_tests::skip_without;
 use levee_tests::wait::{PATIENCE, wait_until};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
@@ -151,6 +152,7 @@ async fn changes_cross(linked: &Linked, from: &Node, to: &Cluster) -> Result<()>
 
 #[tokio::test]
 async fn changes_cross_a_link_in_both_directions() -> Result<()> {
+    skip_without!(nats_server);
     let nats = || Ok::<Side, anyhow::Error>((nats_server()?, 1, FULL));
     for (hub, leaf) in
         [((None, 2, FULL), (None, 2, FULL)), (nats()?, (None, 2, FULL)), ((None, 1, FULL), nats()?)]
@@ -165,6 +167,7 @@ async fn changes_cross_a_link_in_both_directions() -> Result<()> {
 
 #[tokio::test]
 async fn a_cache_looks_accounts_up_at_its_hub_and_follows_their_changes() -> Result<()> {
+    skip_without!(nats_server);
     for (hub, leaf) in [(None, None), (nats_server()?, None), (None, nats_server()?)] {
         let linked = Linked::start((hub, 1, FULL), (leaf, 1, CACHE)).await?;
         let unused = linked.add(linked.hub.node(0)).await?;
@@ -178,6 +181,7 @@ async fn a_cache_looks_accounts_up_at_its_hub_and_follows_their_changes() -> Res
 
 #[tokio::test]
 async fn a_leaf_catches_up_after_its_link_was_down() -> Result<()> {
+    skip_without!(nats_server);
     for (hub, leaf, resolver) in [
         (None, None, FULL),
         (None, None, CACHE),

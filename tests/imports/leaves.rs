@@ -4,8 +4,8 @@ use anyhow::{Context as _, Result, ensure};
 use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::ports::Port;
 use levee_tests::raw::Raw;
-use levee_tests::tools;
 use levee_tests::wait::{PATIENCE, wait_until};
+use levee_tests::{skip_without, tools};
 use serde_json::json;
 
 use crate::fixture::{JETSTREAM, client, create_stream, holds, raw};
@@ -54,6 +54,7 @@ async fn answer(service: &mut Raw, requester: &mut Raw, inbox: &str) -> Result<(
 
 #[tokio::test]
 async fn interest_and_messages_follow_imports_over_leaf_links() -> Result<()> {
+    skip_without!(nats_server);
     let (hub, leaf, _port) = start().await?;
     let mut publisher = raw(&leaf, 0, "a", "").await?;
 

@@ -6,6 +6,7 @@ use async_nats::jetstream::{self, consumer};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use levee_tests::client::api_ok;
+use levee_tests::skip_without;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
@@ -130,26 +131,31 @@ async fn mirrors_survive_a_cut(hub: Kind, leaf: Kind) -> Result<()> {
 
 #[tokio::test]
 async fn between_a_nats_hub_and_a_levee_leaf() -> Result<()> {
+    skip_without!(nats_server);
     mirrors_survive_a_cut(Nats(1), Levee(1)).await
 }
 
 #[tokio::test]
 async fn between_a_levee_hub_and_a_nats_leaf() -> Result<()> {
+    skip_without!(nats_server);
     mirrors_survive_a_cut(Levee(1), Nats(1)).await
 }
 
 #[tokio::test]
 async fn between_a_nats_hub_and_a_levee_leaf_cluster() -> Result<()> {
+    skip_without!(nats_server);
     mirrors_survive_a_cut(Nats(1), Levee(3)).await
 }
 
 #[tokio::test]
 async fn between_a_levee_hub_cluster_and_a_nats_leaf() -> Result<()> {
+    skip_without!(nats_server);
     mirrors_survive_a_cut(Levee(3), Nats(1)).await
 }
 
 #[tokio::test]
 async fn sources_drain_work_queues_across_a_cut_and_lose_nothing() -> Result<()> {
+    skip_without!(nats_server);
     let (hub, leaf, relay) = relayed(Levee(1), Nats(1)).await?;
     for (from, to) in [(&hub, &leaf), (&leaf, &hub)] {
         let subject = format!("{}.job", from.name);
@@ -171,6 +177,7 @@ async fn sources_drain_work_queues_across_a_cut_and_lose_nothing() -> Result<()>
 
 #[tokio::test]
 async fn a_nats_source_starts_again_when_its_levee_origin_is_created_anew() -> Result<()> {
+    skip_without!(nats_server);
     let (hub, leaf) = linked(Levee(1), Nats(1)).await?;
     let config = json!({ "name": "ORIGIN", "subjects": ["origin"] });
     create(&hub, config.clone()).await?;

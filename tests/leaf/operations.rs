@@ -4,6 +4,7 @@ use anyhow::{Context as _, Result, ensure};
 use async_nats::jetstream;
 use levee_tests::client::{api_ok, interest_spread, lead};
 use levee_tests::ports::Port;
+use levee_tests::skip_without;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
@@ -24,6 +25,7 @@ async fn links(side: &Side, node: usize, count: usize) -> Result<Value> {
 
 #[tokio::test]
 async fn a_loop_of_links_is_detected() -> Result<()> {
+    skip_without!(nats_server);
     for middle in [Levee(1), Nats(1)] {
         let port = Port::take()?;
         let to_last = Options::remote(&[format!("nats://127.0.0.1:{}", port.number())], "");
@@ -118,6 +120,7 @@ async fn a_reload_adds_and_removes_remotes_and_applies_changed_users() -> Result
 
 #[tokio::test]
 async fn leaves_move_to_discovered_nodes_when_their_hub_node_leaves() -> Result<()> {
+    skip_without!(nats_server);
     let lame_duck = "lame_duck_grace_period: 100ms\nlame_duck_duration: 30s";
     let mut hub = Side::start("hub", Levee(3), Options::extra(lame_duck)).await?;
     let first = || Options::remote(&hub.urls("nats://")[..1], "");
@@ -139,6 +142,7 @@ async fn leaves_move_to_discovered_nodes_when_their_hub_node_leaves() -> Result<
 
 #[tokio::test]
 async fn a_hub_follows_the_leader_of_a_stream_in_a_leaf_cluster() -> Result<()> {
+    skip_without!(nats_server);
     let (hub, mut leaf) = linked(Nats(1), Levee(3)).await?;
     let config = json!({ "name": "S", "subjects": ["s"], "num_replicas": 3 });
     api_ok(leaf.client(), "STREAM.CREATE.S", &config).await?;
@@ -162,6 +166,7 @@ async fn a_hub_follows_the_leader_of_a_stream_in_a_leaf_cluster() -> Result<()> 
 
 #[tokio::test]
 async fn an_account_without_jetstream_uses_its_default_domain() -> Result<()> {
+    skip_without!(nats_server);
     let hub = Side::start("hub", Nats(1), Options::default()).await?;
     let extra = "accounts { OWN { jetstream: enabled, users: [{ user: own }] }, THIN { users: [{ user: thin, password: pw }] } }
         no_auth_user: own
@@ -182,6 +187,7 @@ async fn an_account_without_jetstream_uses_its_default_domain() -> Result<()> {
 
 #[tokio::test]
 async fn monitoring_shows_links_as_nats_server_does() -> Result<()> {
+    skip_without!(nats_server);
     let (hub, leaf) = linked(Nats(1), Levee(1)).await?;
     let mut subscriber = hub.client().subscribe("watched").await?;
     spread(&[&hub, &leaf]).await?;

@@ -2,6 +2,7 @@
 
 use anyhow::{Result, ensure};
 use levee_tests::client::connect_to;
+use levee_tests::skip_without;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::{Value, json};
 
@@ -29,6 +30,7 @@ fn as_user(user: &str) -> Value {
 
 #[tokio::test]
 async fn a_hub_answers_each_violation_as_nats_server_does() -> Result<()> {
+    skip_without!(nats_server);
     let start = |kind| Side::start("hub", kind, Options::extra(ACCOUNTS));
     let (levee, nats) = tokio::try_join!(start(Levee(1)), start(Nats(1)))?;
     let unwanted = json!({ "user": "link", "pass": "pw", "deny_pub": ["down.unwanted"] });
@@ -159,11 +161,13 @@ async fn filters_apply(hub: Kind, leaf: Kind) -> Result<()> {
 
 #[tokio::test]
 async fn a_levee_leaf_keeps_to_the_permissions_of_a_nats_hub() -> Result<()> {
+    skip_without!(nats_server);
     filters_apply(Nats(1), Levee(1)).await
 }
 
 #[tokio::test]
 async fn a_nats_leaf_learns_its_permissions_from_a_levee_hub() -> Result<()> {
+    skip_without!(nats_server);
     filters_apply(Levee(1), Nats(1)).await
 }
 
@@ -201,6 +205,7 @@ async fn a_leaf_is_held_to_the_rate_limit_of_its_user() -> Result<()> {
 
 #[tokio::test]
 async fn nkeys_and_the_users_of_the_leaf_port_select_the_account() -> Result<()> {
+    skip_without!(nats_server);
     let key = nkeys::KeyPair::new_user();
     for (hub, leaf) in [(Levee(1), Nats(1)), (Nats(1), Levee(1))] {
         let by_nkey =

@@ -5,6 +5,7 @@ use async_nats::jetstream::{self, consumer, kv, stream};
 use async_nats::{Client, HeaderMap, RequestErrorKind, Subscriber};
 use futures::{StreamExt as _, TryStreamExt as _};
 use levee_tests::client::api;
+use levee_tests::skip_without;
 use levee_tests::wait::{PATIENCE, wait_until};
 use serde_json::Value;
 
@@ -27,21 +28,25 @@ async fn check(hub: Kind, leaf: Kind) -> Result<()> {
 
 #[tokio::test]
 async fn a_levee_leaf_of_a_nats_hub() -> Result<()> {
+    skip_without!(nats_server);
     check(Nats(1), Levee(1)).await
 }
 
 #[tokio::test]
 async fn a_nats_leaf_of_a_levee_hub() -> Result<()> {
+    skip_without!(nats_server);
     check(Levee(1), Nats(1)).await
 }
 
 #[tokio::test]
 async fn a_levee_leaf_cluster_of_a_nats_hub_cluster() -> Result<()> {
+    skip_without!(nats_server);
     check(Nats(3), Levee(3)).await
 }
 
 #[tokio::test]
 async fn a_nats_leaf_cluster_of_a_levee_hub_cluster() -> Result<()> {
+    skip_without!(nats_server);
     check(Levee(3), Nats(3)).await
 }
 
@@ -52,6 +57,7 @@ async fn a_levee_leaf_cluster_of_a_levee_hub_cluster() -> Result<()> {
 
 #[tokio::test]
 async fn leaves_reach_each_other_through_a_hub_cluster_and_a_chain() -> Result<()> {
+    skip_without!(nats_server);
     let hub = Side::start("hub", Levee(3), Options::default()).await?;
     let to_node = |index: usize| Options::remote(&hub.urls("nats://")[index..=index], "");
     let (east, west) = tokio::try_join!(
@@ -68,6 +74,7 @@ async fn leaves_reach_each_other_through_a_hub_cluster_and_a_chain() -> Result<(
 
 #[tokio::test]
 async fn a_dialing_cluster_can_be_the_hub() -> Result<()> {
+    skip_without!(nats_server);
     let leaf = Side::start("edge", Nats(1), Options::default()).await?;
     let hub = Side::start("hub", Levee(1), Options::remote(&leaf.urls("nats://"), "hub: true")).await?;
     let other = Side::start("other", Levee(1), Options::remote(&hub.urls("nats://"), "")).await?;

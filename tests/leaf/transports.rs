@@ -3,6 +3,7 @@
 use anyhow::{Result, ensure};
 use levee_tests::ports::Port;
 use levee_tests::sites::{Certificate, Certificates};
+use levee_tests::skip_without;
 use levee_tests::wait::{PATIENCE, wait_until};
 
 use crate::side::Kind::{Levee, Nats};
@@ -39,6 +40,7 @@ async fn check(options: impl Fn(u16) -> (Options, Option<String>, String)) -> Re
 
 #[tokio::test]
 async fn mutual_tls_identifies_the_leaf() -> Result<()> {
+    skip_without!(nats_server);
     let certificates = Certificates::new()?;
     let (of_hub, of_leaf) = (tls(&certificates, "127.0.0.1")?, tls(&certificates, "edge.test")?);
     let leafnodes = format!(
@@ -53,6 +55,7 @@ async fn mutual_tls_identifies_the_leaf() -> Result<()> {
 
 #[tokio::test]
 async fn tls_can_precede_info() -> Result<()> {
+    skip_without!(nats_server);
     let certificates = Certificates::new()?;
     let leafnodes = format!("tls {{ {}, handshake_first: true }}", tls(&certificates, "127.0.0.1")?);
     let keys = format!("tls {{ ca_file: {:?}, handshake_first: true }}", certificates.ca_file());
@@ -62,6 +65,7 @@ async fn tls_can_precede_info() -> Result<()> {
 
 #[tokio::test]
 async fn websocket_carries_a_link_with_and_without_tls() -> Result<()> {
+    skip_without!(nats_server);
     let certificates = Certificates::new()?;
     let (of_hub, ca) = (tls(&certificates, "127.0.0.1")?, certificates.ca_file());
     for (scheme, security, keys) in [
@@ -107,6 +111,7 @@ async fn a_leaf_sends_no_credentials_to_a_hub_that_it_cannot_verify() -> Result<
 
 #[tokio::test]
 async fn a_leaf_without_credentials_is_the_guest_of_the_websocket_port() -> Result<()> {
+    skip_without!(nats_server);
     for kind in [Levee(1), Nats(1)] {
         let port = Port::take()?;
         let extra = format!(

@@ -13,7 +13,7 @@ use levee_tests::cluster::{Cluster, Setup};
 use levee_tests::place::Dir;
 use levee_tests::program::Program;
 use levee_tests::wait::PATIENCE;
-use levee_tests::{disk, tools};
+use levee_tests::{disk, skip_without, tools};
 use serde_json::{Value, json};
 
 use crate::old_store;
@@ -141,6 +141,7 @@ async fn consume(client: &Client, stream: &str) -> Result<()> {
 
 #[tokio::test]
 async fn the_survivor_of_three_exports_what_levee_and_nats_server_restore() -> Result<()> {
+    skip_without!(nats_cli, nats_server);
     let mut cluster = Cluster::three().await?;
     let client = cluster.client(0).await?;
     fill(&client, json!({ "name": "ORDERS", "num_replicas": 3 }), 40, 20_000).await?;
@@ -277,6 +278,7 @@ impl Stopped {
 
 #[tokio::test]
 async fn a_damaged_value_log_or_manifest_is_named_and_everything_else_is_exported() -> Result<()> {
+    skip_without!(nats_cli, nats_server);
     let (stopped, targets) = (Stopped::new().await?, targets().await?);
     let relative = |copy: &Path, file: &Path| anyhow::Ok(text(file.strip_prefix(copy)?)?.to_owned());
 
@@ -316,6 +318,7 @@ async fn a_damaged_value_log_or_manifest_is_named_and_everything_else_is_exporte
 /// The files differ in what they hold: logs, votes, pointers, the index of messages, checkpoints and the server's id.
 #[tokio::test]
 async fn a_flipped_bit_in_any_table_file_is_named_and_no_message_is_dropped_silently() -> Result<()> {
+    skip_without!(nats_cli);
     let (stopped, target) = (Stopped::new().await?, Cluster::one().await?);
     let client = target.client(0).await?;
     let mut tables = disk::files(&stopped.cluster.node(0).store().join("jetstream/db"))?;
@@ -354,6 +357,7 @@ async fn a_flipped_bit_in_any_table_file_is_named_and_no_message_is_dropped_sile
 
 #[tokio::test]
 async fn a_store_of_the_first_release_is_exported_account_by_account() -> Result<()> {
+    skip_without!(nats_cli);
     let dir = Dir::new("offline")?;
     let (store, export) = (dir.path().join("store"), dir.path().join("export"));
     old_store::unpack(&store)?;

@@ -13,6 +13,7 @@ pub const SUBJECT: &str = "LEVEE_SUBJECT";
 pub struct Program {
     path: PathBuf,
     levee: bool,
+    memory: Option<&'static str>,
 }
 
 impl Program {
@@ -28,7 +29,9 @@ impl Program {
                 let tests = std::env::current_exe().context("where the tests are")?;
                 let built = tests.ancestors().nth(2).map(|profile| profile.join("levee"));
                 let built = built.context("the tests are not in a build directory")?;
-                Self::at(&built).context("build it first, as deploy/test does")
+                let program = Self::at(&built).context("build it first, as deploy/test does")?;
+                // As under deploy/test, so that the caches do not depend on the machine.
+                Ok(Self { memory: Some("2GiB"), ..program })
             }
         }
     }
@@ -42,7 +45,7 @@ impl Program {
         let real = path.canonicalize().with_context(|| format!("no server at {}", path.display()))?;
         let Some(name) = real.file_name() else { bail!("no server at {}", real.display()) };
         let levee = name == "levee";
-        Ok(Self { path: path.to_owned(), levee })
+        Ok(Self { path: path.to_owned(), levee, memory: None })
     }
 
     /// Whether this is Levee. Tests of guarantees beyond nats-server's check this.
@@ -65,7 +68,7 @@ impl Program {
         if by_own_name {
             command.arg("serve");
         }
-        command.arg("-c").arg(config);
+        command.arg("-c").arg(config).envs(self.memory.map(|memory| ("GOMEMLIMIT", memory)));
         command
     }
 }

@@ -16,6 +16,16 @@ pub fn missing(test: &str, reason: &str) -> Result<()> {
     with_remedy(test, reason, "run the test through deploy/test, which installs what it needs")
 }
 
+/// Returns from the calling test as skipped unless these functions of [`tools`](crate::tools) find their programs.
+#[macro_export]
+macro_rules! skip_without {
+    ($($tool:ident),+) => {
+        $(if $crate::tools::$tool().is_none() {
+            return $crate::skip::missing(module_path!(), concat!("there is no ", stringify!($tool)));
+        })+
+    };
+}
+
 /// Skips the calling test because it can not make its networks or disks.
 ///
 /// # Errors
