@@ -77,13 +77,20 @@ impl Holding {
         if !are_peers || self.is_mirror || other.is_mirror {
             return Standing::Alone;
         }
-        // Two different streams have the same clients only if one site took the name over from the other.
+        // Two different streams have the same clients only if one site took the name over, or both have it as protected.
+        let has_replaced = self.has_replaced_copy() || other.has_replaced_copy();
+        let is_shared = has_replaced || (names(self, there) && names(other, here));
         match (self.has_taken_over(other), other.has_taken_over(self)) {
-            (false, false) => Standing::Alone,
+            (false, false) if !is_shared => Standing::Alone,
             (true, false) if other.is_from_archive => Standing::Wins,
             (false, true) if self.is_from_archive => Standing::Yields(theirs.epoch),
             _ => Standing::Rivals,
         }
+    }
+
+    /// Whether the writer was created in place of a standby or a fenced stream, as by clients that have failed over.
+    fn has_replaced_copy(&self) -> bool {
+        self.former.as_ref().is_some_and(|former| former.tenure.is_none())
     }
 
     fn records(&self) -> impl Iterator<Item = &ProtectedName> {
@@ -148,6 +155,8 @@ mod tests {
         let new = |identity| has(ProtectedName { peers: [].into(), ..writer(identity, 0) });
         let deleted = Holding { former: Some(writer("a", 2)), ..Holding::default() };
         let recreated = Holding { former: Some(writer("a", 2)), ..new("b") };
+        let created_over_standby =
+            Holding { former: Some(ProtectedName { tenure: None, ..writer("a", 0) }), ..new("b") };
         let restored_over_standby = has(ProtectedName { seen: Tenure { epoch: 2, at: 0 }, ..writer("a", 0) });
 
         for (east, west, expected) in [
@@ -163,6 +172,9 @@ mod tests {
             (&old, &new("a"), [Rivals, Rivals]),
             (&new("a"), &new("a"), [Alone, Alone]),
             (&old, &new("c"), [Alone, Alone]),
+            (&old, &has(writer("b", 0)), [Rivals, Rivals]),
+            (&old, &created_over_standby, [Rivals, Rivals]),
+            (&new("c"), &created_over_standby, [Rivals, Rivals]),
             (&Holding { former: Some(writer("a", 0)), ..new("c") }, &old, [Rivals, Rivals]),
             (&new("c"), &promoted, [Rivals, Rivals]),
             (&new("c"), &recreated, [Rivals, Rivals]),
