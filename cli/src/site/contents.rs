@@ -1,4 +1,4 @@
-//! Checks what standbys hold before they take over: their origins' messages, consumers of their own, and room for more.
+//! Checks what standbys hold before they take over: their origins' messages, and room for more.
 
 use std::time::Duration;
 
@@ -33,11 +33,11 @@ pub(super) async fn check<'a>(
     let open = pairs.filter(|pair| findings.blockers(pair.name).is_none());
     let checks = futures::stream::iter(open).map(async |pair| {
         let failed = |error: anyhow::Error| {
-            vec![Conflict::new(pair.name, ConflictKind::NotReady, format!("{error:#}"))]
+            Some(Conflict::new(pair.name, ConflictKind::NotReady, format!("{error:#}")))
         };
-        pair.conflicts(failover).await.unwrap_or_else(failed)
+        pair.conflict(failover).await.unwrap_or_else(failed)
     });
-    let conflicts: Vec<Vec<Conflict>> = checks.buffer_unordered(CONCURRENCY).collect().await;
+    let conflicts: Vec<Option<Conflict>> = checks.buffer_unordered(CONCURRENCY).collect().await;
     conflicts.into_iter().flatten().for_each(|conflict| findings.add(conflict));
 }
 
@@ -47,28 +47,19 @@ impl Pair<'_> {
         self.require_none(self.read().await?.final_difference())
     }
 
-    async fn conflicts(self, failover: Failover) -> Result<Vec<Conflict>> {
-        let (both, mut conflicts) = (self.read().await?, Vec::new());
-        let (site, from) = (self.here.name(), self.there.name());
+    async fn conflict(self, failover: Failover) -> Result<Option<Conflict>> {
+        let (both, site) = (self.read().await?, self.here.name());
         self.require_none(both.difference())?;
         if let Some(limit) = &both.standby.reached_limit {
             let reason =
                 format!("it would refuse publishes in {site}, because {limit}; make room there first");
-            return Ok(vec![Conflict::new(self.name, ConflictKind::Promotion, reason)]);
+            return Ok(Some(Conflict::new(self.name, ConflictKind::Promotion, reason)));
         }
         // A switchover compares again after its fence, when no removal is in flight.
         if failover == Failover::Unplanned {
             self.require_none(self.lasting_surplus(&both).await?)?;
         }
-        if !both.standby.own_consumers.is_empty() {
-            let reason = format!(
-                "the consumers that were created on the standby ({}) would move with the stream from then on, so a switchover \
-                 back to {from} takes them away from {site}; to keep them here, create them on a mirror of it instead",
-                both.standby.own_consumers.join(", ")
-            );
-            conflicts.push(Conflict::new(self.name, ConflictKind::LocalConsumer, reason).warning());
-        }
-        Ok(conflicts)
+        Ok(None)
     }
 
     async fn read(self) -> Result<Comparison> {

@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use levee_failover::loss::AcknowledgedLoss;
 use levee_failover::{LeftOut, LeftOutKind, SiteView};
 use levee_protocol::api::site::resources::ResourceStatus;
-use levee_protocol::api::site::{Conflict, Lag, Rejoined, Replication};
+use levee_protocol::api::site::{Conflict, ConflictKind, Lag, Rejoined, Replication};
 use serde::Serialize;
 
 use crate::site::accounts::{self, InAccount};
@@ -245,6 +245,10 @@ impl Report {
     pub(super) fn add_findings(&mut self, account: &str, findings: &Findings) {
         self.conflicts.extend(InAccount::all(account, findings.all().cloned()));
         self.note(account, findings.warnings());
+    }
+
+    pub(super) fn has_conflict(&self, kind: ConflictKind) -> bool {
+        self.conflicts.iter().any(|conflict| conflict.item.kind == kind)
     }
 
     pub(super) fn add_resources(&mut self, account: &str, resources: Resources) {

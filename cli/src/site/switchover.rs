@@ -13,13 +13,13 @@ use futures::StreamExt as _;
 use futures::future::join_all;
 use levee_failover::copies::{has_moved, is_standby_of};
 use levee_failover::switchover::swapped;
-use levee_protocol::api::site::Role;
+use levee_protocol::api::site::{ConflictKind, Role};
 
 use self::plan::{Plan, Stage};
 use crate::site::api::{Snapshot, is_refusal};
 use crate::site::report::{ALL_STREAMS, Outcome, Report, Row};
 use crate::site::{Options, accounts, catch_up, loss, protect, resources};
-use crate::table;
+use crate::{progress, table};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Switchover {
@@ -64,6 +64,10 @@ impl Switchover {
             return report.finish(options);
         }
         options.confirm(&describe(&plans, &checked.notes, from), &question)?;
+        if checked.has_conflict(ConflictKind::LocalConsumer) {
+            let question = format!("Let later failovers take the standbys' own consumers away from {site}?");
+            progress::confirm(&question, options.yes)?;
+        }
 
         let mut checked = self.catch_up(&plans).await;
         if !checked.has(Outcome::Failed) {

@@ -152,7 +152,7 @@ async fn readers_in_the_standbys_site_are_named_and_a_source_continues_at_the_pr
 
     for command in ["drill", "switchover --dry-run"] {
         let text = site(&sites.west, &format!("{command} --from east --stream S")).await?.success()?;
-        assert!(text.contains("REPORTS copies it from east") && text.contains("(figures)"), "{text}");
+        assert!(text.contains("REPORTS copies it from east") && text.contains("takes it away"), "{text}");
     }
     sites.east.kill()?;
     let text = site(&sites.west, "promote --from east --all --yes").await?.success()?;

@@ -32,8 +32,6 @@ pub struct Inventory {
     pub promotion_seq: Option<u64>,
     /// Consecutive ranges from sequence 1 on.
     pub ranges: Vec<RangeDigest>,
-    /// Of a standby: the first durable consumers that clients have created on it.
-    pub own_consumers: Vec<String>,
     /// Of a standby: the limit for which it would refuse publishes after a promotion.
     pub reached_limit: Option<String>,
 }

@@ -3,7 +3,6 @@
 use std::hash::Hasher as _;
 
 use levee_protocol::api::site::inventory::{Inventory, RANGES_MAX, RangeDigest};
-use levee_protocol::api::site::{Role, SURVEY_ITEMS_MAX};
 use levee_protocol::ids::Seq;
 use siphasher::sip::SipHasher13;
 
@@ -23,15 +22,12 @@ impl StreamMachine {
             ends.extend((1..=RANGES_MAX as u64).map(|index| last_seq.min(before + index * width)));
             ends.dedup();
         }
-        let is_standby = self.role() == Role::Standby;
-        let own = self.consumers.iter().filter(|(_, ledger)| is_standby && ledger.config().is_durable());
         Inventory {
             last_seq,
             messages: self.messages.count,
             messages_after: self.messages.count_from(after_seq.saturating_add(1)),
             promotion_seq: Some(self.promotion_point()),
             ranges: ends.into_iter().map(|last| RangeDigest { last, ..RangeDigest::default() }).collect(),
-            own_consumers: own.take(SURVEY_ITEMS_MAX).map(|(name, _)| name.to_string()).collect(),
             reached_limit: None,
         }
     }

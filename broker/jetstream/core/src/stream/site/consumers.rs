@@ -189,7 +189,7 @@ impl StreamMachine {
     }
 
     /// Whether a promotion drops this consumer of the standby. In a work queue, any could overlap with one of the origin's.
-    fn is_replaced(&self, name: &ConsumerName, promoted: &StreamConfig) -> bool {
+    pub(super) fn is_replaced(&self, name: &ConsumerName, promoted: &StreamConfig) -> bool {
         let parked = &self.site.parked;
         parked.contains_key(name) || (promoted.retention != RetentionPolicy::Limits && !parked.is_empty())
     }

@@ -2,12 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use levee_protocol::api::site::{Conflict, ConflictKind, ConsumerSurvey, SURVEY_ITEMS_MAX, promoted_config};
+use levee_protocol::api::site::{
+    Conflict, ConflictKind, ConsumerSurvey, Role, SURVEY_ITEMS_MAX, promoted_config,
+};
 use levee_protocol::api::{ConflictEffect, ConsumerConfig, ConsumerConflict};
 use levee_protocol::ids::ConsumerName;
 use serde::Deserialize;
 
 use crate::stream::StreamMachine;
+
+const ADOPTED: &str = "it was created on the standby and would move with the stream from then on, so a switchover back takes it \
+    away from this site; to keep it here, create it on a mirror of the stream instead";
 
 /// A parked consumer without its state, which may be large.
 #[derive(Deserialize)]
@@ -50,7 +55,14 @@ impl StreamMachine {
             consumer: conflict.consumer,
             reason: conflict.reason,
         };
-        conflicts.into_iter().take(SURVEY_ITEMS_MAX).map(reported).collect()
+        let adopted = self.consumers.iter().filter(|(name, ledger)| {
+            self.role() == Role::Standby && ledger.config().is_durable() && !self.is_replaced(name, &promoted)
+        });
+        let adopted = adopted.map(|(name, _)| Conflict {
+            consumer: name.to_string(),
+            ..Conflict::new(&own.name, ConflictKind::LocalConsumer, ADOPTED).warning()
+        });
+        conflicts.into_iter().map(reported).chain(adopted).take(SURVEY_ITEMS_MAX).collect()
     }
 
     fn dead_letter_subject(&self, name: &ConsumerName) -> Option<String> {
