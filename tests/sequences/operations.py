@@ -158,8 +158,6 @@ class Operator:
     async def command(self, site, command, stream=None):
         is_done, output = await self.sites.site_command(site, command, stream)
         print(f"{command} {stream or '--all'} in {site} {'succeeds' if is_done else 'fails'}: {output}")
-        if command == "promote" and re.search(f"{BILLING}: .*{REPEATS}", output):
-            self.repeats.setdefault(BILLING, set()).update(held(await self.application.read(site), BILLING))
         return is_done, output
 
     async def moment(self):

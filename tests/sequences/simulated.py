@@ -63,14 +63,12 @@ class Simulated(Deployment):
         return self.step("problems", site=site)
 
     async def site_command(self, site, command, stream=None):
-        warnings = self.step("promotion_warnings", site=site, stream=stream) if command == "promote" else []
-        plan = "".join(f"{one['stream']}: {one['reason']}\n" for one in warnings)
         # A rejoin also creates missing standbys.
         failure = self.step("rejoin" if command == "protect" else command, site=site, stream=stream)
         if not (failure or stream or command == "promote"):
             standby = other(site) if command == "switchover" else site
             await self.api(standby, "LEVEE.SITE.PROTECT", {"from": other(standby)})
-        return not failure, plan + (failure or "")
+        return not failure, failure or ""
 
     async def backup(self, site):
         return self.step("backup", site=site, repository=site)

@@ -14,12 +14,15 @@ LONGER = longer(int(os.environ.get("LEVEE_SEQUENCES_SEED", "1")), 100)
 WITH_PROCESSES = ["switchover-restore"]
 IN_THE_SIMULATION = [
     "create-backup_standby",
+    "create-promote-create",
     "create-restore_one",
+    "cut-old_disk",
     "cut-promote-create",
     "cut-promote-restore",
     "cut-restore",
     "promote-old_disk",
     "purge-cut-undo",
+    "restore_one-promote",
     "switchover-old_standby_disk",
     "switchover-switchover-restore",
     "switchover-switchover-rewind",

@@ -108,10 +108,6 @@ impl ScriptedSite {
                 let problems = process.run(async move { health::list(&jetstream, &config.levee) }).await;
                 return Ok(json!(problems));
             }
-            "promotion_warnings" => {
-                let warnings = commands::promotion_warnings(world, site, selection).await.unwrap_or_default();
-                return Ok(json!(warnings));
-            }
             "save_disk" => {
                 self.saved_disk = self.host.disk().image();
                 Ok(())

@@ -3,9 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use levee_protocol::api::site::{
-    Conflict, ConflictKind, DIVERGED_FROM_KEY, Lag, OriginLoss, Replication, Role,
-};
+use levee_protocol::api::site::{Conflict, ConflictKind, DIVERGED_FROM_KEY, Replication, Role};
 use levee_protocol::api::{RetentionPolicy, StreamConfig};
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::graph::{self, Edge, EdgeKind, Graph, Node, OutsideEdge, Reading, Trigger};
@@ -136,35 +134,6 @@ impl Topology {
             }
         }
         conflicts.extend(self.readers_across_link(moving, here));
-        conflicts.extend(self.sources_of_stopped_standbys(moving, here));
-        conflicts
-    }
-
-    /// The moving streams that have followed an origin into a history which its standby lacks. They would go back in that standby.
-    fn sources_of_stopped_standbys(&self, moving: &BTreeSet<&str>, here: &SiteView) -> Vec<Conflict> {
-        let (site, mut conflicts) = (&self.site, Vec::new());
-        for (name, reader) in self.streams.iter().filter(|(name, _)| moving.contains(name.as_str())) {
-            let sources = reader
-                .origin_config
-                .iter()
-                .flat_map(|config| &config.sources)
-                .filter(|source| source.external.is_none());
-            for standby in sources.filter_map(|source| here.streams.get(&source.name)) {
-                let remedy = if standby.origin_loss == Some(OriginLoss::Recreated) {
-                    "delete that standby first, or rejoin it"
-                } else if standby.role == Role::Standby && standby.origins.iter().any(Lag::needs_rejoin) {
-                    "rejoin that standby first"
-                } else {
-                    continue;
-                };
-                let reason = format!(
-                    "it sources {}, whose standby has stopped, so it may copy that standby's messages a second time; {remedy} if \
-                     {site} is up",
-                    standby.stream
-                );
-                conflicts.push(Conflict::new(name, ConflictKind::Split, reason).warning());
-            }
-        }
         conflicts
     }
 

@@ -141,19 +141,6 @@ pub(crate) async fn promote_streams(
     require_all(&plan.left_out)
 }
 
-/// What the plan of a promotion says about the streams that read others.
-pub(crate) async fn promotion_warnings(
-    world: &Arc<World>,
-    site: Site,
-    selection: Selection<'_>,
-) -> Result<Vec<Conflict>, Failure> {
-    let (near, from) = (Api::of(world, site), site.other().name());
-    let here = near.view().await?;
-    let plan = promote::Plan::new(&here, from, selection, promote::Included::default());
-    let topology = near.topology(&here, from, plan.streams_to_read()).await;
-    Ok(topology.misdirected_readers(&plan.names(), &here))
-}
-
 /// Makes streams in `site` standbys, and creates those that are missing. Returns the other site as it was before.
 pub(crate) async fn begin_rejoin(
     world: &Arc<World>,

@@ -5,8 +5,8 @@ use levee_tests::sites::{Output, Plan, Site, Sites};
 use rand::RngCore as _;
 use serde_json::{Value, json};
 
-use super::{assert_row, failed, results, shows, site};
-use crate::stream::{Stream, says};
+use super::{assert_row, failed, results, shows};
+use crate::stream::Stream;
 
 /// Runs `levee backup <command>` on the backups of this site.
 async fn backup(at: &Site, command: &str) -> Result<Output> {
@@ -118,10 +118,5 @@ async fn a_restore_to_a_time_asks_only_if_a_source_was_switched_over_before_that
     let text = backup(&sites.east, &format!("restore --overwrite --until {before}")).await?.success()?;
     assert!(text.contains("run there: levee site rejoin --from east --stream READER"), "{text}");
     reader.holds(2).await?;
-
-    let standby = Stream::named(&sites.west.client().await?, "S");
-    standby.info_until("it has stopped", |info| says(&info["mirror"]["error"], "levee site rejoin")).await?;
-    let plan = site(&sites.west, "promote --from east --all --dry-run").await?.stdout;
-    assert!(plan.contains("READER: it sources S, whose standby has stopped"), "{plan}");
     Ok(())
 }

@@ -89,9 +89,12 @@ impl Run<'_> {
         let mirrored =
             head.sources.iter().filter(|one| one.key.is_empty() && saved.last_seq <= head.last_seq);
         let mirrored = mirrored.map(|one| SourcePosition { seq: one.seq.min(saved.last_seq), ..one.clone() });
+        // The keys of a source's earlier positions begin with a space.
+        let earlier =
+            head.sources.iter().filter(|one| one.key.starts_with(' ') && saved.last_seq >= head.last_seq);
         let changes = Changes {
             origin: Some(origin_state(step, &saved.config)),
-            sources: sources.chain(mirrored).collect(),
+            sources: sources.chain(mirrored).chain(earlier.cloned()).collect(),
             schedules: head.schedules,
             last_msg_id: head.last_msg_id.clone().filter(|_| saved.last_seq == head.last_seq),
             ..Changes::default()

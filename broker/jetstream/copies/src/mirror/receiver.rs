@@ -210,6 +210,8 @@ impl Receiver {
                 Err(not_stored)
             } else if let Err(not_stored) = self.check_witness(&answer, &mut proposer).await {
                 Err(not_stored)
+            } else if let Err(not_stored) = self.check_repeats(&answer, &mut proposer).await {
+                Err(not_stored)
             } else {
                 self.on_response(&answer);
                 let store = self.store_with_backpressure(&answer, is_attached, &mut proposer);
@@ -357,6 +359,23 @@ impl Receiver {
         if stored_position(&replica, &self.copier).seq == shared {
             self.warn_of_going_back(&replica, CAUSE, shared);
         }
+        Err(NotStored(None))
+    }
+
+    /// Fails if a source would store messages a second time, after it has recorded its position behind them.
+    async fn check_repeats(&self, answer: &FetchAnswer, proposer: &mut Proposer) -> Result<(), NotStored> {
+        let (Some(host), Some(replica)) = (self.host.upgrade(), self.replica.upgrade()) else {
+            return Err(NotStored(None));
+        };
+        let copied = {
+            let lineage = self.lineage.lock();
+            replica.read(|machine, _| lineage.already_copied(answer, machine, self.key()))
+        };
+        let Some(position) = copied else { return Ok(()) };
+        let (seq, now) = (position.seq, replica.now(host.server.clock()));
+        // The claim takes over nothing of the present position.
+        let block = self.copier.reposition(&Origin { seq: 0, ..position }, seq, now);
+        propose_claim(&host, &replica, &block, &mut proposer.route, &mut proposer.rng).await?;
         Err(NotStored(None))
     }
 

@@ -90,6 +90,27 @@ impl OriginLineage {
         Some(Origin { identity, ancestry, created: has.created.saturating_add(1), ..*has })
     }
 
+    /// For a source that enters another history with the last response: its position there, if it already has the response's
+    /// first message. Its present position can show that, or one that it has given up.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn already_copied(&self, answer: &FetchAnswer, reader: &StreamMachine, key: &str) -> Option<Origin> {
+        let (lineage, first) = self.lineage.as_ref().zip(answer.seqs.first().copied())?;
+        let has = reader.source(key);
+        let entered = self.incarnation_at(answer, &has, reader.level());
+        let stays = entered.identity == has.identity && entered.ancestry == has.ancestry;
+        if stays || key.is_empty() || has.identity.is_empty() {
+            return None;
+        }
+        let time = answer.messages().ok()??.record(0).timestamp.0;
+        let (seq, witness) = std::iter::once(has)
+            .chain(reader.earlier_positions(key))
+            .filter(|known| known.identity == lineage.identity && known.witness != 0 && time <= known.witness)
+            .filter_map(|known| Some((witnessed_seq(&known, lineage)?, known.witness)))
+            .max()?;
+        (seq >= first && seq > entered.seq).then_some(Origin { seq, witness, ..entered })
+    }
+
     /// Fails if the origin has given sequences that this mirror has passed to other messages.
     pub fn check_mirror(&self, mirror: &StreamMachine) -> Result<(), ApiError> {
         let (Some(lineage), mut has) = (&self.lineage, mirror.source("")) else { return Ok(()) };
@@ -172,6 +193,27 @@ fn shared_seq(position: &Position, lineage: &Lineage, last_seq: u64) -> u64 {
         }
         verdict => verdict.resume_after(position.seq),
     }
+}
+
+/// The part of a position that holds in a stream, as far as its [witness](super::witness) then confirms.
+///
+/// An origin on an older copy of its store forks only when a standby tells it, and so behind messages that it has stored since.
+/// Such a fork does not say on which side a reader is. The witness does.
+fn witnessed_seq(known: &Origin, lineage: &Lineage) -> Option<u64> {
+    let (history, mut lineage) = (known.ancestry.history_in(lineage)?, lineage.clone());
+    for fork in &mut lineage.promotions {
+        if known.witness <= fork.last_time && known.witness < fork.at {
+            fork.after_seq = u64::MAX;
+        }
+    }
+    // A backup from before the witness lacks that message. If it has the sequence, one of the two is from an older store.
+    let has_older_backup = lineage.promotions.iter().any(|new| {
+        new.is_rollback
+            && new.at < known.witness
+            && history.forks.iter().all(|fork| fork.id() != new.fork().id())
+    });
+    let seq = lineage.locate(&history.at(known.seq)).resume_after(known.seq);
+    (seq < known.seq || !has_older_backup).then_some(seq)
 }
 
 /// Whether a recovery has lost the history's message of that time. See [`Promotion::last_time`].

@@ -22,6 +22,7 @@ use levee_protocol::record::{Block, RecordFlags, RecordRef};
 use levee_protocol::wire::headers::{HeaderBlock, HeaderBuilder};
 
 use super::StreamMachine;
+use super::earlier_positions::source_of;
 use super::messages::Removals;
 use super::outcome::{Event, Outcome, PublishReply, Reply};
 use super::publish::Admitted;
@@ -89,10 +90,18 @@ pub struct Occupancy {
 }
 
 impl Sources {
+    pub(super) fn get(&self, key: &str) -> Option<&Origin> {
+        self.origins.get(key)
+    }
+
+    pub(super) fn put(&mut self, key: String, position: Origin) {
+        self.origins.insert(key.clone(), position);
+        self.dirty.insert(key);
+    }
+
     fn advance(&mut self, claim: &OriginClaim, seq: u64) {
         let origin = Origin { witness: claim.witness, ..Origin::labeled(&claim.identity, claim.born, seq) };
-        self.origins.insert(claim.source.clone(), origin);
-        self.dirty.insert(claim.source.clone());
+        self.put(claim.source.clone(), origin);
     }
 
     /// Records the incarnation of the mirrored origin, the witness, and what the mirror has passed over.
@@ -198,10 +207,9 @@ impl Sources {
         };
         let removed = only_in(before, settings);
         for (key, added) in only_in(settings, before) {
-            let former = removed.iter().find(|(_, source)| *source == added);
-            let Some(position) = former.and_then(|(former, _)| self.origins.get(former)).cloned() else {
-                continue;
-            };
+            let Some((former, _)) = removed.iter().find(|(_, source)| *source == added) else { continue };
+            let Some(position) = self.origins.get(former).cloned() else { continue };
+            self.add_earlier(&key, self.earlier(former));
             // It may return to an unrelated stream that it has read before.
             let is_other = self.origins.get(&key).is_some_and(|known| known.identity != position.identity);
             if !position.identity.is_empty() && !is_other {
@@ -213,7 +221,8 @@ impl Sources {
 
     /// Evicts unconfigured sources beyond `FORMER_MAX`, oldest origin first.
     pub(crate) fn prune(&mut self, settings: &Settings) {
-        let is_former = |source: &String| !source.is_empty() && !settings.sources.contains(source);
+        let is_former =
+            |key: &String| !key.is_empty() && !settings.sources.iter().any(|source| source == source_of(key));
         let mut former: Vec<(i64, String)> = self
             .origins
             .iter()
@@ -474,6 +483,7 @@ impl StreamMachine {
         }
         self.remember_removed(settings, &mut removed_ids, self.messages.last + 1);
         if settings.config.mirror.is_none() {
+            self.keep_position(&claim);
             self.sources.advance(&claim, reached);
         } else if !(settings.is_frozen && self.level >= FeatureLevel::V4) {
             // The standby of a mirror keeps that mirror's origin instead.

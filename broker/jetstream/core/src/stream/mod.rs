@@ -53,6 +53,7 @@ use crate::consumer::{Consumers, CreateRequest};
 use crate::stream::retention::purge;
 
 mod consumers;
+mod earlier_positions;
 pub(crate) mod index;
 pub(crate) mod invariants;
 mod inventory;

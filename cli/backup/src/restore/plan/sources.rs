@@ -11,7 +11,8 @@ use crate::restore::histories;
 use crate::restore::saved::Saved;
 
 impl Planner<'_> {
-    /// A source has one position for each origin. Once it has read a stream that was created again, that in the old one is gone.
+    /// Once a source has read a stream that was created again, its position in the old one may be gone. It keeps only a few, and
+    /// none from before feature level 5.
     pub(super) fn check_kept_sources(&mut self) {
         let (target, replaced, mut questions) = (self.target, self.plan.replaced(), BTreeSet::new());
         let kept = target.streams.iter().filter(|(name, one)| {
@@ -31,7 +32,7 @@ impl Planner<'_> {
                 if target.lineage(reader).is_none_or(|own| own.born < live.born) {
                     let reader = one.config.whole_name();
                     let text = format!(
-                        "it was deleted and created again, so {reader}, which sources it, copies the restored messages a second \
+                        "it was deleted and created again, so {reader}, which sources it, may copy the restored messages a second \
                          time; restore {reader} with it, or restore a copy with --as"
                     );
                     questions.insert((saved.unit().to_owned(), text));

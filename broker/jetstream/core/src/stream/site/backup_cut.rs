@@ -47,6 +47,7 @@ impl StreamMachine {
         let (lineage, config) = (self.lineage(), self.origin_config());
         let origin_site = self.fenced_by().or_else(|| self.config().and_then(StreamConfig::standby_of));
         let keys = config.into_iter().flat_map(|config| &config.sources).map(StreamSource::key);
+        let keys = keys.flat_map(|source| self.position_keys(source));
         // A standby's positions are those of its last cut. Without them, a restore finds later ones in the messages.
         let are_current = self.promotion_point() == self.messages.last;
         let positions =

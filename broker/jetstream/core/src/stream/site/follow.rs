@@ -146,8 +146,11 @@ impl StreamMachine {
         };
         let mirror = (origin.mirror.is_some() && self.level >= FeatureLevel::V4).then(String::new);
         let keys: BTreeSet<String> = origin.sources.iter().map(StreamSource::key).chain(mirror).collect();
-        for position in positions.iter().filter(|position| keys.contains(&position.key)) {
-            self.sources.set_position(position, self.level);
+        for position in positions {
+            let key = &position.key;
+            if keys.contains(key) || self.is_earlier_position(key, |source| keys.contains(source)) {
+                self.sources.set_position(position, self.level);
+            }
         }
     }
 
