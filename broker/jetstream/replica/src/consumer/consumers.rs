@@ -47,7 +47,7 @@ pub struct Consumers<H: Host> {
     running: Mutex<BTreeMap<ConsumerName, Arc<Driver<H>>>>,
     /// The number of leadership transfers in progress.
     handovers: AtomicUsize,
-    /// Whether deliveries are suspended for good, because the node stops.
+    /// Whether deliveries are suspended for good, because the node stops or rebuilds this leader.
     is_stopping: AtomicBool,
     /// The previous leader's pins, if it has sent any.
     pub(super) inherited_pins: OnceLock<InheritedPins>,
@@ -277,7 +277,7 @@ impl<H: Host> Consumers<H> {
         !lock(&self.startup_buffer).has_capacity()
     }
 
-    /// Suspends all deliveries, because the node stops. Acks still count.
+    /// Suspends all deliveries, because the node stops or rebuilds this leader. Acks still count.
     #[doc(hidden)]
     pub fn begin_stop(&self) {
         self.is_stopping.store(true, Ordering::SeqCst);

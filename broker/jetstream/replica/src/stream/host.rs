@@ -177,7 +177,7 @@ impl StreamHost {
                 self.server.accounts().may_have_streams(&assignment.account),
             );
             if let Some(leader) = replica.leader().filter(|_| was_served != is_served) {
-                leader.rebuild();
+                leader.rebuild_in_order();
             }
         }
         // Sessions cache whether a stream captures their subjects.

@@ -39,6 +39,8 @@ use crate::stream::{Replica, StreamHost, adoption, announce, ticker};
 
 /// Delay before the leader state is rebuilt within one leadership.
 const REBUILD_PAUSE: Duration = Duration::from_millis(50);
+/// How long a planned rebuild waits for the consumers' progress.
+const REBUILD_COMMIT_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The leader-only state of a stream.
 pub struct Leader {
@@ -226,7 +228,19 @@ impl Leader {
         });
     }
 
-    /// Requests a rebuild of the leader state, for example when the account gains or loses JetStream.
+    /// Requests a rebuild once the consumers' progress is committed, so that it repeats no delivery.
+    pub(crate) fn rebuild_in_order(self: &Arc<Self>) {
+        if self.progress.is_idle() {
+            return self.rebuild();
+        }
+        self.consumers.begin_stop();
+        let consumers = Arc::clone(&self.consumers);
+        self.spawn_essential("commit progress before a rebuild", async move {
+            let _ = tokio::time::timeout(REBUILD_COMMIT_TIMEOUT, consumers.commit_all()).await;
+        });
+    }
+
+    /// Requests a rebuild of the leader state.
     pub(crate) fn rebuild(self: &Arc<Self>) {
         drop(RestartGuard(Arc::downgrade(self)));
     }
@@ -345,7 +359,7 @@ impl Leader {
     /// A stream is renamed when it gets partitions, and when a rejoin sets it aside.
     fn rebuild_if_renamed(self: &Arc<Self>, replica: &Replica) {
         if replica.assignment().config.name != self.ingest.stream_name() {
-            self.rebuild();
+            self.rebuild_in_order();
         }
     }
 
