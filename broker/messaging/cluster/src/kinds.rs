@@ -164,6 +164,6 @@ pub enum Call {
 pub enum LaterCall {
     /// Before a leadership transfer: the pinned clients of a stream's consumers. Feature level 5.
     Pins = 185,
-    /// The caller stops: it takes no more acks, and passes on its clients' pull requests. Feature level 5.
+    /// The caller stops, and passes on its clients' pull requests. Feature level 5.
     PassPulls = 186,
 }

@@ -249,6 +249,8 @@ struct Peer {
     expects_disconnect: bool,
     /// Its last connection ended that way, and it has not connected again.
     has_stopped: bool,
+    /// The connection on which it has announced its stop.
+    stops_on: Option<Connection>,
     is_configured: bool,
     subscriptions: usize,
     /// The credentials that it accepted.
@@ -650,6 +652,7 @@ impl Peers {
             is_up: false,
             expects_disconnect: false,
             has_stopped: false,
+            stops_on: None,
             is_configured: false,
             subscriptions: 0,
             credentials: None,

@@ -22,10 +22,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use arc_swap::ArcSwap;
 use futures::future::{BoxFuture, FutureExt};
+use levee_cluster::Peers;
 use levee_cluster::kinds::Forward;
-use levee_cluster::{Connection, Peers};
 use levee_config::memory::Memory;
 use levee_meta::directory::Directory;
 use levee_protocol::feature_level::FeatureLevel;
@@ -69,8 +68,6 @@ pub struct Forwarder {
     /// Wakes the supervisor.
     wake: Arc<Notify>,
     is_stopping: AtomicBool,
-    /// Peers that announced their stop. A mark ends with its connection.
-    stopping_peers: ArcSwap<Vec<(NodeId, Connection)>>,
 }
 
 /// Streams with recent publishes. The supervisor task runs while there are any.
@@ -115,7 +112,6 @@ impl Forwarder {
             last_token: AtomicU64::new(Rng::new().draw() >> 1),
             wake: Arc::default(),
             is_stopping: AtomicBool::new(false),
-            stopping_peers: ArcSwap::default(),
         });
         forwarder.listen_to_peers();
         forwarder
@@ -235,10 +231,7 @@ impl Forwarder {
             return Some((destination, Route::Local(ingest)));
         }
         let (raft_term, node) = self.directory.leader_id(group)?;
-        let connection = self.peers.connection(node)?;
-        if self.stopping_peers.load().contains(&(node, connection)) {
-            return None;
-        }
+        let connection = self.peers.lasting_connection(node)?;
         let destination = Destination { node, raft_term, connection: Some(connection) };
         if connection.level >= FeatureLevel::V2 {
             return Some((destination, Route::Tracked(node)));

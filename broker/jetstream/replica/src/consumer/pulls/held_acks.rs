@@ -188,7 +188,7 @@ impl Pulls {
 
     fn forward_acks(&self, to: NodeId, account: &AccountName, group: GroupId, batch: &Inbound) -> bool {
         to != self.node
-            && !self.is_stopping_peer(to)
+            && self.peers.lasting_connection(to).is_some()
             && self.peers.forward(to, Forward::Ack, forward::encode(account, group, batch)).is_ok()
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use levee_broker_core::consumer::{Closed, Served};
 use levee_cluster::kinds::LaterCall;
 use levee_cluster::rpc::{Proto, Rpc};
-use levee_protocol::ids::{AccountName, ConsumerName, GroupId, NodeId};
+use levee_protocol::ids::{AccountName, ConsumerName, GroupId};
 use levee_protocol::time::{Nanos, Timestamp};
 use levee_router::Inbound;
 use levee_runtime::tasks;
@@ -37,8 +37,8 @@ pub(super) struct InheritedPull {
 impl Pulls {
     pub(super) fn listen_to_stopping_peers(self: &Arc<Self>) {
         let weak = Arc::downgrade(self);
-        self.peers.on_call(PassPullsRpc, move |from, request| {
-            ready(weak.upgrade().is_some_and(|pulls| pulls.inherit(from, request.0)))
+        self.peers.on_call(PassPullsRpc, move |_, request| {
+            ready(weak.upgrade().is_some_and(|pulls| pulls.inherit(request.0)))
         });
     }
 
@@ -49,8 +49,7 @@ impl Pulls {
     }
 
     /// Returns whether this node takes the requests.
-    fn inherit(self: &Arc<Self>, from: NodeId, PassedPulls { pulls }: PassedPulls) -> bool {
-        self.note_stopping_peer(from);
+    fn inherit(self: &Arc<Self>, PassedPulls { pulls }: PassedPulls) -> bool {
         if self.is_stopping()
             || self.inherited.lock().as_ref().is_some_and(|known| known.len() >= INHERITED_MAX)
         {
@@ -125,7 +124,7 @@ async fn watch(pulls: Weak<Pulls>) {
     }
 }
 
-/// Announces that the caller stops. The response says whether the peer takes the requests.
+/// Passes on the requests of a node that stops. The response says whether the peer takes them.
 pub(super) struct PassPullsRpc;
 
 impl Rpc for PassPullsRpc {

@@ -4,19 +4,16 @@
 //! requests to a peer, which [continues](super::inherited) them. A status would not do: the client would pull again on the closing
 //! connection, or behind a leaf link that is down.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::join_all;
 use levee_broker_core::consumer::Closed;
-use levee_cluster::Connection;
 use levee_cluster::rpc::Proto;
 use levee_protocol::feature_level::FeatureLevel;
 use levee_protocol::ids::{AccountName, GroupId, NodeId};
 use levee_runtime::clock;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::Mutex;
 
 use super::Pulls;
 use super::inherited::{PassPullsRpc, PassedPull, PassedPulls};
@@ -29,7 +26,7 @@ const QUIET_TIME: Duration = Duration::from_millis(200);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 const PULLS_PER_CALL: usize = 256;
 
-/// How far this node and its peers are in stopping.
+/// How far this node is in stopping.
 #[derive(Default)]
 pub(super) struct Stops {
     /// Whether requests are no longer assigned.
@@ -39,8 +36,6 @@ pub(super) struct Stops {
     /// Whether a client has acked since the stop last looked, or ever before it.
     has_acks: AtomicBool,
     passed: Mutex<Vec<PassedPull>>,
-    /// The peers that have announced their stop, and on which connection.
-    peers: RwLock<BTreeMap<NodeId, Connection>>,
 }
 
 impl Pulls {
@@ -56,13 +51,6 @@ impl Pulls {
         while !self.is_quiet() && clock::monotonic() < deadline {
             tokio::time::sleep(QUIET_TIME).await;
         }
-        // From their responses on, the peers hold the acks for streams that are still led here.
-        let mut calls = Vec::new();
-        for peer in self.peers.peers().iter().filter(|peer| self.peers.supports(peer.node, FeatureLevel::V5))
-        {
-            calls.push(self.peers.call(peer.node, PassPullsRpc, Proto(PassedPulls::default()), CALL_TIMEOUT));
-        }
-        join_all(calls).await;
     }
 
     /// The last step before the clients are closed: answers the requests that no other node will continue.
@@ -129,17 +117,6 @@ impl Pulls {
         }
     }
 
-    pub(super) fn note_stopping_peer(&self, node: NodeId) {
-        let mut stopping = self.stops.peers.write();
-        stopping.retain(|node, known| self.peers.connection(*node) == Some(*known));
-        stopping.extend(self.peers.connection(node).map(|connection| (node, connection)));
-    }
-
-    pub(super) fn is_stopping_peer(&self, node: NodeId) -> bool {
-        let announced_on = self.stops.peers.read().get(&node).copied();
-        announced_on.is_some() && announced_on == self.peers.connection(node)
-    }
-
     fn is_quiet(&self) -> bool {
         let awaits_recall = self.whole.lock().awaits_recall();
         !self.stops.has_acks.swap(false, Ordering::Relaxed)
@@ -150,8 +127,9 @@ impl Pulls {
     /// The peers with JetStream that stay, the most responsive first.
     fn heirs(&self, level: FeatureLevel) -> Vec<NodeId> {
         let peers = self.peers.peers().into_iter().filter(|peer| peer.jetstream).map(|peer| peer.node);
-        let mut heirs: Vec<NodeId> =
-            peers.filter(|node| self.peers.supports(*node, level) && !self.is_stopping_peer(*node)).collect();
+        let mut heirs: Vec<NodeId> = peers
+            .filter(|node| self.peers.lasting_connection(*node).is_some_and(|it| it.level >= level))
+            .collect();
         heirs.sort_by_cached_key(|node| self.peers.silent_for(*node));
         heirs
     }

@@ -18,7 +18,7 @@ use crate::stream::forwarder::{Forwarder, STALLED_POLL_INTERVAL};
 /// How long a stop waits for publishes to settle.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Announces that the caller stops. The response means that no publishes are in flight to it.
+/// Announces that the caller stops. The response means that no publishes or acks are in flight to it.
 struct StoppingRpc;
 
 impl Rpc for StoppingRpc {
@@ -53,14 +53,10 @@ impl Forwarder {
         });
     }
 
-    /// Answers a peer's [`StoppingRpc`]. From now on publishes for streams that it still leads are held.
+    /// Answers a peer's [`StoppingRpc`]. From now on publishes and acks for streams that it still leads are held.
     async fn peer_stops(&self, node: NodeId) {
-        self.peers.expect_disconnect(node);
-        if let Some(connection) = self.peers.connection(node) {
-            self.stopping_peers.rcu(|known| {
-                let is_open = |(node, known): &(NodeId, _)| self.peers.connection(*node) == Some(*known);
-                known.iter().copied().filter(is_open).chain([(node, connection)]).collect::<Vec<_>>()
-            });
+        self.peers.mark_stopping(node);
+        if self.peers.connection(node).is_some() {
             self.wait_until_all(|pending| pending.in_flight_to().is_none_or(|to| to.node != node)).await;
         }
     }
