@@ -37,6 +37,12 @@ pub enum Figure {
     LatencyP99Us,
     /// That latency's 99.9th percentile.
     LatencyP999Us,
+    /// From the moment a message was due until its consumer has it, microseconds, median.
+    DeliveryP50Us,
+    /// That time's 99th percentile.
+    DeliveryP99Us,
+    /// The most messages per second at which the p99 of acks and of deliveries is under 50 ms.
+    SustainedRate,
     /// The median latency of the same load on the [floor](crate::load::floor), microseconds.
     FloorP50Us,
     /// Payload that is acknowledged, MB/s.
@@ -129,6 +135,7 @@ pub enum Figure {
 impl Figure {
     /// Figures that go into a separate table, one per line.
     pub const OF_FEW_ROWS: &[Self] = &[
+        Self::SustainedRate,
         Self::FirstMessageMs,
         Self::FirstMessageMaxMs,
         Self::IdleCores,
@@ -187,6 +194,9 @@ impl Figure {
             Self::LatencyP50Us => "median latency, us",
             Self::LatencyP99Us => "p99, us",
             Self::LatencyP999Us => "p99.9, us",
+            Self::DeliveryP50Us => "time to delivery, p50, us",
+            Self::DeliveryP99Us => "time to delivery, p99, us",
+            Self::SustainedRate => "highest msg/s with p99 under 50 ms",
             Self::FloorP50Us => "the floor's median, us",
             Self::PayloadRate => "payload MB/s",
             Self::DiskRate => "the disk's best synced rate, MB/s",

@@ -3,6 +3,7 @@
 //! Latency is measured at about half the rate that the slower side could sustain on two CPUs.
 
 use crate::load::Load;
+use crate::load::application::Rate;
 use crate::load::fetch::Acks;
 use crate::load::request_reply::Inbox;
 use crate::load::space::Loss;
@@ -203,7 +204,8 @@ impl Row {
 /// All rows, in the order of the tables.
 #[must_use]
 pub fn all(sizes: &Sizes) -> Vec<Row> {
-    let mut rows = core();
+    let mut rows = application(sizes);
+    rows.extend(core());
     for nodes in [1, 3] {
         rows.extend(windowed(nodes));
         rows.extend(one_at_a_time(nodes));
@@ -231,6 +233,20 @@ pub fn all(sizes: &Sizes) -> Vec<Row> {
         .long()
     }));
     rows
+}
+
+fn application(sizes: &Sizes) -> Vec<Row> {
+    let streams = sizes.part.of(100, 100, 10);
+    let row = |what: &str, rate| {
+        let name = format!("application: {streams} R3 streams, {what}, 512 B");
+        Row::new(name, 3, Load::Application { streams, rate }).payload(512)
+    };
+    let rows = [
+        row("each at 4/s", Rate::Each(4)),
+        row("each at 10/s", Rate::Each(10)).long(),
+        row("highest rate", Rate::Highest).long(),
+    ];
+    rows.iter().flat_map(|row| [row.clone(), synced(row).long()]).collect()
 }
 
 fn replay(sizes: &Sizes) -> Row {

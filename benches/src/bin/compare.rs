@@ -11,7 +11,7 @@ use levee_benches::figures::{Figure, Outcome};
 use levee_benches::load::{self, Effort};
 use levee_benches::options::ServerOptions;
 use levee_benches::process;
-use levee_benches::report::table::{DISK, FLOOR, LATENCY, OTHER, SPENDING, THROUGHPUT};
+use levee_benches::report::table::{APPLICATION, DISK, FLOOR, LATENCY, OTHER, SPENDING, THROUGHPUT};
 use levee_benches::report::{Measured, number, page};
 use levee_benches::results::{Results, Run, Setting};
 use levee_benches::rows::{self, Group, Row, Sizes};
@@ -91,7 +91,7 @@ fn main() -> anyhow::Result<()> {
     }
     let failures = if options.runs > 0 { measure(&options, &rows, &mut results)? } else { 0 };
     let measured: Vec<_> = results.rows().into_iter().filter_map(|row| Measured::of(row, &results)).collect();
-    for table in [THROUGHPUT, LATENCY, FLOOR, DISK, SPENDING, OTHER] {
+    for table in [APPLICATION, THROUGHPUT, LATENCY, FLOOR, DISK, SPENDING, OTHER] {
         print_line(&table.text(&measured));
     }
     for run in results.failures() {

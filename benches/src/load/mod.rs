@@ -14,6 +14,7 @@ use crate::rows::Row;
 use crate::servers::{Servers, Side};
 use crate::setup::{self, STREAM, Storage};
 
+pub mod application;
 pub mod batches;
 pub mod compression;
 pub mod core;
@@ -45,6 +46,13 @@ pub mod subjects;
 /// A kind of load.
 #[derive(Clone, Copy, Debug)]
 pub enum Load {
+    /// Slow streams, each with a waiting publisher and a pull consumer.
+    Application {
+        /// Number of streams.
+        streams: u64,
+        /// The rate of each.
+        rate: application::Rate,
+    },
     /// Core publish and subscribe on one subject: every subscriber gets every message.
     Core {
         /// Connections that publish.
@@ -251,6 +259,9 @@ pub fn run(row: &Row, servers: &mut Servers, effort: &Effort) -> anyhow::Result<
     let messages = (row.messages / effort.divide_by).max(1);
     let payload_bytes = row.payload_bytes;
     let mut outcome = match row.load {
+        Load::Application { streams, rate } => {
+            application::run(servers, streams, rate, payload_bytes, effort.latency)?
+        }
         Load::Core { publishers, subscribers } => {
             let shape = core::Shape { publishers, subscribers, payload_bytes };
             let mut outcome = core::latency(servers, shape, row.offered, effort)?;

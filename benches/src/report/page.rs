@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use crate::report::table::{self, DISK, FLOOR, LATENCY, OTHER, THROUGHPUT, Table};
+use crate::report::table::{self, APPLICATION, DISK, FLOOR, LATENCY, OTHER, THROUGHPUT, Table};
 use crate::report::{Measured, selection};
 use crate::results::{Results, Setting};
 
@@ -24,6 +24,7 @@ pub fn updated(previous: &str, results: &Results) -> String {
 #[must_use]
 pub fn has_row(name: &str) -> bool {
     let tables = [
+        selection::APPLICATION,
         selection::CORE,
         selection::PUBLISHING,
         selection::READING,
@@ -41,8 +42,10 @@ fn text(results: &Results) -> String {
     let resources = selection::RESOURCES
         .iter()
         .filter_map(|(name, figure)| table::one_figure(&Measured::of(name, results)?, *figure));
+    let application = [APPLICATION, OTHER].map(|table| rows(&table, selection::APPLICATION)).join("\n");
     let mut page = TEMPLATE.to_owned();
     for (place, text) in [
+        ("{{application}}", application),
         ("{{core}}", rows(&THROUGHPUT, selection::CORE)),
         ("{{publishing}}", rows(&THROUGHPUT, selection::PUBLISHING)),
         ("{{reading}}", rows(&THROUGHPUT, selection::READING)),
@@ -52,7 +55,7 @@ fn text(results: &Results) -> String {
         ("{{resources}}", OTHER.of_lines(resources)),
         ("{{setting}}", setting(results)),
     ] {
-        page = page.replace(place, text.trim_end());
+        page = page.replace(place, if text.trim().is_empty() { "No run is recorded." } else { text.trim() });
     }
     page
 }

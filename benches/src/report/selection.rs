@@ -2,6 +2,16 @@
 
 use crate::figures::Figure;
 
+/// The ordinary application.
+pub(super) const APPLICATION: &[&str] = &[
+    "application: 100 R3 streams, each at 4/s, 512 B",
+    "application: 100 R3 streams, each at 4/s, 512 B, both synced",
+    "application: 100 R3 streams, each at 10/s, 512 B",
+    "application: 100 R3 streams, each at 10/s, 512 B, both synced",
+    "application: 100 R3 streams, highest rate, 512 B",
+    "application: 100 R3 streams, highest rate, 512 B, both synced",
+];
+
 /// Throughput without streams.
 pub(super) const CORE: &[&str] = &[
     "core 1 to 1, 128 B",

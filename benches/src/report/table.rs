@@ -11,6 +11,18 @@ pub struct Table {
     pub line: fn(&Measured<'_>) -> Option<String>,
 }
 
+/// The cost and the latencies of the [ordinary application](crate::load::application).
+pub const APPLICATION: Table = Table {
+    head: "\
+| workload, Levee / nats-server | CPU us per message | PubAck p50, us | PubAck p99, us | delivery p50, us | delivery p99, us |
+|---|--:|--:|--:|--:|--:|",
+    line: |measured| {
+        measured.ours(Figure::DeliveryP50Us)?;
+        let figures = [Figure::CpuPerMillion, Figure::LatencyP50Us, Figure::LatencyP99Us, Figure::DeliveryP50Us, Figure::DeliveryP99Us];
+        Some(format!("| {} | {} |", measured.name, figures.map(|figure| medians(measured, figure)).join(" | ")))
+    },
+};
+
 /// Throughput and CPU.
 pub const THROUGHPUT: Table = Table {
     head: "\
