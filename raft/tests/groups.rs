@@ -5,6 +5,7 @@
 mod fast_path;
 mod impaired;
 mod rebuild;
+mod slow_groups;
 mod support;
 
 use std::sync::Arc;
