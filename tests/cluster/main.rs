@@ -19,6 +19,7 @@ mod linearizability;
 mod log_retention;
 mod lost_quorum;
 mod lost_store;
+mod many_cores;
 mod message_trace;
 mod meta_voters;
 mod mirrors;
