@@ -18,7 +18,7 @@ PATIENCE = 20
 PAUSE = 3
 ADVICE_ROUNDS = 4
 COMMAND = re.compile(r"levee site (rejoin|promote|protect)(?: --from (east|west))?")
-REPEATS = "a second time"
+REPEATS = "since then a second time"
 DELETION = re.compile(r"delete (the standby|it)\b", re.IGNORECASE)
 
 

@@ -104,6 +104,24 @@ async fn two_writers_without_an_order_are_an_error_in_both_sites_until_one_rejoi
 }
 
 #[tokio::test]
+async fn a_stream_in_place_of_a_standby_is_an_error_until_the_operator_frees_the_name() -> Result<()> {
+    let sites = Sites::linked(1, 1).await?;
+    let (_, west) = protected(&sites, "O").await?;
+
+    west.api("STREAM.DELETE", Value::Null).await?;
+    Stream::origin(&west.client, "O", json!({})).await?;
+
+    for site in [&sites.east, &sites.west] {
+        assert_ne!(prints(site, &["site", "status"], "both sites accept writes").await?, Some(0));
+    }
+    run(&sites.west, "site protect --from east --stop").await?;
+    for site in [&sites.east, &sites.west] {
+        wait_until("the error ends", PATIENCE, async || run(site, "site status").await.map(Some)).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_restore_continues_the_epoch_and_has_the_standby_rebuilt() -> Result<()> {
     let sites = Sites::linked(1, 1).await?;
     let (east, west) = protected(&sites, "O").await?;

@@ -150,7 +150,7 @@ async fn readers_in_the_standbys_site_are_named_and_a_source_continues_at_the_pr
             .await?;
     reports.holds(2).await?;
 
-    for command in ["drill", "switchover --dry-run"] {
+    for command in ["drill", "switchover --dry-run", "promote --dry-run"] {
         let text = site(&sites.west, &format!("{command} --from east --stream S")).await?.success()?;
         assert!(text.contains("REPORTS copies it from east") && text.contains("takes it away"), "{text}");
     }
