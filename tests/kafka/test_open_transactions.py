@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka import KafkaException, TopicPartition
 from support.brokers import until
 from support.harness import TIMEOUT
-from support.kafka_clients import Kafka, refused, take, values
+from support.kafka_clients import Kafka, refused, result, take, values
 from support.kafka_nodes import http
 from test_transactions import Librdkafka, opened
 
@@ -167,8 +167,66 @@ def test_a_reader_of_committed_records_has_no_lag_after_an_abort_or_a_purge(node
         opened(transaction, name, [("k", "open")] * 3)
         assert reader.get_watermark_offsets(partition, TIMEOUT) == (0, 5)
         node.api(f"STREAM.PURGE.{name}", seq=8)
-        assert reader.get_watermark_offsets(partition, TIMEOUT) == (7, 7)
+        assert reader.get_watermark_offsets(partition, TIMEOUT) == (5, 5)
+        transaction.abort()
+        until(lambda: reader.poll(0.05) is None and reader.position([partition])[0].offset == 8)
+
+
+def test_neither_a_size_limit_nor_a_truncation_removes_a_part_of_a_transaction(node, kafka, name):
+    kafka.create(name, retention_bytes=2000)
+    kafka.produce(name, [("k", "before")])
+    transaction = opened(writer(kafka, name), name, [("k", "debit")])
+    kafka.produce(name, [("k", "x" * 1000)] * 10)
+    assert node.count(name) == 11
+
+    assert result(kafka.admin.delete_records([TopicPartition(name, 0, 12)])).low_watermark == 1
+    transaction.send(name, [("k", "credit")])
+    transaction.commit()
+
+    assert values(kafka.read(name)) == [b"debit", b"credit"]
+
+
+@pytest.mark.slow
+def test_a_stream_that_holds_back_too_much_takes_only_the_rest_of_its_transaction(node, kafka, name):
+    node.create(name, subjects=[name, f"{name}.>"], max_bytes=2_000_000)
+    consumer(node, name, "c", filter_subject=name)
+    transaction = opened(writer(kafka, name), name, [("k", "debit")])
+
+    responses = [node.request(f"{name}.bulk", bytes(1_000_000)) for _ in range(69)]
+    assert ["error" in response for response in responses] == [False] * 68 + [True]
+    assert "open transaction" in responses[-1]["error"]["description"]
+    transaction.send(name, [("k", "credit")])
+    transaction.commit()
+
+    node.publish(f"{name}.bulk")
+    assert pulled(node, name, "c", 2) == ["debit", "credit"]
+    until(lambda: node.info(name)["state"]["bytes"] <= 2_000_000)
+
+
+@pytest.mark.slow
+def test_readers_pass_a_large_abort_and_their_counts_end_exact(servers):
+    (node,) = servers.start()
+    kafka, keys = Kafka([node]), [f"t.{key}" for key in range(60_000)]
+    node.create("t", subjects=["t", "t.>"])
+    kafka.produce("t", [on(key, "old") for key in keys])
+    consumer(node, "t", "all", deliver_policy="new")
+    consumer(node, "t", "filtered", deliver_policy="new", filter_subject="t.*")
+    node.create("copy", subjects=[], mirror={"name": "t", "opt_start_seq": len(keys)})
+    transaction = send(writer(kafka, "job"), "t", [on(key, "aborted") for key in keys])
+    for value in (b"1", b"2", b"3"):
+        node.publish("t.behind", value)
+
     transaction.abort()
+
+    assert node.info("t").get("stable_seq") in (None, 2 * len(keys) + 3)
+    assert node.api("STREAM.MSG.GET.t", last_by_subj=keys[-1])["message"]["seq"] == len(keys)
+    node.refusal("STREAM.MSG.GET.t", seq=2 * len(keys))
+    consumer(node, "t", "last", deliver_policy="last", filter_subject=keys[-1])
+    assert [pulled(node, "t", name, 1) for name in ("all", "filtered", "last")] == [["1"], ["1"], ["old"]]
+    assert values(kafka.read("t", len(keys))) == [b"1", b"2", b"3"]
+    until(lambda: (node.count("t"), node.count("copy")) == (len(keys) + 3, 4))
+    pending = [node.api(f"CONSUMER.INFO.t.{name}")["num_pending"] for name in ("all", "filtered", "last")]
+    assert pending == [2, 2, 0]
 
 
 def test_limits_updates_and_purges_do_not_act_on_open_records(node, kafka, name):
@@ -213,7 +271,7 @@ def test_a_replica_that_joins_during_a_large_transaction_can_abort_it(servers, n
     transaction.abort()
 
     assert pulled(node, name, "c", 1) == ["behind"]
-    assert node.count(name) == 1
+    until(lambda: node.count(name) == 1)
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import signal
 
 import nats
 import pytest
@@ -209,3 +210,60 @@ def test_a_purge_covers_the_reachable_partitions_and_names_the_others(servers):
     for name, home in homes.items():
         assert (name in description) != home.running, description
         assert not home.running or node.count(name) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("offline", [0, 1])
+def test_info_create_update_and_reset_name_an_offline_partition(servers, offline):
+    cluster = servers.start(3)
+    cluster[0].create("S", metadata=split())
+    cluster[0].consumer("S", "c")
+    acks, home = fill(cluster[0], "S"), cluster[0].leader(f"S~{offline}", cluster)
+    node = next(node for node in cluster if node is not home)
+    home.kill()
+    until(lambda: "error" not in node.request("$JS.API.STREAM.INFO.S"))
+
+    infos = [node.info("S"), node.create("S", metadata=split()), node.update("S", description="new")]
+
+    for info in infos:
+        assert info["config"]["metadata"]["_levee.missing_partitions"] == str(offline)
+        assert info["state"]["messages"] == sum(ack.stream != f"S~{offline}" for ack in acks)
+    assert infos[0]["state"]["consumer_count"] == 1
+    assert f"except perhaps {offline}" in node.refusal("CONSUMER.RESET.S.c")["description"]
+    home.start()
+    until(lambda: node.count("S") == len(KEYS))
+    until(lambda: node.info(f"S~{offline}")["config"].get("description") == "new")
+    assert "_levee.missing_partitions" not in node.info("S")["config"]["metadata"]
+
+
+@pytest.mark.slow
+def test_a_consumers_info_follows_the_successor_of_a_leader_that_hangs(servers):
+    cluster = servers.start(3)
+    cluster[0].create("S", metadata=split(), num_replicas=3)
+    cluster[0].consumer("S", "c")
+    fill(cluster[0], "S")
+    hung = cluster[0].leader("S~1", cluster)
+
+    hung.process.send_signal(signal.SIGSTOP)
+    info = next(node for node in cluster if node is not hung).api("CONSUMER.INFO.S.c")
+    hung.process.send_signal(signal.SIGCONT)
+
+    assert info["num_pending"] == len(KEYS), info
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first_count", [1, 3])
+def test_every_server_knows_a_topics_id_while_its_first_partition_is_offline(servers, first_count):
+    cluster = servers.start(3)
+    kafka = Kafka(cluster)
+    kafka.create("logs", first_count, 1)
+    id = Wire(cluster[0]).topic("logs").topic_id
+    result(kafka.admin.create_partitions([NewPartitions("logs", 4)]))
+    until(lambda: "_levee.born" in cluster[0].info("logs")["config"]["metadata"])
+    home = cluster[0].leader("logs~0", cluster)
+    node = next(node for node in cluster if node is not home)
+
+    home.kill()
+    node.restart()
+
+    until(lambda: Wire(node).topic("logs").topic_id == id)

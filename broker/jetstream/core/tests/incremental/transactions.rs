@@ -1,5 +1,6 @@
 //! Transactions agree with a model that keeps the state of every record.
 
+mod removals;
 mod standbys;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -310,7 +311,7 @@ fn a_late_batch_or_end_does_not_touch_the_next_transaction() {
 }
 
 #[test]
-fn a_large_abort_holds_back_readers_until_ticks_have_removed_it() {
+fn at_level_4_a_large_abort_holds_back_readers_until_ticks_have_removed_it() {
     let mut stream = plain();
     (0..60).for_each(|_| stream.append(id(1, 0, 0), &vec!["s.a"; 2000]).unwrap());
     stream.publish("s.b");

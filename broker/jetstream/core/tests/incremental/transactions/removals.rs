@@ -1,0 +1,90 @@
+//! From feature level 5 on, readers do not wait for the removals of an abort, and no other removal halves a transaction.
+
+use super::*;
+
+fn limited(max_msgs: i64) -> Stream {
+    Stream::new(FeatureLevel::V5, StreamConfig { max_msgs, ..StreamConfig::default() })
+}
+
+#[test]
+fn every_reader_skips_a_large_abort_before_and_between_its_ticks() {
+    let (mut stream, keys) = (limited(0), (0..4000).map(|key| format!("s.{key}")).collect::<Vec<_>>());
+    let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
+    stream.append_with(id(2, 0, 0), b"", &keys).unwrap();
+    stream.append(id(1, 0, 0), &keys[..3000]).unwrap();
+    stream.publish("s.b");
+    stream.append(id(1, 0, 0), &keys[3000..]).unwrap();
+    let kept: Vec<u64> = (1..=4000).chain([7001]).collect();
+
+    stream.end(id(1, 0, 0), Verdict::Abort);
+
+    assert!(stream.machine.has_unstable());
+    while stream.machine.has_unstable() {
+        stream.restart();
+        let Stream { machine, store, now, .. } = &stream;
+        assert_eq!(machine.stable_seq(), Seq(8001));
+        assert!(machine.is_live(Seq(8001)) && !machine.is_readable(Seq(8001)));
+        assert_eq!(stream.readable(">"), kept);
+        assert_eq!(stream.readable("s.3999"), [4000]);
+        let newest = machine.last_stable_per_subject(&[], store).unwrap();
+        assert_eq!(newest.iter().map(|seq| seq.0).collect::<Vec<_>>(), kept);
+        let request = FetchRequest { from: 4000, bytes_max: u64::MAX, ..FetchRequest::default() };
+        assert_eq!(server::respond_at(machine, store, &request, *now).unwrap().seqs, [4000, 7001]);
+        stream.apply(&StreamCommand::Tick { now: stream.now });
+    }
+    assert_eq!(stream.live(), kept);
+}
+
+#[test]
+fn a_size_limit_waits_until_readers_have_had_time_to_get_a_transaction() {
+    let mut stream = limited(2);
+    stream.publish("s.b");
+    stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+    (0..5).for_each(|_| stream.publish("s.b"));
+    stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+    stream.wait(100);
+
+    stream.end(id(1, 0, 0), Verdict::Commit);
+    stream.restart();
+    stream.wait(4);
+    stream.publish("s.b");
+
+    assert_eq!(stream.readable(">"), [2, 3, 4, 5, 6, 7, 8, 9]);
+    stream.wait(6);
+    assert_eq!(stream.live(), [8, 9]);
+}
+
+#[test]
+fn a_size_limit_stays_exact_while_transactions_fit_into_it() {
+    let mut stream = limited(2);
+
+    for number in 0..5 {
+        stream.append(id(1, 0, number), &["s.a"]).unwrap();
+        stream.end(id(1, 0, number), Verdict::Commit);
+    }
+
+    assert_eq!(stream.live(), [4, 5]);
+}
+
+#[test]
+fn a_purge_removes_everything_but_open_records() {
+    for (filter, seq, kept) in
+        [("", 0, vec![2, 5]), ("", 4, vec![2, 4, 5, 6]), ("", 99, vec![2, 5]), ("s.a", 0, vec![2, 4, 5])]
+    {
+        let mut stream = limited(0);
+        stream.publish("s.a");
+        stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+        stream.publish("s.a");
+        stream.publish("s.b");
+        stream.append(id(1, 0, 0), &["s.a"]).unwrap();
+        stream.publish("s.a");
+
+        let request = PurgeRequest { filter: filter.into(), seq, keep: 0 };
+        stream.apply(&StreamCommand::Purge { now: stream.now, request });
+        stream.end(id(1, 0, 0), Verdict::Commit);
+        stream.restart();
+
+        assert_eq!(stream.readable(">"), kept, "{filter:?} below {seq}");
+        assert!(stream.machine.log_start() <= Seq(2));
+    }
+}
