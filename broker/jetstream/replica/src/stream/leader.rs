@@ -270,7 +270,9 @@ impl Leader {
         }
         self.consumers.on_events(events);
         self.duties.iter().for_each(|duty| duty.on_events(events));
-        self.tick_changed.notify_one();
+        if self.replica.upgrade().is_some_and(|replica| ticker::needs_wakeup(&replica, &self.clock)) {
+            self.tick_changed.notify_one();
+        }
         self.moved.notify_waiters();
     }
 

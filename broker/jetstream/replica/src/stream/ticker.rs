@@ -84,6 +84,12 @@ pub async fn remove_expired(replica: &Replica, clock: &Clock) {
     remove_overdue(replica, clock).await;
 }
 
+/// Whether something is due before the task has certainly woken by itself.
+pub(super) fn needs_wakeup(replica: &Replica, clock: &Clock) -> bool {
+    let (due, owes) = replica.read(|machine, _| (machine.next_tick(), machine.has_pending_markers()));
+    owes || due.is_some_and(|due| due.since(clock.now()).max(Nanos::ZERO).to_std() <= TICK_IDLE_MAX)
+}
+
 /// Sleeps until something may be due.
 async fn wait(replica: &Replica, clock: &Clock, changed: &Notify) {
     let (due, owes) = replica.read(|machine, _| (machine.next_tick(), machine.has_pending_markers()));
