@@ -1,6 +1,10 @@
+import asyncio
+import json
+
 import aiohttp
 import pytest
-from support.harness import Node, Sink
+from support import matrix
+from support.harness import Node, Sink, free_port
 
 
 @pytest.fixture
@@ -39,11 +43,44 @@ def start(new_node):
 
 
 @pytest.fixture
-async def node(start):
-    """One server with the bus `orders`."""
-    node = await start()
-    await node.create("/v1/buses/orders")
+async def node(start, request):
+    """One server with the bus `orders`. A case of the matrix sets the kind of its stream, and the way that `send` takes."""
+    (kind, way), port = getattr(request, "param", ("plain", "nats")), free_port()
+    node = await start(levee="" if way == "nats" else f"kafka {{ listen: '127.0.0.1:{port}' }}")
+    node.kind, post = kind, node.send
+    if kind == "plain":
+        await node.create("/v1/buses/orders")
+    else:
+        async with await node.nats() as client:
+            config = {"name": "BUS_orders", "subjects": ["bus.orders.>"], "metadata": matrix.KINDS[kind]}
+            await client.jetstream().add_stream(**config)
+        await node.create("/v1/buses/orders", {"stream": "BUS_orders"})
+    node.writer = writer = None if way == "nats" else matrix.Writer(port, "BUS_orders", way)
+
+    async def send(body):
+        events = body if isinstance(body, list) else [body]
+        if writer:
+            await asyncio.to_thread(writer.write, map(as_record, events))
+        else:
+            # A partitioned stream takes no batches.
+            for event in events:
+                await post(event)
+
+    if (kind, way) != ("plain", "nats"):
+        node.send = send
     return node
+
+
+def as_record(event):
+    subject = f"bus.orders.{event['type']}"
+    headers = {f"ce_{name}": value for name, value in event.items() if name != "data"}
+    payload = json.dumps(event["data"]) if "data" in event else ""
+    return (
+        subject,
+        event.get("partitionkey", subject),
+        headers | {"content-type": "application/json"},
+        payload,
+    )
 
 
 @pytest.fixture

@@ -10,9 +10,14 @@ import subprocess
 
 import pytest
 from aiohttp import web
+from support import matrix
 from support.harness import TIMEOUT, blocks, event, levee_backup, take, until
 
+# `kafka/test_matrix.py` reads partitions.
+by_every_way = pytest.mark.parametrize("node", matrix.cases(["plain"]), indirect=True)
 
+
+@by_every_way
 async def test_a_stream_starts_where_it_is_asked_to_and_goes_on_live(node):
     await node.send([event(1), event(2, "order.paid", data={"text": "a\n\nevent: forged"})])
     await node.send(event(3))
@@ -41,6 +46,7 @@ async def test_a_stream_starts_where_it_is_asked_to_and_goes_on_live(node):
         await node.request("GET", f"/v1/buses/orders/events?{query}", expect=400)
 
 
+@by_every_way
 async def test_an_expired_start_is_announced_once(node):
     await node.send([event(n) for n in range(5)])
     await (await node.nats()).jetstream().purge_stream("BUS_orders", seq=4)
@@ -77,6 +83,7 @@ async def test_an_id_with_a_history_goes_back_to_where_a_restored_stream_forked(
     await node.request("GET", "/v1/streams/BUS_orders/events?from=2@id~", expect=400)
 
 
+@by_every_way
 async def test_websocket_and_pages_have_the_same_events(node):
     await node.send([event(n, data=n) for n in range(1, 251)])
 

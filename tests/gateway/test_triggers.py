@@ -6,6 +6,7 @@ import collections
 import json
 import os
 import random
+import re
 import subprocess
 
 import aiohttp
@@ -14,10 +15,13 @@ import standardwebhooks
 from aiohttp import web
 from cloudevents.core.bindings import http as sdk
 from cloudevents.core.v1.event import CloudEvent
+from support import matrix
 from support.harness import BATCH, event, free_port, until
 
 TRIGGERS = "/v1/buses/orders/triggers/"
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
+
+on_every_bus = pytest.mark.parametrize("node", matrix.cases(), indirect=True)
 
 
 async def finished(node, *triggers):
@@ -27,6 +31,7 @@ async def finished(node, *triggers):
     await until(is_idle)
 
 
+@on_every_bus
 async def test_each_trigger_gets_the_events_that_it_selects(node, sink):
     await node.send(event("before"))
     triggers = {
@@ -34,7 +39,7 @@ async def test_each_trigger_gets_the_events_that_it_selects(node, sink):
         "cesql": ({"filters": [{"cesql": "region = 'eu' AND type LIKE 'order.%'"}]}, ["1"]),
         "data": ({"filters": [{"data": {"total": [{"numeric": [">", 100]}]}}]}, ["2"]),
         "older": ({"filter": {"attributes": {"type": "order.created"}}, "from": "all"}, ["1", "before"]),
-        "subject": ({"filters": [{"subject": "bus.orders.raw"}]}, ["305"]),
+        "subject": ({"filters": [{"subject": "bus.orders.raw"}]}, []),
     }
     for name, (spec, _) in triggers.items():
         await node.create(TRIGGERS + name, {**spec, "sink": f"{sink.url}/{name}"})
@@ -45,7 +50,8 @@ async def test_each_trigger_gets_the_events_that_it_selects(node, sink):
     await streams.publish(
         "bus.orders.any", headers={f"ce-{k}": v for k, v in event("nats", "order.paid").items()}
     )
-    await streams.publish("bus.orders.raw", b"no event")
+    raw = await streams.publish("bus.orders.raw", b"no event")
+    triggers["subject"][1].append(str(raw.seq))
 
     for name, (_, expected) in triggers.items():
         await sink.wait(len(expected), f"/{name}")
@@ -53,7 +59,8 @@ async def test_each_trigger_gets_the_events_that_it_selects(node, sink):
     for name, (_, expected) in triggers.items():
         assert sorted(delivery.id for delivery in sink.at(f"/{name}")) == expected, name
     # The noise was skipped without being delivered to the consumer.
-    assert (await streams.consumer_info("BUS_orders", "trigger:orders:data")).delivered.consumer_seq < 10
+    if node.kind == "plain":
+        assert (await streams.consumer_info("BUS_orders", "trigger:orders:data")).delivered.consumer_seq < 10
 
 
 async def test_a_delivery_is_transformed_signed_and_traced(node, sink):
@@ -80,6 +87,7 @@ async def test_a_delivery_is_transformed_signed_and_traced(node, sink):
     ]
 
 
+@on_every_bus
 async def test_failures_are_retried_then_dead_lettered_and_redriven_to_their_trigger(node, sink):
     def respond(delivery):
         if delivery.path == "/other":
@@ -114,6 +122,7 @@ async def test_failures_are_retried_then_dead_lettered_and_redriven_to_their_tri
     assert "ce-knativeerrorcode" not in redriven[0].headers and len(sink.at("/other")) == 3
 
 
+@on_every_bus
 async def test_an_event_stays_until_the_dead_letter_sink_takes_it(node, sink):
     sink.respond = lambda delivery: 204 if len(sink.at("/dead")) > 1 else 500
     delivery = {"retry": 0, "deadLetterSink": sink.url + "/dead"}
@@ -126,6 +135,7 @@ async def test_an_event_stays_until_the_dead_letter_sink_takes_it(node, sink):
     await finished(node, "t")
 
 
+@on_every_bus
 async def test_gone_pauses_and_a_hanging_sink_delays_no_other(node, sink):
     sink.respond = lambda delivery: {"/gone": 410, "/hangs": asyncio.Future()}.get(delivery.path, 204)
     for name, path in [("gone", "/gone"), ("hangs", "/hangs"), ("fine", "/")]:
@@ -165,6 +175,7 @@ async def test_replies_return_to_the_bus_up_to_a_hop_limit(node, sink):
     assert (await subscription.next_msg(60)).headers["ce-id"] == "2"
 
 
+@on_every_bus
 async def test_events_of_one_key_arrive_in_order_through_failures(node, sink):
     accepted, chance = collections.defaultdict(list), random.Random(1)
 
@@ -224,6 +235,92 @@ async def test_the_go_sdk_sends_and_receives_in_both_modes(node):
     assert sorted(one["id"] for one in received) == ["binary", "binary", "structured", "structured"]
     for one in received:
         assert (one["data"], one["time"], one["priority"]) == ({"total": 120}, "2026-01-02T03:04:05Z", "7")
+
+
+@on_every_bus
+async def test_wrapped_messages_have_different_ids(node, sink):
+    bus = {
+        "stream": "BUS_orders",
+        "subject": "bus.orders.{type}",
+        "wrap_raw": {"type": "raw", "source": "/raw"},
+    }
+    await node.create("/v1/buses/raw", bus)
+    await node.create("/v1/buses/raw/triggers/t", {"sink": sink.url})
+    streams = (await node.nats()).jetstream()
+
+    await node.send(event("own"))
+    for number in range(9):
+        await streams.publish(f"bus.orders.{number}", b"no event")
+
+    ids = {delivery.id for delivery in await sink.wait(10)}
+    assert len(ids) == 10 and "own" in ids
+
+
+async def failing_triggers(node):
+    async with node.http.get(f"http://127.0.0.1:{node.monitoring}/problemz") as response:
+        problems = (await response.json())["problems"]
+    return {one["trigger"]: one["cause"] for one in problems if one["kind"] == "trigger_failing"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node", [(kind, "nats") for kind in matrix.KINDS], ids=matrix.KINDS, indirect=True)
+async def test_a_trigger_without_progress_is_a_problem_and_an_idle_or_paused_one_is_not(node, sink):
+    sink.respond = lambda delivery: web.Response(status=429, headers={"retry-after": "600"})
+    spec = {"sink": sink.url, "delivery": {"timeout": "PT5S", "retryAfterMax": "PT10M"}}
+    await node.create(TRIGGERS + "idle", spec | {"filters": [{"exact": {"type": "none"}}]})
+    await node.create(TRIGGERS + "paused", spec)
+    pause = b'{"pause_until": "2100-01-01T00:00:00Z"}'
+    await (await node.nats()).request("$JS.API.CONSUMER.PAUSE.BUS_orders.trigger:orders:paused", pause, 60)
+    await node.create(TRIGGERS + "stuck", spec)
+
+    await node.send(event(1))
+
+    failing = await until(lambda: failing_triggers(node), timeout=120)
+    assert list(failing) == ["stuck"] and "makes no progress" in failing["stuck"]
+    assert "makes no progress" in await node.levee("status", expect=3)
+    assert "429" in (await node.status("stuck"))["failing"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node", [("partitioned", "transaction")], indirect=True)
+async def test_a_trigger_that_waits_for_a_transaction_is_no_problem(node, sink):
+    for start in ("new", "all"):
+        await node.create(
+            TRIGGERS + start, {"sink": sink.url, "from": start, "delivery": {"timeout": "PT5S"}}
+        )
+    producer = node.writer.producer
+    producer.begin_transaction()
+    producer.produce("BUS_orders", "open", headers={"Nats-Subject": "bus.orders.raw"})
+    assert producer.flush(60) == 0
+
+    # Longer than a trigger may go without progress.
+    await asyncio.sleep(70)
+
+    assert await failing_triggers(node) == {}
+    producer.commit_transaction(60)
+    await sink.wait(2)
+
+
+@pytest.mark.slow
+async def test_a_trigger_whose_leader_has_no_gateway_is_a_problem(new_node, sink):
+    nodes = [new_node(name) for name in ("n1", "n2")]
+    for node in nodes:
+        node.configure(nodes, top=f"server_tags: [{node.name}]")
+    nodes[1].config.write_text(re.sub(r"event_gateway \{[^}]*\}", "", nodes[1].config.read_text()))
+    for node in nodes:
+        node.start()
+    await asyncio.gather(*(node.ready() for node in nodes))
+    client = await nodes[0].nats()
+    config = json.dumps({"name": "S", "subjects": ["bus.orders.>"], "placement": {"tags": ["n2"]}}).encode()
+
+    async def is_created():
+        return "error" not in json.loads((await client.request("$JS.API.STREAM.CREATE.S", config, 60)).data)
+
+    await until(is_created)
+    await nodes[0].create("/v1/buses/orders", {"stream": "S"})
+    await nodes[0].create(TRIGGERS + "t", {"sink": sink.url})
+
+    assert "n2 leads its stream" in (await until(lambda: failing_triggers(nodes[0])))["t"]
 
 
 async def leader_of(nodes, stream):
