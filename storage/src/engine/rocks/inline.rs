@@ -5,8 +5,8 @@
 //! rows, and unreferenced bytes in the value log. Most blocks are moved or deleted while they are in the
 //! memtable, so only their tombstones reach a table file.
 //!
-//! The keys of inline blocks are tracked in memory. Rows from before the tracking began are the *backlog*,
-//! which is found by scanning the table. Cursors use both to start past the tombstones.
+//! Inline blocks are tracked in memory, most with a copy, so that a move reads nothing back. Rows from before the tracking
+//! began are the *backlog*, which is found by scanning the table. Cursors use both to start past the tombstones.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -35,6 +35,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 const BATCH_BLOCKS_MAX: usize = 16 << 10;
 /// Beyond this many tracked blocks, all become backlog. That bounds memory while nothing can be moved.
 const TRACKED_BLOCKS_MAX: usize = 16 * BATCH_BLOCKS_MAX;
+/// A block gets no copy if more bytes than this wait with it.
+const COPIED_BYTES_MAX: usize = 4 * BATCH_BYTES_MAX;
 /// Appends wait while rows are replaced, so a batch takes several writes. It takes no more than this many,
 /// because each also waits for a group commit.
 const WRITES_PER_BATCH_MAX: usize = 8;
@@ -43,9 +45,9 @@ const BLOCKS_PER_WRITE_MIN: usize = 256;
 const COMPACTED_BYTES_MIN: u64 = 1 << 20;
 
 /// The effect of one operation on the set of inline blocks.
-pub(super) enum InlineChange {
-    Added { key: Bytes, bytes: usize },
-    Removed(Bytes),
+pub(super) enum InlineChange<'a> {
+    Added { key: Bytes, value: &'a [u8] },
+    Removed(&'a [u8]),
     RemovedRange(KeyRange),
 }
 
@@ -65,10 +67,14 @@ struct Tracked {
     backlog: Option<Backlog>,
     /// Counts the backlogs.
     generation: u64,
+    /// No block is older, which spares most polls a pass over all of them.
+    oldest: Option<Instant>,
 }
 
 struct InlineBlock {
     bytes: usize,
+    /// The row's value. Sharing the buffer of its write instead could keep a much larger one alive.
+    copy: Option<Bytes>,
     written_at: Instant,
 }
 
@@ -85,10 +91,22 @@ impl InlineBlocks {
     }
 
     /// Records the changes of a write that has just completed.
-    pub(super) fn record(&self, changes: Vec<InlineChange>) {
+    pub(super) fn record(&self, changes: Vec<InlineChange<'_>>) {
         if !changes.is_empty() && self.is_tracking() {
             self.state.lock().record(changes, now());
         }
+    }
+
+    /// Whether the row is known to have this value, without a read. Needs the engine's pointer lock.
+    pub(super) fn has_copy(&self, key: &[u8], value: &[u8]) -> bool {
+        let state = self.state.lock();
+        let copy = state.blocks.get(key).and_then(|block| block.copy.as_deref());
+        copy.is_some_and(|copy| std::ptr::eq(copy, value))
+    }
+
+    /// Makes moves read the rows, because a salvage may have dropped some.
+    pub(super) fn drop_copies(&self) {
+        self.state.lock().blocks.values_mut().for_each(|block| block.copy = None);
     }
 
     /// The part of `range` that may hold an inline block, if any.
@@ -108,14 +126,18 @@ impl InlineBlocks {
 }
 
 impl Tracked {
-    fn record(&mut self, changes: Vec<InlineChange>, written_at: Instant) {
+    fn record(&mut self, changes: Vec<InlineChange<'_>>, written_at: Instant) {
         for change in changes {
             match change {
-                InlineChange::Added { key, bytes } => {
-                    let replaced = self.blocks.insert(key, InlineBlock { bytes, written_at });
+                InlineChange::Added { key, value } => {
+                    let bytes = value.len();
+                    let copy =
+                        (self.bytes + bytes <= COPIED_BYTES_MAX).then(|| Bytes::copy_from_slice(value));
+                    self.oldest.get_or_insert(written_at);
+                    let replaced = self.blocks.insert(key, InlineBlock { bytes, copy, written_at });
                     self.bytes = self.bytes + bytes - replaced.map_or(0, |block| block.bytes);
                 }
-                InlineChange::Removed(key) => self.remove(&key),
+                InlineChange::Removed(key) => self.remove(key),
                 InlineChange::RemovedRange(range) => {
                     let keys: Vec<Bytes> = self.keys_in(&range).cloned().collect();
                     keys.iter().for_each(|key| self.remove(key));
@@ -153,11 +175,19 @@ impl Tracked {
         self.bytes >= BATCH_BYTES_MAX || self.blocks.len() >= BATCH_BLOCKS_MAX
     }
 
-    /// The keys of the next batch, in order, so that the blocks of a stream become adjacent.
-    fn due(&self, now: Instant) -> Vec<Bytes> {
+    fn has_old_block(&mut self, now: Instant) -> bool {
+        let is_old = |written_at| now.saturating_duration_since(written_at) >= AGE_MAX;
+        if self.oldest.is_some_and(is_old) {
+            self.oldest = self.blocks.values().map(|block| block.written_at).min();
+        }
+        self.oldest.is_some_and(is_old)
+    }
+
+    /// The keys and copies of the next batch, in order, so that the blocks of a stream become adjacent.
+    fn due(&mut self, now: Instant) -> Vec<(Bytes, Option<Bytes>)> {
         let age = |block: &InlineBlock| now.saturating_duration_since(block.written_at);
         let is_full = self.is_full();
-        if !is_full && !self.blocks.values().any(|block| age(block) >= AGE_MAX) {
+        if self.bytes < BATCH_BYTES_MIN || !(is_full || self.has_old_block(now)) {
             return Vec::new();
         }
         let (mut keys, mut bytes) = (Vec::new(), 0);
@@ -166,7 +196,7 @@ impl Tracked {
                 break;
             }
             bytes += block.bytes;
-            keys.push(key.clone());
+            keys.push((key.clone(), block.copy.clone()));
         }
         if bytes < BATCH_BYTES_MIN { Vec::new() } else { keys }
     }
@@ -217,7 +247,11 @@ impl RocksEngine {
         let mut blocks = Vec::with_capacity(due.len());
         // An unreadable block must not keep the others in the table.
         let mut unreadable = Ok(());
-        for key in due {
+        for (key, copy) in due {
+            if let Some(copy) = copy {
+                blocks.push((key, copy));
+                continue;
+            }
             match self.with_database(|db| Ok(db.get_cf(db.family(Table::Blocks), &key)?)) {
                 Ok(value) => blocks.extend(value.map(|value| (key, Bytes::from(value)))),
                 Err(error) => unreadable = Err(error),
@@ -293,8 +327,11 @@ mod tests {
 
     const SPACE: Keyspace = Keyspace { group: GroupId(16), generation: 0 };
 
-    fn added(indexes: std::ops::Range<u64>, bytes: usize) -> Vec<InlineChange> {
-        indexes.map(|index| InlineChange::Added { key: SPACE.numbered(index).into(), bytes }).collect()
+    fn added(indexes: std::ops::Range<u64>, bytes: usize) -> Vec<InlineChange<'static>> {
+        static VALUE: [u8; 1 << 10] = [7; 1 << 10];
+        indexes
+            .map(|index| InlineChange::Added { key: SPACE.numbered(index).into(), value: &VALUE[..bytes] })
+            .collect()
     }
 
     #[test]
@@ -313,6 +350,16 @@ mod tests {
 
         tracked.record(vec![InlineChange::RemovedRange(SPACE.range())], start);
         assert_eq!((tracked.blocks.len(), tracked.bytes), (0, 0));
+    }
+
+    #[test]
+    fn the_copies_of_blocks_that_cannot_be_moved_are_bounded() {
+        let mut tracked = Tracked::default();
+
+        tracked.record(added(0..5000, 1 << 10), now());
+
+        let copies = tracked.blocks.values().filter_map(|block| block.copy.as_ref());
+        assert_eq!(copies.map(Bytes::len).sum::<usize>(), COPIED_BYTES_MAX);
     }
 
     #[test]

@@ -21,6 +21,7 @@ mod wal;
 mod wal_space;
 mod wipe;
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -180,33 +181,35 @@ impl RocksEngine {
     }
 
     /// Converts the set to a RocksDB batch, and reports what it deletes.
-    fn rocks_batch(
+    fn rocks_batch<'a>(
+        &self,
         db: &Database,
-        set: &WriteSet,
+        set: &'a WriteSet,
         mut places: BulkPointers,
-    ) -> Result<(WriteBatch, Removed), Error> {
+    ) -> Result<(WriteBatch, Removed<'a>), Error> {
         // Looking up a column family by name costs as much as a put, so do it lazily and once.
         let mut families = [None; Table::ALL.len()];
         let mut family = |table: Table| *families[table.slot()].get_or_insert_with(|| db.family(table));
+        let pointers = LazyCell::new(|| db.pointers());
         let mut removed = Removed::default();
         let mut batch =
             WriteBatch::with_capacity_bytes(if places.is_empty() { set.bytes + 64 } else { 4096 });
         for operation in &set.operations {
             match operation {
                 Operation::Put { table, key, value, .. } => match places.next(operation) {
-                    Some(place) => batch.put_cf(db.pointers(), key, place.encode()),
+                    Some(place) => batch.put_cf(*pointers, key, place.encode()),
                     None => {
                         batch.put_cf(family(*table), key, value);
                         if *table == Table::Blocks {
-                            removed.inline.push(InlineChange::Added { key: key.clone(), bytes: value.len() });
+                            removed.inline.push(InlineChange::Added { key: key.clone(), value });
                         }
                     }
                 },
                 Operation::Delete { table, key } => {
                     batch.delete_cf(family(*table), key);
                     if *table == Table::Blocks {
-                        batch.delete_cf(db.pointers(), key);
-                        removed.inline.push(InlineChange::Removed(key.clone()));
+                        batch.delete_cf(*pointers, key);
+                        removed.inline.push(InlineChange::Removed(key));
                         removed.blocks = true;
                     }
                 }
@@ -214,7 +217,7 @@ impl RocksEngine {
                     batch.delete_range_cf(family(*table), &range.from, &range.to);
                     match table {
                         Table::Blocks => {
-                            batch.delete_range_cf(db.pointers(), &range.from, &range.to);
+                            batch.delete_range_cf(*pointers, &range.from, &range.to);
                             removed.inline.push(InlineChange::RemovedRange(range.clone()));
                             removed.blocks = true;
                         }
@@ -226,21 +229,21 @@ impl RocksEngine {
                 }
                 Operation::Move { key, from, to } => {
                     if Self::pointer(db, key)? == Some(*from) {
-                        batch.put_cf(db.pointers(), key, to.encode());
+                        batch.put_cf(*pointers, key, to.encode());
                     }
                 }
                 Operation::Link { key, source, place } => {
                     if Self::pointer(db, source).is_ok_and(|now| now == Some(*place)) {
-                        batch.put_cf(db.pointers(), key, place.encode());
+                        batch.put_cf(*pointers, key, place.encode());
                     }
                 }
                 Operation::MoveInline { key, value, to } => {
                     // An unreadable row stays, because an error here would stop the store.
-                    let row = db.get_pinned_cf(family(Table::Blocks), key).ok().flatten();
-                    if row.is_some_and(|row| row[..] == value[..]) {
-                        batch.put_cf(db.pointers(), key, to.encode());
+                    let row = || db.get_pinned_cf(db.family(Table::Blocks), key).ok().flatten();
+                    if self.inline.has_copy(key, value) || row().is_some_and(|row| row[..] == value[..]) {
+                        batch.put_cf(*pointers, key, to.encode());
                         batch.delete_cf(family(Table::Blocks), key);
-                        removed.inline.push(InlineChange::Removed(key.clone()));
+                        removed.inline.push(InlineChange::Removed(key));
                     }
                 }
             }
@@ -311,7 +314,7 @@ impl Engine for RocksEngine {
             failpoints::reached(Failpoint::ValuesAppended);
         }
         let removed = self.with_database(|db| {
-            let (batch, removed) = Self::rocks_batch(db, &set, places.clone())?;
+            let (batch, removed) = self.rocks_batch(db, &set, places.clone())?;
             db.commit(batch, &set, durability).map(|()| removed)
         })?;
         self.inline.record(removed.inline);
@@ -538,13 +541,13 @@ impl View for RocksSnapshot<'_> {
 
 /// The deletions of a write.
 #[derive(Default)]
-struct Removed {
+struct Removed<'a> {
     /// Whether any block is deleted.
     blocks: bool,
     /// Ranges of small rows.
     rows: Vec<(Table, KeyRange)>,
     /// The blocks that leave the `blocks` table or enter it, in set order.
-    inline: Vec<InlineChange>,
+    inline: Vec<InlineChange<'a>>,
 }
 
 fn visit_pointers(places: &mut dyn Cursor, visit: &mut PointerVisitor<'_>) -> Result<(), Error> {

@@ -124,6 +124,7 @@ impl RocksEngine {
         let started = now();
         // This heals a damaged write-ahead log. If it fails, the check below decides what the log is worth.
         let _ = old.flush_all();
+        self.inline.drop_copies();
         old.stop()?;
         let damaged = tables::still_live(old, damaged)?;
         let base = if logs::find_damaged(old, &self.options)?.is_none() { Base::Files } else { Base::Empty };
