@@ -19,6 +19,9 @@ use crate::engine::keys::{KeyRange, Keyspace, Table};
 use crate::error::Error;
 use crate::values::{Segment, ValuePin, ValuePointer};
 
+/// A range tombstone slows every later read of its table, so up to this many adjacent keys are deleted individually.
+const SINGLE_DELETES_MAX: u64 = 32;
+
 /// Read access. The engine itself shows the newest state, a snapshot the state at its creation.
 pub(crate) trait View: Send + Sync {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, Error>;
@@ -281,8 +284,8 @@ pub(crate) enum Operation {
         from: ValuePointer,
         to: ValuePointer,
     },
-    /// Replaces a row of `blocks` by a pointer to its copy, if the row still has this value. The same
-    /// restriction applies as to `Move`.
+    /// Replaces a row of `blocks` by a pointer to its copy, if the row still has this value. It must not share a set
+    /// with other kinds of operations.
     MoveInline {
         key: Bytes,
         value: Bytes,
@@ -346,10 +349,9 @@ impl WriteSet {
         self.operations.push(Operation::DeleteRange { table, range });
     }
 
-    /// Deletes the numbered keys in `from..to`. A range tombstone slows every later read of the table, so a
-    /// few keys are deleted individually.
+    /// Deletes the numbered keys in `from..to`.
     pub(crate) fn delete_numbered(&mut self, table: Table, from: u64, to: u64, key: impl Fn(u64) -> Vec<u8>) {
-        if to.saturating_sub(from) <= 32 {
+        if to.saturating_sub(from) <= SINGLE_DELETES_MAX {
             for number in from..to {
                 self.delete(table, key(number));
             }

@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use rocksdb::properties;
+use rocksdb::{ColumnFamily, WriteBatch, properties};
 
 use super::{RocksEngine, value_log};
 use crate::engine::keys::{KeyRange, Table};
-use crate::engine::{Engine, MoveProgress, Operation, WriteSet};
+use crate::engine::{Engine, MoveProgress, Operation, SINGLE_DELETES_MAX, WriteSet};
 use crate::error::Error;
 use crate::failpoints::{self, Failpoint};
 use crate::write::space::now;
@@ -314,6 +314,28 @@ impl RocksEngine {
     }
 }
 
+/// Deletes the rows of moved blocks. A long run of consecutive log indexes takes a range tombstone, which can cover no other block.
+pub(super) fn delete_moved(batch: &mut WriteBatch, blocks: &ColumnFamily, keys: &[&[u8]]) {
+    for run in keys.chunk_by(|key, next| are_consecutive(key, next)) {
+        match *run {
+            [first, .., last] if run.len() as u64 > SINGLE_DELETES_MAX => {
+                // A range excludes its end.
+                batch.delete_range_cf(blocks, first, last);
+                batch.delete_cf(blocks, last);
+            }
+            _ => run.iter().for_each(|key| batch.delete_cf(blocks, key)),
+        }
+    }
+}
+
+fn are_consecutive(key: &[u8], next: &[u8]) -> bool {
+    let parts = key.split_last_chunk::<8>().zip(next.split_last_chunk::<8>());
+    parts.is_some_and(|((space, index), (next_space, next_index))| {
+        space == next_space
+            && u64::from_be_bytes(*index).checked_add(1) == Some(u64::from_be_bytes(*next_index))
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -373,6 +395,38 @@ mod tests {
 
         tracked.record(added(9..9 + TRACKED_BLOCKS_MAX as u64, 100), now());
         assert_eq!((first(&tracked), tracked.blocks.len()), (Some(SPACE.range().from), 0));
+    }
+
+    #[test]
+    fn a_run_that_is_moved_from_memory_spares_the_blocks_that_changed_meanwhile() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = Options { prepared_log_bytes: 0, ..Options::default() };
+        let engine = RocksEngine::open(dir.path(), &options, &Arc::default()).unwrap();
+        engine.move_inline_blocks(&mut |_| panic!("the store is empty")).unwrap();
+        let (old, new) = (Bytes::from(vec![1; 1 << 10]), Bytes::from(vec![2; 1 << 10]));
+        let mut set = WriteSet::default();
+        (0..1025).for_each(|index| set.put(Table::Blocks, SPACE.numbered(index), old.clone()));
+        engine.write(set, Durability::Synced).unwrap();
+        let mut changes = WriteSet::default();
+        changes.delete(Table::Blocks, SPACE.numbered(50));
+        changes.put(Table::Blocks, SPACE.numbered(100), new.clone());
+        let before = engine.db().latest_sequence_number();
+
+        let moved = engine.move_inline_blocks(&mut |moves| {
+            engine.write(std::mem::take(&mut changes), Durability::Synced)?;
+            engine.write(moves, Durability::Ordered)
+        });
+
+        moved.unwrap();
+        let db = engine.db();
+        let inserts = db.latest_sequence_number() - before;
+        assert!(inserts < 1100, "{inserts}");
+        let rows = db.all_rows(db.family(Table::Blocks)).unwrap();
+        assert_eq!(Vec::from_iter(rows.into_keys()), [SPACE.numbered(100), SPACE.numbered(1024)]);
+        for index in 0..1025 {
+            let expected = (index != 50).then_some(if index == 100 { &new } else { &old });
+            assert_eq!(engine.read(Table::Blocks, &SPACE.numbered(index)).unwrap().as_ref(), expected);
+        }
     }
 
     #[test]

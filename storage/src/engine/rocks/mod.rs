@@ -191,7 +191,7 @@ impl RocksEngine {
         let mut families = [None; Table::ALL.len()];
         let mut family = |table: Table| *families[table.slot()].get_or_insert_with(|| db.family(table));
         let pointers = LazyCell::new(|| db.pointers());
-        let mut removed = Removed::default();
+        let (mut removed, mut moved) = (Removed::default(), Vec::new());
         let mut batch =
             WriteBatch::with_capacity_bytes(if places.is_empty() { set.bytes + 64 } else { 4096 });
         for operation in &set.operations {
@@ -242,11 +242,14 @@ impl RocksEngine {
                     let row = || db.get_pinned_cf(db.family(Table::Blocks), key).ok().flatten();
                     if self.inline.has_copy(key, value) || row().is_some_and(|row| row[..] == value[..]) {
                         batch.put_cf(*pointers, key, to.encode());
-                        batch.delete_cf(family(Table::Blocks), key);
+                        moved.push(&key[..]);
                         removed.inline.push(InlineChange::Removed(key));
                     }
                 }
             }
+        }
+        if !moved.is_empty() {
+            inline::delete_moved(&mut batch, family(Table::Blocks), &moved);
         }
         Ok((batch, removed))
     }
