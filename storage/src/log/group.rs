@@ -13,7 +13,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::blocks::index_records::Meta;
 use crate::blocks::messages::MessageStore;
-use crate::checksummed::{append_checksum, strip_checksum};
+use crate::checksummed::{checksum, strip_checksum};
 use crate::engine::keys::{self, HardItem, KeyRange, Keyspace, Table};
 use crate::engine::{Engine, Scan};
 use crate::error::Error;
@@ -442,11 +442,16 @@ fn end_of(engine: &dyn Engine, group: GroupId, from: u64) -> Result<u64, Error> 
 }
 
 pub(crate) fn encode_log_id(id: LogId) -> Bytes {
-    let mut value = Vec::with_capacity(28);
-    value.extend_from_slice(&id.raft_term.to_le_bytes());
-    value.extend_from_slice(&id.node.0.to_le_bytes());
-    value.extend_from_slice(&id.index.to_le_bytes());
-    append_checksum(value)
+    Bytes::copy_from_slice(&log_id_row(id))
+}
+
+/// Like `encode_log_id`, without an allocation.
+pub(crate) fn log_id_row(id: LogId) -> [u8; 28] {
+    let mut row = [0; 28];
+    let (value, end) = row.split_at_mut(24);
+    value.copy_from_slice([id.raft_term, id.node.0, id.index].map(u64::to_le_bytes).as_flattened());
+    end.copy_from_slice(&checksum(value));
+    row
 }
 
 pub(crate) fn decode_log_id(value: &[u8]) -> Option<LogId> {

@@ -20,7 +20,7 @@ use crate::engine::keys::{self, HardItem, KeyRange, Table};
 use crate::engine::{Cursor, Operation, Scan, WriteSet};
 use crate::error::Error;
 use crate::log::entry_row::EntryRow;
-use crate::log::group::{LogId, decode_log_id, encode_log_id};
+use crate::log::group::{LogId, decode_log_id, encode_log_id, log_id_row};
 use crate::loss::LostRow;
 
 /// The value of the filler row while the copy is complete. The first release does not maintain the copy, and
@@ -40,7 +40,7 @@ pub(super) fn add(batch: &mut WriteBatch, set: &WriteSet) {
                     Some(Operation::Put { table: Table::Entries, key: next, .. }) if next.get(..8) == key.get(..8)
                 );
                 if !is_followed && let Some((group, id)) = entry_id(key, value) {
-                    batch.put(hard_key(group, HardItem::Appended), encode_log_id(id));
+                    batch.put(hard_key(group, HardItem::Appended), log_id_row(id));
                 }
             }
             Operation::Put { table, key, value, .. } => batch.put(copy_key(*table, key), value),
@@ -74,8 +74,12 @@ fn copy_key(table: Table, key: &[u8]) -> Vec<u8> {
     [&[table as u8], key].concat()
 }
 
-fn hard_key(group: GroupId, item: HardItem) -> Vec<u8> {
-    copy_key(Table::HardState, &keys::hard_state(group, item))
+/// The `copy_key` of a row of `hard_state`.
+fn hard_key(group: GroupId, item: HardItem) -> [u8; 10] {
+    let mut key = [Table::HardState as u8; 10];
+    key[1..9].copy_from_slice(&group.0.to_be_bytes());
+    key[9] = item as u8;
+    key
 }
 
 /// The last entry that was appended to a group's log. It may have been truncated since.
@@ -103,7 +107,7 @@ pub(super) fn restore(db: &Database) -> Result<(), Error> {
         }
         let mut entries = db.rows(db.family(Table::Entries), &keys::group_range(group), Scan::Backward);
         if let Some((_, id)) = entries.next()?.and_then(|(key, row)| entry_id(key, row)) {
-            state.rows.insert(hard_key(group, HardItem::Appended), encode_log_id(id));
+            state.rows.insert(hard_key(group, HardItem::Appended).to_vec(), encode_log_id(id));
         }
     }
     state.is_complete = true;
@@ -174,20 +178,20 @@ impl RaftState {
     }
 
     pub(super) fn log_id(&self, group: GroupId, item: HardItem) -> Option<LogId> {
-        log_id(self.rows.get(&hard_key(group, item))?)
+        log_id(self.rows.get(&hard_key(group, item)[..])?)
     }
 
     pub(super) fn generation(&self, group: GroupId) -> u32 {
-        let row = self.rows.get(&hard_key(group, HardItem::Generation));
+        let row = self.rows.get(&hard_key(group, HardItem::Generation)[..]);
         row.and_then(|row| ByteReader::new(strip_checksum(row)?).u32_le()).unwrap_or(0)
     }
 
     pub(super) fn lost(&self, group: GroupId) -> Option<LostRow> {
-        self.rows.get(&hard_key(group, HardItem::Lost)).map(|row| LostRow::decode(row))
+        self.rows.get(&hard_key(group, HardItem::Lost)[..]).map(|row| LostRow::decode(row))
     }
 
     pub(super) fn set_lost(&mut self, group: GroupId, row: &LostRow) {
-        self.rows.insert(hard_key(group, HardItem::Lost), row.encode());
+        self.rows.insert(hard_key(group, HardItem::Lost).to_vec(), row.encode());
     }
 
     /// A node row without its checksum.
